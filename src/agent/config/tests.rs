@@ -2,7 +2,7 @@
 
 use super::*;
 
-const GOOD: &str = r#"
+const VALID_CONFIG: &str = r#"
 endpoints = ["http://127.0.0.1:7400", "http://127.0.0.1:7410"]
 state_dir = "/var/lib/remuda"
 cgroup = "off"
@@ -18,8 +18,8 @@ name = "w-2"
 "#;
 
 fn load(text: &str, environment: &[(&str, &str)], flags: &[(&str, &str)]) -> Result<AgentConfig, ConfigError> {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("agent.toml");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("agent.toml");
     std::fs::write(&path, text).unwrap();
     let environment = environment.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect();
     let flags = flags.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect();
@@ -39,7 +39,7 @@ fn violations(result: Result<AgentConfig, ConfigError>) -> Vec<String> {
 
 #[test]
 fn a_file_is_read_with_its_defaults() {
-    let config = parse(GOOD).unwrap();
+    let config = parse(VALID_CONFIG).unwrap();
     assert_eq!(config.cgroup, CgroupMode::Off);
     assert_eq!((config.containment, config.uids_from), (ContainmentMode::Strongest, None));
     assert_eq!((config.max_parallel_cleans, config.job_output_bytes), (4, 64 << 20));
@@ -48,8 +48,8 @@ fn a_file_is_read_with_its_defaults() {
 }
 
 #[test]
-fn what_is_written_out_is_read_back() {
-    let config = parse(GOOD).unwrap();
+fn configuration_round_trips_through_toml() {
+    let config = parse(VALID_CONFIG).unwrap();
     let text = toml::to_string(&config).unwrap();
     assert_eq!(parse(&text).unwrap(), config);
 }
@@ -58,7 +58,7 @@ fn what_is_written_out_is_read_back() {
 fn the_environment_overrides_the_file_and_flags_override_both() {
     let environment =
         [("REMUDA_AGENT__MAX_PARALLEL_CLEANS", "7"), ("REMUDA_AGENT__ENDPOINTS", "a:1, http://b:2"), ("HOME", "/")];
-    let config = load(GOOD, &environment, &[("max_parallel_cleans", "9")]).unwrap();
+    let config = load(VALID_CONFIG, &environment, &[("max_parallel_cleans", "9")]).unwrap();
     assert_eq!(config.max_parallel_cleans, 9);
     assert_eq!(config.endpoints, ["http://a:1", "http://b:2"]);
 }
@@ -67,19 +67,19 @@ fn the_environment_overrides_the_file_and_flags_override_both() {
 fn containment_is_weaker_only_on_request() {
     use crate::host::capability::Switches;
     let cases = [("own-uid", &["namespaces"][..]), ("namespaces", &["own-uid"]), ("off", &["namespaces", "own-uid"])];
-    for (word, without) in cases {
-        let config = load(GOOD, &[("REMUDA_AGENT__CONTAINMENT", word)], &[]).unwrap();
-        assert_eq!(config.containment.without(), without, "{word}");
-        assert!(Switches::without(without.iter().copied()).is_ok(), "{word}: capabilities are called so");
+    for (mode, without) in cases {
+        let config = load(VALID_CONFIG, &[("REMUDA_AGENT__CONTAINMENT", mode)], &[]).unwrap();
+        assert_eq!(config.containment.without(), without, "{mode}");
+        assert!(Switches::without(without.iter().copied()).is_ok(), "{mode}: capabilities are called so");
     }
-    assert!(load(GOOD, &[], &[("containment", "none")]).is_err());
-    assert!(load(GOOD, &[], &[("uids_from", "1000")]).is_err(), "overlaps the IDs of regular users");
-    assert!(load(GOOD, &[], &[("uids_from", "2147418113")]).is_err(), "past the end");
-    assert_eq!(load(GOOD, &[], &[("uids_from", "2147418112")]).unwrap().uids_from, Some(2_147_418_112));
+    assert!(load(VALID_CONFIG, &[], &[("containment", "none")]).is_err());
+    assert!(load(VALID_CONFIG, &[], &[("uids_from", "1000")]).is_err(), "overlaps the IDs of regular users");
+    assert!(load(VALID_CONFIG, &[], &[("uids_from", "2147418113")]).is_err(), "past the end");
+    assert_eq!(load(VALID_CONFIG, &[], &[("uids_from", "2147418112")]).unwrap().uids_from, Some(2_147_418_112));
 }
 
 #[test]
-fn values_that_are_wrong_by_themselves_are_told_with_file_line_and_key() {
+fn invalid_values_are_reported_with_file_line_and_key() {
     let text = "endpoints = [\"ftp://x\"]\nstate_dir = \"\"\n[[workers]]\npool = \"CI\"\nname = \"w\"\n";
     let violations = violations(parse(text));
     let expected = [
@@ -94,16 +94,16 @@ fn values_that_are_wrong_by_themselves_are_told_with_file_line_and_key() {
 }
 
 #[test]
-fn rules_over_several_keys_hold() {
-    let twice = GOOD.replace("w-2", "w-1");
-    let odd = format!("{GOOD}env = {{ \"A=B\" = \"c\" }}\n");
-    let with_env = format!("env = {{ TMPDIR = \"/x\" }}\n{GOOD}");
+fn enforces_rules_that_span_several_keys() {
+    let twice = VALID_CONFIG.replace("w-2", "w-1");
+    let odd = format!("{VALID_CONFIG}env = {{ \"A=B\" = \"c\" }}\n");
+    let with_env = format!("env = {{ TMPDIR = \"/x\" }}\n{VALID_CONFIG}");
     let cases = [
         (twice.as_str(), None, "agent.toml:13: workers[1].name: must be unique, but `w-1` is listed twice"),
         ("endpoints = [\"a:1\"]\nstate_dir = \"s\"\n", None, "agent.toml: workers: must list 1 to"),
-        (GOOD, Some(("listen", "0.0.0.0:1")), "flag: listen: 0.0.0.0:1 is not a loopback address"),
-        (GOOD, Some(("listen", "0.0.0.0:1")), "agent.toml: advertise: must be set when"),
-        (GOOD, Some(("admin", "10.0.0.1:1")), "flag: admin: 10.0.0.1:1 is not"),
+        (VALID_CONFIG, Some(("listen", "0.0.0.0:1")), "flag: listen: 0.0.0.0:1 is not a loopback address"),
+        (VALID_CONFIG, Some(("listen", "0.0.0.0:1")), "agent.toml: advertise: must be set when"),
+        (VALID_CONFIG, Some(("admin", "10.0.0.1:1")), "flag: admin: 10.0.0.1:1 is not"),
         (with_env.as_str(), None, "agent.toml:1: env: cannot set TMPDIR: it is reserved for the agent"),
         (odd.as_str(), None, "agent.toml:14: workers[1].env: must hold pairs of the form"),
     ];
@@ -111,12 +111,12 @@ fn rules_over_several_keys_hold() {
         let violations = violations(load(text, &[], flag.as_slice()));
         assert!(violations.iter().any(|line| line.starts_with(expected)), "{expected} in {violations:#?}");
     }
-    assert!(load(GOOD, &[], &[("admin", "10.0.0.1:1"), ("insecure", "true")]).is_ok());
+    assert!(load(VALID_CONFIG, &[], &[("admin", "10.0.0.1:1"), ("insecure", "true")]).is_ok());
 }
 
 #[test]
-fn jobs_may_be_told_where_the_cluster_is_and_not_whose_they_are() {
-    let with = |name: &str| parse(&format!("env = {{ {name} = \"x\" }}\n{GOOD}"));
+fn env_allows_cli_variables_and_rejects_reserved_ones() {
+    let with = |name: &str| parse(&format!("env = {{ {name} = \"x\" }}\n{VALID_CONFIG}"));
     for name in ["REMUDA_ENDPOINTS", "REMUDA_CACERT", "PATH"] {
         assert_eq!(with(name).unwrap().env[name], "x");
     }
@@ -126,9 +126,9 @@ fn jobs_may_be_told_where_the_cluster_is_and_not_whose_they_are() {
 }
 
 #[test]
-fn ports_off_loopback_take_tls_unless_plain_text_is_meant() {
+fn non_loopback_ports_require_tls_unless_insecure() {
     let ports = |flags: &[(&str, &str)]| {
-        let config = load(GOOD, &[], flags).unwrap();
+        let config = load(VALID_CONFIG, &[], flags).unwrap();
         (config.execution_requires_tls(), config.execution_address(config.listen))
     };
     let (near, far) = (("listen", "127.0.0.1:7500"), ("listen", "10.0.0.1:7500"));
@@ -140,7 +140,7 @@ fn ports_off_loopback_take_tls_unless_plain_text_is_meant() {
 }
 
 #[test]
-fn every_key_refuses_a_value_of_another_form_and_names_its_line() {
+fn every_key_rejects_a_wrong_type_and_reports_its_line() {
     for key in SCHEMA.keys {
         let bad = match key.form {
             Form::Flag | Form::Number { .. } | Form::List { .. } | Form::Table | Form::Tables => "\"text\"",
@@ -153,7 +153,7 @@ fn every_key_refuses_a_value_of_another_form_and_names_its_line() {
         let violations = violations(parse(&text));
         let field = key.path.replace("workers.", "workers[0].");
         let expected = format!("agent.toml:{line}: {field}: ");
-        assert!(violations.iter().any(|said| said.starts_with(&expected)), "{expected} in {violations:#?}");
+        assert!(violations.iter().any(|violation| violation.starts_with(&expected)), "{expected} in {violations:#?}");
     }
 }
 

@@ -20,16 +20,16 @@ mod cancelled_calls;
 const W1: &str = "pools/ci/workers/w-1";
 
 /// Starts a job that sleeps for a minute and handles signals normally. Returns its PID.
-async fn job(rig: &Rig, agent: &HostAgent) -> u32 {
+async fn start_sleeping_job(rig: &Rig, agent: &HostAgent) -> u32 {
     let epoch = rig.registry.lease(W1, b"s");
-    let word = format!("whole-{}-{epoch}-{}", std::process::id(), rig.home.path().display());
+    let tag = format!("whole-{}-{epoch}-{}", std::process::id(), rig.home.path().display());
     let command = ["sh", "-c", "exec sleep 60"].map(str::to_owned).to_vec();
     let lease = LeaseProof { worker: W1.into(), epoch, secret: b"s".into(), granted_revision: 0 };
-    let env = std::collections::HashMap::from([("STORY".to_owned(), word.clone())]);
+    let env = std::collections::HashMap::from([("STORY".to_owned(), tag.clone())]);
     let request = ExecuteRequest { lease: Some(lease), command, env, ..Default::default() };
     agent.executions().await.execute(request).await.unwrap();
     // Find the process by its environment, because inside a PID namespace it does not know its PID on the host.
-    let entry = format!("STORY={word}");
+    let entry = format!("STORY={tag}");
     let find = || {
         let all = crate::os::process::all().unwrap().processes.into_iter();
         let mut sleepers = all.filter(|process| process.name == b"sleep").map(|process| process.id.pid);
@@ -39,13 +39,13 @@ async fn job(rig: &Rig, agent: &HostAgent) -> u32 {
     find().and_then(|pid| u32::try_from(pid).ok()).unwrap()
 }
 
-fn lives(pid: u32) -> bool {
+fn is_alive(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit(") ").next().is_some_and(|rest| !rest.is_empty() && !rest.starts_with('Z'))
 }
 
 #[tokio::test]
-async fn a_second_agent_on_the_same_folder_is_refused() {
+async fn second_agent_on_the_same_state_directory_is_refused() {
     let rig = Rig::new(1).await;
     let config = rig.config(&["w-1"]);
     let first = rig.start_host_agent(&config).await;
@@ -59,16 +59,16 @@ async fn a_second_agent_on_the_same_folder_is_refused() {
 async fn a_stop_leaves_jobs_running_and_drain_ends_them() {
     let rig = Rig::new(1).await;
     let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;
-    let pid = job(&rig, &agent).await;
+    let pid = start_sleeping_job(&rig, &agent).await;
     agent.stop().await;
-    assert!(lives(pid), "an agent that is replaced leaves the job alone");
+    assert!(is_alive(pid), "an agent that is replaced leaves the job alone");
     let drained = rig.start_host_agent(&AgentConfig { drain: true, ..rig.config(&["w-1"]) }).await;
     drained.stop().await;
-    assert!(!lives(pid), "also a job that an earlier process started");
+    assert!(!is_alive(pid), "also a job that an earlier process started");
 }
 
 #[tokio::test]
-async fn jobs_are_ended_once_none_is_being_started() {
+async fn ending_jobs_waits_for_starts_in_progress() {
     let rig = Rig::new(1).await;
     let mut agent = Agent::start(&rig.config(&["w-1"]), launcher()).await.unwrap();
     let worker = agent.workers.handle(W1).unwrap().clone();
@@ -86,17 +86,17 @@ async fn jobs_are_ended_once_none_is_being_started() {
 async fn an_orphaned_agent_ends_its_jobs_and_stops() {
     let rig = Rig::new(1).await;
     let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;
-    let pid = job(&rig, &agent).await;
+    let pid = start_sleeping_job(&rig, &agent).await;
     let mut client = agent.executions().await;
     agent.orphaned.cancel();
     agent.ended().await;
-    assert!(!lives(pid));
+    assert!(!is_alive(pid));
     let gone = client.get_execution(GetExecutionRequest::default()).await;
     assert!(gone.is_err(), "nothing is served any more");
 }
 
 #[tokio::test]
-async fn a_host_that_leaves_says_so_before_its_next_heartbeat_is_due() {
+async fn leaving_agent_acknowledges_retirement_with_an_early_heartbeat() {
     let rig = Rig::new(1).await;
     rig.registry.change(|memory| memory.heartbeats_are_rare = true);
     let agent = rig.start_host_agent(&AgentConfig { on_stop: OnStop::Finish, ..rig.config(&["w-1"]) }).await;
@@ -106,7 +106,7 @@ async fn a_host_that_leaves_says_so_before_its_next_heartbeat_is_due() {
 }
 
 #[tokio::test]
-async fn an_idle_connection_does_not_hold_up_the_end() {
+async fn idle_connection_does_not_delay_shutdown() {
     let rig = Rig::new(1).await;
     let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;
     let address = agent.endpoint.strip_prefix("http://").unwrap().to_owned();
@@ -116,7 +116,7 @@ async fn an_idle_connection_does_not_hold_up_the_end() {
 
 /// When a client cancels many calls at once, its other calls on the same connection must keep working.
 #[tokio::test]
-async fn cancelled_calls_end_no_others() {
+async fn cancelled_calls_do_not_close_the_connection() {
     let rig = Rig::new(1).await;
     let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;
     let port = agent.endpoint.strip_prefix("http://").unwrap();
@@ -192,16 +192,16 @@ async fn get(address: std::net::SocketAddr, path: &str) -> String {
 #[test]
 fn a_worker_stays_in_its_pool_until_it_is_retired_there() {
     let home = tempfile::tempdir().unwrap();
-    let folder = StateFolder::open(home.path()).unwrap();
+    let state_dir = StateFolder::open(home.path()).unwrap();
     let worker = |pool: &str| WorkerConfig { pool: pool.into(), name: "w-1".into(), ..WorkerConfig::default() };
-    let first = record(&folder, &worker("ci")).unwrap();
+    let first = load_worker_record(&state_dir, &worker("ci")).unwrap();
     assert_eq!((first.pool.as_str(), &first.facts), ("ci", &Facts::default()));
-    folder.save_worker("w-1", &WorkerRecord::new("ci", Facts { seen: 9, ..Facts::default() })).unwrap();
-    let moved = record(&folder, &worker("build")).unwrap();
+    state_dir.save_worker("w-1", &WorkerRecord::new("ci", Facts { seen: 9, ..Facts::default() })).unwrap();
+    let moved = load_worker_record(&state_dir, &worker("build")).unwrap();
     assert_eq!((moved.pool.as_str(), moved.facts.seen), ("ci", 9));
     let retired = Facts { seen: 9, retired: Some("OPERATOR".into()), ..Facts::default() };
-    folder.save_worker("w-1", &WorkerRecord::new("ci", retired)).unwrap();
-    assert!(record(&folder, &worker("ci")).unwrap().facts.retired.is_some(), "there it may not come back");
-    let moved = record(&folder, &worker("build")).unwrap();
+    state_dir.save_worker("w-1", &WorkerRecord::new("ci", retired)).unwrap();
+    assert!(load_worker_record(&state_dir, &worker("ci")).unwrap().facts.retired.is_some(), "there it may not come back");
+    let moved = load_worker_record(&state_dir, &worker("build")).unwrap();
     assert_eq!((moved.pool.as_str(), &moved.facts), ("build", &Facts::default()));
 }

@@ -32,16 +32,16 @@ async fn run(bench: &Bench, probe: &Probe) -> ProbeResult {
 }
 
 /// Starts a server that sends `response` on every connection, or never responds if it is `None`. Returns its port.
-async fn server(words: Option<&'static str>) -> u32 {
+async fn server(response: Option<&'static str>) -> u32 {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     tokio::spawn(async move {
         let mut open = Vec::new();
         while let Ok((mut stream, _)) = listener.accept().await {
-            if let Some(words) = words {
+            if let Some(response) = response {
                 let mut request = [0; 1024];
                 let _ = stream.read(&mut request).await;
-                let _ = stream.write_all(words.as_bytes()).await;
+                let _ = stream.write_all(response.as_bytes()).await;
             } else {
                 open.push(stream);
             }
@@ -75,16 +75,16 @@ async fn http_probe_checks_the_status_code() {
         (Some("SSH-2.0-x\r\n"), false, "not an HTTP answer"),
         (None, false, "http probe hung"),
     ];
-    for (words, passed, detail) in cases {
-        let result = probe(&bench, http(server(words).await, "/health")).await;
-        assert!(result.passed == passed && result.detail.contains(detail), "{words:?}: {result:?}");
+    for (response, passed, detail) in cases {
+        let result = probe(&bench, http(server(response).await, "/health")).await;
+        assert!(result.passed == passed && result.detail.contains(detail), "{response:?}: {result:?}");
     }
     let result = probe(&bench, http(server(None).await, "/ HTTP/1.1\r\nX: y")).await;
     assert!(result.detail.contains("is not a path"), "{result:?}");
 }
 
 /// Starts a server that picks its response by request path and then closes the connection. Returns its port.
-async fn paths(answers: &'static [(&'static str, &'static str)]) -> u32 {
+async fn server_by_path(responses: &'static [(&'static str, &'static str)]) -> u32 {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     tokio::spawn(async move {
@@ -92,19 +92,19 @@ async fn paths(answers: &'static [(&'static str, &'static str)]) -> u32 {
             let mut request = [0; 1024];
             let read = stream.read(&mut request).await.unwrap_or(0);
             let request = String::from_utf8_lossy(&request[..read]).into_owned();
-            let asked = request.split(' ').nth(1).unwrap_or_default();
-            let answer =
-                answers.iter().find(|(path, _)| *path == asked).map_or("HTTP/1.1 404 None", |(_, answer)| answer);
-            let _ = stream.write_all(format!("{answer}\r\n\r\n").as_bytes()).await;
+            let requested_path = request.split(' ').nth(1).unwrap_or_default();
+            let response =
+                responses.iter().find(|(path, _)| *path == requested_path).map_or("HTTP/1.1 404 None", |(_, response)| response);
+            let _ = stream.write_all(format!("{response}\r\n\r\n").as_bytes()).await;
         }
     });
     port.into()
 }
 
 #[tokio::test]
-async fn the_end_of_a_redirect_counts() {
+async fn http_probe_uses_the_final_response_after_redirects() {
     let bench = Bench::without(&["cgroup"]);
-    let port = paths(&[
+    let port = server_by_path(&[
         ("/up", "HTTP/1.1 302 Found\r\nLocation: /fine"),
         ("/fine", "HTTP/1.1 200 OK"),
         ("/healthz", "HTTP/1.1 307 Moved\r\nContent-Length: 0\r\nlocation: error"),
@@ -167,7 +167,7 @@ async fn exec_probe_checks_the_exit_status_and_kills_hung_commands() {
 }
 
 #[tokio::test]
-async fn thresholds_count_in_a_row() {
+async fn thresholds_count_consecutive_results() {
     let bench = Bench::without(&["cgroup"]);
     let tries = bench.outside.join("tries");
     // The script fails, succeeds, fails, and then always succeeds.
@@ -191,7 +191,7 @@ async fn thresholds_count_in_a_row() {
 }
 
 #[tokio::test]
-async fn a_command_ignores_no_signal_that_its_agent_ignores() {
+async fn exec_probe_does_not_inherit_ignored_signals() {
     let bench = Bench::deaf(&[]);
     let script = "grep -e SigIgn -e SigBlk /proc/self/status; exit 1";
     let result = probe(&bench, sh(script.to_owned(), false)).await;
@@ -200,7 +200,7 @@ async fn a_command_ignores_no_signal_that_its_agent_ignores() {
 }
 
 #[tokio::test]
-async fn a_plugin_that_does_not_know_is_told_apart_from_one_that_found_something() {
+async fn plugin_unknown_is_distinguished_from_failure() {
     for bench in Bench::with_and_without_groups() {
         for (script, outcome, word) in [
             ("echo fine", Outcome::Passed, ""),
@@ -231,7 +231,7 @@ fn plan(check: Duration, probes: Vec<(&str, String)>) -> CleaningPlan {
 }
 
 #[tokio::test]
-async fn the_check_as_a_whole_ends_in_time_and_names_what_was_running() {
+async fn check_timeout_kills_and_names_the_running_probe() {
     for bench in Bench::with_and_without_groups() {
         let pid = bench.outside.join("pid");
         let hangs = format!("trap '' TERM; (trap '' TERM; setsid sleep 1000) & echo $! > {}; wait", pid.display());
@@ -255,7 +255,7 @@ async fn the_check_as_a_whole_ends_in_time_and_names_what_was_running() {
 }
 
 #[tokio::test]
-async fn a_check_is_broken_off_with_its_run() {
+async fn check_is_cancelled_with_its_run() {
     let bench = Bench::without(&["cgroup"]);
     let plan = plan(NEVER, vec![("hangs", "sleep 1000".to_owned())]);
     let target = Target { roots: bench.roots.clone(), run: 3, job: String::new() };

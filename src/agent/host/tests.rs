@@ -3,19 +3,19 @@
 use super::*;
 
 #[test]
-fn workers_have_names_of_their_own() {
+fn worker_directory_names_are_escaped_and_distinct() {
     assert_eq!(directory_name("pools/ci/workers/w-1"), "ci.w-1");
     assert_eq!(directory_name("../../etc"), "%2e.%2f..%2fetc");
     assert_ne!(directory_name("pools/a/workers/b/c"), directory_name("pools/a/workers/b%2fc"));
 }
 
 #[test]
-fn the_instance_survives_and_differs() {
+fn instance_id_survives_restarts_and_differs_between_agents() {
     let (one, two) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let open = |folder: &Path| Host::open(folder, &Switches::default(), Launcher::own()).unwrap();
+    let open = |directory: &Path| Host::open(directory, &Switches::default(), Launcher::own()).unwrap();
     let worker = "pools/ci/workers/w-1";
-    let marks = [one.path(), one.path(), two.path()].map(|folder| {
-        let host = open(folder);
+    let marks = [one.path(), one.path(), two.path()].map(|directory| {
+        let host = open(directory);
         let roots = host.roots(worker).unwrap();
         assert!(roots.epochs().unwrap().is_empty());
         assert_eq!(roots.further("/cache/{worker}/x"), Path::new("/cache/w-1/x"));

@@ -97,7 +97,7 @@ async fn reports_a_socket_held_by_another_user() {
 
 /// Returns a plan whose last step guards `path` and ignores other changes on the host.
 fn plan_guarding(path: &str) -> CleaningPlan {
-    let mut plan = plan(&ALL);
+    let mut plan = plan(&BASIC_STEPS);
     let subjects = ["ipc", "queues", "memory", "temporary", "timers", "users"].map(str::to_owned);
     let rules = BaselineRules { guarded: vec![path.to_owned()], allowed: subjects.to_vec(), ..Default::default() };
     let name = "baseline".to_owned();
@@ -151,7 +151,7 @@ const TEST_TAGS: [&str; 3] = ["left", "used", "shared"];
 /// tag.
 fn default_plan(tag: &str) -> CleaningPlan {
     let more = [("ipc", Kind::Ipc), ("sockets", Kind::Sockets), ("baseline", Kind::Baseline)];
-    let mut plan = plan(&[&ALL[..], &more].concat());
+    let mut plan = plan(&[&BASIC_STEPS[..], &more].concat());
     let others = ["ipc", "queues", "timers", "users", "temporary", "memory /dev/shm/.tmp"].map(str::to_owned);
     let theirs = TEST_TAGS.iter().filter(|other| **other != tag).map(|other| format!("memory /dev/shm/remuda-{other}-"));
     let rules = BaselineRules { allowed: others.into_iter().chain(theirs).collect(), ..Default::default() };

@@ -21,14 +21,14 @@ fn benches() -> [Bench; 2] {
 }
 
 /// Creates the working directory of lease 7 without running a job.
-fn prepared(bench: &Bench) -> PathBuf {
+fn create_work_dir(bench: &Bench) -> PathBuf {
     let work = bench.roots.lease(7).work();
     fs::create_dir_all(&work).unwrap();
     work
 }
 
 async fn assert_removed(bench: &Bench) -> CleaningReceipt {
-    let receipt = clean(bench, 8, &plan(&ALL)).await;
+    let receipt = clean(bench, 8, &plan(&BASIC_STEPS)).await;
     assert_clean(bench, &receipt);
     receipt
 }
@@ -44,7 +44,7 @@ fn guarded(bench: &Bench) -> PathBuf {
 #[track_caller]
 fn assert_untouched(guarded: &Path) {
     assert_eq!(fs::read_to_string(guarded.join("inner/file")).unwrap(), "precious");
-    let entries = |folder: &Path| fs::read_dir(folder).unwrap().count();
+    let entries = |directory: &Path| fs::read_dir(directory).unwrap().count();
     assert_eq!((entries(guarded), entries(&guarded.join("inner"))), (1, 1), "nothing was put there");
 }
 
@@ -53,36 +53,36 @@ fn open(path: &Path) -> OwnedFd {
 }
 
 #[tokio::test]
-async fn ten_thousand_levels() {
+async fn deletes_a_tree_ten_thousand_levels_deep() {
     // Disable dedicated users, which would let the deletion be deferred.
     for without in [["cgroup", "own-uid"].as_slice(), &["cgroup", "own-uid", "openat2"]] {
         let bench = Bench::in_memory_without(without);
-        let mut folder = open(&prepared(&bench));
+        let mut directory = open(&create_work_dir(&bench));
         for _ in 0..10_000 {
-            rustix::fs::mkdirat(&folder, "d", Mode::RWXU).unwrap();
-            folder = rustix::fs::openat(&folder, "d", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty()).unwrap();
+            rustix::fs::mkdirat(&directory, "d", Mode::RWXU).unwrap();
+            directory = rustix::fs::openat(&directory, "d", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty()).unwrap();
         }
-        drop(folder);
+        drop(directory);
         let receipt = assert_removed(&bench).await;
         assert!(step(&receipt, "files").removed > 10_000);
     }
 }
 
 #[tokio::test]
-async fn a_hundred_thousand_entries_in_one_folder() {
+async fn deletes_a_directory_with_100_000_entries() {
     let bench = Bench::in_memory_without(&["cgroup", "own-uid"]);
-    let folder = open(&prepared(&bench));
+    let directory = open(&create_work_dir(&bench));
     for number in 0..100_000 {
-        rustix::fs::symlinkat("x", &folder, format!("{number}")).unwrap();
+        rustix::fs::symlinkat("x", &directory, format!("{number}")).unwrap();
     }
     let receipt = assert_removed(&bench).await;
     assert!(step(&receipt, "files").removed >= 100_000);
 }
 
 #[tokio::test]
-async fn names_and_kinds_of_all_sorts() {
+async fn deletes_unusual_names_and_file_types() {
     for bench in benches() {
-        let work = prepared(&bench);
+        let work = create_work_dir(&bench);
         fs::write(work.join(OsStr::from_bytes(b"\xff\xfe\n not text")), "x").unwrap();
         fs::create_dir_all(work.join(OsStr::from_bytes(b"\x80/\x81/\x82"))).unwrap();
         fs::write(work.join("-rf"), "x").unwrap();
@@ -98,7 +98,7 @@ async fn names_and_kinds_of_all_sorts() {
 #[tokio::test]
 async fn symlinks_are_removed_and_not_followed() {
     for bench in benches() {
-        let (work, guarded) = (prepared(&bench), guarded(&bench));
+        let (work, guarded) = (create_work_dir(&bench), guarded(&bench));
         symlink(&guarded, work.join("link")).unwrap();
         symlink("..", work.join("up")).unwrap();
         symlink("/proc/self/cwd", work.join("magic")).unwrap();
@@ -115,18 +115,18 @@ async fn symlinks_are_removed_and_not_followed() {
 }
 
 #[tokio::test]
-async fn symlinks_swapped_in_while_it_walks_lead_nowhere() {
+async fn does_not_follow_symlinks_swapped_in_during_the_walk() {
     for bench in benches() {
-        let (work, guarded) = (prepared(&bench), guarded(&bench));
+        let (work, guarded) = (create_work_dir(&bench), guarded(&bench));
         // Keep the working directory open, so that the thread can still reach it after it has been moved aside.
-        let folder = Arc::new(open(&work));
+        let directory = Arc::new(open(&work));
         let done = Arc::new(AtomicBool::new(false));
         let swapper = std::thread::spawn({
-            let (folder, done, guarded) = (folder.clone(), done.clone(), guarded.clone());
+            let (directory, done, guarded) = (directory.clone(), done.clone(), guarded.clone());
             move || {
                 let mut swaps = 0_u64;
                 while !done.load(Ordering::Relaxed) {
-                    let at = folder.as_fd();
+                    let at = directory.as_fd();
                     let _ = rustix::fs::mkdirat(at, "inner", Mode::RWXU);
                     let _ = rustix::fs::symlinkat(&guarded, at, "spare");
                     let exchange = rustix::fs::RenameFlags::EXCHANGE;
@@ -151,9 +151,9 @@ async fn symlinks_swapped_in_while_it_walks_lead_nowhere() {
 }
 
 #[tokio::test]
-async fn closed_folders_are_opened() {
+async fn deletes_directories_without_permissions() {
     for bench in benches() {
-        let work = prepared(&bench);
+        let work = create_work_dir(&bench);
         for name in ["a", "a/b", "a/b/c"] {
             fs::create_dir(work.join(name)).unwrap();
             fs::write(work.join(name).join("file"), "x").unwrap();
@@ -167,9 +167,9 @@ async fn closed_folders_are_opened() {
 }
 
 #[tokio::test]
-async fn flags_against_removal_are_cleared() {
+async fn clears_immutable_and_append_only_flags() {
     for bench in benches() {
-        let work = prepared(&bench);
+        let work = create_work_dir(&bench);
         fs::create_dir(work.join("d")).unwrap();
         fs::write(work.join("d/file"), "x").unwrap();
         fs::write(work.join("log"), "x").unwrap();
@@ -183,16 +183,16 @@ async fn flags_against_removal_are_cleared() {
         set("d", IFlags::APPEND).unwrap();
         set("log", IFlags::APPEND).unwrap();
         set("", IFlags::IMMUTABLE).unwrap();
-        let receipt = clean_at_once(&bench, 8, &plan(&ALL)).await;
+        let receipt = clean_without_deferring(&bench, 8, &plan(&BASIC_STEPS)).await;
         assert_clean(&bench, &receipt);
         assert!(step(&receipt, "files").evidence.contains("flags-cleared="), "{receipt:#?}");
     }
 }
 
 #[tokio::test]
-async fn mounts_are_taken_away_and_never_walked_into() {
+async fn mounts_are_unmounted_and_never_entered() {
     for bench in benches() {
-        let (work, guarded) = (prepared(&bench), guarded(&bench));
+        let (work, guarded) = (create_work_dir(&bench), guarded(&bench));
         let point = work.join("a mount");
         fs::create_dir(&point).unwrap();
         if rustix::mount::mount_bind(&guarded, &point).is_err() {
@@ -203,7 +203,7 @@ async fn mounts_are_taken_away_and_never_walked_into() {
         assert_eq!(files.outcome(), Outcome::Failed);
         assert!(files.left > 0 && files.evidence.contains("mount="), "{files:?}");
         assert_untouched(&guarded);
-        let receipt = clean(&bench, 9, &plan(&ALL)).await;
+        let receipt = clean(&bench, 9, &plan(&BASIC_STEPS)).await;
         assert_clean(&bench, &receipt);
         assert_eq!(step(&receipt, "mounts").removed, 1, "{receipt:#?}");
         assert_untouched(&guarded);
@@ -211,23 +211,23 @@ async fn mounts_are_taken_away_and_never_walked_into() {
 }
 
 #[tokio::test]
-async fn a_mount_over_the_folder_itself_and_a_busy_one() {
+async fn unmounts_a_busy_mount_and_one_over_the_lease_directory() {
     let bench = Bench::without(&["cgroup"]);
-    let (work, guarded) = (prepared(&bench), guarded(&bench));
-    let folder = bench.roots.lease(7).folder();
+    let (work, guarded) = (create_work_dir(&bench), guarded(&bench));
+    let directory = bench.roots.lease(7).folder();
     fs::create_dir(work.join("busy")).unwrap();
     if rustix::mount::mount_bind(&guarded, work.join("busy")).is_err() {
         return skip("no right to mount");
     }
     let _busy = open(&work.join("busy/inner/file"));
-    rustix::mount::mount_bind(&guarded, &folder).unwrap();
+    rustix::mount::mount_bind(&guarded, &directory).unwrap();
     let receipt = assert_removed(&bench).await;
     assert_eq!(step(&receipt, "mounts").removed, 2, "{receipt:#?}");
     assert_untouched(&guarded);
 }
 
 #[tokio::test]
-async fn an_operators_mount_stays_and_a_jobs_does_not() {
+async fn keeps_operator_mounts_and_removes_job_mounts() {
     let bench = Bench::without(&["cgroup"]);
     let (cache, guarded) = (bench.outside.join("cache"), guarded(&bench));
     let [operators, jobs] = ["operators", "jobs"].map(|name| cache.join(name));
@@ -240,7 +240,7 @@ async fn an_operators_mount_stays_and_a_jobs_does_not() {
     plan.folders = vec![cache.display().to_string()];
     let first = clean(&bench, 1, &plan).await.steps.remove(0);
     assert_eq!((first.outcome(), first.removed), (Outcome::Done, 0), "{first:?}");
-    job_mounts(&bench, 2, &plan, &guarded, &jobs).await;
+    run_job_and_mount(&bench, 2, &plan, &guarded, &jobs).await;
     // Also stack a mount on top of the operator's.
     rustix::mount::mount_bind(&bench.outside, &operators).unwrap();
     let second = clean(&bench, 3, &plan).await.steps.remove(0);
@@ -253,17 +253,17 @@ async fn an_operators_mount_stays_and_a_jobs_does_not() {
 
 /// Runs a job with the plan's extra directories, then mounts `source` on `point` as if the job had done it. The test
 /// and the job share a mount namespace, so the effect is the same.
-async fn job_mounts(bench: &Bench, epoch: u64, plan: &CleaningPlan, what: &Path, point: &Path) {
+async fn run_job_and_mount(bench: &Bench, epoch: u64, plan: &CleaningPlan, source: &Path, point: &Path) {
     let lease = bench.roots.lease(epoch);
     let command = vec!["true".to_owned()];
     let spec = supervisor::JobSpec { command, folders: plan.folders.clone(), ..supervisor::JobSpec::default() };
     crate::worker::start_job(&lease, &spec).await.unwrap();
     crate::host::trial::ended(&lease).await;
-    rustix::mount::mount_bind(what, point).unwrap();
+    rustix::mount::mount_bind(source, point).unwrap();
 }
 
 #[tokio::test]
-async fn the_whole_plan_leaves_an_operators_mount_in_a_further_folder_every_time() {
+async fn every_run_keeps_operator_mounts_in_extra_directories() {
     for bench in benches() {
         let (cache, guarded) = (bench.outside.join("cache"), guarded(&bench));
         let operators = cache.join("deep/er/operators");
@@ -272,7 +272,7 @@ async fn the_whole_plan_leaves_an_operators_mount_in_a_further_folder_every_time
         if rustix::mount::mount_bind(&guarded, &operators).is_err() {
             return skip("no right to mount");
         }
-        let mut plan = plan(&ALL);
+        let mut plan = plan(&BASIC_STEPS);
         plan.folders = vec![cache.display().to_string()];
         for run in [1, 3] {
             let receipt = clean(&bench, run, &plan).await;
@@ -286,7 +286,7 @@ async fn the_whole_plan_leaves_an_operators_mount_in_a_further_folder_every_time
         let late = cache.join("deep/late");
         fs::create_dir(&late).unwrap();
         rustix::mount::mount_bind(&guarded, &late).unwrap();
-        job_mounts(&bench, 4, &plan, &guarded, &cache.join("jobs")).await;
+        run_job_and_mount(&bench, 4, &plan, &guarded, &cache.join("jobs")).await;
         let receipt = clean(&bench, 5, &plan).await;
         assert_clean(&bench, &receipt);
         assert_eq!(step(&receipt, "mounts").removed, 1, "{receipt:#?}");
@@ -299,18 +299,18 @@ async fn the_whole_plan_leaves_an_operators_mount_in_a_further_folder_every_time
 }
 
 #[tokio::test]
-async fn a_mount_at_a_further_folder_itself_is_the_jobs_and_is_not_emptied_through() {
+async fn does_not_empty_a_job_mount_over_an_extra_directory() {
     let bench = Bench::without(&["cgroup"]);
     let (cache, guarded) = (bench.outside.join("cache"), guarded(&bench));
     fs::create_dir(&cache).unwrap();
     fs::write(cache.join("below"), "of the job").unwrap();
-    let mut plan = plan(&ALL);
+    let mut plan = plan(&BASIC_STEPS);
     plan.folders = vec![cache.display().to_string()];
     if rustix::mount::mount_bind(&guarded, bench.outside.join("cache")).is_err() {
         return skip("no right to mount");
     }
     rustix::mount::unmount(&cache, rustix::mount::UnmountFlags::empty()).unwrap();
-    job_mounts(&bench, 7, &plan, &guarded, &cache).await;
+    run_job_and_mount(&bench, 7, &plan, &guarded, &cache).await;
     let mut without = plan.clone();
     without.steps.retain(|step| step.kind() != Kind::Mounts);
     let temp = clean(&bench, 8, &without).await.steps.pop().unwrap();
@@ -324,24 +324,24 @@ async fn a_mount_at_a_further_folder_itself_is_the_jobs_and_is_not_emptied_throu
 }
 
 #[tokio::test]
-async fn a_mount_over_the_workers_own_folder_hides_nothing() {
-    for what in ["", "leases", "kept", ".."] {
+async fn mount_over_the_worker_directory_does_not_hide_leftovers() {
+    for target in ["", "leases", "kept", ".."] {
         let bench = Bench::plain(&["cgroup"]);
         let guarded = guarded(&bench);
         let lease = bench.start(7, "setsid sleep 1000 & echo $! > pid; sleep 1000").await;
         let daemon = crate::host::trial::sleeper_in(&lease.work().join("pid")).await;
-        let point = fs::canonicalize(bench.roots.folder().join(what)).unwrap();
+        let point = fs::canonicalize(bench.roots.folder().join(target)).unwrap();
         if rustix::mount::mount_bind(&guarded, &point).is_err() {
             return skip("no right to mount");
         }
         bench.roots.host().roots(bench.roots.worker()).unwrap();
         assert_untouched(&guarded);
-        let mut stop = plan(&ALL);
+        let mut stop = plan(&BASIC_STEPS);
         stop.steps.truncate(1);
         let stopped = clean(&bench, 8, &stop).await.steps.remove(0);
-        assert!(stopped.outcome() == Outcome::Done && stopped.evidence.contains("uncovered=1"), "{what}: {stopped:?}");
-        assert!(!crate::host::trial::lives(daemon), "{what}: a stop that saw only the cover would have missed it");
-        let receipt = clean(&bench, 9, &plan(&ALL)).await;
+        assert!(stopped.outcome() == Outcome::Done && stopped.evidence.contains("uncovered=1"), "{target}: {stopped:?}");
+        assert!(!crate::host::trial::lives(daemon), "{target}: a stop that saw only the cover would have missed it");
+        let receipt = clean(&bench, 9, &plan(&BASIC_STEPS)).await;
         assert_clean(&bench, &receipt);
         assert!(!lease.folder().exists());
         assert_untouched(&guarded);
@@ -349,7 +349,7 @@ async fn a_mount_over_the_workers_own_folder_hides_nothing() {
 }
 
 #[tokio::test]
-async fn an_operators_mount_at_the_workers_folder_stays() {
+async fn keeps_an_operator_mount_on_the_worker_directory() {
     let bench = Bench::without(&["cgroup"]);
     let volume = bench.outside.join("volume");
     let point = bench.roots.folder().parent().unwrap().join("ci.w-2");
@@ -361,7 +361,7 @@ async fn an_operators_mount_at_the_workers_folder_stays() {
     let roots = bench.roots.host().roots("pools/ci/workers/w-2").unwrap();
     fs::create_dir_all(roots.lease(7).work()).unwrap();
     let receipt =
-        run(&plan(&ALL), &Target { roots, run: 8, job: String::new() }, CancellationToken::new()).await.unwrap();
+        run(&plan(&BASIC_STEPS), &Target { roots, run: 8, job: String::new() }, CancellationToken::new()).await.unwrap();
     let kept = volume.join("leases").exists();
     rustix::mount::unmount(&point, rustix::mount::UnmountFlags::empty()).unwrap();
     assert!(receipt.steps.iter().all(|step| step.outcome() == Outcome::Done), "{receipt:#?}");
@@ -369,13 +369,13 @@ async fn an_operators_mount_at_the_workers_folder_stays() {
 }
 
 #[tokio::test]
-async fn a_mount_over_the_state_folder_fails_every_step() {
+async fn mount_over_the_state_directory_fails_every_step() {
     let bench = Bench::without(&["cgroup"]);
     let (state, guarded) = (bench.outside.parent().unwrap().join("state"), guarded(&bench));
     if rustix::mount::mount_bind(&guarded, &state).is_err() {
         return skip("no right to mount");
     }
-    let receipt = clean(&bench, 8, &plan(&ALL)).await;
+    let receipt = clean(&bench, 8, &plan(&BASIC_STEPS)).await;
     rustix::mount::unmount(&state, rustix::mount::UnmountFlags::empty()).unwrap();
     assert!(receipt.steps[0].evidence.contains("hidden by a mount"), "{receipt:#?}");
     assert!(receipt.steps.iter().all(|step| step.outcome() != Outcome::Done));
@@ -383,9 +383,9 @@ async fn a_mount_over_the_state_folder_fails_every_step() {
 }
 
 #[tokio::test]
-async fn what_a_cut_plan_leaves_is_no_baseline() {
+async fn leftovers_of_a_stop_only_plan_do_not_become_the_baseline() {
     let bench = Bench::without(&["cgroup"]);
-    let (work, guarded) = (prepared(&bench), guarded(&bench));
+    let (work, guarded) = (create_work_dir(&bench), guarded(&bench));
     fs::create_dir(work.join("m")).unwrap();
     if rustix::mount::mount_bind(&guarded, work.join("m")).is_err() {
         return skip("no right to mount");
@@ -393,20 +393,20 @@ async fn what_a_cut_plan_leaves_is_no_baseline() {
     let stopped = clean(&bench, 8, &plan(&[("stop", Kind::Stop)])).await;
     assert_eq!(stopped.steps[0].outcome(), Outcome::Done);
     // The next full plan must not treat the mount or the directories as part of the baseline.
-    let receipt = clean(&bench, 9, &plan(&ALL)).await;
+    let receipt = clean(&bench, 9, &plan(&BASIC_STEPS)).await;
     assert_clean(&bench, &receipt);
     assert_eq!(step(&receipt, "mounts").removed, 1, "{receipt:#?}");
     assert_untouched(&guarded);
 }
 
 #[tokio::test]
-async fn a_folder_that_workers_share_is_not_emptied() {
+async fn directory_shared_between_workers_is_not_emptied() {
     let bench = Bench::without(&["cgroup"]);
     let shared = bench.outside.join("scratch");
     fs::create_dir(&shared).unwrap();
     fs::write(shared.join("of-w-2"), "precious").unwrap();
     bench.roots.host().roots("pools/ci/workers/w-2").unwrap();
-    let mut plan = plan(&ALL);
+    let mut plan = plan(&BASIC_STEPS);
     plan.folders = vec![shared.display().to_string()];
     let receipt = clean(&bench, 8, &plan).await;
     let evidence = &step(&receipt, "mounts").evidence;
@@ -418,17 +418,17 @@ async fn a_folder_that_workers_share_is_not_emptied() {
 }
 
 #[tokio::test]
-async fn further_folders_are_emptied_and_stay() {
+async fn extra_directories_are_emptied_but_kept() {
     for bench in benches() {
         let cache = bench.outside.join("cache-w-1");
         fs::create_dir_all(cache.join("deep/er")).unwrap();
         fs::write(cache.join("deep/er/file"), "x").unwrap();
         fs::set_permissions(&cache, fs::Permissions::from_mode(0o1777)).unwrap();
         fs::create_dir_all(bench.roots.lease(7).tmp().join("x")).unwrap();
-        let mut plan = plan(&ALL);
+        let mut plan = plan(&BASIC_STEPS);
         let named = |name: &str| bench.outside.join(name).display().to_string();
         plan.folders = vec![named("cache-{worker}"), named("not-there")];
-        let receipt = clean_at_once(&bench, 8, &plan).await;
+        let receipt = clean_without_deferring(&bench, 8, &plan).await;
         assert_clean(&bench, &receipt);
         assert_eq!(fs::read_dir(&cache).unwrap().count(), 0);
         assert_eq!(fs::metadata(&cache).unwrap().permissions().mode() & 0o7777, 0o1777);
@@ -437,12 +437,12 @@ async fn further_folders_are_emptied_and_stay() {
 }
 
 #[tokio::test]
-async fn a_link_to_a_further_folder_is_followed_until_a_job_turns_it() {
+async fn symlinked_extra_directory_is_rejected_after_a_job_retargets_it() {
     let bench = Bench::plain(&["cgroup"]);
     let (guarded, disk, cache) = (guarded(&bench), bench.outside.join("disk"), bench.outside.join("cache"));
     fs::create_dir(&disk).unwrap();
     symlink(&disk, &cache).unwrap();
-    let mut plan = plan(&ALL);
+    let mut plan = plan(&BASIC_STEPS);
     plan.folders = vec![cache.display().to_string()];
     let job = async |epoch: u64, script: String| {
         let lease = bench.roots.lease(epoch);
@@ -468,24 +468,24 @@ async fn a_link_to_a_further_folder_is_followed_until_a_job_turns_it() {
 }
 
 #[tokio::test]
-async fn files_that_grow_while_it_works() {
+async fn handles_files_created_during_cleaning() {
     let bench = Bench::without(&["cgroup"]);
-    let work = prepared(&bench);
-    let (folder, done) = (open(&work), Arc::new(AtomicBool::new(false)));
+    let work = create_work_dir(&bench);
+    let (directory, done) = (open(&work), Arc::new(AtomicBool::new(false)));
     let grower = std::thread::spawn({
         let done = done.clone();
         move || {
             for number in 0..20_000 {
-                let _ = rustix::fs::symlinkat("x", &folder, format!("{number}"));
+                let _ = rustix::fs::symlinkat("x", &directory, format!("{number}"));
             }
             done.store(true, Ordering::Relaxed);
         }
     });
-    let receipt = clean(&bench, 8, &plan(&ALL)).await;
+    let receipt = clean(&bench, 8, &plan(&BASIC_STEPS)).await;
     grower.join().unwrap();
     assert!(done.load(Ordering::Relaxed));
     let files = step(&receipt, "files");
     assert!(files.outcome() == Outcome::Done || files.left > 0, "{files:?}");
-    let receipt = clean(&bench, 9, &plan(&ALL)).await;
+    let receipt = clean(&bench, 9, &plan(&BASIC_STEPS)).await;
     assert_clean(&bench, &receipt);
 }

@@ -20,46 +20,46 @@ use std::time::Instant;
 
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, RenameFlags};
 
-use super::model::{Random, grow};
+use super::model::{Random, generate_tree};
 use super::*;
 
 mod limits {
     use std::time::Duration;
 
     /// The number of trees in a normal test run, which takes about a second.
-    pub(super) const SAMPLE: u64 = 40;
+    pub(super) const SAMPLE_TREES: u64 = 40;
     /// The default duration of a long fuzzing run.
-    pub(super) const LONG: Duration = Duration::from_secs(600);
+    pub(super) const DEFAULT_FUZZ_DURATION: Duration = Duration::from_secs(600);
     /// How long the opponents modify a tree. This is longer than an undisturbed walk takes.
-    pub(super) const AGAINST: Duration = Duration::from_millis(8);
+    pub(super) const OPPONENT_DURATION: Duration = Duration::from_millis(8);
     /// The number of threads that modify a tree during a walk.
     pub(super) const OPPONENTS: usize = 3;
     /// The number of directories that each opponent holds open.
-    pub(super) const HELD: usize = 6;
+    pub(super) const OPEN_DIRECTORIES: usize = 6;
 }
 
 /// Opens the top of a tree and some random directories in it, for one opponent.
 fn open_random_directories(top: &Path, random: &mut Random) -> Vec<OwnedFd> {
-    let mut folders = vec![top.to_path_buf()];
+    let mut directories = vec![top.to_path_buf()];
     let mut place = 0;
-    while place < folders.len() && folders.len() < 200 {
-        let entries = fs::read_dir(&folders[place]).into_iter().flatten().flatten();
-        folders.extend(entries.filter(|e| e.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path()));
+    while place < directories.len() && directories.len() < 200 {
+        let entries = fs::read_dir(&directories[place]).into_iter().flatten().flatten();
+        directories.extend(entries.filter(|e| e.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path()));
         place += 1;
     }
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC | OFlags::NOFOLLOW;
     let open = |path: &Path| rustix::fs::open(path, flags, Mode::empty()).ok();
     let mut chosen: Vec<OwnedFd> = open(top).into_iter().collect();
-    chosen.extend((1..limits::HELD).filter_map(|_| open(&folders[random.below(folders.len())])));
+    chosen.extend((1..limits::OPEN_DIRECTORIES).filter_map(|_| open(&directories[random.below(directories.len())])));
     chosen
 }
 
 /// Makes one random modification. Returns `true` if it succeeded.
-fn change(folders: &[OwnedFd], guarded: &Path, random: &mut Random) -> bool {
+fn change(directories: &[OwnedFd], guarded: &Path, random: &mut Random) -> bool {
     const NAMES: [&str; 6] = ["a", "b", "c", "inner", "-", "\u{1f40e}"];
     let mut name = || NAMES[random.below(NAMES.len())];
     let (one, other) = (name(), name());
-    let (here, there) = (&folders[random.below(folders.len())], &folders[random.below(folders.len())]);
+    let (here, there) = (&directories[random.below(directories.len())], &directories[random.below(directories.len())]);
     let done = match random.below(12) {
         0 | 1 => rustix::fs::mkdirat(here, one, Mode::RWXU),
         2 => rustix::fs::symlinkat(guarded, here, one),
@@ -68,7 +68,7 @@ fn change(folders: &[OwnedFd], guarded: &Path, random: &mut Random) -> bool {
         6 => rustix::fs::renameat_with(here, one, there, other, RenameFlags::NOREPLACE),
         7 => rustix::fs::linkat(CWD, guarded.join("file"), here, one, AtFlags::empty()),
         8 => rustix::fs::unlinkat(here, one, AtFlags::empty()),
-        9 => close(here, one),
+        9 => revoke_permissions(here, one),
         10 => {
             let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
             rustix::fs::openat(here, one, flags, Mode::RUSR).map(drop)
@@ -91,21 +91,21 @@ fn swap(here: &OwnedFd, guarded: &Path) -> bool {
 }
 
 /// Removes all permissions from a directory, without following symlinks.
-fn close(here: &OwnedFd, name: &str) -> rustix::io::Result<()> {
+fn revoke_permissions(here: &OwnedFd, name: &str) -> rustix::io::Result<()> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let folder = rustix::fs::openat(here, name, flags, Mode::empty())?;
-    rustix::fs::chmod(format!("/proc/self/fd/{}", folder.as_raw_fd()), Mode::empty())
+    let directory = rustix::fs::openat(here, name, flags, Mode::empty())?;
+    rustix::fs::chmod(format!("/proc/self/fd/{}", directory.as_raw_fd()), Mode::empty())
 }
 
 /// Returns the paths, modes and contents of the guarded directory, which must never change.
-fn look(guarded: &Path) -> Vec<(String, u32, Vec<u8>)> {
+fn snapshot(guarded: &Path) -> Vec<(String, u32, Vec<u8>)> {
     let mut seen = Vec::new();
     for place in ["", "file", "inner", "inner/file"].map(|name| guarded.join(name)) {
         let status = fs::symlink_metadata(&place).unwrap();
         let bytes = if status.is_file() { fs::read(&place).unwrap() } else { Vec::new() };
         seen.push((place.display().to_string(), status.mode(), bytes));
     }
-    let entries = |folder: &Path| fs::read_dir(folder).unwrap().count();
+    let entries = |directory: &Path| fs::read_dir(directory).unwrap().count();
     assert_eq!((entries(guarded), entries(&guarded.join("inner"))), (2, 1));
     seen
 }
@@ -119,8 +119,8 @@ fn walk_once(top: &Path, openat2: bool) -> (u64, String) {
 }
 
 /// Creates the guarded directory, which the walker must not touch, inside `directory`.
-fn guard(folder: &Path) -> PathBuf {
-    let guarded = folder.join("guarded");
+fn create_guarded_directory(directory: &Path) -> PathBuf {
+    let guarded = directory.join("guarded");
     fs::create_dir_all(guarded.join("inner")).unwrap();
     for name in ["file", "inner/file"] {
         fs::write(guarded.join(name), "precious").unwrap();
@@ -132,30 +132,30 @@ fn guard(folder: &Path) -> PathBuf {
 /// modifications.
 fn rounds(seed: u64, mut enough: impl FnMut(u64) -> bool) -> (u64, u64) {
     let place = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
-    let folder = fs::canonicalize(place.path()).unwrap();
-    let guarded = guard(&folder);
-    let before = look(&guarded);
+    let directory = fs::canonicalize(place.path()).unwrap();
+    let guarded = create_guarded_directory(&directory);
+    let before = snapshot(&guarded);
     let (mut round, changes) = (0, Arc::new(AtomicU64::new(0)));
     while !enough(round) {
-        let this = seed.wrapping_add(round);
+        let round_seed = seed.wrapping_add(round);
         // The generator's state must not be zero, or it would stay zero.
-        let mut random = Random(this.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
-        let tree = grow(this | 1, &folder, "tree", &guarded, false);
+        let mut random = Random(round_seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
+        let tree = generate_tree(round_seed | 1, &directory, "tree", &guarded, false);
         let done = Arc::new(AtomicBool::new(false));
-        let mut against = Vec::new();
+        let mut opponents = Vec::new();
         // Open all directories before any thread starts, because they are opened by path.
         let held: Vec<_> = (0..limits::OPPONENTS).map(|_| open_random_directories(&tree.top, &mut random)).collect();
-        for (opponent, folders) in (0..).zip(held) {
+        for (opponent, directories) in (0..).zip(held) {
             let guarded = guarded.clone();
             let (done, changes, mut random) =
-                (done.clone(), changes.clone(), Random(this << 8 | opponent << 1 | 1_u64));
-            against.push(std::thread::spawn(move || {
-                let until = Instant::now() + limits::AGAINST;
+                (done.clone(), changes.clone(), Random(round_seed << 8 | opponent << 1 | 1_u64));
+            opponents.push(std::thread::spawn(move || {
+                let until = Instant::now() + limits::OPPONENT_DURATION;
                 while !done.load(Ordering::Relaxed) && Instant::now() < until {
                     // One opponent only swaps symlinks, which is the modification most likely to misdirect a walk.
                     let done = match opponent {
-                        0 => swap(&folders[random.below(folders.len())], &guarded),
-                        _ => change(&folders, &guarded, &mut random),
+                        0 => swap(&directories[random.below(directories.len())], &guarded),
+                        _ => change(&directories, &guarded, &mut random),
                     };
                     changes.fetch_add(u64::from(done), Ordering::Relaxed);
                 }
@@ -164,15 +164,15 @@ fn rounds(seed: u64, mut enough: impl FnMut(u64) -> bool) -> (u64, u64) {
         let openat2 = round % 2 == 0;
         let (_, evidence) = walk_once(&tree.top, openat2);
         done.store(true, Ordering::Relaxed);
-        for opponent in against {
+        for opponent in opponents {
             opponent.join().unwrap();
         }
         let (left, evidence_last) = walk_once(&tree.top, openat2);
         let there = fs::read_dir(&tree.top).unwrap().count();
-        assert_eq!((left, there), (0, 0), "seed {this}, openat2 {openat2}: {evidence}; then {evidence_last}");
-        assert_eq!(look(&guarded), before, "seed {this}, openat2 {openat2}: what is outside was touched: {evidence}");
+        assert_eq!((left, there), (0, 0), "seed {round_seed}, openat2 {openat2}: {evidence}; then {evidence_last}");
+        assert_eq!(snapshot(&guarded), before, "seed {round_seed}, openat2 {openat2}: what is outside was touched: {evidence}");
         drop(tree);
-        fs::remove_dir(folder.join("tree")).unwrap();
+        fs::remove_dir(directory.join("tree")).unwrap();
         round += 1;
     }
     assert_eq!(fs::metadata(guarded.join("file")).unwrap().nlink(), 1, "all links are gone");
@@ -184,8 +184,8 @@ fn seed() -> u64 {
 }
 
 #[test]
-fn a_sample_of_walks_that_somebody_works_against() {
-    let (rounds, changes) = rounds(seed(), |round| round >= limits::SAMPLE);
+fn walks_survive_concurrent_modification() {
+    let (rounds, changes) = rounds(seed(), |round| round >= limits::SAMPLE_TREES);
     assert!(changes > 10 * rounds, "{changes} changes in {rounds} walks: the opponents did too little");
 }
 
@@ -193,7 +193,7 @@ fn a_sample_of_walks_that_somebody_works_against() {
 #[ignore = "takes ten minutes; `make fuzz`"]
 fn walks_that_somebody_works_against_for_long() {
     let seconds = std::env::var("REMUDA_FUZZ_SECONDS").ok().and_then(|text| text.parse().ok());
-    let (begun, long) = (Instant::now(), seconds.map_or(limits::LONG, Duration::from_secs));
+    let (begun, long) = (Instant::now(), seconds.map_or(limits::DEFAULT_FUZZ_DURATION, Duration::from_secs));
     let (rounds, changes) = rounds(seed(), |_| begun.elapsed() >= long);
     println!("{rounds} walks with {changes} changes under them in {:?}, from seed {}", begun.elapsed(), seed());
 }
@@ -203,9 +203,9 @@ fn walks_that_somebody_works_against_for_long() {
 #[test]
 fn walks_by_what_they_reach() {
     let place = tempfile::tempdir().unwrap();
-    let folder = fs::canonicalize(place.path()).unwrap();
-    let (guarded, top) = (guard(&folder), folder.join("tree"));
-    let before = look(&guarded);
+    let directory = fs::canonicalize(place.path()).unwrap();
+    let (guarded, top) = (create_guarded_directory(&directory), directory.join("tree"));
+    let before = snapshot(&guarded);
     bolero::check!().for_each(|orders: &[u8]| {
         fs::create_dir(&top).unwrap();
         for order in orders.as_chunks::<4>().0 {
@@ -214,7 +214,7 @@ fn walks_by_what_they_reach() {
         }
         let (left, evidence) = walk_once(&top, orders.len() % 2 == 0);
         assert_eq!(left, 0, "{evidence}");
-        assert_eq!(look(&guarded), before, "what is outside was touched: {evidence}");
+        assert_eq!(snapshot(&guarded), before, "what is outside was touched: {evidence}");
         // This fails if anything is left in the tree.
         fs::remove_dir(&top).unwrap();
     });

@@ -11,14 +11,14 @@ use crate::host::trial::skip;
 use crate::supervisor::JobSpec;
 
 /// A number of files that is too large to delete during a return.
-const MANY: usize = 200_000;
+const MANY_FILES: usize = 200_000;
 
 /// Fills the working directory of lease 7 with many files.
-fn littered(bench: &Bench) {
+fn create_many_files(bench: &Bench) {
     let work = bench.roots.lease(7).work();
     fs::create_dir_all(&work).unwrap();
-    let folder = fs::File::open(&work).unwrap();
-    (0..MANY).for_each(|number| rustix::fs::symlinkat("x", &folder, format!("{number}")).unwrap());
+    let directory = fs::File::open(&work).unwrap();
+    (0..MANY_FILES).for_each(|number| rustix::fs::symlinkat("x", &directory, format!("{number}")).unwrap());
 }
 
 fn set_aside(bench: &Bench) -> Vec<PathBuf> {
@@ -34,14 +34,14 @@ async fn job(bench: &Bench, script: &str) -> i32 {
 }
 
 #[tokio::test]
-async fn many_files_are_out_of_reach_at_once_and_deleted_later() {
+async fn large_tree_becomes_inaccessible_immediately_and_is_deleted_later() {
     // Disable namespaces so that jobs see the host's paths. Use a tmpfs, which has free space even if the disk is low.
     let bench = Bench::upgraded(Path::new("/dev/shm"), &["cgroup", "namespaces"], |_| {});
     if !bench.roots.host().capabilities().own_uid {
         return skip("jobs have the agent's user");
     }
-    littered(&bench);
-    let receipt = clean(&bench, 8, &plan(&ALL)).await;
+    create_many_files(&bench);
+    let receipt = clean(&bench, 8, &plan(&BASIC_STEPS)).await;
     assert!(receipt.steps.iter().all(|step| step.outcome() == Outcome::Done && step.observed), "{receipt:#?}");
     assert!(step(&receipt, "files").evidence.contains("deleted-later=1"), "{receipt:#?}");
     let left = set_aside(&bench);
@@ -51,22 +51,22 @@ async fn many_files_are_out_of_reach_at_once_and_deleted_later() {
     let there = left[0].display();
     assert_eq!(job(&bench, &format!("ls {there} || ls {there}/work || mv {there} . || exit 5")).await, 5);
     // The deferred files do not affect the next return.
-    let receipt = clean(&bench, 10, &plan(&ALL)).await;
+    let receipt = clean(&bench, 10, &plan(&BASIC_STEPS)).await;
     assert!(receipt.steps.iter().all(|step| step.outcome() == Outcome::Done), "{receipt:#?}");
     assert_clean(&bench, &receipt);
 }
 
 #[tokio::test]
-async fn nothing_waits_where_jobs_have_the_agents_user() {
+async fn deletion_is_not_deferred_if_jobs_run_as_the_agents_user() {
     let bench = Bench::in_memory_without(&["cgroup", "own-uid"]);
-    littered(&bench);
-    let receipt = clean(&bench, 8, &plan(&ALL)).await;
-    assert!(step(&receipt, "files").removed > MANY as u64, "{receipt:#?}");
+    create_many_files(&bench);
+    let receipt = clean(&bench, 8, &plan(&BASIC_STEPS)).await;
+    assert!(step(&receipt, "files").removed > MANY_FILES as u64, "{receipt:#?}");
     assert!(set_aside(&bench).is_empty());
 }
 
 #[tokio::test]
-async fn what_cannot_be_deleted_later_is_left_to_the_next_run_and_reported() {
+async fn next_run_reports_what_background_deletion_could_not_remove() {
     let bench = Bench::without(&["cgroup"]);
     if !bench.roots.host().capabilities().own_uid {
         return skip("jobs have the agent's user");
@@ -78,12 +78,12 @@ async fn what_cannot_be_deleted_later_is_left_to_the_next_run_and_reported() {
     if rustix::mount::mount_bind(&bench.outside, &point).is_err() {
         return skip("no right to mount");
     }
-    deleted(&bench);
+    delete_deferred_files(&bench);
     assert!(precious.exists());
     let files = clean(&bench, 9, &plan(&[("files", Kind::Files)])).await.steps.remove(0);
     assert!(files.outcome() == Outcome::Failed && files.left > 0 && files.evidence.contains("mount="), "{files:?}");
     rustix::mount::unmount(set_aside(&bench)[0].join("deep/point"), UnmountFlags::DETACH).unwrap();
-    assert_clean(&bench, &clean(&bench, 10, &plan(&ALL)).await);
+    assert_clean(&bench, &clean(&bench, 10, &plan(&BASIC_STEPS)).await);
     assert!(precious.exists());
 }
 
@@ -98,6 +98,6 @@ fn deferred_deletion_continues_after_one_workers_error() {
     let leftover = bench.roots.aside().join("8-1");
     fs::create_dir(&leftover).unwrap();
     fs::set_permissions(&leftover, fs::Permissions::from_mode(0o700)).unwrap();
-    deleted(&bench);
+    delete_deferred_files(&bench);
     assert!(!leftover.exists());
 }

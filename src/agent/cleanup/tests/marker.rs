@@ -17,56 +17,56 @@ async fn job(bench: &Bench, epoch: u64, script: &str) {
 }
 
 /// Runs a script as a job, cleans the worker, and returns the declaration in the receipt.
-async fn after(bench: &Bench, epoch: u64, script: &str) -> Declaration {
+async fn declaration_after(bench: &Bench, epoch: u64, script: &str) -> Declaration {
     job(bench, epoch, script).await;
-    let receipt = clean(bench, epoch + 1, &plan(&ALL)).await;
+    let receipt = clean(bench, epoch + 1, &plan(&BASIC_STEPS)).await;
     assert_clean(bench, &receipt);
     receipt.declared()
 }
 
 #[tokio::test]
-async fn a_job_declares_by_a_file_that_its_environment_names() {
+async fn job_declares_its_outcome_through_the_marker_file() {
     for without in [&["cgroup"][..], &["cgroup", "openat2"]] {
         let bench = Bench::without(without);
-        assert_eq!(after(&bench, 1, "echo all is well > file").await, Declaration::Unspecified);
-        assert_eq!(after(&bench, 3, "echo broken > $REMUDA_OUTCOME").await, Declaration::Broken);
-        assert_eq!(after(&bench, 5, "printf do_not_reuse > .remuda-outcome").await, Declaration::DoNotReuse);
+        assert_eq!(declaration_after(&bench, 1, "echo all is well > file").await, Declaration::Unspecified);
+        assert_eq!(declaration_after(&bench, 3, "echo broken > $REMUDA_OUTCOME").await, Declaration::Broken);
+        assert_eq!(declaration_after(&bench, 5, "printf do_not_reuse > .remuda-outcome").await, Declaration::DoNotReuse);
     }
 }
 
 #[tokio::test]
-async fn a_claim_is_heard_though_the_plan_only_stops() {
+async fn declaration_is_reported_by_a_stop_only_plan() {
     let bench = Bench::without(&["cgroup"]);
     job(&bench, 1, "echo broken > $REMUDA_OUTCOME").await;
     assert_eq!(clean(&bench, 2, &plan(&STOP)).await.declared(), Declaration::Broken);
 }
 
 #[tokio::test]
-async fn a_claim_outlives_the_folder_until_a_later_job_or_an_operator() {
+async fn declaration_persists_until_a_later_job_or_a_resume() {
     let bench = Bench::without(&["cgroup"]);
     // Clean twice, as if the agent had crashed before it reported the first run.
-    assert_eq!(after(&bench, 1, "echo broken > $REMUDA_OUTCOME").await, Declaration::Broken);
-    assert_eq!(clean(&bench, 3, &plan(&ALL)).await.declared(), Declaration::Broken);
-    assert_eq!(after(&bench, 5, "true").await, Declaration::Unspecified, "a later job says nothing");
-    assert_eq!(after(&bench, 7, "echo broken > $REMUDA_OUTCOME").await, Declaration::Broken);
+    assert_eq!(declaration_after(&bench, 1, "echo broken > $REMUDA_OUTCOME").await, Declaration::Broken);
+    assert_eq!(clean(&bench, 3, &plan(&BASIC_STEPS)).await.declared(), Declaration::Broken);
+    assert_eq!(declaration_after(&bench, 5, "true").await, Declaration::Unspecified, "a later job says nothing");
+    assert_eq!(declaration_after(&bench, 7, "echo broken > $REMUDA_OUTCOME").await, Declaration::Broken);
     crate::cleanup::marker::forget(&bench.roots);
-    assert_eq!(clean(&bench, 9, &plan(&ALL)).await.declared(), Declaration::Unspecified);
+    assert_eq!(clean(&bench, 9, &plan(&BASIC_STEPS)).await.declared(), Declaration::Unspecified);
 }
 
 #[tokio::test]
-async fn a_resumed_worker_is_not_broken_again_by_the_folder_that_was_kept() {
+async fn old_marker_file_is_ignored_after_a_resume() {
     let bench = Bench::without(&["cgroup"]);
     job(&bench, 1, "echo broken > $REMUDA_OUTCOME").await;
     assert_eq!(clean(&bench, 2, &plan(&STOP)).await.declared(), Declaration::Broken);
     crate::cleanup::marker::forget(&bench.roots);
-    let receipt = clean(&bench, 3, &plan(&ALL)).await;
+    let receipt = clean(&bench, 3, &plan(&BASIC_STEPS)).await;
     assert_clean(&bench, &receipt);
     assert_eq!(receipt.declared(), Declaration::Unspecified);
-    assert_eq!(after(&bench, 4, "echo broken > $REMUDA_OUTCOME").await, Declaration::Broken, "a later job is heard");
+    assert_eq!(declaration_after(&bench, 4, "echo broken > $REMUDA_OUTCOME").await, Declaration::Broken, "a later job is heard");
 }
 
 #[tokio::test]
-async fn nothing_but_a_short_plain_file_is_read() {
+async fn marker_must_be_a_short_regular_file() {
     let bench = Bench::without(&["cgroup"]);
     let secret = bench.outside.join("secret");
     fs::write(&secret, "broken").unwrap();
@@ -82,7 +82,7 @@ async fn nothing_but_a_short_plain_file_is_read() {
         ": > $REMUDA_OUTCOME",
         "rm -rf $REMUDA_FOLDER/.remuda-outcome",
     ]) {
-        assert_eq!(after(&bench, number * 2, script).await, Declaration::Unspecified, "{script}");
+        assert_eq!(declaration_after(&bench, number * 2, script).await, Declaration::Unspecified, "{script}");
     }
     assert_eq!(fs::read_to_string(&secret).unwrap(), "broken", "what a link led to is untouched");
 }

@@ -22,7 +22,7 @@ use super::*;
 use crate::host::Roots;
 use crate::host::trial::Bench;
 
-const ALL: [(&str, Kind); 5] = [
+const BASIC_STEPS: [(&str, Kind); 5] = [
     ("stop", Kind::Stop),
     ("strays", Kind::Strays),
     ("mounts", Kind::Mounts),
@@ -55,14 +55,14 @@ async fn clean(bench: &Bench, run_token: u64, plan: &CleaningPlan) -> CleaningRe
 
 /// Like [`clean`], but never defers deletion, even on a busy machine. It gets this by limiting disk growth, as a pool
 /// can.
-async fn clean_at_once(bench: &Bench, run_token: u64, plan: &CleaningPlan) -> CleaningReceipt {
+async fn clean_without_deferring(bench: &Bench, run_token: u64, plan: &CleaningPlan) -> CleaningReceipt {
     let mut plan = plan.clone();
     plan.steps[0].baseline = Some(BaselineRules { growth_bytes: Some(u64::MAX), ..BaselineRules::default() });
     clean(bench, run_token, &plan).await
 }
 
 /// Deletes the files that cleaning has deferred.
-fn deleted(bench: &Bench) {
+fn delete_deferred_files(bench: &Bench) {
     let control = Control::new(crate::host::trial::NEVER, &CancellationToken::new());
     super::later::delete(bench.roots.host(), &control, |walker| walker).unwrap();
 }
@@ -73,7 +73,7 @@ fn assert_clean(bench: &Bench, receipt: &CleaningReceipt) {
     for step in &receipt.steps {
         assert!(step.outcome() == Outcome::Done && step.observed && step.left == 0, "{step:#?}");
     }
-    deleted(bench);
+    delete_deferred_files(bench);
     for part in ["leases", "tmp", "aside"] {
         let names: Vec<_> = std::fs::read_dir(bench.roots.folder().join(part)).unwrap().collect();
         assert!(names.is_empty(), "{part}: {names:?}");
@@ -93,7 +93,7 @@ pub(crate) async fn whole_in_a_test(roots: &Roots, token: u64) -> CleaningReceip
 /// Runs a plan with the process, mount and file steps, and these extra directories.
 pub(crate) async fn whole_with_folders_in_a_test(roots: &Roots, token: u64, folders: Vec<String>) -> CleaningReceipt {
     let target = Target { roots: roots.clone(), run: token, job: "build".to_owned() };
-    let plan = CleaningPlan { folders, ..plan(&ALL) };
+    let plan = CleaningPlan { folders, ..plan(&BASIC_STEPS) };
     let receipt = run(&plan, &target, CancellationToken::new()).await.unwrap();
     // Run the deferred deletion, as the agent would. The next run reports anything that cannot be deleted.
     let control = Control::new(crate::host::trial::NEVER, &CancellationToken::new());

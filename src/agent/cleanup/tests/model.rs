@@ -22,11 +22,11 @@ mod limits {
     /// The number of trees tested, each with and without `openat2`.
     pub(super) const TREES: u64 = 150;
     /// The upper bound for the random number of entries in a tree.
-    pub(super) const ENTRIES: usize = 120;
+    pub(super) const MAX_ENTRIES: usize = 120;
     /// The maximum number of mount points in a tree.
-    pub(super) const MOUNTS: usize = 3;
+    pub(super) const MAX_MOUNTS: usize = 3;
     /// The depth of a chain of nested directories. It exceeds the number that the walker keeps open.
-    pub(super) const CHAIN: usize = 50;
+    pub(super) const CHAIN_DEPTH: usize = 50;
 }
 
 /// An xorshift64* generator, which gives the same sequence for a seed on every platform.
@@ -63,21 +63,21 @@ impl Drop for Tree {
         for point in &self.mounts {
             let _ = rustix::mount::unmount(point, UnmountFlags::DETACH);
         }
-        open_up(&self.top, &[]);
+        make_accessible(&self.top, &[]);
     }
 }
 
 /// Generates the tree for a seed in a new directory.
-pub(super) fn grow(seed: u64, place: &Path, name: &str, guarded: &Path, may_mount: bool) -> Tree {
+pub(super) fn generate_tree(seed: u64, place: &Path, name: &str, guarded: &Path, may_mount: bool) -> Tree {
     let mut random = Random(seed);
     let mut tree = Tree { top: place.join(name), mounts: Vec::new(), made: 0 };
     fs::create_dir(&tree.top).unwrap();
-    let mut folders = vec![tree.top.clone()];
+    let mut directories = vec![tree.top.clone()];
     let mut closed = Vec::new();
-    let count = random.below(limits::ENTRIES);
+    let count = random.below(limits::MAX_ENTRIES);
     while tree.made < count {
-        let above = folders[random.below(folders.len())].clone();
-        let path = above.join(random.name(tree.made));
+        let parent = directories[random.below(directories.len())].clone();
+        let path = parent.join(random.name(tree.made));
         tree.made += 1;
         match random.below(12) {
             0 | 1 => fs::write(&path, "x").unwrap(),
@@ -97,16 +97,16 @@ pub(super) fn grow(seed: u64, place: &Path, name: &str, guarded: &Path, may_moun
                     fs::write(&path, "x").unwrap();
                 }
             }
-            8 if may_mount && tree.mounts.len() < limits::MOUNTS => {
+            8 if may_mount && tree.mounts.len() < limits::MAX_MOUNTS => {
                 fs::create_dir(&path).unwrap();
                 rustix::mount::mount_bind(guarded, &path).unwrap();
                 tree.mounts.push(path);
             }
-            9 => chain(&mut tree, &mut folders, path),
+            9 => chain(&mut tree, &mut directories, path),
             _ => {
                 fs::create_dir(&path).unwrap();
                 closed.extend((random.below(2) == 0).then(|| (path.clone(), random.below(0o1000) as u32)));
-                folders.push(path);
+                directories.push(path);
             }
         }
     }
@@ -121,17 +121,17 @@ pub(super) fn grow(seed: u64, place: &Path, name: &str, guarded: &Path, may_moun
 }
 
 /// Creates a chain of nested directories, and makes the innermost one a candidate parent for later entries.
-fn chain(tree: &mut Tree, folders: &mut Vec<PathBuf>, mut path: PathBuf) {
+fn chain(tree: &mut Tree, directories: &mut Vec<PathBuf>, mut path: PathBuf) {
     fs::create_dir(&path).unwrap();
     // Limit the nesting of chains, or paths would become too long for the reference implementation.
     if path.as_os_str().len() < 1000 {
-        for _ in 0..limits::CHAIN {
+        for _ in 0..limits::CHAIN_DEPTH {
             path.push("c");
             fs::create_dir(&path).unwrap();
             tree.made += 1;
         }
     }
-    folders.push(path);
+    directories.push(path);
 }
 
 /// Sets an inode flag if the file system and the test's privileges allow it.
@@ -145,31 +145,31 @@ fn flag(path: &Path, flag: IFlags) {
 
 /// Clears immutable flags and restores permissions throughout a tree, so that it can be traversed by path. Skips mount
 /// points.
-fn open_up(folder: &Path, mounts: &[PathBuf]) {
-    let Ok(file) = rustix::fs::open(folder, OFlags::RDONLY | OFlags::NOFOLLOW, Mode::empty()) else { return };
+fn make_accessible(directory: &Path, mounts: &[PathBuf]) {
+    let Ok(file) = rustix::fs::open(directory, OFlags::RDONLY | OFlags::NOFOLLOW, Mode::empty()) else { return };
     if let Ok(flags) = rustix::fs::ioctl_getflags(&file) {
         let _ = rustix::fs::ioctl_setflags(&file, flags - IFlags::IMMUTABLE);
     }
-    let _ = fs::set_permissions(folder, fs::Permissions::from_mode(0o700));
-    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+    let _ = fs::set_permissions(directory, fs::Permissions::from_mode(0o700));
+    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         let path = entry.path();
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) && !mounts.contains(&path) {
-            open_up(&path, mounts);
+            make_accessible(&path, mounts);
         }
     }
 }
 
 /// The reference implementation. Removes everything except mount points and their parents, and returns the number of
 /// entries removed.
-fn remove(folder: &Path, mounts: &[PathBuf]) -> u64 {
+fn reference_remove(directory: &Path, mounts: &[PathBuf]) -> u64 {
     let mut gone = 0;
-    for entry in fs::read_dir(folder).unwrap() {
+    for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
         if mounts.contains(&path) {
             continue;
         }
         if fs::symlink_metadata(&path).unwrap().is_dir() {
-            gone += remove(&path, mounts);
+            gone += reference_remove(&path, mounts);
             gone += u64::from(fs::remove_dir(&path).is_ok());
         } else {
             fs::remove_file(&path).unwrap();
@@ -180,8 +180,8 @@ fn remove(folder: &Path, mounts: &[PathBuf]) -> u64 {
 }
 
 /// Collects every remaining path, relative to the top of the tree. Does not descend into mount points.
-fn collect_remaining(tree: &Tree, folder: &Path, found: &mut BTreeSet<PathBuf>) {
-    for entry in fs::read_dir(folder).unwrap() {
+fn collect_remaining(tree: &Tree, directory: &Path, found: &mut BTreeSet<PathBuf>) {
+    for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
         found.insert(path.strip_prefix(&tree.top).unwrap().to_path_buf());
         if !tree.mounts.contains(&path) && fs::symlink_metadata(&path).unwrap().is_dir() {
@@ -191,14 +191,14 @@ fn collect_remaining(tree: &Tree, folder: &Path, found: &mut BTreeSet<PathBuf>) 
 }
 
 #[test]
-fn the_walker_leaves_what_a_reference_leaves() {
+fn walker_matches_the_reference_implementation() {
     let place = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
     // Canonicalize the path, because mount points are compared by path.
-    let folder = fs::canonicalize(place.path()).unwrap();
-    let guarded = folder.join("guarded");
+    let directory = fs::canonicalize(place.path()).unwrap();
+    let guarded = directory.join("guarded");
     fs::create_dir(&guarded).unwrap();
     fs::write(guarded.join("file"), "precious").unwrap();
-    let point = folder.join("point");
+    let point = directory.join("point");
     fs::create_dir(&point).unwrap();
     let may_mount = rustix::mount::mount_bind(&guarded, &point).is_ok();
     if may_mount {
@@ -209,15 +209,15 @@ fn the_walker_leaves_what_a_reference_leaves() {
     let (mut kept, mut entries) = (0, 0);
     for seed in 1..=limits::TREES {
         for openat2 in [true, false] {
-            let [ours, theirs] = ["ours", "theirs"].map(|name| grow(seed, &folder, name, &guarded, may_mount));
+            let [ours, theirs] = ["ours", "theirs"].map(|name| generate_tree(seed, &directory, name, &guarded, may_mount));
             let control = Control::new(Duration::from_secs(60), &CancellationToken::new());
             let mut walker = walk::Walker::new(&control, openat2);
             let top = rustix::fs::open(&ours.top, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap();
             walker.empty(top).unwrap();
-            open_up(&theirs.top, &theirs.mounts);
-            let gone = remove(&theirs.top, &theirs.mounts);
+            make_accessible(&theirs.top, &theirs.mounts);
+            let gone = reference_remove(&theirs.top, &theirs.mounts);
             let [mut found, mut expected] = [BTreeSet::new(), BTreeSet::new()];
-            open_up(&ours.top, &ours.mounts);
+            make_accessible(&ours.top, &ours.mounts);
             collect_remaining(&ours, &ours.top, &mut found);
             collect_remaining(&theirs, &theirs.top, &mut expected);
             assert_eq!(found, expected, "seed {seed}, openat2 {openat2}: {}", walker.evidence.text());
@@ -229,7 +229,7 @@ fn the_walker_leaves_what_a_reference_leaves() {
             drop((ours, theirs));
             assert_eq!(fs::metadata(guarded.join("file")).unwrap().nlink(), 1, "seed {seed}: all links are gone");
             for name in ["ours", "theirs"] {
-                fs::remove_dir_all(folder.join(name)).unwrap();
+                fs::remove_dir_all(directory.join(name)).unwrap();
             }
         }
     }
@@ -240,26 +240,26 @@ fn the_walker_leaves_what_a_reference_leaves() {
 /// The walker must outlast a process that keeps refilling a directory for a while. Who wins each race depends on the
 /// machine, so the test runs many rounds.
 #[test]
-fn who_fills_a_folder_again_is_outlived() {
+fn walker_outlasts_a_process_that_refills_a_directory() {
     /// The minimum number of rounds, and the minimum total number of refills during walks.
-    const ENOUGH: (usize, u64) = (60, 20);
+    const MIN_ROUNDS_AND_REFILLS: (usize, u64) = (60, 20);
     // The number of rounds needed depends on scheduling, so allow plenty of time.
-    let (begun, patience) = (std::time::Instant::now(), Duration::from_secs(60));
+    let (begun, timeout) = (std::time::Instant::now(), Duration::from_secs(60));
     let (mut round, mut filled) = (0, 0);
-    while (round < ENOUGH.0 || filled < ENOUGH.1) && begun.elapsed() < patience {
+    while (round < MIN_ROUNDS_AND_REFILLS.0 || filled < MIN_ROUNDS_AND_REFILLS.1) && begun.elapsed() < timeout {
         let place = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         let inner = place.path().join("above/inner");
         fs::create_dir_all(&inner).unwrap();
-        let folder = rustix::fs::open(&inner, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap();
+        let directory = rustix::fs::open(&inner, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap();
         let (sender, receiver) = std::sync::mpsc::channel();
         let filling = std::thread::spawn(move || {
             let until = std::time::Instant::now() + Duration::from_millis(30);
-            rustix::fs::mkdirat(&folder, "d", Mode::RWXU).unwrap();
+            rustix::fs::mkdirat(&directory, "d", Mode::RWXU).unwrap();
             // Start the walk only when this thread is running. The first `mkdirat` does not count as a refill.
             sender.send(()).unwrap();
             let mut filled = 0_u64;
             while std::time::Instant::now() < until {
-                filled += u64::from(rustix::fs::mkdirat(&folder, "d", Mode::RWXU).is_ok());
+                filled += u64::from(rustix::fs::mkdirat(&directory, "d", Mode::RWXU).is_ok());
             }
             filled
         });
@@ -273,5 +273,5 @@ fn who_fills_a_folder_again_is_outlived() {
         filled += filling.join().unwrap();
         round += 1;
     }
-    assert!(filled >= ENOUGH.1, "the folder was filled under a walk only {filled} times in {round} rounds");
+    assert!(filled >= MIN_ROUNDS_AND_REFILLS.1, "the folder was filled under a walk only {filled} times in {round} rounds");
 }

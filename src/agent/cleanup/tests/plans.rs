@@ -9,7 +9,7 @@ use remuda_wire::v1::{ExecProbe, Probe, probe_result};
 use super::*;
 use crate::host::trial::{NEVER, lives, pid_in};
 
-const SOON: Duration = Duration::from_secs(10);
+const HOOK_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn exec(name: &str, command: &[&str]) -> Probe {
     let command = command.iter().map(|word| (*word).to_owned()).collect();
@@ -21,11 +21,11 @@ fn exec(name: &str, command: &[&str]) -> Probe {
 }
 
 #[tokio::test]
-async fn a_receipt_answers_the_whole_plan() {
+async fn receipt_has_a_result_for_every_step_and_probe() {
     let bench = Bench::without(&["cgroup"]);
-    let mut plan = plan(&ALL);
+    let mut plan = plan(&BASIC_STEPS);
     plan.generation = 42;
-    plan.steps.push(hook("hook", "echo all is well", SOON));
+    plan.steps.push(hook("hook", "echo all is well", HOOK_TIMEOUT));
     plan.probes = vec![exec("yes", &["true"]), exec("no", &["false"])];
     bench.start(7, "echo x > file").await;
     let receipt = clean(&bench, 8, &plan).await;
@@ -42,9 +42,9 @@ async fn a_receipt_answers_the_whole_plan() {
 }
 
 #[tokio::test]
-async fn a_worker_that_never_had_a_lease_is_cleaned_all_the_same() {
+async fn cleans_a_worker_that_never_had_a_lease() {
     for bench in Bench::with_and_without_groups() {
-        let receipt = clean(&bench, 1, &plan(&ALL)).await;
+        let receipt = clean(&bench, 1, &plan(&BASIC_STEPS)).await;
         assert_clean(&bench, &receipt);
         assert!(receipt.steps.iter().all(|step| step.removed == 0 && step.tries == 1));
     }
@@ -53,7 +53,7 @@ async fn a_worker_that_never_had_a_lease_is_cleaned_all_the_same() {
 #[tokio::test]
 async fn an_unknown_step_fails_and_the_rest_is_skipped() {
     let bench = Bench::without(&[]);
-    let mut plan = plan(&ALL);
+    let mut plan = plan(&BASIC_STEPS);
     plan.steps[1].kind = 17;
     plan.probes = vec![exec("yes", &["true"])];
     let receipt = clean(&bench, 1, &plan).await;
@@ -65,14 +65,14 @@ async fn an_unknown_step_fails_and_the_rest_is_skipped() {
 }
 
 #[tokio::test]
-async fn a_failing_hook_is_tried_again() {
+async fn failing_hook_is_retried() {
     let bench = Bench::without(&[]);
     let tries = bench.outside.join("tries");
     let script = format!("echo >> {0}; [ $(wc -l < {0}) = 3 ]", tries.display());
     let mut plan = plan(&[]);
-    plan.steps = vec![Step { retries: 4, ..hook("flaky", &script, SOON) }];
+    plan.steps = vec![Step { retries: 4, ..hook("flaky", &script, HOOK_TIMEOUT) }];
     assert_eq!(clean(&bench, 1, &plan).await.steps[0].tries, 3);
-    plan.steps = vec![Step { retries: 1, ..hook("bad", "echo reason >&2; exit 4", SOON) }];
+    plan.steps = vec![Step { retries: 1, ..hook("bad", "echo reason >&2; exit 4", HOOK_TIMEOUT) }];
     let bad = clean(&bench, 2, &plan).await.steps.remove(0);
     assert_eq!((bad.outcome(), bad.tries), (Outcome::Failed, 2));
     assert!(bad.evidence.contains("reason") && bad.evidence.contains('4'), "{bad:?}");
@@ -100,7 +100,7 @@ async fn a_hook_leaves_no_daemon() {
         let pid = bench.outside.join("pid");
         let script = format!("setsid sh -c 'sleep 1000 & echo $! > {}' & wait", pid.display());
         let mut plan = plan(&[]);
-        plan.steps = vec![hook("daemon", &script, SOON)];
+        plan.steps = vec![hook("daemon", &script, HOOK_TIMEOUT)];
         let receipt = clean(&bench, 1, &plan).await;
         assert_eq!(receipt.steps[0].outcome(), Outcome::Done, "{receipt:#?}");
         assert!(receipt.steps[0].evidence.contains("left-behind=1"), "{receipt:#?}");
@@ -109,10 +109,10 @@ async fn a_hook_leaves_no_daemon() {
 }
 
 #[tokio::test]
-async fn cancelling_waits_for_what_was_started() {
+async fn cancellation_waits_for_running_hooks_to_end() {
     for bench in Bench::with_and_without_groups() {
         let pid = bench.outside.join("pid");
-        let mut plan = plan(&ALL);
+        let mut plan = plan(&BASIC_STEPS);
         plan.steps.push(hook("hangs", &format!("echo $$ > {}; sleep 1000", pid.display()), Duration::from_secs(60)));
         let (target, cancel) =
             (Target { roots: bench.roots.clone(), run: 1, job: String::new() }, CancellationToken::new());
@@ -129,40 +129,40 @@ async fn cancelling_waits_for_what_was_started() {
 }
 
 #[tokio::test]
-async fn a_cancelled_walk_has_ended_and_is_done_again() {
+async fn cancelled_deletion_stops_and_the_next_run_finishes_it() {
     let bench = Bench::without(&[]);
     let lease = bench.roots.lease(7);
-    for folder in 0..200 {
-        let folder = lease.work().join(format!("{folder}"));
-        fs::create_dir_all(&folder).unwrap();
-        (0..50).for_each(|file| fs::write(folder.join(format!("{file}")), "").unwrap());
+    for directory in 0..200 {
+        let directory = lease.work().join(format!("{directory}"));
+        fs::create_dir_all(&directory).unwrap();
+        (0..50).for_each(|file| fs::write(directory.join(format!("{file}")), "").unwrap());
     }
     let (target, cancel) =
         (Target { roots: bench.roots.clone(), run: 8, job: String::new() }, CancellationToken::new());
     let running = tokio::spawn({
         let cancel = cancel.clone();
-        async move { run(&plan(&ALL), &target, cancel).await }
+        async move { run(&plan(&BASIC_STEPS), &target, cancel).await }
     });
     crate::host::trial::until("the walk", || !lease.folder().exists()).await;
     cancel.cancel();
     if let Err(interrupted) = running.await.unwrap() {
         assert_eq!(interrupted, CleaningError::Cancelled);
-        let entries = |folder: PathBuf| fs::read_dir(folder).unwrap().count();
+        let entries = |directory: PathBuf| fs::read_dir(directory).unwrap().count();
         let before = entries(bench.roots.aside());
         std::thread::yield_now();
         assert_eq!(entries(bench.roots.aside()), before, "no walk goes on");
     }
     // The next cleaning run deletes the remaining files.
-    let receipt = clean(&bench, 9, &plan(&ALL)).await;
+    let receipt = clean(&bench, 9, &plan(&BASIC_STEPS)).await;
     assert_clean(&bench, &receipt);
 }
 
 #[tokio::test]
-async fn what_appears_after_its_step_is_residue() {
+async fn file_created_after_the_files_step_is_residue() {
     let bench = Bench::without(&[]);
     let left = bench.roots.folder().join("left-by-a-hook");
-    let mut plan = plan(&ALL);
-    plan.steps.push(hook("sloppy", &format!("touch {}", left.display()), SOON));
+    let mut plan = plan(&BASIC_STEPS);
+    plan.steps.push(hook("sloppy", &format!("touch {}", left.display()), HOOK_TIMEOUT));
     let receipt = clean(&bench, 1, &plan).await;
     let last = receipt.steps.last().unwrap();
     assert_eq!((last.outcome(), last.left), (Outcome::Failed, 1));
@@ -174,10 +174,10 @@ async fn what_appears_after_its_step_is_residue() {
 }
 
 #[tokio::test]
-async fn what_a_probe_leaves_is_residue() {
+async fn file_left_by_a_probe_is_residue() {
     let bench = Bench::without(&[]);
     let left = bench.roots.folder().join("left-by-a-probe");
-    let mut plan = plan(&ALL);
+    let mut plan = plan(&BASIC_STEPS);
     plan.probes = vec![exec("sloppy", &["touch", &left.display().to_string()])];
     let receipt = clean(&bench, 1, &plan).await;
     assert!(receipt.probes[0].passed, "{receipt:#?}");
@@ -186,19 +186,19 @@ async fn what_a_probe_leaves_is_residue() {
 }
 
 #[tokio::test]
-async fn what_is_not_cleaned_is_said_in_the_receipt() {
+async fn receipt_lists_missing_capabilities() {
     let bench = Bench::plain(&["cgroup"]);
-    let receipt = clean(&bench, 1, &plan(&ALL)).await;
+    let receipt = clean(&bench, 1, &plan(&BASIC_STEPS)).await;
     for what in ["shm: ", "ipc: "] {
         assert!(receipt.missing_capabilities.iter().any(|line| line.starts_with(what)), "{receipt:#?}");
     }
 }
 
 #[tokio::test]
-async fn the_plans_time_bounds_its_steps() {
+async fn plan_timeout_limits_step_timeouts() {
     let bench = Bench::without(&[]);
     let mut plan = plan(&[]);
-    plan.steps = vec![hook("long", "sleep 1000", Duration::from_secs(600)), hook("later", "true", SOON)];
+    plan.steps = vec![hook("long", "sleep 1000", Duration::from_secs(600)), hook("later", "true", HOOK_TIMEOUT)];
     plan.timeout = Some(to_wire(Duration::from_millis(500)));
     let receipt = clean(&bench, 1, &plan).await;
     assert_eq!(receipt.steps[0].outcome(), Outcome::TimedOut);
@@ -206,10 +206,10 @@ async fn the_plans_time_bounds_its_steps() {
 }
 
 #[tokio::test]
-async fn what_must_survive_cleaning_does() {
+async fn kept_directory_survives_cleaning() {
     let bench = Bench::without(&[]);
     fs::write(bench.roots.kept().join("pool"), "ci").unwrap();
-    let receipt = clean(&bench, 1, &plan(&ALL)).await;
+    let receipt = clean(&bench, 1, &plan(&BASIC_STEPS)).await;
     assert_clean(&bench, &receipt);
     assert_eq!(fs::read_to_string(bench.roots.kept().join("pool")).unwrap(), "ci");
 }

@@ -7,14 +7,14 @@ use crate::os::process;
 use crate::supervisor;
 
 #[tokio::test]
-async fn a_daemon_that_forked_twice_is_ended() {
+async fn kills_a_double_forked_daemon() {
     for bench in Bench::with_and_without_groups() {
         let script = "setsid sh -c 'sleep 1000 & echo $! > daemon' & wait; echo bye";
         let lease = bench.start(7, script).await;
         let daemon = sleeper_in(&lease.work().join("daemon")).await;
         ended(&lease).await;
         assert!(lives(daemon), "it outlived the job");
-        let receipt = clean(&bench, 8, &plan(&ALL)).await;
+        let receipt = clean(&bench, 8, &plan(&BASIC_STEPS)).await;
         assert_clean(&bench, &receipt);
         assert!(!lives(daemon));
         assert_eq!(step(&receipt, "stop").removed, 1, "{receipt:#?}");
@@ -23,25 +23,25 @@ async fn a_daemon_that_forked_twice_is_ended() {
 }
 
 #[tokio::test]
-async fn a_daemon_without_environment_is_ended() {
+async fn kills_a_daemon_that_cleared_its_environment() {
     for bench in Bench::with_and_without_groups() {
         let pid = bench.outside.join("pid");
         let script = format!("env -i setsid sh -c 'cd /; sleep 1000 & echo $! > {}' & wait", pid.display());
         let lease = bench.start(7, &script).await;
         let daemon = sleeper_in(&pid).await;
         ended(&lease).await;
-        let receipt = clean(&bench, 8, &plan(&ALL)).await;
+        let receipt = clean(&bench, 8, &plan(&BASIC_STEPS)).await;
         assert_clean(&bench, &receipt);
         assert!(!lives(daemon));
     }
 }
 
 #[tokio::test]
-async fn one_that_ignores_term_is_killed_after_the_grace() {
+async fn job_that_ignores_sigterm_is_killed_after_the_grace_period() {
     for bench in Bench::with_and_without_groups() {
         let lease = bench.start(7, "trap '' TERM; echo $$ > pid; while :; do sleep 0.05; done").await;
         let job = pid_in(&lease.work().join("pid")).await;
-        let receipt = clean(&bench, 8, &plan(&ALL)).await;
+        let receipt = clean(&bench, 8, &plan(&BASIC_STEPS)).await;
         assert_clean(&bench, &receipt);
         assert!(!lives(job));
         let stop = step(&receipt, "stop");
@@ -51,48 +51,48 @@ async fn one_that_ignores_term_is_killed_after_the_grace() {
 }
 
 #[tokio::test]
-async fn one_that_heeds_term_is_not_killed() {
+async fn job_that_exits_on_sigterm_is_not_killed() {
     for bench in Bench::with_and_without_groups() {
-        let said = bench.outside.join("said");
+        let farewell_file = bench.outside.join("said");
         let script =
-            format!("trap 'echo bye > {}; exit 0' TERM; echo $$ > pid; while :; do sleep 0.01; done", said.display());
+            format!("trap 'echo bye > {}; exit 0' TERM; echo $$ > pid; while :; do sleep 0.01; done", farewell_file.display());
         let lease = bench.start(7, &script).await;
         pid_in(&lease.work().join("pid")).await;
-        let mut plan = plan(&ALL);
+        let mut plan = plan(&BASIC_STEPS);
         plan.stop_grace = Some(to_wire(Duration::from_secs(9)));
         let receipt = clean(&bench, 8, &plan).await;
         assert_clean(&bench, &receipt);
-        assert_eq!(std::fs::read_to_string(&said).unwrap(), "bye\n");
+        assert_eq!(std::fs::read_to_string(&farewell_file).unwrap(), "bye\n");
         assert!(!step(&receipt, "stop").evidence.contains("killed"));
     }
 }
 
 #[tokio::test]
-async fn a_stopped_process_hears_term() {
+async fn suspended_process_receives_sigterm() {
     for bench in Bench::with_and_without_groups() {
         let lease = bench.start(7, "sleep 1000 & echo $! > pid; kill -STOP $!; wait").await;
         let job = pid_in(&lease.work().join("pid")).await;
         until("stopped", || matches!(process::read(job), Ok(Some(process)) if process.state == b'T')).await;
-        let receipt = clean(&bench, 8, &plan(&ALL)).await;
+        let receipt = clean(&bench, 8, &plan(&BASIC_STEPS)).await;
         assert_clean(&bench, &receipt);
         assert!(!lives(job));
     }
 }
 
 #[tokio::test]
-async fn a_frozen_group_is_ended() {
+async fn kills_a_frozen_cgroup() {
     let bench = Bench::plain(&[]);
     let lease = bench.start(7, "echo $$ > pid; sleep 1000").await;
     let job = pid_in(&lease.work().join("pid")).await;
     let Some(group) = lease.group() else { return skip("no usable cgroup v2") };
     std::fs::write(group.child("job").path().join("cgroup.freeze"), "1").unwrap();
-    let receipt = clean(&bench, 8, &plan(&ALL)).await;
+    let receipt = clean(&bench, 8, &plan(&BASIC_STEPS)).await;
     assert_clean(&bench, &receipt);
     assert!(!lives(job));
 }
 
 #[tokio::test]
-async fn one_that_left_its_group_and_tree_is_a_stray() {
+async fn process_that_escaped_its_cgroup_and_tree_is_killed_as_a_stray() {
     let bench = Bench::plain(&[]);
     let lease = bench.start(7, "setsid sh -c 'sleep 1000 & echo $! > daemon' & wait; sleep 1000").await;
     let daemon = sleeper_in(&lease.work().join("daemon")).await;
@@ -104,8 +104,8 @@ async fn one_that_left_its_group_and_tree_is_a_stray() {
     let supervisor = supervisor::supervisor_record(&lease).unwrap().unwrap().supervisor;
     process::signal(supervisor, rustix::process::Signal::KILL, true).unwrap();
     until("the supervisor's end", || !process::is_alive(supervisor)).await;
-    left_by(supervisor, daemon).await;
-    let receipt = clean(&bench, 8, &plan(&ALL)).await;
+    wait_until_reparented(supervisor, daemon).await;
+    let receipt = clean(&bench, 8, &plan(&BASIC_STEPS)).await;
     assert_clean(&bench, &receipt);
     assert!(!lives(daemon));
     let strays = step(&receipt, "strays");
@@ -114,7 +114,7 @@ async fn one_that_left_its_group_and_tree_is_a_stray() {
 
 /// Waits until an orphan has been reparented. It stays the child of a killed supervisor until the supervisor's last
 /// thread has exited.
-async fn left_by(supervisor: process::Id, orphan: process::Pid) {
+async fn wait_until_reparented(supervisor: process::Id, orphan: process::Pid) {
     let is_left = || matches!(process::read(orphan), Ok(Some(process)) if process.parent != supervisor.pid);
     until("the last of the supervisor", is_left).await;
 }
@@ -123,20 +123,20 @@ async fn left_by(supervisor: process::Id, orphan: process::Pid) {
 async fn orphan(lease: &LeasePaths, daemon: process::Pid) {
     // The job may start before its supervisor has recorded it.
     until("the job to be on record", || supervisor::supervisor_record(lease).unwrap().unwrap().main.is_some()).await;
-    let taken = supervisor::supervisor_record(lease).unwrap().unwrap();
-    process::signal(taken.supervisor, rustix::process::Signal::KILL, true).unwrap();
-    process::signal(taken.main.unwrap(), rustix::process::Signal::KILL, true).unwrap();
-    until("the family's end", || !process::is_alive(taken.supervisor) && !process::is_alive(taken.main.unwrap())).await;
-    left_by(taken.supervisor, daemon).await;
+    let record = supervisor::supervisor_record(lease).unwrap().unwrap();
+    process::signal(record.supervisor, rustix::process::Signal::KILL, true).unwrap();
+    process::signal(record.main.unwrap(), rustix::process::Signal::KILL, true).unwrap();
+    until("the family's end", || !process::is_alive(record.supervisor) && !process::is_alive(record.main.unwrap())).await;
+    wait_until_reparented(record.supervisor, daemon).await;
 }
 
 #[tokio::test]
-async fn one_without_a_mark_is_known_by_its_files() {
+async fn unmarked_stray_is_found_by_its_working_directory() {
     let bench = Bench::plain(&["cgroup"]);
     let lease = bench.start(7, "env -i setsid sh -c 'exec sleep 1000 > log' & echo $! > daemon; sleep 1000").await;
     let daemon = sleeper_in(&lease.work().join("daemon")).await;
     orphan(&lease, daemon).await;
-    let receipt = clean(&bench, 8, &plan(&ALL)).await;
+    let receipt = clean(&bench, 8, &plan(&BASIC_STEPS)).await;
     assert!(!lives(daemon));
     let strays = step(&receipt, "strays");
     assert!(strays.evidence.contains("stray-by-cwd=1"), "{receipt:#?}");
@@ -145,10 +145,10 @@ async fn one_without_a_mark_is_known_by_its_files() {
 
 /// Scans skip processes whose environment they have already read. This must not hide the processes of a later job.
 #[tokio::test]
-async fn a_mark_is_found_after_runs_that_found_none() {
+async fn marked_stray_is_found_after_earlier_clean_runs() {
     let bench = Bench::plain(&["cgroup"]);
     for run in [2, 4] {
-        assert_clean(&bench, &clean(&bench, run, &plan(&ALL)).await);
+        assert_clean(&bench, &clean(&bench, run, &plan(&BASIC_STEPS)).await);
     }
     let pid = bench.outside.join("pid");
     let script =
@@ -156,7 +156,7 @@ async fn a_mark_is_found_after_runs_that_found_none() {
     let lease = bench.start(7, &script).await;
     let daemon = sleeper_in(&pid).await;
     orphan(&lease, daemon).await;
-    let receipt = clean(&bench, 8, &plan(&ALL)).await;
+    let receipt = clean(&bench, 8, &plan(&BASIC_STEPS)).await;
     assert!(!lives(daemon));
     assert!(step(&receipt, "strays").evidence.contains("stray-by-mark=1"), "{receipt:#?}");
 }
@@ -164,56 +164,56 @@ async fn a_mark_is_found_after_runs_that_found_none() {
 /// The orphans of a killed supervisor cannot be identified, because this process does not adopt them, just like a
 /// restarted agent.
 #[tokio::test]
-async fn who_may_have_been_left_by_a_killed_supervisor_is_never_said_to_be_nobody() {
+async fn cleaning_fails_if_a_killed_supervisor_may_have_left_orphans() {
     let bench = Bench::plain(&["cgroup"]);
     let pid = bench.outside.join("pid");
     let script = format!("(cd /; env -i setsid sleep 1000 < /dev/null > /dev/null 2>&1 & echo $! > {})", pid.display());
     let lease = bench.start(7, &script).await;
     let orphan = sleeper_in(&pid).await;
-    let taken = supervisor::supervisor_record(&lease).unwrap().unwrap();
+    let record = supervisor::supervisor_record(&lease).unwrap().unwrap();
     // Wait for its shell to exit. Until then it is in the job's process tree and would be killed normally.
-    let is_orphan = || matches!(process::read(orphan), Ok(Some(process)) if process.parent == taken.supervisor.pid);
+    let is_orphan = || matches!(process::read(orphan), Ok(Some(process)) if process.parent == record.supervisor.pid);
     until("the end of its shell", is_orphan).await;
-    process::signal(taken.supervisor, rustix::process::Signal::KILL, true).unwrap();
-    until("the supervisor's end", || !process::is_alive(taken.supervisor)).await;
-    left_by(taken.supervisor, orphan).await;
+    process::signal(record.supervisor, rustix::process::Signal::KILL, true).unwrap();
+    until("the supervisor's end", || !process::is_alive(record.supervisor)).await;
+    wait_until_reparented(record.supervisor, orphan).await;
     for run in [8, 9] {
-        let receipt = clean(&bench, run, &plan(&ALL)).await;
+        let receipt = clean(&bench, run, &plan(&BASIC_STEPS)).await;
         let strays = step(&receipt, "strays");
         assert_eq!((strays.outcome(), strays.left), (Outcome::Failed, 1), "{receipt:#?}");
-        let named = format!("killed-supervisor-left-unknown-processes=1 [{} of lease 7]", taken.supervisor.pid);
+        let named = format!("killed-supervisor-left-unknown-processes=1 [{} of lease 7]", record.supervisor.pid);
         assert!(strays.evidence.contains(&named), "{strays:#?}");
         assert!(lives(orphan), "else this shows nothing");
     }
     process::kill_pid(orphan);
     // Remove the lease directory, as an operator would after inspecting the worker.
     std::fs::remove_dir_all(lease.folder()).unwrap();
-    assert_clean(&bench, &clean(&bench, 10, &plan(&ALL)).await);
+    assert_clean(&bench, &clean(&bench, 10, &plan(&BASIC_STEPS)).await);
 }
 
 /// A supervisor that exited normally, or that the agent itself had to kill, is not reported as having left unknown
 /// processes.
 #[tokio::test]
-async fn a_supervisor_that_had_nobody_left_was_not_killed() {
+async fn supervisor_without_orphans_does_not_fail_cleaning() {
     let bench = Bench::plain(&["cgroup"]);
     let lease = bench.start(7, "true").await;
-    let taken = supervisor::supervisor_record(&lease).unwrap().unwrap();
-    until("the supervisor's end", || !process::is_alive(taken.supervisor)).await;
-    assert_clean(&bench, &clean(&bench, 8, &plan(&ALL)).await);
+    let record = supervisor::supervisor_record(&lease).unwrap().unwrap();
+    until("the supervisor's end", || !process::is_alive(record.supervisor)).await;
+    assert_clean(&bench, &clean(&bench, 8, &plan(&BASIC_STEPS)).await);
     let lease = bench.start(9, "sleep 1000").await;
-    let taken = supervisor::supervisor_record(&lease).unwrap().unwrap();
-    process::signal(taken.supervisor, rustix::process::Signal::STOP, true).unwrap();
-    assert_clean(&bench, &clean(&bench, 10, &plan(&ALL)).await);
+    let record = supervisor::supervisor_record(&lease).unwrap().unwrap();
+    process::signal(record.supervisor, rustix::process::Signal::STOP, true).unwrap();
+    assert_clean(&bench, &clean(&bench, 10, &plan(&BASIC_STEPS)).await);
 }
 
 /// A lease cannot be closed to new commands while its directory is locked. The lock holder may be a job, or a
 /// supervisor that was suspended before it recorded its job.
 #[tokio::test]
-async fn who_keeps_the_leases_folder_locked_is_ended() {
+async fn kills_a_process_that_keeps_the_lease_directory_locked() {
     let bench = Bench::plain(&["cgroup"]);
     let lease = bench.start(7, "exec flock .. sh -c 'echo $$ > pid; exec sleep 1000'").await;
     let job = sleeper_in(&lease.work().join("pid")).await;
-    let receipt = clean(&bench, 8, &plan(&ALL)).await;
+    let receipt = clean(&bench, 8, &plan(&BASIC_STEPS)).await;
     assert_clean(&bench, &receipt);
     assert!(!lives(job));
     assert!(step(&receipt, "stop").evidence.contains("kept-locked=1 [lease 7]"), "{receipt:#?}");
@@ -224,12 +224,12 @@ async fn who_keeps_the_leases_folder_locked_is_ended() {
     unrecorded.arg(lease.folder()).args(["sleep", "1000"]).env(MARK, lease.mark()).current_dir("/");
     let mut unrecorded = unrecorded.spawn().unwrap();
     until("the lock", || !supervisor::forbid(&lease).unwrap()).await;
-    assert_clean(&bench, &clean(&bench, 10, &plan(&ALL)).await);
+    assert_clean(&bench, &clean(&bench, 10, &plan(&BASIC_STEPS)).await);
     assert!(!unrecorded.wait().unwrap().success());
 }
 
 #[tokio::test]
-async fn somebody_who_was_there_before_is_not_touched() {
+async fn process_older_than_the_lease_is_not_killed() {
     use std::io::Write;
     let bench = Bench::without(&[]);
     let mut shell = std::process::Command::new("sh").stdin(std::process::Stdio::piped()).spawn().unwrap();
@@ -250,7 +250,7 @@ async fn somebody_who_was_there_before_is_not_touched() {
         writeln!(shell.stdin.as_mut().unwrap(), "cd {}", lease.work().display()).unwrap();
         let there = || std::fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| cwd == lease.work());
         until("the visit", there).await;
-        let receipt = clean(&bench, epoch + 1, &plan(&ALL)).await;
+        let receipt = clean(&bench, epoch + 1, &plan(&BASIC_STEPS)).await;
         assert_clean(&bench, &receipt);
         assert!(lives(pid));
         assert!(step(&receipt, "strays").evidence.contains("bystander=1"), "{receipt:#?}");
@@ -260,12 +260,12 @@ async fn somebody_who_was_there_before_is_not_touched() {
 }
 
 #[tokio::test]
-async fn forks_faster_than_signals_end_too() {
+async fn kills_a_job_that_forks_rapidly() {
     for bench in Bench::with_and_without_groups() {
         let script = "trap '' TERM; f() { while :; do (sleep 0.02) & sleep 0.002; done; }; f & f & echo $$ > pid; wait";
         let lease = bench.start(7, script).await;
         pid_in(&lease.work().join("pid")).await;
-        let receipt = clean(&bench, 8, &plan(&ALL)).await;
+        let receipt = clean(&bench, 8, &plan(&BASIC_STEPS)).await;
         assert_clean(&bench, &receipt);
     }
 }
@@ -276,7 +276,7 @@ async fn a_newer_lease_is_not_touched() {
     let old = bench.start(7, "sleep 1000").await;
     let new = bench.start(9, "sleep 1000").await;
     let target = Target { roots: bench.roots.clone(), run: 8, job: String::new() };
-    let ran = run(&plan(&ALL), &target, CancellationToken::new()).await;
+    let ran = run(&plan(&BASIC_STEPS), &target, CancellationToken::new()).await;
     assert_eq!(ran.unwrap_err(), CleaningError::Superseded { epoch: 9 });
     for lease in [&old, &new] {
         assert!(matches!(supervisor::execution_state(lease).unwrap(), supervisor::ExecutionState::Running { .. }));
@@ -286,20 +286,20 @@ async fn a_newer_lease_is_not_touched() {
 }
 
 /// A script in which each shell forks the next and exits, so that no process lives longer than a millisecond or two.
-const HOPS: &str = r#"f() { [ -e "$OUT/end" ] || { echo >> "$OUT/hops"; f & }; }; f"#;
+const FORK_CHAIN_SCRIPT: &str = r#"f() { [ -e "$OUT/end" ] || { echo >> "$OUT/hops"; f & }; }; f"#;
 
 #[tokio::test]
-async fn a_chain_of_forks_is_ended_or_said_to_be_left() {
+async fn fork_chain_is_killed_or_reported() {
     let bench = Bench::plain(&["cgroup"]);
     let hops = bench.outside.join("hops");
-    let lease = bench.start(7, &HOPS.replace("$OUT", &bench.outside.display().to_string())).await;
-    let taken = supervisor::supervisor_record(&lease).unwrap().unwrap();
+    let lease = bench.start(7, &FORK_CHAIN_SCRIPT.replace("$OUT", &bench.outside.display().to_string())).await;
+    let record = supervisor::supervisor_record(&lease).unwrap().unwrap();
     let count = || std::fs::metadata(&hops).map_or(0, |file| file.len());
     until("the chain", || count() > 100).await;
     // Once the supervisor is dead, the chain is reparented to init, and only its environment mark ties it to the lease.
-    process::signal(taken.supervisor, rustix::process::Signal::KILL, true).unwrap();
-    until("the supervisor's end", || !process::is_alive(taken.supervisor)).await;
-    let mut plan = plan(&ALL);
+    process::signal(record.supervisor, rustix::process::Signal::KILL, true).unwrap();
+    until("the supervisor's end", || !process::is_alive(record.supervisor)).await;
+    let mut plan = plan(&BASIC_STEPS);
     plan.steps.iter_mut().for_each(|step| step.timeout = Some(to_wire(Duration::from_secs(5))));
     let receipt = clean(&bench, 8, &plan).await;
     let ended = receipt.steps.iter().all(|step| step.outcome() == Outcome::Done);

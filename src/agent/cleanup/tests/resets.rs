@@ -9,44 +9,44 @@ use remuda_wire::v1::Webhook;
 use super::*;
 use crate::host::trial::pid_in;
 
-const SOON: Duration = Duration::from_secs(10);
+const HOOK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns a plan with the `stop`, `strays` and `mounts` steps, followed by this reset instead of file deletion.
-fn resetting(reset: Step) -> CleaningPlan {
-    let mut plan = plan(&ALL[..3]);
+fn plan_with_reset(reset: Step) -> CleaningPlan {
+    let mut plan = plan(&BASIC_STEPS[..3]);
     plan.steps.push(Step { name: "reset".to_owned(), kind: Kind::Reset.into(), ..reset });
     plan
 }
 
 #[tokio::test]
-async fn a_hook_runs_where_it_stands_in_the_plan() {
+async fn hook_runs_at_its_position_in_the_plan() {
     let bench = Bench::plain(&[]);
     let pid = bench.outside.join("pid");
     let lease = bench.start(7, &format!("echo $$ > {}; touch file; exec sleep 1000", pid.display())).await;
     pid_in(&pid).await;
     let (lives, file) = (format!("kill -0 $(cat {})", pid.display()), lease.work().join("file"));
-    let mut plan = plan(&ALL);
-    plan.steps.insert(0, hook("pre-clean", &format!("{lives} && test -e {}", file.display()), SOON));
-    plan.steps.insert(3, hook("clean", &format!("! {lives} && test -e {}", file.display()), SOON));
+    let mut plan = plan(&BASIC_STEPS);
+    plan.steps.insert(0, hook("pre-clean", &format!("{lives} && test -e {}", file.display()), HOOK_TIMEOUT));
+    plan.steps.insert(3, hook("clean", &format!("! {lives} && test -e {}", file.display()), HOOK_TIMEOUT));
     let told = "test $REMUDA_LEASE = 0 && test $REMUDA_JOB = build && test $REMUDA_UID -ge 0";
-    plan.steps.push(hook("post-clean", &format!("! test -e {} && {told}", file.display()), SOON));
+    plan.steps.push(hook("post-clean", &format!("! test -e {} && {told}", file.display()), HOOK_TIMEOUT));
     assert_clean(&bench, &clean(&bench, 8, &plan).await);
 }
 
 #[tokio::test]
-async fn a_reset_by_command_takes_the_place_of_wiping() {
+async fn reset_command_replaces_file_deletion() {
     for bench in Bench::with_and_without_groups() {
         let vm = bench.outside.join("vm");
         bench.start(7, &format!("echo x > file; mkdir {}", vm.display())).await;
         crate::host::trial::until("the dirt", || vm.exists()).await;
         let script = format!("rmdir {} && echo reverted after $REMUDA_LEASE", vm.display());
-        let reset = hook("", &script, SOON);
-        let receipt = clean(&bench, 8, &resetting(reset.clone())).await;
+        let reset = hook("", &script, HOOK_TIMEOUT);
+        let receipt = clean(&bench, 8, &plan_with_reset(reset.clone())).await;
         assert_clean(&bench, &receipt);
         assert!(!vm.exists() && step(&receipt, "reset").evidence.contains("reverted after 7"), "{receipt:#?}");
         // There is nothing left to revert, so the reset command fails this time.
         bench.start(9, "echo x > file").await;
-        let receipt = clean(&bench, 10, &resetting(reset)).await;
+        let receipt = clean(&bench, 10, &plan_with_reset(reset)).await;
         let reset = step(&receipt, "reset");
         assert!(reset.outcome() == Outcome::Failed && !reset.observed && reset.left == 1, "{reset:#?}");
         assert!(bench.roots.lease(9).folder().exists(), "a failed reset must not delete the lease directory");
@@ -54,11 +54,11 @@ async fn a_reset_by_command_takes_the_place_of_wiping() {
 }
 
 #[tokio::test]
-async fn what_a_reset_did_not_revert_is_residue() {
+async fn files_that_survive_a_reset_are_residue() {
     let bench = Bench::plain(&["cgroup"]);
     let further = bench.outside.join("further");
     fs::create_dir(&further).unwrap();
-    let mut plan = resetting(hook("", "true", SOON));
+    let mut plan = plan_with_reset(hook("", "true", HOOK_TIMEOUT));
     plan.folders = vec![further.display().to_string()];
     assert_clean(&bench, &clean(&bench, 1, &plan).await);
     fs::write(further.join("dirt"), "x").unwrap();
@@ -68,17 +68,17 @@ async fn what_a_reset_did_not_revert_is_residue() {
 }
 
 /// A fake webhook server's thread. It returns the requests that it received and the connections that it left hanging.
-type Served = std::thread::JoinHandle<(Vec<String>, Vec<TcpStream>)>;
+type WebhookServer = std::thread::JoinHandle<(Vec<String>, Vec<TcpStream>)>;
 
 /// Starts a server that sends these responses in order, and returns its URL and thread. An empty response leaves the
 /// request hanging.
-fn server(answers: &'static [&'static str]) -> (String, Served) {
+fn server(responses: &'static [&'static str]) -> (String, WebhookServer) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/vm/revert?x=1", listener.local_addr().unwrap());
     let serving = std::thread::spawn(move || {
-        let mut said = Vec::new();
+        let mut requests = Vec::new();
         let mut hanging = Vec::new();
-        for answer in answers {
+        for response in responses {
             let (stream, _) = listener.accept().unwrap();
             let mut reader = BufReader::new(stream);
             let (mut head, mut length) = (String::new(), 0);
@@ -90,40 +90,40 @@ fn server(answers: &'static [&'static str]) -> (String, Served) {
             }
             let mut body = vec![0; length];
             reader.read_exact(&mut body).unwrap();
-            said.push(head + &String::from_utf8(body).unwrap());
+            requests.push(head + &String::from_utf8(body).unwrap());
             let mut stream = reader.into_inner();
-            stream.write_all(answer.as_bytes()).unwrap();
+            stream.write_all(response.as_bytes()).unwrap();
             // Keep the connection open until the thread is joined, because closing it would end the request.
-            hanging.extend(answer.is_empty().then_some(stream));
+            hanging.extend(response.is_empty().then_some(stream));
         }
-        (said, hanging)
+        (requests, hanging)
     });
     (url, serving)
 }
 
 #[tokio::test]
-async fn a_webhook_is_tried_until_it_says_yes_and_always_says_the_same() {
+async fn webhook_is_retried_with_the_same_request_until_it_succeeds() {
     let bench = Bench::plain(&["cgroup"]);
     bench.start(7, "echo x > file").await;
     let (url, serving) = server(&["", "HTTP/1.1 503 Busy\r\n\r\n", "HTTP/1.1 204 No Content\r\n\r\n"]);
     let webhook = Some(Webhook { url });
     let reset = Step { webhook, timeout: Some(to_wire(Duration::from_millis(500))), retries: 2, ..Step::default() };
-    let receipt = clean(&bench, 8, &resetting(reset)).await;
-    let (said, _) = serving.join().unwrap();
+    let receipt = clean(&bench, 8, &plan_with_reset(reset)).await;
+    let (requests, _) = serving.join().unwrap();
     assert_clean(&bench, &receipt);
     let reset = step(&receipt, "reset");
     assert_eq!(reset.tries, 3, "{reset:#?}");
     for word in ["timed-out=1", "refused=1 [HTTP/1.1 503 Busy]", "answer=1 [HTTP/1.1 204 No Content]"] {
         assert!(reset.evidence.contains(word), "{reset:#?}");
     }
-    assert!(said.iter().all(|request| request == &said[0]), "{said:#?}");
-    assert!(said[0].starts_with("POST /vm/revert?x=1 HTTP/1.1\r\n"), "{said:#?}");
-    assert!(said[0].contains("\r\nIdempotency-Key: \"pools/ci/workers/w-1/8\"\r\n"), "{said:#?}");
-    assert!(said[0].ends_with(r#"{"worker":"pools/ci/workers/w-1","run":8,"lease":7}"#), "{said:#?}");
+    assert!(requests.iter().all(|request| request == &requests[0]), "{requests:#?}");
+    assert!(requests[0].starts_with("POST /vm/revert?x=1 HTTP/1.1\r\n"), "{requests:#?}");
+    assert!(requests[0].contains("\r\nIdempotency-Key: \"pools/ci/workers/w-1/8\"\r\n"), "{requests:#?}");
+    assert!(requests[0].ends_with(r#"{"worker":"pools/ci/workers/w-1","run":8,"lease":7}"#), "{requests:#?}");
 }
 
 #[tokio::test]
-async fn a_webhook_that_does_not_say_yes_leaves_the_worker_dirty() {
+async fn failed_webhook_leaves_the_worker_dirty() {
     let closed = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let (moved, first) = server(&["HTTP/1.1 302 Found\r\nLocation: /\r\n\r\n"]);
     let (babble, second) = server(&["yes\r\n"]);
@@ -135,15 +135,15 @@ async fn a_webhook_that_does_not_say_yes_leaves_the_worker_dirty() {
         ("https://localhost/".to_owned(), Outcome::Failed, "not of the form"),
         (hangs, Outcome::TimedOut, ""),
     ];
-    for (place, (url, outcome, words)) in cases.into_iter().enumerate() {
+    for (index, (url, outcome, expected_evidence)) in cases.into_iter().enumerate() {
         let bench = Bench::plain(&["cgroup"]);
         bench.start(7, "echo x > file").await;
-        let reset = Step { webhook: Some(Webhook { url }), timeout: Some(to_wire(SOON / 10)), ..Step::default() };
-        let receipt = clean(&bench, 8, &resetting(reset)).await;
+        let reset = Step { webhook: Some(Webhook { url }), timeout: Some(to_wire(HOOK_TIMEOUT / 10)), ..Step::default() };
+        let receipt = clean(&bench, 8, &plan_with_reset(reset)).await;
         let reset = step(&receipt, "reset");
-        assert!(reset.outcome() == outcome && !reset.observed && reset.left == 1, "case {place}: {reset:#?}");
-        assert!(reset.evidence.contains(words), "case {place}: {reset:#?}");
-        assert!(bench.roots.lease(7).folder().exists(), "case {place}");
+        assert!(reset.outcome() == outcome && !reset.observed && reset.left == 1, "case {index}: {reset:#?}");
+        assert!(reset.evidence.contains(expected_evidence), "case {index}: {reset:#?}");
+        assert!(bench.roots.lease(7).folder().exists(), "case {index}");
     }
     for serving in [first, second, third] {
         assert_eq!(serving.join().unwrap().0.len(), 1);
@@ -155,7 +155,7 @@ async fn cancelling_a_webhook_that_hangs_is_quick() {
     let bench = Bench::plain(&["cgroup"]);
     let (url, serving) = server(&[""]);
     let webhook = Some(Webhook { url });
-    let plan = resetting(Step { webhook, timeout: Some(to_wire(Duration::from_secs(600))), ..Step::default() });
+    let plan = plan_with_reset(Step { webhook, timeout: Some(to_wire(Duration::from_secs(600))), ..Step::default() });
     let plan = CleaningPlan { steps: plan.steps[3..].to_vec(), ..plan };
     let (target, cancel) =
         (Target { roots: bench.roots.clone(), run: 8, job: String::new() }, CancellationToken::new());

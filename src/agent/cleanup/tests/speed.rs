@@ -15,24 +15,24 @@ mod limits {
     /// The number of rounds. It is even, so that each side goes first equally often.
     pub(super) const ROUNDS: usize = 4;
     /// The maximum acceptable time for the walker, as a percentage of the time of `rm -rf`.
-    pub(super) const AIM: u128 = 120;
+    pub(super) const MAX_PERCENT_OF_RM: u128 = 120;
 }
 
 /// Creates `directories` directories with `files` files each, and syncs them to disk.
-fn plant(place: &Path, name: &str, folders: usize, files: usize) -> PathBuf {
+fn create_tree(place: &Path, name: &str, directories: usize, files: usize) -> PathBuf {
     let top = place.join(name);
-    for outer in 0..folders {
-        let folder = top.join(outer.to_string());
-        fs::create_dir_all(&folder).unwrap();
+    for outer in 0..directories {
+        let directory = top.join(outer.to_string());
+        fs::create_dir_all(&directory).unwrap();
         for inner in 0..files {
-            fs::write(folder.join(inner.to_string()), "x").unwrap();
+            fs::write(directory.join(inner.to_string()), "x").unwrap();
         }
     }
     rustix::fs::sync();
     top
 }
 
-fn walked(top: &Path) -> u128 {
+fn time_walker(top: &Path) -> u128 {
     let begun = Instant::now();
     let control = Control::new(Duration::from_secs(600), &CancellationToken::new());
     let mut walker = walk::Walker::new(&control, true);
@@ -41,18 +41,18 @@ fn walked(top: &Path) -> u128 {
     begun.elapsed().as_micros()
 }
 
-fn removed(top: &Path) -> u128 {
+fn time_rm(top: &Path) -> u128 {
     let begun = Instant::now();
     assert!(std::process::Command::new("rm").arg("-rf").arg(top).status().unwrap().success());
     begun.elapsed().as_micros()
 }
 
 /// Returns the walker's median time as a percentage of the time of `rm -rf`.
-fn compared(place: &Path, folders: usize, files: usize) -> u128 {
+fn median_percent_of_rm(place: &Path, directories: usize, files: usize) -> u128 {
     let mut ratios = Vec::new();
     for round in 0..limits::ROUNDS {
-        let ours = || walked(&plant(place, "ours", folders, files));
-        let theirs = || removed(&plant(place, "theirs", folders, files));
+        let ours = || time_walker(&create_tree(place, "ours", directories, files));
+        let theirs = || time_rm(&create_tree(place, "theirs", directories, files));
         let (walker, rm) = if round % 2 == 0 {
             let walker = ours();
             (walker, theirs())
@@ -60,7 +60,7 @@ fn compared(place: &Path, folders: usize, files: usize) -> u128 {
             let rm = theirs();
             (ours(), rm)
         };
-        println!("{folders} x {files} files in {}: the walker {walker} us, rm -rf {rm} us", place.display());
+        println!("{directories} x {files} files in {}: the walker {walker} us, rm -rf {rm} us", place.display());
         ratios.push(walker * 100 / rm);
     }
     ratios.sort_unstable();
@@ -72,14 +72,14 @@ fn compared(place: &Path, folders: usize, files: usize) -> u128 {
 fn compare(place: &Path) {
     let place = tempfile::tempdir_in(place).unwrap();
     let mut slow = Vec::new();
-    for (folders, files) in [(100, 1_000), (1, 100_000)] {
-        let percent = compared(place.path(), folders, files);
-        println!("{folders} x {files} files in {}: {percent} % of rm -rf", place.path().display());
-        if percent > limits::AIM {
-            slow.push(format!("{folders} x {files}: {percent} %"));
+    for (directories, files) in [(100, 1_000), (1, 100_000)] {
+        let percent = median_percent_of_rm(place.path(), directories, files);
+        println!("{directories} x {files} files in {}: {percent} % of rm -rf", place.path().display());
+        if percent > limits::MAX_PERCENT_OF_RM {
+            slow.push(format!("{directories} x {files}: {percent} %"));
         }
     }
-    assert!(slow.is_empty(), "more than {} % of rm -rf: {slow:?}", limits::AIM);
+    assert!(slow.is_empty(), "more than {} % of rm -rf: {slow:?}", limits::MAX_PERCENT_OF_RM);
 }
 
 #[test]
@@ -92,6 +92,6 @@ fn a_hundred_thousand_files_in_memory_against_rm() {
 #[test]
 #[ignore = "a measurement, for a release build on an idle machine; `make speed`"]
 fn a_hundred_thousand_files_on_disk_against_rm() {
-    let disk = std::env::var_os("REMUDA_SPEED_FOLDER").filter(|folder| !folder.is_empty()).map(PathBuf::from);
+    let disk = std::env::var_os("REMUDA_SPEED_FOLDER").filter(|directory| !directory.is_empty()).map(PathBuf::from);
     compare(&disk.unwrap_or_else(std::env::temp_dir));
 }

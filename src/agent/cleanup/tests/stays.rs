@@ -10,7 +10,7 @@ use super::*;
 use crate::supervisor;
 
 /// A function that damages the extra directory, as a job could.
-type Spoil = fn(&Path, &Path);
+type Tamper = fn(&Path, &Path);
 
 /// Returns a fixture, an extra directory with a non-default mode, and a plan that empties it.
 fn bench() -> (Bench, PathBuf, CleaningPlan) {
@@ -18,7 +18,7 @@ fn bench() -> (Bench, PathBuf, CleaningPlan) {
     let cache = bench.outside.join("cache");
     fs::create_dir(&cache).unwrap();
     fs::set_permissions(&cache, fs::Permissions::from_mode(0o1770)).unwrap();
-    let mut plan = plan(&ALL);
+    let mut plan = plan(&BASIC_STEPS);
     plan.folders = vec![cache.display().to_string()];
     (bench, cache, plan)
 }
@@ -36,8 +36,8 @@ fn mode(path: &Path) -> u32 {
 }
 
 #[tokio::test]
-async fn a_further_folder_is_again_what_it_was_before_the_job() {
-    let spoils: [(&str, Spoil); 4] = [
+async fn extra_directory_is_restored_after_the_job() {
+    let cases: [(&str, Tamper); 4] = [
         ("set-right", |cache, _| fs::set_permissions(cache, fs::Permissions::from_mode(0o000)).unwrap()),
         ("made-again", |cache, _| fs::remove_dir(cache).unwrap()),
         ("made-again", |cache, other| {
@@ -53,19 +53,19 @@ async fn a_further_folder_is_again_what_it_was_before_the_job() {
     let other = bench.outside.join("other");
     fs::create_dir(&other).unwrap();
     fs::write(other.join("file"), "precious").unwrap();
-    for (epoch, (word, spoil)) in (1..).step_by(2).zip(spoils) {
+    for (epoch, (expected_evidence, tamper)) in (1..).step_by(2).zip(cases) {
         job(&bench, epoch, &plan).await;
         spoil(&cache, &other);
         let receipt = clean(&bench, epoch + 1, &plan).await;
         assert_clean(&bench, &receipt);
-        assert!(step(&receipt, "temp").evidence.contains(word), "{receipt:#?}");
+        assert!(step(&receipt, "temp").evidence.contains(expected_evidence), "{receipt:#?}");
         assert_eq!((mode(&cache), fs::read_dir(&cache).unwrap().count()), (0o1770, 0));
         assert_eq!(fs::read_to_string(other.join("file")).unwrap(), "precious");
     }
 }
 
 #[tokio::test]
-async fn a_flag_on_an_empty_further_folder_goes() {
+async fn immutable_flag_on_an_extra_directory_is_cleared() {
     let (bench, cache, plan) = bench();
     job(&bench, 1, &plan).await;
     let flags = || {
@@ -83,14 +83,14 @@ async fn a_flag_on_an_empty_further_folder_goes() {
 /// Returns a POSIX ACL for the owner, user 4242, the group and others, in the format of linux/posix_acl_xattr.h.
 fn access_list() -> Vec<u8> {
     let entries = [(0x01, 7, u32::MAX), (0x02, 7, 4242), (0x04, 0, u32::MAX), (0x10, 7, u32::MAX), (0x20, 0, u32::MAX)];
-    let bytes = |(tag, rights, id): (u16, u16, u32)| {
-        [&tag.to_le_bytes()[..], &rights.to_le_bytes(), &id.to_le_bytes()].concat()
+    let bytes = |(tag, permissions, id): (u16, u16, u32)| {
+        [&tag.to_le_bytes()[..], &permissions.to_le_bytes(), &id.to_le_bytes()].concat()
     };
     [vec![2, 0, 0, 0], entries.map(bytes).concat()].concat()
 }
 
 #[tokio::test]
-async fn what_hangs_on_an_empty_further_folder_goes_and_what_did_before_the_job_stays() {
+async fn extended_attributes_of_an_extra_directory_are_restored() {
     let (bench, cache, plan) = bench();
     let set = |name: &str, value: &[u8]| rustix::fs::setxattr(&cache, name, value, rustix::fs::XattrFlags::empty());
     let get = |name: &str| {
@@ -125,22 +125,22 @@ async fn what_hangs_on_an_empty_further_folder_goes_and_what_did_before_the_job_
 }
 
 #[tokio::test]
-async fn the_agents_own_folders_are_what_they_were() {
+async fn modes_of_the_workers_directories_are_restored() {
     let (bench, _, plan) = bench();
     let folders: Vec<PathBuf> =
         ["", "leases", "tmp", "aside", "kept"].iter().map(|part| bench.roots.folder().join(part)).collect();
     job(&bench, 1, &plan).await;
-    let before: Vec<u32> = folders.iter().map(|folder| mode(folder)).collect();
-    for folder in folders.iter().rev() {
-        fs::set_permissions(folder, fs::Permissions::from_mode(0o000)).unwrap();
+    let before: Vec<u32> = folders.iter().map(|directory| mode(directory)).collect();
+    for directory in folders.iter().rev() {
+        fs::set_permissions(directory, fs::Permissions::from_mode(0o000)).unwrap();
     }
     assert_clean(&bench, &clean(&bench, 2, &plan).await);
-    assert_eq!(folders.iter().map(|folder| mode(folder)).collect::<Vec<_>>(), before);
+    assert_eq!(folders.iter().map(|directory| mode(directory)).collect::<Vec<_>>(), before);
 }
 
 /// Before the first job there is no recorded state to restore, so the directory is left alone.
 #[tokio::test]
-async fn without_a_job_nothing_is_set_right() {
+async fn nothing_is_restored_before_the_first_job() {
     let (bench, cache, plan) = bench();
     // It is not an error if the operator has not created the pool's directory yet.
     fs::remove_dir(&cache).unwrap();

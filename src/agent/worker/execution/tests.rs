@@ -43,7 +43,7 @@ fn reason(status: &Status) -> String {
 }
 
 /// Attaches to a command and returns its standard output, standard error and exit status.
-async fn attached(client: &mut Client, request: AttachExecutionRequest) -> (String, String, ExitStatus) {
+async fn read_to_exit(client: &mut Client, request: AttachExecutionRequest) -> (String, String, ExitStatus) {
     let mut stream = client.attach_execution(request).await.unwrap().into_inner();
     let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
     while let Some(message) = stream.message().await.unwrap() {
@@ -60,7 +60,7 @@ async fn attached(client: &mut Client, request: AttachExecutionRequest) -> (Stri
 }
 
 /// Starts an agent with one leased worker. Returns the rig, the agent, a client and the lease's epoch.
-async fn leased() -> (Rig, HostAgent, Client, u64) {
+async fn start_leased_agent() -> (Rig, HostAgent, Client, u64) {
     let rig = Rig::new(1).await;
     let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;
     let epoch = rig.registry.lease(W1, SECRET);
@@ -69,29 +69,29 @@ async fn leased() -> (Rig, HostAgent, Client, u64) {
 }
 
 #[tokio::test]
-async fn a_job_runs_once_and_tells_its_output_and_its_end() {
-    let (_rig, agent, mut client, epoch) = leased().await;
+async fn job_runs_once_and_reports_its_output_and_exit_status() {
+    let (_rig, agent, mut client, epoch) = start_leased_agent().await;
     let job = shell(epoch, "echo out; echo err >&2; echo $REMUDA_JOB; exit 7");
-    assert!(!client.execute(job.clone()).await.unwrap().into_inner().attached);
-    let (stdout, stderr, exit) = attached(&mut client, attach(epoch, 0, 0)).await;
+    assert!(!client.execute(job.clone()).await.unwrap().into_inner().read_to_exit);
+    let (stdout, stderr, exit) = read_to_exit(&mut client, attach(epoch, 0, 0)).await;
     assert_eq!((stdout.as_str(), stderr.as_str(), exit.code, exit.signal), ("out\njob-1\n", "err\n", 7, 0));
     // Repeating the request attaches, a different command is refused, and attaching at an offset returns only the rest.
-    assert!(client.execute(job).await.unwrap().into_inner().attached);
+    assert!(client.execute(job).await.unwrap().into_inner().read_to_exit);
     let another = client.execute(shell(epoch, "echo other")).await.unwrap_err();
     assert_eq!(reason(&another), "EXECUTION_EXISTS");
-    let (stdout, stderr, _) = attached(&mut client, attach(epoch, 4, 4)).await;
+    let (stdout, stderr, _) = read_to_exit(&mut client, attach(epoch, 4, 4)).await;
     assert_eq!((stdout.as_str(), stderr.as_str()), ("job-1\n", ""));
-    let stands = client
+    let state = client
         .get_execution(GetExecutionRequest { lease: proof(epoch), ..Default::default() })
         .await
         .unwrap()
         .into_inner();
-    assert_eq!((stands.running, stands.stdout_bytes, stands.exit.unwrap().code), (false, 10, 7));
+    assert_eq!((state.running, state.stdout_bytes, state.exit.unwrap().code), (false, 10, 7));
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_job_that_had_to_wait_is_not_started_once_the_agent_stops() {
+async fn waiting_job_is_not_started_after_shutdown_begins() {
     let (rig, bench) = (Rig::new(1).await, Bench::plain(&["cgroup"]));
     let agent = rig.start(&["w-1"], 1);
     let worker = agent.workers.handle(W1).unwrap().clone();
@@ -120,29 +120,29 @@ async fn a_job_that_had_to_wait_is_not_started_once_the_agent_stops() {
 }
 
 #[tokio::test]
-async fn so_much_output_is_kept_as_the_settings_say() {
+async fn retained_output_is_limited_by_job_output_bytes() {
     let rig = Rig::new(1).await;
     let keep = 64 << 10;
     let agent = rig.start_host_agent(&AgentConfig { job_output_bytes: keep, ..rig.config(&["w-1"]) }).await;
     let epoch = rig.registry.lease(W1, SECRET);
     let mut client = agent.executions().await;
     client.execute(shell(epoch, "head -c 1000000 /dev/zero; echo end")).await.unwrap();
-    attached(&mut client, attach(epoch, 0, 0)).await;
-    let (stdout, _, _) = attached(&mut client, attach(epoch, 0, 0)).await;
+    read_to_exit(&mut client, attach(epoch, 0, 0)).await;
+    let (stdout, _, _) = read_to_exit(&mut client, attach(epoch, 0, 0)).await;
     let kept = u64::try_from(stdout.len()).unwrap();
     // The output that was still in the job's pipe when it ended may exceed the limit.
     assert!(kept <= keep + (64 << 10) && kept >= keep / 2 && stdout.ends_with("end\n"), "{kept} bytes are kept");
-    let stands = client
+    let state = client
         .get_execution(GetExecutionRequest { lease: proof(epoch), ..Default::default() })
         .await
         .unwrap()
         .into_inner();
-    assert_eq!(stands.stdout_bytes, 1_000_004, "what was dropped counts");
+    assert_eq!(state.stdout_bytes, 1_000_004, "what was dropped counts");
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_job_waits_for_a_slow_reader_that_then_has_everything() {
+async fn job_waits_for_a_slow_reader_and_loses_no_output() {
     let rig = Rig::new(1).await;
     let agent = rig.start_host_agent(&AgentConfig { job_output_bytes: 64 << 10, ..rig.config(&["w-1"]) }).await;
     let epoch = rig.registry.lease(W1, SECRET);
@@ -161,12 +161,12 @@ async fn a_job_waits_for_a_slow_reader_that_then_has_everything() {
         }
         pieces += 1;
         if pieces % 50 == 0 {
-            let stands = client
+            let state = client
                 .get_execution(GetExecutionRequest { lease: proof(epoch), ..Default::default() })
                 .await
                 .unwrap()
                 .into_inner();
-            assert!(stands.stdout_bytes < out + (2 << 20), "{} bytes at {out}", stands.stdout_bytes);
+            assert!(state.stdout_bytes < out + (2 << 20), "{} bytes at {out}", state.stdout_bytes);
         }
     };
     assert_eq!((out, errors.as_slice(), exit.code), (8_000_000, &b"begin\nend\n"[..], 0));
@@ -174,8 +174,8 @@ async fn a_job_waits_for_a_slow_reader_that_then_has_everything() {
 }
 
 #[tokio::test]
-async fn an_output_that_nobody_reads_is_closed_and_the_job_decides() {
-    let (_rig, agent, mut client, epoch) = leased().await;
+async fn closing_stdout_sends_sigpipe_only_to_writers() {
+    let (_rig, agent, mut client, epoch) = start_leased_agent().await;
     let close = |epoch, signal| SignalExecutionRequest {
         lease: proof(epoch),
         signal,
@@ -203,8 +203,8 @@ async fn an_output_that_nobody_reads_is_closed_and_the_job_decides() {
 }
 
 #[tokio::test]
-async fn the_end_says_how_much_input_was_read() {
-    let (_rig, agent, mut client, epoch) = leased().await;
+async fn exit_status_reports_how_much_input_was_read() {
+    let (_rig, agent, mut client, epoch) = start_leased_agent().await;
     let script = "head -c 3 >&2; while [ ! -e go ]; do sleep 0.01; done";
     client.execute(ExecuteRequest { input: true, ..shell(epoch, script) }).await.unwrap();
     let write = |data: &[u8], end| WriteInputRequest {
@@ -224,21 +224,21 @@ async fn the_end_says_how_much_input_was_read() {
         .signal_execution(SignalExecutionRequest { lease: proof(epoch), signal: 15, ..Default::default() })
         .await
         .unwrap();
-    let (_, stderr, exit) = attached(&mut client, attach(epoch, 0, 0)).await;
+    let (_, stderr, exit) = read_to_exit(&mut client, attach(epoch, 0, 0)).await;
     assert_eq!((stderr.as_str(), exit.stdin_bytes), ("abc", Some(3)));
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn what_was_lost_at_the_end_is_told() {
-    let (rig, agent, mut client, epoch) = leased().await;
+async fn lost_output_tail_is_reported_as_a_gap() {
+    let (rig, agent, mut client, epoch) = start_leased_agent().await;
     client.execute(shell(epoch, "echo 123456789")).await.unwrap();
-    attached(&mut client, attach(epoch, 0, 0)).await;
-    let mut folders = vec![rig.home.path().join("state/workers")];
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
+    read_to_exit(&mut client, attach(epoch, 0, 0)).await;
+    let mut directories = vec![rig.home.path().join("state/workers")];
+    while let Some(directory) = directories.pop() {
+        for entry in std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()) {
             if entry.symlink_metadata().unwrap().is_dir() {
-                folders.push(entry);
+                directories.push(entry);
             } else if entry.file_name().is_some_and(|name| name.to_string_lossy().starts_with("out.0")) {
                 std::fs::write(entry, "1234").unwrap();
             }
@@ -254,10 +254,10 @@ async fn what_was_lost_at_the_end_is_told() {
 }
 
 #[tokio::test]
-async fn the_end_is_told_while_what_is_left_in_the_background_writes() {
-    let (_rig, agent, mut client, epoch) = leased().await;
+async fn exit_is_reported_while_a_background_process_keeps_writing() {
+    let (_rig, agent, mut client, epoch) = start_leased_agent().await;
     client.execute(shell(epoch, "yes & echo done >&2; exit 4")).await.unwrap();
-    let (_, stderr, exit) = tokio::time::timeout(Duration::from_secs(30), attached(&mut client, attach(epoch, 0, 0)))
+    let (_, stderr, exit) = tokio::time::timeout(Duration::from_secs(30), read_to_exit(&mut client, attach(epoch, 0, 0)))
         .await
         .expect("it does not wait for the background");
     assert_eq!((stderr.as_str(), exit.code), ("done\n", 4));
@@ -267,11 +267,11 @@ async fn the_end_is_told_while_what_is_left_in_the_background_writes() {
 
 #[tokio::test]
 async fn merged_output_arrives_in_the_order_of_writing() {
-    let (_rig, agent, mut client, epoch) = leased().await;
+    let (_rig, agent, mut client, epoch) = start_leased_agent().await;
     let job =
         ExecuteRequest { merge_output: true, ..shell(epoch, "for i in 1 2 3 4; do echo o$i; echo e$i >&2; done") };
     client.execute(job.clone()).await.unwrap();
-    let (stdout, stderr, _) = attached(&mut client, attach(epoch, 0, 0)).await;
+    let (stdout, stderr, _) = read_to_exit(&mut client, attach(epoch, 0, 0)).await;
     assert_eq!((stdout.as_str(), stderr.as_str()), ("o1\ne1\no2\ne2\no3\ne3\no4\ne4\n", ""));
     let apart = client.execute(ExecuteRequest { merge_output: false, ..job }).await.unwrap_err();
     assert_eq!(reason(&apart), "EXECUTION_EXISTS");
@@ -279,8 +279,8 @@ async fn merged_output_arrives_in_the_order_of_writing() {
 }
 
 #[tokio::test]
-async fn who_does_not_hold_the_lease_is_refused_with_a_reason() {
-    let (_rig, agent, mut client, epoch) = leased().await;
+async fn caller_without_the_lease_is_refused_with_a_reason() {
+    let (_rig, agent, mut client, epoch) = start_leased_agent().await;
     client.execute(shell(epoch, "sleep 60")).await.unwrap();
     let with = |lease| ExecuteRequest { lease, ..shell(epoch, "true") };
     let wrong = LeaseProof { secret: b"guessed".into(), ..proof(epoch).unwrap() };
@@ -313,41 +313,41 @@ async fn who_does_not_hold_the_lease_is_refused_with_a_reason() {
 }
 
 #[tokio::test]
-async fn a_grant_not_seen_yet_is_waited_for() {
-    let (rig, agent, mut client, epoch) = leased().await;
+async fn request_waits_for_the_watch_to_deliver_the_lease() {
+    let (rig, agent, mut client, epoch) = start_leased_agent().await;
     client.execute(shell(epoch, "true")).await.unwrap();
     rig.lag(true);
     let next = rig.registry.lease(W1, SECRET);
     let granted = LeaseProof { granted_revision: rig.registry.memory.lock().revision, ..proof(next).unwrap() };
-    let asked = ExecuteRequest { lease: Some(granted), ..shell(next, "true") };
-    let waiting = tokio::spawn(async move { client.execute(asked).await });
+    let request = ExecuteRequest { lease: Some(granted), ..shell(next, "true") };
+    let waiting = tokio::spawn(async move { client.execute(request).await });
     // Let the call arrive while the watch lags.
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert!(!waiting.is_finished(), "neither refused nor believed");
     rig.lag(false);
-    assert!(!waiting.await.unwrap().unwrap().into_inner().attached);
+    assert!(!waiting.await.unwrap().unwrap().into_inner().read_to_exit);
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn an_epoch_that_the_watch_never_shows_is_read_from_the_registry() {
-    let (rig, agent, mut client, epoch) = leased().await;
+async fn unseen_epoch_is_looked_up_in_the_registry() {
+    let (rig, agent, mut client, epoch) = start_leased_agent().await;
     client.execute(shell(epoch, "true")).await.unwrap();
     let future = LeaseProof { granted_revision: 1, ..proof(epoch + 50).unwrap() };
-    let asked = ExecuteRequest { lease: Some(future), ..shell(epoch, "true") };
+    let request = ExecuteRequest { lease: Some(future), ..shell(epoch, "true") };
     // The registry has no such lease, so the caller's epoch is stale.
-    assert_eq!(reason(&client.execute(asked.clone()).await.unwrap_err()), "STALE_LEASE");
+    assert_eq!(reason(&client.execute(request.clone()).await.unwrap_err()), "STALE_LEASE");
     // The registry has the lease, so the agent reports that its watch is behind.
     let lease = v1::Lease { worker: W1.into(), epoch: epoch + 50, ..Default::default() };
     rig.registry.change(|memory| memory.leases.insert(W1.into(), lease));
-    let status = client.execute(asked).await.unwrap_err();
+    let status = client.execute(request).await.unwrap_err();
     assert_eq!((status.code(), reason(&status).as_str()), (Code::Unavailable, "GRANT_NOT_SEEN"));
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn input_is_taken_once_whatever_is_repeated() {
-    let (_rig, agent, mut client, epoch) = leased().await;
+async fn repeated_input_is_delivered_once() {
+    let (_rig, agent, mut client, epoch) = start_leased_agent().await;
     client.execute(ExecuteRequest { input: true, ..shell(epoch, "cat") }).await.unwrap();
     let write = |offset, data: &[u8], end| WriteInputRequest {
         lease: proof(epoch),
@@ -359,14 +359,14 @@ async fn input_is_taken_once_whatever_is_repeated() {
     assert_eq!(client.write_input(write(0, b"abc", false)).await.unwrap().into_inner().accepted, 3);
     assert_eq!(client.write_input(write(0, b"abc", false)).await.unwrap().into_inner().accepted, 3);
     assert_eq!(client.write_input(write(2, b"cde", true)).await.unwrap().into_inner().accepted, 5);
-    let (stdout, _, exit) = attached(&mut client, attach(epoch, 0, 0)).await;
+    let (stdout, _, exit) = read_to_exit(&mut client, attach(epoch, 0, 0)).await;
     assert_eq!((stdout.as_str(), exit.code), ("abcde", 0));
     agent.stop().await;
 }
 
 #[tokio::test]
 async fn a_signal_reaches_the_job_and_a_bad_one_is_refused() {
-    let (_rig, agent, mut client, epoch) = leased().await;
+    let (_rig, agent, mut client, epoch) = start_leased_agent().await;
     let absent = client
         .signal_execution(SignalExecutionRequest { lease: proof(epoch), signal: 15, ..Default::default() })
         .await
@@ -390,11 +390,11 @@ async fn a_signal_reaches_the_job_and_a_bad_one_is_refused() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_started_is_an_end_and_not_an_error() {
-    let (_rig, agent, mut client, epoch) = leased().await;
+async fn missing_program_is_reported_as_an_exit_status() {
+    let (_rig, agent, mut client, epoch) = start_leased_agent().await;
     let command = vec!["/no/such/program".to_owned()];
     client.execute(ExecuteRequest { command, ..shell(epoch, "") }).await.unwrap();
-    let (_, _, exit) = attached(&mut client, attach(epoch, 0, 0)).await;
+    let (_, _, exit) = read_to_exit(&mut client, attach(epoch, 0, 0)).await;
     assert_eq!(exit.code, 127);
     assert!(exit.failure.starts_with("NOT_FOUND"), "{exit:?}");
     agent.stop().await;
@@ -402,7 +402,7 @@ async fn what_cannot_be_started_is_an_end_and_not_an_error() {
 
 #[tokio::test]
 async fn a_job_outlives_the_agent_and_the_next_one_serves_it() {
-    let (rig, agent, mut client, epoch) = leased().await;
+    let (rig, agent, mut client, epoch) = start_leased_agent().await;
     let gate = rig.home.path().join("gate");
     let wait = format!("for i in $(seq 1000); do [ -e {} ] && break; sleep 0.01; done", gate.display());
     let script = format!("echo one; {wait}; echo two; exit 3");
@@ -421,18 +421,18 @@ async fn a_job_outlives_the_agent_and_the_next_one_serves_it() {
         assert_eq!(worker.labels["os"], "linux");
     }
     let mut client = agent.executions().await;
-    assert!(client.execute(shell(epoch, &script)).await.unwrap().into_inner().attached);
+    assert!(client.execute(shell(epoch, &script)).await.unwrap().into_inner().read_to_exit);
     std::fs::write(&gate, "").unwrap();
-    let (stdout, _, exit) = attached(&mut client, attach(epoch, 4, 0)).await;
+    let (stdout, _, exit) = read_to_exit(&mut client, attach(epoch, 4, 0)).await;
     assert_eq!((stdout.as_str(), exit.code), ("two\n", 3));
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_job_whose_folder_is_gone_is_told_as_lost_and_not_started_again() {
-    let (rig, agent, mut client, epoch) = leased().await;
+async fn job_with_a_missing_directory_is_lost_and_not_restarted() {
+    let (rig, agent, mut client, epoch) = start_leased_agent().await;
     client.execute(shell(epoch, "true")).await.unwrap();
-    attached(&mut client, attach(epoch, 0, 0)).await;
+    read_to_exit(&mut client, attach(epoch, 0, 0)).await;
     agent.stop().await;
     // Rename the directory instead of deleting it, because the supervisor may still be writing to it.
     std::fs::rename(rig.home.path().join("state/workers"), rig.home.path().join("gone")).unwrap();
@@ -454,7 +454,7 @@ async fn a_job_whose_folder_is_gone_is_told_as_lost_and_not_started_again() {
 
 #[tokio::test]
 async fn a_return_stops_the_job_cleans_and_fences_its_holder() {
-    let (rig, agent, mut client, epoch) = leased().await;
+    let (rig, agent, mut client, epoch) = start_leased_agent().await;
     let script = "touch $TMPDIR/x left; setsid sleep 60 & trap '' TERM; sleep 60";
     client.execute(shell(epoch, script)).await.unwrap();
     let run = rig.registry.assign(W1);
@@ -470,7 +470,7 @@ async fn a_return_stops_the_job_cleans_and_fences_its_holder() {
 }
 
 #[test]
-fn every_reason_given_here_is_one_that_explain_knows() {
+fn every_error_reason_is_documented() {
     for reason in [
         "WRONG_SECRET",
         "STALE_LEASE",

@@ -8,7 +8,7 @@ use super::*;
 use crate::fake::Registry;
 
 #[test]
-fn what_a_replica_decided_is_a_refusal_and_the_rest_is_sent_again() {
+fn only_final_errors_from_the_cluster_are_refusals() {
     let status = |code: Code, domain: &str| {
         let details = ErrorDetails::with_error_info("SESSION_ENDED", domain, [("current".into(), "9".into())]);
         Error::from_status(&Status::with_error_details(code, "words", details))
@@ -26,25 +26,25 @@ fn what_a_replica_decided_is_a_refusal_and_the_rest_is_sent_again() {
 }
 
 #[tokio::test]
-async fn a_replica_with_a_bug_is_left() {
+async fn switches_replicas_after_an_internal_error() {
     let link = Link::new(&["a:1".into(), "b:1".into()]).unwrap();
     let mut called = Vec::new();
-    let answer = link.call(|attempt| {
+    let response = link.call(|attempt| {
         called.push(attempt.url);
-        let answer = if called.len() == 1 {
+        let response = if called.len() == 1 {
             let details = ErrorDetails::with_error_info("INTERNAL", "remuda", [("outcome".into(), "unknown".into())]);
             Err(Status::with_error_details(Code::Internal, "a bug", details))
         } else {
             Ok(Response::new(v1::HeartbeatResponse::default()))
         };
-        async move { answer }
+        async move { response }
     });
-    assert!(answer.await.is_ok());
+    assert!(response.await.is_ok());
     assert!(called.len() == 2 && called[0] != called[1], "{called:?}");
 }
 
 #[tokio::test]
-async fn each_streamed_report_is_answered_also_where_a_replica_knows_no_streams() {
+async fn reports_succeed_with_and_without_stream_support() {
     for without in [false, true] {
         let registry = Registry::new();
         let replica = registry.replica().await;
@@ -60,7 +60,7 @@ async fn each_streamed_report_is_answered_also_where_a_replica_knows_no_streams(
         let mut reporting = tokio::task::JoinSet::new();
         for run in 1..=50 {
             let link = Arc::clone(&link);
-            reporting.spawn(async move { link.report(&report(7, run)).await.is_ok_and(|answer| answer.accepted) });
+            reporting.spawn(async move { link.report(&report(7, run)).await.is_ok_and(|response| response.accepted) });
         }
         assert_eq!(reporting.join_all().await, [true; 50]);
         assert!(link.report(&report(6, 51)).await.is_err_and(|error| error.is("SESSION_ENDED")));
@@ -70,7 +70,7 @@ async fn each_streamed_report_is_answered_also_where_a_replica_knows_no_streams(
 }
 
 #[tokio::test]
-async fn a_cluster_that_serves_nothing_is_called_less_and_less() {
+async fn backs_off_while_all_replicas_fail() {
     let registry = Registry::new();
     let replicas = [registry.replica().await, registry.replica().await, registry.replica().await];
     replicas.iter().for_each(|replica| replica.faults.lose_opens.store(usize::MAX, Ordering::SeqCst));

@@ -16,7 +16,7 @@ const W2: &str = "pools/ci/workers/w-2";
 const W3: &str = "pools/ci/workers/w-3";
 
 #[tokio::test]
-async fn an_assignment_is_run_reported_and_answered() {
+async fn assigned_run_is_performed_and_reported() {
     let rig = Rig::new(1).await;
     let run = rig.registry.assign(W1);
     let agent = rig.start(&["w-1"], 1);
@@ -29,7 +29,7 @@ async fn an_assignment_is_run_reported_and_answered() {
 }
 
 #[tokio::test]
-async fn an_open_whose_answer_was_lost_is_sent_again_under_the_same_incarnation() {
+async fn open_is_retried_with_the_same_incarnation_after_a_lost_response() {
     let rig = Rig::new(1).await;
     rig.replicas[0].faults.lose_opens.store(2, Ordering::SeqCst);
     let agent = rig.start(&["w-1"], 1);
@@ -42,7 +42,7 @@ async fn an_open_whose_answer_was_lost_is_sent_again_under_the_same_incarnation(
 }
 
 #[tokio::test]
-async fn a_report_whose_answer_was_lost_is_sent_again_and_is_the_same() {
+async fn report_is_resent_unchanged_after_a_lost_response() {
     let rig = Rig::new(2).await;
     for replica in &rig.replicas {
         replica.faults.lose_reports.store(1, Ordering::SeqCst);
@@ -66,7 +66,7 @@ async fn a_report_whose_answer_was_lost_is_sent_again_and_is_the_same() {
 }
 
 #[tokio::test]
-async fn a_session_that_ended_is_followed_by_a_new_one_that_redoes_its_runs() {
+async fn ended_session_is_reopened_and_its_runs_restart() {
     let rig = Rig::new(2).await;
     rig.cleaner.hold(true);
     let agent = rig.start(&["w-1"], 1);
@@ -87,7 +87,7 @@ async fn a_session_that_ended_is_followed_by_a_new_one_that_redoes_its_runs() {
 }
 
 #[tokio::test]
-async fn an_agent_without_an_account_joins_and_does_so_again_when_it_has_lost_it() {
+async fn agent_joins_whenever_it_has_no_account() {
     let mut rig = Rig::new(1).await;
     let file = rig.home.path().join("join");
     std::fs::write(&file, AccessToken::new("hosts".into(), [7; 32]).text()).unwrap();
@@ -105,7 +105,7 @@ async fn an_agent_without_an_account_joins_and_does_so_again_when_it_has_lost_it
 }
 
 #[tokio::test]
-async fn an_agent_moves_on_from_a_replica_that_falls_silent() {
+async fn agent_switches_away_from_a_silent_replica() {
     let rig = Rig::new(2).await;
     let agent = rig.start(&["w-1"], 1);
     rig.registry.until("live", |memory| memory.heartbeats.len() > 1).await;
@@ -137,7 +137,7 @@ async fn a_watch_that_lags_behind_the_leader_is_dropped_for_another_replica() {
 }
 
 #[tokio::test]
-async fn runs_beyond_the_places_wait_and_heartbeats_say_so() {
+async fn excess_runs_are_queued_and_reported_in_heartbeats() {
     let rig = Rig::new(1).await;
     rig.cleaner.hold(true);
     let agent = rig.start(&["w-1", "w-2", "w-3"], 1);
@@ -181,7 +181,7 @@ async fn an_idle_check_does_not_wait_behind_returns() {
 }
 
 #[tokio::test]
-async fn a_refused_registration_is_tried_again_and_the_others_are_served_meanwhile() {
+async fn refused_registration_is_retried_while_other_workers_are_served() {
     let rig = Rig::new(1).await;
     rig.registry.change(|memory| memory.refuses.push(W2.into()));
     let agent = rig.start(&["w-1", "w-2"], 2);
@@ -197,7 +197,7 @@ async fn a_refused_registration_is_tried_again_and_the_others_are_served_meanwhi
 }
 
 #[tokio::test]
-async fn a_restarted_agent_ignores_what_a_lagging_replica_still_shows() {
+async fn restarted_agent_ignores_a_stale_assignment() {
     let rig = Rig::new(1).await;
     let agent = rig.start(&["w-1"], 1);
     rig.registry.until("live", |memory| !memory.heartbeats.is_empty()).await;
@@ -208,7 +208,7 @@ async fn a_restarted_agent_ignores_what_a_lagging_replica_still_shows() {
     let agent = rig.start(&["w-1"], 1);
     rig.registry.until("live again", |memory| memory.opens.len() == 2).await;
     // Simulate a replica that delivers the old run again, at a revision that looks new.
-    let old = shown_run(run);
+    let old = cleaning_assignment(run);
     rig.registry.change(|memory| memory.assignments.insert(W1.into(), old));
     let beats = rig.registry.memory.lock().heartbeats.len();
     rig.registry
@@ -221,7 +221,7 @@ async fn a_restarted_agent_ignores_what_a_lagging_replica_still_shows() {
     agent.stop().await;
 }
 
-fn shown_run(run: u64) -> remuda_wire::v1::Assignment {
+fn cleaning_assignment(run: u64) -> remuda_wire::v1::Assignment {
     let registry = Registry::new();
     registry.change(|memory| {
         memory.token = run - 1;
@@ -231,7 +231,7 @@ fn shown_run(run: u64) -> remuda_wire::v1::Assignment {
 }
 
 #[tokio::test]
-async fn a_stopping_agent_joins_its_runs_and_the_next_one_takes_a_higher_incarnation() {
+async fn shutdown_waits_for_runs_and_restart_uses_a_higher_incarnation() {
     let rig = Rig::new(1).await;
     rig.cleaner.hold(true);
     let agent = rig.start(&["w-1"], 1);
@@ -249,7 +249,7 @@ async fn a_stopping_agent_joins_its_runs_and_the_next_one_takes_a_higher_incarna
 }
 
 #[tokio::test]
-async fn a_report_of_an_ended_session_has_no_effect_and_is_given_up() {
+async fn report_from_an_ended_session_is_dropped() {
     let rig = Rig::new(1).await;
     rig.cleaner.hold(true);
     let agent = rig.start(&["w-1"], 1);
@@ -268,7 +268,7 @@ async fn a_report_of_an_ended_session_has_no_effect_and_is_given_up() {
 }
 
 #[tokio::test]
-async fn a_worker_retired_for_good_is_acknowledged_and_not_registered_again() {
+async fn retired_worker_is_acknowledged_and_not_registered_again() {
     let rig = Rig::new(1).await;
     let agent = rig.start(&["w-1"], 1);
     rig.registry.until("live", |memory| !memory.heartbeats.is_empty()).await;
@@ -284,7 +284,7 @@ async fn a_worker_retired_for_good_is_acknowledged_and_not_registered_again() {
 }
 
 #[tokio::test]
-async fn a_worker_retired_while_the_agent_was_away_is_learned_of_and_not_tried_again() {
+async fn worker_retired_while_the_agent_was_down_is_not_retried() {
     let rig = Rig::new(1).await;
     rig.registry.change(|memory| {
         memory.refusal = "WORKER_RETIRED";
@@ -299,7 +299,7 @@ async fn a_worker_retired_while_the_agent_was_away_is_learned_of_and_not_tried_a
 }
 
 /// Mounts a small tmpfs for the workers' records and returns its path, or `None` if mounting is not permitted.
-fn records_apart(rig: &Rig) -> Option<std::path::PathBuf> {
+fn mount_records_tmpfs(rig: &Rig) -> Option<std::path::PathBuf> {
     let facts = rig.home.path().join("facts");
     std::fs::create_dir(&facts).unwrap();
     let mounted = rustix::mount::mount("tmpfs", &facts, "tmpfs", MountFlags::empty(), c"size=64k");
@@ -311,9 +311,9 @@ fn records_apart(rig: &Rig) -> Option<std::path::PathBuf> {
 
 /// Simulates a copy-on-write file system that a job has filled, so that the worker's record cannot be rewritten.
 #[tokio::test]
-async fn a_run_does_not_wait_for_the_room_that_it_makes() {
+async fn cleaning_starts_on_a_full_disk() {
     let rig = Rig::new(1).await;
-    let Some(facts) = records_apart(&rig) else { return };
+    let Some(facts) = mount_records_tmpfs(&rig) else { return };
     let agent = rig.start(&["w-1"], 1);
     rig.registry.until("live", |memory| !memory.heartbeats.is_empty()).await;
     let full = facts.join("full");
@@ -326,9 +326,9 @@ async fn a_run_does_not_wait_for_the_room_that_it_makes() {
     assert!(rig.registry.memory.lock().reports.is_empty(), "a lease could follow before the run is on record");
     std::fs::remove_file(full).unwrap();
     rig.registry.until("accepted", |memory| memory.accepted == [run]).await;
-    let folder = Arc::clone(&agent.workers.context().folder);
-    assert_eq!(folder.worker("w-1").unwrap().map(|record| record.facts.seen), Some(run));
-    drop(folder);
+    let state_dir = Arc::clone(&agent.workers.context().folder);
+    assert_eq!(state_dir.worker("w-1").unwrap().map(|record| record.facts.seen), Some(run));
+    drop(state_dir);
     agent.stop().await;
     rustix::mount::unmount(&facts, UnmountFlags::DETACH).unwrap();
 }
@@ -337,7 +337,7 @@ async fn a_run_does_not_wait_for_the_room_that_it_makes() {
 #[tokio::test]
 async fn a_run_on_a_read_only_disk_is_reported() {
     let rig = Rig::new(1).await;
-    let Some(facts) = records_apart(&rig) else { return };
+    let Some(facts) = mount_records_tmpfs(&rig) else { return };
     let agent = rig.start(&["w-1"], 1);
     rig.registry.until("live", |memory| !memory.heartbeats.is_empty()).await;
     rustix::mount::mount_remount(&facts, MountFlags::RDONLY, "").unwrap();

@@ -6,7 +6,7 @@ const SESSION: u64 = 7;
 const OPENED_AT: u64 = 100;
 
 /// Returns a state machine with an open session.
-fn fresh() -> WorkerStateMachine {
+fn machine_with_session() -> WorkerStateMachine {
     let mut machine = WorkerStateMachine::new(Facts::default());
     assert_eq!(open(&mut machine, SESSION, OPENED_AT), []);
     machine
@@ -42,11 +42,11 @@ fn lease(epoch: u64) -> AssignedLease {
     }
 }
 
-fn show(machine: &mut WorkerStateMachine, revision: u64, token: u64, kind: AssignmentKind) -> Vec<Action> {
-    show_in(machine, SESSION, revision, token, kind)
+fn deliver(machine: &mut WorkerStateMachine, revision: u64, token: u64, kind: AssignmentKind) -> Vec<Action> {
+    deliver_in_session(machine, SESSION, revision, token, kind)
 }
 
-fn show_in(
+fn deliver_in_session(
     machine: &mut WorkerStateMachine,
     session: u64,
     revision: u64,
@@ -57,22 +57,22 @@ fn show_in(
 }
 
 fn clean(machine: &mut WorkerStateMachine, run: u64) -> Vec<Action> {
-    show(machine, OPENED_AT, run, AssignmentKind::Clean(cleaning_run(run)))
+    deliver(machine, OPENED_AT, run, AssignmentKind::Clean(cleaning_run(run)))
 }
 
 fn serve(machine: &mut WorkerStateMachine, epoch: u64) -> Vec<Action> {
-    show(machine, OPENED_AT, epoch, AssignmentKind::Serve(lease(epoch)))
+    deliver(machine, OPENED_AT, epoch, AssignmentKind::Serve(lease(epoch)))
 }
 
 fn run_ended(machine: &mut WorkerStateMachine, run: u64, receipt: bool) -> Vec<Action> {
     machine.step(0, Input::RunEnded { run, receipt: receipt.then(Default::default) })
 }
 
-fn ask(machine: &mut WorkerStateMachine, epoch: u64) -> JobVerdict {
-    ask_for(machine, epoch, "true")
+fn request_job(machine: &mut WorkerStateMachine, epoch: u64) -> JobVerdict {
+    request_job_with_digest(machine, epoch, "true")
 }
 
-fn ask_for(machine: &mut WorkerStateMachine, epoch: u64, digest: &str) -> JobVerdict {
+fn request_job_with_digest(machine: &mut WorkerStateMachine, epoch: u64, digest: &str) -> JobVerdict {
     let input = Input::JobRequested { epoch, boot_id: "boot".into(), digest: digest.into() };
     match machine.step(0, input).pop() {
         Some(Action::Job { epoch: answered, verdict }) if answered == epoch => verdict,
@@ -91,8 +91,8 @@ fn seen(token: u64) -> Facts {
 }
 
 #[test]
-fn a_run_goes_from_its_assignment_to_the_answer() {
-    let mut machine = fresh();
+fn run_progresses_from_assignment_to_report_response() {
+    let mut machine = machine_with_session();
     assert_eq!(clean(&mut machine, 10), [Action::Persist(seen(10)), Action::Queue { run: 10 }]);
     assert_eq!(machine.progress(), Some((10, RunPhase::Queued)));
     assert_eq!(machine.step(0, Input::SlotGranted { run: 10 }), [Action::Start(cleaning_run(10))]);
@@ -107,17 +107,17 @@ fn a_run_goes_from_its_assignment_to_the_answer() {
 
 #[test]
 fn the_seen_token_is_synced_before_the_run_is_queued() {
-    let mut machine = fresh();
+    let mut machine = machine_with_session();
     let actions = clean(&mut machine, 10);
-    let place = |wanted: &dyn Fn(&Action) -> bool| actions.iter().position(wanted).unwrap();
+    let position_of = |wanted: &dyn Fn(&Action) -> bool| actions.iter().position(wanted).unwrap();
     assert!(
-        place(&|a| matches!(a, Action::Persist(f) if f.seen == 10)) < place(&|a| matches!(a, Action::Queue { .. }))
+        position_of(&|a| matches!(a, Action::Persist(f) if f.seen == 10)) < position_of(&|a| matches!(a, Action::Queue { .. }))
     );
 }
 
 #[test]
-fn a_run_not_newer_than_any_seen_is_not_acted_on() {
-    let mut machine = fresh();
+fn ignores_a_run_with_an_already_seen_token() {
+    let mut machine = machine_with_session();
     start(&mut machine, 10);
     run_ended(&mut machine, 10, true);
     machine.step(0, Input::ReportAnswered { run: 10 });
@@ -128,42 +128,42 @@ fn a_run_not_newer_than_any_seen_is_not_acted_on() {
 }
 
 #[test]
-fn a_restarted_agent_does_not_act_on_what_it_saw_before() {
-    let mut before = fresh();
+fn restarted_agent_ignores_runs_that_it_saw_before() {
+    let mut before = machine_with_session();
     start(&mut before, 10);
     // Simulate a crash, after which only the persisted facts remain.
     let mut after = WorkerStateMachine::new(before.facts().clone());
     open(&mut after, SESSION + 1, OPENED_AT + 50);
     let lagging = AssignmentKind::Clean(cleaning_run(10));
-    assert_eq!(show_in(&mut after, SESSION + 1, OPENED_AT + 50, 10, lagging), []);
+    assert_eq!(deliver_in_session(&mut after, SESSION + 1, OPENED_AT + 50, 10, lagging), []);
     let replaced = AssignmentKind::Clean(cleaning_run(11));
-    let actions = show_in(&mut after, SESSION + 1, OPENED_AT + 50, 11, replaced);
+    let actions = deliver_in_session(&mut after, SESSION + 1, OPENED_AT + 50, 11, replaced);
     assert_eq!(actions.last(), Some(&Action::Queue { run: 11 }));
 }
 
 #[test]
-fn nothing_counts_from_before_the_session() {
-    let mut machine = fresh();
-    assert_eq!(show(&mut machine, OPENED_AT - 1, 10, AssignmentKind::Clean(cleaning_run(10))), []);
-    assert_eq!(show(&mut machine, OPENED_AT - 1, 10, AssignmentKind::Serve(lease(10))), []);
+fn ignores_assignments_from_before_the_session_opened() {
+    let mut machine = machine_with_session();
+    assert_eq!(deliver(&mut machine, OPENED_AT - 1, 10, AssignmentKind::Clean(cleaning_run(10))), []);
+    assert_eq!(deliver(&mut machine, OPENED_AT - 1, 10, AssignmentKind::Serve(lease(10))), []);
     assert_eq!(*machine.facts(), Facts::default());
-    assert_ne!(show(&mut machine, OPENED_AT, 10, AssignmentKind::Clean(cleaning_run(10))), []);
+    assert_ne!(deliver(&mut machine, OPENED_AT, 10, AssignmentKind::Clean(cleaning_run(10))), []);
 }
 
 #[test]
-fn nothing_counts_of_another_session_or_of_none() {
-    let mut machine = fresh();
+fn ignores_assignments_outside_the_current_session() {
+    let mut machine = machine_with_session();
     for session in [SESSION - 1, SESSION + 1] {
-        assert_eq!(show_in(&mut machine, session, OPENED_AT + 9, 10, AssignmentKind::Clean(cleaning_run(10))), []);
+        assert_eq!(deliver_in_session(&mut machine, session, OPENED_AT + 9, 10, AssignmentKind::Clean(cleaning_run(10))), []);
     }
     let mut without = WorkerStateMachine::new(Facts::default());
     assert_eq!(clean(&mut without, 10), []);
-    assert_eq!(ask(&mut without, 10), JobVerdict::NotYet);
+    assert_eq!(request_job(&mut without, 10), JobVerdict::NotYet);
 }
 
 #[test]
 fn a_newer_run_waits_until_the_older_one_has_ended() {
-    let mut machine = fresh();
+    let mut machine = machine_with_session();
     start(&mut machine, 10);
     assert_eq!(clean(&mut machine, 12), [Action::Persist(Facts { seen: 12, ..seen(12) }), Action::Cancel { run: 10 }]);
     assert_eq!(machine.progress(), None, "the new one is neither queued nor started");
@@ -174,18 +174,18 @@ fn a_newer_run_waits_until_the_older_one_has_ended() {
 
 #[test]
 fn a_lease_that_supersedes_a_run_is_opened_only_when_the_run_has_ended() {
-    let mut machine = fresh();
+    let mut machine = machine_with_session();
     start(&mut machine, 10);
     let actions = serve(&mut machine, 11);
     assert_eq!(actions.last(), Some(&Action::Cancel { run: 10 }));
-    assert_eq!(ask(&mut machine, 11), JobVerdict::NotYet);
+    assert_eq!(request_job(&mut machine, 11), JobVerdict::NotYet);
     assert_eq!(run_ended(&mut machine, 10, false), [Action::OpenLease(lease(11))]);
-    assert_eq!(ask(&mut machine, 11), JobVerdict::Admitted);
+    assert_eq!(request_job(&mut machine, 11), JobVerdict::Admitted);
 }
 
 #[test]
-fn cancelling_twice_asks_once_and_runs_the_newest() {
-    let mut machine = fresh();
+fn run_superseded_twice_is_cancelled_once_and_the_newest_runs() {
+    let mut machine = machine_with_session();
     start(&mut machine, 10);
     clean(&mut machine, 12);
     let actions = clean(&mut machine, 14);
@@ -195,8 +195,8 @@ fn cancelling_twice_asks_once_and_runs_the_newest() {
 }
 
 #[test]
-fn a_queued_run_that_is_superseded_leaves_the_queue_and_its_slot_is_void() {
-    let mut machine = fresh();
+fn superseded_queued_run_is_dequeued_and_never_starts() {
+    let mut machine = machine_with_session();
     clean(&mut machine, 10);
     let actions = clean(&mut machine, 12);
     assert_eq!(actions[1..], [Action::Dequeue { run: 10 }, Action::Queue { run: 12 }]);
@@ -206,19 +206,19 @@ fn a_queued_run_that_is_superseded_leaves_the_queue_and_its_slot_is_void() {
 
 #[test]
 fn a_new_session_cancels_the_run_and_drops_the_report_of_the_old_one() {
-    let mut machine = fresh();
+    let mut machine = machine_with_session();
     start(&mut machine, 10);
     assert_eq!(open(&mut machine, SESSION + 1, OPENED_AT + 50), [Action::Cancel { run: 10 }]);
 
-    let mut machine = fresh();
+    let mut machine = machine_with_session();
     start(&mut machine, 10);
     run_ended(&mut machine, 10, true);
     assert_eq!(open(&mut machine, SESSION + 1, OPENED_AT + 50), [Action::DropReport { run: 10 }]);
 }
 
 #[test]
-fn an_open_answered_twice_or_an_older_session_changes_nothing() {
-    let mut machine = fresh();
+fn repeated_or_older_session_changes_nothing() {
+    let mut machine = machine_with_session();
     start(&mut machine, 10);
     assert_eq!(open(&mut machine, SESSION, OPENED_AT), []);
     assert_eq!(open(&mut machine, SESSION - 1, OPENED_AT + 50), []);
@@ -228,39 +228,39 @@ fn an_open_answered_twice_or_an_older_session_changes_nothing() {
 
 #[test]
 fn a_lease_outlives_its_session() {
-    let mut machine = fresh();
+    let mut machine = machine_with_session();
     serve(&mut machine, 10);
     assert_eq!(open(&mut machine, SESSION + 1, OPENED_AT + 50), []);
-    assert_eq!(ask(&mut machine, 10), JobVerdict::Admitted);
+    assert_eq!(request_job(&mut machine, 10), JobVerdict::Admitted);
 }
 
 #[test]
-fn a_report_goes_on_until_it_is_answered_or_superseded() {
-    let mut machine = fresh();
+fn report_is_retried_until_answered_or_superseded() {
+    let mut machine = machine_with_session();
     start(&mut machine, 10);
     run_ended(&mut machine, 10, true);
     // The response was lost, and a reopened watch still shows the run. This must not start a second report.
     assert_eq!(clean(&mut machine, 10), []);
     assert!(machine.cleaning());
-    assert_eq!(show(&mut machine, OPENED_AT + 3, 10, AssignmentKind::Idle), [Action::DropReport { run: 10 }]);
+    assert_eq!(deliver(&mut machine, OPENED_AT + 3, 10, AssignmentKind::Idle), [Action::DropReport { run: 10 }]);
     assert!(!machine.cleaning());
 }
 
 #[test]
-fn idle_at_an_older_token_ends_nothing() {
-    let mut machine = fresh();
+fn idle_assignment_with_an_older_token_does_not_cancel_the_run() {
+    let mut machine = machine_with_session();
     start(&mut machine, 10);
-    assert_eq!(show(&mut machine, OPENED_AT + 3, 9, AssignmentKind::Idle), []);
+    assert_eq!(deliver(&mut machine, OPENED_AT + 3, 9, AssignmentKind::Idle), []);
     // An idle assignment with the run's own token means that the registry has abandoned the run.
-    assert_eq!(show(&mut machine, OPENED_AT + 4, 10, AssignmentKind::Idle), [Action::Cancel { run: 10 }]);
+    assert_eq!(deliver(&mut machine, OPENED_AT + 4, 10, AssignmentKind::Idle), [Action::Cancel { run: 10 }]);
 }
 
 #[test]
 fn progress_is_repeated_until_the_watch_has_shown_it() {
-    let mut machine = fresh();
+    let mut machine = machine_with_session();
     clean(&mut machine, 10);
     let show_reported = |machine: &mut WorkerStateMachine, reported| {
-        show(machine, OPENED_AT, 10, AssignmentKind::Clean(CleaningRun { reported, ..cleaning_run(10) }))
+        deliver(machine, OPENED_AT, 10, AssignmentKind::Clean(CleaningRun { reported, ..cleaning_run(10) }))
     };
     assert_eq!(machine.progress(), Some((10, RunPhase::Queued)));
     show_reported(&mut machine, RunPhase::Queued);
@@ -275,10 +275,10 @@ fn progress_is_repeated_until_the_watch_has_shown_it() {
 }
 
 #[test]
-fn a_run_that_backs_off_begins_at_its_time() {
-    let mut machine = fresh();
+fn delayed_run_is_queued_when_its_timer_fires() {
+    let mut machine = machine_with_session();
     let later = CleaningRun { begin_after: 500, ..cleaning_run(10) };
-    let actions = show(&mut machine, OPENED_AT, 10, AssignmentKind::Clean(later));
+    let actions = deliver(&mut machine, OPENED_AT, 10, AssignmentKind::Clean(later));
     assert_eq!(actions[1..], [Action::SetTimer(500)]);
     assert_eq!((machine.progress(), machine.step(499, Input::TimerFired)), (None, vec![]));
     assert_eq!(machine.step(500, Input::TimerFired), [Action::Queue { run: 10 }]);
@@ -286,91 +286,91 @@ fn a_run_that_backs_off_begins_at_its_time() {
 
 #[test]
 fn a_run_that_ended_without_a_receipt_is_tried_again_after_a_pause() {
-    let mut machine = fresh();
+    let mut machine = machine_with_session();
     start(&mut machine, 10);
     assert_eq!(run_ended(&mut machine, 10, false), [Action::SetTimer(RETRY_WITHOUT_RECEIPT_MS)]);
     assert_eq!(machine.step(RETRY_WITHOUT_RECEIPT_MS, Input::TimerFired), [Action::Queue { run: 10 }]);
 }
 
 #[test]
-fn a_job_is_written_down_before_it_is_admitted_and_begun_only_once() {
-    let mut machine = fresh();
+fn job_is_persisted_before_admission_and_admitted_only_once() {
+    let mut machine = machine_with_session();
     serve(&mut machine, 10);
     let input = Input::JobRequested { epoch: 10, boot_id: "boot".into(), digest: "true".into() };
     let actions = machine.step(0, input);
     let job = Some(JobFact { epoch: 10, boot_id: "boot".into(), digest: "true".into() });
     let facts = Facts { seen: 10, epoch: 10, job, ..Facts::default() };
     assert_eq!(actions, [Action::Persist(facts), Action::Job { epoch: 10, verdict: JobVerdict::Admitted }]);
-    assert_eq!(ask(&mut machine, 10), JobVerdict::Begun);
-    assert_eq!(ask_for(&mut machine, 10, "false"), JobVerdict::Another);
+    assert_eq!(request_job(&mut machine, 10), JobVerdict::Begun);
+    assert_eq!(request_job_with_digest(&mut machine, 10, "false"), JobVerdict::Another);
     // The job is still recognized after a restart.
     let mut after = WorkerStateMachine::new(machine.facts().clone());
     open(&mut after, SESSION + 1, OPENED_AT + 50);
-    let actions = show_in(&mut after, SESSION + 1, OPENED_AT + 50, 10, AssignmentKind::Serve(lease(10)));
+    let actions = deliver_in_session(&mut after, SESSION + 1, OPENED_AT + 50, 10, AssignmentKind::Serve(lease(10)));
     assert_eq!(actions, [Action::OpenLease(lease(10))]);
-    assert_eq!(ask(&mut after, 10), JobVerdict::Begun);
+    assert_eq!(request_job(&mut after, 10), JobVerdict::Begun);
 }
 
 #[test]
-fn that_commands_with_ids_were_begun_is_written_down_once_and_means_nothing_after_a_restart_of_the_host() {
-    let mut machine = fresh();
+fn named_executions_are_persisted_once_and_interrupted_by_a_reboot() {
+    let mut machine = machine_with_session();
     serve(&mut machine, 10);
-    let asked = |boot_id: &str| Input::ExecutionRequested { epoch: 10, boot_id: boot_id.into() };
+    let request = |boot_id: &str| Input::ExecutionRequested { epoch: 10, boot_id: boot_id.into() };
     let executions = Some(ExecutionsFact { epoch: 10, boot_id: "boot".into() });
     let facts = Facts { seen: 10, epoch: 10, executions, ..Facts::default() };
     let verdict = |verdict| Action::Job { epoch: 10, verdict };
-    assert_eq!(machine.step(0, asked("boot")), [Action::Persist(facts), verdict(JobVerdict::Admitted)]);
-    assert_eq!(machine.step(0, asked("boot")), [verdict(JobVerdict::Begun)]);
-    assert_eq!(machine.step(0, asked("next")), [verdict(JobVerdict::Interrupted)]);
-    assert_eq!(ask(&mut machine, 10), JobVerdict::Admitted, "the lease's own command is another matter");
+    assert_eq!(machine.step(0, request("boot")), [Action::Persist(facts), verdict(JobVerdict::Admitted)]);
+    assert_eq!(machine.step(0, request("boot")), [verdict(JobVerdict::Begun)]);
+    assert_eq!(machine.step(0, request("next")), [verdict(JobVerdict::Interrupted)]);
+    assert_eq!(request_job(&mut machine, 10), JobVerdict::Admitted, "the lease's own command is another matter");
     clean(&mut machine, 11);
-    assert_eq!(machine.step(0, asked("boot")), [verdict(JobVerdict::Stale { seen: 11 })]);
+    assert_eq!(machine.step(0, request("boot")), [verdict(JobVerdict::Stale { seen: 11 })]);
     assert_eq!(machine.facts().executions, None);
 }
 
 #[test]
-fn a_stale_epoch_is_told_what_superseded_it() {
-    let mut machine = fresh();
+fn stale_verdict_includes_the_newer_token() {
+    let mut machine = machine_with_session();
     serve(&mut machine, 10);
     assert_eq!(clean(&mut machine, 11)[1..], [Action::CloseLease { epoch: 10 }, Action::Queue { run: 11 }]);
-    assert_eq!(ask(&mut machine, 10), JobVerdict::Stale { seen: 11 });
-    assert_eq!(ask(&mut machine, 12), JobVerdict::NotYet);
+    assert_eq!(request_job(&mut machine, 10), JobVerdict::Stale { seen: 11 });
+    assert_eq!(request_job(&mut machine, 12), JobVerdict::NotYet);
     assert_eq!(serve(&mut machine, 10), [], "the lease does not come back");
     assert_eq!((machine.facts().epoch, &machine.facts().job), (0, &None));
 }
 
 #[test]
-fn interrupted_is_for_good() {
-    let mut machine = fresh();
+fn interrupted_lease_stays_interrupted() {
+    let mut machine = machine_with_session();
     serve(&mut machine, 10);
     let gone = AssignedLease { interrupted: true, ..lease(10) };
-    let actions = show(&mut machine, OPENED_AT + 5, 10, AssignmentKind::Serve(gone.clone()));
+    let actions = deliver(&mut machine, OPENED_AT + 5, 10, AssignmentKind::Serve(gone.clone()));
     assert_eq!(actions, [Action::OpenLease(gone)]);
     assert_eq!(serve(&mut machine, 10), [], "a lagging replica does not heal it");
-    assert_eq!(ask(&mut machine, 10), JobVerdict::Interrupted);
+    assert_eq!(request_job(&mut machine, 10), JobVerdict::Interrupted);
 }
 
 #[test]
-fn retired_is_remembered_unless_it_was_by_silence() {
-    let mut machine = fresh();
+fn retirement_is_persisted_unless_the_worker_was_lost() {
+    let mut machine = machine_with_session();
     start(&mut machine, 10);
-    let actions = show(&mut machine, OPENED_AT, 10, AssignmentKind::Retired("OPERATOR".into()));
+    let actions = deliver(&mut machine, OPENED_AT, 10, AssignmentKind::Retired("OPERATOR".into()));
     assert!(matches!(&actions[..], [Action::Persist(f), Action::Cancel { run: 10 }] if f.retired.is_some()));
-    let mut machine = fresh();
-    assert_eq!(show(&mut machine, OPENED_AT, 10, AssignmentKind::Retired("LOST".into())), []);
+    let mut machine = machine_with_session();
+    assert_eq!(deliver(&mut machine, OPENED_AT, 10, AssignmentKind::Retired("LOST".into())), []);
     assert_eq!(machine.facts().retired, None);
 }
 
 #[test]
-fn the_unknown_is_kept() {
-    let mut machine = fresh();
+fn unknown_assignment_changes_nothing() {
+    let mut machine = machine_with_session();
     start(&mut machine, 10);
-    assert_eq!(show(&mut machine, OPENED_AT + 5, 99, AssignmentKind::Unknown), []);
+    assert_eq!(deliver(&mut machine, OPENED_AT + 5, 99, AssignmentKind::Unknown), []);
     assert!(matches!(run_ended(&mut machine, 10, true)[..], [Action::Report { .. }]));
 }
 
 #[test]
-fn the_wire_is_read_in_full_or_not_at_all() {
+fn incomplete_or_unrecognized_messages_convert_to_unknown() {
     use v1::worker::State;
     let run = v1::RunAssignment {
         run: 10,

@@ -18,7 +18,7 @@ fn facts(seen: u64) -> Facts {
 }
 
 #[test]
-fn a_second_opener_is_refused_and_told_who_holds_it() {
+fn second_open_fails_with_the_lock_holders_pid() {
     let home = tempfile::tempdir().unwrap();
     let first = StateFolder::open(home.path()).unwrap();
     let refused = StateFolder::open(home.path()).unwrap_err();
@@ -29,7 +29,7 @@ fn a_second_opener_is_refused_and_told_who_holds_it() {
 }
 
 #[test]
-fn the_identity_is_made_once_and_kept_from_other_users() {
+fn identity_is_generated_once_and_private() {
     use std::os::unix::fs::PermissionsExt as _;
     let home = tempfile::tempdir().unwrap();
     let first = StateFolder::open(home.path()).unwrap().identity().unwrap();
@@ -43,7 +43,7 @@ fn the_identity_is_made_once_and_kept_from_other_users() {
 }
 
 #[test]
-fn the_certificate_is_made_once_and_kept_from_others() {
+fn certificate_is_generated_once_and_private() {
     let home = tempfile::tempdir().unwrap();
     let made = StateFolder::open(home.path()).unwrap().certificate().unwrap();
     assert!(made.contains("BEGIN CERTIFICATE") && made.contains("PRIVATE KEY"));
@@ -55,67 +55,67 @@ fn the_certificate_is_made_once_and_kept_from_others() {
 #[test]
 fn incarnations_only_grow() {
     let home = tempfile::tempdir().unwrap();
-    let folder = StateFolder::open(home.path()).unwrap();
-    assert_eq!(folder.next_incarnation(0).unwrap(), 1);
-    assert_eq!(folder.next_incarnation(0).unwrap(), 2);
-    assert_eq!(folder.next_incarnation(40).unwrap(), 41);
-    assert_eq!(folder.next_incarnation(7).unwrap(), 42);
-    drop(folder);
+    let state_dir = StateFolder::open(home.path()).unwrap();
+    assert_eq!(state_dir.next_incarnation(0).unwrap(), 1);
+    assert_eq!(state_dir.next_incarnation(0).unwrap(), 2);
+    assert_eq!(state_dir.next_incarnation(40).unwrap(), 41);
+    assert_eq!(state_dir.next_incarnation(7).unwrap(), 42);
+    drop(state_dir);
     assert_eq!(StateFolder::open(home.path()).unwrap().next_incarnation(0).unwrap(), 43);
 }
 
 #[test]
-fn facts_come_back_as_they_were_written() {
+fn worker_records_round_trip() {
     let home = tempfile::tempdir().unwrap();
-    let folder = StateFolder::open(home.path()).unwrap();
-    assert_eq!(folder.worker("w-1").unwrap(), None);
+    let state_dir = StateFolder::open(home.path()).unwrap();
+    assert_eq!(state_dir.worker("w-1").unwrap(), None);
     for seen in 5..9 {
-        folder.save_worker("w-1", &WorkerRecord::new("ci", facts(seen))).unwrap();
+        state_dir.save_worker("w-1", &WorkerRecord::new("ci", facts(seen))).unwrap();
     }
-    drop(folder);
-    let folder = StateFolder::open(home.path()).unwrap();
-    assert_eq!(folder.worker("w-1").unwrap(), Some(WorkerRecord::new("ci", facts(8))));
+    drop(state_dir);
+    let state_dir = StateFolder::open(home.path()).unwrap();
+    assert_eq!(state_dir.worker("w-1").unwrap(), Some(WorkerRecord::new("ci", facts(8))));
     let names: Vec<_> = fs::read_dir(home.path().join("facts")).unwrap().map(|e| e.unwrap().file_name()).collect();
     let names: std::collections::BTreeSet<_> = names.into_iter().collect();
     assert_eq!(Vec::from_iter(names), ["w-1.json", "w-1.json.new"], "what was replaced waits for the next content");
 }
 
 #[test]
-fn a_write_cut_short_leaves_the_old_content() {
+fn interrupted_write_leaves_the_old_content() {
     let home = tempfile::tempdir().unwrap();
-    let folder = StateFolder::open(home.path()).unwrap();
-    folder.save_worker("w-1", &WorkerRecord::new("ci", facts(5))).unwrap();
+    let state_dir = StateFolder::open(home.path()).unwrap();
+    state_dir.save_worker("w-1", &WorkerRecord::new("ci", facts(5))).unwrap();
     // Simulate a crash after the temporary file was partly written and before it was renamed.
     fs::write(home.path().join("facts/w-1.json.new"), b"{\"format\":1,\"po").unwrap();
-    assert_eq!(folder.worker("w-1").unwrap(), Some(WorkerRecord::new("ci", facts(5))));
-    folder.save_worker("w-1", &WorkerRecord::new("ci", facts(6))).unwrap();
-    assert_eq!(folder.worker("w-1").unwrap(), Some(WorkerRecord::new("ci", facts(6))));
+    assert_eq!(state_dir.worker("w-1").unwrap(), Some(WorkerRecord::new("ci", facts(5))));
+    state_dir.save_worker("w-1", &WorkerRecord::new("ci", facts(6))).unwrap();
+    assert_eq!(state_dir.worker("w-1").unwrap(), Some(WorkerRecord::new("ci", facts(6))));
 }
 
 #[test]
 fn a_damaged_or_foreign_file_is_an_error_and_not_a_fresh_start() {
     let home = tempfile::tempdir().unwrap();
-    let folder = StateFolder::open(home.path()).unwrap();
-    folder.next_incarnation(0).unwrap();
+    let state_dir = StateFolder::open(home.path()).unwrap();
+    state_dir.next_incarnation(0).unwrap();
     for bad in ["", "{", "{\"format\":2,\"incarnation\":9}", "{\"format\":1}"] {
         fs::write(home.path().join("incarnation.json"), bad).unwrap();
-        let error = folder.next_incarnation(0).unwrap_err();
+        let error = state_dir.next_incarnation(0).unwrap_err();
         assert!(matches!(error, FolderError::Damaged { .. }), "{bad:?}: {error}");
         assert!(error.to_string().contains("incarnation.json"), "{error}");
     }
 }
 
 #[test]
-fn what_was_written_once_can_be_written_again_on_a_full_disk() {
+fn existing_files_can_be_rewritten_on_a_full_disk() {
     let place = tempfile::tempdir().unwrap();
     let flags = rustix::mount::MountFlags::empty();
     if rustix::mount::mount("tmpfs", place.path(), "tmpfs", flags, c"size=1m,nr_inodes=100").is_err() {
         return crate::host::trial::skip("no right to mount");
     }
-    let folder = StateFolder::open(&place.path().join("state")).unwrap();
-    folder.identity().unwrap();
-    folder.next_incarnation(0).unwrap();
-    folder.save_worker("w-1", &WorkerRecord::new("ci", facts(5))).unwrap();
+    let state_dir = StateFolder::open(&place.path().join("state")).unwrap();
+    state_dir.identity().unwrap();
+    state_dir.next_incarnation(0).unwrap();
+    state_dir.save_worker("w-1", &WorkerRecord::new("ci", facts(5))).unwrap();
     let fill = || {
         let mut file = fs::File::create(place.path().join("full")).unwrap();
         while file.write_all(&[b'x'; 512]).is_ok() {}
@@ -126,24 +126,24 @@ fn what_was_written_once_can_be_written_again_on_a_full_disk() {
     };
     fill();
     for seen in 6..20 {
-        folder.save_worker("w-1", &WorkerRecord::new("ci", facts(seen))).unwrap();
-        assert_eq!(folder.worker("w-1").unwrap(), Some(WorkerRecord::new("ci", facts(seen))));
-        assert_eq!(folder.next_incarnation(0).unwrap(), seen - 4);
+        state_dir.save_worker("w-1", &WorkerRecord::new("ci", facts(seen))).unwrap();
+        assert_eq!(state_dir.worker("w-1").unwrap(), Some(WorkerRecord::new("ci", facts(seen))));
+        assert_eq!(state_dir.next_incarnation(0).unwrap(), seen - 4);
     }
-    drop(folder);
+    drop(state_dir);
     // An agent can restart on the full disk.
-    let folder = StateFolder::open(&place.path().join("state")).unwrap();
-    assert_eq!(folder.next_incarnation(0).unwrap(), 16);
-    drop(folder);
+    let state_dir = StateFolder::open(&place.path().join("state")).unwrap();
+    assert_eq!(state_dir.next_incarnation(0).unwrap(), 16);
+    drop(state_dir);
     rustix::mount::unmount(place.path(), rustix::mount::UnmountFlags::DETACH).unwrap();
 }
 
 #[test]
-fn a_copied_folder_names_another_machine_until_it_is_taken_on() {
+fn copied_state_directory_gets_a_different_machine_name() {
     let home = tempfile::tempdir().unwrap();
     let (old, new) = (home.path().join("old"), home.path().join("new"));
-    let folder = StateFolder::open(&old).unwrap();
-    folder.identity().unwrap();
+    let state_dir = StateFolder::open(&old).unwrap();
+    state_dir.identity().unwrap();
     let copy = |name: &str| {
         // Preserve an old modification time, as `cp -a` would.
         fs::create_dir_all(&new).unwrap();
@@ -151,14 +151,14 @@ fn a_copied_folder_names_another_machine_until_it_is_taken_on() {
         fs::copy(old.join(name), new.join(name)).unwrap();
         to.set_modified(from.metadata().unwrap().modified().unwrap() - Duration::from_secs(60)).unwrap();
     };
-    assert_eq!(folder.machine("m").unwrap(), "m");
+    assert_eq!(state_dir.machine("m").unwrap(), "m");
     copy("agent.json");
     let copied = StateFolder::open(&new).unwrap();
     let other = copied.machine("m").unwrap();
     assert!(other.starts_with("m+") && other.len() < 256, "of a folder that was never taken on: {other}");
-    folder.save_machine("m").unwrap();
+    state_dir.save_machine("m").unwrap();
     copy("place.json");
-    assert_eq!((folder.machine("m").unwrap(), copied.machine("m").unwrap()), ("m".to_owned(), other.clone()));
+    assert_eq!((state_dir.machine("m").unwrap(), copied.machine("m").unwrap()), ("m".to_owned(), other.clone()));
     copied.save_machine(&other).unwrap();
     assert_eq!(copied.machine("m").unwrap(), other, "it stays what it is known as");
     assert_ne!(copied.machine("another").unwrap(), other);

@@ -5,26 +5,26 @@ use super::named::run;
 use super::*;
 use crate::host::trial::{NEVER, until};
 
-const PIECE: u64 = 1 << 20;
+const CHUNK_BYTES: u64 = 1 << 20;
 /// The amount of input that is buffered for a job that does not read.
-const BEHIND: u64 = 16 << 20;
+const BUFFER_BYTES: u64 = 16 << 20;
 /// The total amount of input, which exceeds the buffer.
-const ALL: u64 = 20 << 20;
+const TOTAL_BYTES: u64 = 20 << 20;
 /// A script that starts reading its input only when the file `go` exists.
-const LATE: &str = "while [ ! -e go ]; do sleep 0.01; done; wc -c";
+const LATE_READER_SCRIPT: &str = "while [ ! -e go ]; do sleep 0.01; done; wc -c";
 
-fn piece(epoch: u64, offset: u64, data: &[u8], end: bool) -> WriteInputRequest {
+fn input_chunk(epoch: u64, offset: u64, data: &[u8], end: bool) -> WriteInputRequest {
     WriteInputRequest { lease: proof(epoch), offset, data: data.into(), end, ..Default::default() }
 }
 
 async fn written(client: &mut Client, epoch: u64) -> u64 {
-    client.write_input(piece(epoch, 0, b"", false)).await.unwrap().into_inner().accepted
+    client.write_input(input_chunk(epoch, 0, b"", false)).await.unwrap().into_inner().accepted
 }
 
 /// Waits until the job's input buffer is full.
 async fn until_full(client: &mut Client, epoch: u64) {
     let filling = async {
-        while written(client, epoch).await < BEHIND {
+        while written(client, epoch).await < BUFFER_BYTES {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
@@ -33,77 +33,77 @@ async fn until_full(client: &mut Client, epoch: u64) {
 
 /// Writes input from offset `taken` until all of it is accepted or the agent stops. Returns the number of calls and of
 /// accepted bytes.
-async fn write_on(mut client: Client, epoch: u64, mut taken: u64) -> (u64, u64) {
-    let (data, mut calls) = (vec![b'x'; usize::try_from(PIECE).unwrap()], 0);
-    while taken < ALL {
-        let end = taken + PIECE == ALL;
-        let Ok(answer) = client.write_input(piece(epoch, taken, &data, end)).await else { break };
-        (taken, calls) = (answer.into_inner().accepted, calls + 1);
+async fn write_remaining(mut client: Client, epoch: u64, mut taken: u64) -> (u64, u64) {
+    let (data, mut calls) = (vec![b'x'; usize::try_from(CHUNK_BYTES).unwrap()], 0);
+    while taken < TOTAL_BYTES {
+        let end = taken + CHUNK_BYTES == TOTAL_BYTES;
+        let Ok(response) = client.write_input(input_chunk(epoch, taken, &data, end)).await else { break };
+        (taken, calls) = (response.into_inner().accepted, calls + 1);
     }
     (calls, taken)
 }
 
 #[tokio::test]
-async fn pieces_may_overtake_each_other() {
-    let (rig, agent, mut client, epoch) = leased().await;
+async fn input_chunks_may_arrive_out_of_order() {
+    let (rig, agent, mut client, epoch) = start_leased_agent().await;
     client.execute(ExecuteRequest { input: true, ..shell(epoch, "cat") }).await.unwrap();
     let mut other = client.clone();
-    let later = tokio::spawn(async move { other.write_input(piece(epoch, 3, b"def", true)).await });
+    let later = tokio::spawn(async move { other.write_input(input_chunk(epoch, 3, b"def", true)).await });
     // The first call that writes input creates this file.
     let lock = rig.home.path().join(format!("state/workers/ci.w-1/leases/{epoch}/in.lock"));
     until("the later piece", || lock.exists()).await;
-    client.write_input(piece(epoch, 0, b"abc", false)).await.unwrap();
+    client.write_input(input_chunk(epoch, 0, b"abc", false)).await.unwrap();
     assert_eq!(later.await.unwrap().unwrap().into_inner().accepted, 6, "it waits for what comes before");
-    let (stdout, _, exit) = attached(&mut client, attach(epoch, 0, 0)).await;
+    let (stdout, _, exit) = read_to_exit(&mut client, attach(epoch, 0, 0)).await;
     assert_eq!((stdout.as_str(), exit.code), ("abcdef", 0));
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_caller_far_ahead_of_the_job_waits_and_does_not_repeat_itself() {
-    let (_rig, agent, mut client, epoch) = leased().await;
-    client.execute(ExecuteRequest { input: true, ..shell(epoch, LATE) }).await.unwrap();
-    let writing = tokio::spawn(write_on(client.clone(), epoch, 0));
+async fn fast_writer_blocks_instead_of_resending() {
+    let (_rig, agent, mut client, epoch) = start_leased_agent().await;
+    client.execute(ExecuteRequest { input: true, ..shell(epoch, LATE_READER_SCRIPT) }).await.unwrap();
+    let writing = tokio::spawn(write_remaining(client.clone(), epoch, 0));
     until_full(&mut client, epoch).await;
-    assert_eq!(written(&mut client, epoch).await, BEHIND, "no more is kept");
+    assert_eq!(written(&mut client, epoch).await, BUFFER_BYTES, "no more is kept");
     run(&mut client, epoch, "go", "touch go").await;
     let (calls, taken) = writing.await.unwrap();
     // Allow a few extra calls for writes that timed out while waiting for the job.
-    assert!(taken == ALL && calls < ALL / PIECE + 5, "{calls} calls for {taken} bytes");
-    let (stdout, _, exit) = attached(&mut client, attach(epoch, 0, 0)).await;
-    assert_eq!((stdout.trim(), exit.stdin_bytes), (ALL.to_string().as_str(), Some(ALL)));
+    assert!(taken == TOTAL_BYTES && calls < TOTAL_BYTES / CHUNK_BYTES + 5, "{calls} calls for {taken} bytes");
+    let (stdout, _, exit) = read_to_exit(&mut client, attach(epoch, 0, 0)).await;
+    assert_eq!((stdout.trim(), exit.stdin_bytes), (TOTAL_BYTES.to_string().as_str(), Some(TOTAL_BYTES)));
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn an_input_goes_on_at_the_next_agent() {
-    let (rig, agent, mut client, epoch) = leased().await;
-    client.execute(ExecuteRequest { input: true, ..shell(epoch, LATE) }).await.unwrap();
-    let writing = tokio::spawn(write_on(client.clone(), epoch, 0));
+async fn input_resumes_after_an_agent_restart() {
+    let (rig, agent, mut client, epoch) = start_leased_agent().await;
+    client.execute(ExecuteRequest { input: true, ..shell(epoch, LATE_READER_SCRIPT) }).await.unwrap();
+    let writing = tokio::spawn(write_remaining(client.clone(), epoch, 0));
     until_full(&mut client, epoch).await;
     agent.stop().await;
     let (calls, taken) = writing.await.unwrap();
-    assert!(taken == BEHIND && calls > BEHIND / PIECE, "the call that waits is answered, and does not hold up the end");
+    assert!(taken == BUFFER_BYTES && calls > BUFFER_BYTES / CHUNK_BYTES, "the call that waits is answered, and does not hold up the end");
 
     let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;
     let mut client = agent.executions().await;
     // Resend the last chunk, as a client would if it had not been confirmed.
-    let writing = tokio::spawn(write_on(client.clone(), epoch, taken - PIECE));
+    let writing = tokio::spawn(write_remaining(client.clone(), epoch, taken - CHUNK_BYTES));
     run(&mut client, epoch, "go", "touch go").await;
-    assert_eq!(writing.await.unwrap().1, ALL);
-    assert_eq!(attached(&mut client, attach(epoch, 0, 0)).await.0.trim(), ALL.to_string());
+    assert_eq!(writing.await.unwrap().1, TOTAL_BYTES);
+    assert_eq!(read_to_exit(&mut client, attach(epoch, 0, 0)).await.0.trim(), TOTAL_BYTES.to_string());
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn nobody_waits_for_a_job_that_has_ended() {
-    let (_rig, agent, mut client, epoch) = leased().await;
+async fn writing_to_an_ended_job_does_not_block() {
+    let (_rig, agent, mut client, epoch) = start_leased_agent().await;
     client.execute(ExecuteRequest { input: true, ..shell(epoch, "head -c 2") }).await.unwrap();
-    client.write_input(piece(epoch, 0, b"abc", false)).await.unwrap();
-    assert_eq!(attached(&mut client, attach(epoch, 0, 0)).await.0, "ab");
-    for offset in [3, 3 + BEHIND, 3 + 2 * BEHIND] {
-        let answer = client.write_input(piece(epoch, offset, b"more", false)).await.unwrap().into_inner();
-        assert_eq!(answer.accepted, offset + 4);
+    client.write_input(input_chunk(epoch, 0, b"abc", false)).await.unwrap();
+    assert_eq!(read_to_exit(&mut client, attach(epoch, 0, 0)).await.0, "ab");
+    for offset in [3, 3 + BUFFER_BYTES, 3 + 2 * BUFFER_BYTES] {
+        let response = client.write_input(input_chunk(epoch, offset, b"more", false)).await.unwrap().into_inner();
+        assert_eq!(response.accepted, offset + 4);
     }
     agent.stop().await;
 }
