@@ -342,7 +342,8 @@ impl AgentConfig {
         for (i, worker) in self.workers.iter().enumerate() {
             for (field, map, max_len) in [("labels", &worker.labels, 63), ("annotations", &worker.annotations, 1_024)] {
                 let is_valid_value = |value: &str| field == "annotations" || is_value(value);
-                let invalid = map.iter().find(|(key, value)| !is_key(key) || value.len() > max_len || !is_valid_value(value));
+                let invalid =
+                    map.iter().find(|(key, value)| !is_key(key) || value.len() > max_len || !is_valid_value(value));
                 if let Some((key, value)) = invalid {
                     refuse(
                         &format!("workers[{i}].{field}"),

@@ -114,7 +114,8 @@ impl Agent {
         let host = open_host(config, launcher)?;
         let boot_id = crate::os::process::boot_id().context("cannot read this host's boot id")?;
         let (stop, closing, tasks) = (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
-        let records = config.workers.iter().map(|worker| Ok((worker.name.clone(), load_worker_record(&state_dir, worker)?)));
+        let records =
+            config.workers.iter().map(|worker| Ok((worker.name.clone(), load_worker_record(&state_dir, worker)?)));
         let records = records.collect::<anyhow::Result<Vec<_>>>()?;
         let labels = configs_by_full_name(config, &records);
         let context = Arc::new(AgentContext {
@@ -322,7 +323,8 @@ fn load_worker_record(state_dir: &StateFolder, worker: &WorkerConfig) -> anyhow:
 
 /// Returns each worker's configuration, keyed by its full resource name.
 fn configs_by_full_name(config: &AgentConfig, records: &[(String, WorkerRecord)]) -> BTreeMap<String, WorkerConfig> {
-    let full_name = |record: &WorkerRecord, worker: &WorkerConfig| format!("pools/{}/workers/{}", record.pool, worker.name);
+    let full_name =
+        |record: &WorkerRecord, worker: &WorkerConfig| format!("pools/{}/workers/{}", record.pool, worker.name);
     let both = records.iter().zip(&config.workers);
     both.map(|((_, record), worker)| (full_name(record, worker), worker.clone())).collect()
 }

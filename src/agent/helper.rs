@@ -40,7 +40,9 @@ fn run_task(words: &[OsString], env: Env<'_>) -> ExitCode {
         Some(Ok(HelperTask::Try { spec })) => trial::tried(&spec),
         Some(Ok(HelperTask::Sweep { uid })) => sweep::swept(uid),
         Some(Ok(HelperTask::Enter { group, words })) => exec_in_cgroup(group, &command_arguments(words)),
-        Some(Ok(HelperTask::AtTerminal { words })) => with_controlling_terminal(|| exec_command(&command_arguments(words), env)),
+        Some(Ok(HelperTask::AtTerminal { words })) => {
+            with_controlling_terminal(|| exec_command(&command_arguments(words), env))
+        }
         Some(Ok(HelperTask::AsJob { words, copy })) => {
             let words: Vec<OsString> = command_arguments(words).iter().map(|word| transfer::to_word(word)).collect();
             copy.map_or_else(|| exec_command(&words, env), |task| transfer::run(task, &words))

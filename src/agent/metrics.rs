@@ -263,6 +263,10 @@ mod tests {
     #[test]
     fn catalogue_lists_every_registered_metric() {
         let registered = format!("{:?}", Metrics::new().registry.lock()).matches("Descriptor {").count();
-        assert_eq!(Metrics::catalogue().matches("# TYPE ").count(), registered, "create a series for each new family in `catalogue`");
+        assert_eq!(
+            Metrics::catalogue().matches("# TYPE ").count(),
+            registered,
+            "create a series for each new family in `catalogue`"
+        );
     }
 }

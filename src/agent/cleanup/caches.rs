@@ -115,11 +115,13 @@ fn measure(cache: &Path, control: &Control) -> Result<(), StepError> {
         return Ok(());
     }
     // Open all subdirectories first, because the next job moves them.
-    let parts = names(directory.as_fd())?.into_iter().filter_map(|name| Some((caches::open(&directory, &*name).ok()?, name)));
+    let parts =
+        names(directory.as_fd())?.into_iter().filter_map(|name| Some((caches::open(&directory, &*name).ok()?, name)));
     let mut pieces = Vec::new();
     for (part, name) in parts.collect::<Vec<_>>() {
         let (path, entries) = (PathBuf::from(OsStr::from_bytes(name.to_bytes())), names(part.as_fd())?);
-        let evict_individually = entries.len() <= limits::MAX_PIECES && entries.iter().all(|name| name.to_str().is_ok());
+        let evict_individually =
+            entries.len() <= limits::MAX_PIECES && entries.iter().all(|name| name.to_str().is_ok());
         let groups: Vec<_> = match path == Path::new(SHARED) && evict_individually {
             true => {
                 entries.into_iter().map(|name| (path.join(OsStr::from_bytes(name.to_bytes())), vec![name])).collect()
@@ -236,20 +238,27 @@ impl CacheTrimmer {
     }
 }
 
-fn measure_and_trim(host: &Arc<Host>, mut pending_limits: BTreeMap<PathBuf, u64>, control: &Control) -> Result<(), StepError> {
+fn measure_and_trim(
+    host: &Arc<Host>,
+    mut pending_limits: BTreeMap<PathBuf, u64>,
+    control: &Control,
+) -> Result<(), StepError> {
     // A worker that was removed from the configuration is never cleaned again, so delete its caches here. All
     // configured workers are known by the time the first one is cleaned.
     match host.others("") {
         Ok(workers) => {
             let served: BTreeSet<_> = workers.iter().map(|roots| caches::store(&roots.folder())).collect();
-            pending_limits.extend(stores(host).into_iter().filter(|store| !served.contains(store)).map(|store| (store, 0)));
+            pending_limits
+                .extend(stores(host).into_iter().filter(|store| !served.contains(store)).map(|store| (store, 0)));
         }
         Err(error) => tracing::warn!(%error, "cannot list the workers; the caches of removed workers stay for now"),
     }
     for (store, max_bytes) in pending_limits {
         for cache in caches::kept_in(&store).into_iter().filter(|_| max_bytes > 0) {
             match measure(&cache, control) {
-                Err(StepError::Io(error)) => tracing::debug!(cache = %cache.display(), %error, "cannot measure a cache"),
+                Err(StepError::Io(error)) => {
+                    tracing::debug!(cache = %cache.display(), %error, "cannot measure a cache")
+                }
                 measured => measured?,
             }
         }
@@ -282,7 +291,8 @@ mod tests {
     fn trimming_continues_after_one_workers_error() {
         let bench = Bench::plain(&["cgroup"]);
         let cache = cache_behind_a_broken_store(bench.roots.host());
-        let result = measure_and_trim(bench.roots.host(), BTreeMap::new(), &Control::new(NEVER, &CancellationToken::new()));
+        let result =
+            measure_and_trim(bench.roots.host(), BTreeMap::new(), &Control::new(NEVER, &CancellationToken::new()));
         assert!(!cache.exists(), "{result:?}");
     }
 

@@ -70,7 +70,8 @@ pub(crate) fn remove_leases(
 ) -> Result<(), StepError> {
     let openat2 = roots.host().capabilities().openat2;
     for (directory, original) in baseline::noted_tops(roots, &[])? {
-        attributes::restore(&directory, &original, openat2, &mut tally.evidence).map_err(|error| with_path(&directory, error))?;
+        attributes::restore(&directory, &original, openat2, &mut tally.evidence)
+            .map_err(|error| with_path(&directory, error))?;
     }
     let mut removal = Removal::begin(roots, run, (control, wait))?;
     let is_unexpected = |name: &CStr| !AGENT_ENTRIES.contains(&name.to_bytes());
@@ -121,9 +122,8 @@ fn empty_directory(
         return Ok(());
     }
     let restore = |tally: &mut Tally| match original {
-        Some(original) => {
-            attributes::restore(directory, original, openat2, &mut tally.evidence).map_err(|error| with_path(directory, error))
-        }
+        Some(original) => attributes::restore(directory, original, openat2, &mut tally.evidence)
+            .map_err(|error| with_path(directory, error)),
         None => Ok(()),
     };
     restore(tally)?;
@@ -139,9 +139,10 @@ fn empty_directory(
     // Some attributes can be restored only when the directory is empty.
     restore(tally)?;
     if let Some(top) = open_top()? {
-        let contains_kept_mount =
-            |name: &CStr| kept.iter().any(|point| point.starts_with(directory.join(OsStr::from_bytes(name.to_bytes()))));
-        let left = names(top.as_fd())?.iter().filter(|name| !leads(name)).count() as u64;
+        let contains_kept_mount = |name: &CStr| {
+            kept.iter().any(|point| point.starts_with(directory.join(OsStr::from_bytes(name.to_bytes()))))
+        };
+        let left = names(top.as_fd())?.iter().filter(|name| !contains_kept_mount(name)).count() as u64;
         tally.left += if left == 0 { left_inside } else { left };
     }
     Ok(())
@@ -190,7 +191,8 @@ impl<'a> Removal<'a> {
         is_due: &dyn Fn(&CStr) -> bool,
         tally: &mut Tally,
     ) -> Result<(), StepError> {
-        let directory = directory.map_or_else(|| rustix::io::dup(&self.worker), rustix::io::dup).map_err(io::Error::from)?;
+        let directory =
+            directory.map_or_else(|| rustix::io::dup(&self.worker), rustix::io::dup).map_err(io::Error::from)?;
         for name in names(directory.as_fd())?.iter().filter(|name| is_due(name)) {
             self.control.check()?;
             if let Err(error) = self.set_aside(directory.as_fd(), name, tally) {
@@ -255,8 +257,9 @@ impl<'a> Removal<'a> {
             walked?;
         }
         let fresh = open_subdirectory(self.worker.as_fd(), "aside", self.control, self.openat2)?;
-        let (later, left): (Vec<_>, Vec<_>) =
-            names(fresh.as_fd())?.into_iter().partition(|name| is_deferred && aside::is_closed(host, fresh.as_fd(), name));
+        let (later, left): (Vec<_>, Vec<_>) = names(fresh.as_fd())?
+            .into_iter()
+            .partition(|name| is_deferred && aside::is_closed(host, fresh.as_fd(), name));
         tally.evidence.count("deleted-later", later.len() as u64);
         let mut left = left.len();
         left += names(self.worker.as_fd())?.iter().filter(|name| is_unexpected(name)).count();
@@ -278,7 +281,12 @@ fn is_due(name: &CStr, run: u64) -> bool {
 
 /// Opens one of the agent's subdirectories in the worker's directory. Creates it if it is missing, replacing any other
 /// file of that name.
-fn open_subdirectory(worker: BorrowedFd<'_>, name: &str, control: &Control, openat2: bool) -> Result<OwnedFd, StepError> {
+fn open_subdirectory(
+    worker: BorrowedFd<'_>,
+    name: &str,
+    control: &Control,
+    openat2: bool,
+) -> Result<OwnedFd, StepError> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     for _ in 0..3 {
         match rustix::fs::openat(worker, name, flags, Mode::empty()) {

@@ -157,7 +157,11 @@ pub(super) fn delete<'a>(
     throttle: impl Fn(Walker<'a>) -> Walker<'a>,
 ) -> Result<(), StepError> {
     for aside_path in aside::all(host)? {
-        log_and_continue(delete_in(host, &aside_path, control, &throttle), "delete the files of ended jobs", &aside_path)?;
+        log_and_continue(
+            delete_in(host, &aside_path, control, &throttle),
+            "delete the files of ended jobs",
+            &aside_path,
+        )?;
     }
     Ok(())
 }

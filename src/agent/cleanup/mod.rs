@@ -249,7 +249,12 @@ fn skipped(name: &str, failed: &str) -> StepResult {
 ///
 /// The leftovers are listed in that step's evidence. Returns `true` if another worker of this agent may be responsible
 /// for some of them.
-fn compare_with_baseline(plan: &CleaningPlan, target: &Target, steps: &mut [StepResult], cancel: &CancellationToken) -> bool {
+fn compare_with_baseline(
+    plan: &CleaningPlan,
+    target: &Target,
+    steps: &mut [StepResult],
+    cancel: &CancellationToken,
+) -> bool {
     let Some(last) = steps.last_mut() else { return false };
     let (roots, configured) = (&target.roots, extra_directories(plan, target));
     let (coverage, scope) = (baseline::PlanCoverage::by(plan), SnapshotScope::by(plan));

@@ -68,7 +68,8 @@ pub(super) async fn run_step(
         _ => Tally::default(),
     };
     let mut control = new_control();
-    let retries_after_timeout = |tries: u32| step.kind() == Kind::Reset && tries <= step.retries && Instant::now() < deadline;
+    let retries_after_timeout =
+        |tries: u32| step.kind() == Kind::Reset && tries <= step.retries && Instant::now() < deadline;
     let mut tries = 0;
     let outcome = loop {
         tries += 1;
@@ -300,8 +301,11 @@ impl BlockingStep {
     /// Counts everything that did not exist when the worker was last clean, after waiting briefly for the kernel to
     /// finish closing things.
     fn count_differences(&self, tally: &mut Tally) -> Result<(), StepError> {
-        let (found, _) =
-            baseline::lasting_differences(&self.target.roots, &self.snapshot_scope, sockets::wait_for_close(&self.control))?;
+        let (found, _) = baseline::lasting_differences(
+            &self.target.roots,
+            &self.snapshot_scope,
+            sockets::wait_for_close(&self.control),
+        )?;
         tally.left = found.residue.len() as u64;
         tally.shared = found.shared;
         for difference in found.residue {

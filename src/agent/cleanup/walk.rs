@@ -58,7 +58,8 @@ mod limits {
 /// Returns `true` if the directory's file system is low on free blocks or inodes.
 pub(super) fn is_disk_space_low(directory: impl AsFd) -> bool {
     // Like `df`, count the space reserved for root as neither free nor used.
-    let is_below_threshold = |free: u64, used: u64| free.saturating_mul(limits::LOW_DISK_DIVISOR) < free.saturating_add(used);
+    let is_below_threshold =
+        |free: u64, used: u64| free.saturating_mul(limits::LOW_DISK_DIVISOR) < free.saturating_add(used);
     rustix::fs::fstatvfs(directory).is_ok_and(|disk| {
         is_below_threshold(disk.f_bavail, disk.f_blocks.saturating_sub(disk.f_bfree))
             || is_below_threshold(disk.f_favail, disk.f_files.saturating_sub(disk.f_ffree))
@@ -152,7 +153,9 @@ impl<'a> Walker<'a> {
                             level.pass.removed += 1;
                             self.removed += 1;
                         }
-                        EntryOutcome::Stuck(_) if self.is_kept(directory.as_fd(), &name) => drop(level.kept.insert(name)),
+                        EntryOutcome::Stuck(_) if self.is_kept(directory.as_fd(), &name) => {
+                            drop(level.kept.insert(name))
+                        }
                         EntryOutcome::Stuck(reason) => level.stuck(name, reason),
                         EntryOutcome::Enter if self.is_kept(directory.as_fd(), &name) => drop(level.kept.insert(name)),
                         EntryOutcome::Enter => match self.enter(directory.as_fd(), &name, mount) {
@@ -292,7 +295,8 @@ impl<'a> Walker<'a> {
     fn clear_flags(&mut self, file: BorrowedFd<'_>) -> bool {
         let blocking_flags = IFlags::IMMUTABLE | IFlags::APPEND;
         let Ok(flags) = rustix::fs::ioctl_getflags(file) else { return false };
-        let cleared = flags.intersects(blocking_flags) && rustix::fs::ioctl_setflags(file, flags - blocking_flags).is_ok();
+        let cleared =
+            flags.intersects(blocking_flags) && rustix::fs::ioctl_setflags(file, flags - blocking_flags).is_ok();
         self.evidence.count("flags-cleared", u64::from(cleared));
         cleared
     }
@@ -307,7 +311,8 @@ impl<'a> Walker<'a> {
             self.evidence.count("opened", 1);
             opened = self.open(parent, name, flags);
         }
-        let directory = opened.map_err(|error| if error == Errno::XDEV { "mount".to_owned() } else { reason(error) })?;
+        let directory =
+            opened.map_err(|error| if error == Errno::XDEV { "mount".to_owned() } else { reason(error) })?;
         if !self.openat2 && mount_of(directory.as_fd()).map_err(|error| error.to_string())? != mount {
             return Err("mount".to_owned());
         }

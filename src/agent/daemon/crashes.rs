@@ -138,7 +138,10 @@ impl CrashCase {
             let (daemon_file, process_tag) = (self.extra_directory().join("daemon"), self.process_tag.clone());
             // If the supervisor crashes before it starts the job, no job process ever appears.
             let may_have_ended = place.starts_with("agent.supervisor.");
-            self.until("the job's leftovers", async |_| (daemon_file.exists() || (may_have_ended && count(&process_tag) == 0)).then_some(())).await;
+            self.until("the job's leftovers", async |_| {
+                (daemon_file.exists() || (may_have_ended && count(&process_tag) == 0)).then_some(())
+            })
+            .await;
             self.assert_contained(may_have_ended);
         }
         let first = self.rig.registry.assign(W1);
@@ -201,8 +204,14 @@ impl CrashCase {
             assert!(left.is_empty(), "{}: left in {name}: {left:?}", self.place);
         }
         // On a busy machine, some files are deleted in the background after the report.
-        self.until("nothing to be left aside", async |_| worker_entries(&state, "aside").is_empty().then_some(())).await;
-        assert_eq!(std::fs::read_dir(&extra_directory).unwrap().count(), 0, "{}: the extra directory is not empty", self.place);
+        self.until("nothing to be left aside", async |_| worker_entries(&state, "aside").is_empty().then_some(()))
+            .await;
+        assert_eq!(
+            std::fs::read_dir(&extra_directory).unwrap().count(),
+            0,
+            "{}: the extra directory is not empty",
+            self.place
+        );
         let mode = std::fs::metadata(&extra_directory).unwrap().permissions().mode() & 0o7777;
         assert_eq!(mode, EXTRA_DIRECTORY_MODE, "{}: the extra directory's mode was not restored", self.place);
     }
@@ -352,7 +361,9 @@ async fn worker_is_cleaned_after_a_crash_at_any_step() {
 
 async fn run_scenarios(crashes: impl Iterator<Item = CrashPoint>) {
     let crashes = futures_util::stream::iter(crashes);
-    crashes.for_each_concurrent(CONCURRENT_SCENARIOS, async |death| CrashCase::begin(death).await.run_scenario().await).await;
+    crashes
+        .for_each_concurrent(CONCURRENT_SCENARIOS, async |death| CrashCase::begin(death).await.run_scenario().await)
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

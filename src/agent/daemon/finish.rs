@@ -56,8 +56,16 @@ impl Agent {
 
     async fn acknowledge_retirements(&self) {
         let retired = self.workers.retired();
-        if tokio::time::timeout(limits::ACKNOWLEDGEMENT_TIMEOUT, self.sessions.farewell.wait_until_acknowledged(&retired)).await.is_err() {
-            tracing::warn!("the cluster did not respond, so it will keep the records of the retired workers for longer");
+        if tokio::time::timeout(
+            limits::ACKNOWLEDGEMENT_TIMEOUT,
+            self.sessions.farewell.wait_until_acknowledged(&retired),
+        )
+        .await
+        .is_err()
+        {
+            tracing::warn!(
+                "the cluster did not respond, so it will keep the records of the retired workers for longer"
+            );
         }
     }
 }

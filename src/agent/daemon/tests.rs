@@ -201,7 +201,10 @@ fn a_worker_stays_in_its_pool_until_it_is_retired_there() {
     assert_eq!((moved.pool.as_str(), moved.facts.seen), ("ci", 9));
     let retired = Facts { seen: 9, retired: Some("OPERATOR".into()), ..Facts::default() };
     state_dir.save_worker("w-1", &WorkerRecord::new("ci", retired)).unwrap();
-    assert!(load_worker_record(&state_dir, &worker("ci")).unwrap().facts.retired.is_some(), "there it may not come back");
+    assert!(
+        load_worker_record(&state_dir, &worker("ci")).unwrap().facts.retired.is_some(),
+        "there it may not come back"
+    );
     let moved = load_worker_record(&state_dir, &worker("build")).unwrap();
     assert_eq!((moved.pool.as_str(), &moved.facts), ("build", &Facts::default()));
 }

@@ -335,7 +335,10 @@ impl AgentService for Service {
         }))
     }
 
-    async fn report_cleaning(&self, request: Request<v1::ReportCleaningRequest>) -> RpcResult<v1::ReportCleaningResponse> {
+    async fn report_cleaning(
+        &self,
+        request: Request<v1::ReportCleaningRequest>,
+    ) -> RpcResult<v1::ReportCleaningResponse> {
         self.begin_call().await;
         let asked = request.into_inner();
         if self.faults.lags_with_report.swap(false, Ordering::SeqCst) {

@@ -254,7 +254,9 @@ mod tests {
     #[test]
     fn follows_redirects_only_on_the_same_host() {
         let here = Url { host: "app".to_owned(), port: 8080, path: "/health/live?full=1".to_owned() };
-        let to = |location: &str| here.resolve_redirect(location).map(|url| format!("{}:{}{}", url.host, url.port, url.path));
+        let to = |location: &str| {
+            here.resolve_redirect(location).map(|url| format!("{}:{}{}", url.host, url.port, url.path))
+        };
         let cases = [
             ("/error", "app:8080/error"),
             ("ready?x=a:b", "app:8080/health/ready?x=a:b"),
@@ -270,6 +272,9 @@ mod tests {
             assert_eq!(to(elsewhere), None, "{elsewhere}");
         }
         let local = Url { host: String::new(), port: 80, path: "/".to_owned() };
-        assert!(local.resolve_redirect("http://127.0.0.1:81/").is_some() && local.resolve_redirect("http://127.0.0.2/").is_none());
+        assert!(
+            local.resolve_redirect("http://127.0.0.1:81/").is_some()
+                && local.resolve_redirect("http://127.0.0.2/").is_none()
+        );
     }
 }

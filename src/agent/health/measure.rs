@@ -30,7 +30,11 @@ pub fn measure(directory: &Path) -> io::Result<Measures> {
     let meminfo = kernel::text("/proc/meminfo")?;
     let memory = kibibytes(&meminfo, "MemAvailable").ok_or_else(|| format_error("/proc/meminfo"))?.saturating_mul(1024);
     let load = kernel::text("/proc/loadavg")?;
-    let load = load.split(' ').next().and_then(|load| parse_fixed_point(load, 3)).ok_or_else(|| format_error("/proc/loadavg"))?;
+    let load = load
+        .split(' ')
+        .next()
+        .and_then(|load| parse_fixed_point(load, 3))
+        .ok_or_else(|| format_error("/proc/loadavg"))?;
     Ok(Measures {
         disk_free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
         disk_free_permille: permille(disk.f_bavail, disk.f_blocks),
@@ -143,7 +147,10 @@ mod tests {
         assert_eq!((swap(0, 0), swap(1_000, 1_000), swap(1_000, 250)), (Some(0), Some(0), Some(750)));
         assert_eq!(swap_used("MemFree: 1 kB\n"), None);
         assert_eq!(some_avg10("some avg10=12.34 avg60=1.00\nfull avg10=0.00"), Some(1234));
-        assert_eq!((parse_fixed_point("0.5", 3), parse_fixed_point("7", 2), parse_fixed_point("x", 2)), (Some(500), Some(700), None));
+        assert_eq!(
+            (parse_fixed_point("0.5", 3), parse_fixed_point("7", 2), parse_fixed_point("x", 2)),
+            (Some(500), Some(700), None)
+        );
         assert_eq!((permille(0, 0), permille(1, 3), permille(u64::MAX, u64::MAX)), (1000, 333, 1000));
     }
 }

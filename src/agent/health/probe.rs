@@ -227,7 +227,9 @@ fn verdict(ran: CommandResult, exec: &ExecProbe, timeout: Duration, cancelled: b
         Some(status) if status.success() => Ok(ran.output),
         Some(status) => Err(ProbeFailure::Failed(format!("{status}: {}", ran.output))),
         None if cancelled => Err(ProbeFailure::Failed("cancelled".to_owned())),
-        None => Err(ProbeFailure::Hung(format!("exec probe hung: {} killed after {timeout:?} {}", command(), ran.output))),
+        None => {
+            Err(ProbeFailure::Hung(format!("exec probe hung: {} killed after {timeout:?} {}", command(), ran.output)))
+        }
     }
 }
 
@@ -241,7 +243,9 @@ fn plugin_verdict(status: ExitStatus, ran: &CommandResult) -> Result<String, Pro
         Some(0) => Ok(message.to_owned()),
         Some(1) => Err(ProbeFailure::Failed(format!("NONOK: {message}"))),
         Some(2) => Err(ProbeFailure::Unknown(format!("UNKNOWN: {message}"))),
-        Some(_) | None => Err(ProbeFailure::Unknown(format!("UNKNOWN: {status} has no meaning for a plugin: {}", ran.output))),
+        Some(_) | None => {
+            Err(ProbeFailure::Unknown(format!("UNKNOWN: {status} has no meaning for a plugin: {}", ran.output)))
+        }
     }
 }
 
@@ -266,7 +270,9 @@ mod tests {
     fn probe_fails_if_it_leaves_unkillable_processes() {
         for plugin in [false, true] {
             assert!(verdict_for(plugin, ran(Some(0), 0)).is_ok());
-            let Err(ProbeFailure::Failed(message)) = verdict_for(plugin, ran(Some(0), 2)) else { panic!("it did not fail") };
+            let Err(ProbeFailure::Failed(message)) = verdict_for(plugin, ran(Some(0), 2)) else {
+                panic!("it did not fail")
+            };
             assert!(message.starts_with("2 processes of probe could not be ended"));
         }
     }
@@ -278,11 +284,16 @@ mod tests {
         assert_eq!(exit(1), Err(ProbeFailure::Failed("NONOK: all is said".to_owned())));
         assert_eq!(exit(2), Err(ProbeFailure::Unknown("UNKNOWN: all is said".to_owned())));
         for unforeseen in [3 << 8, 126 << 8, 127 << 8, 255 << 8, 9] {
-            let Err(ProbeFailure::Unknown(message)) = verdict_for(true, ran(Some(unforeseen), 0)) else { panic!("{unforeseen}") };
+            let Err(ProbeFailure::Unknown(message)) = verdict_for(true, ran(Some(unforeseen), 0)) else {
+                panic!("{unforeseen}")
+            };
             assert!(message.contains("has no meaning for a plugin") && message.contains("and the rest"), "{message}");
         }
         assert!(matches!(verdict_for(true, ran(None, 0)), Err(ProbeFailure::Hung(_))), "killed by us, not by its own");
-        assert!(matches!(verdict_for(false, ran(Some(2 << 8), 0)), Err(ProbeFailure::Failed(_))), "only a plugin has an UNKNOWN");
+        assert!(
+            matches!(verdict_for(false, ran(Some(2 << 8), 0)), Err(ProbeFailure::Failed(_))),
+            "only a plugin has an UNKNOWN"
+        );
         let silent = CommandResult { head: String::new(), ..ran(Some(0), 0) };
         assert_eq!(verdict_for(true, silent), Ok(String::new()));
     }

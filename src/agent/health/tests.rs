@@ -55,7 +55,7 @@ async fn closed_port() -> u32 {
 }
 
 #[tokio::test]
-async fn tcp_probe_passes_only_if_it_connects() {
+async fn tcp() {
     let bench = Bench::without(&[]);
     let tcp = |port| Action::Tcp(TcpProbe { host: String::new(), port });
     assert!(probe(&bench, tcp(server(None).await)).await.passed);
@@ -65,7 +65,7 @@ async fn tcp_probe_passes_only_if_it_connects() {
 }
 
 #[tokio::test]
-async fn http_probe_checks_the_status_code() {
+async fn http() {
     let bench = Bench::without(&[]);
     let http = |port, path: &str| Action::Http(HttpProbe { host: "localhost".into(), port, path: path.into() });
     let cases = [
@@ -93,8 +93,10 @@ async fn server_by_path(responses: &'static [(&'static str, &'static str)]) -> u
             let read = stream.read(&mut request).await.unwrap_or(0);
             let request = String::from_utf8_lossy(&request[..read]).into_owned();
             let requested_path = request.split(' ').nth(1).unwrap_or_default();
-            let response =
-                responses.iter().find(|(path, _)| *path == requested_path).map_or("HTTP/1.1 404 None", |(_, response)| response);
+            let response = responses
+                .iter()
+                .find(|(path, _)| *path == requested_path)
+                .map_or("HTTP/1.1 404 None", |(_, response)| response);
             let _ = stream.write_all(format!("{response}\r\n\r\n").as_bytes()).await;
         }
     });
@@ -128,7 +130,7 @@ async fn http_probe_uses_the_final_response_after_redirects() {
 }
 
 #[tokio::test]
-async fn grpc_probe_passes_only_if_serving() {
+async fn grpc() {
     let bench = Bench::without(&[]);
     let (reporter, service) = tonic_health::server::health_reporter();
     reporter.set_service_status("up", tonic_health::ServingStatus::Serving).await;
@@ -150,7 +152,7 @@ async fn grpc_probe_passes_only_if_serving() {
 }
 
 #[tokio::test]
-async fn exec_probe_checks_the_exit_status_and_kills_hung_commands() {
+async fn exec() {
     for bench in Bench::with_and_without_groups() {
         let exec = |script: String| sh(script, false);
         assert!(probe(&bench, exec("true".into())).await.passed);

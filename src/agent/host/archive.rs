@@ -164,7 +164,12 @@ pub(crate) fn now() -> u64 {
 ///
 /// Jobs that ended at or before `oldest` come first. Others are deleted if the archive exceeds `bytes` or `jobs`, or if
 /// disk space is low.
-fn next_to_delete(index: &BTreeMap<u64, ArchivedJob>, oldest: u64, (bytes, jobs): (u64, usize), space: DiskSpace) -> Option<u64> {
+fn next_to_delete(
+    index: &BTreeMap<u64, ArchivedJob>,
+    oldest: u64,
+    (bytes, jobs): (u64, usize),
+    space: DiskSpace,
+) -> Option<u64> {
     if let Some((epoch, _)) = index.iter().find(|(_, job)| job.weight.ended <= oldest) {
         return Some(*epoch);
     }

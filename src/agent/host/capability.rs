@@ -192,7 +192,11 @@ fn substitute(name: &str) -> Option<&'static str> {
 }
 
 /// Returns the strongest containment that works, as `(own_uid, namespaces)`.
-fn strongest_containment(own_uid: bool, namespaces: bool, contain: &dyn Fn(bool, bool) -> io::Result<()>) -> (bool, bool) {
+fn strongest_containment(
+    own_uid: bool,
+    namespaces: bool,
+    contain: &dyn Fn(bool, bool) -> io::Result<()>,
+) -> (bool, bool) {
     // Prefer a dedicated user alone to namespaces alone, in which the job would run as root.
     let modes = [(own_uid, namespaces), (own_uid, false), (false, namespaces)];
     let works = |(own_uid, namespaces): &(bool, bool)| match contain(*own_uid, *namespaces) {
@@ -276,7 +280,10 @@ mod tests {
             };
             assert_eq!(strongest_containment(true, true, &tried), expected);
         }
-        assert_eq!(strongest_containment(false, true, &|own_uid, _| if own_uid { refused() } else { Ok(()) }), (false, true));
+        assert_eq!(
+            strongest_containment(false, true, &|own_uid, _| if own_uid { refused() } else { Ok(()) }),
+            (false, true)
+        );
         assert_eq!(strongest_containment(true, false, &|_, ns| if ns { refused() } else { Ok(()) }), (true, false));
     }
 }

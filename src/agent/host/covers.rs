@@ -16,7 +16,7 @@ use std::{fs, io};
 
 use rustix::fs::{Mode, OFlags};
 
-use super::{Host, WORKER_SUBDIRECTORIES, Roots};
+use super::{Host, Roots, WORKER_SUBDIRECTORIES};
 use crate::os::mounts::Mount;
 use crate::os::{mounts, open, record};
 
@@ -29,8 +29,9 @@ impl Host {
             return Ok(());
         }
         let now = open(&self.state)?;
-        let place =
-            |directory: &OwnedFd| Ok::<_, io::Error>((open::identity(directory.as_fd())?, open::mount_of(directory.as_fd())?));
+        let place = |directory: &OwnedFd| {
+            Ok::<_, io::Error>((open::identity(directory.as_fd())?, open::mount_of(directory.as_fd())?))
+        };
         if place(&now)? == place(&self.state_fd)? {
             return Ok(());
         }
@@ -57,8 +58,11 @@ impl Roots {
     pub(crate) fn covers(&self) -> io::Result<Vec<Mount>> {
         let directory = self.folder();
         let workers = self.host.state.join("workers");
-        let hides =
-            |point: &Path| point == workers || point == directory || WORKER_SUBDIRECTORIES.iter().any(|part| point == directory.join(part));
+        let hides = |point: &Path| {
+            point == workers
+                || point == directory
+                || WORKER_SUBDIRECTORIES.iter().any(|part| point == directory.join(part))
+        };
         let mut found = mounts::read()?;
         found.retain(|mount| hides(&mount.point));
         found.reverse();
@@ -68,7 +72,8 @@ impl Roots {
     /// Returns `true` if the worker's directories exist, are accessible and are not covered by a mount.
     pub(crate) fn are_open(&self) -> bool {
         let directory = self.folder();
-        mounts::is_open_folder(&directory) && WORKER_SUBDIRECTORIES.iter().all(|part| mounts::is_open_folder(&directory.join(part)))
+        mounts::is_open_folder(&directory)
+            && WORKER_SUBDIRECTORIES.iter().all(|part| mounts::is_open_folder(&directory.join(part)))
     }
 
     /// Restores the owner's permissions on the worker's directories where possible. Otherwise an unprivileged agent

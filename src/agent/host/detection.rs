@@ -135,7 +135,8 @@ impl Host {
             return Ok(());
         }
         let base = self.record.groups.as_deref().and_then(Path::parent);
-        let mut detection = Detection::detect_host(&self.state, &self.record.instance, base, &self.switches, &self.launcher)?;
+        let mut detection =
+            Detection::detect_host(&self.state, &self.record.instance, base, &self.switches, &self.launcher)?;
         if let Some(temporary_error) = detection.temporary_error.take() {
             return Err(temporary_error);
         }

@@ -116,7 +116,8 @@ impl Distance {
         Measures {
             clock_skew_ms: skew.map(|skew| skew.least),
             clock_skew_uncertainty_ms: skew.map(|skew| skew.most - skew.least),
-            round_trip_ms: round_trip.map(|latency| u64::try_from(latency.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX)),
+            round_trip_ms: round_trip
+                .map(|latency| u64::try_from(latency.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX)),
             ..measures
         }
     }

@@ -94,11 +94,15 @@ pub(super) struct IdSpace {
 impl IdSpace {
     /// Reads the current ID mappings and assignments of this host.
     pub(super) fn read_from_host() -> io::Result<Self> {
-        let [users, groups] = ["uid_map", "gid_map"].map(|map| read(format!("/proc/self/{map}")).map(|text| mapped(&text)));
+        let [users, groups] =
+            ["uid_map", "gid_map"].map(|map| read(format!("/proc/self/{map}")).map(|text| mapped(&text)));
         let (mut taken, mut reserved) = (taken()?, Vec::new());
         if let Some(pod_ranges) = taken_by_pods(Path::new(KUBELET_PODS_DIR))? {
             taken.extend(pod_ranges);
-            reserved.extend((!read("/etc/subuid")?.lines().any(|line| line.starts_with(KUBELET_SUBUID_PREFIX))).then_some(POD_ID_RANGE));
+            reserved.extend(
+                (!read("/etc/subuid")?.lines().any(|line| line.starts_with(KUBELET_SUBUID_PREFIX)))
+                    .then_some(POD_ID_RANGE),
+            );
         }
         Ok(Self { mapped: intersection(&users?, &groups?), taken, reserved })
     }
@@ -124,8 +128,10 @@ impl IdSpace {
         let zones = if large { ZONES.to_vec() } else { vec![LOW_ZONE] };
         zones.into_iter().flat_map(move |zone| {
             let ranges = (zone.end - zone.start) / AUTOMATIC_RANGE_SIZE;
-            (0..ranges)
-                .map(move |next| IdRange { first: zone.start + (hash % ranges + next) % ranges * AUTOMATIC_RANGE_SIZE, count: AUTOMATIC_RANGE_SIZE })
+            (0..ranges).map(move |next| IdRange {
+                first: zone.start + (hash % ranges + next) % ranges * AUTOMATIC_RANGE_SIZE,
+                count: AUTOMATIC_RANGE_SIZE,
+            })
         })
     }
 }

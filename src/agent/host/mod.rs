@@ -127,7 +127,8 @@ impl Host {
         let mut memory_groups = None;
         if switches.job_defaults().memory.is_some() && !cgroup_dir.is_some_and(cgroup::limits_memory) {
             let own = memory_limit::own_v1_group().filter(|_| detection.capabilities.root);
-            let message = "job_memory_bytes needs cgroups with the memory controller, which requires systemd 254 or later";
+            let message =
+                "job_memory_bytes needs cgroups with the memory controller, which requires systemd 254 or later";
             let own = own.ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, message))?;
             memory_groups = Some(own.join(format!("remuda-{}", record.instance)));
         }

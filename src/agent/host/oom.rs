@@ -228,7 +228,8 @@ pub fn kills(roots: &Roots) -> io::Result<OomKills> {
     let _guard = RECORD_LOCK.lock();
     let oom_record = read(roots)?;
     let kills = oom_record.since(host_count()?);
-    let counted = counts_in_groups(roots) || (kills.host.is_some() && !oom_record.log_missed && !oom_record.overwritten);
+    let counted =
+        counts_in_groups(roots) || (kills.host.is_some() && !oom_record.log_missed && !oom_record.overwritten);
     Ok(OomKills { worker: kills.worker.filter(|_| counted), ..kills })
 }
 
@@ -382,12 +383,19 @@ mod tests {
         let log = vec![killed(1, 7), killed(5, 7), killed(6, 0), killed(9, 7)];
         assert!(!oom_record.has_unattributed_kills(3) && oom_record.has_unattributed_kills(6));
         oom_record.attribute_from_log(20, Ok((6, log.clone())), ours);
-        assert_eq!(oom_record.since(Some(6)), OomKills { host: Some(3), worker: Some(2) }, "the oldest is not of the three");
+        assert_eq!(
+            oom_record.since(Some(6)),
+            OomKills { host: Some(3), worker: Some(2) },
+            "the oldest is not of the three"
+        );
         assert!(!oom_record.has_unattributed_kills(6), "asked once");
         oom_record.attribute_from_log(20, Ok((7, [&log[..], &[killed(12, 0)]].concat())), ours);
         assert_eq!(oom_record.since(Some(7)).worker, Some(2), "nothing counts twice");
         oom_record.attribute_from_log(21, Err(io::ErrorKind::PermissionDenied.into()), ours);
-        assert!(oom_record.log_missed && !oom_record.overwritten && oom_record.has_unattributed_kills(9), "to be asked again");
+        assert!(
+            oom_record.log_missed && !oom_record.overwritten && oom_record.has_unattributed_kills(9),
+            "to be asked again"
+        );
         oom_record.accept(21, OomKills { host: Some(6), worker: None });
         assert!(!oom_record.log_missed && oom_record.since(Some(9)) == OomKills { host: Some(0), worker: Some(0) });
     }

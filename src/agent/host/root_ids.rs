@@ -75,7 +75,9 @@ mod tests {
     #[test]
     fn each_worker_keeps_a_distinct_range_while_it_exists() {
         let directory = tempfile::tempdir().unwrap();
-        let of = |worker: &str, id_space: &IdSpace| claim(directory.path(), &directory.path().join(worker), id_space).unwrap();
+        let of = |worker: &str, id_space: &IdSpace| {
+            claim(directory.path(), &directory.path().join(worker), id_space).unwrap()
+        };
         let all = IdSpace::without(&[]);
         assert_eq!([of("a", &all), of("b", &all)], [1 << 31, (1 << 31) + IDS]);
         fs::remove_file(directory.path().join("a")).unwrap();

@@ -98,8 +98,9 @@ impl UserIds {
         let file = state.join("users.json");
         let before = record::read::<UserIdRecord>(&file)?.filter(|record| record.instance == instance);
         let others = others(claims, instance)?;
-        let free =
-            |range: &Range<u64>| id_space.is_free(range) && others.iter().all(|other| id_ranges::disjoint(other, range));
+        let free = |range: &Range<u64>| {
+            id_space.is_free(range) && others.iter().all(|other| id_ranges::disjoint(other, range))
+        };
         let mut candidates: Vec<IdRange> = match configured {
             Some(first) => vec![IdRange::from(first)],
             None => before.iter().map(|record| record.span).chain(id_space.candidate_ranges(instance)).collect(),

@@ -94,12 +94,14 @@ impl Cleaner for HostCleaner {
     ) -> BoxFuture<'static, Option<v1::CleaningReceipt>> {
         let (roots, worker) = (self.host.roots(worker), worker.to_owned());
         let (plan, run, resumed) = (Arc::clone(&assigned.plan), assigned.run, assigned.cause == RESUMED_CAUSE);
-        let (job, deletion_wakeup, caches) = (assigned.job_id.clone(), Arc::clone(&self.deletion_wakeup), Arc::clone(&self.caches));
+        let (job, deletion_wakeup, caches) =
+            (assigned.job_id.clone(), Arc::clone(&self.deletion_wakeup), Arc::clone(&self.caches));
         let templates = Arc::clone(&self.templates);
         let passed = self.passed.lock().get(&worker).copied().unwrap_or(0);
         Box::pin(async move {
-            let roots =
-                roots.inspect_err(|error| tracing::error!(worker, %error, "cannot open the worker's directory")).ok()?;
+            let roots = roots
+                .inspect_err(|error| tracing::error!(worker, %error, "cannot open the worker's directory"))
+                .ok()?;
             if resumed {
                 cleanup::forget_declared(&roots);
             }

@@ -160,13 +160,20 @@ impl Executions {
     }
 
     /// Checks that the caller holds this lease or is a visitor, and returns the execution that the request refers to.
-    async fn authorize(&self, Subject { proof, id }: Subject<'_>, assigned: &AssignedLease) -> Result<AuthorizedExecution, Status> {
+    async fn authorize(
+        &self,
+        Subject { proof, id }: Subject<'_>,
+        assigned: &AssignedLease,
+    ) -> Result<AuthorizedExecution, Status> {
         let visit = self.visit(proof).await?;
         let visitor_id = match &visit {
             Some(visit) => Some(visit.id_of(id)?),
             None => check_secret(proof, &assigned.secret_sha256).map(|()| None)?,
         };
-        Ok(AuthorizedExecution { execution: self.lease(&proof.worker, proof.epoch, visitor_id.as_deref().or(id))?, visit })
+        Ok(AuthorizedExecution {
+            execution: self.lease(&proof.worker, proof.epoch, visitor_id.as_deref().or(id))?,
+            visit,
+        })
     }
 
     /// Authorizes access to an execution of the lease that is currently open.

@@ -68,7 +68,8 @@ impl Link {
         F: FnMut(Attempt) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let (retry_policy, mut backoff, mut last_logged) = (Patience::once(limits::ATTEMPT_TIMEOUT), BACKOFF, Instant::now());
+        let (retry_policy, mut backoff, mut last_logged) =
+            (Patience::once(limits::ATTEMPT_TIMEOUT), BACKOFF, Instant::now());
         let mut replica = String::new();
         loop {
             let answered = self.client.call(&retry_policy, |attempt| {

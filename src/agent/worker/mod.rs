@@ -114,7 +114,7 @@ enum Message {
     },
     /// A request to start a command, with a channel for the verdict.
     Admit {
-        asked: Input,
+        request: Input,
         reply: oneshot::Sender<JobVerdict>,
     },
 }
@@ -167,7 +167,10 @@ impl Workers {
 
     /// Returns the names of the permanently retired workers, which every heartbeat acknowledges.
     pub fn retired(&self) -> Vec<String> {
-        self.handles().filter(|handle| handle.status.borrow().facts.retired.is_some()).map(|handle| handle.name.clone()).collect()
+        self.handles()
+            .filter(|handle| handle.status.borrow().facts.retired.is_some())
+            .map(|handle| handle.name.clone())
+            .collect()
     }
 
     /// Returns `true` if any worker is being cleaned.
@@ -213,9 +216,9 @@ impl WorkerHandle {
         self.admit(Input::ExecutionRequested { epoch, boot_id }).await
     }
 
-    async fn admit(&self, asked: Input) -> JobVerdict {
+    async fn admit(&self, request: Input) -> JobVerdict {
         let (reply, verdict) = oneshot::channel();
-        let _ = self.inputs.send(Message::Admit { asked, reply });
+        let _ = self.inputs.send(Message::Admit { request, reply });
         verdict.await.unwrap_or(JobVerdict::NotYet)
     }
 }

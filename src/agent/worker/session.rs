@@ -343,7 +343,9 @@ impl SessionManager {
                 Err(refusal) if refusal.is(SESSION_ENDED.name) || must_join(&refusal) => return SessionEnd::Ended,
                 Err(refusal) => tracing::warn!(%refusal, "the cluster refuses a heartbeat"),
             }
-            self.farewell.next_heartbeat(interval.clamp(limits::MIN_HEARTBEAT_INTERVAL, limits::MAX_HEARTBEAT_INTERVAL)).await;
+            self.farewell
+                .next_heartbeat(interval.clamp(limits::MIN_HEARTBEAT_INTERVAL, limits::MAX_HEARTBEAT_INTERVAL))
+                .await;
         }
     }
 
@@ -419,7 +421,12 @@ impl SessionManager {
         }
     }
 
-    fn dispatch_assignments(&self, opened: &OpenSession, lag: &Mutex<WatchLag>, message: &v1::WatchAssignmentsResponse) {
+    fn dispatch_assignments(
+        &self,
+        opened: &OpenSession,
+        lag: &Mutex<WatchLag>,
+        message: &v1::WatchAssignmentsResponse,
+    ) {
         failpoint::hit("agent.session.before_take");
         let (revision, term) = stood_at(message.header.as_ref());
         for message in &message.assignments {

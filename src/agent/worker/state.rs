@@ -86,7 +86,13 @@ impl WorkerStateMachine {
     /// Creates the state machine of a newly started agent, which knows only the persisted facts and has nothing in
     /// progress.
     pub fn new(facts: Facts) -> WorkerStateMachine {
-        WorkerStateMachine { facts, session: None, desired: DesiredState::Idle, run_state: RunState::Idle, open_lease: None }
+        WorkerStateMachine {
+            facts,
+            session: None,
+            desired: DesiredState::Idle,
+            run_state: RunState::Idle,
+            open_lease: None,
+        }
     }
 
     /// Returns the worker's persistent state, as it should be on disk.
@@ -210,7 +216,8 @@ impl WorkerStateMachine {
             DesiredState::Lease(known) => known.epoch == lease.epoch && known.interrupted,
             DesiredState::Idle | DesiredState::Run { .. } => false,
         };
-        self.desired = DesiredState::Lease(AssignedLease { interrupted: lease.interrupted || was_interrupted, ..lease });
+        self.desired =
+            DesiredState::Lease(AssignedLease { interrupted: lease.interrupted || was_interrupted, ..lease });
     }
 
     /// Handles an idle assignment, which ends any run or lease whose token is at most `token`.
@@ -237,7 +244,13 @@ impl WorkerStateMachine {
         }
     }
 
-    fn run_ended(&mut self, now: Millis, run: u64, receipt: Option<Arc<v1::CleaningReceipt>>, actions: &mut Vec<Action>) {
+    fn run_ended(
+        &mut self,
+        now: Millis,
+        run: u64,
+        receipt: Option<Arc<v1::CleaningReceipt>>,
+        actions: &mut Vec<Action>,
+    ) {
         match self.run_state {
             RunState::Cancelling { run: current } if current == run => self.run_state = RunState::Idle,
             RunState::Running { run: current } if current == run => {

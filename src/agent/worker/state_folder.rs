@@ -255,7 +255,10 @@ fn check_format<T>(format: u32, value: T, path: &Path) -> Result<T, FolderError>
     if format == FORMAT_VERSION {
         return Ok(value);
     }
-    Err(FolderError::Damaged { path: path.to_owned(), reason: format!("format {format}, this version reads {FORMAT_VERSION}") })
+    Err(FolderError::Damaged {
+        path: path.to_owned(),
+        reason: format!("format {format}, this version reads {FORMAT_VERSION}"),
+    })
 }
 
 fn create_directory(path: &Path) -> Result<(), FolderError> {

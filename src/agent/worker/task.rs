@@ -124,10 +124,11 @@ impl WorkerTask {
             }
             Message::Admit { request, reply } => {
                 self.verdict_sender = Some(reply);
-                asked
+                request
             }
         };
-        let now = u64::try_from(self.started_at.elapsed().as_millis()).expect("the agent's uptime in milliseconds fits in a u64");
+        let now = u64::try_from(self.started_at.elapsed().as_millis())
+            .expect("the agent's uptime in milliseconds fits in a u64");
         self.timer_deadline = self.timer_deadline.filter(|at| *at > now);
         for action in self.machine.step(now, input) {
             if !self.perform(action).await {

@@ -153,7 +153,8 @@ fn default_plan(tag: &str) -> CleaningPlan {
     let more = [("ipc", Kind::Ipc), ("sockets", Kind::Sockets), ("baseline", Kind::Baseline)];
     let mut plan = plan(&[&BASIC_STEPS[..], &more].concat());
     let others = ["ipc", "queues", "timers", "users", "temporary", "memory /dev/shm/.tmp"].map(str::to_owned);
-    let theirs = TEST_TAGS.iter().filter(|other| **other != tag).map(|other| format!("memory /dev/shm/remuda-{other}-"));
+    let theirs =
+        TEST_TAGS.iter().filter(|other| **other != tag).map(|other| format!("memory /dev/shm/remuda-{other}-"));
     let rules = BaselineRules { allowed: others.into_iter().chain(theirs).collect(), ..Default::default() };
     plan.steps.last_mut().unwrap().baseline = Some(rules);
     plan
@@ -181,7 +182,7 @@ impl Drop for SharedMemoryFiles {
 
 async fn run_job_leaving(bench: &Bench, epoch: u64, left: &SharedMemoryFiles) {
     let lease = bench.start(epoch, &left.script()).await;
-    until("the job's dirt", || lease.work().join("done").exists()).await;
+    until("the job's leftovers", || lease.work().join("done").exists()).await;
 }
 
 #[tokio::test]
@@ -244,7 +245,7 @@ async fn skips_host_scans_after_a_fully_contained_job() {
         return skip("no containment here");
     }
     let lease = bench.start(7, "echo x > /tmp/x; echo x > /dev/shm/x; echo > done").await;
-    until("the job's dirt", || lease.work().join("done").exists()).await;
+    until("the job's leftovers", || lease.work().join("done").exists()).await;
     assert_eq!(Reach::since_clean(&bench.roots).unwrap(), Reach::Nothing);
     let receipt = clean(&bench, 8, &default_plan("")).await;
     assert_clean(&bench, &receipt);

@@ -339,7 +339,10 @@ async fn mount_over_the_worker_directory_does_not_hide_leftovers() {
         let mut stop = plan(&BASIC_STEPS);
         stop.steps.truncate(1);
         let stopped = clean(&bench, 8, &stop).await.steps.remove(0);
-        assert!(stopped.outcome() == Outcome::Done && stopped.evidence.contains("uncovered=1"), "{target}: {stopped:?}");
+        assert!(
+            stopped.outcome() == Outcome::Done && stopped.evidence.contains("uncovered=1"),
+            "{target}: {stopped:?}"
+        );
         assert!(!crate::host::trial::lives(daemon), "{target}: a stop that saw only the cover would have missed it");
         let receipt = clean(&bench, 9, &plan(&BASIC_STEPS)).await;
         assert_clean(&bench, &receipt);
@@ -360,8 +363,9 @@ async fn keeps_an_operator_mount_on_the_worker_directory() {
     }
     let roots = bench.roots.host().roots("pools/ci/workers/w-2").unwrap();
     fs::create_dir_all(roots.lease(7).work()).unwrap();
-    let receipt =
-        run(&plan(&BASIC_STEPS), &Target { roots, run: 8, job: String::new() }, CancellationToken::new()).await.unwrap();
+    let receipt = run(&plan(&BASIC_STEPS), &Target { roots, run: 8, job: String::new() }, CancellationToken::new())
+        .await
+        .unwrap();
     let kept = volume.join("leases").exists();
     rustix::mount::unmount(&point, rustix::mount::UnmountFlags::empty()).unwrap();
     assert!(receipt.steps.iter().all(|step| step.outcome() == Outcome::Done), "{receipt:#?}");

@@ -170,7 +170,11 @@ fn rounds(seed: u64, mut enough: impl FnMut(u64) -> bool) -> (u64, u64) {
         let (left, evidence_last) = walk_once(&tree.top, openat2);
         let there = fs::read_dir(&tree.top).unwrap().count();
         assert_eq!((left, there), (0, 0), "seed {round_seed}, openat2 {openat2}: {evidence}; then {evidence_last}");
-        assert_eq!(snapshot(&guarded), before, "seed {round_seed}, openat2 {openat2}: what is outside was touched: {evidence}");
+        assert_eq!(
+            snapshot(&guarded),
+            before,
+            "seed {round_seed}, openat2 {openat2}: what is outside was touched: {evidence}"
+        );
         drop(tree);
         fs::remove_dir(directory.join("tree")).unwrap();
         round += 1;

@@ -30,7 +30,10 @@ async fn job_declares_its_outcome_through_the_marker_file() {
         let bench = Bench::without(without);
         assert_eq!(declaration_after(&bench, 1, "echo all is well > file").await, Declaration::Unspecified);
         assert_eq!(declaration_after(&bench, 3, "echo broken > $REMUDA_OUTCOME").await, Declaration::Broken);
-        assert_eq!(declaration_after(&bench, 5, "printf do_not_reuse > .remuda-outcome").await, Declaration::DoNotReuse);
+        assert_eq!(
+            declaration_after(&bench, 5, "printf do_not_reuse > .remuda-outcome").await,
+            Declaration::DoNotReuse
+        );
     }
 }
 
@@ -62,7 +65,11 @@ async fn old_marker_file_is_ignored_after_a_resume() {
     let receipt = clean(&bench, 3, &plan(&BASIC_STEPS)).await;
     assert_clean(&bench, &receipt);
     assert_eq!(receipt.declared(), Declaration::Unspecified);
-    assert_eq!(declaration_after(&bench, 4, "echo broken > $REMUDA_OUTCOME").await, Declaration::Broken, "a later job is heard");
+    assert_eq!(
+        declaration_after(&bench, 4, "echo broken > $REMUDA_OUTCOME").await,
+        Declaration::Broken,
+        "a later job is heard"
+    );
 }
 
 #[tokio::test]

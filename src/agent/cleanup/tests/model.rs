@@ -209,7 +209,8 @@ fn walker_matches_the_reference_implementation() {
     let (mut kept, mut entries) = (0, 0);
     for seed in 1..=limits::TREES {
         for openat2 in [true, false] {
-            let [ours, theirs] = ["ours", "theirs"].map(|name| generate_tree(seed, &directory, name, &guarded, may_mount));
+            let [ours, theirs] =
+                ["ours", "theirs"].map(|name| generate_tree(seed, &directory, name, &guarded, may_mount));
             let control = Control::new(Duration::from_secs(60), &CancellationToken::new());
             let mut walker = walk::Walker::new(&control, openat2);
             let top = rustix::fs::open(&ours.top, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap();
@@ -273,5 +274,8 @@ fn walker_outlasts_a_process_that_refills_a_directory() {
         filled += filling.join().unwrap();
         round += 1;
     }
-    assert!(filled >= MIN_ROUNDS_AND_REFILLS.1, "the folder was filled under a walk only {filled} times in {round} rounds");
+    assert!(
+        filled >= MIN_ROUNDS_AND_REFILLS.1,
+        "the folder was filled under a walk only {filled} times in {round} rounds"
+    );
 }

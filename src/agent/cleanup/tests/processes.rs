@@ -54,8 +54,10 @@ async fn job_that_ignores_sigterm_is_killed_after_the_grace_period() {
 async fn job_that_exits_on_sigterm_is_not_killed() {
     for bench in Bench::with_and_without_groups() {
         let farewell_file = bench.outside.join("said");
-        let script =
-            format!("trap 'echo bye > {}; exit 0' TERM; echo $$ > pid; while :; do sleep 0.01; done", farewell_file.display());
+        let script = format!(
+            "trap 'echo bye > {}; exit 0' TERM; echo $$ > pid; while :; do sleep 0.01; done",
+            farewell_file.display()
+        );
         let lease = bench.start(7, &script).await;
         pid_in(&lease.work().join("pid")).await;
         let mut plan = plan(&BASIC_STEPS);
@@ -126,7 +128,8 @@ async fn orphan(lease: &LeasePaths, daemon: process::Pid) {
     let record = supervisor::supervisor_record(lease).unwrap().unwrap();
     process::signal(record.supervisor, rustix::process::Signal::KILL, true).unwrap();
     process::signal(record.main.unwrap(), rustix::process::Signal::KILL, true).unwrap();
-    until("the family's end", || !process::is_alive(record.supervisor) && !process::is_alive(record.main.unwrap())).await;
+    until("the family's end", || !process::is_alive(record.supervisor) && !process::is_alive(record.main.unwrap()))
+        .await;
     wait_until_reparented(record.supervisor, daemon).await;
 }
 

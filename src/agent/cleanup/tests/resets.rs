@@ -138,7 +138,8 @@ async fn failed_webhook_leaves_the_worker_dirty() {
     for (index, (url, outcome, expected_evidence)) in cases.into_iter().enumerate() {
         let bench = Bench::plain(&["cgroup"]);
         bench.start(7, "echo x > file").await;
-        let reset = Step { webhook: Some(Webhook { url }), timeout: Some(to_wire(HOOK_TIMEOUT / 10)), ..Step::default() };
+        let reset =
+            Step { webhook: Some(Webhook { url }), timeout: Some(to_wire(HOOK_TIMEOUT / 10)), ..Step::default() };
         let receipt = clean(&bench, 8, &plan_with_reset(reset)).await;
         let reset = step(&receipt, "reset");
         assert!(reset.outcome() == outcome && !reset.observed && reset.left == 1, "case {index}: {reset:#?}");

@@ -55,7 +55,7 @@ async fn extra_directory_is_restored_after_the_job() {
     fs::write(other.join("file"), "precious").unwrap();
     for (epoch, (expected_evidence, tamper)) in (1..).step_by(2).zip(cases) {
         job(&bench, epoch, &plan).await;
-        spoil(&cache, &other);
+        tamper(&cache, &other);
         let receipt = clean(&bench, epoch + 1, &plan).await;
         assert_clean(&bench, &receipt);
         assert!(step(&receipt, "temp").evidence.contains(expected_evidence), "{receipt:#?}");

@@ -51,8 +51,10 @@ pub(super) fn resize(execution: Option<&NamedExecution>, size: Option<TerminalSi
 }
 
 fn validate_size(size: TerminalSize, fields: [&'static str; 2], violations: &mut FieldViolations) {
-    let bad =
-        fields.into_iter().zip([size.rows, size.columns]).filter(|(_, number)| !limits::TERMINAL_SIZE_RANGE.contains(number));
+    let bad = fields
+        .into_iter()
+        .zip([size.rows, size.columns])
+        .filter(|(_, number)| !limits::TERMINAL_SIZE_RANGE.contains(number));
     violations.extend(bad.map(|(field, _)| (field, "must be from 1 to 65535".to_owned())));
 }
 
@@ -79,9 +81,14 @@ pub(super) fn execute(request: &ExecuteRequest) -> Result<Subject<'_>, Status> {
     };
     let bytes: usize = request.command_bytes.iter().chain(paths).map(Vec::len).sum();
     if request.command.iter().map(String::len).sum::<usize>() + bytes + env > limits::MAX_COMMAND_BYTES {
-        violations.push(("command", format!("must have at most {} bytes, the environment included", limits::MAX_COMMAND_BYTES)));
+        violations.push((
+            "command",
+            format!("must have at most {} bytes, the environment included", limits::MAX_COMMAND_BYTES),
+        ));
     }
-    if !request.folder.is_empty() && (request.folder.len() > limits::MAX_PATH_BYTES || !is_below(request.folder.as_bytes())) {
+    if !request.folder.is_empty()
+        && (request.folder.len() > limits::MAX_PATH_BYTES || !is_below(request.folder.as_bytes()))
+    {
         violations.push(("folder", "must be a path relative to the working directory, without `..`".to_owned()));
     }
     if let Some(detach) = &request.detach {
@@ -89,9 +96,11 @@ pub(super) fn execute(request: &ExecuteRequest) -> Result<Subject<'_>, Status> {
             violations.push(("detach", "is only for the lease's own command, without input".to_owned()));
         }
         let is_result = |path: &Vec<u8>| path.is_empty() || is_below(path);
-        if !detach.results.iter().all(is_result) || detach.results.iter().map(Vec::len).sum::<usize>() > limits::MAX_COMMAND_BYTES
+        if !detach.results.iter().all(is_result)
+            || detach.results.iter().map(Vec::len).sum::<usize>() > limits::MAX_COMMAND_BYTES
         {
-            violations.push(("detach.results", "must have paths relative to the working directory, without `..`".to_owned()));
+            violations
+                .push(("detach.results", "must have paths relative to the working directory, without `..`".to_owned()));
         }
     }
     if let Some(size) = request.terminal {
@@ -122,7 +131,10 @@ fn validate_copy(request: &ExecuteRequest, violations: &mut FieldViolations) {
         Some(Direction::Results(files))
             if files.paths.is_empty() || !files.paths.iter().all(|path| is_result(path)) =>
         {
-            violations.push(("copy.results.paths", "must have paths relative to the working directory, without `..`".to_owned()));
+            violations.push((
+                "copy.results.paths",
+                "must have paths relative to the working directory, without `..`".to_owned(),
+            ));
         }
         Some(Direction::Receive(_) | Direction::Project(_)) if !request.input => {
             violations.push(("input", "must be set in order to receive files".to_owned()));
@@ -130,7 +142,10 @@ fn validate_copy(request: &ExecuteRequest, violations: &mut FieldViolations) {
         Some(_) => {}
     }
     if request.execution.is_none() || request.terminal.is_some() || request.merge_output {
-        violations.push(("copy", "requires an execution with an id, and cannot be used with `terminal` or `merge_output`".to_owned()));
+        violations.push((
+            "copy",
+            "requires an execution with an id, and cannot be used with `terminal` or `merge_output`".to_owned(),
+        ));
     }
 }
 
@@ -182,8 +197,10 @@ fn finish_named(execution: Option<&NamedExecution>, mut violations: FieldViolati
         }
     }
     if execution.is_some_and(|execution| !is_id(&execution.id)) {
-        let message =
-            format!("must have 1 to {} letters, digits, `-`, `_` and `.`, the first a letter or digit", limits::MAX_ID_BYTES);
+        let message = format!(
+            "must have 1 to {} letters, digits, `-`, `_` and `.`, the first a letter or digit",
+            limits::MAX_ID_BYTES
+        );
         violations.push(("execution.id", message));
     }
     let subject = execution.zip(proof).map(|(execution, proof)| Subject { proof, id: Some(&execution.id) });
@@ -193,7 +210,9 @@ fn finish_named(execution: Option<&NamedExecution>, mut violations: FieldViolati
 /// Returns `true` if `id` is a valid execution ID, which is also safe to use as a directory name.
 fn is_id(id: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-    id.len() <= limits::MAX_ID_BYTES && id.bytes().all(is_plain) && id.starts_with(|first: char| first.is_ascii_alphanumeric())
+    id.len() <= limits::MAX_ID_BYTES
+        && id.bytes().all(is_plain)
+        && id.starts_with(|first: char| first.is_ascii_alphanumeric())
 }
 
 fn validate_proof(proof: &LeaseProof, [worker, epoch, secret]: [&'static str; 3], violations: &mut FieldViolations) {

@@ -91,7 +91,8 @@ impl Executions {
     /// returned.
     async fn renew(&self, proof: &LeaseProof) -> bool {
         let LeaseProof { worker, epoch, secret, .. } = proof.clone();
-        let request = RenewLeasesRequest { renewals: vec![Renewal { worker, epoch, secret, ttl: Some(limits::LEASE_TTL) }] };
+        let request =
+            RenewLeasesRequest { renewals: vec![Renewal { worker, epoch, secret, ttl: Some(limits::LEASE_TTL) }] };
         loop {
             let response = self.workers.context().link.ask(&request).await;
             let Some(result) = response.ok().and_then(|mut response| response.results.pop()) else { return false };

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
 
 use super::refusal::refused;
-use super::{Executions, blocking, check, grant, check_secret, status_of, visits};
+use super::{Executions, blocking, check, check_secret, grant, status_of, visits};
 use crate::host::LeasePaths;
 use crate::supervisor::commands::{self, CommandRecord, JobRecord};
 use crate::supervisor::{Changes, ExecutionState, Stream, execution_state};
@@ -84,7 +84,8 @@ impl OutputService for Executions {
         let is_last = command.is_results || !commands.iter().any(|command| command.is_results);
         let (execution, offsets) = (lease.execution(id), [request.stdout_offset, request.stderr_offset]);
         let wait = request.wait.and_then(|wait| Duration::try_from(wait).ok()).unwrap_or_default();
-        let (changes, deadline) = (command.running.then(|| Changes::of(&execution)), Instant::now() + wait.min(MAX_WAIT));
+        let (changes, deadline) =
+            (command.running.then(|| Changes::of(&execution)), Instant::now() + wait.min(MAX_WAIT));
         let response = loop {
             let execution = execution.clone();
             let response = blocking(move || read(&execution, offsets, is_last)).await?;
@@ -139,7 +140,9 @@ fn command_to_proto(command: CommandRecord) -> JobCommand {
 fn not_kept(keeps_any: bool) -> Status {
     let message = match keeps_any {
         true => "the job ran no such command, or its output was deleted to make room for later jobs",
-        false => "this host keeps no output of ended jobs, because `keep_output_seconds` is 0 or its jobs could read each other's output",
+        false => {
+            "this host keeps no output of ended jobs, because `keep_output_seconds` is 0 or its jobs could read each other's output"
+        }
     };
     refused(Code::NotFound, "OUTPUT_NOT_KEPT", message, &[])
 }

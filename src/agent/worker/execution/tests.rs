@@ -72,11 +72,11 @@ async fn start_leased_agent() -> (Rig, HostAgent, Client, u64) {
 async fn job_runs_once_and_reports_its_output_and_exit_status() {
     let (_rig, agent, mut client, epoch) = start_leased_agent().await;
     let job = shell(epoch, "echo out; echo err >&2; echo $REMUDA_JOB; exit 7");
-    assert!(!client.execute(job.clone()).await.unwrap().into_inner().read_to_exit);
+    assert!(!client.execute(job.clone()).await.unwrap().into_inner().attached);
     let (stdout, stderr, exit) = read_to_exit(&mut client, attach(epoch, 0, 0)).await;
     assert_eq!((stdout.as_str(), stderr.as_str(), exit.code, exit.signal), ("out\njob-1\n", "err\n", 7, 0));
     // Repeating the request attaches, a different command is refused, and attaching at an offset returns only the rest.
-    assert!(client.execute(job).await.unwrap().into_inner().read_to_exit);
+    assert!(client.execute(job).await.unwrap().into_inner().attached);
     let another = client.execute(shell(epoch, "echo other")).await.unwrap_err();
     assert_eq!(reason(&another), "EXECUTION_EXISTS");
     let (stdout, stderr, _) = read_to_exit(&mut client, attach(epoch, 4, 4)).await;
@@ -257,9 +257,10 @@ async fn lost_output_tail_is_reported_as_a_gap() {
 async fn exit_is_reported_while_a_background_process_keeps_writing() {
     let (_rig, agent, mut client, epoch) = start_leased_agent().await;
     client.execute(shell(epoch, "yes & echo done >&2; exit 4")).await.unwrap();
-    let (_, stderr, exit) = tokio::time::timeout(Duration::from_secs(30), read_to_exit(&mut client, attach(epoch, 0, 0)))
-        .await
-        .expect("it does not wait for the background");
+    let (_, stderr, exit) =
+        tokio::time::timeout(Duration::from_secs(30), read_to_exit(&mut client, attach(epoch, 0, 0)))
+            .await
+            .expect("it does not wait for the background");
     assert_eq!((stderr.as_str(), exit.code), ("done\n", 4));
     agent.orphaned.cancel();
     agent.ended().await;
@@ -325,7 +326,7 @@ async fn request_waits_for_the_watch_to_deliver_the_lease() {
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert!(!waiting.is_finished(), "neither refused nor believed");
     rig.lag(false);
-    assert!(!waiting.await.unwrap().unwrap().into_inner().read_to_exit);
+    assert!(!waiting.await.unwrap().unwrap().into_inner().attached);
     agent.stop().await;
 }
 
@@ -421,7 +422,7 @@ async fn a_job_outlives_the_agent_and_the_next_one_serves_it() {
         assert_eq!(worker.labels["os"], "linux");
     }
     let mut client = agent.executions().await;
-    assert!(client.execute(shell(epoch, &script)).await.unwrap().into_inner().read_to_exit);
+    assert!(client.execute(shell(epoch, &script)).await.unwrap().into_inner().attached);
     std::fs::write(&gate, "").unwrap();
     let (stdout, _, exit) = read_to_exit(&mut client, attach(epoch, 4, 0)).await;
     assert_eq!((stdout.as_str(), exit.code), ("two\n", 3));

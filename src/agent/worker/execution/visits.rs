@@ -67,7 +67,8 @@ pub struct Visit {
 impl Visit {
     /// Maps a visitor's execution ID to its ID under the lease. Fails if the visit is read-only or no ID is given.
     pub(super) fn id_of(&self, id: Option<&str>) -> Result<String, Status> {
-        let message = if self.enters { "a visitor can only use commands that have an id" } else { "this visit is read-only" };
+        let message =
+            if self.enters { "a visitor can only use commands that have an id" } else { "this visit is read-only" };
         let id =
             id.filter(|_| self.enters).ok_or_else(|| refused(Code::PermissionDenied, "ROLE_MISSING", message, &[]))?;
         self.has_run.store(true, Ordering::Relaxed);
@@ -178,7 +179,8 @@ fn kill(lease: &LeasePaths, prefix: &str) -> io::Result<()> {
     }
     let boot = process::boot_id()?;
     let records = commands.iter().filter_map(|command| supervisor_record(command).ok()?);
-    let main_processes: Vec<_> = records.filter(|record| record.boot_id == boot).filter_map(|record| record.main).collect();
+    let main_processes: Vec<_> =
+        records.filter(|record| record.boot_id == boot).filter_map(|record| record.main).collect();
     let entry = format!("{VISIT_MARK}={}", mark(lease, prefix));
     for _ in 0..limits::MAX_KILL_SCANS {
         let all = process::all()?.processes;

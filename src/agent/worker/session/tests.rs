@@ -273,7 +273,8 @@ async fn retired_worker_is_acknowledged_and_not_registered_again() {
     let agent = rig.start(&["w-1"], 1);
     rig.registry.until("live", |memory| !memory.heartbeats.is_empty()).await;
     rig.registry.change(|memory| memory.retire(W1));
-    let acknowledged = |memory: &crate::fake::ClusterState| memory.heartbeats.last().is_some_and(|beat| beat.retired == [W1]);
+    let acknowledged =
+        |memory: &crate::fake::ClusterState| memory.heartbeats.last().is_some_and(|beat| beat.retired == [W1]);
     rig.registry.until("the acknowledgement", acknowledged).await;
     agent.stop().await;
     // A restarted agent remembers the retirement and keeps acknowledging it.
@@ -292,7 +293,8 @@ async fn worker_retired_while_the_agent_was_down_is_not_retried() {
         memory.retire(W1);
     });
     let agent = rig.start(&["w-1"], 1);
-    let acknowledged = |memory: &crate::fake::ClusterState| memory.heartbeats.last().is_some_and(|beat| beat.retired == [W1]);
+    let acknowledged =
+        |memory: &crate::fake::ClusterState| memory.heartbeats.last().is_some_and(|beat| beat.retired == [W1]);
     rig.registry.until("the acknowledgement", acknowledged).await;
     assert_eq!(rig.registry.memory.lock().opens.len(), 1);
     agent.stop().await;

@@ -111,7 +111,8 @@ fn the_seen_token_is_synced_before_the_run_is_queued() {
     let actions = clean(&mut machine, 10);
     let position_of = |wanted: &dyn Fn(&Action) -> bool| actions.iter().position(wanted).unwrap();
     assert!(
-        position_of(&|a| matches!(a, Action::Persist(f) if f.seen == 10)) < position_of(&|a| matches!(a, Action::Queue { .. }))
+        position_of(&|a| matches!(a, Action::Persist(f) if f.seen == 10))
+            < position_of(&|a| matches!(a, Action::Queue { .. }))
     );
 }
 
@@ -154,7 +155,10 @@ fn ignores_assignments_from_before_the_session_opened() {
 fn ignores_assignments_outside_the_current_session() {
     let mut machine = machine_with_session();
     for session in [SESSION - 1, SESSION + 1] {
-        assert_eq!(deliver_in_session(&mut machine, session, OPENED_AT + 9, 10, AssignmentKind::Clean(cleaning_run(10))), []);
+        assert_eq!(
+            deliver_in_session(&mut machine, session, OPENED_AT + 9, 10, AssignmentKind::Clean(cleaning_run(10))),
+            []
+        );
     }
     let mut without = WorkerStateMachine::new(Facts::default());
     assert_eq!(clean(&mut without, 10), []);

@@ -61,7 +61,8 @@ impl StateFolder {
     /// Saves the machine name under which the registry has opened a session.
     pub fn save_machine(&self, machine: &str) -> Result<(), FolderError> {
         let path = self.place_path();
-        let current = LocationRecord { format: FORMAT_VERSION, place: self.location_hash()?, machine: machine.to_owned() };
+        let current =
+            LocationRecord { format: FORMAT_VERSION, place: self.location_hash()?, machine: machine.to_owned() };
         if read::<LocationRecord>(&path)?.as_ref() == Some(&current) { Ok(()) } else { replace(&path, &current) }
     }
 

@@ -83,7 +83,10 @@ async fn input_resumes_after_an_agent_restart() {
     until_full(&mut client, epoch).await;
     agent.stop().await;
     let (calls, taken) = writing.await.unwrap();
-    assert!(taken == BUFFER_BYTES && calls > BUFFER_BYTES / CHUNK_BYTES, "the call that waits is answered, and does not hold up the end");
+    assert!(
+        taken == BUFFER_BYTES && calls > BUFFER_BYTES / CHUNK_BYTES,
+        "the call that waits is answered, and does not hold up the end"
+    );
 
     let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;
     let mut client = agent.executions().await;

@@ -50,7 +50,7 @@ async fn successive_commands_share_the_same_directories() {
     assert_eq!(read_to_exit(&mut client, attach(epoch, 0, 0)).await.0, "1\n3\n");
     assert_eq!(run(&mut client, epoch, "three", "ls -A").await, "file\n");
     // Repeating the request attaches, and reusing the ID for a different command is refused.
-    assert!(client.execute(script(epoch, "three", "ls -A")).await.unwrap().into_inner().read_to_exit);
+    assert!(client.execute(script(epoch, "three", "ls -A")).await.unwrap().into_inner().attached);
     let another = client.execute(script(epoch, "three", "ls")).await.unwrap_err();
     assert_eq!(reason(&another), "EXECUTION_EXISTS");
     agent.stop().await;
@@ -104,7 +104,7 @@ async fn a_command_outlives_the_agent_and_is_attached_to_again() {
     agent.stop().await;
     let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;
     let mut client = agent.executions().await;
-    assert!(client.execute(script(epoch, "long", text)).await.unwrap().into_inner().read_to_exit);
+    assert!(client.execute(script(epoch, "long", text)).await.unwrap().into_inner().attached);
     run(&mut client, epoch, "go", "touch go").await;
     assert_eq!(read_to_exit(&mut client, attach_to(epoch, "long")).await.0, "one\ntwo\n");
     agent.stop().await;
@@ -123,7 +123,7 @@ async fn terminal_supports_resizing_and_control_keys() {
     let mut stream = client.attach_execution(attach_to(epoch, "shell")).await.unwrap().into_inner();
     read_until(&mut stream, "33 99").await;
     let size = Some(TerminalSize { rows: 40, columns: 100 });
-    assert!(client.execute(at(size, "vt100")).await.unwrap().into_inner().read_to_exit, "from another window");
+    assert!(client.execute(at(size, "vt100")).await.unwrap().into_inner().attached, "from another window");
     client.resize_terminal(ResizeTerminalRequest { execution: named(epoch, "shell"), size }).await.unwrap();
     let write = WriteInputRequest { execution: named(epoch, "shell"), data: b"\x03".into(), ..Default::default() };
     client.write_input(write).await.unwrap();
@@ -188,7 +188,7 @@ async fn output_that_was_read_can_be_removed() {
     let state = GetExecutionRequest { execution: named(epoch, "one"), ..Default::default() };
     let state = client.get_execution(state).await.unwrap().into_inner();
     assert_eq!((state.running, state.stdout_bytes, state.exit.unwrap().code), (false, 6, 0));
-    assert!(client.execute(script(epoch, "one", "echo hello")).await.unwrap().into_inner().read_to_exit);
+    assert!(client.execute(script(epoch, "one", "echo hello")).await.unwrap().into_inner().attached);
     agent.orphaned.cancel();
     agent.ended().await;
 }
