@@ -31,7 +31,7 @@ use rustix::fs::{AtFlags, CWD, FileType};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use super::files::names;
+use super::files::entry_names;
 use super::marker;
 use super::walk::Walker;
 use crate::folders::caches::{self, MEASURED, Measured, Piece, SHARED, TRASH};
@@ -116,10 +116,10 @@ fn measure(cache: &Path, control: &Control) -> Result<(), StepError> {
     }
     // Open all subdirectories first, because the next job moves them.
     let parts =
-        names(directory.as_fd())?.into_iter().filter_map(|name| Some((caches::open(&directory, &*name).ok()?, name)));
+        entry_names(directory.as_fd())?.into_iter().filter_map(|name| Some((caches::open(&directory, &*name).ok()?, name)));
     let mut pieces = Vec::new();
     for (part, name) in parts.collect::<Vec<_>>() {
-        let (path, entries) = (PathBuf::from(OsStr::from_bytes(name.to_bytes())), names(part.as_fd())?);
+        let (path, entries) = (PathBuf::from(OsStr::from_bytes(name.to_bytes())), entry_names(part.as_fd())?);
         let evict_individually =
             entries.len() <= limits::MAX_PIECES && entries.iter().all(|name| name.to_str().is_ok());
         let groups: Vec<_> = match path == Path::new(SHARED) && evict_individually {
@@ -151,15 +151,15 @@ fn add_usage(
     if FileType::from_raw_mode(stat.st_mode) != FileType::Directory {
         // Cargo and pnpm create hard links, so divide the size among the links.
         #[allow(clippy::useless_conversion, reason = "the number has 32 bits on some machines")]
-        let names = u64::from(stat.st_nlink).max(1);
-        piece.bytes = piece.bytes.saturating_add(bytes / names);
+        let link_count = u64::from(stat.st_nlink).max(1);
+        piece.bytes = piece.bytes.saturating_add(bytes / link_count);
         // Use only the timestamps of files, because this scan itself updates the access times of directories.
         piece.used = piece.used.max(stat.st_atime).max(stat.st_ctime);
         return Ok(());
     }
     control.check()?;
     piece.bytes = piece.bytes.saturating_add(bytes);
-    match caches::open(parent, name).and_then(|directory| Ok((names(directory.as_fd())?, directory))) {
+    match caches::open(parent, name).and_then(|directory| Ok((entry_names(directory.as_fd())?, directory))) {
         Ok((entries, directory)) if depth < limits::MAX_DEPTH => {
             entries.iter().try_for_each(|name| add_usage(piece, (directory.as_fd(), name), depth + 1, control))?;
         }

@@ -142,7 +142,7 @@ fn empty_directory(
         let contains_kept_mount = |name: &CStr| {
             kept.iter().any(|point| point.starts_with(directory.join(OsStr::from_bytes(name.to_bytes()))))
         };
-        let left = names(top.as_fd())?.iter().filter(|name| !contains_kept_mount(name)).count() as u64;
+        let left = entry_names(top.as_fd())?.iter().filter(|name| !contains_kept_mount(name)).count() as u64;
         tally.left += if left == 0 { left_inside } else { left };
     }
     Ok(())
@@ -182,18 +182,18 @@ impl<'a> Removal<'a> {
     fn set_aside_ended_leases(&mut self, name: &str, tally: &mut Tally) -> Result<(), StepError> {
         let directory = open_subdirectory(self.worker.as_fd(), name, self.control, self.openat2)?;
         let run = self.run;
-        self.set_aside_matching(Some(directory.as_fd()), &|name| is_due(name, run), tally)
+        self.set_aside_matching(Some(directory.as_fd()), &|name| should_remove(name, run), tally)
     }
 
     fn set_aside_matching(
         &mut self,
         directory: Option<BorrowedFd<'_>>,
-        is_due: &dyn Fn(&CStr) -> bool,
+        should_remove: &dyn Fn(&CStr) -> bool,
         tally: &mut Tally,
     ) -> Result<(), StepError> {
         let directory =
             directory.map_or_else(|| rustix::io::dup(&self.worker), rustix::io::dup).map_err(io::Error::from)?;
-        for name in names(directory.as_fd())?.iter().filter(|name| is_due(name)) {
+        for name in entry_names(directory.as_fd())?.iter().filter(|name| should_remove(name)) {
             self.control.check()?;
             if let Err(error) = self.set_aside(directory.as_fd(), name, tally) {
                 tally.evidence.note("not-moved-aside", format!("{} ({error})", name.to_bytes().escape_ascii()));
@@ -240,7 +240,7 @@ impl<'a> Removal<'a> {
     ) -> Result<(), StepError> {
         let host = self.roots.host();
         let top = open_subdirectory(self.worker.as_fd(), "aside", self.control, self.openat2)?;
-        let found = names(top.as_fd())?;
+        let found = entry_names(top.as_fd())?;
         aside::close(host, &self.roots.aside(), top.as_fd(), &found)?;
         let can_defer = found.iter().all(|name| aside::is_closed(host, top.as_fd(), name));
         let time = match if can_defer && !is_disk_space_low(&top) { self.wait } else { Wait::ForAll } {
@@ -257,15 +257,15 @@ impl<'a> Removal<'a> {
             walked?;
         }
         let fresh = open_subdirectory(self.worker.as_fd(), "aside", self.control, self.openat2)?;
-        let (later, left): (Vec<_>, Vec<_>) = names(fresh.as_fd())?
+        let (later, left): (Vec<_>, Vec<_>) = entry_names(fresh.as_fd())?
             .into_iter()
             .partition(|name| is_deferred && aside::is_closed(host, fresh.as_fd(), name));
         tally.evidence.count("deleted-later", later.len() as u64);
         let mut left = left.len();
-        left += names(self.worker.as_fd())?.iter().filter(|name| is_unexpected(name)).count();
+        left += entry_names(self.worker.as_fd())?.iter().filter(|name| is_unexpected(name)).count();
         if let Some(name) = name {
             let fresh = open_subdirectory(self.worker.as_fd(), name, self.control, self.openat2)?;
-            left += names(fresh.as_fd())?.iter().filter(|name| is_due(name, self.run)).count();
+            left += entry_names(fresh.as_fd())?.iter().filter(|name| should_remove(name, self.run)).count();
         }
         tally.left += left as u64;
         Ok(())
@@ -274,7 +274,7 @@ impl<'a> Removal<'a> {
 
 /// Returns `true` if an entry of `leases` or `tmp` must be removed, because it belongs to a lease up to `run` or to no
 /// lease.
-fn is_due(name: &CStr, run: u64) -> bool {
+fn should_remove(name: &CStr, run: u64) -> bool {
     let epoch = name.to_str().ok().and_then(|name| name.parse::<u64>().ok());
     epoch.is_none_or(|epoch| epoch <= run)
 }
@@ -310,7 +310,7 @@ fn open_subdirectory(
 }
 
 /// Returns the names in a directory, read through a separate descriptor. Use this only for small directories.
-pub(super) fn names(directory: BorrowedFd<'_>) -> io::Result<Vec<CString>> {
+pub(super) fn entry_names(directory: BorrowedFd<'_>) -> io::Result<Vec<CString>> {
     let mut found = Vec::new();
     for entry in rustix::fs::Dir::read_from(directory)? {
         let name = entry?.file_name().to_owned();

@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::caches;
-use super::files::names;
+use super::files::entry_names;
 use super::walk::{Walker, is_disk_space_low};
 use crate::folders::aside;
 use crate::host::Host;
@@ -175,7 +175,7 @@ fn delete_in<'a>(
 ) -> Result<(), StepError> {
     let openat2 = host.capabilities().openat2;
     let Some(top) = open::open_folder(aside_path, openat2)? else { return Ok(()) };
-    for name in names(top.as_fd())?.iter().filter(|name| aside::is_closed(host, top.as_fd(), name)) {
+    for name in entry_names(top.as_fd())?.iter().filter(|name| aside::is_closed(host, top.as_fd(), name)) {
         let mut walker = throttle(Walker::new(control, openat2));
         walker.remove_entry(top.as_fd(), name)?;
         let removed = walker.removed;

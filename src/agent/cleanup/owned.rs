@@ -77,7 +77,7 @@ impl Sweep<'_> {
         while let Some(components) = pending.pop() {
             self.control.check()?;
             let Some(directory) = open_descendant(top.as_fd(), &components)? else { continue };
-            for name in super::files::names(directory.as_fd())? {
+            for name in super::files::entry_names(directory.as_fd())? {
                 let status = match rustix::fs::statat(&directory, &name, AtFlags::SYMLINK_NOFOLLOW) {
                     Ok(status) => status,
                     Err(Errno::NOENT) => continue,

@@ -145,8 +145,8 @@ impl Capabilities {
 
     /// Returns one line per missing capability, with the fallback that the agent uses, for inclusion in receipts.
     pub fn shortfalls(&self) -> Vec<String> {
-        let shortfalls = self.missing().into_iter().map(|name| match substitute(&name) {
-            Some(substitute) => format!("{name}: {substitute}"),
+        let shortfalls = self.missing().into_iter().map(|name| match fallback_description(&name) {
+            Some(fallback_description) => format!("{name}: {fallback_description}"),
             None => name,
         });
         shortfalls.collect()
@@ -171,7 +171,7 @@ impl Capabilities {
     }
 }
 
-fn substitute(name: &str) -> Option<&'static str> {
+fn fallback_description(name: &str) -> Option<&'static str> {
     match name {
         "cgroup" => Some("a job's processes are found by process tree, start time and environment"),
         "cgroup-kill" => Some("processes are killed one by one until none is left"),

@@ -71,7 +71,7 @@ impl Detection {
             let uid = match (own_uid, &users) {
                 (true, None) if users_unknown => return Ok(()),
                 (true, None) => return Err(io::Error::other("there are no user ids for jobs")),
-                (true, Some(users)) => Some(users.spare()),
+                (true, Some(users)) => Some(users.unassigned_uid()),
                 (false, _) => None,
             };
             if own_uid && !namespaces {
@@ -115,7 +115,7 @@ impl Host {
     ///
     /// While the user IDs are unknown, this returns the ID that earlier jobs used, so that cleaning can still find
     /// their leftovers.
-    pub(super) fn user_of(&self, worker: &str) -> io::Result<Option<u32>> {
+    pub(super) fn uid_for_worker(&self, worker: &str) -> io::Result<Option<u32>> {
         match self.users() {
             Some(users) => users.of(worker).map(Some),
             None if self.detection().users_unknown => user_ids::recorded(&self.state, &self.record.instance, worker),

@@ -114,7 +114,7 @@ impl IdSpace {
     }
 
     /// Returns `true` if no other software is expected to assign IDs in the range.
-    pub(super) fn stays_free(&self, range: &Range<u64>) -> bool {
+    pub(super) fn is_unreserved(&self, range: &Range<u64>) -> bool {
         self.reserved.iter().all(|reserved| disjoint(reserved, range))
     }
 

@@ -188,7 +188,7 @@ impl Host {
     }
 
     fn roots_of(self: &Arc<Self>, worker: Arc<str>) -> io::Result<Roots> {
-        let uid = self.user_of(&worker)?;
+        let uid = self.uid_for_worker(&worker)?;
         let name = directory_name(&worker).into();
         Ok(Roots { host: Arc::clone(self), worker, name, uid })
     }

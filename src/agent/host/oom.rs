@@ -154,7 +154,7 @@ impl OomRecord {
 
     /// Adapts the record to the current boot. After a reboot the host's count restarts at zero, but the worker's
     /// unaccepted kills are kept.
-    fn in_boot(self, boot_id: String) -> Self {
+    fn for_boot(self, boot_id: String) -> Self {
         if self.boot_id == boot_id {
             self
         } else {
@@ -173,9 +173,9 @@ pub fn begin(roots: &Roots, resumed: bool, passed: u64) -> io::Result<()> {
     let (before, groups) = (read(roots)?, roots.groups()?);
     let mut oom_record = before.clone();
     oom_record.settle(passed);
-    let found = groups.iter().filter_map(|(epoch, group)| Some((*epoch, killed_in(group.path())?)));
+    let found = groups.iter().filter_map(|(epoch, group)| Some((*epoch, cgroup_kill_count(group.path())?)));
     let mut host = host_count()?;
-    if host.is_some_and(|host| oom_record.has_unattributed_kills(host)) && !counts_in_groups(roots) {
+    if host.is_some_and(|host| oom_record.has_unattributed_kills(host)) && !cgroups_count_kills(roots) {
         let epoch = roots.epochs()?.last().copied().unwrap_or(oom_record.run);
         let snapshot = count_with_log();
         host = snapshot.as_ref().map_or(host, |(host, _)| Some(*host));
@@ -219,7 +219,7 @@ fn count_with_log() -> io::Result<(u64, Vec<OomKill>)> {
     Err(io::Error::other("the kernel's out-of-memory kill count keeps changing"))
 }
 
-fn counts_in_groups(roots: &Roots) -> bool {
+fn cgroups_count_kills(roots: &Roots) -> bool {
     cgroup_parent(roots).is_some_and(|groups| has_memory_controller(&groups))
 }
 
@@ -229,7 +229,7 @@ pub fn kills(roots: &Roots) -> io::Result<OomKills> {
     let oom_record = read(roots)?;
     let kills = oom_record.since(host_count()?);
     let counted =
-        counts_in_groups(roots) || (kills.host.is_some() && !oom_record.log_missed && !oom_record.overwritten);
+        cgroups_count_kills(roots) || (kills.host.is_some() && !oom_record.log_missed && !oom_record.overwritten);
     Ok(OomKills { worker: kills.worker.filter(|_| counted), ..kills })
 }
 
@@ -261,7 +261,7 @@ fn read(roots: &Roots) -> io::Result<OomRecord> {
     let boot_id = process::boot_id()?;
     let path = path(roots)?;
     match record::read::<OomRecord>(&path)? {
-        Some(oom_record) => Ok(oom_record.in_boot(boot_id)),
+        Some(oom_record) => Ok(oom_record.for_boot(boot_id)),
         None => {
             let host = host_count()?.unwrap_or(0);
             let oom_record = OomRecord { boot_id, host, looked: (host, 0), ..OomRecord::default() };
@@ -286,11 +286,11 @@ fn write(roots: &Roots, before: &OomRecord, oom_record: &OomRecord) -> io::Resul
 
 /// Returns the host's kill count since boot, or `None` if the kernel does not count kills.
 fn host_count() -> io::Result<Option<u64>> {
-    Ok(number(&kernel::text("/proc/vmstat")?, "oom_kill"))
+    Ok(parse_counter(&kernel::text("/proc/vmstat")?, "oom_kill"))
 }
 
 /// Returns the kill count of a cgroup and its descendants.
-fn killed_in(group: &Path) -> Option<u64> {
+fn cgroup_kill_count(group: &Path) -> Option<u64> {
     number(&kernel::text(group.join("memory.events")).ok()?, "oom_kill")
 }
 
@@ -319,11 +319,11 @@ mod tests {
         let text = "nr_free_pages 1\noom_kill 3\noom_kill_late 9\n";
         assert_eq!((number(text, "oom_kill"), number("oom 1\n", "oom_kill")), (Some(3), None));
         let group = tempfile::tempdir().unwrap();
-        assert_eq!((killed_in(group.path()), has_memory_controller(group.path())), (None, false));
+        assert_eq!((cgroup_kill_count(group.path()), has_memory_controller(group.path())), (None, false));
         fs::write(group.path().join("memory.events"), "low 0\nmax 4\noom 2\noom_kill 2\noom_group_kill 0\n").unwrap();
         cgroup::account_memory_in(group.path());
         fs::write(group.path().join("cgroup.subtree_control"), "pids memory").unwrap();
-        assert_eq!((killed_in(group.path()), has_memory_controller(group.path())), (Some(2), true));
+        assert_eq!((cgroup_kill_count(group.path()), has_memory_controller(group.path())), (Some(2), true));
     }
 
     #[test]
@@ -341,9 +341,9 @@ mod tests {
             assert_eq!(oom_record.since(Some(13)), kills(1, 0), "{again}: what was killed after the receipt counts");
         }
         oom_record.record_cgroup_kills([(10, 1)].into_iter(), Some(13), false);
-        let rebooted = oom_record.clone().in_boot("b".to_owned());
+        let rebooted = oom_record.clone().for_boot("b".to_owned());
         assert_eq!(rebooted.since(Some(4)), kills(4, 1), "the host counts from zero");
-        assert_eq!(oom_record.clone().in_boot("a".to_owned()), oom_record);
+        assert_eq!(oom_record.clone().for_boot("a".to_owned()), oom_record);
         oom_record.record_cgroup_kills([(11, 5)].into_iter(), Some(13), true);
         assert_eq!(oom_record.since(Some(13)), kills(0, 0), "an operator has looked at it");
         assert_eq!(oom_record.since(None).host, None, "a kernel that does not count");
@@ -363,7 +363,7 @@ mod tests {
         assert_eq!(after(sent.clone(), &[8], 13), (3, 1), "the lease before it shows nothing");
         assert_eq!(after(sent.clone(), &[9], 13), (1, 0), "what was killed after the receipt counts");
         assert_eq!(after(sent.clone(), &[8, 12], 13), (3, 1), "another run came between");
-        assert_eq!(after(sent.clone().in_boot("b".to_owned()), &[9], 4), (4, 0), "the host counts from zero");
+        assert_eq!(after(sent.clone().for_boot("b".to_owned()), &[9], 4), (4, 0), "the host counts from zero");
         let mut answered = sent;
         answered.accept(9, OomKills { host: Some(2), worker: Some(1) });
         assert_eq!(after(answered, &[9], 13), (1, 0), "nothing is taken away twice");

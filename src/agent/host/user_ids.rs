@@ -106,7 +106,7 @@ impl UserIds {
             None => before.iter().map(|record| record.span).chain(id_space.candidate_ranges(instance)).collect(),
         };
         // The sort is stable, so the agent's current range comes first among equally good ones.
-        candidates.sort_by_key(|span| (!id_space.stays_free(&span.range()), !span.fits_in_ustar()));
+        candidates.sort_by_key(|span| (!id_space.is_unreserved(&span.range()), !span.fits_in_ustar()));
         candidates.retain(|span| span.range().end <= 1 << 31);
         let no_free_range = || {
             let message = match configured {
@@ -175,7 +175,7 @@ impl UserIds {
     }
 
     /// Returns an ID in the range that is never assigned to a worker.
-    pub(crate) fn spare(&self) -> u32 {
+    pub(crate) fn unassigned_uid(&self) -> u32 {
         self.record().span.first
     }
 
@@ -287,7 +287,7 @@ impl Claim {
 impl UserIds {
     pub(crate) fn release_claim(&self) {
         let _ = fs::remove_file(&self.file);
-        let _ = fs::remove_file(self.claims.join(self.spare().to_string()));
+        let _ = fs::remove_file(self.claims.join(self.unassigned_uid().to_string()));
     }
 }
 
@@ -329,7 +329,7 @@ mod tests {
         let span = host.claim("one", None, &[]).unwrap().record().span;
         let first = span.first;
         assert!(span.fits_in_ustar());
-        assert_eq!(host.claim("one", None, &[]).unwrap().spare(), first, "it keeps its range");
+        assert_eq!(host.claim("one", None, &[]).unwrap().unassigned_uid(), first, "it keeps its range");
         // A configured range must not overlap the other agent's range, even partially.
         for clash in [first, first + 1, first - 1] {
             assert!(host.claim("two", Some(clash), &[]).is_err(), "{clash}");
@@ -338,9 +338,9 @@ mod tests {
         // An agent whose state directory is gone loses its claim.
         fs::remove_dir_all(host.directory.path().join("one")).unwrap();
         fs::remove_dir_all(host.directory.path().join("two")).unwrap();
-        assert_eq!(host.claim("three", Some(first), &[]).unwrap().spare(), first);
+        assert_eq!(host.claim("three", Some(first), &[]).unwrap().unassigned_uid(), first);
         // A new agent with the old name gets a different range.
-        assert_ne!(host.claim("one", None, &[]).unwrap().spare(), first);
+        assert_ne!(host.claim("one", None, &[]).unwrap().unassigned_uid(), first);
     }
 
     #[test]
@@ -369,10 +369,10 @@ mod tests {
 
     #[test]
     fn avoids_ids_that_the_host_has_assigned() {
-        let picked = u64::from(TestHost::new().claim("one", None, &[]).unwrap().spare());
+        let picked = u64::from(TestHost::new().claim("one", None, &[]).unwrap().unassigned_uid());
         let other = TestHost::new();
         let joe = picked + 7..picked + 8;
-        assert_ne!(u64::from(other.claim("one", None, from_ref(&joe)).unwrap().spare()), picked);
+        assert_ne!(u64::from(other.claim("one", None, from_ref(&joe)).unwrap().unassigned_uid()), picked);
         let first = u32::try_from(picked).unwrap();
         let containers = picked - 1..picked + 65_535;
         assert!(other.claim("two", Some(first), from_ref(&containers)).is_err());
@@ -388,12 +388,12 @@ mod tests {
         let pod = 65_536..131_072;
         for (pods, keeps) in [(&[][..], true), (from_ref(&pod), !pod.contains(&u64::from(uid)))] {
             let users = host.claim_on(&IdSpace::on_kubernetes_node(pods), "one", None).unwrap();
-            assert!(users.spare() >= 0x7000_0000, "{}: pods will have that", users.spare());
+            assert!(users.unassigned_uid() >= 0x7000_0000, "{}: pods will have that", users.unassigned_uid());
             // The worker keeps its ID so that its leftovers can be found, unless a pod now uses that ID.
             assert_eq!(users.of(worker).unwrap() == uid, keeps);
         }
         // An explicitly configured range is respected.
-        assert_eq!(host.claim_on(&IdSpace::on_kubernetes_node(&[]), "two", Some(200_000)).unwrap().spare(), 200_000);
+        assert_eq!(host.claim_on(&IdSpace::on_kubernetes_node(&[]), "two", Some(200_000)).unwrap().unassigned_uid(), 200_000);
     }
 
     #[test]
@@ -401,7 +401,7 @@ mod tests {
         let host = TestHost::new();
         let users = host.claim("one", None, &[]).unwrap();
         let (a, b) = (users.of("pools/ci/workers/a").unwrap(), users.of("pools/ci/workers/b").unwrap());
-        assert!(a != b && a != users.spare() && b != users.spare());
+        assert!(a != b && a != users.unassigned_uid() && b != users.unassigned_uid());
         let again = host.claim("one", None, &[]).unwrap();
         assert_eq!((again.of("pools/ci/workers/b").unwrap(), again.of("pools/ci/workers/a").unwrap()), (b, a));
     }
@@ -421,7 +421,7 @@ mod tests {
             let users = host.claim("one", None, &[]).unwrap();
             let [a, b, c] = ["a", "b", "c"].map(|worker| users.of(&format!("pools/ci/workers/{worker}")).unwrap());
             assert_eq!([a, b], [1_894_318_081, 1_894_318_082]);
-            assert!(c < 1 << 21 && users.spare() < 1 << 21, "{c}");
+            assert!(c < 1 << 21 && users.unassigned_uid() < 1 << 21, "{c}");
         }
         // The whole old range stays claimed while any worker has an ID in it.
         assert!(host.claim("two", Some(1_894_318_080 + 60_000), &[]).is_err());

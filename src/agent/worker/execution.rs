@@ -268,7 +268,7 @@ impl Executions {
             JobVerdict::Another => return Err(exists(&proof, id.as_deref())),
             JobVerdict::Interrupted => return Err(interrupted(&proof)),
             JobVerdict::Stale { seen } => return Err(grant::stale(&proof, seen)),
-            JobVerdict::NotYet => return Err(grant::not_seen(&proof)),
+            JobVerdict::NotYet => return Err(grant::grant_not_seen(&proof)),
         }
         failpoint::hit("agent.job.after_admitted");
         if let Some(detach) = request.detach.clone() {
@@ -299,7 +299,7 @@ impl Executions {
         match start_job(&lease, &spec).await {
             Ok(started) => {
                 if request.detach.is_some() {
-                    detached::until_spawned(&lease).await;
+                    detached::wait_until_spawned(&lease).await;
                 }
                 Ok(started)
             }

@@ -337,7 +337,7 @@ impl SessionManager {
                     context.distance.answered(&response, sent);
                     context.metrics.heartbeat_answered();
                     self.farewell.answered(retired);
-                    lag.lock().leader_at(stood_at(response.header.as_ref()).0, Instant::now());
+                    lag.lock().record_leader_revision(stood_at(response.header.as_ref()).0, Instant::now());
                     interval = duration(response.heartbeat_interval.as_ref()).unwrap_or(interval);
                 }
                 Err(refusal) if refusal.is(SESSION_ENDED.name) || must_join(&refusal) => return SessionEnd::Ended,

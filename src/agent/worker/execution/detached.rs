@@ -143,7 +143,7 @@ impl Executions {
 
 /// Waits until a command has been executed or has failed to start, so that the client learns about a missing program
 /// before it detaches.
-pub(super) async fn until_spawned(execution: &LeasePaths) {
+pub(super) async fn wait_until_spawned(execution: &LeasePaths) {
     let began = Instant::now();
     while began.elapsed() < limits::SPAWN_TIMEOUT
         && supervisor_record(execution).is_ok_and(|record| record.is_some_and(|record| record.main.is_none()))

@@ -70,12 +70,12 @@ pub(super) async fn wait(
 /// The result is an error even if the registry confirms the lease, because only the watch delivers the data needed to
 /// serve it.
 async fn look_up_lease(workers: &Arc<Workers>, proof: &LeaseProof) -> Status {
-    let Ok(_permit) = LOOKUP_PERMITS.try_acquire() else { return not_seen(proof) };
+    let Ok(_permit) = LOOKUP_PERMITS.try_acquire() else { return grant_not_seen(proof) };
     let read = v1::ReadOptions { consistency: v1::Consistency::Linearizable.into(), min_revision: 0 };
     let request = v1::GetLeaseRequest { worker: proof.worker.clone(), read: Some(read) };
     match workers.context().link.ask_once(request).await {
         Ok(response) => match response.lease {
-            Some(lease) if lease.epoch == proof.epoch => not_seen(proof),
+            Some(lease) if lease.epoch == proof.epoch => grant_not_seen(proof),
             Some(lease) => stale(proof, lease.epoch),
             None => stale(proof, 0),
         },
@@ -83,7 +83,7 @@ async fn look_up_lease(workers: &Arc<Workers>, proof: &LeaseProof) -> Status {
             tracing::debug!(worker = proof.worker, reason = error.reason(), "the registry knows of no such lease");
             stale(proof, 0)
         }
-        Err(_) => not_seen(proof),
+        Err(_) => grant_not_seen(proof),
     }
 }
 
@@ -97,7 +97,7 @@ pub(super) fn stale(proof: &LeaseProof, newer: u64) -> Status {
 }
 
 /// Returns the retryable error for a lease that may be valid but that the agent has not seen yet.
-pub(super) fn not_seen(proof: &LeaseProof) -> Status {
+pub(super) fn grant_not_seen(proof: &LeaseProof) -> Status {
     let message = "the agent has not heard of this lease yet; try again";
     refused(Code::Unavailable, "GRANT_NOT_SEEN", message, &[("worker", &proof.worker)])
 }

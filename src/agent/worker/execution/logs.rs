@@ -49,7 +49,7 @@ impl Executions {
         let is_collecting =
             job.iter().flat_map(|job| &job.commands).any(|command| command.is_results && command.running);
         match (job.as_ref().filter(|job| !job.secret_sha256.is_empty()), open) {
-            _ if job.is_none() && is_over => return Err(not_kept(self.host.keeps_output())),
+            _ if job.is_none() && is_over => return Err(output_not_kept(self.host.keeps_output())),
             _ if is_visitor => {}
             (Some(job), _) => check_secret(proof, &job.secret_sha256)?,
             (None, Some(open)) => check_secret(proof, &open.secret_sha256)?,
@@ -80,7 +80,7 @@ impl OutputService for Executions {
         let commands = commands.unwrap_or_default();
         // Use the ID as a path only if it appears in the job's record.
         let command = commands.iter().find(|command| command.id.as_deref() == id && command.readable);
-        let command = command.ok_or_else(|| not_kept(true))?;
+        let command = command.ok_or_else(|| output_not_kept(true))?;
         let is_last = command.is_results || !commands.iter().any(|command| command.is_results);
         let (execution, offsets) = (lease.execution(id), [request.stdout_offset, request.stderr_offset]);
         let wait = request.wait.and_then(|wait| Duration::try_from(wait).ok()).unwrap_or_default();
@@ -137,7 +137,7 @@ fn command_to_proto(command: CommandRecord) -> JobCommand {
     }
 }
 
-fn not_kept(keeps_any: bool) -> Status {
+fn output_not_kept(keeps_any: bool) -> Status {
     let message = match keeps_any {
         true => "the job ran no such command, or its output was deleted to make room for later jobs",
         false => {

@@ -101,9 +101,9 @@ impl Executions {
             known.is_used.store(true, Ordering::Relaxed);
             return if known.ended.is_cancelled() { Err(ended()) } else { Ok(Some(Arc::clone(known))) };
         }
-        let _permit = LOOKUP_PERMITS.try_acquire().map_err(|_| grant::not_seen(proof))?;
+        let _permit = LOOKUP_PERMITS.try_acquire().map_err(|_| grant::grant_not_seen(proof))?;
         let enters = self.check_visit(proof).await;
-        let enters = enters.map_err(|error| if is_refusal(&error) { ended() } else { grant::not_seen(proof) })?;
+        let enters = enters.map_err(|error| if is_refusal(&error) { ended() } else { grant::grant_not_seen(proof) })?;
         let mut visits = self.visits.lock();
         let visit = visits.entry(key).or_insert_with(|| {
             let name: String = hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect();

@@ -25,7 +25,7 @@ impl WatchLag {
         self.missing = self.missing.filter(|(needed, _)| revision < *needed);
     }
 
-    pub(super) fn leader_at(&mut self, revision: u64, now: Instant) {
+    pub(super) fn record_leader_revision(&mut self, revision: u64, now: Instant) {
         if revision > self.passed.0 && self.missing.is_none() {
             self.missing = Some((revision, now));
         }
