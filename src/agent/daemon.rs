@@ -200,13 +200,19 @@ impl Agent {
         let ended = tokio::select! {
             never = reap_orphans => never,
             never = release_code_pages => never,
-            kept = self.sessions.keep(&self.stop) => kept.context("the agent cannot continue without its state directory"),
+            kept = self.sessions.keep(&self.stop) => {
+                kept.context("the agent cannot continue without its state directory")
+            }
             () = self.wait_for_shutdown(shutdown, orphaned, drain) => Ok(()),
         };
         self.end().await;
         for roots in self.host.others("").unwrap_or_default() {
             if let Err(error) = crate::roots::lease::discard_ahead(&roots) {
-                tracing::warn!(worker = roots.worker(), %error, "cannot discard the root that was prepared for the next lease");
+                tracing::warn!(
+                    worker = roots.worker(),
+                    %error,
+                    "cannot discard the root that was prepared for the next lease"
+                );
             }
         }
         // This removes only empty cgroups, so those of running jobs remain.

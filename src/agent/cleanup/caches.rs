@@ -93,7 +93,12 @@ fn trim(store: &Path, max_bytes: u64) -> io::Result<()> {
                 remaining_bytes -= piece.bytes;
                 continue;
             }
-            tracing::info!(cache = %cache.display(), piece = ?piece.path, piece.bytes, "evicting part of a cache that exceeds the pool's cache_bytes");
+            tracing::info!(
+                cache = %cache.display(),
+                piece = ?piece.path,
+                piece.bytes,
+                "evicting part of a cache that exceeds the pool's cache_bytes"
+            );
             caches::discard(store, &cache.join(&piece.path))?;
             // Evict all older pieces too, unless this piece exceeds the limit on its own.
             remaining_bytes = if piece.bytes > max_bytes { remaining_bytes } else { 0 };
@@ -115,8 +120,9 @@ fn measure(cache: &Path, control: &Control) -> Result<(), StepError> {
         return Ok(());
     }
     // Open all subdirectories first, because the next job moves them.
-    let parts =
-        entry_names(directory.as_fd())?.into_iter().filter_map(|name| Some((caches::open(&directory, &*name).ok()?, name)));
+    let parts = entry_names(directory.as_fd())?
+        .into_iter()
+        .filter_map(|name| Some((caches::open(&directory, &*name).ok()?, name)));
     let mut pieces = Vec::new();
     for (part, name) in parts.collect::<Vec<_>>() {
         let (path, entries) = (PathBuf::from(OsStr::from_bytes(name.to_bytes())), entry_names(part.as_fd())?);

@@ -220,7 +220,8 @@ impl CrashCase {
         let script = format!(
             "mkdir -p deep/er; echo x > deep/er/f; echo x > \"$TMPDIR/t\"; echo x > {extra_directory}/f; \
              chmod 000 deep/er; chmod 700 {extra_directory}; \
-             (trap '' TERM; setsid sh -c 'trap \"\" TERM; echo > {extra_directory}/daemon; while :; do sleep 0.05; done' &) ; \
+             (trap '' TERM; setsid sh -c 'trap \"\" TERM; echo > {extra_directory}/daemon; \
+             while :; do sleep 0.05; done' &) ; \
              while :; do sleep 0.05; done",
             extra_directory = self.extra_directory().display()
         );

@@ -146,7 +146,7 @@ impl Capabilities {
     /// Returns one line per missing capability, with the fallback that the agent uses, for inclusion in receipts.
     pub fn shortfalls(&self) -> Vec<String> {
         let shortfalls = self.missing().into_iter().map(|name| match fallback_description(&name) {
-            Some(fallback_description) => format!("{name}: {fallback_description}"),
+            Some(fallback) => format!("{name}: {fallback}"),
             None => name,
         });
         shortfalls.collect()

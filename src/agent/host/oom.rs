@@ -291,7 +291,7 @@ fn host_count() -> io::Result<Option<u64>> {
 
 /// Returns the kill count of a cgroup and its descendants.
 fn cgroup_kill_count(group: &Path) -> Option<u64> {
-    number(&kernel::text(group.join("memory.events")).ok()?, "oom_kill")
+    parse_counter(&kernel::text(group.join("memory.events")).ok()?, "oom_kill")
 }
 
 fn cgroup_parent(roots: &Roots) -> Option<PathBuf> {
@@ -304,7 +304,7 @@ fn has_memory_controller(groups: &Path) -> bool {
 }
 
 /// Returns the value for `key` from a file of `key value` lines.
-fn number(text: &str, key: &str) -> Option<u64> {
+fn parse_counter(text: &str, key: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' ')?.trim().parse().ok())
 }
 
@@ -317,7 +317,7 @@ mod tests {
     #[test]
     fn parses_the_kernels_kill_counters() {
         let text = "nr_free_pages 1\noom_kill 3\noom_kill_late 9\n";
-        assert_eq!((number(text, "oom_kill"), number("oom 1\n", "oom_kill")), (Some(3), None));
+        assert_eq!((parse_counter(text, "oom_kill"), parse_counter("oom 1\n", "oom_kill")), (Some(3), None));
         let group = tempfile::tempdir().unwrap();
         assert_eq!((cgroup_kill_count(group.path()), has_memory_controller(group.path())), (None, false));
         fs::write(group.path().join("memory.events"), "low 0\nmax 4\noom 2\noom_kill 2\noom_group_kill 0\n").unwrap();

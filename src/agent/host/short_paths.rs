@@ -87,7 +87,11 @@ impl LeasePaths {
             }
             (Err(error), _) | (_, Err(error)) => {
                 let worker = self.roots.worker();
-                tracing::warn!(worker, %error, "cannot create short paths for a job; its programs may fail to create Unix sockets");
+                tracing::warn!(
+                    worker,
+                    %error,
+                    "cannot create short paths for a job; its programs may fail to create Unix sockets"
+                );
             }
         }
         ShortPaths::ending(ends, self)

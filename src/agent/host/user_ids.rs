@@ -393,7 +393,10 @@ mod tests {
             assert_eq!(users.of(worker).unwrap() == uid, keeps);
         }
         // An explicitly configured range is respected.
-        assert_eq!(host.claim_on(&IdSpace::on_kubernetes_node(&[]), "two", Some(200_000)).unwrap().unassigned_uid(), 200_000);
+        assert_eq!(
+            host.claim_on(&IdSpace::on_kubernetes_node(&[]), "two", Some(200_000)).unwrap().unassigned_uid(),
+            200_000
+        );
     }
 
     #[test]

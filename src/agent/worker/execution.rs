@@ -374,7 +374,9 @@ impl ExecutionService for Executions {
                 return Ok(Response::new(response));
             }
             tokio::select! {
-                () = tokio::time::sleep(poll_interval) => poll_interval = (poll_interval * 2).min(input::MAX_POLL_INTERVAL),
+                () = tokio::time::sleep(poll_interval) => {
+                    poll_interval = (poll_interval * 2).min(input::MAX_POLL_INTERVAL);
+                }
                 // The agent is stopping. The client can send the rest to the next agent process.
                 () = self.stop.cancelled() => return Ok(Response::new(response)),
             }

@@ -189,9 +189,9 @@ impl SessionManager {
                 tracing::error!(
                     folder = %self.workers.context().folder.path().display(),
                     ?pause,
-                    "another agent is running with this agent's identity: if this state directory was moved here, this agent \
-                     takes over some seconds after the other has stopped; if it is a copy, stop this agent, empty the \
-                     directory and start it again"
+                    "another agent is running with this agent's identity: if this state directory was moved here, this \
+                     agent takes over some seconds after the other has stopped; if it is a copy, stop this agent, \
+                     empty the directory and start it again"
                 );
                 tokio::time::sleep(pause).await;
                 continue;

@@ -31,7 +31,11 @@ pub(crate) async fn start_job(lease: &LeasePaths, job: &JobSpec) -> Result<Start
         links::note(lease.roots(), &job.folders, &folders)?;
     }
     if let Err(error) = restore_caches(lease, job, first) {
-        tracing::warn!(worker = lease.roots().worker(), %error, "cannot restore some of the job's caches; starting it without them");
+        tracing::warn!(
+            worker = lease.roots().worker(),
+            %error,
+            "cannot restore some of the job's caches; starting it without them"
+        );
     }
     let root = job.root.clone().filter(|_| first);
     let root = root.map(|root| roots::lease::give(lease, root, &folders, !job.cache.is_empty())).transpose()?;

@@ -83,7 +83,12 @@ impl Executions {
         let request =
             ReturnWorkerRequest { worker, job_id: job, epoch, secret, outcome, exit_code, ..Default::default() };
         if let Err(error) = self.workers.context().link.ask(&request).await {
-            tracing::debug!(worker = request.worker, epoch, %error, "cannot return the worker of a detached job; its lease has already ended");
+            tracing::debug!(
+                worker = request.worker,
+                epoch,
+                %error,
+                "cannot return the worker of a detached job; its lease has already ended"
+            );
         }
     }
 

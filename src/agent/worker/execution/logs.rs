@@ -141,7 +141,8 @@ fn output_not_kept(keeps_any: bool) -> Status {
     let message = match keeps_any {
         true => "the job ran no such command, or its output was deleted to make room for later jobs",
         false => {
-            "this host keeps no output of ended jobs, because `keep_output_seconds` is 0 or its jobs could read each other's output"
+            "this host keeps no output of ended jobs, because `keep_output_seconds` is 0 or its jobs could read each \
+             other's output"
         }
     };
     refused(Code::NotFound, "OUTPUT_NOT_KEPT", message, &[])
