@@ -1,6 +1,4 @@
-//! What tests put in place of the cluster and of the host.
-//!
-//! Never here: product code.
+//! Test doubles for the cluster and the host.
 
 use std::time::Duration;
 
@@ -13,15 +11,15 @@ mod workers;
 
 #[cfg(debug_assertions)]
 pub(crate) use agent_process::AgentProcess;
-pub(crate) use registry::{Memory, Registry};
+pub(crate) use registry::{ClusterState, Registry};
 pub(crate) use rig::{HostAgent, Rig};
 
-/// Waits until `wanted` holds, for at most ten seconds.
-pub(crate) async fn eventually(what: &str, wanted: impl Fn() -> bool) {
+/// Waits until `condition` returns `true`. Panics after ten seconds.
+pub(crate) async fn eventually(what: &str, condition: impl Fn() -> bool) {
     let waited = tokio::time::timeout(Duration::from_secs(10), async {
-        while !wanted() {
+        while !condition() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     });
-    assert!(waited.await.is_ok(), "not in time: {what}");
+    assert!(waited.await.is_ok(), "timed out waiting for: {what}");
 }

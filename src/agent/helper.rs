@@ -1,9 +1,7 @@
-//! What a process does that the agent starts for itself: supervise a job, be the first process of its namespaces, or enter a
-//! group or a session before it becomes another command.
+//! The entry point of the helper processes that the agent starts.
 //!
-//! The program and its arguments are the launcher's (see `supervisor::Launcher`). `main` comes here before anything else.
-//!
-//! Never here: starting such a process.
+//! A helper supervises a job, acts as the init process of a job's namespaces, or joins a cgroup or session and then
+//! executes another command. The launcher chooses its program and arguments (see `sandbox::Launcher`).
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -20,17 +18,18 @@ use crate::os::signals::catch_ignored;
 use crate::sandbox::{HIDDEN, HelperTask, NOT_EXECUTABLE, NOT_FOUND, SOURCES, interpreter, root, sweep, trial};
 use crate::{sandbox, supervisor, transfer};
 
-/// What a program does when its first argument is [`HIDDEN`]; call it before anything else, above all before threads.
+/// Runs the helper task given on the command line. Call this when the first argument is [`HIDDEN`], before starting any
+/// threads.
 pub fn supervisor_main() -> ExitCode {
-    do_task(&std::env::args_os().collect::<Vec<_>>(), None)
+    run_task(&std::env::args_os().collect::<Vec<_>>(), None)
 }
 
-/// The variables of a command, where they are not those of this process.
+/// The environment for a command, or `None` to inherit this process's environment.
 type Env<'a> = Option<&'a BTreeMap<String, String>>;
 
-/// Does what the last of these words says.
-fn do_task(words: &[OsString], env: Env<'_>) -> ExitCode {
-    let last_words = |count| last_words(words, count);
+/// Runs the helper task that the last argument describes in JSON.
+fn run_task(words: &[OsString], env: Env<'_>) -> ExitCode {
+    let command_arguments = |count| command_arguments(words, count);
     match words.last().and_then(|last| last.to_str()).map(serde_json::from_str) {
         Some(Ok(HelperTask::Compare { sources })) => ExitCode::from(u8::from(sources != SOURCES)),
         Some(Ok(HelperTask::Supervise { folder, lease })) => {
@@ -40,20 +39,22 @@ fn do_task(words: &[OsString], env: Env<'_>) -> ExitCode {
         Some(Ok(HelperTask::Init {})) => sandbox::init(),
         Some(Ok(HelperTask::Try { spec })) => trial::tried(&spec),
         Some(Ok(HelperTask::Sweep { uid })) => sweep::swept(uid),
-        Some(Ok(HelperTask::Enter { group, words })) => enter(group, &last_words(words)),
-        Some(Ok(HelperTask::AtTerminal { words })) => at_terminal(|| become_command(&last_words(words), env)),
+        Some(Ok(HelperTask::Enter { group, words })) => exec_in_cgroup(group, &command_arguments(words)),
+        Some(Ok(HelperTask::AtTerminal { words })) => {
+            with_controlling_terminal(|| exec_command(&command_arguments(words), env))
+        }
         Some(Ok(HelperTask::AsJob { words, copy })) => {
-            let words: Vec<OsString> = last_words(words).iter().map(|word| transfer::to_word(word)).collect();
-            copy.map_or_else(|| become_command(&words, env), |task| transfer::run(task, &words))
+            let words: Vec<OsString> = command_arguments(words).iter().map(|word| transfer::to_word(word)).collect();
+            copy.map_or_else(|| exec_command(&words, env), |task| transfer::run(task, &words))
         }
         Some(Ok(HelperTask::InPlace {})) => match sandbox::take_place() {
             Ok(spec) => {
                 let (words, env) = (spec.command.iter().map(OsString::from).collect::<Vec<_>>(), Some(&spec.env));
-                let work = || if spec.is_own { do_task(&words, env) } else { become_command(&words, env) };
-                if spec.terminal { at_terminal(work) } else { work() }
+                let work = || if spec.is_own { run_task(&words, env) } else { exec_command(&words, env) };
+                if spec.terminal { with_controlling_terminal(work) } else { work() }
             }
             Err(error) => {
-                log::say(&format!("in a job's place: {error}"));
+                log::say(&format!("cannot enter the job's environment: {error}"));
                 ExitCode::from(NOT_EXECUTABLE)
             }
         },
@@ -70,24 +71,25 @@ fn do_task(words: &[OsString], env: Env<'_>) -> ExitCode {
     }
 }
 
-/// So many arguments before the last one, which is the task.
-fn last_words(words: &[OsString], count: usize) -> Vec<OsString> {
+/// Returns the `count` arguments that precede the final task argument.
+fn command_arguments(words: &[OsString], count: usize) -> Vec<OsString> {
     let task = words.len().saturating_sub(1);
     words[task.saturating_sub(count)..task].to_vec()
 }
 
-/// Begins a session at the terminal, which only a leader of no process group can, and goes on with `work`.
-fn at_terminal(work: impl FnOnce() -> ExitCode) -> ExitCode {
+/// Starts a new session with standard input as its controlling terminal, and then runs `work`. Fails if this process
+/// leads a process group.
+fn with_controlling_terminal(work: impl FnOnce() -> ExitCode) -> ExitCode {
     let terminal = rustix::stdio::stdin();
     if let Err(error) = rustix::process::setsid().and_then(|_| rustix::process::ioctl_tiocsctty(terminal)) {
-        log::say(&format!("no session at a terminal: {error}"));
+        log::say(&format!("cannot attach to the terminal: {error}"));
         return ExitCode::from(NOT_EXECUTABLE);
     }
     work()
 }
 
-fn enter(group: Option<PathBuf>, command: &[OsString]) -> ExitCode {
-    // A leader of a process group cannot begin a session, and need not.
+fn exec_in_cgroup(group: Option<PathBuf>, command: &[OsString]) -> ExitCode {
+    // This fails for a process group leader, which does not need a new session.
     let _ = rustix::process::setsid();
     begin_anew();
     if let Some(group) = group
@@ -97,14 +99,14 @@ fn enter(group: Option<PathBuf>, command: &[OsString]) -> ExitCode {
         return ExitCode::from(NOT_EXECUTABLE);
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build();
-    // Its time limit ends the command also where it is deaf.
+    // Undo inherited ignored signals, so that the command can be stopped when it times out.
     if let Err(error) = runtime.and_then(|runtime| runtime.block_on(async { catch_ignored() })) {
-        log::say(&format!("signals stay ignored: {error}"));
+        log::say(&format!("cannot reset ignored signals: {error}"));
     }
-    become_command(command, None)
+    exec_command(command, None)
 }
 
-fn become_command(command: &[OsString], env: Env<'_>) -> ExitCode {
+fn exec_command(command: &[OsString], env: Env<'_>) -> ExitCode {
     let Some((program, arguments)) = command.split_first() else {
         log::say("no command");
         return ExitCode::from(NOT_FOUND);

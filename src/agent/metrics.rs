@@ -1,9 +1,7 @@
-//! The agent's metrics, and the small HTTP server that shows them.
+//! The agent's metrics, and the small HTTP server that exposes them.
 //!
-//! Labels are words of this program or of a pool's configuration; ids of workers and jobs never are, so that the number
-//! of series stays bounded.
-//!
-//! Never here: gRPC.
+//! Label values are fixed strings or come from a pool's configuration. They never contain worker or job IDs, so the
+//! number of series stays bounded.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -41,7 +39,7 @@ struct ProbeType {
     r#type: &'static str,
 }
 
-/// Everything the agent counts.
+/// All metrics of an agent.
 #[derive(Debug)]
 pub struct Metrics {
     registry: Mutex<Registry>,
@@ -56,18 +54,18 @@ pub struct Metrics {
     log_lines_lost: Counter,
 }
 
-/// A millisecond to half a minute, doubling.
-fn seconds() -> Histogram {
+/// Creates a duration histogram whose buckets double from one millisecond to about half a minute.
+fn duration_histogram() -> Histogram {
     Histogram::new(exponential_buckets(0.001, 2.0, 16))
 }
 
 impl Metrics {
-    /// Metrics at zero.
+    /// Creates and registers all metrics.
     pub fn new() -> Arc<Metrics> {
         let metrics = Metrics {
             registry: Mutex::new(Registry::with_prefix("remuda_agent")),
             runs: Family::default(),
-            steps: Family::new_with_constructor(seconds as fn() -> Histogram),
+            steps: Family::new_with_constructor(duration_histogram as fn() -> Histogram),
             probe_failures: Family::default(),
             sessions: Counter::default(),
             jobs: Counter::default(),
@@ -83,56 +81,56 @@ impl Metrics {
                 "Finished cleaning runs, by result: observed (every step had its effect), failed or cancelled",
                 metrics.runs.clone(),
             );
-            let about = "Duration of cleaning steps, by kind and outcome";
-            registry.register_with_unit("step", about, Unit::Seconds, metrics.steps.clone());
+            let help = "Duration of cleaning steps, by kind and outcome";
+            registry.register_with_unit("step", help, Unit::Seconds, metrics.steps.clone());
             registry.register("probe_failures", "Failed health probes, by type", metrics.probe_failures.clone());
             registry.register("sessions", "Sessions opened with the replicas", metrics.sessions.clone());
             registry.register("jobs", "Jobs started by this agent process", metrics.jobs.clone());
             registry.register("runs_at_work", "Cleaning runs in progress", metrics.running.clone());
-            let about = "Time since a heartbeat was last answered; 0 before the first answer";
-            registry.register_with_unit("heartbeat_age", about, Unit::Seconds, metrics.heartbeat_age.clone());
-            let about = "Log lines that were lost because standard error did not take them in time";
-            registry.register("log_lines_lost", about, metrics.log_lines_lost.clone());
+            let help = "Time since a heartbeat was last answered; 0 before the first answer";
+            registry.register_with_unit("heartbeat_age", help, Unit::Seconds, metrics.heartbeat_age.clone());
+            let help = "Log lines dropped because standard error could not be written fast enough";
+            registry.register("log_lines_lost", help, metrics.log_lines_lost.clone());
         }
         Arc::new(metrics)
     }
 
-    /// What an agent can show, for the reference: each metric with a series, whose labels are empty.
+    /// Renders every metric with one empty-labelled series, for generating the reference documentation.
     pub fn catalogue() -> String {
         let metrics = Metrics::new();
-        // Families without a series are left out of the text.
+        // The encoder omits families that have no series.
         metrics.runs.get_or_create_owned(&Result::default());
         metrics.steps.get_or_create_owned(&Step::default());
         metrics.probe_failures.get_or_create_owned(&ProbeType::default());
         metrics.text()
     }
 
-    /// A session was opened.
+    /// Records that a session was opened.
     pub fn session_opened(&self) {
         self.sessions.inc();
     }
 
-    /// A heartbeat was answered.
+    /// Records that a heartbeat response was received.
     pub fn heartbeat_answered(&self) {
         *self.heartbeat_at.lock() = Some(Instant::now());
     }
 
-    /// How long ago a heartbeat was answered; none before the first.
+    /// Returns the time since the last heartbeat response, or `None` if there has been none.
     pub fn heartbeat_age(&self) -> Option<Duration> {
         self.heartbeat_at.lock().map(|at| at.elapsed())
     }
 
-    /// A job was started.
+    /// Records that a job was started.
     pub fn job_started(&self) {
         self.jobs.inc();
     }
 
-    /// A run has begun.
+    /// Records that a cleaning run has started.
     pub fn run_began(&self) {
         self.running.inc();
     }
 
-    /// A run has ended, with its receipt or without one.
+    /// Records that a cleaning run has ended. `receipt` is `None` if it was cancelled.
     pub fn run_ended(&self, plan: &v1::CleaningPlan, receipt: Option<&v1::CleaningReceipt>) {
         self.running.dec();
         let result = match receipt {
@@ -144,16 +142,16 @@ impl Metrics {
         let Some(receipt) = receipt else { return };
         for (step, planned) in receipt.steps.iter().zip(&plan.steps) {
             let took = step.took.and_then(|took| Duration::try_from(took).ok()).unwrap_or_default();
-            let labels = Step { step: kind_word(planned.kind()), outcome: outcome_word(step.outcome()) };
+            let labels = Step { step: kind_label(planned.kind()), outcome: outcome_label(step.outcome()) };
             self.steps.get_or_create(&labels).observe(took.as_secs_f64());
         }
         for (probe, planned) in receipt.probes.iter().zip(&plan.probes).filter(|(probe, _)| !probe.passed) {
             tracing::warn!(probe = probe.name, detail = probe.detail, "health probe failed");
-            self.probe_failures.get_or_create(&ProbeType { r#type: probe_word(planned) }).inc();
+            self.probe_failures.get_or_create(&ProbeType { r#type: probe_label(planned) }).inc();
         }
     }
 
-    /// All of it in the text form of OpenMetrics.
+    /// Renders all metrics in the OpenMetrics text format.
     pub fn text(&self) -> String {
         self.heartbeat_age.set(self.heartbeat_age().map_or(0.0, |age| age.as_secs_f64()));
         let (mut text, registry) = (String::new(), self.registry.lock());
@@ -163,7 +161,7 @@ impl Metrics {
     }
 }
 
-fn kind_word(kind: v1::step::Kind) -> &'static str {
+fn kind_label(kind: v1::step::Kind) -> &'static str {
     match kind {
         v1::step::Kind::Stop => "stop",
         v1::step::Kind::Strays => "strays",
@@ -180,7 +178,7 @@ fn kind_word(kind: v1::step::Kind) -> &'static str {
     }
 }
 
-fn outcome_word(outcome: v1::step_result::Outcome) -> &'static str {
+fn outcome_label(outcome: v1::step_result::Outcome) -> &'static str {
     match outcome {
         v1::step_result::Outcome::Done => "done",
         v1::step_result::Outcome::TimedOut => "timed_out",
@@ -189,7 +187,7 @@ fn outcome_word(outcome: v1::step_result::Outcome) -> &'static str {
     }
 }
 
-fn probe_word(probe: &v1::Probe) -> &'static str {
+fn probe_label(probe: &v1::Probe) -> &'static str {
     match &probe.action {
         Some(v1::probe::Action::Tcp(_)) => "tcp",
         Some(v1::probe::Action::Http(_)) => "http",
@@ -199,7 +197,8 @@ fn probe_word(probe: &v1::Probe) -> &'static str {
     }
 }
 
-/// Listens for `/metrics`, `/livez` and `/readyz`. `ready` says whether a session is live.
+/// Serves `/metrics`, `/livez` and `/readyz` in the background, and returns the bound address. `ready` reports whether
+/// the agent has a live session.
 pub async fn serve(
     address: SocketAddr,
     door: Door,
@@ -215,22 +214,22 @@ pub async fn serve(
                 accepted = listener.accept() => accepted,
                 () = stop.cancelled() => return,
             };
-            // Out of descriptors, most likely: wait for some to be given back.
+            // The process has probably run out of descriptors. Wait for some to be closed.
             let Ok((stream, _)) = accepted else {
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             };
             let (door, metrics, ready, stop) = (door.clone(), Arc::clone(&metrics), ready.clone(), stop.clone());
             let serving = async move {
-                // The log says why one is refused.
+                // The acceptor logs why it rejected the connection.
                 let Ok(connection) = door.take(stream).await else { return };
                 let service = service_fn(move |request: Request<Incoming>| {
-                    std::future::ready(Ok::<_, Infallible>(answer(&request, &metrics, &ready)))
+                    std::future::ready(Ok::<_, Infallible>(handle_request(&request, &metrics, &ready)))
                 });
                 let serving = hyper::server::conn::http1::Builder::new()
                     .timer(hyper_util::rt::TokioTimer::new())
                     .serve_connection(TokioIo::new(connection), service);
-                // A client that breaks off is its own affair.
+                // Ignore errors, which only mean that the client disconnected.
                 let _ = serving.await;
             };
             tokio::spawn(async move {
@@ -244,7 +243,7 @@ pub async fn serve(
     Ok(bound)
 }
 
-fn answer(request: &Request<Incoming>, metrics: &Metrics, ready: &impl Fn() -> bool) -> Response<String> {
+fn handle_request(request: &Request<Incoming>, metrics: &Metrics, ready: &impl Fn() -> bool) -> Response<String> {
     let (status, text) = match request.uri().path() {
         "/metrics" => (StatusCode::OK, metrics.text()),
         "/livez" => (StatusCode::OK, "[+]agent ok\n".to_owned()),
@@ -262,8 +261,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_catalogue_has_all_that_is_registered() {
+    fn catalogue_lists_every_registered_metric() {
         let registered = format!("{:?}", Metrics::new().registry.lock()).matches("Descriptor {").count();
-        assert_eq!(Metrics::catalogue().matches("# TYPE ").count(), registered, "begin a series of each new family");
+        assert_eq!(
+            Metrics::catalogue().matches("# TYPE ").count(),
+            registered,
+            "create a series for each new family in `catalogue`"
+        );
     }
 }

@@ -1,13 +1,13 @@
-//! Steps that a pool adds: hooks, and resets by a command or a webhook.
+//! Runs the custom steps of a pool: hooks, and resets by command or webhook.
 //!
-//! A reset replaces wiping where that is not enough: it reverts a VM, or makes a container anew. It may be requested more
-//! than once for the same run, after a crash and for each try. The worker is checked after it like after any other step.
+//! A reset replaces the built-in cleanup where that is not enough, for example by reverting a VM or recreating a
+//! container. It may be requested more than once in the same run, after a crash or on a retry. The worker is checked
+//! after a reset just as after any other step.
 //!
-//! Invariants
-//! * The result of a command or webhook counts only if it came within its time.
-//! * All requests of a run have the same idempotency key.
+//! # Invariants
 //!
-//! Never here: how a command is kept on its lead (`processes::command`); what is wiped after a reset.
+//! * The result of a command or webhook counts only if it arrives before the timeout.
+//! * All webhook requests of a run have the same idempotency key.
 
 use std::io;
 
@@ -26,11 +26,11 @@ use crate::processes::{Control, StepError, Tally, Target, command};
 struct WebhookRequest<'a> {
     worker: &'a str,
     run: u64,
-    /// The last lease's epoch; zero for none.
+    /// The epoch of the last lease, or zero if there is none.
     lease: u64,
 }
 
-/// Carries out a reset; nothing left means that it was said to be done.
+/// Runs a reset step. The tally's `left` is zero if the command or webhook reported success.
 pub(super) async fn reset(
     step: &Step,
     plan: &CleaningPlan,
@@ -39,12 +39,12 @@ pub(super) async fn reset(
 ) -> (Result<(), StepError>, Tally) {
     let Some(webhook) = &step.webhook else { return command(step, plan, target, control).await };
     let mut tally = Tally { left: 1, ..Tally::default() };
-    let asked = tokio::select! {
-        asked = post(&webhook.url, target) => asked,
+    let response = tokio::select! {
+        response = post(&webhook.url, target) => response,
         () = tokio::time::sleep(control.left()) => return (control.check().and(Err(StepError::TimedOut)), tally),
         () = control.token().cancelled() => return (Err(StepError::Cancelled), tally),
     };
-    match asked {
+    match response {
         Ok((true, line)) => {
             tally.left = 0;
             tally.evidence.note("answer", line);
@@ -55,7 +55,8 @@ pub(super) async fn reset(
     (Ok(()), tally)
 }
 
-/// Runs the step's command; its post-condition is its status.
+/// Runs the command of a hook or reset step. The step succeeds if the command exits with status zero and none of its
+/// processes survive.
 pub(super) async fn command(
     step: &Step,
     plan: &CleaningPlan,
@@ -63,8 +64,8 @@ pub(super) async fn command(
     control: &Control,
 ) -> (Result<(), StepError>, Tally) {
     let mut tally = Tally { left: 1, ..Tally::default() };
-    let folders: Vec<String> = match folders::allowed(&plan.folders, &target.roots) {
-        Ok(folders) => folders.iter().map(|path| path.display().to_string()).collect(),
+    let directories: Vec<String> = match folders::allowed(&plan.folders, &target.roots) {
+        Ok(directories) => directories.iter().map(|path| path.display().to_string()).collect(),
         Err(error) => return (Err(error.into()), tally),
     };
     let lease = match last_lease(target) {
@@ -75,7 +76,7 @@ pub(super) async fn command(
         ("REMUDA_RUN", target.run.to_string()),
         ("REMUDA_LEASE", lease.to_string()),
         ("REMUDA_JOB", target.job.clone()),
-        ("REMUDA_FOLDERS", folders.join(":")),
+        ("REMUDA_FOLDERS", directories.join(":")),
     ];
     let mut env = target.roots.variables();
     env.extend(run.map(|(name, value)| (name.to_owned(), value)));
@@ -85,7 +86,7 @@ pub(super) async fn command(
     };
     tally.evidence.count("left-behind", ran.removed);
     tally.removed = ran.removed;
-    let ended = match ran.status {
+    let result = match ran.status {
         Some(status) if status.success() => {
             tally.left = ran.left;
             Ok(())
@@ -102,20 +103,20 @@ pub(super) async fn command(
     if !ran.output.is_empty() {
         tally.evidence.note("output", ran.output);
     }
-    (ended, tally)
+    (result, tally)
 }
 
-/// The newest lease that this run is to clean up after; zero where none has a folder any more.
+/// Returns the epoch of the newest lease that this run cleans up, or zero if no lease directory remains.
 fn last_lease(target: &Target) -> io::Result<u64> {
     Ok(target.roots.epochs()?.into_iter().rfind(|epoch| *epoch <= target.run).unwrap_or(0))
 }
 
-/// Posts to the webhook. True: it answered with 2xx. The text is its status line.
+/// Sends a POST request to the webhook. Returns whether the response status was 2xx, and the status line.
 async fn post(url: &str, target: &Target) -> io::Result<(bool, String)> {
-    let wrong = |words: &str| io::Error::new(io::ErrorKind::InvalidInput, words.to_owned());
-    let uri: Uri = url.parse().map_err(|_| wrong("not a URL"))?;
+    let invalid_url = |message: &str| io::Error::new(io::ErrorKind::InvalidInput, message.to_owned());
+    let uri: Uri = url.parse().map_err(|_| invalid_url("not a URL"))?;
     let host = uri.authority().filter(|host| uri.scheme_str() == Some("http") && !host.host().is_empty());
-    let host = host.ok_or_else(|| wrong("not of the form http://host"))?;
+    let host = host.ok_or_else(|| invalid_url("not of the form http://host"))?;
     let (worker, run) = (target.roots.worker(), target.run);
     let body = serde_json::to_string(&WebhookRequest { worker, run, lease: last_lease(target)? })?;
     let headers = format!(

@@ -1,4 +1,4 @@
-//! The whole agent: how it starts, what it serves, and how it ends.
+//! Tests a complete agent: startup, the services that it exposes, and shutdown.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -19,17 +19,17 @@ mod cancelled_calls;
 
 const W1: &str = "pools/ci/workers/w-1";
 
-/// Starts a job that ignores nothing and ends by itself only after a minute; returns its pid.
-async fn job(rig: &Rig, agent: &HostAgent) -> u32 {
+/// Starts a job that sleeps for a minute and handles signals normally. Returns its PID.
+async fn start_sleeping_job(rig: &Rig, agent: &HostAgent) -> u32 {
     let epoch = rig.registry.lease(W1, b"s");
-    let word = format!("whole-{}-{epoch}-{}", std::process::id(), rig.home.path().display());
+    let tag = format!("whole-{}-{epoch}-{}", std::process::id(), rig.home.path().display());
     let command = ["sh", "-c", "exec sleep 60"].map(str::to_owned).to_vec();
     let lease = LeaseProof { worker: W1.into(), epoch, secret: b"s".into(), granted_revision: 0 };
-    let env = std::collections::HashMap::from([("STORY".to_owned(), word.clone())]);
+    let env = std::collections::HashMap::from([("STORY".to_owned(), tag.clone())]);
     let request = ExecuteRequest { lease: Some(lease), command, env, ..Default::default() };
     agent.executions().await.execute(request).await.unwrap();
-    // By its environment: in a namespace of its own it does not know the number that it has out here.
-    let entry = format!("STORY={word}");
+    // Find the process by its environment, because inside a PID namespace it does not know its PID on the host.
+    let entry = format!("STORY={tag}");
     let find = || {
         let all = crate::os::process::all().unwrap().processes.into_iter();
         let mut sleepers = all.filter(|process| process.name == b"sleep").map(|process| process.id.pid);
@@ -39,16 +39,16 @@ async fn job(rig: &Rig, agent: &HostAgent) -> u32 {
     find().and_then(|pid| u32::try_from(pid).ok()).unwrap()
 }
 
-fn lives(pid: u32) -> bool {
+fn is_alive(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit(") ").next().is_some_and(|rest| !rest.is_empty() && !rest.starts_with('Z'))
 }
 
 #[tokio::test]
-async fn a_second_agent_on_the_same_folder_is_refused() {
+async fn second_agent_on_the_same_state_directory_is_refused() {
     let rig = Rig::new(1).await;
     let config = rig.config(&["w-1"]);
-    let first = rig.whole(&config).await;
+    let first = rig.start_host_agent(&config).await;
     let refused = run(config, CancellationToken::new()).await.unwrap_err();
     assert!(refused.to_string().contains("in use by another agent process"), "{refused}");
     assert_eq!(rig.registry.memory.lock().opens.len(), 1, "it did not come as far as opening a session");
@@ -58,17 +58,17 @@ async fn a_second_agent_on_the_same_folder_is_refused() {
 #[tokio::test]
 async fn a_stop_leaves_jobs_running_and_drain_ends_them() {
     let rig = Rig::new(1).await;
-    let agent = rig.whole(&rig.config(&["w-1"])).await;
-    let pid = job(&rig, &agent).await;
+    let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;
+    let pid = start_sleeping_job(&rig, &agent).await;
     agent.stop().await;
-    assert!(lives(pid), "an agent that is replaced leaves the job alone");
-    let drained = rig.whole(&AgentConfig { drain: true, ..rig.config(&["w-1"]) }).await;
+    assert!(is_alive(pid), "an agent that is replaced leaves the job alone");
+    let drained = rig.start_host_agent(&AgentConfig { drain: true, ..rig.config(&["w-1"]) }).await;
     drained.stop().await;
-    assert!(!lives(pid), "also a job that an earlier process started");
+    assert!(!is_alive(pid), "also a job that an earlier process started");
 }
 
 #[tokio::test]
-async fn jobs_are_ended_once_none_is_being_started() {
+async fn ending_jobs_waits_for_starts_in_progress() {
     let rig = Rig::new(1).await;
     let mut agent = Agent::start(&rig.config(&["w-1"]), launcher()).await.unwrap();
     let worker = agent.workers.handle(W1).unwrap().clone();
@@ -85,40 +85,40 @@ async fn jobs_are_ended_once_none_is_being_started() {
 #[tokio::test]
 async fn an_orphaned_agent_ends_its_jobs_and_stops() {
     let rig = Rig::new(1).await;
-    let agent = rig.whole(&rig.config(&["w-1"])).await;
-    let pid = job(&rig, &agent).await;
+    let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;
+    let pid = start_sleeping_job(&rig, &agent).await;
     let mut client = agent.executions().await;
     agent.orphaned.cancel();
     agent.ended().await;
-    assert!(!lives(pid));
+    assert!(!is_alive(pid));
     let gone = client.get_execution(GetExecutionRequest::default()).await;
     assert!(gone.is_err(), "nothing is served any more");
 }
 
 #[tokio::test]
-async fn a_host_that_leaves_says_so_before_its_next_heartbeat_is_due() {
+async fn leaving_agent_acknowledges_retirement_with_an_early_heartbeat() {
     let rig = Rig::new(1).await;
     rig.registry.change(|memory| memory.heartbeats_are_rare = true);
-    let agent = rig.whole(&AgentConfig { on_stop: OnStop::Finish, ..rig.config(&["w-1"]) }).await;
+    let agent = rig.start_host_agent(&AgentConfig { on_stop: OnStop::Finish, ..rig.config(&["w-1"]) }).await;
     agent.stop().await;
     let memory = rig.registry.memory.lock();
     assert!(memory.heartbeats.last().is_some_and(|beat| beat.retired == [W1]), "{:#?}", memory.heartbeats);
 }
 
 #[tokio::test]
-async fn an_idle_connection_does_not_hold_up_the_end() {
+async fn idle_connection_does_not_delay_shutdown() {
     let rig = Rig::new(1).await;
-    let agent = rig.whole(&rig.config(&["w-1"])).await;
+    let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;
     let address = agent.endpoint.strip_prefix("http://").unwrap().to_owned();
     let _idle = tokio::net::TcpStream::connect(address).await.unwrap();
     tokio::time::timeout(Duration::from_secs(5), agent.stop()).await.expect("in time");
 }
 
-/// Many commands are given up at once where their caller is: its other calls go on.
+/// When a client cancels many calls at once, its other calls on the same connection must keep working.
 #[tokio::test]
-async fn cancelled_calls_end_no_others() {
+async fn cancelled_calls_do_not_close_the_connection() {
     let rig = Rig::new(1).await;
-    let agent = rig.whole(&rig.config(&["w-1"])).await;
+    let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;
     let port = agent.endpoint.strip_prefix("http://").unwrap();
     assert!(cancelled_calls::next_is_answered(port).await, "the connection has ended");
     agent.stop().await;
@@ -127,7 +127,7 @@ async fn cancelled_calls_end_no_others() {
 #[tokio::test]
 async fn health_is_served_and_follows_the_session() {
     let rig = Rig::new(1).await;
-    let agent = rig.whole(&rig.config(&["w-1"])).await;
+    let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;
     let endpoint = tonic::transport::Endpoint::from_shared(agent.endpoint.clone()).unwrap();
     let mut health = HealthClient::new(endpoint.connect().await.unwrap());
     let mut stream = health
@@ -192,16 +192,19 @@ async fn get(address: std::net::SocketAddr, path: &str) -> String {
 #[test]
 fn a_worker_stays_in_its_pool_until_it_is_retired_there() {
     let home = tempfile::tempdir().unwrap();
-    let folder = StateFolder::open(home.path()).unwrap();
+    let state_dir = StateFolder::open(home.path()).unwrap();
     let worker = |pool: &str| WorkerConfig { pool: pool.into(), name: "w-1".into(), ..WorkerConfig::default() };
-    let first = record(&folder, &worker("ci")).unwrap();
+    let first = load_worker_record(&state_dir, &worker("ci")).unwrap();
     assert_eq!((first.pool.as_str(), &first.facts), ("ci", &Facts::default()));
-    folder.save_worker("w-1", &WorkerRecord::new("ci", Facts { seen: 9, ..Facts::default() })).unwrap();
-    let moved = record(&folder, &worker("build")).unwrap();
+    state_dir.save_worker("w-1", &WorkerRecord::new("ci", Facts { seen: 9, ..Facts::default() })).unwrap();
+    let moved = load_worker_record(&state_dir, &worker("build")).unwrap();
     assert_eq!((moved.pool.as_str(), moved.facts.seen), ("ci", 9));
     let retired = Facts { seen: 9, retired: Some("OPERATOR".into()), ..Facts::default() };
-    folder.save_worker("w-1", &WorkerRecord::new("ci", retired)).unwrap();
-    assert!(record(&folder, &worker("ci")).unwrap().facts.retired.is_some(), "there it may not come back");
-    let moved = record(&folder, &worker("build")).unwrap();
+    state_dir.save_worker("w-1", &WorkerRecord::new("ci", retired)).unwrap();
+    assert!(
+        load_worker_record(&state_dir, &worker("ci")).unwrap().facts.retired.is_some(),
+        "there it may not come back"
+    );
+    let moved = load_worker_record(&state_dir, &worker("build")).unwrap();
     assert_eq!((moved.pool.as_str(), &moved.facts), ("build", &Facts::default()));
 }

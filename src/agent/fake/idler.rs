@@ -1,4 +1,4 @@
-//! A cleaner that does nothing and keeps a log of it.
+//! A fake cleaner that cleans nothing and records its runs.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,49 +12,49 @@ use tokio_util::sync::CancellationToken;
 use crate::worker::Cleaner;
 use crate::worker::state::CleaningRun;
 
-/// A cleaner that does nothing, for as long as it is held.
+/// A fake cleaner whose runs succeed immediately, unless a test holds them.
 #[derive(Default)]
-pub(crate) struct Idler {
+pub(crate) struct FakeCleaner {
     hold: watch::Sender<bool>,
     log: Arc<Mutex<Log>>,
 }
 
 #[derive(Default)]
 struct Log {
-    at_work: Vec<(String, u64)>,
+    in_progress: Vec<(String, u64)>,
     finished: Vec<(String, u64)>,
-    most: usize,
+    peak: usize,
     overlapped: bool,
 }
 
-impl Idler {
-    /// Holds runs, those under way too, or lets them go.
+impl FakeCleaner {
+    /// Blocks all runs, including those in progress, or releases them.
     pub(crate) fn hold(&self, hold: bool) {
         self.hold.send_replace(hold);
     }
 
-    /// Runs under way.
-    pub(crate) fn at_work(&self) -> Vec<(String, u64)> {
-        self.log.lock().at_work.clone()
+    /// Returns the worker and token of each run in progress.
+    pub(crate) fn in_progress(&self) -> Vec<(String, u64)> {
+        self.log.lock().in_progress.clone()
     }
 
-    /// Runs that were carried out to the end.
+    /// Returns the worker and token of each completed run.
     pub(crate) fn finished(&self) -> Vec<(String, u64)> {
         self.log.lock().finished.clone()
     }
 
-    /// How many were at work at once, at most.
-    pub(crate) fn most_at_once(&self) -> usize {
-        self.log.lock().most
+    /// Returns the highest number of runs that were in progress at the same time.
+    pub(crate) fn peak_concurrency(&self) -> usize {
+        self.log.lock().peak
     }
 
-    /// Whether a worker ever had two at once.
+    /// Returns `true` if any worker ever had two runs in progress at the same time.
     pub(crate) fn overlapped(&self) -> bool {
         self.log.lock().overlapped
     }
 }
 
-impl Cleaner for Idler {
+impl Cleaner for FakeCleaner {
     fn clean(
         &self,
         worker: &str,
@@ -66,20 +66,20 @@ impl Cleaner for Idler {
         Box::pin(async move {
             {
                 let mut log = log.lock();
-                log.overlapped |= log.at_work.iter().any(|(other, _)| *other == entry.0);
-                log.at_work.push(entry.clone());
-                log.most = log.most.max(log.at_work.len());
+                log.overlapped |= log.in_progress.iter().any(|(other, _)| *other == entry.0);
+                log.in_progress.push(entry.clone());
+                log.peak = log.peak.max(log.in_progress.len());
             }
             let done = tokio::select! {
                 () = async { drop(hold.wait_for(|hold| !hold).await) } => true,
                 () = cancel.cancelled() => {
-                    // What is cancelled takes its time to end.
+                    // Simulate a run that takes some time to stop after it is cancelled.
                     tokio::time::sleep(Duration::from_millis(50)).await;
                     false
                 }
             };
             let mut log = log.lock();
-            log.at_work.retain(|other| *other != entry);
+            log.in_progress.retain(|other| *other != entry);
             if !done {
                 return None;
             }

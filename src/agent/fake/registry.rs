@@ -1,7 +1,7 @@
-//! A registry made for tests: AgentService over gRPC on loopback, whose misbehaviour the test sets.
+//! A fake registry that serves `AgentService` over gRPC on loopback, with faults that tests can inject.
 //!
-//! One [`Registry`] is the cluster's memory; each [`Replica`] serves it on a port of its own and can be made to lose
-//! answers, to be silent, or to lag.
+//! A [`Registry`] holds the cluster's state. Each [`Replica`] serves that state on its own port, and can be made to
+//! lose responses, stop responding or lag.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,59 +22,59 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::{Request, Response, Status, Streaming};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
-pub(super) type Answer<T> = Result<Response<T>, Status>;
+pub(super) type RpcResult<T> = Result<Response<T>, Status>;
 
-/// What the cluster remembers.
+/// The state of the fake cluster, including the requests that it has received.
 #[derive(Debug, Default)]
-pub(crate) struct Memory {
+pub(crate) struct ClusterState {
     pub(crate) revision: u64,
     pub(crate) token: u64,
-    /// Incarnation and session of the last accepted open.
+    /// The incarnation and session ID of the open session, if there is one.
     pub(crate) session: Option<(u64, u64)>,
     pub(crate) opens: Vec<v1::OpenSessionRequest>,
     pub(crate) assignments: BTreeMap<String, v1::Assignment>,
     pub(crate) heartbeats: Vec<v1::HeartbeatRequest>,
     pub(crate) reports: Vec<v1::ReportCleaningRequest>,
-    /// Runs whose report was accepted.
+    /// The tokens of the runs whose reports were accepted.
     pub(crate) accepted: Vec<u64>,
-    /// Workers whose registration is refused, and why.
+    /// The workers whose registration is refused, with `refusal` as the reason.
     pub(crate) refuses: Vec<String>,
     pub(crate) refusal: &'static str,
     pub(crate) leases: BTreeMap<String, v1::Lease>,
-    /// The plan of the next runs; none is a short one without probes.
+    /// The plan for future runs. `None` selects a short plan without probes.
     pub(crate) plan: Option<v1::CleaningPlan>,
-    /// The agents with an account, where accounts are required.
+    /// The agents that have an account, or `None` if accounts are not required.
     pub(crate) enrolled: Option<Vec<String>>,
-    /// Heartbeats are asked for every ten seconds, as of large clusters, and not every tenth of one.
+    /// Whether to request a heartbeat every ten seconds, as a large cluster does, instead of every 100 ms.
     pub(crate) heartbeats_are_rare: bool,
 }
 
-/// The cluster.
+/// A fake cluster, shared by all its replicas.
 pub(crate) struct Registry {
-    pub(crate) memory: Mutex<Memory>,
+    pub(crate) memory: Mutex<ClusterState>,
     changed: watch::Sender<u64>,
 }
 
-/// How a replica misbehaves.
+/// The faults that a test has injected into a replica.
 #[derive(Debug, Default)]
 pub(crate) struct Faults {
-    /// So many answers to opens are lost, after their effect.
+    /// The number of `OpenSession` responses to drop after the request has taken effect.
     pub(crate) lose_opens: AtomicUsize,
-    /// So many answers to reports are lost, after their effect.
+    /// The number of `ReportCleaning` responses to drop after the request has taken effect.
     pub(crate) lose_reports: AtomicUsize,
-    /// Nothing is answered and watches fall silent.
+    /// Whether calls hang and watches send nothing.
     pub(crate) silent: AtomicBool,
-    /// Watches stay at the revision where they are.
+    /// Whether watches are stuck at their current revision.
     pub(crate) lags: AtomicBool,
-    /// Watches begin to lag with a report, so that the agent learns of its effect by the answer.
+    /// Whether watches start to lag at the next report, so that the agent learns the outcome only from the response.
     pub(crate) lags_with_report: AtomicBool,
-    /// It is of a version without streams.
-    pub(crate) knows_no_streams: AtomicBool,
-    /// Calls served.
+    /// Whether the replica acts like an older release that does not support report streams.
+    pub(crate) lacks_report_streams: AtomicBool,
+    /// The number of calls received.
     pub(crate) served: AtomicUsize,
 }
 
-/// One replica of it; served until it is dropped.
+/// A replica of the fake cluster. It serves requests until it is dropped.
 pub(crate) struct Replica {
     pub(crate) endpoint: String,
     pub(crate) faults: Arc<Faults>,
@@ -83,7 +83,7 @@ pub(crate) struct Replica {
 
 impl Registry {
     pub(crate) fn new() -> Arc<Registry> {
-        let memory = Memory { revision: 100, token: 1_000, refusal: "POOL_NOT_FOUND", ..Memory::default() };
+        let memory = ClusterState { revision: 100, token: 1_000, refusal: "POOL_NOT_FOUND", ..ClusterState::default() };
         Arc::new(Registry { memory: Mutex::new(memory), changed: watch::Sender::new(100) })
     }
 
@@ -102,8 +102,8 @@ impl Registry {
         Replica { endpoint, faults, _stop: stop.drop_guard() }
     }
 
-    /// Changes the memory in one entry.
-    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Memory) -> T) -> T {
+    /// Applies a change to the state as one new revision.
+    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut ClusterState) -> T) -> T {
         let mut memory = self.memory.lock();
         memory.revision += 1;
         let changed = change(&mut memory);
@@ -111,32 +111,32 @@ impl Registry {
         changed
     }
 
-    /// Waits until the memory is as `wanted` says, for at most ten seconds.
-    pub(crate) async fn until(&self, what: &str, wanted: impl Fn(&Memory) -> bool) {
+    /// Waits until the state satisfies `condition`. Panics after ten seconds.
+    pub(crate) async fn until(&self, what: &str, condition: impl Fn(&ClusterState) -> bool) {
         let waited = tokio::time::timeout(Duration::from_secs(10), async {
-            while !wanted(&self.memory.lock()) {
+            while !condition(&self.memory.lock()) {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         });
-        assert!(waited.await.is_ok(), "not in time: {what}; {:#?}", self.memory.lock());
+        assert!(waited.await.is_ok(), "timed out waiting for: {what}; {:#?}", self.memory.lock());
     }
 
-    /// Ends the session, as silence does.
+    /// Ends the session, as if the agent had missed its heartbeats.
     pub(crate) fn end_session(&self) {
         self.change(|memory| memory.session = None);
     }
 
-    /// Assigns a run with a new token.
+    /// Assigns a cleaning run to the worker, and returns its token.
     pub(crate) fn assign(&self, worker: &str) -> u64 {
         self.assign_for(worker, "RETURNED")
     }
 
-    /// The same, for this cause.
+    /// Assigns a cleaning run with this cause to the worker, and returns its token.
     pub(crate) fn assign_for(&self, worker: &str, cause: &str) -> u64 {
         self.change(|memory| memory.assign(worker, cause))
     }
 
-    /// Leases the worker with a new token.
+    /// Leases the worker, and returns the lease's epoch.
     pub(crate) fn lease(&self, worker: &str, secret: &[u8]) -> u64 {
         use sha2::Digest as _;
         self.change(|memory| {
@@ -146,21 +146,21 @@ impl Registry {
                 job_id: "job-1".into(),
                 secret_sha256: sha2::Sha256::digest(secret).to_vec(),
                 stop_grace: Some(prost_types::Duration { seconds: 1, nanos: 0 }),
-                // Those that its return will empty, as of one pool.
+                // As in a real pool, the lease gets the same directories that its cleaning plan empties.
                 folders: memory.plan.as_ref().map(|plan| plan.folders.clone()).unwrap_or_default(),
                 ..Default::default()
             };
             let state = v1::worker::State::Busy.into();
-            memory.show(worker, v1::Assignment { state, lease: Some(lease), ..Default::default() });
+            memory.set_assignment(worker, v1::Assignment { state, lease: Some(lease), ..Default::default() });
             memory.token
         })
     }
 }
 
-impl Memory {
+impl ClusterState {
     fn admit(&self, agent: &str) -> Result<(), Status> {
-        let is_stranger = self.enrolled.as_ref().is_some_and(|enrolled| !enrolled.iter().any(|other| other == agent));
-        if is_stranger { Err(refusal(reasons::AGENT_NOT_ENROLLED)) } else { Ok(()) }
+        let is_unenrolled = self.enrolled.as_ref().is_some_and(|enrolled| !enrolled.iter().any(|other| other == agent));
+        if is_unenrolled { Err(refusal(reasons::AGENT_NOT_ENROLLED)) } else { Ok(()) }
     }
 
     fn heartbeat_interval(&self) -> Option<prost_types::Duration> {
@@ -168,14 +168,14 @@ impl Memory {
         Some(prost_types::Duration { seconds, nanos })
     }
 
-    fn show(&mut self, worker: &str, assignment: v1::Assignment) {
+    fn set_assignment(&mut self, worker: &str, assignment: v1::Assignment) {
         let assignment = v1::Assignment { worker: worker.into(), token: self.token, ..assignment };
         self.assignments.insert(worker.into(), assignment);
     }
 
     pub(crate) fn retire(&mut self, worker: &str) {
         let (state, retired_reason) = (v1::worker::State::Retired.into(), "OPERATOR".into());
-        self.show(worker, v1::Assignment { state, retired_reason, ..Default::default() });
+        self.set_assignment(worker, v1::Assignment { state, retired_reason, ..Default::default() });
     }
 
     pub(crate) fn assign(&mut self, worker: &str, cause: &str) -> u64 {
@@ -200,7 +200,7 @@ impl Memory {
         let cause = cause.to_owned();
         let run = v1::RunAssignment { run: self.token, attempt: 1, cause, plan: Some(plan), ..Default::default() };
         let state = v1::worker::State::Cleaning.into();
-        self.show(worker, v1::Assignment { state, run: Some(run), ..Default::default() });
+        self.set_assignment(worker, v1::Assignment { state, run: Some(run), ..Default::default() });
         self.token
     }
 }
@@ -216,7 +216,7 @@ fn refusal(reason: &Reason) -> Status {
     Status::with_error_details(reason.code, reason.meaning, details)
 }
 
-fn ended() -> Status {
+fn session_ended_error() -> Status {
     refusal(reasons::SESSION_ENDED)
 }
 
@@ -224,19 +224,19 @@ pub(super) fn header(revision: u64) -> Option<v1::ResponseHeader> {
     Some(v1::ResponseHeader { revision, term: 3, ..Default::default() })
 }
 
-fn take_one(count: &AtomicUsize) -> bool {
+fn decrement_if_positive(count: &AtomicUsize) -> bool {
     count.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)).is_ok()
 }
 
 impl Service {
-    async fn enter(&self) {
+    async fn begin_call(&self) {
         self.faults.served.fetch_add(1, Ordering::SeqCst);
         if self.faults.silent.load(Ordering::SeqCst) {
             std::future::pending::<()>().await;
         }
     }
 
-    /// Sends what changes, and a mark each 50 ms in place of each second.
+    /// Streams changed assignments. Sends a progress message every 50 ms, where a real replica does so every second.
     async fn watch(self, session: u64, min: u64, stream: mpsc::Sender<Result<v1::WatchAssignmentsResponse, Status>>) {
         let mut known = BTreeMap::new();
         let (mut whole, mut at) = (true, 0);
@@ -254,7 +254,7 @@ impl Service {
                 live.then(|| v1::WatchAssignmentsResponse { header: header(at), assignments, whole, more: false })
             };
             let Some(message) = message else {
-                let _ = stream.send(Err(ended())).await;
+                let _ = stream.send(Err(session_ended_error())).await;
                 return;
             };
             if at >= min && !self.faults.silent.load(Ordering::SeqCst) {
@@ -270,8 +270,8 @@ impl Service {
 
 #[tonic::async_trait]
 impl AgentService for Service {
-    async fn open_session(&self, request: Request<v1::OpenSessionRequest>) -> Answer<v1::OpenSessionResponse> {
-        self.enter().await;
+    async fn open_session(&self, request: Request<v1::OpenSessionRequest>) -> RpcResult<v1::OpenSessionResponse> {
+        self.begin_call().await;
         let asked = request.into_inner();
         let answer = self.registry.change(|memory| {
             memory.admit(&asked.agent_id)?;
@@ -282,7 +282,7 @@ impl AgentService for Service {
                 _ => {
                     let session = memory.revision;
                     memory.session = Some((asked.incarnation, session));
-                    // Every open run is replaced.
+                    // A new session replaces every unfinished cleaning run.
                     let cleaning = memory.assignments.values().filter(|assignment| assignment.run.is_some());
                     let cleaning: Vec<_> = cleaning.map(|assignment| assignment.worker.clone()).collect();
                     for worker in cleaning {
@@ -300,7 +300,7 @@ impl AgentService for Service {
             let heartbeat_interval = memory.heartbeat_interval();
             Ok(v1::OpenSessionResponse { header: header(session), session, heartbeat_interval, workers })
         })?;
-        if take_one(&self.faults.lose_opens) {
+        if decrement_if_positive(&self.faults.lose_opens) {
             return Err(Status::unavailable("the answer was lost"));
         }
         Ok(Response::new(answer))
@@ -311,21 +311,21 @@ impl AgentService for Service {
     async fn watch_assignments(
         &self,
         request: Request<v1::WatchAssignmentsRequest>,
-    ) -> Answer<Self::WatchAssignmentsStream> {
-        self.enter().await;
+    ) -> RpcResult<Self::WatchAssignmentsStream> {
+        self.begin_call().await;
         let asked = request.into_inner();
         let (sender, stream) = mpsc::channel(16);
         tokio::spawn(self.clone().watch(asked.session, asked.min_revision, sender));
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 
-    async fn heartbeat(&self, request: Request<v1::HeartbeatRequest>) -> Answer<v1::HeartbeatResponse> {
-        self.enter().await;
+    async fn heartbeat(&self, request: Request<v1::HeartbeatRequest>) -> RpcResult<v1::HeartbeatResponse> {
+        self.begin_call().await;
         let asked = request.into_inner();
         let mut memory = self.registry.memory.lock();
         memory.admit(&asked.agent_id)?;
         if memory.session.is_none_or(|(_, session)| session != asked.session) {
-            return Err(ended());
+            return Err(session_ended_error());
         }
         memory.heartbeats.push(asked);
         Ok(Response::new(v1::HeartbeatResponse {
@@ -335,8 +335,11 @@ impl AgentService for Service {
         }))
     }
 
-    async fn report_cleaning(&self, request: Request<v1::ReportCleaningRequest>) -> Answer<v1::ReportCleaningResponse> {
-        self.enter().await;
+    async fn report_cleaning(
+        &self,
+        request: Request<v1::ReportCleaningRequest>,
+    ) -> RpcResult<v1::ReportCleaningResponse> {
+        self.begin_call().await;
         let asked = request.into_inner();
         if self.faults.lags_with_report.swap(false, Ordering::SeqCst) {
             self.faults.lags.store(true, Ordering::SeqCst);
@@ -344,16 +347,16 @@ impl AgentService for Service {
         let revision = self.registry.change(|memory| {
             memory.reports.push(asked.clone());
             if memory.session.is_none_or(|(_, session)| session != asked.session) {
-                return Err(ended());
+                return Err(session_ended_error());
             }
             if !memory.accepted.contains(&asked.run) {
                 memory.accepted.push(asked.run);
                 let state = v1::worker::State::Available.into();
-                memory.show(&asked.worker, v1::Assignment { state, ..Default::default() });
+                memory.set_assignment(&asked.worker, v1::Assignment { state, ..Default::default() });
             }
             Ok(memory.revision)
         })?;
-        if take_one(&self.faults.lose_reports) {
+        if decrement_if_positive(&self.faults.lose_reports) {
             return Err(Status::unavailable("the answer was lost"));
         }
         Ok(Response::new(v1::ReportCleaningResponse {
@@ -368,8 +371,8 @@ impl AgentService for Service {
     async fn stream_reports(
         &self,
         request: Request<Streaming<v1::StreamReportsRequest>>,
-    ) -> Answer<Self::StreamReportsStream> {
-        if self.faults.knows_no_streams.load(Ordering::SeqCst) {
+    ) -> RpcResult<Self::StreamReportsStream> {
+        if self.faults.lacks_report_streams.load(Ordering::SeqCst) {
             return Err(Status::unimplemented("no streams"));
         }
         let (service, mut reports) = (self.clone(), request.into_inner());
@@ -400,7 +403,7 @@ impl AgentService for Service {
 
 #[tonic::async_trait]
 impl AccessService for Service {
-    async fn enrol_agent(&self, request: Request<v1::EnrolAgentRequest>) -> Answer<v1::EnrolAgentResponse> {
+    async fn enrol_agent(&self, request: Request<v1::EnrolAgentRequest>) -> RpcResult<v1::EnrolAgentResponse> {
         let is_signed = request.metadata().contains_key("authorization");
         let asked = request.into_inner();
         let revision = self.registry.change(|memory| {
@@ -412,16 +415,16 @@ impl AccessService for Service {
         Ok(Response::new(v1::EnrolAgentResponse { header: header(revision) }))
     }
 
-    async fn who_am_i(&self, _: Request<v1::WhoAmIRequest>) -> Answer<v1::WhoAmIResponse> {
+    async fn who_am_i(&self, _: Request<v1::WhoAmIRequest>) -> RpcResult<v1::WhoAmIResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
-    async fn create_account(&self, _: Request<v1::CreateAccountRequest>) -> Answer<v1::CreateAccountResponse> {
+    async fn create_account(&self, _: Request<v1::CreateAccountRequest>) -> RpcResult<v1::CreateAccountResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
-    async fn list_accounts(&self, _: Request<v1::ListAccountsRequest>) -> Answer<v1::ListAccountsResponse> {
+    async fn list_accounts(&self, _: Request<v1::ListAccountsRequest>) -> RpcResult<v1::ListAccountsResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
-    async fn remove_account(&self, _: Request<v1::RemoveAccountRequest>) -> Answer<v1::RemoveAccountResponse> {
+    async fn remove_account(&self, _: Request<v1::RemoveAccountRequest>) -> RpcResult<v1::RemoveAccountResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
 }
@@ -430,39 +433,39 @@ impl AccessService for Service {
 impl LeaseService for Service {
     type StreamCallsStream = ReceiverStream<Result<v1::StreamCallsResponse, Status>>;
 
-    async fn stream_calls(&self, _: Request<Streaming<v1::StreamCallsRequest>>) -> Answer<Self::StreamCallsStream> {
+    async fn stream_calls(&self, _: Request<Streaming<v1::StreamCallsRequest>>) -> RpcResult<Self::StreamCallsStream> {
         Err(Status::unimplemented("agents do not call it"))
     }
 
-    async fn get_lease(&self, request: Request<v1::GetLeaseRequest>) -> Answer<v1::GetLeaseResponse> {
+    async fn get_lease(&self, request: Request<v1::GetLeaseRequest>) -> RpcResult<v1::GetLeaseResponse> {
         let memory = self.registry.memory.lock();
         let lease = memory.leases.get(&request.into_inner().worker).cloned();
         let lease = Some(lease.ok_or_else(|| refusal(reasons::LEASE_NOT_FOUND))?);
         Ok(Response::new(v1::GetLeaseResponse { header: header(memory.revision), lease }))
     }
 
-    async fn acquire_worker(&self, _: Request<v1::AcquireWorkerRequest>) -> Answer<v1::AcquireWorkerResponse> {
+    async fn acquire_worker(&self, _: Request<v1::AcquireWorkerRequest>) -> RpcResult<v1::AcquireWorkerResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
-    async fn cancel_acquire(&self, _: Request<v1::CancelAcquireRequest>) -> Answer<v1::CancelAcquireResponse> {
+    async fn cancel_acquire(&self, _: Request<v1::CancelAcquireRequest>) -> RpcResult<v1::CancelAcquireResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
-    async fn renew_leases(&self, _: Request<v1::RenewLeasesRequest>) -> Answer<v1::RenewLeasesResponse> {
+    async fn renew_leases(&self, _: Request<v1::RenewLeasesRequest>) -> RpcResult<v1::RenewLeasesResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
-    async fn return_worker(&self, _: Request<v1::ReturnWorkerRequest>) -> Answer<v1::ReturnWorkerResponse> {
+    async fn return_worker(&self, _: Request<v1::ReturnWorkerRequest>) -> RpcResult<v1::ReturnWorkerResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
-    async fn get_return(&self, _: Request<v1::GetReturnRequest>) -> Answer<v1::GetReturnResponse> {
+    async fn get_return(&self, _: Request<v1::GetReturnRequest>) -> RpcResult<v1::GetReturnResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
-    async fn list_returns(&self, _: Request<v1::ListReturnsRequest>) -> Answer<v1::ListReturnsResponse> {
+    async fn list_returns(&self, _: Request<v1::ListReturnsRequest>) -> RpcResult<v1::ListReturnsResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
     async fn get_request_outcome(
         &self,
         _: Request<v1::GetRequestOutcomeRequest>,
-    ) -> Answer<v1::GetRequestOutcomeResponse> {
+    ) -> RpcResult<v1::GetRequestOutcomeResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
 }

@@ -1,4 +1,5 @@
-//! Agents on a registry made for tests: only their sessions, or whole with real supervisors and real cleaning.
+//! A test rig that runs agents against the fake registry, either with sessions only or with real supervisors and real
+//! cleaning.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,7 +13,7 @@ use tokio_util::task::TaskTracker;
 use tonic::transport::Channel;
 
 use super::eventually;
-use super::idler::Idler;
+use super::idler::FakeCleaner;
 use super::registry::{Registry, Replica};
 use crate::cleanup;
 use crate::config::{AgentConfig, WorkerConfig};
@@ -28,21 +29,21 @@ use crate::worker::state::Facts;
 use crate::worker::state_folder::{FolderError, StateFolder, WorkerRecord};
 use crate::worker::{AgentContext, Cleaner, Workers};
 
-/// A registry with replicas, a state folder and a cleaner, on which agents can be started one after another.
+/// A fake registry with replicas, a state directory and a fake cleaner. Agents can be started on it one after another.
 pub(crate) struct Rig {
     pub(crate) registry: Arc<Registry>,
     pub(crate) replicas: Vec<Replica>,
-    pub(crate) cleaner: Arc<Idler>,
+    pub(crate) cleaner: Arc<FakeCleaner>,
     pub(crate) home: tempfile::TempDir,
-    /// How its agents join.
+    /// The credentials with which the rig's agents join the cluster, if any.
     pub(crate) joining: Option<Joining>,
 }
 
-/// An agent without a host: workers and sessions.
+/// An agent that has workers and a session but does not touch the host.
 pub(crate) struct SessionAgent {
     pub(crate) workers: Arc<Workers>,
     stop: CancellationToken,
-    keeping: tokio::task::JoinHandle<Result<(), FolderError>>,
+    session_task: tokio::task::JoinHandle<Result<(), FolderError>>,
 }
 
 impl Rig {
@@ -52,16 +53,16 @@ impl Rig {
         for _ in 0..replicas {
             served.push(registry.replica().await);
         }
-        let (cleaner, home) = (Arc::new(Idler::default()), tempfile::tempdir().unwrap());
+        let (cleaner, home) = (Arc::new(FakeCleaner::default()), tempfile::tempdir().unwrap());
         Rig { registry, replicas: served, cleaner, home, joining: None }
     }
 
-    /// Lets all watches stay where they are, or go on.
+    /// Makes the watches of all replicas stall or resume.
     pub(crate) fn lag(&self, lags: bool) {
         self.replicas.iter().for_each(|replica| replica.faults.lags.store(lags, Ordering::SeqCst));
     }
 
-    /// Starts an agent with these workers of pool `ci`.
+    /// Starts a session-only agent with these workers in pool `ci`, and `slots` concurrent cleaning runs.
     pub(crate) fn start(&self, workers: &[&str], slots: usize) -> SessionAgent {
         self.start_with(workers, slots, Arc::clone(&self.cleaner) as Arc<dyn Cleaner>)
     }
@@ -112,33 +113,33 @@ impl Rig {
         let (host, farewell) = (description, Farewell::default());
         let sessions = SessionManager { identity, host, workers: served, describe_workers, joining, live, farewell };
         let until = stop.clone();
-        let keeping = tokio::spawn(async move { sessions.keep(&until).await });
-        SessionAgent { workers, stop, keeping }
+        let session_task = tokio::spawn(async move { sessions.keep(&until).await });
+        SessionAgent { workers, stop, session_task }
     }
 }
 
 impl SessionAgent {
-    /// Stops the agent and waits until all of it has ended, so that its folder can be opened again.
+    /// Stops the agent and waits for all its tasks, so that its state directory can be opened again.
     pub(crate) async fn stop(self) {
         self.stop.cancel();
-        self.keeping.await.unwrap().unwrap();
+        self.session_task.await.unwrap().unwrap();
         self.workers.stop().await;
         let folder = Arc::downgrade(&self.workers.context().folder);
         drop(self.workers);
-        eventually("the folder is given back", || folder.strong_count() == 0).await;
+        eventually("the state directory is released", || folder.strong_count() == 0).await;
     }
 }
 
-/// A whole agent on this host, with real supervisors and real cleaning.
+/// A complete agent on this host, with real supervisors and real cleaning.
 pub(crate) struct HostAgent {
     pub(crate) endpoint: String,
     pub(crate) shutdown: CancellationToken,
     pub(crate) orphaned: CancellationToken,
-    living: tokio::task::JoinHandle<anyhow::Result<()>>,
+    task: tokio::task::JoinHandle<anyhow::Result<()>>,
 }
 
 impl Rig {
-    /// The configuration of a whole agent with these workers of pool `ci`.
+    /// Returns the configuration of a complete agent with these workers in pool `ci`.
     pub(crate) fn config(&self, workers: &[&str]) -> AgentConfig {
         let worker = |name: &&str| WorkerConfig {
             pool: "ci".into(),
@@ -154,20 +155,20 @@ impl Rig {
         }
     }
 
-    pub(crate) async fn whole(&self, config: &AgentConfig) -> HostAgent {
+    pub(crate) async fn start_host_agent(&self, config: &AgentConfig) -> HostAgent {
         let agent = Agent::start(config, launcher()).await.unwrap();
         let (shutdown, orphaned) = (CancellationToken::new(), CancellationToken::new());
         let (endpoint, drain) = (agent.sessions.host.execution_endpoint.clone(), config.drain);
-        let (until, or) = (shutdown.clone(), orphaned.clone());
+        let (until, orphaned_token) = (shutdown.clone(), orphaned.clone());
         let opens = self.registry.memory.lock().opens.len();
-        let living = tokio::spawn(async move { agent.live(&until, &or, drain).await });
+        let task = tokio::spawn(async move { agent.run_until_shutdown(&until, &orphaned_token, drain).await });
         self.registry.until("a session", |memory| memory.opens.len() > opens).await;
-        HostAgent { endpoint, shutdown, orphaned, living }
+        HostAgent { endpoint, shutdown, orphaned, task }
     }
 }
 
 impl Drop for Rig {
-    /// Ends what jobs a test has left, and removes their groups, also when it has failed.
+    /// Kills any jobs that the test left behind and removes their cgroups, even if the test failed.
     fn drop(&mut self) {
         let state = self.home.path().join("state");
         if !state.is_dir() {
@@ -189,8 +190,8 @@ impl HostAgent {
         self.ended().await;
     }
 
-    /// Waits until it has ended by itself.
+    /// Waits for the agent to exit without asking it to.
     pub(crate) async fn ended(self) {
-        tokio::time::timeout(Duration::from_secs(10), self.living).await.expect("in time").unwrap().unwrap();
+        tokio::time::timeout(Duration::from_secs(10), self.task).await.expect("in time").unwrap().unwrap();
     }
 }

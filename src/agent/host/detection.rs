@@ -1,14 +1,12 @@
-//! What the host can do and who its jobs are, as it was found out.
+//! Detects the host's capabilities and the user IDs for jobs, and retries if a temporary problem gets in the way.
 //!
-//! It is found out by doing it in the agent's folder. That may fail for a reason that passes: the disk is full, or there
-//! is no memory left. What was not refused for another reason is taken to work; before the next job it is tried again.
-//! Until then nothing is started: a job never gets less containment because of what was in the way when its agent was
-//! started.
+//! Containment is tested by trying it in the state directory. A test can fail for a temporary reason, such as a full
+//! disk or a lack of memory. The mechanism is then assumed to work, and is tested again before the next job. No job
+//! starts until the result is conclusive, so a temporary problem at startup never weakens a job's containment.
 //!
-//! Invariants
-//! * What is known for sure stays as it is for the agent's life.
+//! # Invariants
 //!
-//! Never here: how a job is contained.
+//! * A conclusive result does not change while the agent is running.
 
 use std::cell::RefCell;
 use std::io::Write;
@@ -25,38 +23,40 @@ use crate::os::record;
 use crate::sandbox;
 use crate::sandbox::{Launcher, trial};
 
-/// Bytes that a disk with room for a trial takes.
-const ROOM: usize = 64 << 10;
-/// Files that it takes at least. A trial that has failed for want of them has just given some back.
-const FILES: u64 = 256;
+/// The number of bytes written to test whether the disk has enough space for a containment test.
+const MIN_FREE_BYTES: usize = 64 << 10;
+/// The minimum number of free inodes for a containment test. It is above zero because a test that ran out of inodes has
+/// just freed some.
+const MIN_FREE_INODES: u64 = 256;
 
-/// What was found out.
+/// The result of detecting the host's capabilities.
 #[derive(Debug)]
 pub(super) struct Detection {
     pub(super) capabilities: Capabilities,
-    /// The users of the workers' jobs; none where these have the agent's.
+    /// The user IDs for jobs, or `None` if jobs run as the agent's user.
     users: Option<UserIds>,
-    /// Whether something was in the way of finding out which users there are.
+    /// Whether a temporary error prevented the agent from determining the user IDs.
     users_unknown: bool,
-    /// What was in the way of being sure.
-    obstacle: Option<io::Error>,
+    /// The temporary error that made the result inconclusive, if any.
+    temporary_error: Option<io::Error>,
 }
 
 impl Detection {
-    /// Tries what `switches` allows. `base`: the cgroup folder chosen before, if there was one.
-    pub(super) fn look(
+    /// Tests every capability that `switches` does not disable. `base` is the cgroup directory that was chosen earlier,
+    /// if any.
+    pub(super) fn detect_host(
         state: &Path,
         instance: &str,
         base: Option<&Path>,
         switches: &Switches,
         launcher: &Launcher,
     ) -> io::Result<Self> {
-        let mut obstacle = None;
-        let users = match UserIds::where_possible(state, instance, switches) {
+        let mut temporary_error = None;
+        let users = match UserIds::claim_if_possible(state, instance, switches) {
             Ok(users) => users,
             Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
-                tracing::warn!(%error, "cannot find user ids for jobs: that is tried again before the next one");
-                obstacle = Some(io::Error::new(error.kind(), format!("cannot find user ids for jobs: {error}")));
+                tracing::warn!(%error, "cannot find user ids for jobs; retrying before the next job");
+                temporary_error = Some(io::Error::new(error.kind(), format!("cannot find user ids for jobs: {error}")));
                 None
             }
             Err(error) if switches.uids_from().is_some() => return Err(error),
@@ -65,22 +65,23 @@ impl Detection {
                 None
             }
         };
-        let users_unknown = obstacle.is_some();
-        let obstacle = RefCell::new(obstacle);
+        let users_unknown = temporary_error.is_some();
+        let temporary_error = RefCell::new(temporary_error);
         let contain = |own_uid: bool, namespaces: bool| {
             let uid = match (own_uid, &users) {
                 (true, None) if users_unknown => return Ok(()),
                 (true, None) => return Err(io::Error::other("there are no user ids for jobs")),
-                (true, Some(users)) => Some(users.spare()),
+                (true, Some(users)) => Some(users.unassigned_uid()),
                 (false, _) => None,
             };
             if own_uid && !namespaces {
-                // The host's own paths are the only way for jobs then.
+                // Without namespaces, jobs reach their directories through the host's paths, so these must be
+                // accessible to them.
                 sandbox::enterable(state)?;
                 sandbox::enterable(&state.join("workers"))?;
             }
             let Err(error) = trial::try_out(launcher, state, uid, namespaces) else { return Ok(()) };
-            let passing = match () {
+            let error_to_retry = match () {
                 () if is_full(state) => {
                     io::Error::new(io::ErrorKind::StorageFull, format!("no space left in {}", state.display()))
                 }
@@ -88,15 +89,15 @@ impl Detection {
                 () => return Err(error),
             };
             tracing::warn!(
-                error = %passing,
-                "cannot find out what jobs can be kept in: that is tried again before the next one"
+                error = %error_to_retry,
+                "cannot detect which containment this host supports; retrying before the next job"
             );
-            *obstacle.borrow_mut() = Some(passing);
+            *temporary_error.borrow_mut() = Some(error_to_retry);
             Ok(())
         };
         let capabilities = Capabilities::detect(switches, base, &contain);
         let users = users.filter(|_| capabilities.own_uid);
-        Ok(Self { capabilities, users, users_unknown, obstacle: obstacle.into_inner() })
+        Ok(Self { capabilities, users, users_unknown, temporary_error: temporary_error.into_inner() })
     }
 }
 
@@ -105,14 +106,16 @@ impl Host {
         self.later_detection.get().unwrap_or(&self.detection)
     }
 
-    /// The users of the workers' jobs; none where these have the agent's.
+    /// Returns the user IDs for jobs, or `None` if jobs run as the agent's user.
     pub(super) fn users(&self) -> Option<&UserIds> {
         self.detection().users.as_ref()
     }
 
-    /// The user of a worker's jobs; none where these have the agent's. As long as it is not known which users there are
-    /// it is that of the jobs before, whose traces are to be found by it.
-    pub(super) fn user_of(&self, worker: &str) -> io::Result<Option<u32>> {
+    /// Returns the user ID of a worker's jobs, or `None` if they run as the agent's user.
+    ///
+    /// While the user IDs are unknown, this returns the ID that earlier jobs used, so that cleaning can still find
+    /// their leftovers.
+    pub(super) fn uid_for_worker(&self, worker: &str) -> io::Result<Option<u32>> {
         match self.users() {
             Some(users) => users.of(worker).map(Some),
             None if self.detection().users_unknown => user_ids::recorded(&self.state, &self.record.instance, worker),
@@ -120,46 +123,50 @@ impl Host {
         }
     }
 
-    /// Makes sure of what the host can do, before a job is started. An error says that it cannot be found out now.
+    /// Repeats the capability detection if it was inconclusive. Call this before starting a job. Returns an error if it
+    /// is still inconclusive.
     pub(crate) fn settle(&self) -> io::Result<()> {
-        if self.detection().obstacle.is_none() {
+        if self.detection().temporary_error.is_none() {
             return Ok(());
         }
-        // One at a time: a trial has a folder of its own.
-        let _one = super::covers::locked(&self.known);
-        if self.detection().obstacle.is_none() {
+        // Run one detection at a time, because the containment test uses a fixed directory.
+        let _guard = super::covers::locked(&self.served_workers);
+        if self.detection().temporary_error.is_none() {
             return Ok(());
         }
         let base = self.record.groups.as_deref().and_then(Path::parent);
-        let mut detection = Detection::look(&self.state, &self.record.instance, base, &self.switches, &self.launcher)?;
-        if let Some(obstacle) = detection.obstacle.take() {
-            return Err(obstacle);
+        let mut detection =
+            Detection::detect_host(&self.state, &self.record.instance, base, &self.switches, &self.launcher)?;
+        if let Some(temporary_error) = detection.temporary_error.take() {
+            return Err(temporary_error);
         }
-        // Where groups are made was settled at the start.
+        // Keep the cgroup directory that was chosen at startup.
         detection.capabilities.cgroup.clone_from(&self.detection.capabilities.cgroup);
         detection.capabilities.cgroup_kill = self.detection.capabilities.cgroup_kill;
-        tracing::info!(missing = ?detection.capabilities.missing(), "found out what jobs can be kept in");
+        tracing::info!(missing = ?detection.capabilities.missing(), "detected which containment this host supports");
         let _ = self.later_detection.set(detection);
         Ok(())
     }
 }
 
 impl LeasePaths {
-    /// The lease of a job that is about to start, with the user that its worker has from then on. Where that has a number
-    /// of an earlier range it gets another before a first try: it was cleaned, and nothing has run since.
-    pub(crate) fn renewed(&self, first: bool, folders: &[PathBuf]) -> io::Result<Self> {
+    /// Returns this lease with the user ID that its job must run as.
+    ///
+    /// If the worker still has an ID from an earlier range, it gets a new one, provided that this is the `first`
+    /// attempt to start the job and no leftovers of the old user remain.
+    pub(crate) fn renewed(&self, first: bool, directories: &[PathBuf]) -> io::Result<Self> {
         let (host, worker) = (&self.roots.host, &self.roots.worker);
         if let Some(users) = host.users()
             && let Some(held) = users.held(worker).filter(|_| first)
-            && !self.is_anything_left(held, folders)?
+            && !self.may_have_leftovers(held, directories)?
         {
             users.renew(worker)?;
         }
         Ok(Self { roots: host.roots_of(Arc::clone(worker))?, ..self.clone() })
     }
 
-    /// Whether something of earlier leases may be there that belongs to this user.
-    fn is_anything_left(&self, uid: u32, folders: &[PathBuf]) -> io::Result<bool> {
+    /// Returns `true` if earlier leases may have left something that belongs to `uid`.
+    fn may_have_leftovers(&self, uid: u32, directories: &[PathBuf]) -> io::Result<bool> {
         let (roots, own) = (&self.roots, self.epoch.to_string());
         for part in [roots.leases(), roots.temporaries(), roots.aside()] {
             for entry in fs::read_dir(part)? {
@@ -168,9 +175,9 @@ impl LeasePaths {
                 }
             }
         }
-        // A pool may keep what is in its further folders.
-        for folder in folders {
-            for entry in fs::read_dir(folder).into_iter().flatten() {
+        // A pool may keep the contents of its extra directories between jobs.
+        for directory in directories {
+            for entry in fs::read_dir(directory).into_iter().flatten() {
                 if entry?.metadata()?.uid() == uid {
                     return Ok(true);
                 }
@@ -180,14 +187,14 @@ impl LeasePaths {
     }
 }
 
-/// Whether a folder takes nothing now, or only few files.
-fn is_full(folder: &Path) -> bool {
-    // Some file systems count no files: all is zero then.
-    if rustix::fs::statvfs(folder).is_ok_and(|disk| disk.f_files > 0 && disk.f_favail < FILES) {
+/// Returns `true` if the directory's file system is out of space or almost out of inodes.
+fn is_full(directory: &Path) -> bool {
+    // Some file systems do not count inodes and report zero for both numbers.
+    if rustix::fs::statvfs(directory).is_ok_and(|disk| disk.f_files > 0 && disk.f_favail < MIN_FREE_INODES) {
         return true;
     }
-    let file = folder.join("room");
-    let written = record::private(&file).and_then(|mut file| file.write_all(&[b' '; ROOM]));
+    let file = directory.join("room");
+    let written = record::private(&file).and_then(|mut file| file.write_all(&[b' '; MIN_FREE_BYTES]));
     let _ = fs::remove_file(&file);
     written.is_err_and(|error| matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
 }
@@ -206,18 +213,18 @@ mod tests {
     use crate::supervisor::JobSpec;
 
     #[tokio::test]
-    async fn what_was_in_the_way_at_the_start_makes_no_job_root() {
+    async fn temporary_error_at_startup_does_not_run_jobs_as_root() {
         let bench = Bench::in_open_folder(&[]);
         let Some(uid) = bench.roots.uid() else { return skip("no users for jobs here") };
         let worker = bench.roots.worker();
-        // As little to be read as where no descriptor is left.
+        // Make the file unreadable, as it would be if the agent had run out of descriptors.
         let users = bench.roots.host().state().join("users.json");
         let aside = users.with_extension("aside");
         let hide = || fs::rename(&users, &aside).and_then(|()| fs::create_dir(&users)).unwrap();
         let show = || fs::remove_dir(&users).and_then(|()| fs::rename(&aside, &users)).unwrap();
         hide();
         let host = Host::open(bench.roots.host().state(), &Switches::default(), launcher()).unwrap();
-        assert!(host.roots(worker).is_err(), "whose the traces of its jobs are is unknown");
+        assert!(host.roots(worker).is_err(), "the owner of the worker's leftovers is unknown");
         assert!(host.settle().unwrap_err().to_string().contains("user ids"));
 
         show();
@@ -226,7 +233,7 @@ mod tests {
         let others = || host.others("pools/ci/workers/w-2").map(|others| others.len());
         assert_eq!(others().unwrap(), 1);
         hide();
-        assert!(others().is_err(), "its folders are not to be taken for nobody's");
+        assert!(others().is_err(), "the worker's directories must not be treated as unowned");
         show();
         let command = ["sh", "-c", "id -u > user"].map(str::to_owned).to_vec();
         let lease = roots.lease(7);
@@ -237,8 +244,9 @@ mod tests {
     }
 
     #[test]
-    fn a_trial_that_fails_for_a_moment_weakens_no_job() {
-        // As for want of memory: by its own word, and killed by the kernel.
+    fn temporary_test_failure_does_not_weaken_containment() {
+        // Simulate the two ways in which a test fails for lack of memory: a temporary exit code, and a kill by the
+        // kernel.
         for end in ["exit 75", "kill -9 $$"] {
             let bench = Bench::started_after(&format!(r#"case "$*" in *'{{"try":'*) {end};; esac"#), &[]);
             let host = bench.roots.host();
@@ -247,19 +255,19 @@ mod tests {
         }
     }
 
-    /// Fills a disk with one large file, or with as many as it takes.
-    fn fill(folder: &Path, with_files: bool) {
-        fs::create_dir(folder).unwrap();
+    /// Fills a disk, either with one large file or with empty files until it runs out of inodes.
+    fn fill(directory: &Path, with_files: bool) {
+        fs::create_dir(directory).unwrap();
         let full = if with_files {
-            (0..).map(|number| File::create(folder.join(number.to_string()))).find_map(Result::err).unwrap()
+            (0..).map(|number| File::create(directory.join(number.to_string()))).find_map(Result::err).unwrap()
         } else {
-            std::io::copy(&mut std::io::repeat(b'x'), &mut File::create(folder.join("large")).unwrap()).unwrap_err()
+            std::io::copy(&mut std::io::repeat(b'x'), &mut File::create(directory.join("large")).unwrap()).unwrap_err()
         };
         assert_eq!(full.kind(), std::io::ErrorKind::StorageFull);
     }
 
     #[tokio::test]
-    async fn a_disk_that_is_full_at_the_start_weakens_no_job() {
+    async fn full_disk_at_startup_does_not_weaken_containment() {
         for with_files in [false, true] {
             let place = tempfile::tempdir().unwrap();
             let flags = MountFlags::empty();
@@ -283,7 +291,7 @@ mod tests {
             let lease = again.lease(7);
             crate::worker::start_job(&lease, &spec).await.unwrap();
             assert_eq!(ended(&lease).await.code, 0);
-            assert!(again.host().later_detection.get().is_some_and(|detection| detection.obstacle.is_none()));
+            assert!(again.host().later_detection.get().is_some_and(|detection| detection.temporary_error.is_none()));
             assert_eq!(again.host().capabilities(), &strongest);
             drop((again, lease, bench));
             rustix::mount::unmount(place.path(), UnmountFlags::DETACH).unwrap();

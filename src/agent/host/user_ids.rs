@@ -1,23 +1,24 @@
-//! Users for jobs: numbers that nothing else on the host uses, one for each worker.
+//! Allocates a dedicated user ID for each worker from a range that nothing else on the host uses.
 //!
-//! The numbers need no names. A range is drawn where no other is (see `id_ranges`), and is claimed in a folder that all
-//! agents of the host share. A claim holds as long as the agent's own folder says the same, also while the agent is not
-//! running: what its jobs left may be there.
+//! The IDs have no user names. The agent picks a free range (see `id_ranges`) and claims it in a directory that all
+//! agents on the host share. A claim stays valid as long as the agent's own record agrees with it, even while the agent
+//! is not running, because its jobs may have left files behind.
 //!
 //! ```text
-//! /var/lib/remuda/uids/lock, <first>    whose range begins at <first>: instance and folder of an agent
-//! <state>/uids/                         the same where that folder cannot be written
-//! <state>/users.json                    the agent's range, and which worker has which number
+//! /var/lib/remuda/uids/lock, <first>    the claim on the range that starts at <first>: an agent's instance ID and directory
+//! <state>/uids/                         used instead if the shared directory is not writable
+//! <state>/users.json                    the agent's range and the ID of each worker
 //! ```
 //!
-//! When the agent's range changes a worker keeps its number until nothing can be left that belongs to it (see
-//! [`UserIds::renew`]): by the number, cleaning knows whose a process or a file is.
+//! Cleaning identifies a worker's processes and files by its ID. So when the agent's range changes, a worker keeps its
+//! old ID until nothing owned by that ID can remain (see [`UserIds::renew`]).
 //!
-//! Invariants
-//! * No number in a claimed range is in /etc/passwd, /etc/group, /etc/subuid or /etc/subgid, or in another agent's range.
-//! * No two workers of an agent ever share a number.
+//! Users that exist only in a directory service are not detected. On such hosts, the operator must configure the range.
 //!
-//! Never here: users that only a directory service knows; an operator of one configures the range.
+//! # Invariants
+//!
+//! * No ID in a claimed range appears in /etc/passwd, /etc/group, /etc/subuid, /etc/subgid or another agent's range.
+//! * No two workers of an agent ever share an ID.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -36,28 +37,28 @@ use crate::host::capability::Switches;
 use crate::os::file_lock::Lock;
 use crate::os::{file_lock, record};
 
-/// Where the agents of a host tell each other.
-pub(super) const CLAIMS: &str = "/var/lib/remuda/uids";
-/// So long another agent may have the claims locked, which takes a moment unless that agent is stopped.
-const LOCKED: Duration = Duration::from_secs(10);
+/// The directory in which all agents on a host record their claimed ranges.
+pub(super) const SHARED_CLAIMS_DIR: &str = "/var/lib/remuda/uids";
+/// How long to wait for the lock on the claims. Another agent holds it only briefly, unless that agent is suspended.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An agent's range, on record.
+/// An agent's range of user IDs and their assignment to workers, backed by `users.json`.
 #[derive(Debug)]
 pub(crate) struct UserIds {
     file: PathBuf,
-    record: Mutex<Record>,
+    record: Mutex<UserIdRecord>,
     #[cfg(test)]
     claims: PathBuf,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Record {
+struct UserIdRecord {
     instance: String,
     #[serde(flatten)]
     span: IdRange,
-    /// Places in the range, by worker.
+    /// Each worker's offset in the range.
     given: BTreeMap<String, u32>,
-    /// Numbers of an earlier range that workers still have.
+    /// The IDs from an earlier range that workers still use.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     held: BTreeMap<String, u32>,
 }
@@ -66,154 +67,161 @@ struct Record {
 struct Claim {
     instance: String,
     state: PathBuf,
-    /// How many numbers it has; one of an older release does not say.
+    /// The size of the range. Claims from older releases omit it.
     #[serde(default = "id_ranges::configured")]
     count: u32,
 }
 
 impl UserIds {
-    /// A range where there may be one; an error says why there is none.
-    pub(crate) fn where_possible(state: &Path, instance: &str, switches: &Switches) -> io::Result<Option<Self>> {
+    /// Claims a range of user IDs. Returns `None` if the agent is not root or dedicated users are disabled.
+    pub(crate) fn claim_if_possible(state: &Path, instance: &str, switches: &Switches) -> io::Result<Option<Self>> {
         let possible = switches.allows("root") && switches.allows("own-uid") && rustix::process::geteuid().is_root();
         if !possible {
             return Ok(None);
         }
-        let ground = IdSpace::look()?;
-        let (claims, lock) = lock_claims(Path::new(CLAIMS), state)?;
-        Self::claim_in(&claims, &lock, state, (instance, switches.uids_from()), &ground).map(Some)
+        let id_space = IdSpace::read_from_host()?;
+        let (claims, lock) = lock_claims(Path::new(SHARED_CLAIMS_DIR), state)?;
+        Self::claim_in(&claims, &lock, state, (instance, switches.uids_from()), &id_space).map(Some)
     }
 
-    /// The range of the agent whose folder this is: one from `configured` on, else the one that it has, unless a better one
-    /// is free. The lock is held until the agent's own record says the same as the claim.
+    /// Claims a range for the agent with this state directory.
+    ///
+    /// The range starts at `configured` if that is set. Otherwise the agent keeps its current range, unless a better
+    /// one is free. The lock must be held until the agent's record matches the claim.
     fn claim_in(
         claims: &Path,
         _lock: &File,
         state: &Path,
         (instance, configured): (&str, Option<u32>),
-        ground: &IdSpace,
+        id_space: &IdSpace,
     ) -> io::Result<Self> {
         let file = state.join("users.json");
-        let before = record::read::<Record>(&file)?.filter(|record| record.instance == instance);
+        let before = record::read::<UserIdRecord>(&file)?.filter(|record| record.instance == instance);
         let others = others(claims, instance)?;
-        let free =
-            |range: &Range<u64>| ground.is_free(range) && others.iter().all(|other| id_ranges::disjoint(other, range));
+        let free = |range: &Range<u64>| {
+            id_space.is_free(range) && others.iter().all(|other| id_ranges::disjoint(other, range))
+        };
         let mut candidates: Vec<IdRange> = match configured {
             Some(first) => vec![IdRange::from(first)],
-            None => before.iter().map(|record| record.span).chain(ground.drawn(instance)).collect(),
+            None => before.iter().map(|record| record.span).chain(id_space.candidate_ranges(instance)).collect(),
         };
-        // Its own comes first among equals.
-        candidates.sort_by_key(|span| (!ground.stays_free(&span.range()), !span.is_packable()));
+        // The sort is stable, so the agent's current range comes first among equally good ones.
+        candidates.sort_by_key(|span| (!id_space.is_unreserved(&span.range()), !span.fits_in_ustar()));
         candidates.retain(|span| span.range().end <= 1 << 31);
-        let none = || {
-            let words = match configured {
+        let no_free_range = || {
+            let message = match configured {
                 Some(first) => format!(
                     "some of the {} user ids from {first} on (setting `uids_from`) are in use, or do not exist here",
                     IdRange::from(first).count
                 ),
                 None => "no range of user ids is free".to_owned(),
             };
-            io::Error::new(io::ErrorKind::AddrInUse, words)
+            io::Error::new(io::ErrorKind::AddrInUse, message)
         };
-        let span = candidates.into_iter().find(|span| free(&span.range())).ok_or_else(none)?;
+        let span = candidates.into_iter().find(|span| free(&span.range())).ok_or_else(no_free_range)?;
         let claim = Claim { instance: instance.to_owned(), state: state.to_path_buf(), count: span.count };
-        let place = claims.join(span.first.to_string());
-        if record::read::<Claim>(&place).ok().flatten().as_ref() != Some(&claim) {
-            record::write(&place, &claim)?;
+        let claim_path = claims.join(span.first.to_string());
+        if record::read::<Claim>(&claim_path).ok().flatten().as_ref() != Some(&claim) {
+            record::write(&claim_path, &claim)?;
         }
-        let mut now = match before.clone() {
+        let mut updated = match before.clone() {
             Some(before) if before.span == span => before,
             Some(before) => before.moved_to(span),
-            None => Record { instance: instance.to_owned(), span, given: BTreeMap::new(), held: BTreeMap::new() },
+            None => UserIdRecord { instance: instance.to_owned(), span, given: BTreeMap::new(), held: BTreeMap::new() },
         };
-        // Given to another user meanwhile, whose files must not be taken for a job's.
-        now.held.retain(|_, number| free(&(u64::from(*number)..u64::from(*number) + 1)));
-        if before.as_ref() != Some(&now) {
-            record::write(&file, &now)?;
+        // Give up old IDs that have since been assigned to another user, whose files must not be mistaken for a job's.
+        updated.held.retain(|_, uid| free(&(u64::from(*uid)..u64::from(*uid) + 1)));
+        if before.as_ref() != Some(&updated) {
+            record::write(&file, &updated)?;
         }
         Ok(Self {
             file,
-            record: Mutex::new(now),
+            record: Mutex::new(updated),
             #[cfg(test)]
             claims: claims.to_path_buf(),
         })
     }
 
-    /// A worker's number, given when it is first asked for.
+    /// Returns a worker's user ID, assigning one on first use.
     pub(crate) fn of(&self, worker: &str) -> io::Result<u32> {
         let mut record = self.record();
-        if let Some(number) = record.number_of(worker) {
-            return Ok(number);
+        if let Some(uid) = record.uid_of(worker) {
+            return Ok(uid);
         }
-        let mut with = record.clone();
-        let number = with.give(worker)?;
-        // On record before it is used, so that it is never given twice.
-        record::write(&self.file, &with)?;
-        *record = with;
-        Ok(number)
+        let mut updated = record.clone();
+        let uid = updated.assign_id(worker)?;
+        // Save the ID before it is used, so that it is never assigned twice.
+        record::write(&self.file, &updated)?;
+        *record = updated;
+        Ok(uid)
     }
 
-    /// The number of an earlier range that a worker still has.
+    /// Returns the worker's ID if it is from an earlier range.
     pub(crate) fn held(&self, worker: &str) -> Option<u32> {
         self.record().held.get(worker).copied()
     }
 
-    /// Gives a worker a number of the range that the agent has now. Only when nothing of the one that it had can be left.
+    /// Replaces a worker's ID from an earlier range with one from the current range. Call this only when nothing owned
+    /// by the old ID can remain.
     pub(crate) fn renew(&self, worker: &str) -> io::Result<()> {
         let mut record = self.record();
-        let mut with = record.clone();
-        if with.held.remove(worker).is_some() {
-            with.give(worker)?;
-            record::write(&self.file, &with)?;
-            *record = with;
+        let mut updated = record.clone();
+        if updated.held.remove(worker).is_some() {
+            updated.assign_id(worker)?;
+            record::write(&self.file, &updated)?;
+            *record = updated;
         }
         Ok(())
     }
 
-    /// A number of the range that no worker has.
-    pub(crate) fn spare(&self) -> u32 {
+    /// Returns an ID in the range that is never assigned to a worker.
+    pub(crate) fn unassigned_uid(&self) -> u32 {
         self.record().span.first
     }
 
-    fn record(&self) -> MutexGuard<'_, Record> {
+    fn record(&self) -> MutexGuard<'_, UserIdRecord> {
         self.record.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Record {
-    /// The same workers with the numbers that they have, for an agent that has another range.
+impl UserIdRecord {
+    /// Switches to a new range. All workers keep their current IDs for now.
     fn moved_to(self, span: IdRange) -> Self {
         let mut held = self.held;
-        let given = self.given.into_iter().filter(|(_, place)| *place < self.span.count);
-        held.extend(given.map(|(worker, place)| (worker, self.span.first + place)));
+        let given = self.given.into_iter().filter(|(_, offset)| *offset < self.span.count);
+        held.extend(given.map(|(worker, offset)| (worker, self.span.first + offset)));
         Self { instance: self.instance, span, given: BTreeMap::new(), held }
     }
 
-    fn number_of(&self, worker: &str) -> Option<u32> {
-        let given = || self.given.get(worker).map(|place| self.span.first + place);
+    fn uid_of(&self, worker: &str) -> Option<u32> {
+        let given = || self.given.get(worker).map(|offset| self.span.first + offset);
         self.held.get(worker).copied().or_else(given)
     }
 
-    fn give(&mut self, worker: &str) -> io::Result<u32> {
+    fn assign_id(&mut self, worker: &str) -> io::Result<u32> {
         let taken: BTreeSet<u32> = self.given.values().copied().collect();
         let held: BTreeSet<u32> = self.held.values().copied().collect();
-        // The first of the range is the trial's. Agents in containers may have the same range and not know it.
-        let (places, begin) = (self.span.count - 1, id_ranges::hash(&self.instance) >> 8);
-        let mut places = (0..places).map(|next| 1 + (begin % places + next) % places);
-        let place = places.find(|place| !taken.contains(place) && !held.contains(&(self.span.first + place)));
-        let place = place.ok_or_else(|| io::Error::other("all user ids for jobs are taken by other workers"))?;
-        self.given.insert(worker.to_owned(), place);
-        Ok(self.span.first + place)
+        // The first ID is reserved for containment tests. Start at a pseudo-random offset, because agents in containers
+        // may unknowingly share a range.
+        let (offsets, begin) = (self.span.count - 1, id_ranges::hash(&self.instance) >> 8);
+        let mut offsets = (0..offsets).map(|next| 1 + (begin % offsets + next) % offsets);
+        let offset = offsets.find(|offset| !taken.contains(offset) && !held.contains(&(self.span.first + offset)));
+        let offset = offset.ok_or_else(|| io::Error::other("all user ids for jobs are taken by other workers"))?;
+        self.given.insert(worker.to_owned(), offset);
+        Ok(self.span.first + offset)
     }
 }
 
-/// The number that a worker has on record, whoever may have the range meanwhile.
+/// Returns the user ID recorded for a worker, even if the range has since been claimed by someone else.
 pub(super) fn recorded(state: &Path, instance: &str, worker: &str) -> io::Result<Option<u32>> {
-    let record = record::read::<Record>(&state.join("users.json"))?.filter(|record| record.instance == instance);
-    Ok(record.and_then(|record| record.number_of(worker)))
+    let record = record::read::<UserIdRecord>(&state.join("users.json"))?.filter(|record| record.instance == instance);
+    Ok(record.and_then(|record| record.uid_of(worker)))
 }
 
-/// The folder where the agents of a host tell each other, locked; in its place one of the agent's own where that cannot be
-/// written, as in a hardened unit or an image. Other agents do not see the claim then.
+/// Locks the shared claims directory and returns its path and the lock.
+///
+/// If it is not writable, as in a hardened systemd unit or a container image, a directory below `state` is used
+/// instead. Other agents then cannot see the claim.
 pub(super) fn lock_claims(shared: &Path, state: &Path) -> io::Result<(PathBuf, File)> {
     use io::ErrorKind::{PermissionDenied, ReadOnlyFilesystem, Unsupported};
     let claims = match lock_in(shared) {
@@ -225,15 +233,15 @@ pub(super) fn lock_claims(shared: &Path, state: &Path) -> io::Result<(PathBuf, F
     Ok((claims, lock))
 }
 
-/// Opens and locks a folder of claims.
+/// Creates a claims directory if needed, and locks it.
 fn lock_in(claims: &Path) -> io::Result<File> {
     files::make_private_folder(claims)?;
     let lock = record::private(&claims.join("lock"))?;
-    file_lock::lock(&lock, Lock::Exclusive, LOCKED)?;
+    file_lock::lock(&lock, Lock::Exclusive, LOCK_TIMEOUT)?;
     Ok(lock)
 }
 
-/// Other agents' ranges, and those of fresh roots; claims that hold no more are removed.
+/// Returns the ranges claimed by other agents and by fresh roots. Deletes stale claims.
 pub(super) fn others(claims: &Path, instance: &str) -> io::Result<Vec<Range<u64>>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(claims)? {
@@ -244,12 +252,12 @@ pub(super) fn others(claims: &Path, instance: &str) -> io::Result<Vec<Range<u64>
         match record::read::<Claim>(&path) {
             Ok(Some(claim)) if claim.instance == instance => {}
             Ok(Some(claim)) if claim.holds(first) => found.push(claim.span(first).range()),
-            // Whoever removes an agent removes its claim without the lock.
+            // The claim may already be gone, because removing an agent deletes its claim without taking the lock.
             Ok(_) => match fs::remove_file(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}
             },
-            // One that cannot be read counts as held.
+            // Treat a claim that cannot be read as valid.
             Err(_) => found.push(IdRange::from(first).range()),
         }
     }
@@ -261,12 +269,12 @@ impl Claim {
         IdRange { first, count: self.count }
     }
 
-    /// Whether the agent's own record says the same; one that cannot be read may.
+    /// Returns `true` if the claiming agent's record still uses this range, or cannot be read.
     fn holds(&self, first: u32) -> bool {
-        match record::read::<Record>(&self.state.join("users.json")) {
+        match record::read::<UserIdRecord>(&self.state.join("users.json")) {
             Ok(Some(record)) if record.instance == self.instance => {
                 let span = self.span(first);
-                record.span.first == first || record.held.values().any(|number| span.has(*number))
+                record.span.first == first || record.held.values().any(|uid| span.contains(*uid))
             }
             Ok(_) => false,
             Err(_) => true,
@@ -274,12 +282,12 @@ impl Claim {
     }
 }
 
-/// Gives the range back, for tests that leave nothing behind.
+/// Lets tests release their range so that they leave nothing behind.
 #[cfg(test)]
 impl UserIds {
-    pub(crate) fn disclaim(&self) {
+    pub(crate) fn release_claim(&self) {
         let _ = fs::remove_file(&self.file);
-        let _ = fs::remove_file(self.claims.join(self.spare().to_string()));
+        let _ = fs::remove_file(self.claims.join(self.unassigned_uid().to_string()));
     }
 }
 
@@ -289,17 +297,17 @@ mod tests {
 
     use super::*;
 
-    struct Place {
-        folder: tempfile::TempDir,
+    struct TestHost {
+        directory: tempfile::TempDir,
     }
 
-    impl Place {
+    impl TestHost {
         fn new() -> Self {
-            Self { folder: tempfile::tempdir().unwrap() }
+            Self { directory: tempfile::tempdir().unwrap() }
         }
 
         fn state(&self, agent: &str) -> PathBuf {
-            let state = self.folder.path().join(agent);
+            let state = self.directory.path().join(agent);
             fs::create_dir_all(&state).unwrap();
             state
         }
@@ -308,48 +316,48 @@ mod tests {
             self.claim_on(&IdSpace::without(taken), agent, configured)
         }
 
-        fn claim_on(&self, ground: &IdSpace, agent: &str, configured: Option<u32>) -> io::Result<UserIds> {
-            let claims = self.folder.path().join("claims");
+        fn claim_on(&self, id_space: &IdSpace, agent: &str, configured: Option<u32>) -> io::Result<UserIds> {
+            let claims = self.directory.path().join("claims");
             let lock = lock_in(&claims)?;
-            UserIds::claim_in(&claims, &lock, &self.state(agent), (agent, configured), ground)
+            UserIds::claim_in(&claims, &lock, &self.state(agent), (agent, configured), id_space)
         }
     }
 
     #[test]
     fn agents_of_a_host_never_share_a_range() {
-        let place = Place::new();
-        let span = place.claim("one", None, &[]).unwrap().record().span;
+        let host = TestHost::new();
+        let span = host.claim("one", None, &[]).unwrap().record().span;
         let first = span.first;
-        assert!(span.is_packable());
-        assert_eq!(place.claim("one", None, &[]).unwrap().spare(), first, "it keeps its range");
-        // Configured onto the other's, also in part.
+        assert!(span.fits_in_ustar());
+        assert_eq!(host.claim("one", None, &[]).unwrap().unassigned_uid(), first, "it keeps its range");
+        // A configured range must not overlap the other agent's range, even partially.
         for clash in [first, first + 1, first - 1] {
-            assert!(place.claim("two", Some(clash), &[]).is_err(), "{clash}");
+            assert!(host.claim("two", Some(clash), &[]).is_err(), "{clash}");
         }
-        assert!(place.claim("two", Some(first + span.count), &[]).is_ok());
-        // An agent that is no more holds nothing.
-        fs::remove_dir_all(place.folder.path().join("one")).unwrap();
-        fs::remove_dir_all(place.folder.path().join("two")).unwrap();
-        assert_eq!(place.claim("three", Some(first), &[]).unwrap().spare(), first);
-        // The one that comes back under that name takes another.
-        assert_ne!(place.claim("one", None, &[]).unwrap().spare(), first);
+        assert!(host.claim("two", Some(first + span.count), &[]).is_ok());
+        // An agent whose state directory is gone loses its claim.
+        fs::remove_dir_all(host.directory.path().join("one")).unwrap();
+        fs::remove_dir_all(host.directory.path().join("two")).unwrap();
+        assert_eq!(host.claim("three", Some(first), &[]).unwrap().unassigned_uid(), first);
+        // A new agent with the old name gets a different range.
+        assert_ne!(host.claim("one", None, &[]).unwrap().unassigned_uid(), first);
     }
 
     #[test]
-    fn a_claim_that_is_removed_meanwhile_keeps_no_agent_from_its_range() {
-        let place = Place::new();
+    fn concurrent_claim_removal_does_not_fail_other_agents() {
+        let host = TestHost::new();
         std::thread::scope(|scope| {
             for agent in ["one", "two", "three", "four"] {
-                let place = &place;
-                scope.spawn(move || (0..150).for_each(|_| place.claim(agent, None, &[]).unwrap().disclaim()));
+                let host = &host;
+                scope.spawn(move || (0..150).for_each(|_| host.claim(agent, None, &[]).unwrap().release_claim()));
             }
         });
     }
 
     #[test]
-    fn an_agent_that_may_not_write_where_others_claim_keeps_its_claim_to_itself() {
-        let place = Place::new();
-        let (state, shared) = (place.state("one"), place.folder.path().join("shared"));
+    fn falls_back_to_a_private_claims_directory() {
+        let host = TestHost::new();
+        let (state, shared) = (host.state("one"), host.directory.path().join("shared"));
         assert_eq!(lock_claims(&shared, &state).unwrap().0, shared);
         if rustix::mount::mount("tmpfs", &shared, "tmpfs", rustix::mount::MountFlags::RDONLY, c"").is_err() {
             return crate::host::trial::skip("no right to mount");
@@ -360,79 +368,82 @@ mod tests {
     }
 
     #[test]
-    fn numbers_that_the_host_gave_out_are_left_alone() {
-        let drawn = u64::from(Place::new().claim("one", None, &[]).unwrap().spare());
-        let other = Place::new();
-        let joe = drawn + 7..drawn + 8;
-        assert_ne!(u64::from(other.claim("one", None, from_ref(&joe)).unwrap().spare()), drawn);
-        let first = u32::try_from(drawn).unwrap();
-        let containers = drawn - 1..drawn + 65_535;
+    fn avoids_ids_that_the_host_has_assigned() {
+        let picked = u64::from(TestHost::new().claim("one", None, &[]).unwrap().unassigned_uid());
+        let other = TestHost::new();
+        let joe = picked + 7..picked + 8;
+        assert_ne!(u64::from(other.claim("one", None, from_ref(&joe)).unwrap().unassigned_uid()), picked);
+        let first = u32::try_from(picked).unwrap();
+        let containers = picked - 1..picked + 65_535;
         assert!(other.claim("two", Some(first), from_ref(&containers)).is_err());
         assert!(other.claim("two", Some((1 << 31) - 1), &[]).is_err(), "past the end");
     }
 
     #[test]
-    fn an_agent_makes_room_for_pods_on_a_host_that_became_a_node() {
-        let place = Place::new();
+    fn moves_its_range_when_the_host_becomes_a_kubernetes_node() {
+        let host = TestHost::new();
         let worker = "pools/ci/workers/a";
-        let number = place.claim("one", None, &[]).unwrap().of(worker).unwrap();
-        assert!(number < 1 << 21);
+        let uid = host.claim("one", None, &[]).unwrap().of(worker).unwrap();
+        assert!(uid < 1 << 21);
         let pod = 65_536..131_072;
-        for (pods, keeps) in [(&[][..], true), (from_ref(&pod), !pod.contains(&u64::from(number)))] {
-            let users = place.claim_on(&IdSpace::of_node(pods), "one", None).unwrap();
-            assert!(users.spare() >= 0x7000_0000, "{}: pods will have that", users.spare());
-            // What its job left is still known by it, unless a pod has it by now.
-            assert_eq!(users.of(worker).unwrap() == number, keeps);
+        for (pods, keeps) in [(&[][..], true), (from_ref(&pod), !pod.contains(&u64::from(uid)))] {
+            let users = host.claim_on(&IdSpace::on_kubernetes_node(pods), "one", None).unwrap();
+            assert!(users.unassigned_uid() >= 0x7000_0000, "{}: pods will have that", users.unassigned_uid());
+            // The worker keeps its ID so that its leftovers can be found, unless a pod now uses that ID.
+            assert_eq!(users.of(worker).unwrap() == uid, keeps);
         }
-        // An operator knows better.
-        assert_eq!(place.claim_on(&IdSpace::of_node(&[]), "two", Some(200_000)).unwrap().spare(), 200_000);
+        // An explicitly configured range is respected.
+        assert_eq!(
+            host.claim_on(&IdSpace::on_kubernetes_node(&[]), "two", Some(200_000)).unwrap().unassigned_uid(),
+            200_000
+        );
     }
 
     #[test]
-    fn a_worker_keeps_its_number_and_shares_it_with_nobody() {
-        let place = Place::new();
-        let users = place.claim("one", None, &[]).unwrap();
+    fn worker_ids_are_stable_and_unique() {
+        let host = TestHost::new();
+        let users = host.claim("one", None, &[]).unwrap();
         let (a, b) = (users.of("pools/ci/workers/a").unwrap(), users.of("pools/ci/workers/b").unwrap());
-        assert!(a != b && a != users.spare() && b != users.spare());
-        let again = place.claim("one", None, &[]).unwrap();
+        assert!(a != b && a != users.unassigned_uid() && b != users.unassigned_uid());
+        let again = host.claim("one", None, &[]).unwrap();
         assert_eq!((again.of("pools/ci/workers/b").unwrap(), again.of("pools/ci/workers/a").unwrap()), (b, a));
     }
 
     #[test]
-    fn workers_of_an_older_release_keep_their_numbers_until_they_are_renewed() {
-        let place = Place::new();
-        let state = place.state("one");
+    fn ids_from_an_older_release_are_kept_until_renewed() {
+        let host = TestHost::new();
+        let state = host.state("one");
         let old = r#"{"instance":"one","first":1894318080,"given":{"pools/ci/workers/a":1,"pools/ci/workers/b":2}}"#;
         fs::write(state.join("users.json"), old).unwrap();
-        let claims = place.folder.path().join("claims");
+        let claims = host.directory.path().join("claims");
         fs::create_dir(&claims).unwrap();
         let claim = format!(r#"{{"instance":"one","state":{state:?}}}"#);
         fs::write(claims.join("1894318080"), claim).unwrap();
 
         for _ in 0..2 {
-            let users = place.claim("one", None, &[]).unwrap();
+            let users = host.claim("one", None, &[]).unwrap();
             let [a, b, c] = ["a", "b", "c"].map(|worker| users.of(&format!("pools/ci/workers/{worker}")).unwrap());
             assert_eq!([a, b], [1_894_318_081, 1_894_318_082]);
-            assert!(c < 1 << 21 && users.spare() < 1 << 21, "{c}");
+            assert!(c < 1 << 21 && users.unassigned_uid() < 1 << 21, "{c}");
         }
-        // Another agent leaves all of the old range alone as long as a worker has a number in it.
-        assert!(place.claim("two", Some(1_894_318_080 + 60_000), &[]).is_err());
-        let users = place.claim("one", None, &[]).unwrap();
+        // The whole old range stays claimed while any worker has an ID in it.
+        assert!(host.claim("two", Some(1_894_318_080 + 60_000), &[]).is_err());
+        let users = host.claim("one", None, &[]).unwrap();
         for worker in ["pools/ci/workers/a", "pools/ci/workers/b"] {
             assert!(users.held(worker).is_some());
             users.renew(worker).unwrap();
             assert!(users.held(worker).is_none() && users.of(worker).unwrap() < 1 << 21);
         }
-        assert!(place.claim("two", Some(1_894_318_080 + 60_000), &[]).is_ok());
+        assert!(host.claim("two", Some(1_894_318_080 + 60_000), &[]).is_ok());
     }
 
     #[test]
-    fn a_number_that_became_somebody_elses_is_given_up_at_once() {
-        let place = Place::new();
-        let users = place.claim("one", Some(1 << 20), &[]).unwrap();
+    fn id_assigned_to_another_user_is_replaced_immediately() {
+        let host = TestHost::new();
+        let users = host.claim("one", Some(1 << 20), &[]).unwrap();
         let worker = "pools/ci/workers/a";
-        let number = users.of(worker).unwrap();
-        let joe = u64::from(number)..u64::from(number) + 1;
-        assert_ne!(place.claim("one", None, from_ref(&joe)).unwrap().of(worker).unwrap(), number);
+        let uid = users.of(worker).unwrap();
+        let joe = u64::from(uid)..u64::from(uid) + 1;
+        assert_ne!(host.claim("one", None, from_ref(&joe)).unwrap().of(worker).unwrap(), uid);
     }
 }

@@ -1,9 +1,7 @@
-//! What carries out a cleaning run that was assigned: the plan's steps on this host.
+//! Runs assigned cleaning runs on this host, and owns the background tasks that go with them.
 //!
-//! An operator who has resumed the worker has looked at it: what was declared, named and counted until then is over
-//! before the steps begin.
-//!
-//! Never here: the steps, see `cleanup`; whether the run is still wanted, see `state`.
+//! When an operator resumes a worker, its earlier declarations, reported leftovers and out-of-memory kills are cleared
+//! before the steps start. The steps themselves are in `cleanup`.
 
 use std::collections::HashMap;
 use std::io;
@@ -17,7 +15,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::cleanup::caches::Tending;
+use crate::cleanup::caches::CacheTrimmer;
 use crate::cleanup::later;
 use crate::host::{Host, oom};
 use crate::processes::Target;
@@ -27,10 +25,11 @@ use crate::sandbox::RootSpec;
 use crate::worker::state::CleaningRun;
 use crate::{cleanup, folders, supervisor};
 
-/// What carries out a run.
+/// Performs cleaning runs for workers.
 pub trait Cleaner: Send + Sync + 'static {
-    /// Carries out the run's plan for the worker. Resolves only when everything it started has ended, also after
-    /// `cancel`; none when there is no receipt.
+    /// Runs the assigned plan for the worker. Resolves to the receipt, or to `None` if the run ended without one.
+    ///
+    /// The future resolves only when everything that it started has ended, even after `cancel` is cancelled.
     fn clean(
         &self,
         worker: &str,
@@ -38,50 +37,51 @@ pub trait Cleaner: Send + Sync + 'static {
         cancel: CancellationToken,
     ) -> BoxFuture<'static, Option<v1::CleaningReceipt>>;
 
-    /// The registry has accepted the run's receipt: the worker was clean and healthy.
+    /// Called when the registry has accepted a run's receipt, which means that the worker was clean and healthy.
     fn accepted(&self, _worker: &str, _run: u64, _receipt: &v1::CleaningReceipt) {}
 
-    /// The worker was on offer or leased at this token, so the receipt before was accepted, also if no answer has said so.
+    /// Called when the worker is seen available or leased at this token. That implies that the previous receipt was
+    /// accepted, even if no response said so.
     fn passed(&self, _worker: &str, _token: u64) {}
 
-    /// The worker is never leased again.
+    /// Called when the worker has been retired and will never be leased again.
     fn retired(&self, _worker: &str) {}
 
-    /// The fresh root of the worker's job, whose pool has these settings.
+    /// Returns the specification of the fresh root for the worker's job, given its pool's root settings.
     fn root(&self, _worker: &str, _settings: &v1::RootSettings) -> io::Result<RootSpec> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// The workers whose last receipt names another fresh root than the host has.
+    /// Returns the workers whose last receipt names a different fresh root template than the host now has.
     fn outdated(&self) -> Vec<String> {
         Vec::new()
     }
 }
 
-/// The cause of a run that an operator asked for.
-const RESUMED: &str = "RESUMED";
+/// The cause of a cleaning run that starts because an operator resumed the worker.
+const RESUMED_CAUSE: &str = "RESUMED";
 
-/// Carries out cleaning plans on this host.
+/// The [`Cleaner`] that runs cleaning plans on the real host.
 pub(crate) struct HostCleaner {
     host: Arc<Host>,
-    /// Has what was set aside deleted.
-    deletes: Arc<Notify>,
-    caches: Arc<Tending>,
+    /// Wakes the background task that deletes set-aside files.
+    deletion_wakeup: Arc<Notify>,
+    caches: Arc<CacheTrimmer>,
     templates: Arc<Templates>,
-    /// The highest token at which each worker was on offer or leased.
+    /// The highest token at which each worker was available or leased.
     passed: Mutex<HashMap<String, u64>>,
 }
 
 impl HostCleaner {
-    /// One with tasks beside it, among `tasks`, that until `stop` delete what cleaning has set aside, and look after caches and
-    /// templates.
+    /// Creates the cleaner and spawns its background tasks on `tasks`. They delete set-aside files and maintain caches
+    /// and templates until `stop` is cancelled.
     pub(crate) fn start(host: &Arc<Host>, tasks: &TaskTracker, stop: &CancellationToken) -> Arc<Self> {
-        let deletes = Arc::new(Notify::new());
-        tasks.spawn(later::delete_beside_jobs(Arc::clone(host), Arc::clone(&deletes), stop.clone()));
-        let caches = Arc::new(Tending::default());
+        let deletion_wakeup = Arc::new(Notify::new());
+        tasks.spawn(later::delete_in_background(Arc::clone(host), Arc::clone(&deletion_wakeup), stop.clone()));
+        let caches = Arc::new(CacheTrimmer::default());
         tasks.spawn(Arc::clone(&caches).run(Arc::clone(host), stop.clone()));
-        let templates = Templates::new(host, &deletes, tasks, stop);
-        Arc::new(Self { host: Arc::clone(host), deletes, caches, templates, passed: Mutex::default() })
+        let templates = Templates::new(host, &deletion_wakeup, tasks, stop);
+        Arc::new(Self { host: Arc::clone(host), deletion_wakeup, caches, templates, passed: Mutex::default() })
     }
 }
 
@@ -93,41 +93,44 @@ impl Cleaner for HostCleaner {
         cancel: CancellationToken,
     ) -> BoxFuture<'static, Option<v1::CleaningReceipt>> {
         let (roots, worker) = (self.host.roots(worker), worker.to_owned());
-        let (plan, run, resumed) = (Arc::clone(&assigned.plan), assigned.run, assigned.cause == RESUMED);
-        let (job, deletes, caches) = (assigned.job_id.clone(), Arc::clone(&self.deletes), Arc::clone(&self.caches));
+        let (plan, run, resumed) = (Arc::clone(&assigned.plan), assigned.run, assigned.cause == RESUMED_CAUSE);
+        let (job, deletion_wakeup, caches) =
+            (assigned.job_id.clone(), Arc::clone(&self.deletion_wakeup), Arc::clone(&self.caches));
         let templates = Arc::clone(&self.templates);
         let passed = self.passed.lock().get(&worker).copied().unwrap_or(0);
         Box::pin(async move {
-            let roots =
-                roots.inspect_err(|error| tracing::error!(worker, %error, "cannot open the worker's folder")).ok()?;
+            let roots = roots
+                .inspect_err(|error| tracing::error!(worker, %error, "cannot open the worker's directory"))
+                .ok()?;
             if resumed {
                 cleanup::forget_declared(&roots);
             }
-            // A plan that only stops the job does not say whether the pool has a root.
+            // A plan that only stops the job does not show whether the pool uses fresh roots.
             if plan.steps.iter().any(|step| step.kind() != Kind::Stop) {
                 templates.want(roots.pool(), plan.generation, plan.root.as_ref());
             }
             if plan.root.is_some() && lease::has_failed(&roots) {
                 templates.doubt(roots.pool());
             }
-            let looked = roots.clone();
-            let decided = tokio::task::spawn_blocking(move || {
-                if resumed && let Err(error) = baseline::accept_named(&looked) {
+            let worker_roots = roots.clone();
+            let prepared = tokio::task::spawn_blocking(move || {
+                if resumed && let Err(error) = baseline::accept_named(&worker_roots) {
                     tracing::warn!(
-                        worker = looked.worker(),
+                        worker = worker_roots.worker(),
                         %error,
-                        "cannot save what the operator has accepted: it will count as residue again"
+                        "cannot save the leftovers that the operator accepted; they will be reported again"
                     );
                 }
-                // The files of a job were left for a person to look at: it was reported broken, or held.
-                let had_job = |epoch: &u64| supervisor::is_prepared(&looked.lease(*epoch)).unwrap_or(true);
-                let was_left = resumed && looked.epochs().is_ok_and(|epochs| epochs.iter().any(had_job));
-                if was_left && let Err(error) = folders::caches::drop_all(&looked) {
-                    tracing::warn!(worker = looked.worker(), %error, "cannot drop the worker's caches");
+                // A job's files were kept for inspection because it was declared broken or held, so its caches cannot
+                // be trusted.
+                let had_job = |epoch: &u64| supervisor::is_prepared(&worker_roots.lease(*epoch)).unwrap_or(true);
+                let kept_job_files = resumed && worker_roots.epochs().is_ok_and(|epochs| epochs.iter().any(had_job));
+                if kept_job_files && let Err(error) = folders::caches::drop_all(&worker_roots) {
+                    tracing::warn!(worker = worker_roots.worker(), %error, "cannot drop the worker's caches");
                 }
-                oom::begin(&looked, resumed, passed)
+                oom::begin(&worker_roots, resumed, passed)
             });
-            if let Err(error) = decided.await.map_err(std::io::Error::other).flatten() {
+            if let Err(error) = prepared.await.map_err(std::io::Error::other).flatten() {
                 tracing::warn!(worker, %error, "cannot count out-of-memory kills for this cleaning run");
             }
             let target = Target { roots: roots.clone(), run, job };
@@ -139,23 +142,23 @@ impl Cleaner for HostCleaner {
             }
             if !cancel.is_cancelled()
                 && receipt.as_ref().is_ok_and(is_clean)
-                && let Err(error) = make_root_ahead(&templates, &plan, &target)
+                && let Err(error) = prepare_next_root(&templates, &plan, &target)
             {
-                tracing::warn!(worker, %error, "cannot make the next job's root ahead");
+                tracing::warn!(worker, %error, "cannot prepare the next job's root in advance");
             }
-            caches.ask(&roots, plan.cache_bytes);
-            deletes.notify_one();
+            caches.request_trim(&roots, plan.cache_bytes);
+            deletion_wakeup.notify_one();
             receipt.inspect_err(|why| tracing::info!(worker, run, ?why, "cleaning run ended without a receipt")).ok()
         })
     }
 
     fn retired(&self, worker: &str) {
         if let Ok(roots) = self.host.roots(worker) {
-            self.caches.ask(&roots, 0);
+            self.caches.request_trim(&roots, 0);
             if let Err(error) = lease::discard_ahead(&roots) {
-                tracing::warn!(worker, %error, "cannot end the root that was made ahead");
+                tracing::warn!(worker, %error, "cannot discard the root that was prepared for the next lease");
             }
-            self.deletes.notify_one();
+            self.deletion_wakeup.notify_one();
         }
     }
 
@@ -187,18 +190,19 @@ impl Cleaner for HostCleaner {
 }
 
 fn kills_in(receipt: &v1::CleaningReceipt) -> oom::OomKills {
-    let of =
+    let to_kills =
         |measures: &v1::Measures| oom::OomKills { host: measures.oom_kills_host, worker: measures.oom_kills_worker };
-    receipt.measures.as_ref().map(of).unwrap_or_default()
+    receipt.measures.as_ref().map(to_kills).unwrap_or_default()
 }
 
-/// Whether every step was done, on a worker that no job has declared unfit.
+/// Returns `true` if every step succeeded and no job has declared the worker unfit.
 fn is_clean(receipt: &v1::CleaningReceipt) -> bool {
     receipt.declared == 0 && receipt.steps.iter().all(|step| step.outcome() == v1::step_result::Outcome::Done)
 }
 
-/// Begins the root of a clean worker's next job, if its pool has roots made ahead.
-fn make_root_ahead(
+/// Starts to prepare the fresh root for a clean worker's next job, unless the pool has no roots or creates them on
+/// demand.
+fn prepare_next_root(
     templates: &Arc<Templates>,
     plan: &v1::CleaningPlan,
     Target { roots, run, .. }: &Target,

@@ -1,22 +1,23 @@
-//! ExecutionService: a lease's holder starts commands here and attaches to them, also again and from elsewhere.
+//! The gRPC `ExecutionService`, through which a lease holder starts commands and attaches to them, possibly again from
+//! another client.
 //!
-//! Each runs under a supervisor of its own, and its output, input and exit status are files in the lease's folder, so
-//! this service keeps nothing: it checks who asks, and moves bytes between those files and the caller.
+//! Each command runs under its own supervisor, and its input, output and exit status are files in the lease's
+//! directory. The service is therefore stateless. It authorizes the caller and moves bytes between the caller and those
+//! files.
 //!
 //! ```text
-//!   epoch = the open lease's ──> secret's SHA-256 matches? ──> served
-//!   epoch below what was seen ─> STALE_LEASE, naming what is newer
-//!   epoch above what was seen ─> wait (at most 5 s) for the watch to show it
-//!                                └─ still not: a linearizable GetLease; same epoch there: UNAVAILABLE (the watch is
-//!                                   behind), another: STALE_LEASE. Neither refused nor believed unread.
+//!   epoch of the open lease ─────> does the secret's SHA-256 match? ──> served
+//!   epoch below the latest seen ─> STALE_LEASE, naming the newer token
+//!   epoch above the latest seen ─> wait up to 5 s for the watch to deliver it
+//!                                  └─ then ask with a linearizable GetLease. Same epoch: UNAVAILABLE (the watch is
+//!                                     behind). Different epoch: STALE_LEASE.
 //! ```
 //!
-//! Invariants
-//! * A job is started only after its worker's state machine admitted it and that is synced, and only while the lease is
-//!   open.
-//! * Nothing is answered or done under a secret that neither matches the lease's hash nor is that of a visit, see `visits`.
+//! # Invariants
 //!
-//! Never here: deciding whether a worker may serve, see `state`; processes, see `supervisor`.
+//! * A job starts only while its lease is open, and only after the worker's state machine has admitted it and synced
+//!   that to disk.
+//! * A request is served only if its secret matches the lease's hash or belongs to a visit (see `visits`).
 
 use std::io;
 use std::sync::Arc;
@@ -64,55 +65,59 @@ use output::send_output;
 use refusal::{failed, refused};
 use visits::{Visit, Visits};
 
-/// Bounds of executions.
+/// Limits on executions.
 mod limits {
     use std::ops::RangeInclusive;
     use std::time::Duration;
 
-    /// Commands with an id under one lease: each search for the lease's processes reads a record of every one.
-    pub(super) const EXECUTIONS: usize = 10_000;
-    /// Bytes of an id.
-    pub(super) const ID: usize = 64;
-    /// Rows and columns of a terminal, as the kernel has them.
-    pub(super) const TERMINAL: RangeInclusive<u32> = 1..=65_535;
-    /// A supervisor ends this soon after the last process of its job.
-    pub(super) const ENDING: Duration = Duration::from_secs(1);
-    /// Parts on their way to a slow reader; the rest waits in the files.
-    pub(super) const PARTS: usize = 4;
-    /// Bytes of a command with its environment: what the system takes is about 2 MiB.
-    pub(super) const COMMAND: usize = 1 << 20;
-    /// Bytes of a path, as the kernel has them.
-    pub(super) const PATH: usize = 4096;
-    /// Bytes of one piece of input.
-    pub(super) const INPUT: usize = 1 << 20;
+    /// The maximum number of named executions per lease. Every search for the lease's processes reads one record per
+    /// execution.
+    pub(super) const MAX_EXECUTIONS: usize = 10_000;
+    /// The maximum length of an execution ID, in bytes.
+    pub(super) const MAX_ID_BYTES: usize = 64;
+    /// The valid range for a terminal's rows and columns, which the kernel stores in 16 bits.
+    pub(super) const TERMINAL_SIZE_RANGE: RangeInclusive<u32> = 1..=65_535;
+    /// How long a supervisor may take to exit after the last process of its job.
+    pub(super) const SUPERVISOR_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+    /// The number of output messages buffered for a slow reader. Further output stays in the files.
+    pub(super) const OUTPUT_BUFFER_MESSAGES: usize = 4;
+    /// The maximum size of a command and its environment, in bytes. The operating system's limit is about 2 MiB.
+    pub(super) const MAX_COMMAND_BYTES: usize = 1 << 20;
+    /// The maximum length of a path in bytes, which is the kernel's limit.
+    pub(super) const MAX_PATH_BYTES: usize = 4096;
+    /// The maximum size of one chunk of input, in bytes.
+    pub(super) const MAX_INPUT_BYTES: usize = 1 << 20;
 }
 
-/// The service.
+/// The implementation of the agent's execution and output services.
 #[derive(Clone)]
 pub struct Executions {
-    /// The workers.
+    /// The agent's workers.
     pub workers: Arc<Workers>,
-    /// Where leases' folders are.
+    /// The host, which locates the lease directories.
     pub host: Arc<Host>,
-    /// This host's boot id.
+    /// The host's current boot ID.
     pub boot_id: String,
-    /// No new job is started any more.
+    /// Cancelled when the agent stops accepting new jobs.
     pub closing: CancellationToken,
-    /// Ends open attachments when the agent stops.
+    /// Cancelled when the agent stops, which ends all open output streams.
     pub stop: CancellationToken,
-    /// Those that are in use.
+    /// The visits that are currently in use.
     pub visits: Arc<Visits>,
 }
 
-/// A command that the caller may reach.
-struct Reached {
+/// An execution that the caller is authorized to access.
+struct AuthorizedExecution {
     execution: LeasePaths,
-    /// None for the lease's holder.
+    /// The visit that authorizes the caller, or `None` if the caller holds the lease.
     visit: Option<Arc<Visit>>,
 }
 
-/// Whether the job begun under the facts' epoch is gone: its boot or its folder is, or its supervisor without a record.
-/// A job that was never begun, runs, or ended with a recorded status, is not. Commands with ids are gone with their boot.
+/// Returns `true` if the lease's job was started and has been lost.
+///
+/// A job is lost if the host rebooted, its directory is gone, or its supervisor died without recording an exit status.
+/// A job that never started, is running or has a recorded status is not lost. Named executions count as lost after a
+/// reboot.
 pub fn job_lost(facts: &Facts, lease: &LeasePaths, boot_id: &str) -> io::Result<bool> {
     let begun = facts.executions.as_ref().filter(|begun| begun.epoch == lease.epoch());
     if begun.is_some_and(|begun| begun.boot_id != boot_id) {
@@ -122,78 +127,87 @@ pub fn job_lost(facts: &Facts, lease: &LeasePaths, boot_id: &str) -> io::Result<
     Ok(match supervisor::execution_state(lease)? {
         ExecutionState::Running { .. } | ExecutionState::Ended(_) => false,
         ExecutionState::Lost { .. } => true,
-        // The folder is made before the fact is written, so its absence means that it was taken away.
+        // The directory is created before the job is recorded, so if it is missing, something has removed it.
         ExecutionState::None => job.boot_id != boot_id || !lease.folder().is_dir(),
     })
 }
 
 impl Executions {
     fn handle(&self, proof: &LeaseProof) -> Result<&WorkerHandle, Status> {
-        let words = "this agent does not serve that worker";
-        let absent = || refused(Code::NotFound, "WORKER_NOT_FOUND", words, &[("worker", &proof.worker)]);
+        let message = "this agent does not serve that worker";
+        let absent = || refused(Code::NotFound, "WORKER_NOT_FOUND", message, &[("worker", &proof.worker)]);
         self.workers.handle(&proof.worker).ok_or_else(absent)
     }
 
-    /// The lease, where the execution with this id is meant.
+    /// Returns the paths of an execution, or of the lease's main command if `id` is `None`.
     fn lease(&self, worker: &str, epoch: u64, id: Option<&str>) -> Result<LeasePaths, Status> {
         let roots = self.host.roots(worker).map_err(|error| failed(&error))?;
         Ok(roots.lease(epoch).execution(id))
     }
 
-    /// Goes on with what the agent process before has left: leases that it had taken over, and visitors that nobody watches.
+    /// Recovers after an agent restart: ends visitors' commands, which nobody monitors any more, and resumes managing
+    /// detached jobs.
     pub(crate) async fn resume(&self) {
         for handle in self.workers.handles() {
-            // A worker whose folder cannot be read has nothing to go on with, and its cleaning says so.
+            // If the worker's directory cannot be read, there is nothing to resume. Its next cleaning run reports the
+            // problem.
             let Ok(roots) = self.host.roots(&handle.name) else { continue };
             for epoch in roots.epochs().unwrap_or_default() {
                 self.end_commands(&handle.name, epoch, supervisor::commands::VISITOR).await;
-                self.take_up(&roots.lease(epoch));
+                self.resume_detached(&roots.lease(epoch));
             }
         }
     }
 
-    /// The command that is meant, if the caller is the holder of this lease or a visitor.
-    async fn reach(&self, Subject { proof, id }: Subject<'_>, assigned: &AssignedLease) -> Result<Reached, Status> {
+    /// Checks that the caller holds this lease or is a visitor, and returns the execution that the request refers to.
+    async fn authorize(
+        &self,
+        Subject { proof, id }: Subject<'_>,
+        assigned: &AssignedLease,
+    ) -> Result<AuthorizedExecution, Status> {
         let visit = self.visit(proof).await?;
-        let of_visitor = match &visit {
+        let visitor_id = match &visit {
             Some(visit) => Some(visit.id_of(id)?),
-            None => prove(proof, &assigned.secret_sha256).map(|()| None)?,
+            None => check_secret(proof, &assigned.secret_sha256).map(|()| None)?,
         };
-        Ok(Reached { execution: self.lease(&proof.worker, proof.epoch, of_visitor.as_deref().or(id))?, visit })
+        Ok(AuthorizedExecution {
+            execution: self.lease(&proof.worker, proof.epoch, visitor_id.as_deref().or(id))?,
+            visit,
+        })
     }
 
-    /// A command of the lease that is open now.
-    async fn open(&self, subject: Subject<'_>) -> Result<(&WorkerHandle, AssignedLease, Reached), Status> {
+    /// Authorizes access to an execution of the lease that is currently open.
+    async fn open(&self, subject: Subject<'_>) -> Result<(&WorkerHandle, AssignedLease, AuthorizedExecution), Status> {
         let handle = self.handle(subject.proof)?;
         let assigned = grant::wait(&self.workers, handle, subject.proof).await?;
-        let reached = self.reach(subject, &assigned).await?;
+        let reached = self.authorize(subject, &assigned).await?;
         if assigned.interrupted {
             return Err(interrupted(subject.proof));
         }
         Ok((handle, assigned, reached))
     }
 
-    /// The same, which must have been started.
+    /// Like [`Self::open`], but also requires that the execution has been started.
     async fn running(&self, subject: Subject<'_>) -> Result<LeasePaths, Status> {
-        let (.., Reached { execution, .. }) = self.open(subject).await?;
+        let (.., AuthorizedExecution { execution, .. }) = self.open(subject).await?;
         if execution_state(&execution).await? == ExecutionState::None {
             return Err(not_found(subject.proof));
         }
         Ok(execution)
     }
 
-    /// A command of the lease that is open, or that was open last: what its job left may still be read.
-    async fn readable(&self, subject: Subject<'_>) -> Result<Reached, Status> {
+    /// Authorizes reading an execution of the open lease or of the most recent one, whose output may still exist.
+    async fn readable(&self, subject: Subject<'_>) -> Result<AuthorizedExecution, Status> {
         let handle = self.handle(subject.proof)?;
         let last = handle.status().borrow().last.clone().filter(|last| last.epoch == subject.proof.epoch);
         let assigned = match last {
             Some(assigned) => assigned,
             None => grant::wait(&self.workers, handle, subject.proof).await?,
         };
-        self.reach(subject, &assigned).await
+        self.authorize(subject, &assigned).await
     }
 
-    /// Asks the worker's state machine for a command that is to be started; the caller has the worker's gate.
+    /// Asks the worker's state machine whether a command may start. The caller must hold the worker's gate.
     async fn admit(&self, handle: &WorkerHandle, lease: &LeasePaths, digest: &str) -> Result<JobVerdict, Status> {
         let (epoch, boot_id) = (lease.epoch(), self.boot_id.clone());
         let facts = handle.status().borrow().facts.clone();
@@ -201,34 +215,34 @@ impl Executions {
             if job_lost(&facts, lease, &boot_id).map_err(|error| failed(&error))? {
                 return Ok(JobVerdict::Interrupted);
             }
-            // Made before the fact that a job was begun, so that a missing folder means a lost one.
+            // Create the directory before recording the job, so that a missing directory always means a lost job.
             std::fs::create_dir_all(lease.folder()).map_err(|error| failed(&error))?;
             return Ok(handle.admit_job(JobFact { epoch, boot_id, digest: digest.to_owned() }).await);
         }
-        // One may look after a job whose supervisor was killed, but not after one that went with the host.
+        // Further commands may inspect a job whose supervisor was killed, but not a job that was lost in a reboot.
         if facts.job.is_some_and(|job| job.epoch == epoch && job.boot_id != boot_id) {
             return Ok(JobVerdict::Interrupted);
         }
         match executions::digest(lease).map_err(|error| failed(&error))? {
             Some(known) if known != digest => return Ok(JobVerdict::Another),
-            None if executions::all(lease).len() > limits::EXECUTIONS => {
-                let words =
-                    format!("{} commands were started under this lease, which is the limit", limits::EXECUTIONS);
-                return Err(refused(Code::ResourceExhausted, "TOO_MANY_EXECUTIONS", &words, &[]));
+            None if executions::all(lease).len() > limits::MAX_EXECUTIONS => {
+                let message =
+                    format!("{} commands were started under this lease, which is the limit", limits::MAX_EXECUTIONS);
+                return Err(refused(Code::ResourceExhausted, "TOO_MANY_EXECUTIONS", &message, &[]));
             }
             Some(_) | None => {}
         }
         Ok(handle.admit_execution(epoch, boot_id).await)
     }
 
-    /// Starts a command in a task of its own: a caller that breaks off must not leave a job half started.
-    fn start_apart(&self, request: ExecuteRequest) -> BoxFuture<'static, Result<StartOutcome, Status>> {
+    /// Starts a command in a separate task, so that a caller that disconnects cannot leave the job half started.
+    fn start_in_task(&self, request: ExecuteRequest) -> BoxFuture<'static, Result<StartOutcome, Status>> {
         let service = self.clone();
         let starting = self.workers.context().tasks.spawn(async move { service.start(request).await });
         Box::pin(async move { starting.await.map_err(|error| failed(&io::Error::other(error)))? })
     }
 
-    /// Starts a command, if the worker's state machine admits it and it has not been started.
+    /// Starts a command if the worker's state machine admits it, unless it has already been started.
     async fn start(&self, request: ExecuteRequest) -> Result<StartOutcome, Status> {
         let Subject { proof, id } = check::execute(&request)?;
         let (proof, id) = (proof.clone(), id.map(str::to_owned));
@@ -236,10 +250,11 @@ impl Executions {
             return Err(refusal::stopping());
         }
         let subject = Subject { proof: &proof, id: id.as_deref() };
-        let (handle, assigned, Reached { execution: lease, visit }) = self.open(subject).await?;
+        let (handle, assigned, AuthorizedExecution { execution: lease, visit }) = self.open(subject).await?;
         let digest = digest(&request);
         let _gate = handle.gate().await;
-        // An agent that ends its jobs waits for those that are being started by then, and looks for no later ones.
+        // Check again under the gate. At shutdown, the agent waits for starts that hold the gate and would miss any
+        // later one.
         if self.closing.is_cancelled() {
             return Err(refusal::stopping());
         }
@@ -247,18 +262,19 @@ impl Executions {
             return Err(visits::ended());
         }
         match self.admit(handle, &lease, &digest).await? {
-            // Begun is not yet started, if the agent died between the two; starting twice is the supervisor's to prevent.
+            // The agent may have crashed after recording the job but before starting it. The supervisor prevents a
+            // double start.
             JobVerdict::Admitted | JobVerdict::Begun => {}
             JobVerdict::Another => return Err(exists(&proof, id.as_deref())),
             JobVerdict::Interrupted => return Err(interrupted(&proof)),
             JobVerdict::Stale { seen } => return Err(grant::stale(&proof, seen)),
-            JobVerdict::NotYet => return Err(grant::not_seen(&proof)),
+            JobVerdict::NotYet => return Err(grant::grant_not_seen(&proof)),
         }
         failpoint::hit("agent.job.after_admitted");
         if let Some(detach) = request.detach.clone() {
-            let order =
+            let detached_job =
                 DetachedJob { job: assigned.job_id.clone(), secret: proof.secret.clone(), results: detach.results };
-            self.take_over(&lease, order).map_err(|error| failed(&error))?;
+            self.adopt_detached(&lease, detached_job).map_err(|error| failed(&error))?;
         }
         let (command, helper) = work(&request);
         let root = assigned.root.filter(|_| !supervisor::is_prepared(&lease).unwrap_or(false));
@@ -283,7 +299,7 @@ impl Executions {
         match start_job(&lease, &spec).await {
             Ok(started) => {
                 if request.detach.is_some() {
-                    detached::until_spawned(&lease).await;
+                    detached::wait_until_spawned(&lease).await;
                 }
                 Ok(started)
             }
@@ -302,7 +318,7 @@ impl ExecutionService for Executions {
         let (worker, epoch) = lease.map(|l| (l.worker.clone(), l.epoch)).unwrap_or_default();
         let id = named.map(|named| named.id.clone()).unwrap_or_default();
         let (detached, keeps_output) = (request.detach.is_some(), self.host.keeps_output());
-        let attached = self.start_apart(request).await? == StartOutcome::Existing;
+        let attached = self.start_in_task(request).await? == StartOutcome::Existing;
         if !attached {
             self.workers.context().metrics.job_started();
             tracing::info!(worker, epoch, id, "job started");
@@ -318,11 +334,11 @@ impl ExecutionService for Executions {
     ) -> Result<Response<Self::AttachExecutionStream>, Status> {
         let request = request.into_inner();
         let subject = check::subject(request.lease.as_ref(), request.execution.as_ref())?;
-        let Reached { execution: lease, visit } = self.readable(subject).await?;
+        let AuthorizedExecution { execution: lease, visit } = self.readable(subject).await?;
         if execution_state(&lease).await? == ExecutionState::None {
             return Err(not_found(subject.proof));
         }
-        let (parts, stream) = mpsc::channel(limits::PARTS);
+        let (parts, stream) = mpsc::channel(limits::OUTPUT_BUFFER_MESSAGES);
         let (stop, proof) = (self.stop.clone(), subject.proof.clone());
         tokio::spawn(async move {
             let visit_ended = visit.as_ref().map_or_else(CancellationToken::new, |visit| visit.ended.clone());
@@ -338,7 +354,7 @@ impl ExecutionService for Executions {
                 Ok(None) => Err(not_found(&proof)),
                 Err(status) => Err(status),
             };
-            // A reader that has gone needs no end.
+            // Sending fails only if the reader has disconnected.
             let _ = parts.send(last).await;
         });
         Ok(Response::new(ReceiverStream::new(stream)))
@@ -346,21 +362,23 @@ impl ExecutionService for Executions {
 
     async fn write_input(&self, request: Request<WriteInputRequest>) -> Result<Response<WriteInputResponse>, Status> {
         let request = Arc::new(request.into_inner());
-        let (until, mut look) = (Instant::now() + input::PATIENCE, input::LOOK_FIRST);
+        let (deadline, mut poll_interval) = (Instant::now() + input::WRITE_TIMEOUT, input::MIN_POLL_INTERVAL);
         loop {
-            // The lease may end while the job is waited for.
+            // Authorize on every iteration, because the lease may end while the call waits for the job to read.
             let subject = check::input(&request)?;
             let (proof, lease) = (subject.proof, self.open(subject).await?.2.execution);
             let offered = Arc::clone(&request);
             let offered = blocking(move || input::offer(&lease, &offered)).await?;
-            let OfferedInput { answer, waits } = offered.ok_or_else(|| not_found(proof))?;
-            if !waits || Instant::now() >= until {
-                return Ok(Response::new(answer));
+            let OfferedInput { response, should_wait } = offered.ok_or_else(|| not_found(proof))?;
+            if !should_wait || Instant::now() >= deadline {
+                return Ok(Response::new(response));
             }
             tokio::select! {
-                () = tokio::time::sleep(look) => look = (look * 2).min(input::LOOK_LAST),
-                // The next agent takes it.
-                () = self.stop.cancelled() => return Ok(Response::new(answer)),
+                () = tokio::time::sleep(poll_interval) => {
+                    poll_interval = (poll_interval * 2).min(input::MAX_POLL_INTERVAL);
+                }
+                // The agent is stopping. The client can send the rest to the next agent process.
+                () = self.stop.cancelled() => return Ok(Response::new(response)),
             }
         }
     }
@@ -371,7 +389,7 @@ impl ExecutionService for Executions {
     ) -> Result<Response<SignalExecutionResponse>, Status> {
         let request = request.into_inner();
         let lease = self.running(check::signal(&request)?).await?;
-        // One that has ended needs no signal.
+        // Signalling a command that has already ended is not an error.
         blocking(move || {
             if request.close_stdout {
                 supervisor::close_output(&lease, Stream::Stdout)?;
@@ -406,7 +424,7 @@ impl ExecutionService for Executions {
             Ok((stdout, supervisor::output_len(&lease, Stream::Stderr)?))
         };
         let (stdout, stderr) = blocking(lengths).await?;
-        // What was there at the end counts also where it was removed since.
+        // Report the final lengths even if the output has since been removed.
         let at_end = exit.as_ref().map_or((0, 0), |exit| (exit.stdout_bytes, exit.stderr_bytes));
         Ok(Response::new(GetExecutionResponse {
             running: exit.is_none(),
@@ -434,7 +452,7 @@ impl ExecutionService for Executions {
         let request = request.into_inner();
         let subject = check::named(request.execution.as_ref())?;
         let lease = self.readable(subject).await?.execution;
-        let until = Instant::now() + limits::ENDING;
+        let deadline = Instant::now() + limits::SUPERVISOR_EXIT_TIMEOUT;
         loop {
             let state = execution_state(&lease).await?;
             if state == ExecutionState::None {
@@ -442,18 +460,18 @@ impl ExecutionService for Executions {
             }
             let execution = lease.clone();
             let removed = blocking(move || supervisor::remove_output(&execution)).await?;
-            // The end is told a moment before the supervisor's own.
-            if removed || matches!(state, ExecutionState::Running { .. }) || Instant::now() >= until {
+            // The exit status is recorded just before the supervisor exits, so wait briefly for the supervisor.
+            if removed || matches!(state, ExecutionState::Running { .. }) || Instant::now() >= deadline {
                 return Ok(Response::new(RemoveOutputResponse { removed }));
             }
-            tokio::time::sleep(limits::ENDING / 50).await;
+            tokio::time::sleep(limits::SUPERVISOR_EXIT_TIMEOUT / 50).await;
         }
     }
 }
 
-/// The words of what is to be done, and who does it; none for the command itself.
+/// Returns the arguments for a request and the helper that handles them, or `None` if the command is executed directly.
 fn work(request: &ExecuteRequest) -> (Vec<String>, Option<HelperWork>) {
-    let texts = |words: &[Vec<u8>]| words.iter().map(|word| transfer::to_text(word)).collect();
+    let texts = |arguments: &[Vec<u8>]| arguments.iter().map(|word| transfer::to_text(word)).collect();
     match request.copy.as_ref().and_then(|copy| copy.direction.as_ref()) {
         Some(Direction::Send(files)) => (texts(&files.paths), Some(HelperWork::Copy(Task::Send))),
         Some(Direction::Receive(files)) => {
@@ -467,7 +485,7 @@ fn work(request: &ExecuteRequest) -> (Vec<String>, Option<HelperWork>) {
     }
 }
 
-/// A size that was found to be within its bounds.
+/// Converts a terminal size that has already been validated.
 fn terminal_size(size: remuda_wire::agent::v1::TerminalSize) -> TerminalSize {
     let fit = |number: u32| u16::try_from(number).unwrap_or(u16::MAX);
     TerminalSize { rows: fit(size.rows), columns: fit(size.columns) }
@@ -478,7 +496,7 @@ async fn execution_state(lease: &LeasePaths) -> Result<ExecutionState, Status> {
     blocking(move || supervisor::execution_state(&lease)).await
 }
 
-/// Work on files, away from the threads that serve.
+/// Runs blocking file I/O on a separate thread, and converts its error to a gRPC status.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, Status> {
     match tokio::task::spawn_blocking(work).await {
         Ok(Ok(done)) => Ok(done),
@@ -493,16 +511,16 @@ fn status_of(exit: &Exit) -> ExitStatus {
     ExitStatus { code, signal, failure, took: took.ok(), stdin_bytes: exit.stdin_bytes }
 }
 
-fn prove(proof: &LeaseProof, secret_sha256: &[u8]) -> Result<(), Status> {
+fn check_secret(proof: &LeaseProof, secret_sha256: &[u8]) -> Result<(), Status> {
     let hash: [u8; 32] = Sha256::digest(&proof.secret).into();
     if hash[..] == *secret_sha256 {
         return Ok(());
     }
-    let words = "the secret does not belong to this lease";
-    Err(refused(Code::PermissionDenied, "WRONG_SECRET", words, &[("worker", &proof.worker)]))
+    let message = "the secret does not belong to this lease";
+    Err(refused(Code::PermissionDenied, "WRONG_SECRET", message, &[("worker", &proof.worker)]))
 }
 
-/// A digest of a request without its proof: the same request again has the same one.
+/// Returns a digest of a request, excluding its lease proof, so that a retry of the same request can be recognized.
 fn digest(request: &ExecuteRequest) -> String {
     let mut hash = blake3::Hasher::new();
     let mut part = |bytes: &[u8]| {
@@ -513,7 +531,7 @@ fn digest(request: &ExecuteRequest) -> String {
     part(&(request.command.len() as u64).to_le_bytes());
     request.command.iter().for_each(|word| part(word.as_bytes()));
     let sorted: std::collections::BTreeMap<_, _> = request.env.iter().collect();
-    // Whoever comes back to a terminal may have one of another kind and size.
+    // Ignore `TERM`, because a client may reattach from a different kind of terminal.
     for (name, value) in sorted.into_iter().filter(|(name, _)| request.terminal.is_none() || name.as_str() != "TERM") {
         part(name.as_bytes());
         part(value.as_bytes());
@@ -537,21 +555,21 @@ fn digest(request: &ExecuteRequest) -> String {
 }
 
 fn exists(proof: &LeaseProof, id: Option<&str>) -> Status {
-    let words = match id {
+    let message = match id {
         None => "another job was started under this lease; give further commands an id".to_owned(),
         Some(id) => format!("another command was started as `{id}` under this lease"),
     };
-    refused(Code::AlreadyExists, "EXECUTION_EXISTS", &words, &[("worker", &proof.worker)])
+    refused(Code::AlreadyExists, "EXECUTION_EXISTS", &message, &[("worker", &proof.worker)])
 }
 
 fn not_found(proof: &LeaseProof) -> Status {
-    let words = "no such command was started under this lease, or its files have been removed";
-    refused(Code::NotFound, "EXECUTION_NOT_FOUND", words, &[("worker", &proof.worker)])
+    let message = "no such command was started under this lease, or its files have been removed";
+    refused(Code::NotFound, "EXECUTION_NOT_FOUND", message, &[("worker", &proof.worker)])
 }
 
 fn interrupted(proof: &LeaseProof) -> Status {
-    let words = "the job of this lease was lost: return the worker";
-    refused(Code::FailedPrecondition, "INTERRUPTED", words, &[("worker", &proof.worker)])
+    let message = "the job of this lease was lost: return the worker";
+    refused(Code::FailedPrecondition, "INTERRUPTED", message, &[("worker", &proof.worker)])
 }
 
 fn lost(why: &str) -> Status {

@@ -1,17 +1,17 @@
-//! One worker's task: carries out what its state machine wants done, in order.
+//! The task that drives one worker's state machine and performs its actions in order.
 //!
-//! Each input is one step of the machine, whose actions are done before the next input is taken; what takes long (a run, a
-//! report, the wait for a slot) is a task of its own and comes back as an input.
+//! All actions for one input are performed before the next input is read. Slow work, such as a cleaning run, a report
+//! or the wait for a slot, runs in a separate task and comes back as an input.
 //!
-//! A cleaning run does not wait for room to write that it was taken on: it is what makes room. It is written before the report, so
-//! that no lease can follow the run before. Should the agent die between, its next session gets another run. On a read-only disk
-//! nothing waits: no job can start there, and whoever asks for one is to hear why, as the report of a run says it.
+//! On a full disk, a cleaning run starts without waiting for its token to be saved, because cleaning is what frees
+//! space. The token is saved before the report, so no lease can follow an unsaved run. If the agent crashes in between,
+//! its next session gets a new run. On a read-only disk nothing waits for the write. No job can start there, and both
+//! job requests and cleaning reports should show the reason.
 //!
-//! Invariants
-//! * What follows a `Persist` in a step's actions happens only once that is on disk, but for a run on a full disk, and where none can
-//!   be written.
+//! # Invariants
 //!
-//! Never here: decisions, see `state`.
+//! * Actions that follow a `Persist` run only after it has reached the disk, except for a cleaning run on a full disk
+//!   and on a read-only disk.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,39 +25,40 @@ use crate::failpoint;
 use crate::worker::state::{Action, AssignedLease, CleaningRun, Facts, Input, JobVerdict, WorkerStateMachine};
 use crate::worker::state_folder::{FolderError, WorkerRecord};
 
-/// Pause between tries to write facts, as on a full disk. Nothing else happens to the worker meanwhile.
-const PERSIST_PAUSE: Duration = Duration::from_secs(1);
+/// The delay between attempts to save the worker's record, for example on a full disk. The worker makes no progress in
+/// the meantime.
+const PERSIST_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// One worker's task.
+/// The task that owns one worker's state machine.
 pub(super) struct WorkerTask {
     name: String,
-    local: String,
+    local_name: String,
     pool: String,
     machine: WorkerStateMachine,
     lease: Option<AssignedLease>,
     last: Option<AssignedLease>,
     gate: Arc<Mutex<()>>,
-    /// Weak, so that the task ends when no other sender is left.
+    /// A sender for the task's own inputs. It is weak, so that the task ends when all other senders are gone.
     inputs: mpsc::WeakUnboundedSender<Message>,
     publish: watch::Sender<WorkerStatus>,
-    began: Instant,
-    wake: Option<u64>,
-    /// The facts are not on disk: there was no room for them.
+    started_at: Instant,
+    timer_deadline: Option<u64>,
+    /// Whether the latest facts could not be saved because the disk was full or read-only.
     unsaved: bool,
-    /// Ends the wait for a slot.
-    waiting: Option<CancellationToken>,
-    /// The slot that has just been granted, until a run takes it.
+    /// Cancels the current wait for a cleaning slot.
+    slot_wait: Option<CancellationToken>,
+    /// The cleaning slot that was just granted, until a run takes it.
     slot: Option<OwnedSemaphorePermit>,
     run: Option<(u64, CancellationToken)>,
     report: Option<(u64, CancellationToken)>,
-    job_answer: Option<oneshot::Sender<JobVerdict>>,
+    verdict_sender: Option<oneshot::Sender<JobVerdict>>,
     context: Arc<AgentContext>,
 }
 
 impl WorkerTask {
-    /// The task of a worker with this record, which does not run yet. It sends to itself through `inputs`.
+    /// Creates the task for a worker without starting it. The task sends messages to itself through `inputs`.
     pub(super) fn new(
-        local: String,
+        local_name: String,
         record: WorkerRecord,
         gate: Arc<Mutex<()>>,
         inputs: mpsc::WeakUnboundedSender<Message>,
@@ -65,8 +66,8 @@ impl WorkerTask {
         context: Arc<AgentContext>,
     ) -> WorkerTask {
         WorkerTask {
-            name: format!("pools/{}/workers/{local}", record.pool),
-            local,
+            name: format!("pools/{}/workers/{local_name}", record.pool),
+            local_name,
             pool: record.pool,
             machine: WorkerStateMachine::new(record.facts),
             lease: None,
@@ -74,25 +75,25 @@ impl WorkerTask {
             gate,
             inputs,
             publish,
-            began: Instant::now(),
-            wake: None,
+            started_at: Instant::now(),
+            timer_deadline: None,
             unsaved: false,
-            waiting: None,
+            slot_wait: None,
             slot: None,
             run: None,
             report: None,
-            job_answer: None,
+            verdict_sender: None,
             context,
         }
     }
 
-    /// Runs until the agent stops or no sender is left.
+    /// Processes messages until the agent stops or all senders are dropped.
     pub(super) async fn run(mut self, mut received: mpsc::UnboundedReceiver<Message>) {
         let stop = self.context.stop.clone();
         loop {
-            let wake = self.wake.map(|at| self.began + Duration::from_millis(at));
+            let timer_deadline = self.timer_deadline.map(|at| self.started_at + Duration::from_millis(at));
             let sleep = async {
-                match wake {
+                match timer_deadline {
                     Some(at) => tokio::time::sleep_until(at.into()).await,
                     None => std::future::pending().await,
                 }
@@ -105,12 +106,12 @@ impl WorkerTask {
             let Some(message) = message else { break };
             self.handle(message).await;
         }
-        // Runs and reports are tasks of the tracker, which waits for them.
+        // Only cancel the run and the report. The task tracker waits for them.
         for (_, cancel) in self.run.iter().chain(&self.report) {
             cancel.cancel();
         }
-        if let Some(waiting) = &self.waiting {
-            waiting.cancel();
+        if let Some(slot_wait) = &self.slot_wait {
+            slot_wait.cancel();
         }
     }
 
@@ -121,19 +122,20 @@ impl WorkerTask {
                 self.slot = Some(slot);
                 Input::SlotGranted { run }
             }
-            Message::Admit { asked, answer } => {
-                self.job_answer = Some(answer);
-                asked
+            Message::Admit { request, reply } => {
+                self.verdict_sender = Some(reply);
+                request
             }
         };
-        let now = u64::try_from(self.began.elapsed().as_millis()).expect("an agent does not live that long");
-        self.wake = self.wake.filter(|at| *at > now);
+        let now = u64::try_from(self.started_at.elapsed().as_millis())
+            .expect("the agent's uptime in milliseconds fits in a u64");
+        self.timer_deadline = self.timer_deadline.filter(|at| *at > now);
         for action in self.machine.step(now, input) {
-            if !self.act(action).await {
+            if !self.perform(action).await {
                 return;
             }
         }
-        // A slot that no run took goes back.
+        // Release the slot if no run took it.
         self.slot = None;
         self.publish.send_replace(WorkerStatus {
             facts: self.machine.facts().clone(),
@@ -144,22 +146,22 @@ impl WorkerTask {
         });
     }
 
-    /// Carries out an action; false when the agent stops and nothing may follow it.
-    async fn act(&mut self, action: Action) -> bool {
+    /// Performs one action. Returns `false` if the agent is stopping and the remaining actions must be skipped.
+    async fn perform(&mut self, action: Action) -> bool {
         match action {
             Action::Persist(facts) => {
                 if facts.retired.is_some() {
                     self.context.cleaner.retired(&self.name);
                 }
-                let cleans = facts.epoch == 0 && facts.retired.is_none();
-                return self.persist(facts, cleans).await;
+                let is_cleaning = facts.epoch == 0 && facts.retired.is_none();
+                return self.persist(facts, is_cleaning).await;
             }
-            Action::SetTimer(at) => self.wake = Some(self.wake.map_or(at, |known| known.min(at))),
+            Action::SetTimer(at) => self.timer_deadline = Some(self.timer_deadline.map_or(at, |known| known.min(at))),
             Action::Queue { run } => self.queue(run),
             Action::Dequeue { run } => {
                 tracing::info!(worker = self.name, run, "cleaning run superseded before it started");
-                if let Some(waiting) = self.waiting.take() {
-                    waiting.cancel();
+                if let Some(slot_wait) = self.slot_wait.take() {
+                    slot_wait.cancel();
                 }
             }
             Action::Start(assigned) => self.start(assigned),
@@ -190,21 +192,23 @@ impl WorkerTask {
                 self.lease = None;
             }
             Action::Job { verdict, .. } => {
-                if let Some(answer) = self.job_answer.take() {
-                    // The caller may have gone; the fact stays written down, and the next call finds the job begun.
-                    let _ = answer.send(verdict);
+                if let Some(sender) = self.verdict_sender.take() {
+                    // The caller may have disconnected. The job stays recorded, so a retry finds it.
+                    let _ = sender.send(verdict);
                 }
             }
         }
         true
     }
 
-    /// Writes the facts and does not return before they are synced, for what follows relies on them. False when the
-    /// agent stops before that. `cleans`: what follows has no lease, and does not wait for room.
-    async fn persist(&mut self, facts: Facts, cleans: bool) -> bool {
+    /// Saves the facts, retrying until they are synced, because later actions rely on them. Returns `false` if the
+    /// agent stops first.
+    ///
+    /// Does not wait on a read-only disk, or on a full disk if `is_cleaning` says that no lease depends on the write.
+    async fn persist(&mut self, facts: Facts, is_cleaning: bool) -> bool {
         let record = WorkerRecord::new(&self.pool, facts);
         while let Err(error) = self.save(&record).await {
-            if error.is_read_only() || (cleans && error.is_full()) {
+            if error.is_read_only() || (is_cleaning && error.is_full()) {
                 tracing::warn!(worker = self.name, %error, "cannot write the worker's record yet");
                 self.unsaved = true;
                 return true;
@@ -212,10 +216,10 @@ impl WorkerTask {
             tracing::error!(
                 worker = self.name,
                 %error,
-                "cannot write the worker's record: nothing happens to the worker until that works"
+                "cannot write the worker's record: the worker is stalled until the write succeeds"
             );
             tokio::select! {
-                () = tokio::time::sleep(PERSIST_PAUSE) => {}
+                () = tokio::time::sleep(PERSIST_RETRY_DELAY) => {}
                 () = self.context.stop.cancelled() => return false,
             }
         }
@@ -224,15 +228,15 @@ impl WorkerTask {
     }
 
     async fn save(&self, record: &WorkerRecord) -> Result<(), FolderError> {
-        let (folder, local, record) = (Arc::clone(&self.context.folder), self.local.clone(), record.clone());
-        let saved = tokio::task::spawn_blocking(move || folder.save_worker(&local, &record)).await;
+        let (folder, local_name, record) = (Arc::clone(&self.context.folder), self.local_name.clone(), record.clone());
+        let saved = tokio::task::spawn_blocking(move || folder.save_worker(&local_name, &record)).await;
         failpoint::hit("agent.facts.after_sync");
         saved.expect("writing a record does not panic")
     }
 
     fn queue(&mut self, run: u64) {
         let cancel = self.context.stop.child_token();
-        self.waiting = Some(cancel.clone());
+        self.slot_wait = Some(cancel.clone());
         let (slots, inputs) = (Arc::clone(&self.context.slots), self.inputs.clone());
         let idle_check_slot = self.machine.is_idle_check(run).then(|| Arc::clone(&self.context.idle_check_slot));
         self.context.tasks.spawn(async move {
@@ -254,7 +258,7 @@ impl WorkerTask {
     }
 
     fn start(&mut self, assigned: CleaningRun) {
-        self.waiting = None;
+        self.slot_wait = None;
         let slot = self.slot.take().expect("a run is started only when it was granted a slot");
         let cancel = self.context.stop.child_token();
         let (run, name, inputs) = (assigned.run, self.name.clone(), self.inputs.clone());
@@ -271,13 +275,13 @@ impl WorkerTask {
             );
             metrics.run_began();
             drop(gate.lock().await);
-            let began = Instant::now();
+            let started_at = Instant::now();
             let cleaning = tokio::spawn(cleaner.clean(&name, &assigned, cancel));
             let receipt = cleaning.await.unwrap_or_else(|error| {
                 tracing::error!(worker = name, run, %error, "cleaning run stopped because of a bug in the agent");
                 None
             });
-            let elapsed = began.elapsed();
+            let elapsed = started_at.elapsed();
             metrics.run_ended(&assigned.plan, receipt.as_ref());
             tracing::info!(worker = name, run, ?elapsed, receipt = receipt.is_some(), "cleaning run ended");
             drop(slot);

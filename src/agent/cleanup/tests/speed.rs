@@ -1,9 +1,7 @@
-//! How fast the walker is, against `rm -rf` on the same tree in the same run.
+//! Benchmarks the walker against `rm -rf` on identical trees.
 //!
-//! Both take turns at going first, and what counts is the median of their ratios: the machine may be busy. What was
-//! written is on disk before either begins, so that neither pays for the writing.
-//!
-//! Never here: whether what it does is right.
+//! The two take turns going first, and the result is the median ratio, which tolerates a busy machine. Each tree is
+//! synced to disk before it is deleted, so that neither pays for writing it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,27 +12,27 @@ use rustix::fs::{Mode, OFlags};
 use super::*;
 
 mod limits {
-    /// Rounds with an even share of who goes first.
+    /// The number of rounds. It is even, so that each side goes first equally often.
     pub(super) const ROUNDS: usize = 4;
-    /// Slower than `rm -rf` by so much at most, in per cent.
-    pub(super) const AIM: u128 = 120;
+    /// The maximum acceptable time for the walker, as a percentage of the time of `rm -rf`.
+    pub(super) const MAX_PERCENT_OF_RM: u128 = 120;
 }
 
-/// A tree of this many folders with this many files each, on disk.
-fn plant(place: &Path, name: &str, folders: usize, files: usize) -> PathBuf {
+/// Creates `directories` directories with `files` files each, and syncs them to disk.
+fn create_tree(place: &Path, name: &str, directories: usize, files: usize) -> PathBuf {
     let top = place.join(name);
-    for outer in 0..folders {
-        let folder = top.join(outer.to_string());
-        fs::create_dir_all(&folder).unwrap();
+    for outer in 0..directories {
+        let directory = top.join(outer.to_string());
+        fs::create_dir_all(&directory).unwrap();
         for inner in 0..files {
-            fs::write(folder.join(inner.to_string()), "x").unwrap();
+            fs::write(directory.join(inner.to_string()), "x").unwrap();
         }
     }
     rustix::fs::sync();
     top
 }
 
-fn walked(top: &Path) -> u128 {
+fn time_walker(top: &Path) -> u128 {
     let begun = Instant::now();
     let control = Control::new(Duration::from_secs(600), &CancellationToken::new());
     let mut walker = walk::Walker::new(&control, true);
@@ -43,18 +41,18 @@ fn walked(top: &Path) -> u128 {
     begun.elapsed().as_micros()
 }
 
-fn removed(top: &Path) -> u128 {
+fn time_rm(top: &Path) -> u128 {
     let begun = Instant::now();
     assert!(std::process::Command::new("rm").arg("-rf").arg(top).status().unwrap().success());
     begun.elapsed().as_micros()
 }
 
-/// The walker's time in per cent of `rm -rf`'s: the median of the rounds.
-fn compared(place: &Path, folders: usize, files: usize) -> u128 {
+/// Returns the walker's median time as a percentage of the time of `rm -rf`.
+fn median_percent_of_rm(place: &Path, directories: usize, files: usize) -> u128 {
     let mut ratios = Vec::new();
     for round in 0..limits::ROUNDS {
-        let ours = || walked(&plant(place, "ours", folders, files));
-        let theirs = || removed(&plant(place, "theirs", folders, files));
+        let ours = || time_walker(&create_tree(place, "ours", directories, files));
+        let theirs = || time_rm(&create_tree(place, "theirs", directories, files));
         let (walker, rm) = if round % 2 == 0 {
             let walker = ours();
             (walker, theirs())
@@ -62,7 +60,7 @@ fn compared(place: &Path, folders: usize, files: usize) -> u128 {
             let rm = theirs();
             (ours(), rm)
         };
-        println!("{folders} x {files} files in {}: the walker {walker} us, rm -rf {rm} us", place.display());
+        println!("{directories} x {files} files in {}: the walker {walker} us, rm -rf {rm} us", place.display());
         ratios.push(walker * 100 / rm);
     }
     ratios.sort_unstable();
@@ -70,18 +68,18 @@ fn compared(place: &Path, folders: usize, files: usize) -> u128 {
     (ratios[middle - 1] + ratios[middle]) / 2
 }
 
-/// A hundred thousand files in a hundred folders, and in one.
+/// Benchmarks 100,000 files, first spread over 100 directories and then in a single one.
 fn compare(place: &Path) {
     let place = tempfile::tempdir_in(place).unwrap();
     let mut slow = Vec::new();
-    for (folders, files) in [(100, 1_000), (1, 100_000)] {
-        let percent = compared(place.path(), folders, files);
-        println!("{folders} x {files} files in {}: {percent} % of rm -rf", place.path().display());
-        if percent > limits::AIM {
-            slow.push(format!("{folders} x {files}: {percent} %"));
+    for (directories, files) in [(100, 1_000), (1, 100_000)] {
+        let percent = median_percent_of_rm(place.path(), directories, files);
+        println!("{directories} x {files} files in {}: {percent} % of rm -rf", place.path().display());
+        if percent > limits::MAX_PERCENT_OF_RM {
+            slow.push(format!("{directories} x {files}: {percent} %"));
         }
     }
-    assert!(slow.is_empty(), "more than {} % of rm -rf: {slow:?}", limits::AIM);
+    assert!(slow.is_empty(), "more than {} % of rm -rf: {slow:?}", limits::MAX_PERCENT_OF_RM);
 }
 
 #[test]
@@ -90,10 +88,10 @@ fn a_hundred_thousand_files_in_memory_against_rm() {
     compare(Path::new("/dev/shm"));
 }
 
-/// `REMUDA_SPEED_FOLDER` names a folder on the disk that is to be measured.
+/// Set `REMUDA_SPEED_FOLDER` to a directory on the disk to measure.
 #[test]
 #[ignore = "a measurement, for a release build on an idle machine; `make speed`"]
 fn a_hundred_thousand_files_on_disk_against_rm() {
-    let disk = std::env::var_os("REMUDA_SPEED_FOLDER").filter(|folder| !folder.is_empty()).map(PathBuf::from);
+    let disk = std::env::var_os("REMUDA_SPEED_FOLDER").filter(|directory| !directory.is_empty()).map(PathBuf::from);
     compare(&disk.unwrap_or_else(std::env::temp_dir));
 }

@@ -1,7 +1,7 @@
-//! Waiting for a grant: the lease that a caller speaks of, as this agent's own watch shows it.
+//! Waits for the agent's watch to deliver the lease that a caller presents.
 //!
-//! A holder may come before the watch has shown its lease. The caller's word is not enough to serve it, and the absence
-//! of the lease here is not enough to refuse it.
+//! A lease holder can arrive before the watch has delivered its lease. The agent cannot serve it on the caller's claim
+//! alone, and cannot reject it just because the lease is not known yet.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,15 +16,16 @@ use crate::worker::link::is_refusal;
 use crate::worker::state::AssignedLease;
 use crate::worker::{WorkerHandle, Workers};
 
-/// How long a grant is waited for.
-const WAIT: Duration = Duration::from_secs(5);
-/// Once the watch has passed the grant's revision, the worker's task shows it within this time, if it is true.
-const SHOW: Duration = Duration::from_millis(250);
+/// The maximum time to wait for the watch to deliver a lease.
+const GRANT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the worker's task may take to publish a lease after the watch has passed the revision that granted it.
+const PUBLISH_DELAY: Duration = Duration::from_millis(250);
 
-/// Callers for whom the registry is asked at the same time: none of them has proved anything yet.
-static ASKING: Semaphore = Semaphore::const_new(16);
+/// Limits concurrent lease lookups in the registry, because they are made on behalf of unauthenticated callers.
+static LOOKUP_PERMITS: Semaphore = Semaphore::const_new(16);
 
-/// The open lease with the proof's epoch, as soon as it is seen.
+/// Waits until the lease with the proof's epoch is open, and returns it. Fails if it is stale or does not appear in
+/// time.
 pub(super) async fn wait(
     workers: &Arc<Workers>,
     handle: &WorkerHandle,
@@ -48,31 +49,33 @@ pub(super) async fn wait(
         }
     };
     let mut watched = workers.context().watched_revision.subscribe();
-    let in_vain = async {
+    let watch_passed_grant = async {
         if proof.granted_revision == 0
             || watched.wait_for(|revision| *revision >= proof.granted_revision).await.is_err()
         {
             std::future::pending::<()>().await;
         }
-        tokio::time::sleep(SHOW).await;
+        tokio::time::sleep(PUBLISH_DELAY).await;
     };
     tokio::select! {
         settled = settled => return settled,
-        () = in_vain => {}
-        () = tokio::time::sleep(WAIT) => {}
+        () = watch_passed_grant => {}
+        () = tokio::time::sleep(GRANT_TIMEOUT) => {}
     }
-    Err(ask(workers, proof).await)
+    Err(look_up_lease(workers, proof).await)
 }
 
-/// What the registry says of an epoch that the watch has not shown. It may prove the caller wrong; it cannot prove it
-/// right, because only the watch brings what a lease needs here.
-async fn ask(workers: &Arc<Workers>, proof: &LeaseProof) -> Status {
-    let Ok(_asking) = ASKING.try_acquire() else { return not_seen(proof) };
+/// Asks the registry about an epoch that the watch has not delivered, and returns the error for the caller.
+///
+/// The result is an error even if the registry confirms the lease, because only the watch delivers the data needed to
+/// serve it.
+async fn look_up_lease(workers: &Arc<Workers>, proof: &LeaseProof) -> Status {
+    let Ok(_permit) = LOOKUP_PERMITS.try_acquire() else { return grant_not_seen(proof) };
     let read = v1::ReadOptions { consistency: v1::Consistency::Linearizable.into(), min_revision: 0 };
-    let asked = v1::GetLeaseRequest { worker: proof.worker.clone(), read: Some(read) };
-    match workers.context().link.ask_once(asked).await {
-        Ok(answer) => match answer.lease {
-            Some(lease) if lease.epoch == proof.epoch => not_seen(proof),
+    let request = v1::GetLeaseRequest { worker: proof.worker.clone(), read: Some(read) };
+    match workers.context().link.ask_once(request).await {
+        Ok(response) => match response.lease {
+            Some(lease) if lease.epoch == proof.epoch => grant_not_seen(proof),
             Some(lease) => stale(proof, lease.epoch),
             None => stale(proof, 0),
         },
@@ -80,20 +83,21 @@ async fn ask(workers: &Arc<Workers>, proof: &LeaseProof) -> Status {
             tracing::debug!(worker = proof.worker, reason = error.reason(), "the registry knows of no such lease");
             stale(proof, 0)
         }
-        Err(_) => not_seen(proof),
+        Err(_) => grant_not_seen(proof),
     }
 }
 
-/// The epoch is not the worker's lease; `newer` is what superseded it, zero where the worker has no lease.
+/// Returns the error for an epoch that is not the worker's current lease. `newer` is the token that superseded it, or
+/// zero if the worker has no lease.
 pub(super) fn stale(proof: &LeaseProof, newer: u64) -> Status {
-    let words = format!("the lease with epoch {} is not the worker's present one", proof.epoch);
+    let message = format!("the lease with epoch {} is not the worker's current lease", proof.epoch);
     let (presented, current) = (proof.epoch.to_string(), newer.to_string());
     let facts = [("worker", proof.worker.as_str()), ("presented", &presented), ("current", &current)];
-    refused(Code::FailedPrecondition, "STALE_LEASE", &words, &facts)
+    refused(Code::FailedPrecondition, "STALE_LEASE", &message, &facts)
 }
 
-/// The grant may be true, but has not been seen here.
-pub(super) fn not_seen(proof: &LeaseProof) -> Status {
-    let words = "the agent has not heard of this lease yet; try again";
-    refused(Code::Unavailable, "GRANT_NOT_SEEN", words, &[("worker", &proof.worker)])
+/// Returns the retryable error for a lease that may be valid but that the agent has not seen yet.
+pub(super) fn grant_not_seen(proof: &LeaseProof) -> Status {
+    let message = "the agent has not heard of this lease yet; try again";
+    refused(Code::Unavailable, "GRANT_NOT_SEEN", message, &[("worker", &proof.worker)])
 }

@@ -1,8 +1,7 @@
-//! OutputService: a job's commands and output, for its holder and for visitors, also after its lease.
+//! The gRPC `OutputService`, through which lease holders and visitors read a job's commands and output, even after its
+//! lease has ended.
 //!
-//! Each call reads one part and is judged by itself, so that whoever has lost the right gets no further line.
-//!
-//! Never here: where output lies; see `supervisor::commands`.
+//! Each call returns one chunk and is authorized separately, so a caller that has lost access gets no more output.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStringExt as _;
@@ -17,42 +16,44 @@ use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
 
 use super::refusal::refused;
-use super::{Executions, blocking, check, grant, prove, status_of, visits};
+use super::{Executions, blocking, check, check_secret, grant, status_of, visits};
 use crate::host::LeasePaths;
 use crate::supervisor::commands::{self, CommandRecord, JobRecord};
 use crate::supervisor::{Changes, ExecutionState, Stream, execution_state};
 use crate::{cleanup, transfer};
 
-/// Bytes of each stream in one answer: both are well below the 4 MiB that gRPC's receivers take.
-const CHUNK: usize = 1 << 20;
-/// The longest wait for output.
-const WAIT: Duration = Duration::from_secs(5);
+/// The maximum number of bytes per stream in one response. Both streams together stay well below gRPC's default limit
+/// of 4 MiB.
+const MAX_CHUNK_BYTES: usize = 1 << 20;
+/// The maximum time for which a call waits for new output.
+const MAX_WAIT: Duration = Duration::from_secs(5);
 
 impl Executions {
-    /// What is known of the job, and whether its list of commands is final. The caller is its holder, unless the cluster has vouched for it.
+    /// Returns a job's paths, its record, and `true` if its list of commands is final. Unless `is_visitor` is set,
+    /// checks that the caller holds the lease.
     async fn job(&self, proof: &LeaseProof, is_visitor: bool) -> Result<(LeasePaths, Option<JobRecord>, bool), Status> {
         let handle = self.handle(proof)?;
         let lease = self.lease(&handle.name, proof.epoch, None)?;
-        // Before the commands are read: none is started after this.
+        // Read the status before the commands, so that no command can be missed if the lease is over.
         let status = handle.status().borrow().clone();
         let open = status.lease.filter(|open| open.epoch == proof.epoch);
         let is_over = open.is_none() && status.facts.seen > proof.epoch;
-        let looked = lease.clone();
+        let job_lease = lease.clone();
         // Cleaning may still add the results of a detached job. A retired worker is not cleaned again.
         let may_be_cleaned = status.facts.retired.is_none();
         let (awaits_results, job) = blocking(move || {
-            let awaits_results = is_over && may_be_cleaned && cleanup::results::wanted(&looked).is_some();
-            Ok((awaits_results, commands::of(&looked)?))
+            let awaits_results = is_over && may_be_cleaned && cleanup::results::wanted(&job_lease).is_some();
+            Ok((awaits_results, commands::of(&job_lease)?))
         })
         .await?;
         let is_collecting =
             job.iter().flat_map(|job| &job.commands).any(|command| command.is_results && command.running);
         match (job.as_ref().filter(|job| !job.secret_sha256.is_empty()), open) {
-            _ if job.is_none() && is_over => return Err(not_kept(self.host.keeps_output())),
+            _ if job.is_none() && is_over => return Err(output_not_kept(self.host.keeps_output())),
             _ if is_visitor => {}
-            (Some(job), _) => prove(proof, &job.secret_sha256)?,
-            (None, Some(open)) => prove(proof, &open.secret_sha256)?,
-            (None, None) => prove(proof, &grant::wait(&self.workers, handle, proof).await?.secret_sha256)?,
+            (Some(job), _) => check_secret(proof, &job.secret_sha256)?,
+            (None, Some(open)) => check_secret(proof, &open.secret_sha256)?,
+            (None, None) => check_secret(proof, &grant::wait(&self.workers, handle, proof).await?.secret_sha256)?,
         }
         Ok((lease, job, is_over && !awaits_results && !is_collecting))
     }
@@ -66,7 +67,7 @@ impl OutputService for Executions {
     ) -> Result<Response<ListCommandsResponse>, Status> {
         let proof = check::subject(request.get_ref().lease.as_ref(), None)?.proof;
         let (_, job, over) = self.job(proof, self.visit(proof).await?.is_some()).await?;
-        let commands = job.into_iter().flat_map(|job| job.commands).map(command_out).collect();
+        let commands = job.into_iter().flat_map(|job| job.commands).map(command_to_proto).collect();
         Ok(Response::new(ListCommandsResponse { commands, over }))
     }
 
@@ -77,37 +78,39 @@ impl OutputService for Executions {
         let (lease, job, _) = self.job(proof, visit.is_some()).await?;
         let (id, commands) = (Some(&*request.id).filter(|id| !id.is_empty()), job.map(|job| job.commands));
         let commands = commands.unwrap_or_default();
-        // Only an id that is on record becomes a path.
+        // Use the ID as a path only if it appears in the job's record.
         let command = commands.iter().find(|command| command.id.as_deref() == id && command.readable);
-        let command = command.ok_or_else(|| not_kept(true))?;
+        let command = command.ok_or_else(|| output_not_kept(true))?;
         let is_last = command.is_results || !commands.iter().any(|command| command.is_results);
         let (execution, offsets) = (lease.execution(id), [request.stdout_offset, request.stderr_offset]);
         let wait = request.wait.and_then(|wait| Duration::try_from(wait).ok()).unwrap_or_default();
-        let (changes, until) = (command.running.then(|| Changes::of(&execution)), Instant::now() + wait.min(WAIT));
-        let answer = loop {
+        let (changes, deadline) =
+            (command.running.then(|| Changes::of(&execution)), Instant::now() + wait.min(MAX_WAIT));
+        let response = loop {
             let execution = execution.clone();
-            let answer = blocking(move || read(&execution, offsets, is_last)).await?;
-            let Some(changes) = changes.as_ref().filter(|_| answer == ReadOutputResponse::default()) else {
-                break answer;
+            let response = blocking(move || read(&execution, offsets, is_last)).await?;
+            let Some(changes) = changes.as_ref().filter(|_| response == ReadOutputResponse::default()) else {
+                break response;
             };
-            if tokio::time::timeout_at(until, changes.next()).await.is_err() || self.stop.is_cancelled() {
-                break answer;
+            if tokio::time::timeout_at(deadline, changes.next()).await.is_err() || self.stop.is_cancelled() {
+                break response;
             }
         };
         if visit.is_some_and(|visit| visit.ended.is_cancelled()) {
             Err(visits::ended())
         } else {
-            Ok(Response::new(answer))
+            Ok(Response::new(response))
         }
     }
 }
 
-/// `is_last`: whoever has all of this has what the job was run for.
+/// Reads the next chunk of each stream. If `is_last` is set, this is the job's final command, and reading it to the end
+/// marks the job as read.
 fn read(execution: &LeasePaths, offsets: [u64; 2], is_last: bool) -> std::io::Result<ReadOutputResponse> {
-    // Asked before the output is read: what had ended by now has written all.
+    // Check the state before reading. A command that had ended by then has written all of its output.
     let is_running = matches!(execution_state(execution)?, ExecutionState::Running { .. });
     let next = |stream, offset| {
-        let chunk = commands::peek(execution, stream, offset, CHUNK)?;
+        let chunk = commands::peek(execution, stream, offset, MAX_CHUNK_BYTES)?;
         std::io::Result::Ok(chunk.map(|chunk| OutputChunk { offset: chunk.offset, data: chunk.data }))
     };
     let (stdout, stderr) = (next(Stream::Stdout, offsets[0])?, next(Stream::Stderr, offsets[1])?);
@@ -118,7 +121,7 @@ fn read(execution: &LeasePaths, offsets: [u64; 2], is_last: bool) -> std::io::Re
     Ok(ReadOutputResponse { stdout, stderr, ended })
 }
 
-fn command_out(command: CommandRecord) -> JobCommand {
+fn command_to_proto(command: CommandRecord) -> JobCommand {
     let path = |word: String| transfer::to_word(OsStr::new(&word)).into_vec();
     let (words, paths) = if command.is_results { (Vec::new(), command.words) } else { (command.words, Vec::new()) };
     JobCommand {
@@ -134,10 +137,13 @@ fn command_out(command: CommandRecord) -> JobCommand {
     }
 }
 
-fn not_kept(keeps_any: bool) -> Status {
-    let words = match keeps_any {
-        true => "the job ran no such command, or its output has made way for that of later jobs",
-        false => "this host keeps no output of ended jobs: it is set so, or its jobs could read each other's",
+fn output_not_kept(keeps_any: bool) -> Status {
+    let message = match keeps_any {
+        true => "the job ran no such command, or its output was deleted to make room for later jobs",
+        false => {
+            "this host keeps no output of ended jobs, because `keep_output_seconds` is 0 or its jobs could read each \
+             other's output"
+        }
     };
-    refused(Code::NotFound, "OUTPUT_NOT_KEPT", words, &[])
+    refused(Code::NotFound, "OUTPUT_NOT_KEPT", message, &[])
 }

@@ -1,6 +1,5 @@
-//! The errors of executions: a code, a typed reason of domain `remuda`, and whether there was an effect.
-//!
-//! Never here: deciding that something is refused.
+//! Builds the gRPC errors of the execution service. Each has a status code and a machine-readable reason, and says
+//! whether the call had an effect.
 
 use std::collections::HashMap;
 use std::io;
@@ -8,37 +7,38 @@ use std::io;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
-/// The domain of every reason.
+/// The `ErrorInfo` domain of all reasons.
 const DOMAIN: &str = "remuda";
 
-/// A refusal with its facts; nothing was done.
-pub(super) fn refused(code: Code, reason: &str, words: &str, facts: &[(&str, &str)]) -> Status {
+/// Returns the error for a request that was refused and had no effect. `facts` become the error's metadata.
+pub(super) fn refused(code: Code, reason: &str, message: &str, facts: &[(&str, &str)]) -> Status {
     let mut metadata: HashMap<String, String> = facts.iter().map(|(k, v)| ((*k).into(), (*v).into())).collect();
     metadata.insert("outcome".into(), "absent".into());
-    Status::with_error_details(code, words, ErrorDetails::with_error_info(reason, DOMAIN, metadata))
+    Status::with_error_details(code, message, ErrorDetails::with_error_info(reason, DOMAIN, metadata))
 }
 
-/// A request that is invalid by itself, with all that is wrong with it.
-pub(super) fn invalid(wrong: &[(&str, String)]) -> Status {
+/// Returns the error for an invalid request, listing all invalid fields.
+pub(super) fn invalid(violations: &[(&str, String)]) -> Status {
     let mut details = ErrorDetails::new();
     let outcome = HashMap::from([("outcome".into(), "absent".into())]);
     details.set_error_info("INVALID_FIELD", DOMAIN, outcome);
-    for (field, description) in wrong {
+    for (field, description) in violations {
         details.add_bad_request_violation(*field, description);
     }
-    let words: Vec<_> = wrong.iter().map(|(field, description)| format!("{field}: {description}")).collect();
-    Status::with_error_details(Code::InvalidArgument, words.join("; "), details)
+    let message: Vec<_> = violations.iter().map(|(field, description)| format!("{field}: {description}")).collect();
+    Status::with_error_details(Code::InvalidArgument, message.join("; "), details)
 }
 
-/// The host failed; whether there was an effect is not known.
+/// Logs an I/O error on the host and returns it as an internal error. The call may have had an effect.
 pub(super) fn failed(error: &io::Error) -> Status {
-    tracing::error!(%error, "a call about a job failed on this host");
+    tracing::error!(%error, "an execution request failed because of an error on this host");
     let unknown = HashMap::from([("outcome".into(), "unknown".into())]);
     let details = ErrorDetails::with_error_info("INTERNAL", DOMAIN, unknown);
     Status::with_error_details(Code::Internal, format!("the agent's host reported an error: {error}"), details)
 }
 
-/// The agent stops; the job goes on, and the next agent serves it.
+/// Returns the error for a call that arrives while the agent is stopping. The job keeps running, and the next agent
+/// process serves it.
 pub(super) fn stopping() -> Status {
-    refused(Code::Unavailable, "SHUTTING_DOWN", "the agent is stopping; its jobs go on, so try again", &[])
+    refused(Code::Unavailable, "SHUTTING_DOWN", "the agent is stopping; its jobs keep running, so try again", &[])
 }

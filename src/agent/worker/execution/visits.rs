@@ -1,13 +1,13 @@
-//! Visits: somebody is let into a job by the cluster's word, in place of the lease's secret.
+//! Visits, which give an account access to a job on the cluster's authority, without the lease's secret.
 //!
-//! The cluster is asked when a visit is first presented, and again every two seconds while it is in use. It ends here when the cluster
-//! says so, or has not confirmed it for a while, and after an hour by this host's clock. Its processes are killed then.
+//! The agent verifies a visit with the cluster when it is first presented, and every two seconds while it is in use.
+//! The visit ends when the cluster rejects it, when the cluster has not confirmed it for a while, or after an hour by
+//! this host's clock. Its processes are then killed.
 //!
-//! Invariants
-//! * A visitor reaches only the commands of its own visit.
-//! * No visitor's process outlives the agent's knowledge of the visit: an agent that starts ends all that it finds.
+//! # Invariants
 //!
-//! Never here: who may visit; the cluster decides that.
+//! * A visitor can access only the commands of its own visit.
+//! * A visitor's processes never outlive the agent's knowledge of the visit. A restarted agent kills all that it finds.
 
 use std::collections::HashMap;
 use std::io;
@@ -35,46 +35,47 @@ use crate::worker::link::is_refusal;
 mod limits {
     use std::time::Duration;
 
-    /// Between two questions to the cluster.
-    pub(super) const CHECK: Duration = Duration::from_secs(2);
-    /// Without an answer: longer than an election.
-    pub(super) const UNCONFIRMED: Duration = Duration::from_secs(15);
-    /// The cluster's own limit, whose clock stands still without a leader.
-    pub(super) const LONGEST: Duration = Duration::from_secs(3_600);
-    /// Searches for the processes of a visit: they may fork meanwhile.
-    pub(super) const SEARCHES: u32 = 20;
+    /// The interval at which a visit is verified with the cluster.
+    pub(super) const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
+    /// How long a visit lasts without confirmation from the cluster. This is longer than a leader election.
+    pub(super) const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(15);
+    /// The maximum duration of a visit. The cluster has the same limit, but its clock stops while it has no leader.
+    pub(super) const MAX_DURATION: Duration = Duration::from_secs(3_600);
+    /// The maximum number of scans for a visit's processes, which may fork while they are being killed.
+    pub(super) const MAX_KILL_SCANS: u32 = 20;
 }
 
-/// Callers for whom the cluster is asked at the same time: none of them has proved anything yet.
-static ASKING: Semaphore = Semaphore::const_new(16);
+/// Limits concurrent visit lookups in the cluster, because they are made on behalf of unauthenticated callers.
+static LOOKUP_PERMITS: Semaphore = Semaphore::const_new(16);
 
-/// The visits that are in use, by worker, epoch and the hash of their secrets.
+/// The visits that are in use, keyed by worker, epoch and the hash of the visit's secret.
 pub(super) type Visits = Mutex<HashMap<(String, u64, [u8; 32]), Arc<Visit>>>;
 
 /// A visit that the cluster has confirmed.
 #[derive(Debug)]
 pub struct Visit {
-    /// What the ids of its commands begin with.
+    /// The prefix of the execution IDs of this visit's commands.
     prefix: String,
     enters: bool,
-    /// It was presented since it was last confirmed.
+    /// Whether the visit has been presented since it was last confirmed.
     is_used: AtomicBool,
-    /// It may have processes.
+    /// Whether the visit may have started processes.
     has_run: AtomicBool,
     pub(super) ended: CancellationToken,
 }
 
 impl Visit {
-    /// The id that a command of the visitor's has under the lease.
+    /// Maps a visitor's execution ID to its ID under the lease. Fails if the visit is read-only or no ID is given.
     pub(super) fn id_of(&self, id: Option<&str>) -> Result<String, Status> {
-        let words = if self.enters { "a visitor has only commands with an id" } else { "this visit is only to read" };
+        let message =
+            if self.enters { "a visitor can only use commands that have an id" } else { "this visit is read-only" };
         let id =
-            id.filter(|_| self.enters).ok_or_else(|| refused(Code::PermissionDenied, "ROLE_MISSING", words, &[]))?;
+            id.filter(|_| self.enters).ok_or_else(|| refused(Code::PermissionDenied, "ROLE_MISSING", message, &[]))?;
         self.has_run.store(true, Ordering::Relaxed);
         Ok(format!("{}{id}", self.prefix))
     }
 
-    /// What its processes are known by.
+    /// Returns the environment value that identifies this visit's processes.
     pub(super) fn mark(&self, lease: &LeasePaths) -> String {
         mark(lease, &self.prefix)
     }
@@ -89,7 +90,7 @@ pub(super) fn ended() -> Status {
 }
 
 impl Executions {
-    /// The visit that a caller presents; none for any other secret.
+    /// Verifies and returns the visit that a caller presents. Returns `None` if the secret is not that of a visit.
     pub(super) async fn visit(&self, proof: &LeaseProof) -> Result<Option<Arc<Visit>>, Status> {
         if !proof.secret.starts_with(remuda_wire::VISIT_PREFIX) {
             return Ok(None);
@@ -100,9 +101,9 @@ impl Executions {
             known.is_used.store(true, Ordering::Relaxed);
             return if known.ended.is_cancelled() { Err(ended()) } else { Ok(Some(Arc::clone(known))) };
         }
-        let _asking = ASKING.try_acquire().map_err(|_| grant::not_seen(proof))?;
-        let enters = self.ask(proof).await;
-        let enters = enters.map_err(|error| if is_refusal(&error) { ended() } else { grant::not_seen(proof) })?;
+        let _permit = LOOKUP_PERMITS.try_acquire().map_err(|_| grant::grant_not_seen(proof))?;
+        let enters = self.check_visit(proof).await;
+        let enters = enters.map_err(|error| if is_refusal(&error) { ended() } else { grant::grant_not_seen(proof) })?;
         let mut visits = self.visits.lock();
         let visit = visits.entry(key).or_insert_with(|| {
             let name: String = hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
@@ -122,35 +123,37 @@ impl Executions {
         Ok(Some(Arc::clone(visit)))
     }
 
-    /// Whether the visitor may enter, if the visit lasts.
-    async fn ask(&self, proof: &LeaseProof) -> Result<bool, Error> {
+    /// Verifies a visit with the cluster. Returns `true` if the visitor may run commands, and `false` if it may only
+    /// read.
+    async fn check_visit(&self, proof: &LeaseProof) -> Result<bool, Error> {
         let LeaseProof { worker, epoch, secret, .. } = proof.clone();
-        let answer = self.workers.context().link.ask_once(CheckVisitRequest { worker, epoch, secret }).await?;
-        Ok(answer.visit.is_some_and(|visit| visit.enters))
+        let response = self.workers.context().link.ask_once(CheckVisitRequest { worker, epoch, secret }).await?;
+        Ok(response.visit.is_some_and(|visit| visit.enters))
     }
 
-    /// Returns when the visit has ended, or nothing of it is left here.
+    /// Keeps verifying a visit. Returns when it has ended or is no longer in use.
     async fn watch(&self, proof: &LeaseProof, visit: &Visit) {
         let (began, mut confirmed) = (Instant::now(), Instant::now());
         let is_open = || {
             let status = self.workers.handle(&proof.worker).map(crate::worker::WorkerHandle::status);
             status.is_some_and(|status| status.borrow().lease.as_ref().is_some_and(|lease| lease.epoch == proof.epoch))
         };
-        while began.elapsed() < limits::LONGEST && confirmed.elapsed() < limits::UNCONFIRMED {
-            tokio::time::sleep(limits::CHECK).await;
+        while began.elapsed() < limits::MAX_DURATION && confirmed.elapsed() < limits::CONFIRMATION_TIMEOUT {
+            tokio::time::sleep(limits::RECHECK_INTERVAL).await;
             {
                 let mut visits = self.visits.lock();
                 let is_used = visit.is_used.swap(false, Ordering::Relaxed);
-                // Beside the table and this task, each call that is under way has it.
-                let mine = |known: &Arc<Visit>| std::ptr::eq(&**known, visit);
-                let is_held = visits.values().any(|known| mine(known) && Arc::strong_count(known) > 2);
+                // The table and this task hold one reference each, so any further reference belongs to a call in
+                // progress.
+                let is_this_visit = |known: &Arc<Visit>| std::ptr::eq(&**known, visit);
+                let is_held = visits.values().any(|known| is_this_visit(known) && Arc::strong_count(known) > 2);
                 if !(is_used || is_held || (visit.has_run.load(Ordering::Relaxed) && is_open())) {
-                    // Whoever presents it again is asked about anew.
-                    visits.retain(|_, known| !mine(known));
+                    // If the visit is presented again, it is verified again.
+                    visits.retain(|_, known| !is_this_visit(known));
                     return;
                 }
             }
-            match self.ask(proof).await {
+            match self.check_visit(proof).await {
                 Ok(_) => confirmed = Instant::now(),
                 Err(error) if is_refusal(&error) => return,
                 Err(_) => {}
@@ -158,12 +161,12 @@ impl Executions {
         }
     }
 
-    /// Kills the processes of the visitors' commands whose ids begin so.
+    /// Kills the processes of all commands whose execution IDs start with `prefix`.
     pub(super) async fn end_commands(&self, worker: &str, epoch: u64, prefix: &str) {
         let (Ok(lease), Some(handle)) = (self.lease(worker, epoch, None), self.workers.handle(worker)) else { return };
-        // One may be starting.
+        // Take the gate, because a command may be starting.
         let (_gate, prefix) = (handle.gate().await, prefix.to_owned());
-        // A failure is logged, and what is left ends with the lease.
+        // `blocking` logs any failure. Surviving processes are killed when the lease ends.
         let _ = blocking(move || kill(&lease, &prefix)).await;
     }
 }
@@ -176,19 +179,20 @@ fn kill(lease: &LeasePaths, prefix: &str) -> io::Result<()> {
     }
     let boot = process::boot_id()?;
     let records = commands.iter().filter_map(|command| supervisor_record(command).ok()?);
-    let firsts: Vec<_> = records.filter(|record| record.boot_id == boot).filter_map(|record| record.main).collect();
+    let main_processes: Vec<_> =
+        records.filter(|record| record.boot_id == boot).filter_map(|record| record.main).collect();
     let entry = format!("{VISIT_MARK}={}", mark(lease, prefix));
-    for _ in 0..limits::SEARCHES {
+    for _ in 0..limits::MAX_KILL_SCANS {
         let all = process::all()?.processes;
         let is_marked = |pid| process::environment_entry(pid, entry.as_bytes()).is_ok_and(|found| found.is_some());
         let living = all.iter().filter(|process| process.is_alive());
         let found: Vec<_> =
-            living.map(|process| process.id).filter(|id| firsts.contains(id) || is_marked(id.pid)).collect();
+            living.map(|process| process.id).filter(|id| main_processes.contains(id) || is_marked(id.pid)).collect();
         if found.is_empty() {
             break;
         }
         for id in process::descendants(&all, &found).into_iter().chain(found) {
-            // It may have ended by itself.
+            // The process may already have exited.
             let _ = process::signal(id, rustix::process::Signal::KILL, false);
         }
     }

@@ -1,4 +1,4 @@
-//! Sessions against a registry made for the test.
+//! Tests the agent's sessions against the fake registry.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,12 +16,12 @@ const W2: &str = "pools/ci/workers/w-2";
 const W3: &str = "pools/ci/workers/w-3";
 
 #[tokio::test]
-async fn an_assignment_is_run_reported_and_answered() {
+async fn assigned_run_is_performed_and_reported() {
     let rig = Rig::new(1).await;
     let run = rig.registry.assign(W1);
     let agent = rig.start(&["w-1"], 1);
     rig.registry.until("the report", |memory| memory.reports.iter().any(|report| report.worker == W1)).await;
-    // The open replaced the run that was open before it.
+    // Opening the session replaced the run that was assigned before it.
     rig.registry.until("accepted", |memory| memory.accepted == [run + 1]).await;
     eventually("idle", || !agent.workers.cleaning()).await;
     agent.stop().await;
@@ -29,7 +29,7 @@ async fn an_assignment_is_run_reported_and_answered() {
 }
 
 #[tokio::test]
-async fn an_open_whose_answer_was_lost_is_sent_again_under_the_same_incarnation() {
+async fn open_is_retried_with_the_same_incarnation_after_a_lost_response() {
     let rig = Rig::new(1).await;
     rig.replicas[0].faults.lose_opens.store(2, Ordering::SeqCst);
     let agent = rig.start(&["w-1"], 1);
@@ -42,7 +42,7 @@ async fn an_open_whose_answer_was_lost_is_sent_again_under_the_same_incarnation(
 }
 
 #[tokio::test]
-async fn a_report_whose_answer_was_lost_is_sent_again_and_is_the_same() {
+async fn report_is_resent_unchanged_after_a_lost_response() {
     let rig = Rig::new(2).await;
     for replica in &rig.replicas {
         replica.faults.lose_reports.store(1, Ordering::SeqCst);
@@ -51,8 +51,8 @@ async fn a_report_whose_answer_was_lost_is_sent_again_and_is_the_same() {
     rig.registry.until("live", |memory| !memory.heartbeats.is_empty()).await;
     rig.cleaner.hold(true);
     let run = rig.registry.assign(W1);
-    eventually("started", || rig.cleaner.at_work() == [(W1.to_owned(), run)]).await;
-    // The watch lags, so that only the answer can end the reporting.
+    eventually("started", || rig.cleaner.in_progress() == [(W1.to_owned(), run)]).await;
+    // Stall the watch, so that only a response can end the retries.
     rig.lag(true);
     rig.cleaner.hold(false);
     rig.registry.until("three reports", |memory| memory.reports.len() == 3).await;
@@ -66,16 +66,16 @@ async fn a_report_whose_answer_was_lost_is_sent_again_and_is_the_same() {
 }
 
 #[tokio::test]
-async fn a_session_that_ended_is_followed_by_a_new_one_that_redoes_its_runs() {
+async fn ended_session_is_reopened_and_its_runs_restart() {
     let rig = Rig::new(2).await;
     rig.cleaner.hold(true);
     let agent = rig.start(&["w-1"], 1);
     rig.registry.until("live", |memory| !memory.heartbeats.is_empty()).await;
     let old = rig.registry.assign(W1);
-    eventually("started", || rig.cleaner.at_work() == [(W1.to_owned(), old)]).await;
+    eventually("started", || rig.cleaner.in_progress() == [(W1.to_owned(), old)]).await;
     rig.registry.end_session();
-    // The replacing run starts only when the replaced one is joined.
-    eventually("replaced", || rig.cleaner.at_work() == [(W1.to_owned(), old + 1)]).await;
+    // The new run starts only after the replaced one has stopped.
+    eventually("replaced", || rig.cleaner.in_progress() == [(W1.to_owned(), old + 1)]).await;
     rig.cleaner.hold(false);
     rig.registry.until("accepted", |memory| memory.accepted == [old + 1]).await;
     agent.stop().await;
@@ -87,7 +87,7 @@ async fn a_session_that_ended_is_followed_by_a_new_one_that_redoes_its_runs() {
 }
 
 #[tokio::test]
-async fn an_agent_without_an_account_joins_and_does_so_again_when_it_has_lost_it() {
+async fn agent_joins_whenever_it_has_no_account() {
     let mut rig = Rig::new(1).await;
     let file = rig.home.path().join("join");
     std::fs::write(&file, AccessToken::new("hosts".into(), [7; 32]).text()).unwrap();
@@ -105,7 +105,7 @@ async fn an_agent_without_an_account_joins_and_does_so_again_when_it_has_lost_it
 }
 
 #[tokio::test]
-async fn an_agent_moves_on_from_a_replica_that_falls_silent() {
+async fn agent_switches_away_from_a_silent_replica() {
     let rig = Rig::new(2).await;
     let agent = rig.start(&["w-1"], 1);
     rig.registry.until("live", |memory| memory.heartbeats.len() > 1).await;
@@ -137,7 +137,7 @@ async fn a_watch_that_lags_behind_the_leader_is_dropped_for_another_replica() {
 }
 
 #[tokio::test]
-async fn runs_beyond_the_places_wait_and_heartbeats_say_so() {
+async fn excess_runs_are_queued_and_reported_in_heartbeats() {
     let rig = Rig::new(1).await;
     rig.cleaner.hold(true);
     let agent = rig.start(&["w-1", "w-2", "w-3"], 1);
@@ -154,10 +154,10 @@ async fn runs_beyond_the_places_wait_and_heartbeats_say_so() {
             })
         })
         .await;
-    assert_eq!(rig.cleaner.at_work().len(), 1);
+    assert_eq!(rig.cleaner.in_progress().len(), 1);
     rig.cleaner.hold(false);
     rig.registry.until("all three", |memory| memory.accepted.len() == 3).await;
-    assert_eq!(rig.cleaner.most_at_once(), 1);
+    assert_eq!(rig.cleaner.peak_concurrency(), 1);
     agent.stop().await;
 }
 
@@ -168,25 +168,25 @@ async fn an_idle_check_does_not_wait_behind_returns() {
     let agent = rig.start(&["w-1", "w-2", "w-3"], 1);
     rig.registry.until("live", |memory| !memory.heartbeats.is_empty()).await;
     rig.registry.assign(W1);
-    eventually("w-1 to have the place", || rig.cleaner.at_work().len() == 1).await;
+    eventually("w-1 to have the place", || rig.cleaner.in_progress().len() == 1).await;
     let returned = rig.registry.assign(W2);
     let checked = rig.registry.assign_for(W3, "IDLE_CHECK");
-    eventually("another to have one", || rig.cleaner.at_work().len() == 2).await;
-    let at_work: Vec<u64> = rig.cleaner.at_work().into_iter().map(|(_, run)| run).collect();
-    assert!(at_work.contains(&checked) && !at_work.contains(&returned), "{at_work:?}");
+    eventually("another to have one", || rig.cleaner.in_progress().len() == 2).await;
+    let in_progress: Vec<u64> = rig.cleaner.in_progress().into_iter().map(|(_, run)| run).collect();
+    assert!(in_progress.contains(&checked) && !in_progress.contains(&returned), "{in_progress:?}");
     rig.cleaner.hold(false);
     rig.registry.until("all three", |memory| memory.accepted.len() == 3).await;
-    assert_eq!(rig.cleaner.most_at_once(), 2);
+    assert_eq!(rig.cleaner.peak_concurrency(), 2);
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_refused_registration_is_tried_again_and_the_others_are_served_meanwhile() {
+async fn refused_registration_is_retried_while_other_workers_are_served() {
     let rig = Rig::new(1).await;
     rig.registry.change(|memory| memory.refuses.push(W2.into()));
     let agent = rig.start(&["w-1", "w-2"], 2);
     rig.registry.until("live", |memory| !memory.heartbeats.is_empty()).await;
-    // Each try opens a session, which replaces a run that is not reported yet by one with a higher token.
+    // Each retry opens a new session, which replaces any unreported run with one that has a higher token.
     let run = rig.registry.assign(W1);
     rig.registry.until("the other's run", |memory| memory.accepted.iter().any(|accepted| *accepted >= run)).await;
     rig.registry.change(|memory| memory.refuses.clear());
@@ -197,7 +197,7 @@ async fn a_refused_registration_is_tried_again_and_the_others_are_served_meanwhi
 }
 
 #[tokio::test]
-async fn a_restarted_agent_ignores_what_a_lagging_replica_still_shows() {
+async fn restarted_agent_ignores_a_stale_assignment() {
     let rig = Rig::new(1).await;
     let agent = rig.start(&["w-1"], 1);
     rig.registry.until("live", |memory| !memory.heartbeats.is_empty()).await;
@@ -207,8 +207,8 @@ async fn a_restarted_agent_ignores_what_a_lagging_replica_still_shows() {
 
     let agent = rig.start(&["w-1"], 1);
     rig.registry.until("live again", |memory| memory.opens.len() == 2).await;
-    // The worker is Busy again, but what is shown is the run from before, at a revision that looks new.
-    let old = shown_run(run);
+    // Simulate a replica that delivers the old run again, at a revision that looks new.
+    let old = cleaning_assignment(run);
     rig.registry.change(|memory| memory.assignments.insert(W1.into(), old));
     let beats = rig.registry.memory.lock().heartbeats.len();
     rig.registry
@@ -221,7 +221,7 @@ async fn a_restarted_agent_ignores_what_a_lagging_replica_still_shows() {
     agent.stop().await;
 }
 
-fn shown_run(run: u64) -> remuda_wire::v1::Assignment {
+fn cleaning_assignment(run: u64) -> remuda_wire::v1::Assignment {
     let registry = Registry::new();
     registry.change(|memory| {
         memory.token = run - 1;
@@ -231,15 +231,15 @@ fn shown_run(run: u64) -> remuda_wire::v1::Assignment {
 }
 
 #[tokio::test]
-async fn a_stopping_agent_joins_its_runs_and_the_next_one_takes_a_higher_incarnation() {
+async fn shutdown_waits_for_runs_and_restart_uses_a_higher_incarnation() {
     let rig = Rig::new(1).await;
     rig.cleaner.hold(true);
     let agent = rig.start(&["w-1"], 1);
     rig.registry.until("live", |memory| !memory.heartbeats.is_empty()).await;
     let run = rig.registry.assign(W1);
-    eventually("started", || rig.cleaner.at_work() == [(W1.to_owned(), run)]).await;
+    eventually("started", || rig.cleaner.in_progress() == [(W1.to_owned(), run)]).await;
     agent.stop().await;
-    assert_eq!(rig.cleaner.at_work(), [], "cancelled and joined");
+    assert_eq!(rig.cleaner.in_progress(), [], "cancelled and joined");
     rig.cleaner.hold(false);
     let agent = rig.start(&["w-1"], 1);
     rig.registry.until("the replaced run", |memory| memory.accepted == [run + 1]).await;
@@ -249,14 +249,14 @@ async fn a_stopping_agent_joins_its_runs_and_the_next_one_takes_a_higher_incarna
 }
 
 #[tokio::test]
-async fn a_report_of_an_ended_session_has_no_effect_and_is_given_up() {
+async fn report_from_an_ended_session_is_dropped() {
     let rig = Rig::new(1).await;
     rig.cleaner.hold(true);
     let agent = rig.start(&["w-1"], 1);
     rig.registry.until("live", |memory| !memory.heartbeats.is_empty()).await;
     let old = rig.registry.assign(W1);
-    eventually("started", || rig.cleaner.at_work() == [(W1.to_owned(), old)]).await;
-    // The run ends while nothing is answered; the session ends before its report arrives.
+    eventually("started", || rig.cleaner.in_progress() == [(W1.to_owned(), old)]).await;
+    // The run ends while the replica is unresponsive, and the session ends before the report arrives.
     rig.replicas[0].faults.silent.store(true, Ordering::SeqCst);
     rig.cleaner.hold(false);
     eventually("finished", || rig.cleaner.finished() == [(W1.to_owned(), old)]).await;
@@ -268,15 +268,16 @@ async fn a_report_of_an_ended_session_has_no_effect_and_is_given_up() {
 }
 
 #[tokio::test]
-async fn a_worker_retired_for_good_is_acknowledged_and_not_registered_again() {
+async fn retired_worker_is_acknowledged_and_not_registered_again() {
     let rig = Rig::new(1).await;
     let agent = rig.start(&["w-1"], 1);
     rig.registry.until("live", |memory| !memory.heartbeats.is_empty()).await;
     rig.registry.change(|memory| memory.retire(W1));
-    let acknowledged = |memory: &crate::fake::Memory| memory.heartbeats.last().is_some_and(|beat| beat.retired == [W1]);
+    let acknowledged =
+        |memory: &crate::fake::ClusterState| memory.heartbeats.last().is_some_and(|beat| beat.retired == [W1]);
     rig.registry.until("the acknowledgement", acknowledged).await;
     agent.stop().await;
-    // The next process remembers, and goes on acknowledging.
+    // A restarted agent remembers the retirement and keeps acknowledging it.
     rig.registry.change(|memory| memory.heartbeats.clear());
     let agent = rig.start(&["w-1"], 1);
     rig.registry.until("the acknowledgement again", acknowledged).await;
@@ -284,7 +285,7 @@ async fn a_worker_retired_for_good_is_acknowledged_and_not_registered_again() {
 }
 
 #[tokio::test]
-async fn a_worker_retired_while_the_agent_was_away_is_learned_of_and_not_tried_again() {
+async fn worker_retired_while_the_agent_was_down_is_not_retried() {
     let rig = Rig::new(1).await;
     rig.registry.change(|memory| {
         memory.refusal = "WORKER_RETIRED";
@@ -292,14 +293,15 @@ async fn a_worker_retired_while_the_agent_was_away_is_learned_of_and_not_tried_a
         memory.retire(W1);
     });
     let agent = rig.start(&["w-1"], 1);
-    let acknowledged = |memory: &crate::fake::Memory| memory.heartbeats.last().is_some_and(|beat| beat.retired == [W1]);
+    let acknowledged =
+        |memory: &crate::fake::ClusterState| memory.heartbeats.last().is_some_and(|beat| beat.retired == [W1]);
     rig.registry.until("the acknowledgement", acknowledged).await;
     assert_eq!(rig.registry.memory.lock().opens.len(), 1);
     agent.stop().await;
 }
 
-/// A disk of the test's own for the workers' records.
-fn records_apart(rig: &Rig) -> Option<std::path::PathBuf> {
+/// Mounts a small tmpfs for the workers' records and returns its path, or `None` if mounting is not permitted.
+fn mount_records_tmpfs(rig: &Rig) -> Option<std::path::PathBuf> {
     let facts = rig.home.path().join("facts");
     std::fs::create_dir(&facts).unwrap();
     let mounted = rustix::mount::mount("tmpfs", &facts, "tmpfs", MountFlags::empty(), c"size=64k");
@@ -309,35 +311,35 @@ fn records_apart(rig: &Rig) -> Option<std::path::PathBuf> {
     mounted.is_ok().then_some(facts)
 }
 
-/// As on a file system that copies on write, once a job has filled it.
+/// Simulates a copy-on-write file system that a job has filled, so that the worker's record cannot be rewritten.
 #[tokio::test]
-async fn a_run_does_not_wait_for_the_room_that_it_makes() {
+async fn cleaning_starts_on_a_full_disk() {
     let rig = Rig::new(1).await;
-    let Some(facts) = records_apart(&rig) else { return };
+    let Some(facts) = mount_records_tmpfs(&rig) else { return };
     let agent = rig.start(&["w-1"], 1);
     rig.registry.until("live", |memory| !memory.heartbeats.is_empty()).await;
     let full = facts.join("full");
     std::io::copy(&mut std::io::repeat(b'x'), &mut std::fs::File::create(&full).unwrap()).unwrap_err();
     rig.cleaner.hold(true);
     let run = rig.registry.assign(W1);
-    eventually("started", || rig.cleaner.at_work() == [(W1.to_owned(), run)]).await;
+    eventually("started", || rig.cleaner.in_progress() == [(W1.to_owned(), run)]).await;
     rig.cleaner.hold(false);
     eventually("ended", || rig.cleaner.finished() == [(W1.to_owned(), run)]).await;
     assert!(rig.registry.memory.lock().reports.is_empty(), "a lease could follow before the run is on record");
     std::fs::remove_file(full).unwrap();
     rig.registry.until("accepted", |memory| memory.accepted == [run]).await;
-    let folder = Arc::clone(&agent.workers.context().folder);
-    assert_eq!(folder.worker("w-1").unwrap().map(|record| record.facts.seen), Some(run));
-    drop(folder);
+    let state_dir = Arc::clone(&agent.workers.context().folder);
+    assert_eq!(state_dir.worker("w-1").unwrap().map(|record| record.facts.seen), Some(run));
+    drop(state_dir);
     agent.stop().await;
     rustix::mount::unmount(&facts, UnmountFlags::DETACH).unwrap();
 }
 
-/// The report says that the disk is read-only. Without one the worker would only be late.
+/// The report is how the registry learns that the disk is read-only. Without it, the worker would merely look slow.
 #[tokio::test]
 async fn a_run_on_a_read_only_disk_is_reported() {
     let rig = Rig::new(1).await;
-    let Some(facts) = records_apart(&rig) else { return };
+    let Some(facts) = mount_records_tmpfs(&rig) else { return };
     let agent = rig.start(&["w-1"], 1);
     rig.registry.until("live", |memory| !memory.heartbeats.is_empty()).await;
     rustix::mount::mount_remount(&facts, MountFlags::RDONLY, "").unwrap();
