@@ -58,33 +58,35 @@ Exit status:
   1    any other failure
   2    the command line, a file or a field is invalid
   3    not found
-  4    conflict: the state does not allow it, or it was changed meanwhile
+  4    conflict: the current state does not allow the operation, or it changed concurrently
   5    no worker is free, or a limit is reached
-  6    not permitted
+  6    permission denied
   7    no leader, or no replica reachable; the call had no effect
   8    timed out; the call may have had an effect
-  9    another process runs with the same data, so this replica must not (`remuda server`)
+  9    another replica is already running with the same data (`remuda server`)
   10   the cluster or a worker is unhealthy
   130  interrupted by a signal
 `remuda run`, `exec`, `shell` and `acquire -- CMD` exit with the status of the command instead; see `remuda run --help`.
 
 Durations are written as 500ms, 30s, 5m or \"1h 30m\".
 
-To try it, start a cluster with `remuda dev` and type in a second terminal:
+To try Remuda, start a cluster with `remuda dev` and run these commands in a second terminal:
   remuda run -- sh -c 'echo hello from $REMUDA_WORKER'
   remuda run . -- make test
   remuda worker list";
 
 const AFTER_RUN: &str = "\
-Exit status: that of the command, or 128 + N if signal N ended it. 125: Remuda failed, not the command. 126: the
-command could not be executed. 127: the command was not found.
+The exit status is the command's, or 128 + N if signal N killed it. Status 125 means that Remuda itself failed, 126 that the
+command could not be executed, and 127 that the command was not found.
 
-Standard input, output and error are passed on as in a pipeline. A file or pipe that the command does not read is left to
-others, so `while read` loops work; with -n nothing is read. A terminal is read in the foreground only, and the command itself
-has none. Signals are passed on. The job may then take 5 s to end, or the pool's lease.stop_grace if that is longer; a second
-Ctrl-C returns the worker at once.
+Standard input, output and error are forwarded as in a pipeline. Input from a file or pipe that the command does not read is left
+unconsumed, so `while read` loops work. With -n, no input is read. A terminal is only read while remuda is in the foreground, and
+the command does not get a terminal of its own.
 
-A job can last for the pool's lease.max, by default 24 h; some minutes before, it is said that it will be ended.
+Signals are forwarded to the job, which then has 5 seconds to exit, or the pool's lease.stop_grace if that is longer. A second
+Ctrl-C returns the worker immediately.
+
+A job can run for at most the pool's lease.max, 24 hours by default. A warning is printed a few minutes before that limit.
 
 Examples:
   remuda run . -- make test
@@ -93,10 +95,11 @@ Examples:
   remuda run --pool gpu --selector gpu=a100 -- nvidia-smi";
 
 const AFTER_EXEC: &str = "\
-The command runs in the folders of the job that holds the worker, and sees its processes. It can run while `remuda run` does, or
-after `remuda acquire`, and ends with the lease, which is renewed meanwhile. Without a name the only worker that you hold is meant.
+The command runs in the directories of the job that holds the worker, and can see that job's processes. You can use it while
+`remuda run` is running, or after `remuda acquire`. The lease is renewed while the command runs, and the command is stopped when
+the lease ends. If you hold only one worker, you can omit its name.
 
-Exit status, standard streams and signals are as those of `remuda run`. A command that does not end after Ctrl-C is killed.
+Exit status, standard streams and signals work as for `remuda run`. A command that does not exit after Ctrl-C is killed.
 
 Examples:
   remuda exec . -- make test
@@ -105,9 +108,10 @@ Examples:
   remuda exec w-1 -- sh -c 'tail -f *.log'";
 
 const AFTER_SHELL: &str = "\
-All keys go to the worker, Ctrl-C included. Type Enter, then ~. to leave a shell that does not answer.
-The shell ends with the lease, which is renewed meanwhile. When the connection breaks it goes on, and is shown again once the
-worker can be reached; after a minute the command gives up with 125.
+All keystrokes are sent to the worker, including Ctrl-C. To leave an unresponsive shell, press Enter and then type ~.
+
+The lease is renewed while the shell is open, and the shell is closed when the lease ends. If the connection breaks, the shell
+keeps running and remuda reconnects. It gives up with status 125 if the worker stays unreachable for a minute.
 
 Examples:
   remuda shell
@@ -116,28 +120,31 @@ Examples:
   remuda shell w-1 -- vim notes";
 
 const AFTER_CP: &str = "\
-One side is on the worker. Its path begins in the job's work folder; a path here that has a colon is written as ./a:b.
+Either the source or the destination must be on the worker. Paths on the worker are relative to the job's work directory. Write a
+local path that contains a colon as ./a:b.
 
-If TO is a folder, the copy comes into it under its own name; with FROM/. only the content does. Files of the same names are
-replaced, others stay. Nothing is changed before all has arrived. Modes and times are kept.
+If TO is a directory, FROM is copied into it under the same name. Use FROM/. to copy only the contents. Existing files with the
+same names are replaced, and other files are kept. The destination does not change until all data has arrived. File modes and
+modification times are preserved.
 
 Examples:
   remuda cp src w-1:
   remuda cp w-1:build/report.xml .";
 
 const AFTER_LEASE: &str = "\
-Without a name or a file, `renew` and `return` mean the only worker that you hold.
+If you hold only one worker, `renew` and `return` need neither its name nor a lease file.
 
 Examples:
   remuda acquire
   remuda exec . -- make test
   remuda return
 
-In scripts a command holds the worker for as long as it runs. Its exit status is that of `acquire`:
+In scripts, pass a command to hold the worker for as long as that command runs. `acquire` then exits with the command's status:
   remuda acquire -- ./release.sh";
 
 const AFTER_COMPLETIONS: &str = "\
-Tab then completes commands and flags, and asks the cluster for the names of pools, workers, hosts and jobs.
+Once the script is installed, Tab completes commands and flags. It also completes the names of pools, workers, hosts and jobs by
+querying the cluster.
 
 Example:
   remuda completions bash > ~/.local/share/bash-completion/completions/remuda";

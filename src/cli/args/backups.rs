@@ -10,20 +10,21 @@ use clap::{Args, Subcommand};
 use crate::values;
 
 const AFTER_RESTORE: &str = "\
-Run it on the machine of the first replica, as the user that the replica runs as, while all replicas are stopped.
+Stop all replicas first. Then run this command on the first replica's machine, as the user that the replica runs as.
 
 Example:
   sudo -u remuda remuda backup restore --config /etc/remuda/server.toml - < backup.tar";
 
 const AFTER_CHECK: &str = "\
-Names and times of files do not say which backup has the newest state. Of a folder this command shows the newest of each cluster.
+File names and timestamps do not reliably show which backup has the newest state. Given a directory, this command shows the newest
+backup of each cluster.
 
 Example:
   sudo remuda backup check /srv/backups";
 
 pub(super) const AFTER_RECOVER: &str = "\
-Run it as the user that the replica runs as, while all replicas are stopped. Where several are left, look at each of them first
-and recover the one with the highest term, and among those the highest index.
+Stop all replicas first, and run this command as the user that the replica runs as. If several replicas survive, inspect each of
+them and recover the one with the highest term. If the terms are equal, choose the highest index.
 
 Example:
   sudo -u remuda remuda recover --config /etc/remuda/server.toml --inspect";

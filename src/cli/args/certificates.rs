@@ -36,7 +36,7 @@ pub(crate) enum CertCommand {
 #[derive(Debug, Args)]
 pub(crate) struct CertFolder {
     /// Folder of the certificates
-    #[arg(long, value_name = "FOLDER", default_value = "certs", value_parser = values::path())]
+    #[arg(long, value_name = "DIR", default_value = "certs", value_parser = values::path())]
     pub(crate) dir: PathBuf,
 }
 

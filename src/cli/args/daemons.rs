@@ -17,7 +17,7 @@ pub(crate) struct DevArgs {
     #[arg(long, value_name = "NUMBER", default_value_t = 4, value_parser = values::whole::<u16>(0, 64))]
     pub(crate) workers: u16,
     /// Folder for data and logs, kept when the cluster stops; by default a temporary folder that is deleted then
-    #[arg(long, value_name = "FOLDER", value_parser = values::path())]
+    #[arg(long, value_name = "DIR", value_parser = values::path())]
     pub(crate) data_dir: Option<PathBuf>,
     /// First port. Replica I serves clients on PORT + 10 * (I - 1), other replicas on the next port and operators on the
     /// one after it; agent J listens on PORT + 100 + J. 0 chooses free ports

@@ -59,7 +59,7 @@ pub(crate) struct PlaceArgs {
     #[command(flatten)]
     held: HeldArgs,
     /// Project to bring up to date there first, as for `remuda run`. Without WORKER it must begin with `.`, `/` or `~`
-    #[arg(value_name = "FOLDER", value_hint = ValueHint::DirPath)]
+    #[arg(value_name = "DIR", value_hint = ValueHint::DirPath)]
     folder: Option<PathBuf>,
 }
 
@@ -78,7 +78,7 @@ pub(crate) struct RunArgs {
     pub(crate) terminal: TerminalArgs,
     /// Project to send along: the files that git sees in this folder's work tree, as they are on disk. Without it the job
     /// starts in an empty folder
-    #[arg(value_name = "FOLDER", value_hint = ValueHint::DirPath)]
+    #[arg(value_name = "DIR", value_hint = ValueHint::DirPath)]
     pub(crate) folder: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) fetch: FetchArgs,

@@ -7,8 +7,8 @@ use clap::Args;
 use crate::values;
 
 pub(super) const AFTER_JOBS: &str = "\
-Ended jobs are known for a day, and at most 100,000 of them. A name means the newest job that has it; `remuda jobs NAME` shows how
-the others are named.
+Finished jobs are kept for a day, up to 100,000 of them. If several jobs have the same name, the name refers to the newest one,
+and `remuda jobs NAME` shows how to refer to the others.
 
 Examples:
   remuda jobs
@@ -16,9 +16,11 @@ Examples:
   remuda jobs make-k3f9";
 
 pub(super) const AFTER_LOGS: &str = "\
-The job's host has its output, for a day. A terminal gets text and colours only; a pipe or a file gets every byte.
+The job's host keeps the output for a day. On a terminal, control sequences other than colors are removed. A pipe or a file
+receives the output unchanged.
 
-With -f the exit status is that of the job, or 125 if it was stopped, lost or has expired. Ctrl-C ends the looking, not the job.
+With -f, the exit status is the job's, or 125 if the job was stopped, was lost or expired. Press Ctrl-C to stop following the
+output. The job keeps running.
 
 Examples:
   remuda logs

@@ -192,11 +192,11 @@ pub(crate) struct RunnersArgs {
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = values::duration)]
     pub(crate) idle_timeout: Duration,
     /// What becomes of running jobs at SIGTERM and Ctrl-C
-    #[arg(long, value_name = "WHAT", default_value = "leave")]
+    #[arg(long, value_name = "ACTION", default_value = "leave")]
     pub(crate) on_stop: OnStopWord,
     /// Folder that keeps the leases of running jobs for the next start; by default one in $XDG_STATE_HOME/remuda/runners or
     /// ~/.local/state/remuda/runners
-    #[arg(long, value_name = "FOLDER", value_parser = values::path())]
+    #[arg(long, value_name = "DIR", value_parser = values::path())]
     pub(crate) state_dir: Option<PathBuf>,
     /// Serve /metrics, /livez and /readyz here, in plain text
     #[arg(long, value_name = "IP:PORT", value_parser = values::socket_address)]
