@@ -1,9 +1,7 @@
-//! `account`: who may use the cluster, and for what.
+//! The `remuda account` commands, which manage who may use the cluster.
 //!
-//! An access token is made here, and the cluster gets only the SHA-256 of its secret. So no log has it, and a command that was
-//! cut off can be repeated.
-//!
-//! Never here: what a role may do.
+//! The CLI generates each access token itself and sends the cluster only the SHA-256 hash of its secret. The secret
+//! therefore never appears in a log, and an interrupted command can be repeated.
 
 use std::path::Path;
 
@@ -34,7 +32,7 @@ pub(crate) async fn account(context: &Context, command: AccountCommand) -> Resul
 }
 
 async fn remove(client: &Client, name: String, stop: bool) -> Result<RemoveAccountResponse, Failure> {
-    // So lists, events and logs call it.
+    // Accept the `accounts/` prefix, because listings, events and logs show names with it.
     let name = name.strip_prefix("accounts/").unwrap_or(&name).to_owned();
     let answered =
         client.ask_with(Patience::default().with_effect(), RemoveAccountRequest { name: name.clone() }).await?;
@@ -50,7 +48,7 @@ async fn create(client: &Client, format: Format, args: AccountCreateArgs) -> Res
     let request = CreateAccountRequest {
         name: args.name,
         role: role(args.role).into(),
-        // People put a blank behind a comma.
+        // Allow a space after each comma.
         pools: args.pools.iter().map(|pool| pool.trim().to_owned()).collect(),
         lifetime: lifetime.map_err(|error| Failure::usage(format!("--expires: {error}")))?,
         uses: args.uses,
@@ -58,7 +56,7 @@ async fn create(client: &Client, format: Format, args: AccountCreateArgs) -> Res
         ..Default::default()
     };
     let name = request.name.clone();
-    // `-` is standard output, where it goes without a file.
+    // `--out -` means standard output, which is also the default.
     if let Some(path) = args.out.as_deref().filter(|path| !files::is_stream(path)) {
         make_with_file(client, request, path).await?;
         let path = path.display().to_string();
@@ -92,8 +90,9 @@ async fn make(client: &Client, request: CreateAccountRequest, token: &AccessToke
     client.ask_with(Patience::default().with_effect(), request).await.map(drop)
 }
 
-/// Makes an account whose token is in a file. If the file has a token of that account already, that is the one: so the command
-/// can be repeated.
+/// Creates an account and stores its access token in the file at `path`.
+///
+/// If the file already contains a token for that account, the token is reused, so the command can be repeated.
 pub(crate) async fn make_with_file(client: &Client, request: CreateAccountRequest, path: &Path) -> Result<(), Failure> {
     let path = &whole_file::place_of(path)?;
     let is_new = !path.exists();
@@ -108,7 +107,7 @@ pub(crate) async fn make_with_file(client: &Client, request: CreateAccountReques
     };
     let made = make(client, request, &token).await;
     if is_new && made.as_ref().is_err_and(|error| error.outcome() == Outcome::Absent) {
-        // It would only be in the way.
+        // The account was not created, so remove the useless token file.
         let _ = std::fs::remove_file(path);
     }
     Ok(made?)

@@ -1,9 +1,8 @@
-//! `pool apply`: creates and updates pools to match a file, and prints what it changed.
+//! The `remuda pool apply` command, which creates and updates pools to match a file and prints the changes.
 //!
-//! What an update would bring is asked of the cluster itself with `validate_only`, so that defaults do not show as
-//! changes and `--dry-run` says exactly what the real thing would do.
-//!
-//! Never here: removing pools that the file does not name.
+//! The command asks the cluster for the result of each update with `validate_only`. Defaults therefore do not show up
+//! as changes, and `--dry-run` reports exactly what a real run would do. Pools that the file does not mention are left
+//! alone.
 
 use remuda_client::Client;
 use remuda_daemon::files;
@@ -17,12 +16,12 @@ use crate::output::{self, Format};
 use crate::spec::{self, DesiredPool};
 use crate::workers::actor;
 
-/// What became of one pool.
+/// The result of applying the file to one pool.
 struct PoolChange {
     pool: String,
-    /// `created`, `updated` or `unchanged`.
+    /// The action taken: `created`, `updated` or `unchanged`.
     what: &'static str,
-    /// One line per setting that differs.
+    /// One line for each setting that changed.
     changes: Vec<String>,
 }
 
@@ -35,7 +34,7 @@ pub(crate) async fn apply(context: &Context, args: ApplyArgs) -> Result<(), Fail
     let mut done = Vec::new();
     for pool in wanted {
         let applied = one(&client, pool, args.dry_run, context.output).await;
-        // Changes before a failure are printed as well.
+        // On failure, still print the changes that were already applied.
         match applied {
             Ok(applied) => done.push(applied),
             Err(failure) => {
@@ -102,7 +101,7 @@ fn print(format: Format, done: &[PoolChange], dry_run: bool) -> Result<(), Failu
     output::value(format, &json!({"pools": done.iter().map(one).collect::<Vec<_>>()}), Some("pools"))
 }
 
-/// The settings that differ, by their path in JSON.
+/// Lists the settings that differ between two pool specs, identified by their JSON paths.
 fn changes(from: Option<&PoolSpec>, to: Option<&PoolSpec>) -> Vec<String> {
     let [from, to] = [from, to].map(|spec| spec.map_or(Value::Null, output::json));
     let mut found = Vec::new();

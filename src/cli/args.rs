@@ -1,6 +1,6 @@
-//! What may be typed: every word, flag and variable. Scripts rely on these words.
+//! Defines the command-line interface: every subcommand, flag and environment variable. Scripts depend on these names.
 //!
-//! Never here: what the words do.
+//! This module and its children only declare and parse arguments. Other modules implement the commands.
 
 mod accounts;
 mod backups;
@@ -46,10 +46,10 @@ pub(crate) use runners::{
     SignalWord, SystemCommand,
 };
 
-/// Where `remuda dev` serves clients by default.
+/// The client endpoints on which `remuda dev` listens by default.
 pub(crate) const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7400,127.0.0.1:7410,127.0.0.1:7420";
 
-/// Where help lists the options that every command has.
+/// The help heading for the options that every command accepts.
 const GLOBAL: &str = "Global options";
 
 const AFTER: &str = "\
@@ -149,23 +149,24 @@ querying the cluster.
 Example:
   remuda completions bash > ~/.local/share/bash-completion/completions/remuda";
 
-/// Leases reusable workers to jobs, and cleans and checks each one before it is leased again
+/// Remuda leases reusable workers to jobs, and cleans and checks each worker before leasing it again
 #[derive(Debug, Parser)]
 #[command(name = "remuda", version, after_help = AFTER, max_term_width = 110)]
 pub(crate) struct Cli {
-    /// Client endpoints of the replicas as host:port, separated by commas or spaces; one reachable replica is enough
+    /// Client endpoints of the replicas as host:port, separated by commas or spaces. One reachable replica is enough
     #[arg(long, global = true, env = "REMUDA_ENDPOINTS", value_delimiter = ',', default_value = DEFAULT_ENDPOINTS)]
     #[arg(hide_env_values = true, help_heading = GLOBAL)]
     pub(crate) endpoints: Vec<String>,
-    /// CAs that sign the replicas' certificates, as a PEM file; with it, all connections use TLS
+    /// PEM file with the CAs that sign the replicas' certificates. Enables TLS for all connections
     #[arg(long, global = true, env = "REMUDA_CACERT", value_name = "FILE", value_parser = values::path())]
     #[arg(hide_env_values = true, help_heading = GLOBAL)]
     pub(crate) ca: Option<PathBuf>,
-    /// Access token of your account, where the cluster requires accounts; REMUDA_TOKEN can have the token itself
+    /// File with your access token, if the cluster requires accounts. Alternatively, put the token itself in
+    /// REMUDA_TOKEN
     #[arg(long, global = true, env = "REMUDA_TOKEN_FILE", value_name = "FILE", value_parser = values::path())]
     #[arg(hide_env_values = true, help_heading = GLOBAL)]
     pub(crate) token_file: Option<PathBuf>,
-    /// Format of results on standard output; errors and notes go to standard error
+    /// Format of the results on standard output. Errors and progress messages go to standard error
     #[arg(short, long, global = true, env = "REMUDA_OUTPUT", default_value = "table", ignore_case = true)]
     #[arg(hide_env_values = true, help_heading = GLOBAL)]
     pub(crate) output: Format,
@@ -173,109 +174,109 @@ pub(crate) struct Cli {
     pub(crate) command: Command,
 }
 
-/// The words.
+/// The subcommands of `remuda`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Lease a worker, run a command on it, and return it even if the command fails
+    /// Lease a worker, run a command on it, and return the worker afterward
     #[command(after_help = AFTER_RUN)]
     Run(RunArgs),
-    /// Run a further command on a worker that you hold, or in a job that runs
+    /// Run another command in a running job or on a worker that you hold
     #[command(after_help = AFTER_EXEC)]
     Exec(ExecArgs),
-    /// Open a shell in a job that runs, on a worker that you hold, or on one that is leased for it
+    /// Open a shell in a running job, on a worker that you hold, or on a newly leased worker
     #[command(after_help = AFTER_SHELL)]
     Shell(ShellArgs),
-    /// Copy a file or folder to a job that runs or a worker that you hold, or from there
+    /// Copy files to or from a running job or a worker that you hold
     #[command(after_help = AFTER_CP)]
     Cp(CopyArgs),
-    /// Lease a worker and keep the lease in a file, for scripts that renew and return it later
+    /// Lease a worker and save the lease to a file, so that you can renew and return it later
     #[command(after_help = AFTER_LEASE)]
     Acquire(AcquireArgs),
-    /// Renew a lease once, so that it does not expire
+    /// Renew a lease once to postpone its expiry
     #[command(after_help = AFTER_LEASE)]
     Renew(RenewArgs),
     /// Return a leased worker to its pool, and wait until it has been cleaned and checked
     #[command(after_help = AFTER_LEASE)]
     Return(ReturnArgs),
-    /// List the jobs that wait, run and have ended, or say how one stands and why it waits
+    /// List waiting, running and finished jobs, or show the status of one job
     #[command(alias = "ps", after_help = jobs::AFTER_JOBS)]
     Jobs(JobsArgs),
-    /// Print the output of a job that runs or has ended
+    /// Print the output of a running or finished job
     #[command(after_help = jobs::AFTER_LOGS)]
     Logs(LogsArgs),
-    /// Stop jobs that wait or run; their workers are cleaned and offered again
+    /// Stop waiting or running jobs, and return their workers to the pool
     #[command(aliases = ["cancel", "kill"])]
     Stop(StopArgs),
-    /// Bring here the files that `remuda run --detach --fetch` has named, once the job has ended
+    /// Download the files that a finished `remuda run --detach --fetch` job collected
     Fetch(JobArgs),
-    /// Run the jobs of Gitea, GitHub, Buildkite or GitLab, each on a worker of its own
+    /// Run Gitea, GitHub, Buildkite or GitLab CI jobs, each on its own worker
     #[command(subcommand, after_help = runners::AFTER_RUNNERS)]
     Runners(Box<RunnersCommand>),
-    /// Create, change and inspect pools: groups of workers with common settings
+    /// Create, change and inspect pools, which are groups of workers with shared settings
     #[command(subcommand)]
     Pool(PoolCommand),
     /// Inspect workers, take them out of service and put them back
     #[command(subcommand)]
     Worker(WorkerCommand),
-    /// Print events: every change of state of workers and pools, one per line
+    /// Print the state changes of workers and pools, one event per line
     Events(EventsArgs),
-    /// Inspect returns: how workers were cleaned and checked after their leases
+    /// Show how workers were cleaned and checked after their leases
     #[command(subcommand)]
     Returns(ReturnsCommand),
-    /// Show the replicas and their leader, add and remove replicas, transfer leadership, or finish an upgrade
+    /// Show the cluster's status, add or remove replicas, transfer leadership, or finish an upgrade
     #[command(subcommand)]
     Cluster(ClusterCommand),
-    /// Create, list and remove accounts: who may use the cluster, and for what
+    /// Create, list and remove the accounts that may use the cluster
     #[command(subcommand)]
     Account(AccountCommand),
-    /// List what needs attention, such as jobs that can never start and silent agents; exits with 10 if there is anything
+    /// List problems that need attention, such as unresponsive agents. Exits with 10 if there are any
     Needs,
-    /// Open the console of the cluster in a browser, or print its address where there is none
+    /// Open the cluster's web console in a browser, or print its URL if no browser is available
     Console,
-    /// Save the state of the cluster, check a backup, or restore one
+    /// Back up the cluster's state, verify a backup, or restore one
     #[command(subcommand)]
     Backup(BackupCommand),
-    /// Make the replica that is left a cluster of its own, after a majority has lost its data for good
+    /// Start a new cluster from a surviving replica after a majority of replicas has lost its data
     #[command(after_help = backups::AFTER_RECOVER)]
     Recover(RecoverArgs),
-    /// Make the certificates that replicas need for TLS, and check certificates
+    /// Create and inspect the TLS certificates of replicas
     #[command(subcommand)]
     Cert(CertCommand),
-    /// Explain the reason of an error and what to do about it
+    /// Explain an error's reason code and what to do about it
     Explain(ExplainArgs),
-    /// Start a complete cluster on this machine, for development and for trying things out
+    /// Start a complete cluster on this machine for development and experiments
     Dev(DevArgs),
     /// Run one replica of the registry
     Server(ServerArgs),
     /// Run the agent that executes jobs on this host and cleans its workers
     Agent(AgentArgs),
-    /// Measure a running cluster with simulated workers, and check its guarantees under load
+    /// Benchmark a running cluster with simulated workers, and check its guarantees under load
     Bench(BenchArgs),
-    /// Print a completion script for a shell
+    /// Print a shell completion script
     #[command(after_help = AFTER_COMPLETIONS)]
     Completions(CompletionsArgs),
-    /// Write the pages that are made from this program's tables; for the build
+    /// Generate the reference documentation or man pages. Used by the build
     #[command(subcommand, hide = true)]
     Generate(GenerateCommand),
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum GenerateCommand {
-    /// The reference, in Markdown
+    /// Generate the reference pages in Markdown
     Reference {
-        /// Where to
+        /// Directory to write the pages to
         folder: PathBuf,
     },
-    /// A man page for each command
+    /// Generate a man page for each command
     Man {
-        /// Where to
+        /// Directory to write the man pages to
         folder: PathBuf,
     },
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct CompletionsArgs {
-    /// The shell to complete commands in
+    /// Shell to generate the completion script for
     pub(crate) shell: clap_complete::Shell,
 }
 

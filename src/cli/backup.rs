@@ -1,9 +1,12 @@
-//! `backup`: saves the state of the cluster to a file, checks such a file, and begins a new cluster with it.
+//! The `remuda backup` commands, which save the cluster's state to a file, verify such a file, and restore a new
+//! cluster from it.
 //!
-//! Invariants
-//! * A file that `backup save` has made is whole: it is written beside its place, read again, synced, and then renamed.
+//! `remuda_server::raft` defines the file format and performs the restore.
 //!
-//! Never here: the format of the file, and what becomes of the state (`remuda_server::raft`).
+//! # Invariants
+//!
+//! * A file created by `backup save` is complete. It is written under a temporary name, synced, verified and only then
+//!   renamed.
 
 use std::fmt::Display;
 use std::fs::{self, File};
@@ -34,11 +37,12 @@ mod folder;
 
 use folder::PARTIAL;
 
-/// How the name of an unpacked copy begins.
+/// The name prefix of the scratch directory into which a backup is unpacked for checking.
 const COPY: &str = ".remuda-check-";
-/// Letters of a backup's name that its unfinished file has too: with what follows them they fit into a name of 255 bytes.
+/// The maximum number of characters of a backup's name to reuse in its temporary file name, which must fit in 255
+/// bytes.
 const NAMED: usize = 60;
-/// For an interrupted check to end.
+/// How long to wait for an interrupted check to stop.
 const LET_GO: Duration = Duration::from_secs(1);
 
 pub(crate) async fn backup(context: &Context, command: BackupCommand) -> Result<(), Failure> {
@@ -54,7 +58,7 @@ async fn save(context: &Context, path: &Path) -> Result<(), Failure> {
         if io::stdout().is_terminal() {
             return Err(Failure::usage("a backup is no text: name a file, or write it into a pipe"));
         }
-        // Of other results a reader that goes away has what it wanted.
+        // Other commands treat a closed pipe as success, but a truncated backup is an error.
         let cut_off = |failure| match failure {
             Failure::Unread => Failure::other("the backup is cut off: its reader has ended"),
             failure => failure,
@@ -67,14 +71,14 @@ async fn save(context: &Context, path: &Path) -> Result<(), Failure> {
     let name: String = name.to_string_lossy().chars().take(NAMED).collect();
     let folder = folder_of(&place);
     remove_left(folder, |found| is_partial(&name, found));
-    // It is removed unless it gets its name.
+    // The temporary file is deleted on drop unless it is persisted.
     let partial = tempfile::Builder::new().prefix(&name).suffix(PARTIAL).tempfile_in(folder);
     let mut partial = partial.map_err(|error| bad(&error))?;
-    // Says that it is in use. Some file systems have no locks.
+    // The lock marks the file as in use. Ignore errors, because some file systems do not support locks.
     let _ = partial.as_file().try_lock();
     receive(context, |data| partial.write_all(data).map_err(|error| bad(&error))).await?;
     partial.as_file().sync_all().map_err(|error| bad(&error))?;
-    // Closed: on mounts such as those of buckets it is there only then.
+    // Close the file first, because on object storage mounts it only becomes readable once closed.
     let partial = partial.into_temp_path();
     let (archive, length) = open(&partial)?;
     let manifest = archive.unpack(None).map_err(|error| bad(&error))?;
@@ -88,7 +92,7 @@ async fn save(context: &Context, path: &Path) -> Result<(), Failure> {
     output::value(context.output, &json!({"cluster": cluster, "revision": revision, "bytes": size}), None)
 }
 
-/// Has a replica make a backup, and takes it part by part.
+/// Asks a replica for a backup and passes each received chunk to `on_chunk`.
 async fn receive(context: &Context, mut take: impl FnMut(&[u8]) -> Result<(), Failure>) -> Result<(), Failure> {
     let client = context.client()?;
     let answered = client
@@ -105,7 +109,7 @@ async fn receive(context: &Context, mut take: impl FnMut(&[u8]) -> Result<(), Fa
     Ok(())
 }
 
-/// Whether this is the name of an unfinished file of `backup save NAME`.
+/// Returns `true` if `found` is the name of a temporary file created by `backup save` for the backup `name`.
 fn is_partial(name: &str, found: &str) -> bool {
     let drawn = found.strip_prefix(name).and_then(|rest| rest.strip_suffix(PARTIAL));
     drawn.is_some_and(|drawn| drawn.len() == 6 && drawn.bytes().all(|byte| byte.is_ascii_alphanumeric()))
@@ -123,7 +127,7 @@ async fn check(context: &Context, path: &Path) -> Result<(), Failure> {
     }
 }
 
-/// Shows the newest backup of each cluster that has some there: the one with the latest changes first.
+/// Verifies and prints the newest backup of each cluster in a directory, most recently changed first.
 async fn check_folder(context: &Context, path: &Path) -> Result<(), Failure> {
     let (mut newest, mut damaged) = (Vec::<(PathBuf, BackupSummary)>::new(), Vec::new());
     for found in folder::find(path)? {
@@ -171,17 +175,18 @@ fn value(summary: &BackupSummary) -> Value {
     })
 }
 
-/// Unpacks a backup, loads it, and removes the copy, also where a signal ends that.
+/// Unpacks and loads a backup to verify it. The unpacked copy is removed afterward, even if a signal interrupts the
+/// check.
 async fn examine(path: &Path) -> Result<BackupSummary, Failure> {
     let is_stream = files::is_stream(path);
     if !is_stream {
         File::open(path).map_err(|error| unusable(path, &error))?;
     }
-    // Before there is anything that a signal could leave.
+    // Install the signal handlers before creating anything that would need cleaning up.
     let mut signals = Signals::new()?;
     let bad = |error: io::Error| Failure::other(format!("cannot unpack the backup: {error}"));
     let parent = if is_stream { std::env::temp_dir() } else { folder_of(path).to_owned() };
-    // Where backups lie nobody may have to write.
+    // The backup's directory may be read-only, so fall back to the temporary directory.
     let copy = ScratchFolder::begin(&parent, COPY).or_else(|_| ScratchFolder::begin(&std::env::temp_dir(), COPY));
     let copy = copy.map_err(bad)?;
     let (backup, state) = (path.to_owned(), copy.path().join("state"));
@@ -194,7 +199,8 @@ async fn examine(path: &Path) -> Result<BackupSummary, Failure> {
         examined = &mut examined => examined.map_err(|error| Failure::other(error.to_string()))?,
         _ = signals.next() => {
             drop(copy);
-            // Without its files it soon ends. RocksDB may abort a process that ends while it is used.
+            // The check stops soon once its files are gone. Wait for it, because RocksDB may abort a process that exits
+            // while it is in use.
             let _ = tokio::time::timeout(LET_GO, examined).await;
             Err(Failure::Interrupted)
         }
@@ -212,7 +218,7 @@ async fn restore(context: &Context, args: &RestoreArgs) -> Result<(), Failure> {
     report_successor(context, &first, &successor)
 }
 
-/// Opens a backup. Of a file it is known at once whether the end is missing.
+/// Opens a backup and returns it with its length in bytes. Fails early if a regular file is truncated.
 fn open(path: &Path) -> Result<(Archive<Box<dyn Read>>, u64), Failure> {
     if files::is_stream(path) {
         let input: Box<dyn Read> = Box::new(io::stdin().lock());
@@ -231,12 +237,12 @@ fn open(path: &Path) -> Result<(Archive<Box<dyn Read>>, u64), Failure> {
     }
 }
 
-/// Why a file cannot be used as a backup.
+/// Converts an error from reading a backup into a failure for the user.
 fn unusable(path: &Path, error: &io::Error) -> Failure {
     let message = format!("{}: {error}", files::name(path).display());
     match error.kind() {
         ErrorKind::InvalidData => Failure::File(message),
-        // Of the user that a replica runs as, most often.
+        // This usually happens when the command runs as the replica's user, who cannot read the file.
         ErrorKind::PermissionDenied => Failure::other(format!(
             "{message}. Root can pipe it in, with `-` for its name: `sudo cat {} |`",
             path.display()

@@ -1,6 +1,4 @@
-//! What may be typed about accounts.
-//!
-//! Never here: what the words do.
+//! Arguments of the `remuda account` commands.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -18,24 +16,24 @@ Example:
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AccountCommand {
-    /// Create an account, and print its access token, which cannot be shown again
+    /// Create an account and print its access token, which cannot be shown again
     #[command(after_help = AFTER_CREATE)]
     Create(AccountCreateArgs),
     /// List accounts with their roles and pools
     #[command(alias = "ls")]
     List,
-    /// Show whose access token this is
+    /// Show the account that your access token belongs to
     Whoami,
-    /// Remove an account; no replica accepts its access token any more
+    /// Remove an account and revoke its access token on all replicas
     #[command(alias = "rm")]
     Remove(AccountArgs),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct AccountArgs {
-    /// Name of the account; `agents/AGENT` for that of an agent
+    /// Name of the account. For an agent's account, use `agents/AGENT`
     pub(crate) name: String,
-    /// Stop its jobs, too: one that was detached needs no account to go on
+    /// Also stop the account's jobs. Otherwise its detached jobs keep running
     #[arg(long)]
     pub(crate) stop: bool,
 }
@@ -44,37 +42,37 @@ pub(crate) struct AccountArgs {
 pub(crate) struct AccountCreateArgs {
     /// Name of the account, such as ci-bot
     pub(crate) name: String,
-    /// What the account may do
+    /// Role that determines what the account may do
     #[arg(long)]
     pub(crate) role: RoleWord,
-    /// Its pools, separated by commas; `gpu-*` stands for all whose names begin so
+    /// Pools that the account may use, separated by commas. `gpu-*` matches every pool whose name starts with `gpu-`
     #[arg(long, value_name = "POOL", value_delimiter = ',', default_value = "*")]
     pub(crate) pools: Vec<String>,
-    /// Its team: the jobs of a team share their caches. By default the account is a team of its own
+    /// Team that the account belongs to. Jobs of the same team share caches. By default each account is its own team
     #[arg(long)]
     pub(crate) team: Option<String>,
-    /// Time until the access token expires; by default it does not
+    /// Time until the access token expires. By default it never expires
     #[arg(long, value_name = "DURATION", value_parser = values::duration)]
     pub(crate) expires: Option<Duration>,
-    /// Number of agents that may join with the token; only for role join, any number by default
+    /// Number of agents that may join with the token (role `join` only). Unlimited by default
     #[arg(long, value_name = "NUMBER", value_parser = values::whole::<u32>(1, u32::MAX.into()))]
     pub(crate) uses: Option<u32>,
-    /// Write the access token to this file, which only you can read, instead of printing it
+    /// Write the access token to this file instead of printing it. Only you can read the file
     #[arg(long, value_name = "FILE", value_parser = values::path())]
     pub(crate) out: Option<PathBuf>,
 }
 
-/// A role that people give.
+/// The roles that can be assigned with `--role`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum RoleWord {
-    /// Read
+    /// Read-only access
     Viewer,
-    /// Also lease workers
+    /// Viewer access, plus leasing workers
     Client,
-    /// Also take workers out of service and put them back
+    /// Client access, plus taking workers out of service and putting them back
     Operator,
-    /// Also manage pools and, with all pools, replicas and accounts
+    /// Operator access, plus managing pools. With access to all pools, also manages replicas and accounts
     Admin,
-    /// Only let new agents join
+    /// Only allows new agents to join the cluster
     Join,
 }

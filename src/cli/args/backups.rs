@@ -1,6 +1,4 @@
-//! What may be typed to save a cluster's state, and to begin a new cluster with what is left of one.
-//!
-//! Never here: what the words do.
+//! Arguments of `remuda backup` and `remuda recover`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -31,49 +29,51 @@ Example:
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackupCommand {
-    /// Save the state of the cluster to a file; it contains every change that was acknowledged before
+    /// Save the cluster's state to a file, including every change acknowledged so far
     Save(SaveArgs),
-    /// Check that a backup is undamaged and can be restored, or find the newest in a folder; nothing else is needed
+    /// Verify that a backup can be restored, or find the newest backup in a directory. Needs no running cluster
     #[command(after_help = AFTER_CHECK)]
     Check(CheckArgs),
-    /// Begin a new cluster of one replica with the state of a backup, after all replicas have lost their data
+    /// Start a new single-replica cluster from a backup, after all replicas have lost their data
     #[command(after_help = AFTER_RESTORE)]
     Restore(RestoreArgs),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct SaveArgs {
-    /// File to write, which only its owner can read; `-` is standard output
+    /// File to write, or `-` for standard output. Only its owner can read the file
     #[arg(value_name = "FILE", value_parser = values::path())]
     pub(crate) file: PathBuf,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct CheckArgs {
-    /// Backup, or a folder of them; it is unpacked beside its file, or of standard input (`-`) in the folder for temporary files
+    /// Backup file, directory of backups, or `-` for standard input. A temporary copy is unpacked next to the file, or
+    /// in the temporary directory for standard input
     #[arg(value_name = "FILE", value_parser = values::path())]
     pub(crate) file: PathBuf,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct RestoreArgs {
-    /// Backup, or a folder of them, of which the newest is taken; `-` is standard input
+    /// Backup file, or `-` for standard input. Given a directory, restores the newest backup in it
     #[arg(value_name = "FILE", value_parser = values::path())]
     pub(crate) file: PathBuf,
     #[command(flatten)]
     pub(crate) settings: SettingsArgs,
 }
 
-/// Settings of a replica that is stopped, and what only a person knows.
+/// Options shared by `backup restore` and `recover`, which operate on a stopped replica.
 #[derive(Debug, Args)]
 pub(crate) struct SettingsArgs {
-    /// Configuration file of the replica (TOML); without one, settings come from the environment and --set
+    /// The replica's configuration file (TOML). Without it, settings come from the environment and --set
     #[arg(long, value_name = "FILE", value_parser = values::path())]
     pub(crate) config: Option<PathBuf>,
-    /// Set one setting of the replica; overrides the file and REMUDA_SERVER__* variables; repeatable
+    /// Set one replica setting, overriding the file and REMUDA_SERVER__* variables. Can be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) set: Vec<String>,
-    /// How long ago the last change was at most; only needed where the clock that it was noted by was wrong
+    /// Upper bound on the time since the last recorded change. Only needed if the clock that timestamped that change
+    /// was wrong
     #[arg(long, value_name = "DURATION", value_parser = values::duration)]
     pub(crate) lost: Option<Duration>,
 }
@@ -82,10 +82,10 @@ pub(crate) struct SettingsArgs {
 pub(crate) struct RecoverArgs {
     #[command(flatten)]
     pub(crate) settings: SettingsArgs,
-    /// Show how much this replica has, and change nothing
+    /// Show how up to date this replica's data is, without changing anything
     #[arg(long, conflicts_with = "confirm")]
     pub(crate) inspect: bool,
-    /// Id of the cluster that is lost; without it the command asks for it
+    /// ID of the lost cluster, as confirmation. If omitted, the command prompts for it
     #[arg(long, value_name = "CLUSTER")]
     pub(crate) confirm: Option<String>,
 }

@@ -1,6 +1,4 @@
-//! What may be typed to make the certificates of a cluster, and to look at any.
-//!
-//! Never here: what the words do.
+//! Arguments of the `remuda cert` commands.
 
 use std::path::PathBuf;
 
@@ -23,29 +21,31 @@ Example:
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CertCommand {
-    /// Make a CA, which signs the certificates of replicas: ca.pem for replicas, agents and clients, ca.key for none of them
+    /// Create a CA to sign replica certificates. Distribute ca.pem to replicas, agents and clients, and keep ca.key
+    /// away from all of them
     Ca(CertFolder),
-    /// Make the certificate of a replica and its key, HOST.pem and HOST.key, signed by the CA in the folder
+    /// Create a replica's certificate and key (HOST.pem and HOST.key), signed by the CA in the directory
     #[command(after_help = AFTER_REPLICA)]
     Replica(CertReplicaArgs),
-    /// Show for which hosts and until when certificates are valid, and whether they fit the key and the CA beside them
+    /// Show the hosts and expiry of certificates, and whether they match the key and CA in the same directory
     #[command(after_help = AFTER_SHOW)]
     Show(CertShowArgs),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct CertFolder {
-    /// Folder of the certificates
+    /// Directory that holds the certificates
     #[arg(long, value_name = "DIR", default_value = "certs", value_parser = values::path())]
     pub(crate) dir: PathBuf,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct CertReplicaArgs {
-    /// Names and addresses by which clients and agents call the replica; the first one names the files
+    /// Host names and addresses that clients and agents use to reach the replica. The files are named after the first
+    /// one
     #[arg(value_name = "HOST", required = true)]
     pub(crate) hosts: Vec<String>,
-    /// `tls.peer_name` in the settings of the replicas; clusters with the same CA need different ones
+    /// Value of the replicas' `tls.peer_name` setting. Clusters that share a CA need different peer names
     #[arg(long, value_name = "NAME", default_value = REPLICA_NAME, value_parser = peer_name)]
     pub(crate) peer_name: String,
     #[command(flatten)]
@@ -54,7 +54,7 @@ pub(crate) struct CertReplicaArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct CertShowArgs {
-    /// Certificates, as PEM files; by default those in the folder
+    /// Certificate files (PEM). Defaults to all certificates in the directory
     #[arg(value_name = "FILE", value_parser = values::path())]
     pub(crate) files: Vec<PathBuf>,
     #[command(flatten)]

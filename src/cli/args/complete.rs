@@ -1,9 +1,9 @@
-//! Tab completion. The script of a shell calls this program, which knows the words and asks the cluster for names.
+//! Tab completion. The shell's completion script calls this program, which completes commands and flags itself and
+//! queries the cluster for names.
 //!
-//! Invariants
-//! * A cluster that does not answer holds the shell up for half a second, and nothing is said about it.
+//! # Invariants
 //!
-//! Never here: the words, see `args.rs`.
+//! * An unresponsive cluster delays the shell by at most half a second, and no error is printed.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -20,14 +20,14 @@ use crate::failure::Failure;
 use crate::jobs::find::{self, Query};
 use crate::{cells, lease_file, names, streams};
 
-/// By this variable the script says that it asks for completions.
+/// The environment variable that the completion script sets to request completions.
 const VARIABLE: &str = "_REMUDA_COMPLETE";
-/// For the cluster.
+/// How long a completion waits for the cluster to respond.
 const SOON: Duration = Duration::from_millis(500);
-/// Flags that say which cluster is meant.
+/// The flags that select a cluster and authenticate to it.
 const OF_CLUSTER: [&str; 3] = ["--endpoints", "--ca", "--token-file"];
 
-/// Prints the script for a shell.
+/// Prints the completion script for a shell.
 pub(crate) fn completions(args: &CompletionsArgs) -> Result<(), Failure> {
     let shells = Shells::builtins();
     let shell = shells.completer(&args.shell.to_string()).ok_or_else(|| Failure::usage("no script for that shell"))?;
@@ -37,7 +37,7 @@ pub(crate) fn completions(args: &CompletionsArgs) -> Result<(), Failure> {
     streams::write(&script)
 }
 
-/// Answers a shell, if it is one that calls.
+/// Handles a completion request from a shell. Returns `None` if this process was not started for one.
 pub(super) fn answer() -> Option<ExitCode> {
     std::env::var_os(VARIABLE)?;
     let asked = CompleteEnv::with_factory(|| with_names(Cli::command(), "")).var(VARIABLE);
@@ -48,7 +48,8 @@ pub(super) fn answer() -> Option<ExitCode> {
     }
 }
 
-/// Gives arguments the names that they take. `above`: the command that this one is below.
+/// Attaches name completion to the arguments of `command` and its subcommands. `parent` is the name of the parent
+/// command.
 fn with_names(command: clap::Command, above: &str) -> clap::Command {
     let name = command.get_name().to_owned();
     let is_for_holders = above == "remuda" && ["exec", "shell", "renew", "return"].contains(&name.as_str());
@@ -68,7 +69,7 @@ fn with_names(command: clap::Command, above: &str) -> clap::Command {
             "jobs" => || ask(async |client| jobs(client, 0).await),
             _ => return arg,
         };
-        // Names of jobs are anybody's text, and shells put a completion into the line as it is.
+        // Job names are untrusted text, and shells insert completions without quoting them.
         let is_word = |name: &String| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte));
         arg.add(ArgValueCandidates::new(move || {
             names().into_iter().filter(is_word).map(CompletionCandidate::new).collect()
@@ -77,7 +78,8 @@ fn with_names(command: clap::Command, above: &str) -> clap::Command {
     command.mut_subcommands(|below| with_names(below, &name))
 }
 
-/// Asks the cluster that the line being typed names, or else the variables.
+/// Queries the cluster selected by the command line being completed, or by the environment. Returns no names on
+/// failure.
 fn ask(question: impl AsyncFnOnce(&Client) -> Result<BTreeSet<String>, Error>) -> Vec<String> {
     let asked = async {
         let (context, _) = Context::of(Cli::try_parse_from(cluster_of(std::env::args())).ok()?);
@@ -85,21 +87,21 @@ fn ask(question: impl AsyncFnOnce(&Client) -> Result<BTreeSet<String>, Error>) -
     };
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else { return Vec::new() };
     let names = runtime.block_on(asked);
-    // A name may still be looked up.
+    // A DNS lookup may still be running, so do not wait for it.
     runtime.shutdown_background();
     names.into_iter().flatten().collect()
 }
 
-/// A command line with no more of this one than which cluster it is for. Bash gives `=` and `:` as words of their own.
+/// Builds a command line that keeps only the connection flags from `words`. Bash passes `=` and `:` as separate words.
 fn cluster_of(words: impl Iterator<Item = String>) -> Vec<OsString> {
     let line = words.collect::<Vec<_>>().join(" ").replace(" = ", " ").replace('=', " ").replace(" : ", ":");
     let words: Vec<&str> = line.split(' ').collect();
-    // Standard input is the terminal.
+    // Skip flags whose value is `-`, because standard input is the user's terminal.
     let flags = words.windows(2).filter(|pair| OF_CLUSTER.contains(&pair[0]) && pair[1] != "-").flatten();
     ["remuda", "needs"].iter().chain(flags).map(OsString::from).collect()
 }
 
-/// Each worker as `POOL/WORKER`, and by its id alone.
+/// Returns the two ways to name a worker: `POOL/WORKER` and its ID alone.
 fn both_names(name: &str) -> [String; 2] {
     [cells::short(name), name.rsplit('/').next().unwrap_or_default().to_owned()]
 }
@@ -113,7 +115,7 @@ async fn workers(client: &Client) -> Result<BTreeSet<String>, Error> {
     Ok(names::workers_with(client, "name").await?.iter().flat_map(|worker| both_names(&worker.name)).collect())
 }
 
-/// Those that wait and run, and so many that have ended.
+/// Returns the names of all waiting and running jobs, and of up to `ended` finished jobs.
 async fn jobs(client: &Client, ended: usize) -> Result<BTreeSet<String>, Error> {
     let jobs = find::list(client, &Query { ended, ..Query::default() }).await?;
     Ok(jobs.iter().map(|job| job.name().to_owned()).collect())

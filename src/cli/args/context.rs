@@ -1,6 +1,4 @@
-//! What commands about a running cluster have in common: the way to it, and how results are printed.
-//!
-//! Never here: what a command asks.
+//! The context shared by commands that talk to a running cluster: how to connect to it and how to print results.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Once, OnceLock};
@@ -17,28 +15,30 @@ use crate::failure::Failure;
 use crate::output::Format;
 use crate::{streams, terminal};
 
-/// A cluster that has not answered by then is said to be silent.
+/// How long to wait for a response before telling the user that the cluster is not responding.
 const SILENT: Duration = Duration::from_secs(1);
 
-/// What every command about a running cluster needs.
+/// The connection settings and output format taken from the global options.
 #[derive(Debug)]
 pub(crate) struct Context {
     pub(crate) output: Format,
     endpoints: Vec<String>,
     ca: Option<PathBuf>,
     token_file: Option<PathBuf>,
-    /// What stood in standard input, where one of the files is that. A command may make several clients.
+    /// The contents of standard input, if `--ca` or `--token-file` is `-`. Cached because a command may build several
+    /// clients.
     piped: OnceLock<String>,
 }
 
 impl Context {
-    /// What was typed about it, and the command.
+    /// Splits the parsed command line into the context and the subcommand.
     pub(crate) fn of(cli: Cli) -> (Self, super::Command) {
         let Cli { endpoints, ca, token_file, output, command } = cli;
         (Self { output, endpoints, ca, token_file, piped: OnceLock::new() }, command)
     }
 
-    /// A client. Calls try for ten seconds, so a person is told sooner where nothing answers.
+    /// Builds a client for the cluster. Calls retry for ten seconds, so an interactive user gets an early warning if no
+    /// replica responds.
     pub(crate) fn client(&self) -> Result<Client, Failure> {
         static ASKED: Once = Once::new();
         let client = self.quiet_client()?;
@@ -55,7 +55,7 @@ impl Context {
         })
     }
 
-    /// Says which option to correct after the client could not be built.
+    /// Returns a hint about which option to correct when the client could not be built.
     fn setup_hint(&self, message: &str) -> String {
         let is_about = |file: &Option<PathBuf>| {
             file.as_ref().is_some_and(|file| message.contains(&format!("{}: ", file.display())))
@@ -73,10 +73,10 @@ impl Context {
         hint.to_owned()
     }
 
-    /// A client of these endpoints in the making, with the CA and the access token that were given.
+    /// Returns a client builder for `endpoints`, configured with the user's CA and access token.
     pub(crate) fn client_of(&self, endpoints: &[String]) -> Result<ClientBuilder, Failure> {
         let builder = Client::builder(endpoints);
-        // A replica's own socket needs no CA. Operators use it to recover, so a broken CA file must not get in the way.
+        // A replica's local socket needs no CA. Operators use it for recovery, so a broken CA file must not block them.
         if endpoints.iter().filter(|endpoint| !names_none(endpoint)).all(|endpoint| is_socket(endpoint)) {
             return Ok(builder);
         }
@@ -85,7 +85,7 @@ impl Context {
             Some(path) => builder.ca_file(path),
             None => builder,
         };
-        // A replica's own socket asks for none, and the file may be about to be made there.
+        // A replica's local socket needs no token, and this command may be the one that creates the token file.
         if endpoints.iter().any(|endpoint| is_socket(endpoint)) {
             return Ok(builder);
         }
@@ -101,7 +101,7 @@ impl Context {
         Ok(builder.token(token))
     }
 
-    /// The text of a file that is standard input.
+    /// Reads standard input on behalf of `flag`, whose value is `-`, and caches the text.
     fn piped(&self, flag: &str, path: &Path) -> Result<&str, Failure> {
         if [&self.ca, &self.token_file].iter().all(|path| path.as_deref().is_some_and(files::is_stream)) {
             return Err(Failure::usage("only one of --ca and --token-file can be standard input"));

@@ -1,6 +1,4 @@
-//! What may be typed to start processes: dev, server, agent.
-//!
-//! Never here: what the words do.
+//! Arguments of the commands that start daemons: `dev`, `server` and `agent`.
 
 use std::path::PathBuf;
 
@@ -10,24 +8,25 @@ use crate::values;
 
 #[derive(Debug, Args)]
 pub(crate) struct DevArgs {
-    /// Number of replicas; 3 keep working when one fails
+    /// Number of replicas. A cluster of 3 tolerates the failure of one
     #[arg(long, value_name = "NUMBER", default_value_t = 3, value_parser = values::whole::<u16>(1, 9))]
     pub(crate) replicas: u16,
-    /// Number of workers in pool `default`, each with an agent of its own
+    /// Number of workers in the `default` pool. Each gets its own agent
     #[arg(long, value_name = "NUMBER", default_value_t = 4, value_parser = values::whole::<u16>(0, 64))]
     pub(crate) workers: u16,
-    /// Folder for data and logs, kept when the cluster stops; by default a temporary folder that is deleted then
+    /// Directory for data and logs, which is kept when the cluster stops. By default a temporary directory is used and
+    /// then deleted
     #[arg(long, value_name = "DIR", value_parser = values::path())]
     pub(crate) data_dir: Option<PathBuf>,
-    /// First port. Replica I serves clients on PORT + 10 * (I - 1), other replicas on the next port and operators on the
-    /// one after it; agent J listens on PORT + 100 + J. 0 chooses free ports
+    /// First port to use, or 0 to pick free ports. Replica I serves clients on PORT + 10 * (I - 1), peers on the next
+    /// port and admin requests on the one after that. Agent J listens on PORT + 100 + J
     #[arg(long, value_name = "PORT", default_value_t = 7400, value_parser = values::whole::<u16>(0, 65_535))]
     pub(crate) base_port: u16,
-    /// Use TLS everywhere and require accounts; certificates and access tokens are made in the folder with the data
+    /// Use TLS everywhere and require accounts. Certificates and access tokens are created in the data directory
     #[arg(long)]
     pub(crate) secure: bool,
-    /// What each job's fresh root is made from: `host`, a folder or an image; or `off`. By default `host` where this is typed
-    /// as root at a terminal and the machine can do it
+    /// Source of each job's fresh root file system: `host`, a directory, an image, or `off`. Defaults to `host` when
+    /// run as root in a terminal on a machine that supports it
     #[arg(long, value_name = "FROM")]
     pub(crate) root: Option<String>,
     /// Do not restart a replica or agent that exits
@@ -37,35 +36,37 @@ pub(crate) struct DevArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct ServerArgs {
-    /// Configuration file (TOML), `-` for standard input; without one, settings come from the environment and --set
+    /// Configuration file (TOML), or `-` for standard input. Without it, settings come from the environment and --set
     #[arg(long, value_name = "FILE", value_parser = values::path())]
     pub(crate) config: Option<PathBuf>,
-    /// Set one setting, such as raft.heartbeat_ms=50; overrides the file and REMUDA_SERVER__* variables; repeatable
+    /// Set one setting, such as raft.heartbeat_ms=50, overriding the file and REMUDA_SERVER__* variables. Can be
+    /// repeated
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) set: Vec<String>,
-    /// Allow plain text on addresses other than loopback
+    /// Allow unencrypted connections on non-loopback addresses
     #[arg(long)]
     pub(crate) insecure: bool,
-    /// Stop at the end of standard input
+    /// Exit when standard input is closed
     #[arg(long, hide = true)]
     pub(crate) exit_with_parent: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct AgentArgs {
-    /// Configuration file (TOML), `-` for standard input; without one, settings come from the environment and --set
+    /// Configuration file (TOML), or `-` for standard input. Without it, settings come from the environment and --set
     #[arg(long, value_name = "FILE", value_parser = values::path())]
     pub(crate) config: Option<PathBuf>,
-    /// Set one setting, such as listen=127.0.0.1:7501; overrides the file and REMUDA_AGENT__* variables; repeatable
+    /// Set one setting, such as listen=127.0.0.1:7501, overriding the file and REMUDA_AGENT__* variables. Can be
+    /// repeated
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) set: Vec<String>,
-    /// Allow plain text on addresses other than loopback
+    /// Allow unencrypted connections on non-loopback addresses
     #[arg(long)]
     pub(crate) insecure: bool,
-    /// End running jobs when the agent stops; by default they keep running, and the next agent takes them over
+    /// Stop running jobs when the agent exits. By default they keep running, and the next agent takes them over
     #[arg(long)]
     pub(crate) drain: bool,
-    /// Stop at the end of standard input, jobs included
+    /// Stop all jobs and exit when standard input is closed
     #[arg(long, hide = true)]
     pub(crate) exit_with_parent: bool,
 }

@@ -1,19 +1,18 @@
-//! Help for a command: as short as it can be, and broken into lines once, for the terminal that shows it.
-//!
-//! Never here: the texts, see `args.rs`.
+//! Adjusts the `--help` output: hides the global options in subcommand help, and unwraps paragraphs so that clap can
+//! wrap them to the terminal's width.
 
 use std::ffi::OsString;
 
 use clap::Command;
 
-/// In place of the options that all commands have, which would be most of each help.
+/// The note that replaces the global options in subcommand help, where they would take up most of the space.
 const GLOBAL: &str = "For --endpoints, --ca, --token-file and --output see `remuda --help`.";
 
-/// The command as it is shown to somebody who has typed these words.
+/// Adapts the help and usage text of `command` to the command-line arguments in `words`.
 pub(super) fn for_words(command: Command, words: &[OsString]) -> Command {
     let ours = || words.iter().skip(1).take_while(|word| *word != "--");
     let is_below = ours().any(|word| command.find_subcommand(word).is_some());
-    // Usage lines would show them as required, too, where a variable gives them a value.
+    // If the global options were not hidden, usage lines would show those set by environment variables as required.
     let command = command.mut_args(|arg| if is_below && arg.is_global_set() { arg.hide(true) } else { arg });
     if ours().any(|word| ["-h", "--help", "help"].iter().any(|asks| word == asks)) {
         flowing(command, false)
@@ -28,7 +27,7 @@ fn flowing(command: Command, is_below: bool) -> Command {
     command.after_help(notes.join("\n\n")).mut_subcommands(|below| flowing(below, true))
 }
 
-/// A text with each paragraph in one line. Lines that are indented, such as examples, stay as they are.
+/// Joins the lines of each paragraph into one line. Indented lines, such as examples, are left unchanged.
 fn paragraphs(text: &str) -> String {
     let is_prose = |line: &str| !line.is_empty() && !line.starts_with(' ');
     let mut lines: Vec<String> = Vec::new();

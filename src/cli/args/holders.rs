@@ -1,6 +1,4 @@
-//! What holders of leases may type: run, exec, shell, cp, acquire, renew, return.
-//!
-//! Never here: what the words do.
+//! Arguments of the commands that lease and use workers: `run`, `exec`, `shell`, `cp`, `acquire`, `renew` and `return`.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -10,61 +8,66 @@ use clap::{Args, ValueEnum, ValueHint};
 
 use crate::values;
 
-/// The highest priority there is.
+/// The highest value that `--priority` accepts.
 const MOST: u64 = u32::MAX as u64;
 
-// What `docker exec -it` and `kubectl exec -it` have. As documentation it would be that of the command.
+// Accepts the `-it` flags familiar from `docker exec` and `kubectl exec`. This is not a doc comment, because clap would
+// use it as the command's description.
 #[derive(Debug, Args)]
 pub(crate) struct TerminalArgs {
-    /// Input is passed on in any case
+    /// Ignored, because standard input is always forwarded
     #[arg(short = 'i', long = "interactive", hide = true)]
     pub(crate) _interactive: bool,
-    /// Only `remuda shell` gives a command a terminal
+    /// Accepted for compatibility. Only `remuda shell` allocates a terminal
     #[arg(short = 't', long = "tty", hide = true)]
     pub(crate) is_wanted: bool,
 }
 
-// Which worker is asked for, and for whom.
+// Options that describe which worker to lease and for which job.
 #[derive(Debug, Default, Args)]
 pub(crate) struct WantedArgs {
-    /// Pool to lease a worker from, or POOL/WORKER for this very worker; by default REMUDA_POOL, or else the only pool
+    /// Pool to lease a worker from, or POOL/WORKER for a specific worker. Defaults to REMUDA_POOL, or to the only pool
     #[arg(long)]
     pub(crate) pool: Option<String>,
-    /// Name of the job, up to 128 characters; by default that of its program and four random letters
+    /// Name of the job, up to 128 characters. Defaults to the program's name plus four random characters
     #[arg(long)]
     pub(crate) job: Option<String>,
     /// Labels that the worker must have, in Kubernetes selector syntax, such as 'os=linux,arch in (x86,arm)'
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) selector: String,
-    /// Priority in the queue for a worker, higher first; capped at the pool's priority_max
+    /// Priority while waiting for a worker. Higher values are served first, up to the pool's priority_max
     #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = values::whole::<u32>(0, MOST), allow_negative_numbers = true)]
     pub(crate) priority: u32,
-    /// Label of the job; repeatable. Label `job-key`, or the one that the pool's faults.job_key names, groups jobs that
-    /// share caches, and are blocked together when they leave workers dirty. A project has one by default
+    /// Label to attach to the job. Can be repeated. Jobs with the same `job-key` label (or the label named by the
+    /// pool's faults.job_key) share caches, and are blocked together if they leave workers dirty. A job that uploads a
+    /// project gets a default key
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) job_label: Vec<String>,
 }
 
-// What comes back after a command.
+// Options that select the files to download after the command finishes.
 #[derive(Debug, Args)]
 pub(crate) struct FetchArgs {
-    /// File or folder to bring back to the same path here, also when the command fails; may have `*` and `**`; repeatable
+    /// File or directory to download to the same local path afterward, even if the command fails. Supports `*` and
+    /// `**`. Can be repeated
     #[arg(long = "fetch", value_name = "PATH")]
     pub(crate) paths: Vec<PathBuf>,
 }
 
-// The worker of a further command, and the project that goes there first.
+// The worker that `exec` or `shell` runs on, and the project to upload to it first.
 #[derive(Debug, Args)]
 pub(crate) struct PlaceArgs {
     #[command(flatten)]
     held: HeldArgs,
-    /// Project to bring up to date there first, as for `remuda run`. Without WORKER it must begin with `.`, `/` or `~`
+    /// Project directory to sync to the worker first, as for `remuda run`. If WORKER is omitted, the path must start
+    /// with `.`, `/` or `~`
     #[arg(value_name = "DIR", value_hint = ValueHint::DirPath)]
     folder: Option<PathBuf>,
 }
 
 impl PlaceArgs {
-    /// The two apart: a first word that looks like a path is the folder.
+    /// Separates the worker from the project directory. A single argument that looks like a path is taken as the
+    /// directory.
     pub(crate) fn split(self) -> (HeldArgs, Option<PathBuf>) {
         let Self { mut held, folder } = self;
         let first = held.worker.take_if(|word| folder.is_none() && word.starts_with(['.', '/', '~']));
@@ -76,55 +79,58 @@ impl PlaceArgs {
 pub(crate) struct RunArgs {
     #[command(flatten)]
     pub(crate) terminal: TerminalArgs,
-    /// Project to send along: the files that git sees in this folder's work tree, as they are on disk. Without it the job
-    /// starts in an empty folder
+    /// Project directory to upload: the files that git sees in its work tree, including uncommitted changes. If
+    /// omitted, the job starts in an empty directory
     #[arg(value_name = "DIR", value_hint = ValueHint::DirPath)]
     pub(crate) folder: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) fetch: FetchArgs,
     #[command(flatten)]
     pub(crate) wanted: WantedArgs,
-    /// How long to wait for a free worker, at most 24h; by default at a terminal until Ctrl-C, and else 30s
+    /// How long to wait for a free worker, up to 24h. By default, waits until Ctrl-C in a terminal and for 30s
+    /// otherwise
     #[arg(long, value_name = "DURATION", value_parser = values::duration)]
     pub(crate) wait: Option<Duration>,
-    /// How long the lease lasts without renewal, 1s to 24h; renewed in the background; the pool's lease.ttl by default
+    /// Time to live of the lease, from 1s to 24h. The lease is renewed in the background. Defaults to the pool's
+    /// lease.ttl
     #[arg(long, value_name = "DURATION", value_parser = values::duration)]
     pub(crate) ttl: Option<Duration>,
-    /// Begin without what the worker keeps of earlier jobs with this job key, and replace it
+    /// Start without the caches that earlier jobs with this job key left on the worker, and replace them
     #[arg(long)]
     pub(crate) no_cache: bool,
-    /// Environment variable for the command; NAME alone passes on its value from here; repeatable
+    /// Set an environment variable for the command. NAME without a value forwards the local value. Can be repeated
     #[arg(short, long, value_name = "NAME[=VALUE]")]
     pub(crate) env: Vec<String>,
-    /// Give the command an empty standard input, and leave the one here alone
+    /// Give the command an empty standard input instead of forwarding the local one
     #[arg(short = 'n', long)]
     pub(crate) no_input: bool,
-    /// Print the job's name and exit once it runs: its host renews the lease, and keeps output and what --fetch names for a day
+    /// Print the job's name and exit once the job has started. Its host renews the lease, and keeps the output and any
+    /// --fetch files for a day
     #[arg(short, long, conflicts_with = "wait_clean")]
     pub(crate) detach: bool,
-    /// Exit only when the worker has been cleaned and checked; fail with 125 if it is not clean after 5 minutes
+    /// Wait until the worker has been cleaned and checked. Exits with 125 if it is not clean after 5 minutes
     #[arg(long)]
     pub(crate) wait_clean: bool,
-    /// Write how the run ended to this file, as JSON, for programs that must know why it failed
+    /// Write the outcome of the run to this file as JSON, so that a program can tell why it failed
     #[arg(long, value_name = "FILE", value_parser = values::path())]
     pub(crate) status_file: Option<PathBuf>,
-    /// Command and its arguments; for pipes and variables run a shell: -- sh -c '...'
+    /// Command to run, with its arguments. To use pipes or variables, run a shell: -- sh -c '...'
     #[arg(last = true, required = true, value_name = "CMD")]
     pub(crate) command: Vec<OsString>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct LeaseFileArgs {
-    /// File that keeps the lease between commands; by default one per worker in $XDG_STATE_HOME/remuda/leases or
-    /// ~/.local/state/remuda/leases. With `-`, acquire prints the lease, and the others read it from standard input
+    /// File that stores the lease between commands. Defaults to one file per worker in $XDG_STATE_HOME/remuda/leases or
+    /// ~/.local/state/remuda/leases. With `-`, acquire prints the lease and other commands read it from standard input
     #[arg(long, env = "REMUDA_LEASE", hide_env_values = true, value_name = "FILE", value_parser = values::path())]
     pub(crate) lease_file: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct HeldArgs {
-    /// Worker that you hold, as POOL/WORKER or its id; for exec and shell also the name of a job that runs. Not needed with a lease
-    /// file, or where you hold only one
+    /// Worker that you hold, as POOL/WORKER or its ID. For exec and shell, this can also be the name of a running job.
+    /// Optional if you give a lease file or hold only one worker
     #[arg(value_name = "WORKER")]
     pub(crate) worker: Option<String>,
     #[command(flatten)]
@@ -139,17 +145,17 @@ pub(crate) struct ExecArgs {
     pub(crate) fetch: FetchArgs,
     #[command(flatten)]
     pub(crate) terminal: TerminalArgs,
-    /// Environment variable for the command; NAME alone passes on its value from here; repeatable
+    /// Set an environment variable for the command. NAME without a value forwards the local value. Can be repeated
     #[arg(short, long, value_name = "NAME[=VALUE]")]
     pub(crate) env: Vec<String>,
-    /// Give the command an empty standard input, and leave the one here alone
+    /// Give the command an empty standard input instead of forwarding the local one
     #[arg(short = 'n', long)]
     pub(crate) no_input: bool,
-    /// Name of the command under its lease; the same command line with the same name attaches to it again, or to what is
-    /// left of its output; up to 64 letters, digits, '-', '_' and '.'
+    /// Name for this command within the lease, up to 64 letters, digits, '-', '_' and '.'. Repeating the same command
+    /// line with the same name reattaches to the command or prints its remaining output
     #[arg(long, value_name = "NAME")]
     pub(crate) id: Option<String>,
-    /// Command and its arguments; for pipes and variables run a shell: -- sh -c '...'
+    /// Command to run, with its arguments. To use pipes or variables, run a shell: -- sh -c '...'
     #[arg(last = true, required = true, value_name = "CMD")]
     pub(crate) command: Vec<OsString>,
 }
@@ -158,34 +164,35 @@ pub(crate) struct ExecArgs {
 pub(crate) struct ShellArgs {
     #[command(flatten)]
     pub(crate) place: PlaceArgs,
-    /// Lease a worker of this pool for the shell, or with POOL/WORKER this very worker, and return it afterwards. If you hold
-    /// none, that is done without this flag, too
+    /// Lease a worker from this pool (or a specific POOL/WORKER) for the shell, and return it afterward. If you hold no
+    /// worker, one is leased even without this flag
     #[arg(long)]
     pub(crate) pool: Option<String>,
     /// Lease a worker with these labels, in Kubernetes selector syntax
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) selector: String,
-    /// How long to wait for a free worker, at most 24h; by default until Ctrl-C
+    /// How long to wait for a free worker, up to 24h. By default, waits until Ctrl-C
     #[arg(long, value_name = "DURATION", value_parser = values::duration)]
     pub(crate) wait: Option<Duration>,
-    /// Name of the shell under its lease: it goes on when you leave it, and the same command line attaches to it again
+    /// Name for this shell within the lease. A named shell keeps running when you disconnect, and the same command line
+    /// reattaches to it
     #[arg(long, value_name = "NAME")]
     pub(crate) id: Option<String>,
-    /// Another command to run at the terminal; by default bash, or else sh
+    /// Command to run in the terminal instead of the default shell (bash, or sh if bash is missing)
     #[arg(last = true, value_name = "CMD")]
     pub(crate) command: Vec<String>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct CopyArgs {
-    /// Files and folders to copy: PATH, JOB:PATH, or WORKER:PATH with a worker that you hold; without a name that of the lease file.
-    /// On the worker `*`, `?`, `[..]` and `~` mean what they do in a shell. `-` is standard input
+    /// Files and directories to copy, as PATH, JOB:PATH or WORKER:PATH. :PATH uses the worker in the lease file, and
+    /// `-` reads standard input. Paths on the worker expand `*`, `?`, `[..]` and `~` as a shell does
     #[arg(value_name = "FROM", required = true)]
     pub(crate) from: Vec<OsString>,
-    /// Where the copy goes, written in the same way; `-` is standard output
+    /// Destination, in the same form as FROM, or `-` for standard output
     #[arg(value_name = "TO", required = true)]
     pub(crate) to: OsString,
-    /// As `cp` and `scp` have it; folders are copied with all that is in them in any case
+    /// Ignored, for compatibility with `cp` and `scp`. Directories are always copied recursively
     #[arg(short = 'r', long = "recursive", short_aliases = ['R', 'a', 'p'], overrides_with = "_recursive", hide = true)]
     pub(crate) _recursive: bool,
     #[command(flatten)]
@@ -196,19 +203,19 @@ pub(crate) struct CopyArgs {
 pub(crate) struct AcquireArgs {
     #[command(flatten)]
     pub(crate) wanted: WantedArgs,
-    /// How long to wait for a free worker, at most 24h; by default at a terminal until Ctrl-C, elsewhere not at all, or 30s
-    /// with a command
+    /// How long to wait for a free worker, up to 24h. By default, waits until Ctrl-C in a terminal. Outside a terminal
+    /// the default is 30s with a command, and no wait without one
     #[arg(long, value_name = "DURATION", value_parser = values::duration)]
     pub(crate) wait: Option<Duration>,
-    /// How long the lease lasts without renewal, 1s to 24h; by default 15m at a terminal, and else the pool's lease.ttl
+    /// Time to live of the lease, from 1s to 24h. Defaults to 15m in a terminal and to the pool's lease.ttl otherwise
     #[arg(long, value_name = "DURATION", value_parser = values::duration)]
     pub(crate) ttl: Option<Duration>,
-    /// How many workers to lease, at most 64: all at once, or none; each lease gets a file of its own
+    /// Number of workers to lease, up to 64. Either all are leased or none. Each lease gets its own file
     #[arg(long, value_name = "NUMBER", default_value_t = 1, value_parser = values::whole::<u32>(1, 64))]
     pub(crate) count: u32,
     #[command(flatten)]
     pub(crate) file: LeaseFileArgs,
-    /// Command to run here while the worker is held. It finds the lease in REMUDA_LEASE
+    /// Command to run locally while the worker is held. REMUDA_LEASE tells it where the lease is
     #[arg(last = true, value_name = "CMD")]
     pub(crate) command: Vec<OsString>,
 }
@@ -219,28 +226,28 @@ pub(crate) struct RenewArgs {
     pub(crate) held: HeldArgs,
     #[command(flatten)]
     pub(crate) named: NamedArgs,
-    /// How long the lease lasts from now on without renewal, 1s to 24h; unchanged by default
+    /// New time to live of the lease, from 1s to 24h. Unchanged by default
     #[arg(long, value_name = "DURATION", value_parser = values::duration)]
     pub(crate) ttl: Option<Duration>,
 }
 
-// The worker as earlier releases want it.
+// The `--worker` flag, kept for compatibility with earlier releases.
 #[derive(Debug, Args)]
 pub(crate) struct NamedArgs {
-    /// The same as WORKER
+    /// Alias for the WORKER argument
     #[arg(long = "worker", value_name = "WORKER", conflicts_with = "worker", hide = true)]
     pub(crate) named: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum OutcomeWord {
-    /// The job succeeded; the worker is cleaned and leased again
+    /// The job succeeded. The worker is cleaned and leased again
     Success,
-    /// The job failed, but the worker is fine: it is cleaned and leased again
+    /// The job failed, but the worker is fine. It is cleaned and leased again
     Failure,
-    /// The worker is broken: the job is stopped, and the worker waits in Maintenance for an operator
+    /// The worker is broken. The job is stopped, and the worker waits in Maintenance for an operator
     Broken,
-    /// The worker must not be used again: it is cleaned, then retired
+    /// The worker must not be used again. It is cleaned and then retired
     #[value(name = "do_not_reuse", alias = "do-not-reuse")]
     DoNotReuse,
 }
@@ -251,13 +258,13 @@ pub(crate) struct ReturnArgs {
     pub(crate) held: HeldArgs,
     #[command(flatten)]
     pub(crate) named: NamedArgs,
-    /// Job that must hold the worker; the command fails if the lease file names another
+    /// Name of the job that is expected to hold the worker. Fails if the lease file names a different job
     #[arg(long)]
     pub(crate) job: Option<String>,
     /// How the job ended, and whether the worker can be used again
     #[arg(long, default_value = "success", ignore_case = true)]
     pub(crate) outcome: OutcomeWord,
-    /// Exit status of the job, 128 + N for signal N; the pool's faults.exit_codes can map it to an outcome
+    /// Exit status of the job, or 128 + N for signal N. The pool's faults.exit_codes can map it to an outcome
     #[arg(long, value_name = "STATUS", value_parser = values::whole::<u8>(0, 255))]
     pub(crate) exit_code: Option<u8>,
     /// Exit as soon as the lease has ended, without waiting until the worker is clean

@@ -1,6 +1,4 @@
-//! What people type to look after jobs: jobs, logs, stop, fetch.
-//!
-//! Never here: what the words do.
+//! Arguments of the commands that manage jobs: `jobs`, `logs`, `stop` and `fetch`.
 
 use clap::Args;
 
@@ -29,19 +27,19 @@ Examples:
 
 #[derive(Debug, Args)]
 pub(crate) struct JobsArgs {
-    /// Name of a job, to see how it stands and why it waits
+    /// Job to show in detail, including why it is waiting
     #[arg(value_name = "NAME")]
     pub(crate) job: Option<String>,
-    /// List jobs of this pool only
+    /// List only the jobs in this pool
     #[arg(long)]
     pub(crate) pool: Option<String>,
-    /// List the jobs of all teams; a client's account lists only its own team's by default
+    /// List the jobs of all teams. By default, an account with the client role sees only its own team's jobs
     #[arg(short, long, conflicts_with = "job")]
     pub(crate) all: bool,
-    /// List only jobs that have ended and not succeeded
+    /// List only finished jobs that did not succeed
     #[arg(long, conflicts_with = "job")]
     pub(crate) failed: bool,
-    /// How many ended jobs to list
+    /// Number of finished jobs to list
     #[arg(short = 'n', long, value_name = "NUMBER", default_value_t = 20, conflicts_with = "job")]
     #[arg(value_parser = values::whole::<usize>(0, 1_000_000))]
     pub(crate) last: usize,
@@ -49,30 +47,30 @@ pub(crate) struct JobsArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct JobArgs {
-    /// Name of the job; by default the last one that you have started on this machine
+    /// Name of the job. Defaults to the last job that you started on this machine
     #[arg(value_name = "NAME")]
     pub(crate) job: Option<String>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct LogsArgs {
-    /// Name of the job; by default the last one that you have started on this machine
+    /// Name of the job. Defaults to the last job that you started on this machine
     #[arg(value_name = "NAME")]
     pub(crate) job: Option<String>,
-    /// Go on until the job has ended, and exit with its status
+    /// Follow the output until the job finishes, and exit with the job's status
     #[arg(short, long)]
     pub(crate) follow: bool,
-    /// Begin with the last so many lines of standard output, and of standard error
+    /// Start with only this many of the latest lines of standard output and of standard error
     #[arg(short = 'n', long, value_name = "LINES", value_parser = values::whole::<usize>(0, 1_000_000))]
     pub(crate) tail: Option<usize>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct StopArgs {
-    /// Names of the jobs
+    /// Names of the jobs to stop
     #[arg(value_name = "NAME", required = true)]
     pub(crate) jobs: Vec<String>,
-    /// Why, for whoever has started them
+    /// Reason to show the jobs' owners
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) reason: String,
 }

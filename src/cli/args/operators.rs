@@ -1,6 +1,4 @@
-//! What operators may type: pools, workers, events, returns, the cluster.
-//!
-//! Never here: what the words do.
+//! Arguments of the operator commands: `pool`, `worker`, `events`, `returns`, `cluster` and `explain`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -23,31 +21,31 @@ Example:
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum PoolCommand {
-    /// Create a pool; settings that are not given take their defaults
+    /// Create a pool, using defaults for any settings that you omit
     Create(PoolWriteArgs),
-    /// Create or update pools so that they match a file; other pools stay as they are
+    /// Create or update pools to match a file, leaving other pools unchanged
     #[command(after_help = AFTER_APPLY)]
     Apply(ApplyArgs),
-    /// List all pools with the number of their workers in each state
+    /// List all pools with the number of workers in each state
     #[command(alias = "ls")]
     List,
     /// Show a pool with its settings
     Get(PoolGetArgs),
-    /// Change settings of a pool; the others stay as they are
+    /// Change some settings of a pool, leaving the rest unchanged
     #[command(after_help = AFTER_UPDATE)]
     Update(PoolUpdateArgs),
-    /// Delete a pool; all its workers must be retired
+    /// Delete a pool. All its workers must be retired first
     #[command(alias = "rm")]
     Delete(PoolDeleteArgs),
-    /// Show how often leases and returns of a pool succeed, and how long returns take
+    /// Show a pool's success rates for leases and returns, and how long returns take
     Stats(PoolArgs),
-    /// List the jobs that wait for a worker, in the order in which they are served, and why they wait
+    /// List the jobs waiting for a worker in queue order, and why each is waiting
     Waiting(WaitingArgs),
-    /// Show the last hour of a pool minute by minute: free workers, waiting jobs, waits and returns
+    /// Show a pool's last hour, minute by minute: free workers, waiting jobs, wait times and returns
     Minutes(PoolArgs),
-    /// List job keys whose jobs left workers dirty, and which of them are blocked
+    /// List the job keys whose jobs left workers dirty, and show which are blocked
     JobKeys(JobKeysArgs),
-    /// Unblock a job key, so that its jobs get workers again
+    /// Unblock a job key so that its jobs can lease workers again
     Unfence(UnfenceArgs),
     /// Resume a health probe that was suspended because it failed on too many workers at once
     ResumeProbe(ResumeProbeArgs),
@@ -57,14 +55,14 @@ pub(crate) enum PoolCommand {
 pub(crate) struct JobKeysArgs {
     /// Name of the pool
     pub(crate) pool: String,
-    /// List blocked job keys only
+    /// List only blocked job keys
     #[arg(long)]
     pub(crate) fenced: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct WaitingArgs {
-    /// Name of the pool; all pools without one
+    /// Name of the pool. Defaults to all pools
     pub(crate) pool: Option<String>,
 }
 
@@ -77,7 +75,7 @@ pub(crate) struct UnfenceArgs {
     /// Reason for the change, recorded in the event and shown to other operators
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) reason: String,
-    /// Person or program responsible for the change; USER@HOST of this process by default
+    /// Person or program responsible for the change. Defaults to the current USER@HOST
     #[arg(long)]
     pub(crate) actor: Option<String>,
 }
@@ -91,7 +89,7 @@ pub(crate) struct ResumeProbeArgs {
     /// Reason for the change, recorded in the event and shown to other operators
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) reason: String,
-    /// Person or program responsible for the change; USER@HOST of this process by default
+    /// Person or program responsible for the change. Defaults to the current USER@HOST
     #[arg(long)]
     pub(crate) actor: Option<String>,
 }
@@ -106,10 +104,10 @@ pub(crate) struct PoolArgs {
 pub(crate) struct PoolGetArgs {
     /// Name of the pool
     pub(crate) pool: String,
-    /// Print a file that `remuda pool apply` takes, as on a terminal
+    /// Print the pool as a TOML file for `remuda pool apply`. This is the default in a terminal
     #[arg(long)]
     pub(crate) toml: bool,
-    /// In that file, also the settings that have their defaults
+    /// Include settings that have their default values in the TOML output
     #[arg(long)]
     pub(crate) all: bool,
 }
@@ -118,7 +116,7 @@ pub(crate) struct PoolGetArgs {
 pub(crate) struct PoolWriteArgs {
     /// Name of the pool
     pub(crate) pool: String,
-    /// Pool setting, such as lease.ttl=45s or cleaning.attempts=5; repeatable
+    /// Set one pool setting, such as lease.ttl=45s or cleaning.attempts=5. Can be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) set: Vec<String>,
     /// Validate and print the resulting pool without changing anything
@@ -146,7 +144,7 @@ pub(crate) struct PoolDeleteArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct ApplyArgs {
-    /// File with the pools and their settings (TOML); `-` is standard input
+    /// TOML file with the pools and their settings, or `-` for standard input
     #[arg(short, long, value_name = "FILE", value_parser = values::path())]
     pub(crate) file: PathBuf,
     /// Validate and print what would change without changing anything
@@ -159,21 +157,21 @@ pub(crate) enum WorkerCommand {
     /// List workers with their states
     #[command(alias = "ls")]
     List(WorkerListArgs),
-    /// Show a worker with its lease, or why it is out of service
+    /// Show a worker and its lease, or the reason it is out of service
     Get(WorkerArgs),
-    /// Show which states a worker went through
+    /// Show a worker's past state changes
     History(WorkerArgs),
-    /// Stop leasing a worker; a running job is not affected
+    /// Exclude a worker from new leases, without affecting its running job
     Cordon(WorkerOperationArgs),
-    /// Undo a cordon or a drain, so that the worker is leased again
+    /// Undo a cordon or drain so that the worker can be leased again
     Uncordon(WorkerOperationArgs),
-    /// Stop leasing a worker, and end its current lease at a deadline; for a host, wait until it is free
+    /// Cordon a worker and end its current lease at a deadline. With --host, wait until the host is idle
     Drain(DrainArgs),
-    /// Take a worker out of service for repair: at once if it is free, else after its current lease
+    /// Take a worker out of service for repair, immediately if it is free or else after its current lease
     Maintenance(MaintenanceArgs),
-    /// Put a worker back into service after maintenance; it is cleaned and checked first
+    /// Clean and check a worker that is in maintenance, and put it back into service
     Resume(WorkerOperationArgs),
-    /// Remove a worker for good: at once if it is free, else after its current lease
+    /// Remove a worker permanently, immediately if it is free or else after its current lease
     Retire(RetireArgs),
     /// Allow another agent to take over the name of a worker whose agent is lost
     Release(WorkerOperationArgs),
@@ -181,7 +179,7 @@ pub(crate) enum WorkerCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct WorkerArgs {
-    /// Worker as POOL/WORKER, or its id alone where no other pool has the same
+    /// Worker as POOL/WORKER, or just its ID if that is unique across pools
     pub(crate) worker: String,
 }
 
@@ -189,7 +187,7 @@ pub(crate) struct WorkerArgs {
 pub(crate) enum StateWord {
     /// Being cleaned and checked
     Cleaning,
-    /// Clean, but not offered
+    /// Clean, but not yet available for leases
     Ready,
     /// Free to be leased
     Available,
@@ -197,27 +195,27 @@ pub(crate) enum StateWord {
     Busy,
     /// Out of service until it recovers or an operator resumes it
     Maintenance,
-    /// Its agent has not been heard from
+    /// The worker's agent has stopped sending heartbeats
     Lost,
-    /// Never leased again
+    /// Permanently out of service
     Retired,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct WorkerListArgs {
-    /// List workers of this pool only
+    /// List only the workers in this pool
     #[arg(long)]
     pub(crate) pool: Option<String>,
-    /// List workers with these labels only, in Kubernetes selector syntax, such as 'os=linux,!gpu'
+    /// List only the workers with these labels, in Kubernetes selector syntax, such as 'os=linux,!gpu'
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) selector: String,
-    /// List workers of this host only
+    /// List only the workers on this host
     #[arg(long)]
     pub(crate) host: Option<String>,
-    /// List workers in these states only, separated by commas
+    /// List only the workers in these states, separated by commas
     #[arg(long, value_delimiter = ',', ignore_case = true)]
     pub(crate) state: Vec<StateWord>,
-    /// Read from any replica without asking the leader: works without a leader, but may be out of date
+    /// Read from any replica without consulting the leader. Works without a leader, but results may be out of date
     #[arg(long)]
     pub(crate) stale: bool,
 }
@@ -225,33 +223,33 @@ pub(crate) struct WorkerListArgs {
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("which").args(["workers", "host", "selector"]).required(true).multiple(true)))]
 pub(crate) struct WorkerOperationArgs {
-    /// Workers, each as POOL/WORKER, or by its id alone where no other pool has the same
+    /// Workers as POOL/WORKER, or just their IDs if those are unique across pools
     #[arg(value_name = "WORKER", conflicts_with_all = ["host", "selector", "pool"])]
     pub(crate) workers: Vec<String>,
-    /// All workers of this host, by their label `host`
+    /// Select all workers on this host, according to their `host` label
     #[arg(long)]
     pub(crate) host: Option<String>,
-    /// All workers with these labels, in Kubernetes selector syntax
+    /// Select all workers with these labels, in Kubernetes selector syntax
     #[arg(long)]
     pub(crate) selector: Option<String>,
-    /// With --host or --selector: only those of this pool
+    /// Limit --host or --selector to the workers in this pool
     #[arg(long)]
     pub(crate) pool: Option<String>,
     /// Reason for the change, recorded in the event and shown to other operators
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) reason: String,
-    /// Person or program responsible for the change; USER@HOST of this process by default
+    /// Person or program responsible for the change. Defaults to the current USER@HOST
     #[arg(long)]
     pub(crate) actor: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum ThenWord {
-    /// Stay clean but cordoned
+    /// Keep the worker clean but cordoned
     Ready,
-    /// Go to Maintenance
+    /// Move the worker to Maintenance
     Maintenance,
-    /// Be retired
+    /// Retire the worker
     Retired,
 }
 
@@ -259,18 +257,18 @@ pub(crate) enum ThenWord {
 pub(crate) struct DrainArgs {
     #[command(flatten)]
     pub(crate) operation: WorkerOperationArgs,
-    /// End the lease after this long, but not before the time already granted to its holder; with --host or --selector jobs may
-    /// run to their end without it
+    /// End the lease after this long, but not before the time already granted to its holder. Optional with --host or
+    /// --selector, where jobs otherwise run to completion
     #[arg(long, value_name = "DURATION", value_parser = values::duration)]
     #[arg(required_unless_present_any = ["now", "host", "selector"], conflicts_with = "now")]
     pub(crate) deadline: Option<Duration>,
     /// End the lease now and stop the job, even if its holder was granted more time
     #[arg(long)]
     pub(crate) now: bool,
-    /// What happens to the worker once it is free and clean
+    /// State to put the worker in once it is free and clean
     #[arg(long, default_value = "ready", ignore_case = true)]
     pub(crate) then: ThenWord,
-    /// With --host or --selector: do not wait until the workers are free and clean
+    /// With --host or --selector, exit without waiting for the workers to become free and clean
     #[arg(long)]
     pub(crate) no_wait: bool,
     #[command(flatten)]
@@ -284,7 +282,8 @@ pub(crate) struct MaintenanceArgs {
     /// End a current lease now instead of waiting for the job
     #[arg(long)]
     pub(crate) now: bool,
-    /// Stop the job but do not clean, so that its files can be examined; ends after the pool's retention.hold_max_age
+    /// Stop the job but skip cleaning, so that you can examine its files. The hold expires after the pool's
+    /// retention.hold_max_age
     #[arg(long)]
     pub(crate) hold: bool,
     #[command(flatten)]
@@ -304,87 +303,89 @@ pub(crate) struct RetireArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct LeaseArgs {
-    /// Epoch of the lease that is meant, as `remuda worker get` shows it; fails if another job holds the worker by now
+    /// Epoch of the lease to act on, as shown by `remuda worker get`. Fails if a different job holds the worker by then
     #[arg(long, value_parser = values::whole::<u64>(1, u64::MAX))]
     pub(crate) epoch: Option<u64>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct EventsArgs {
-    /// Start at this revision, or after the token that an earlier `remuda events` printed; by default at the oldest event
-    /// that is kept, or with --follow at the next one
+    /// Start at this revision, or resume after a token printed by an earlier `remuda events`. Defaults to the oldest
+    /// retained event, or to the next new event with --follow
     #[arg(long, value_name = "REVISION|TOKEN")]
     pub(crate) since: Option<String>,
     /// Keep running and print new events as they happen
     #[arg(short, long)]
     pub(crate) follow: bool,
-    /// Print the latest events only, at least so many if there are
+    /// Print only the latest events, at least this many if available
     #[arg(long, value_name = "NUMBER", conflicts_with_all = ["since", "follow", "selector"])]
     #[arg(value_parser = values::whole::<u16>(1, 1_000))]
     pub(crate) last: Option<u16>,
-    /// Print events of this pool only
+    /// Print only the events of this pool
     #[arg(long, conflicts_with = "worker")]
     pub(crate) pool: Option<String>,
-    /// Print events of this worker only, as POOL/WORKER or its id
+    /// Print only the events of this worker, given as POOL/WORKER or its ID
     #[arg(long)]
     pub(crate) worker: Option<String>,
-    /// Print events of workers with these labels only, in Kubernetes selector syntax
+    /// Print only the events of workers with these labels, in Kubernetes selector syntax
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) selector: String,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ReturnsCommand {
-    /// List returns, newest first; they are kept for a day
+    /// List returns, newest first. Returns are kept for a day
     #[command(alias = "ls")]
     List(ReturnsListArgs),
-    /// Show a return: its steps, what the agent found and removed, probes and measurements
+    /// Show a return's steps, what the agent found and removed, and its probe results and measurements
     Get(ReturnGetArgs),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct ReturnsListArgs {
-    /// List returns of this pool only
+    /// List only the returns in this pool
     #[arg(long, conflicts_with = "worker")]
     pub(crate) pool: Option<String>,
-    /// List returns of this worker only, as POOL/WORKER or its id
+    /// List only the returns of this worker, given as POOL/WORKER or its ID
     #[arg(long)]
     pub(crate) worker: Option<String>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct ReturnGetArgs {
-    /// Return as pools/POOL/workers/WORKER/returns/RETURN, or a worker for its latest return
+    /// Return to show, as pools/POOL/workers/WORKER/returns/RETURN. Give a worker instead to show its latest return
     pub(crate) name: String,
-    /// How long to wait for the return to end
+    /// How long to wait for the return to finish
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = values::duration)]
     pub(crate) wait: Duration,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Show the replicas, which one leads, and how far each has got
+    /// Show the replicas, the current leader, and each replica's replication progress
     Status(StatusArgs),
-    /// Transfer leadership to another replica, for example before its machine is restarted
+    /// Transfer leadership to another replica, for example before rebooting the leader's machine
     Transfer(TransferArgs),
-    /// Add replicas that run with an empty disk; to replace a machine, add the new one first, then remove the old one
+    /// Add running replicas that have no data yet. To replace a machine, add the new replica before removing the old
+    /// one
     Add(AddReplicaArgs),
-    /// Remove a replica, dead or alive
+    /// Remove a replica from the cluster, whether or not it is running
     Remove(RemoveReplicaArgs),
-    /// Enable what the installed release brings, once every replica runs it; there is no way back to the earlier one then
+    /// Enable the new release's features once every replica runs it. You cannot downgrade afterward
     FinishUpgrade(FinishUpgradeArgs),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
-    /// Exit with 10 unless there is a leader, it reaches every replica, and no health check fails; for monitoring
+    /// Exit with 10 unless there is a leader, it reaches every replica, and all health checks pass. Intended for
+    /// monitoring
     #[arg(long)]
     pub(crate) check: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct TransferArgs {
-    /// Id of the new leader; by default the most up-to-date follower
+    /// ID of the new leader. Defaults to the most up-to-date follower
     #[arg(long, value_name = "REPLICA", default_value_t = 0, hide_default_value = true)]
     #[arg(value_parser = values::whole::<u64>(0, u64::MAX))]
     pub(crate) to: u64,
@@ -392,24 +393,24 @@ pub(crate) struct TransferArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct AddReplicaArgs {
-    /// Peer endpoints of the new replicas, as `remuda cluster status` lists those that wait
+    /// Peer endpoints of the new replicas. `remuda cluster status` lists those that are waiting to be added
     #[arg(required = true, value_name = "HOST:PORT", value_parser = values::endpoint)]
     pub(crate) replicas: Vec<String>,
-    /// Wait neither for replicas that do not answer yet, nor until they have caught up and vote
+    /// Do not wait for the new replicas to respond, catch up or become voters
     #[arg(long)]
     pub(crate) no_wait: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct RemoveReplicaArgs {
-    /// Id or peer endpoint of the replica, as `remuda cluster status` lists them
+    /// ID or peer endpoint of the replica, as shown by `remuda cluster status`
     #[arg(value_name = "ID|HOST:PORT")]
     pub(crate) replica: String,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct FinishUpgradeArgs {
-    /// Ids of replicas whose machines are gone for good, and so cannot say that they are upgraded
+    /// IDs of replicas that are permanently gone and therefore cannot confirm their upgrade
     #[arg(long, value_name = "REPLICA", num_args = 1.., value_delimiter = ',')]
     #[arg(value_parser = values::whole::<u64>(1, u64::MAX))]
     pub(crate) without: Vec<u64>,
@@ -417,6 +418,6 @@ pub(crate) struct FinishUpgradeArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct ExplainArgs {
-    /// Reason as an error prints it, such as STALE_LEASE; all reasons are listed without one
+    /// Reason code from an error message, such as STALE_LEASE. If omitted, lists all reason codes
     pub(crate) reason: Option<String>,
 }

@@ -1,6 +1,4 @@
-//! Reading the command line of this process, and reporting its errors.
-//!
-//! Never here: the words, see `args.rs`.
+//! Parses this process's command line and reports usage errors.
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -14,13 +12,15 @@ use super::{Cli, complete, help};
 use crate::failure::{self, Failure};
 use crate::{run, streams};
 
-/// Commands that end with the status of what they run.
+/// The subcommands that exit with the status of the command they run.
 const RUNNING: [&str; 3] = ["run", "exec", "shell"];
-/// Words that may stand before the worker of an `exec`.
+/// The maximum number of arguments after `exec` that are tried as the start of its command when `--` is missing.
 const OPTIONS: usize = 16;
 
-/// The command line, or the exit status where that is all there is to do. A variable that is empty is taken as not set: so CI
-/// systems and unit files leave what they do not know.
+/// Parses the command line. Returns an exit status instead if nothing is left to do, such as after printing help or an
+/// error.
+///
+/// Empty environment variables count as unset, because CI systems and unit files often leave unknown values empty.
 pub(crate) fn parse() -> Result<Cli, ExitCode> {
     if let Some(status) = complete::answer() {
         return Err(status);
@@ -38,13 +38,13 @@ pub(crate) fn parse() -> Result<Cli, ExitCode> {
     cli.map_err(|error| report(&error))
 }
 
-/// `exec WORKER CMD ARGUMENT...` without the `--` before CMD, as `rsync -e` types it for a program like ssh.
+/// Parses `exec WORKER CMD ARGUMENT...` without a `--` before CMD, which is how `rsync -e` invokes an ssh-like program.
 fn exec_as_by_ssh(command: &mut clap::Command, words: &[OsString]) -> Option<ArgMatches> {
     if words.iter().any(|word| word == "--") {
         return None;
     }
     let exec = words.iter().position(|word| word == "exec")?;
-    // Behind the worker, which a few options may stand before.
+    // The command starts after the worker, which may itself follow a few options.
     let is_program = |place: &usize| !words[*place].as_encoded_bytes().starts_with(b"-");
     (exec + 2..words.len()).take(OPTIONS).filter(is_program).find_map(|place| {
         let words = words[..place].iter().cloned().chain([OsString::from("--")]).chain(words[place..].iter().cloned());
@@ -53,10 +53,12 @@ fn exec_as_by_ssh(command: &mut clap::Command, words: &[OsString]) -> Option<Arg
     })
 }
 
-/// Help and version go to stdout with 0, errors to stderr with 2; but of `run` and its like, whose other statuses are the
-/// command's, with their own.
+/// Prints a clap error and returns the exit status.
+///
+/// Help and version text go to stdout with status 0, and errors go to stderr with status 2. `run`, `exec` and `shell`
+/// use 125 instead of 2, because other statuses belong to the command that they run.
 fn report(error: &clap::Error) -> ExitCode {
-    // clap repeats words as they are, also those that a terminal would obey.
+    // clap echoes arguments verbatim, including terminal control sequences, so escape the message if there are any.
     let plain = std::env::args_os().all(|word| escape::line(&word.to_string_lossy()) == word.to_string_lossy());
     let printed = if plain {
         error.print()
@@ -71,7 +73,8 @@ fn report(error: &clap::Error) -> ExitCode {
     printed.map_or_else(|error| Failure::unwritten(&error).report(), |()| ExitCode::SUCCESS)
 }
 
-/// Whether a command line, good or bad, is one that ends with the status of what it runs.
+/// Returns `true` if the command line, valid or not, names a subcommand that exits with the status of the command it
+/// runs.
 fn runs(args: impl Iterator<Item = OsString>) -> bool {
     let command = Cli::command();
     let mut words = args.skip(1).take_while(|word| word != "--").filter_map(|word| word.into_string().ok());

@@ -1,6 +1,5 @@
-//! Variables that are set to nothing: they count as unset, since scripts and CI systems set what they do not know so.
-//!
-//! Never here: which variables there are.
+//! Treats empty environment variables as unset, because scripts and CI systems often set unknown values to the empty
+//! string.
 
 use std::ffi::{OsStr, OsString};
 
@@ -8,7 +7,7 @@ use clap::Arg;
 use clap::builder::Resettable;
 use remuda_client::endpoints;
 
-/// A command that takes variables of this process with nothing in them as unset.
+/// Makes `command` ignore the environment variables that are empty in this process.
 pub(super) fn without_empty(command: clap::Command) -> clap::Command {
     without(command, &|name: &OsStr| std::env::var_os(name))
 }
@@ -25,7 +24,8 @@ fn without(command: clap::Command, variable: &impl Fn(&OsStr) -> Option<OsString
     command.mut_subcommands(|command| without(command, variable))
 }
 
-/// Whether a value is empty, or a list without an entry. The only lists are those of endpoints.
+/// Returns `true` if `value` is empty or is a list with no entries. The only list that can come from a variable is the
+/// endpoint list.
 fn is_nothing(arg: &Arg, value: &OsStr) -> bool {
     value.is_empty() || arg.get_value_delimiter().is_some() && value.to_str().is_some_and(endpoints::names_none)
 }

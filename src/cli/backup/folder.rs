@@ -1,9 +1,7 @@
-//! A folder of backups, and which of them has the newest state.
+//! Finds the backup with the newest state in a directory.
 //!
-//! Neither the name nor the time of a file says that: a replica that was cut off may have written the last file, and copies are
-//! younger than what they are of. A later state of a cluster has a later revision, which stands at the beginning of each backup.
-//!
-//! Never here: unpacking one.
+//! File names and timestamps are unreliable for this: a partitioned replica may have written the latest file, and a
+//! copy is newer than its original. Backups are compared by the revision stored at the start of each file instead.
 
 use std::fs;
 use std::io;
@@ -12,12 +10,12 @@ use std::path::{Path, PathBuf};
 use crate::failure::Failure;
 use crate::streams::note;
 
-/// How the name of an unfinished backup ends.
+/// The file name suffix of an unfinished backup.
 pub(super) const PARTIAL: &str = ".partial";
-/// What the name of a backup has that must not be passed over in silence: it may be compressed.
+/// A file whose name contains this is reported if it cannot be read, because it may be a compressed backup.
 const ARCHIVE: &str = ".tar";
 
-/// A backup in a folder.
+/// A backup file found in a directory.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Found {
     pub(super) path: PathBuf,
@@ -25,14 +23,14 @@ pub(super) struct Found {
     pub(super) revision: u64,
 }
 
-/// The backups in a folder, the newest state of each cluster before its older ones.
+/// Lists the backups in a directory, highest revision first. Fails if there are none.
 pub(super) fn find(folder: &Path) -> Result<Vec<Found>, Failure> {
     let unreadable = |error: io::Error| Failure::other(format!("cannot read {}: {error}", folder.display()));
     let mut found = Vec::new();
     for item in fs::read_dir(folder).map_err(unreadable)? {
         let path = item.map_err(unreadable)?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        // Not even opened: a pipe would wait for its writer.
+        // Do not open special files, because opening a FIFO would block until it has a writer.
         if fs::metadata(&path).is_ok_and(|file| !file.is_file()) || name.ends_with(PARTIAL) {
             continue;
         }
@@ -52,7 +50,7 @@ pub(super) fn find(folder: &Path) -> Result<Vec<Found>, Failure> {
     Ok(found)
 }
 
-/// The backup with the newest state that is undamaged.
+/// Returns the path of the newest undamaged backup. Fails if the directory holds backups of several clusters.
 pub(super) fn newest(folder: &Path) -> Result<PathBuf, Failure> {
     let found = find(folder)?;
     let is_newest = |at: &usize| found[..*at].iter().all(|newer| newer.cluster != found[*at].cluster);
@@ -104,7 +102,7 @@ mod tests {
         save(folder.path(), "next.tar.partial", "a", 10);
         fs::write(folder.path().join("notes"), "").unwrap();
         assert_eq!(newest(folder.path()).unwrap(), first);
-        // The last byte of its only file.
+        // Corrupt the last byte of the only file in the archive.
         let mut bytes = fs::read(&first).unwrap();
         let at = bytes.iter().rposition(|byte| *byte != 0).unwrap();
         bytes[at] ^= 1;

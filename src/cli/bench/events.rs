@@ -1,9 +1,7 @@
-//! The events of the pool, read part by part while they are still kept.
+//! Reads the benchmark pool's events incrementally, before the registry discards them.
 //!
-//! The registry keeps the last million events. They are read while a leg goes on and after it, so that a long run does not
-//! outlive them. If some are gone all the same, the run fails, because it could not be checked.
-//!
-//! Never here: judging; see `ledger.rs`.
+//! The registry keeps the last million events. They are read both during and after each leg (one timed measurement), so
+//! that a long run does not miss any. If events are lost anyway, the run fails because it cannot be checked.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -14,14 +12,17 @@ use remuda_wire::v1::{self, worker::State};
 use super::ledger::{EventKind, LeaseEvent};
 use crate::failure::Failure;
 
-/// A million events last for a minute at the highest rate at which workers were ever leased; legs of common length are not disturbed.
+/// The interval between event reads during a measurement. A million events last about a minute at the highest lease
+/// rate observed, and measurements of typical length finish before the first read.
 pub(super) const READ_EVERY: Duration = Duration::from_secs(15);
 
-/// While workers join nothing is measured, and their events come faster: a million of them within [`READ_EVERY`].
+/// The interval between event reads while workers join. Nothing is being measured then, and joining can produce a
+/// million events within [`READ_INTERVAL`].
 pub(super) const READ_WHILE_JOINING: Duration = Duration::from_secs(2);
 
-/// Goes through a leg, and calls `read` each time that so much of it has passed. Neither waits for the other, but the end of
-/// the leg for a reading that has begun.
+/// Runs `leg` while calling `read` periodically, with a pause of `every` between calls.
+///
+/// The two run concurrently. If `leg` finishes during a read, that read is completed before returning.
 pub(super) async fn beside<T>(
     leg: impl Future<Output = T>,
     every: Duration,
@@ -48,27 +49,27 @@ pub(super) struct Events {
     client: Client,
     pool: String,
     from: From,
-    /// The last revision that was read to.
+    /// The highest revision read so far.
     passed: u64,
     events: Vec<LeaseEvent>,
 }
 
 impl Events {
-    /// Events from this revision on.
+    /// Creates a reader that starts at `revision`.
     pub(super) fn from(client: Client, pool: String, revision: u64) -> Self {
         Self { client, pool, from: From::Revision(revision), passed: 0, events: Vec::new() }
     }
 
-    /// Reads on, up to this revision at least.
+    /// Reads events until `revision` has been reached.
     pub(super) async fn read_to(&mut self, revision: u64) -> Result<(), Failure> {
-        // Another replica may be behind the one that answered: it is asked again.
+        // The replica serving the watch may lag behind the one that reported `revision`, so keep reading.
         while self.passed < revision {
             self.read_on().await?;
         }
         Ok(())
     }
 
-    /// Reads what there is.
+    /// Reads all events that are currently available.
     pub(super) async fn read_on(&mut self) -> Result<(), Failure> {
         let (parent, from) = (self.pool.clone(), self.from.clone());
         let options = WatchOptions { parent, from, no_follow: true, ..Default::default() };
@@ -90,18 +91,18 @@ impl Events {
         Ok(())
     }
 
-    /// All that was read.
+    /// Returns all events read so far.
     pub(super) fn all(&self) -> &[LeaseEvent] {
         &self.events
     }
 
-    /// How many of a kind were read.
+    /// Returns the number of events of the given kind read so far.
     pub(super) fn count(&self, what: EventKind) -> u64 {
         self.events.iter().filter(|event| event.what == what).count() as u64
     }
 }
 
-/// An event, if it is about a lease or a clean worker.
+/// Converts an event for checking. Returns `None` unless it starts a lease, ends a lease or marks a worker clean.
 fn lease_event(event: &v1::Event) -> Option<LeaseEvent> {
     let what = match (event.from(), event.to()) {
         (_, State::Busy) => EventKind::Begun,
@@ -128,7 +129,7 @@ mod tests {
             if read == 3
                 && let Some(ended) = ended.take()
             {
-                // The leg ends in the midst of this, which is waited for.
+                // Finish the leg in the middle of this read, which must still run to completion.
                 let _ = ended.send("done");
                 tokio::time::sleep(moment).await;
                 read += 10;

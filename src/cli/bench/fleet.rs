@@ -1,18 +1,17 @@
-//! Simulated agents: they speak the agents' protocol for workers that do not exist.
+//! Simulated agents, which speak the agent protocol on behalf of workers that do not exist.
 //!
-//! Each opens a session for up to a thousand workers, watches its assignments, beats, and reports each run as done after
-//! a fixed time, with a receipt that has every step and probe of the run's own plan and this host's true measures. All of
-//! them share a few connections. To be recognized, they have `simulated` in their agent id, machine, boot, version, execution
-//! endpoint and a label of each worker.
+//! Each agent opens a session for up to a thousand workers, watches its assignments and sends heartbeats. It reports
+//! each cleaning run as done after a fixed time, with a receipt that covers every step and probe in the run's plan and
+//! carries this host's real measurements. The agents share a few connections. They are easy to recognize, because
+//! `simulated` appears in their agent ID, machine ID, boot ID, version, execution endpoint and worker labels.
 //!
 //! ```text
 //!   open ──session──> watch ──Cleaning{run}──> clean time ──> report ──accepted──> the client that waits for it
-//!     ^                └ beats, with the runs in hand                 │
+//!     ^                └ heartbeats, listing the open runs            │
 //!     └────────────────────── SESSION_ENDED ──────────────────────────┘
 //! ```
-//! They call the replicas as the real agent does, by `remuda_agent::worker::link`.
 //!
-//! Never here: a real worker; a job; anything on this host.
+//! Like the real agent, they call the replicas through `remuda_agent::worker::link`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -31,21 +30,22 @@ use tonic::Streaming;
 use super::receipt;
 use crate::failure::Failure;
 
-/// Bounds of the simulation.
+/// Limits and timeouts of the simulated agents.
 pub(super) mod limits {
     use std::time::Duration;
 
-    /// Workers of one session: as many as the API takes.
+    /// The number of workers per agent session, which is bounded by the API.
     pub(crate) const WORKERS_PER_AGENT: usize = 1_000;
-    /// A watch that shows nothing for this long is left: marks come each second.
+    /// How long a watch may stay idle before it is reopened. Replicas send a bookmark every second.
     pub(super) const WATCH_SILENT: Duration = Duration::from_secs(2);
-    /// Opening the first session, elections included, while the workers of all earlier ones are cleaned.
+    /// The timeout for opening an agent's first session. It allows for elections and for cleaning the workers of
+    /// earlier agents.
     pub(super) const JOIN: Duration = Duration::from_secs(60);
-    /// Never more often than this does an agent beat, whatever an answer says; and never less often.
+    /// The minimum and maximum heartbeat interval, regardless of what the server requests.
     pub(super) const BEAT: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
 }
 
-/// All simulated agents.
+/// The set of simulated agents. Dropping it stops them.
 pub(super) struct Fleet {
     shared: Arc<Shared>,
     _stop: DropGuard,
@@ -54,23 +54,24 @@ pub(super) struct Fleet {
 /// The size and behaviour of a fleet.
 #[derive(Debug, Clone)]
 pub(super) struct FleetConfig {
-    /// How many replicas there are.
+    /// The number of replicas in the cluster.
     pub(super) replicas: usize,
-    /// How they are called: under the account of whoever measures, who may speak for all agents.
+    /// The builder for the agents' clients. They use the account of the user running the benchmark, which may act for
+    /// any agent.
     pub(super) client: ClientBuilder,
-    /// `pools/{pool}`.
+    /// The pool's resource name, `pools/{pool}`.
     pub(super) pool: String,
-    /// How many workers in all.
+    /// The total number of simulated workers.
     pub(super) workers: usize,
-    /// How many agents.
+    /// The number of simulated agents.
     pub(super) agents: usize,
-    /// Connections to each replica, of all agents together.
+    /// The number of connections to each replica, shared by all agents.
     pub(super) connections: usize,
-    /// How long cleaning takes.
+    /// How long each simulated cleaning run takes.
     pub(super) clean_time: Duration,
-    /// Whether reports go over streams.
+    /// Whether cleaning reports are sent over streams instead of unary calls.
     pub(super) streamed: bool,
-    /// What makes this run's names its own.
+    /// A unique ID for this benchmark run, which is included in agent IDs.
     pub(super) run: String,
 }
 
@@ -78,40 +79,41 @@ struct Shared {
     measures: v1::Measures,
     clean_time: Duration,
     streamed: bool,
-    /// Clients that wait for the end of a return, by the lease's epoch.
+    /// The clients waiting for a return to finish, keyed by lease epoch.
     expected: Mutex<HashMap<u64, oneshot::Sender<Instant>>>,
     accepted: AtomicU64,
     last_revision: AtomicU64,
-    /// Reports that were refused or judged unclean, by reason.
+    /// The number of reports that were refused or found unclean, by reason.
     refused: Mutex<BTreeMap<String, u64>>,
     sessions: AtomicU64,
 }
 
-/// One agent. Clones are the same agent.
+/// A handle to one simulated agent. Clones share the same state.
 #[derive(Clone)]
 struct Agent {
     shared: Arc<Shared>,
     link: Arc<Link>,
-    /// Shared: with all of the agent's workers in it, it is too large to copy for each report.
+    /// The request that opens a session. It lists all of the agent's workers, so it is shared instead of copied for
+    /// each report.
     opening: Arc<v1::OpenSessionRequest>,
     state: Arc<Mutex<AgentState>>,
 }
 
-/// What an agent knows of its workers.
+/// A simulated agent's view of its workers.
 #[derive(Default)]
 struct AgentState {
-    /// The last run taken on, of each worker.
+    /// The latest cleaning run accepted for each worker.
     taken: HashMap<String, u64>,
-    /// Runs that are not reported yet.
+    /// The cleaning runs that have not been reported yet, by worker.
     open: BTreeMap<String, u64>,
-    /// Retired workers to be acknowledged.
+    /// The retired workers to acknowledge in heartbeats.
     retired: BTreeSet<String>,
-    /// Revision and term that the watch has passed.
+    /// The latest revision and term seen on the assignment watch.
     passed: (u64, u64),
 }
 
 impl Fleet {
-    /// Joins all agents to the cluster and keeps them present until this is dropped.
+    /// Connects all agents to the cluster and keeps their sessions alive until the fleet is dropped.
     pub(super) async fn join(config: &FleetConfig) -> Result<Self, Failure> {
         let measured = remuda_agent::health::measure(&std::env::temp_dir());
         let measures = measured.map_err(|error| Failure::other(format!("cannot measure this host: {error}")))?;
@@ -125,8 +127,8 @@ impl Fleet {
             refused: Mutex::default(),
             sessions: AtomicU64::new(0),
         });
-        // A link stays with one replica. With one for each replica the watches spread over all, and no connection has more of
-        // them than a replica takes.
+        // A link sticks to one replica. Creating one per replica spreads the watches over all replicas, and keeps each
+        // connection within the replica's stream limit.
         let links = config.connections * config.replicas;
         let links: Result<Vec<_>, _> = (0..links).map(|_| config.client.clone().build().map(Link::over)).collect();
         let (links, stop) = (links?, CancellationToken::new());
@@ -153,37 +155,37 @@ impl Fleet {
         Ok(Self { shared, _stop: stop.drop_guard() })
     }
 
-    /// Receives the moment when the report after the lease of this epoch is accepted and the worker becomes Available. To be
-    /// called before the return is sent.
+    /// Returns a receiver for the time at which the cleaning report for lease `epoch` is accepted, making the worker
+    /// Available. Call this before sending the return.
     pub(super) fn expect(&self, epoch: u64) -> oneshot::Receiver<Instant> {
         let (sender, receiver) = oneshot::channel();
         self.shared.expected.lock().insert(epoch, sender);
         receiver
     }
 
-    /// Ends the wait for this epoch.
+    /// Stops waiting for the cleaning report of lease `epoch`.
     pub(super) fn forget(&self, epoch: u64) {
         self.shared.expected.lock().remove(&epoch);
     }
 
-    /// How many reports were accepted, and the last revision of one.
+    /// Returns the number of accepted reports and the highest revision among them.
     pub(super) fn accepted(&self) -> (u64, u64) {
         (self.shared.accepted.load(Ordering::SeqCst), self.shared.last_revision.load(Ordering::SeqCst))
     }
 
-    /// Reports that were not accepted, by reason.
+    /// Returns the number of rejected reports, by reason.
     pub(super) fn refused(&self) -> BTreeMap<String, u64> {
         self.shared.refused.lock().clone()
     }
 
-    /// Sessions opened; more than agents where some were ended for silence.
+    /// Returns the number of sessions opened. This exceeds the number of agents if some sessions timed out.
     pub(super) fn sessions(&self) -> u64 {
         self.shared.sessions.load(Ordering::SeqCst)
     }
 }
 
 impl FleetConfig {
-    /// The name of a worker.
+    /// Returns the resource name of the worker with the given number.
     pub(super) fn worker(&self, number: usize) -> String {
         format!("{}/workers/simulated-{number}", self.pool)
     }
@@ -210,7 +212,7 @@ impl FleetConfig {
 }
 
 impl Agent {
-    /// Opens the session of this incarnation, however long it takes; session, interval and revision.
+    /// Opens a session, retrying indefinitely. Returns the session ID, the heartbeat interval and the current revision.
     async fn open(&self, incarnation: u64) -> Result<(u64, Duration, u64), String> {
         let message = v1::OpenSessionRequest { incarnation, ..v1::OpenSessionRequest::clone(&self.opening) };
         let answer =
@@ -223,7 +225,7 @@ impl Agent {
         Ok((answer.session, interval, stood_at(answer.header.as_ref()).0))
     }
 
-    /// Lives through one session after another.
+    /// Runs the agent forever, opening a new session whenever the current one ends.
     async fn keep(self, mut session: u64, mut interval: Duration) {
         let mut incarnation = 1;
         loop {
@@ -232,7 +234,7 @@ impl Agent {
                 () = self.watch(session) => {}
             }
             incarnation += 1;
-            // The runs of the ended session are replaced by new ones.
+            // The registry replaces the ended session's runs with new ones.
             self.state.lock().open.clear();
             let mut backoff = link::BACKOFF;
             loop {
@@ -251,7 +253,7 @@ impl Agent {
         }
     }
 
-    /// Beats until the session has ended.
+    /// Sends heartbeats until the session ends.
     async fn beat(&self, session: u64, mut interval: Duration) {
         loop {
             let beat = |attempt: Attempt| self.heartbeat(session).send(attempt.channel, attempt.timeout);
@@ -284,7 +286,7 @@ impl Agent {
         }
     }
 
-    /// Watches the assignments at one replica after another until the session has ended.
+    /// Watches the agent's assignments until the session ends, switching replicas on failure.
     async fn watch(&self, session: u64) {
         let mut backoff = link::BACKOFF;
         loop {
@@ -332,7 +334,7 @@ impl Agent {
         }
     }
 
-    /// Takes as long as cleaning takes, and reports.
+    /// Simulates a cleaning run by sleeping for the configured time and then reporting success.
     async fn clean(self, session: u64, worker: String, run: v1::RunAssignment) {
         let (began, wait) = (Instant::now(), duration(run.begin_after.as_ref()).unwrap_or_default());
         let time = wait + self.shared.clean_time;
@@ -347,7 +349,7 @@ impl Agent {
             run: run.run,
             receipt: Some(receipt::of(&plan, self.shared.measures, began.elapsed())),
         };
-        // Nothing waits for the end of a run that a newer one has replaced.
+        // Do not report a run that a newer one has replaced, because nothing waits for it.
         let replaced = || self.state.lock().taken.get(&worker) != Some(&run.run);
         if replaced() {
             return;

@@ -1,70 +1,69 @@
-//! Which leases this command's own clients got, and whether that agrees with the pool's events.
+//! Records the leases granted to the benchmark's clients and checks them against the pool's events.
 //!
-//! The clients note their requests and answers, nothing more. Afterwards these are compared with the events of the pool, in
-//! their order.
+//! During the run, the clients only record their requests and responses. Afterward these records are compared with the
+//! pool's events, in order.
 //!
 //! ```text
-//!   granted(worker, epoch, revision) ┐                       ┌ to Busy, from Busy, cleaned
-//!   returned(revision)               ├──> judge(held, events) <┘
-//!   unknown(job)                     ┘        └──> what broke, in words; empty is well
+//!   granted(worker, epoch, revision) ┐                        ┌ to Busy, from Busy, cleaned
+//!   returned(revision)               ├──> check(held, events) <┘
+//!   unknown(job)                     ┘        └──> descriptions of violations; empty if none
 //! ```
 //!
-//! Invariants
-//! * No answer is left out: a lease whose end is not known is compared with the events as well.
+//! # Invariants
 //!
-//! Never here: asking the cluster; a rule that the registry's own code decides.
+//! * Every response is checked. A lease whose return got no response is still compared with the events.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use parking_lot::Mutex;
 
-/// A lease as its holder knows it.
+/// A lease as observed by the client that held it.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct HeldLease {
     /// The worker's name.
     pub(super) worker: String,
-    /// The job that holds it.
+    /// The name of the job that holds the lease.
     pub(super) job: String,
-    /// The fencing token.
+    /// The lease's fencing token.
     pub(super) epoch: u64,
-    /// The revision that granted it.
+    /// The revision at which the lease was granted.
     pub(super) granted: u64,
-    /// When the grant's answer came: it is held from here at the latest.
+    /// The time at which the grant arrived. The lease began no later than this.
     pub(super) got: Instant,
-    /// When its return was first sent: it is held up to here at least.
+    /// The time at which the return was first sent. The lease lasted at least until then.
     pub(super) sent: Option<Instant>,
-    /// The revision that ended it, where an answer said so.
+    /// The revision at which the lease ended, if a response reported it.
     pub(super) ended: Option<u64>,
 }
 
-/// What an event says of a lease or of a worker.
+/// The kinds of events that the checks use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum EventKind {
     /// The worker was leased.
     Begun,
-    /// Its lease ended.
+    /// The worker's lease ended.
     Ended,
-    /// A report was accepted: it is clean.
+    /// The worker's cleaning report was accepted.
     Cleaned,
 }
 
-/// An event, cut down to what is checked.
+/// An event, reduced to the fields that the checks need.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct LeaseEvent {
-    /// Its revision; events come in the order of revision and ordinal.
+    /// The event's revision. Events are ordered by revision and then by ordinal.
     pub(super) revision: u64,
-    /// What it says.
+    /// The kind of event.
     pub(super) what: EventKind,
     /// The worker's name.
     pub(super) worker: String,
-    /// The lease's epoch; zero where it is about none.
+    /// The lease's epoch, or zero if the event does not concern a lease.
     pub(super) epoch: u64,
-    /// The lease's job.
+    /// The name of the job that holds the lease.
     pub(super) job: String,
 }
 
-/// What was answered so far.
+/// A record of the responses that the benchmark's clients have received.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     notes: Mutex<Notes>,
@@ -73,43 +72,43 @@ pub(super) struct Ledger {
 #[derive(Debug, Default)]
 struct Notes {
     held: Vec<HeldLease>,
-    /// Jobs whose acquire was not answered and may have been granted.
+    /// The jobs whose acquire got no response and may have been granted.
     unknown: BTreeSet<String>,
 }
 
-/// A lease's place in the ledger.
+/// The index of a lease in the ledger.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Entry(usize);
 
 impl Ledger {
-    /// An acquire was answered.
+    /// Records a granted lease.
     pub(super) fn granted(&self, held: HeldLease) -> Entry {
         let mut notes = self.notes();
         notes.held.push(held);
         Entry(notes.held.len() - 1)
     }
 
-    /// An acquire was not answered, and may have been granted.
+    /// Records an acquire that got no response and may have been granted.
     pub(super) fn unknown(&self, job: &str) {
         self.notes().unknown.insert(job.to_owned());
     }
 
-    /// A return is about to be sent.
+    /// Records that a lease's return is about to be sent.
     pub(super) fn returning(&self, entry: Entry, at: Instant) {
         self.notes().held[entry.0].sent.get_or_insert(at);
     }
 
-    /// A return was answered.
+    /// Records that a lease's return succeeded at `revision`.
     pub(super) fn returned(&self, entry: Entry, revision: u64) {
         self.notes().held[entry.0].ended = Some(revision);
     }
 
-    /// The highest revision that was ever answered.
+    /// Returns the highest revision in any recorded response.
     pub(super) fn last_revision(&self) -> u64 {
         self.notes().held.iter().map(|held| held.ended.unwrap_or(held.granted)).max().unwrap_or(0)
     }
 
-    /// What broke, in words.
+    /// Checks the recorded leases against `events` and returns a description of each violated guarantee.
     pub(super) fn judge(&self, events: &[LeaseEvent]) -> Vec<String> {
         let notes = self.notes();
         let mut broken = among_themselves(&notes.held);
@@ -118,7 +117,7 @@ impl Ledger {
         broken
     }
 
-    /// Leases granted, and returns answered.
+    /// Returns the number of granted leases and the number of acknowledged returns.
     pub(super) fn counts(&self) -> (usize, usize) {
         let notes = self.notes();
         (notes.held.len(), notes.held.iter().filter(|held| held.ended.is_some()).count())
@@ -129,7 +128,8 @@ impl Ledger {
     }
 }
 
-/// `single_holder` as its holders saw it: no two of them held a worker at once, neither by their clocks nor by revision.
+/// Checks `single_holder` from the clients' view: no two clients held a worker at once, by either their clocks or the
+/// revisions.
 fn among_themselves(held: &[HeldLease]) -> Vec<String> {
     let mut by_worker: BTreeMap<&str, Vec<&HeldLease>> = BTreeMap::new();
     for lease in held {
@@ -161,7 +161,7 @@ fn among_themselves(held: &[HeldLease]) -> Vec<String> {
     broken
 }
 
-/// `single_holder` by the events.
+/// Checks that the events alone show no overlapping leases, reused epochs or cleaning of a leased worker.
 fn by_events(events: &[LeaseEvent]) -> Vec<String> {
     let mut open: BTreeMap<&str, u64> = BTreeMap::new();
     let mut last: BTreeMap<&str, u64> = BTreeMap::new();
@@ -196,7 +196,8 @@ fn by_events(events: &[LeaseEvent]) -> Vec<String> {
     broken
 }
 
-/// Each answer has its event, and each lease that began was acquired by one of our clients.
+/// Checks that every response has a matching event, and that every lease in the events was requested by one of our
+/// clients.
 fn both(held: &[HeldLease], unknown: &BTreeSet<String>, events: &[LeaseEvent]) -> Vec<String> {
     let of = |what| events.iter().filter(move |event| event.what == what);
     let begun: BTreeMap<(&str, u64), &LeaseEvent> =
@@ -214,7 +215,7 @@ fn both(held: &[HeldLease], unknown: &BTreeSet<String>, events: &[LeaseEvent]) -
         }
         match (lease.ended, ended.get(&key)) {
             (Some(answered), Some(event)) if answered == *event => {}
-            // Its end was not answered: the event is all that there is.
+            // The return got no response, so there is nothing to compare the event with.
             (None, Some(_)) => {}
             (answered, event) => {
                 broken.push(format!(
