@@ -103,7 +103,7 @@ pub(crate) async fn make_with_file(client: &Client, request: CreateAccountReques
     } else {
         let there = files::read(path).ok().and_then(|text| AccessToken::parse(&text).ok());
         let there = there.filter(|token| token.account().as_str() == request.name);
-        there.ok_or_else(|| Failure::usage(format!("{} exists: name another file", path.display())))?
+        there.ok_or_else(|| Failure::usage(format!("{} already exists: choose another file", path.display())))?
     };
     let made = make(client, request, &token).await;
     if is_new && made.as_ref().is_err_and(|error| error.outcome() == Outcome::Absent) {

@@ -56,18 +56,18 @@ pub(crate) async fn backup(context: &Context, command: BackupCommand) -> Result<
 async fn save(context: &Context, path: &Path) -> Result<(), Failure> {
     if files::is_stream(path) {
         if io::stdout().is_terminal() {
-            return Err(Failure::usage("a backup is no text: name a file, or write it into a pipe"));
+            return Err(Failure::usage("cannot write a binary backup to a terminal: give a file name or use a pipe"));
         }
         // Other commands treat a closed pipe as success, but a truncated backup is an error.
         let cut_off = |failure| match failure {
-            Failure::Unread => Failure::other("the backup is cut off: its reader has ended"),
+            Failure::Unread => Failure::other("the backup is incomplete: the output pipe was closed"),
             failure => failure,
         };
         return receive(context, |data| streams::write(data).map_err(cut_off)).await;
     }
     let bad = |error: &dyn Display| Failure::other(format!("cannot write {}: {error}", path.display()));
     let place = whole_file::place_of(path)?;
-    let name = place.file_name().ok_or_else(|| Failure::usage(format!("{} is no file", path.display())))?;
+    let name = place.file_name().ok_or_else(|| Failure::usage(format!("{} is not a file name", path.display())))?;
     let name: String = name.to_string_lossy().chars().take(NAMED).collect();
     let folder = folder_of(&place);
     remove_left(folder, |found| is_partial(&name, found));
@@ -232,7 +232,7 @@ fn open(path: &Path) -> Result<(Archive<Box<dyn Read>>, u64), Failure> {
     let archive = Archive::open(input).map_err(|error| unusable(path, &error))?;
     let length = archive.length();
     match found.filter(|found| *found != length) {
-        Some(found) => Err(Failure::File(format!("{}: it has {found} bytes, not {length} as saved", path.display()))),
+        Some(found) => Err(Failure::File(format!("{}: the file has {found} bytes, but the backup was saved with {length}", path.display()))),
         None => Ok((archive, length)),
     }
 }
@@ -244,7 +244,7 @@ fn unusable(path: &Path, error: &io::Error) -> Failure {
         ErrorKind::InvalidData => Failure::File(message),
         // This usually happens when the command runs as the replica's user, who cannot read the file.
         ErrorKind::PermissionDenied => Failure::other(format!(
-            "{message}. Root can pipe it in, with `-` for its name: `sudo cat {} |`",
+            "{message}. To read it as root, pass `-` as the file name and pipe it in: `sudo cat {} |`",
             path.display()
         )),
         _ => Failure::other(message),

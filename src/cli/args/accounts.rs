@@ -8,7 +8,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use crate::values;
 
 const AFTER_CREATE: &str = "\
-The first account is made on the host of a replica, by root or the replica's user:
+Create the first account on a replica's host, as root or as the replica's user:
   remuda --endpoints unix:/var/lib/remuda/replica/admin.sock account create admin --role admin --out admin.token
 
 Example:

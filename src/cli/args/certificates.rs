@@ -8,13 +8,13 @@ use remuda_transport::{REPLICA_NAME, is_replica_name};
 use crate::values;
 
 const AFTER_REPLICA: &str = "\
-To renew a certificate, make it again and copy both files to the replica. It needs no restart.
+To renew a certificate, run this command again and copy both files to the replica. No restart is needed.
 
 Example:
   remuda cert replica r1.example 10.0.0.1";
 
 const AFTER_SHOW: &str = "\
-Exit status: 10 if one of them cannot be used.
+Exit status: 10 if any of the certificates is unusable.
 
 Example:
   remuda cert show /etc/remuda/*.pem";

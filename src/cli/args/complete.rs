@@ -30,7 +30,7 @@ const OF_CLUSTER: [&str; 3] = ["--endpoints", "--ca", "--token-file"];
 /// Prints the completion script for a shell.
 pub(crate) fn completions(args: &CompletionsArgs) -> Result<(), Failure> {
     let shells = Shells::builtins();
-    let shell = shells.completer(&args.shell.to_string()).ok_or_else(|| Failure::usage("no script for that shell"))?;
+    let shell = shells.completer(&args.shell.to_string()).ok_or_else(|| Failure::usage("completion is not supported for that shell"))?;
     let mut script = Vec::new();
     let written = shell.write_registration(VARIABLE, "remuda", "remuda", "remuda", &mut script);
     written.map_err(|error| Failure::other(error.to_string()))?;

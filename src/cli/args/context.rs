@@ -126,6 +126,6 @@ async fn say_if_silent(client: Client, endpoints: String) {
         let help = if is_here { ". To start one: `remuda dev`" } else { "" };
         let place =
             if endpoints == DEFAULT_ENDPOINTS { "on this machine".to_owned() } else { format!("at {endpoints}") };
-        streams::note(format_args!("remuda: no replica answers {place}; still trying{help}"));
+        streams::note(format_args!("remuda: no replica is responding {place}; still trying{help}"));
     }
 }

@@ -8,7 +8,7 @@ use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use crate::values;
 
 const AFTER_APPLY: &str = "\
-Example of a file:
+Example file:
   [[pool]]
   name = \"ci\"
   max_uses = 100

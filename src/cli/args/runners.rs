@@ -9,8 +9,8 @@ use clap::{Args, Subcommand, ValueEnum, ValueHint};
 use crate::values;
 
 pub(super) const AFTER_RUNNERS: &str = "\
-For each job that waits in the CI system a worker is leased. The system's own runner does that one job there, and the worker is
-returned. The command runs until it is stopped. Jobs outlast a restart of up to 5 minutes.
+This command leases a worker for each job queued in the CI system, starts that system's own runner on it for a single job, and
+then returns the worker. It runs until you stop it. Running jobs survive a restart of this command that takes up to 5 minutes.
 
 Examples:
   remuda runners gitea https://git.example/web --gitea-token-file token --software ./gitea-runner
@@ -19,7 +19,7 @@ Examples:
   remuda runners command --count 4 -- /opt/agent/one-job";
 
 const AFTER_CHECK: &str = "\
-Exit status: 10 if runners could not work, else 0.
+Exit status: 10 if a problem would prevent runners from working, otherwise 0.
 
 Example:
   remuda runners check gitea https://git.example/web --gitea-token-file token --software ./gitea-runner";

@@ -45,7 +45,7 @@ pub(super) fn find(folder: &Path) -> Result<Vec<Found>, Failure> {
     }
     found.sort_by(|a, b| b.revision.cmp(&a.revision).then_with(|| a.path.cmp(&b.path)));
     if found.is_empty() {
-        return Err(Failure::NotFound(format!("{} has no backup", folder.display())));
+        return Err(Failure::NotFound(format!("{} contains no backups", folder.display())));
     }
     Ok(found)
 }
@@ -59,7 +59,7 @@ pub(super) fn newest(folder: &Path) -> Result<PathBuf, Failure> {
         let files = of_clusters.iter().map(|found| format!("\n{}  of cluster {}", found.path.display(), found.cluster));
         let (folder, files) = (folder.display(), files.collect::<String>());
         return Err(Failure::usage(format!(
-            "{folder} has backups of several clusters. Name the file to restore:{files}"
+            "{folder} contains backups of several clusters. Specify the file to restore:{files}"
         )));
     }
     for Found { path, .. } in found {
@@ -107,7 +107,7 @@ mod tests {
         let at = bytes.iter().rposition(|byte| *byte != 0).unwrap();
         bytes[at] ^= 1;
         fs::write(&first, bytes).unwrap();
-        assert_eq!(newest(folder.path()).unwrap(), middle, "a damaged one is passed over");
+        assert_eq!(newest(folder.path()).unwrap(), middle, "a damaged backup is skipped");
         let other = save(folder.path(), "other.tar", "b", 1);
         let failure = newest(folder.path()).unwrap_err();
         let said = failure.message();

@@ -245,7 +245,7 @@ impl Agent {
                         break;
                     }
                     Err(why) => {
-                        tracing::error!(why, agent = self.opening.agent_id, "a simulated agent cannot come back");
+                        tracing::error!(why, agent = self.opening.agent_id, "a simulated agent failed to reopen its session");
                         tokio::time::sleep(backoff.pause()).await;
                     }
                 }
@@ -310,7 +310,7 @@ impl Agent {
                 Ok(Ok(Some(message))) => self.take(session, message),
                 Ok(Ok(None)) => return link::broken("the replica closed the stream"),
                 Ok(Err(status)) => return Error::from_status(&status),
-                Err(_) => return link::broken("the stream is silent"),
+                Err(_) => return link::broken("the stream timed out"),
             }
         }
     }

@@ -219,7 +219,7 @@ fn both(held: &[HeldLease], unknown: &BTreeSet<String>, events: &[LeaseEvent]) -
             (None, Some(_)) => {}
             (answered, event) => {
                 broken.push(format!(
-                    "no_lost_worker: {} epoch {}: its end was answered at {answered:?}, its event is at {event:?}",
+                    "no_lost_worker: {} epoch {}: its return was acknowledged at {answered:?}, its event is at {event:?}",
                     lease.worker, lease.epoch
                 ));
             }
