@@ -113,7 +113,7 @@ pub(crate) async fn make_with_file(client: &Client, request: CreateAccountReques
     Ok(made?)
 }
 
-fn write(path: &Path, token: &AccessToken) -> Result<(), Failure> {
+fn write_token(path: &Path, token: &AccessToken) -> Result<(), Failure> {
     whole_file::write(path, &format!("{}\n", token.text()), 0o600, Durability::Content)
 }
 
@@ -129,7 +129,7 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let (path, notes) = (folder.path().join("ci.token"), folder.path().join("ci.new"));
         fs::write(&notes, "notes").expect("written");
-        write(&path, &AccessToken::new("ci".into(), [7; 32])).expect("written");
+        write_token(&path, &AccessToken::new("ci".into(), [7; 32])).expect("written");
         assert_eq!(fs::metadata(&path).expect("there").permissions().mode() & 0o777, 0o600);
         assert_eq!(fs::read_to_string(notes).ok().as_deref(), Some("notes"));
     }

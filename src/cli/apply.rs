@@ -46,7 +46,7 @@ pub(crate) async fn apply(context: &Context, args: ApplyArgs) -> Result<(), Fail
     print(context.output, &done, args.dry_run)
 }
 
-async fn one(client: &Client, wanted: DesiredPool, dry_run: bool, format: Format) -> Result<PoolChange, Failure> {
+async fn apply_pool(client: &Client, wanted: DesiredPool, dry_run: bool, format: Format) -> Result<PoolChange, Failure> {
     crate::pools::check_known(client, &wanted.spec).await?;
     let pool = wanted.name.clone();
     let found = client.ask(GetPoolRequest { name: pool.clone(), read: None }).await;

@@ -27,7 +27,7 @@ pub(crate) enum Benchmark {
 
 impl Benchmark {
     /// Returns the benchmark's name as it is written on the command line.
-    pub(crate) fn word(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Cycle => "cycle",
             Self::Acquire => "acquire",

@@ -32,7 +32,7 @@ pub(crate) struct Context {
 
 impl Context {
     /// Splits the parsed command line into the context and the subcommand.
-    pub(crate) fn of(cli: Cli) -> (Self, super::Command) {
+    pub(crate) fn from_cli(cli: Cli) -> (Self, super::Command) {
         let Cli { endpoints, ca, token_file, output, command } = cli;
         (Self { output, endpoints, ca, token_file, piped: OnceLock::new() }, command)
     }
