@@ -13,7 +13,7 @@ use remuda_wire::v1::{
 };
 use serde_json::json;
 
-use crate::args::{AccountCommand, AccountCreateArgs, Context, RoleWord};
+use crate::args::{AccountCommand, AccountCreateArgs, Context, RoleArg};
 use crate::cells::facts;
 use crate::cluster::{CACHES_LEVEL, check_level};
 use crate::failure::Failure;
@@ -58,7 +58,7 @@ async fn create(client: &Client, format: Format, args: AccountCreateArgs) -> Res
     let name = request.name.clone();
     // `--out -` means standard output, which is also the default.
     if let Some(path) = args.out.as_deref().filter(|path| !files::is_stream(path)) {
-        make_with_file(client, request, path).await?;
+        create_with_token_file(client, request, path).await?;
         let path = path.display().to_string();
         return if format == Format::Table {
             output::line(&facts(vec![("account", name), ("token", path)]))
@@ -67,7 +67,7 @@ async fn create(client: &Client, format: Format, args: AccountCreateArgs) -> Res
         };
     }
     let token = AccessToken::new(name.as_str().into(), rand::random());
-    make(client, request, &token).await?;
+    create_account(client, request, &token).await?;
     if format == Format::Table {
         note("keep this access token: it cannot be shown again");
         return output::line(&token.text());
@@ -75,17 +75,17 @@ async fn create(client: &Client, format: Format, args: AccountCreateArgs) -> Res
     output::value(format, &json!({"name": name, "token": token.text()}), None)
 }
 
-fn role(word: RoleWord) -> Role {
+fn role(word: RoleArg) -> Role {
     match word {
-        RoleWord::Viewer => Role::Viewer,
-        RoleWord::Client => Role::Client,
-        RoleWord::Operator => Role::Operator,
-        RoleWord::Admin => Role::Admin,
-        RoleWord::Join => Role::Join,
+        RoleArg::Viewer => Role::Viewer,
+        RoleArg::Client => Role::Client,
+        RoleArg::Operator => Role::Operator,
+        RoleArg::Admin => Role::Admin,
+        RoleArg::Join => Role::Join,
     }
 }
 
-async fn make(client: &Client, request: CreateAccountRequest, token: &AccessToken) -> Result<(), remuda_client::Error> {
+async fn create_account(client: &Client, request: CreateAccountRequest, token: &AccessToken) -> Result<(), remuda_client::Error> {
     let request = CreateAccountRequest { secret_sha256: token.hash().0.to_vec(), ..request };
     client.ask_with(Patience::default().with_effect(), request).await.map(drop)
 }
@@ -93,24 +93,24 @@ async fn make(client: &Client, request: CreateAccountRequest, token: &AccessToke
 /// Creates an account and stores its access token in the file at `path`.
 ///
 /// If the file already contains a token for that account, the token is reused, so the command can be repeated.
-pub(crate) async fn make_with_file(client: &Client, request: CreateAccountRequest, path: &Path) -> Result<(), Failure> {
+pub(crate) async fn create_with_token_file(client: &Client, request: CreateAccountRequest, path: &Path) -> Result<(), Failure> {
     let path = &whole_file::place_of(path)?;
     let is_new = !path.exists();
     let token = if is_new {
         let token = AccessToken::new(request.name.as_str().into(), rand::random());
-        write(path, &token)?;
+        write_token(path, &token)?;
         token
     } else {
-        let there = files::read(path).ok().and_then(|text| AccessToken::parse(&text).ok());
-        let there = there.filter(|token| token.account().as_str() == request.name);
-        there.ok_or_else(|| Failure::usage(format!("{} already exists: choose another file", path.display())))?
+        let existing = files::read(path).ok().and_then(|text| AccessToken::parse(&text).ok());
+        let existing = existing.filter(|token| token.account().as_str() == request.name);
+        existing.ok_or_else(|| Failure::usage(format!("{} already exists: choose another file", path.display())))?
     };
-    let made = make(client, request, &token).await;
-    if is_new && made.as_ref().is_err_and(|error| error.outcome() == Outcome::Absent) {
+    let created = create_account(client, request, &token).await;
+    if is_new && created.as_ref().is_err_and(|error| error.outcome() == Outcome::Absent) {
         // The account was not created, so remove the useless token file.
         let _ = std::fs::remove_file(path);
     }
-    Ok(made?)
+    Ok(created?)
 }
 
 fn write_token(path: &Path, token: &AccessToken) -> Result<(), Failure> {
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_its_owner_can_read_a_token_whatever_else_is_there() {
+    fn token_file_is_private_and_leaves_other_files_alone() {
         let folder = tempfile::tempdir().expect("a folder");
         let (path, notes) = (folder.path().join("ci.token"), folder.path().join("ci.new"));
         fs::write(&notes, "notes").expect("written");

@@ -20,7 +20,7 @@ use crate::workers::actor;
 struct PoolChange {
     pool: String,
     /// The action taken: `created`, `updated` or `unchanged`.
-    what: &'static str,
+    action: &'static str,
     /// One line for each setting that changed.
     changes: Vec<String>,
 }
@@ -33,7 +33,7 @@ pub(crate) async fn apply(context: &Context, args: ApplyArgs) -> Result<(), Fail
     let client = context.client()?;
     let mut done = Vec::new();
     for pool in wanted {
-        let applied = one(&client, pool, args.dry_run, context.output).await;
+        let applied = apply_pool(&client, pool, args.dry_run, context.output).await;
         // On failure, still print the changes that were already applied.
         match applied {
             Ok(applied) => done.push(applied),
@@ -62,7 +62,7 @@ async fn apply_pool(client: &Client, wanted: DesiredPool, dry_run: bool, format:
                 actor: actor(),
             };
             client.write(request).await?;
-            return Ok(PoolChange { pool, what: "created", changes: Vec::new() });
+            return Ok(PoolChange { pool, action: "created", changes: Vec::new() });
         }
         Err(error) => return Err(error.into()),
     };
@@ -74,42 +74,42 @@ async fn apply_pool(client: &Client, wanted: DesiredPool, dry_run: bool, format:
         validate_only,
         actor: actor(),
     };
-    let then = client.write(update(true)).await?.pool.unwrap_or_default();
-    let changes = match (&current.spec, &then.spec) {
+    let updated = client.write(update(true)).await?.pool.unwrap_or_default();
+    let changes = match (&current.spec, &updated.spec) {
         (Some(from), Some(to)) if output::is_short(format) => spec::write::changes(from, to),
         (from, to) => changes(from.as_ref(), to.as_ref()),
     };
     if changes.is_empty() {
-        return Ok(PoolChange { pool, what: "unchanged", changes });
+        return Ok(PoolChange { pool, action: "unchanged", changes });
     }
     if !dry_run {
         client.write(update(false)).await?;
     }
-    Ok(PoolChange { pool, what: "updated", changes })
+    Ok(PoolChange { pool, action: "updated", changes })
 }
 
 fn print(format: Format, done: &[PoolChange], dry_run: bool) -> Result<(), Failure> {
     if format == Format::Table {
         let note = if dry_run { " (dry run)" } else { "" };
         for applied in done {
-            output::line(&format!("{} {}{note}", applied.pool, applied.what))?;
+            output::line(&format!("{} {}{note}", applied.pool, applied.action))?;
             applied.changes.iter().try_for_each(|change| output::line(&format!("  {change}")))?;
         }
         return Ok(());
     }
-    let one = |a: &PoolChange| json!({"pool": a.pool, "result": a.what, "changes": a.changes, "dryRun": dry_run});
-    output::value(format, &json!({"pools": done.iter().map(one).collect::<Vec<_>>()}), Some("pools"))
+    let to_json = |a: &PoolChange| json!({"pool": a.pool, "result": a.action, "changes": a.changes, "dryRun": dry_run});
+    output::value(format, &json!({"pools": done.iter().map(to_json).collect::<Vec<_>>()}), Some("pools"))
 }
 
 /// Lists the settings that differ between two pool specs, identified by their JSON paths.
 fn changes(from: Option<&PoolSpec>, to: Option<&PoolSpec>) -> Vec<String> {
     let [from, to] = [from, to].map(|spec| spec.map_or(Value::Null, output::json));
     let mut found = Vec::new();
-    differ("", &from, &to, &mut found);
+    collect_differences("", &from, &to, &mut found);
     found
 }
 
-fn differ(path: &str, from: &Value, to: &Value, found: &mut Vec<String>) {
+fn collect_differences(path: &str, from: &Value, to: &Value, found: &mut Vec<String>) {
     if from == to {
         return;
     }
@@ -119,8 +119,8 @@ fn differ(path: &str, from: &Value, to: &Value, found: &mut Vec<String>) {
     };
     let keys: std::collections::BTreeSet<_> = old.keys().chain(new.keys()).collect();
     for key in keys {
-        let below = if path.is_empty() { key.clone() } else { format!("{path}.{key}") };
-        differ(&below, old.get(key).unwrap_or(&Value::Null), new.get(key).unwrap_or(&Value::Null), found);
+        let child_path = if path.is_empty() { key.clone() } else { format!("{path}.{key}") };
+        collect_differences(&child_path, old.get(key).unwrap_or(&Value::Null), new.get(key).unwrap_or(&Value::Null), found);
     }
 }
 
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_differs_is_told() {
+    fn reports_only_changed_settings() {
         let (old, mask) = spec::settings(&["lease.ttl=45s".into(), "max_uses=3".into()]).expect("good settings");
         let (new, _) = spec::settings(&["lease.ttl=50s".into(), "max_uses=3".into()]).expect("good settings");
         assert_eq!(mask.len(), 2);

@@ -23,7 +23,7 @@ use clap::{Args, Parser, Subcommand};
 
 use crate::output::Format;
 use crate::values;
-pub(crate) use accounts::{AccountCommand, AccountCreateArgs, RoleWord};
+pub(crate) use accounts::{AccountCommand, AccountCreateArgs, RoleArg};
 pub(crate) use backups::{BackupCommand, RecoverArgs, RestoreArgs, SettingsArgs};
 pub(crate) use bench::{BenchArgs, Benchmark};
 pub(crate) use certificates::{CertCommand, CertReplicaArgs, CertShowArgs};
@@ -31,28 +31,28 @@ pub(crate) use complete::completions;
 pub(crate) use context::Context;
 pub(crate) use daemons::{AgentArgs, DevArgs, ServerArgs};
 pub(crate) use holders::{
-    AcquireArgs, CopyArgs, ExecArgs, HeldArgs, NamedArgs, OutcomeWord, RenewArgs, ReturnArgs, RunArgs, ShellArgs,
-    TerminalArgs, WantedArgs,
+    AcquireArgs, CopyArgs, ExecArgs, HeldWorkerArgs, LegacyWorkerArgs, OutcomeArg, RenewArgs, ReturnArgs, RunArgs, ShellArgs,
+    TerminalArgs, LeaseRequestArgs,
 };
 pub(crate) use jobs::{JobArgs, JobsArgs, LogsArgs, StopArgs};
 pub(crate) use operators::{
     AddReplicaArgs, ApplyArgs, ClusterCommand, DrainArgs, EventsArgs, ExplainArgs, MaintenanceArgs, PoolCommand,
-    PoolUpdateArgs, PoolWriteArgs, RemoveReplicaArgs, RetireArgs, ReturnGetArgs, ReturnsCommand, StateWord, ThenWord,
+    PoolUpdateArgs, PoolWriteArgs, RemoveReplicaArgs, RetireArgs, ReturnGetArgs, ReturnsCommand, StateArg, AfterDrainArg,
     WorkerCommand, WorkerListArgs, WorkerOperationArgs,
 };
 pub(crate) use parse::parse;
 pub(crate) use runners::{
-    BuildkiteArgs, CiServerArgs, CommandArgs, GiteaArgs, GithubArgs, IdleArgs, OnStopWord, RunnersArgs, RunnersCommand,
-    SignalWord, SystemCommand,
+    BuildkiteArgs, CiServerArgs, CommandArgs, GiteaArgs, GithubArgs, IdleArgs, OnStopArg, RunnersArgs, RunnersCommand,
+    SignalArg, CiSystemCommand,
 };
 
 /// The client endpoints on which `remuda dev` listens by default.
 pub(crate) const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7400,127.0.0.1:7410,127.0.0.1:7420";
 
 /// The help heading for the options that every command accepts.
-const GLOBAL: &str = "Global options";
+const GLOBAL_OPTIONS_HEADING: &str = "Global options";
 
-const AFTER: &str = "\
+const AFTER_HELP: &str = "\
 Exit status:
   0    success
   1    any other failure
@@ -151,24 +151,24 @@ Example:
 
 /// Remuda leases reusable workers to jobs, and cleans and checks each worker before leasing it again
 #[derive(Debug, Parser)]
-#[command(name = "remuda", version, after_help = AFTER, max_term_width = 110)]
+#[command(name = "remuda", version, after_help = AFTER_HELP, max_term_width = 110)]
 pub(crate) struct Cli {
     /// Client endpoints of the replicas as host:port, separated by commas or spaces. One reachable replica is enough
     #[arg(long, global = true, env = "REMUDA_ENDPOINTS", value_delimiter = ',', default_value = DEFAULT_ENDPOINTS)]
-    #[arg(hide_env_values = true, help_heading = GLOBAL)]
+    #[arg(hide_env_values = true, help_heading = GLOBAL_OPTIONS_HEADING)]
     pub(crate) endpoints: Vec<String>,
     /// PEM file with the CAs that sign the replicas' certificates. Enables TLS for all connections
     #[arg(long, global = true, env = "REMUDA_CACERT", value_name = "FILE", value_parser = values::path())]
-    #[arg(hide_env_values = true, help_heading = GLOBAL)]
+    #[arg(hide_env_values = true, help_heading = GLOBAL_OPTIONS_HEADING)]
     pub(crate) ca: Option<PathBuf>,
     /// File with your access token, if the cluster requires accounts. Alternatively, put the token itself in
     /// REMUDA_TOKEN
     #[arg(long, global = true, env = "REMUDA_TOKEN_FILE", value_name = "FILE", value_parser = values::path())]
-    #[arg(hide_env_values = true, help_heading = GLOBAL)]
+    #[arg(hide_env_values = true, help_heading = GLOBAL_OPTIONS_HEADING)]
     pub(crate) token_file: Option<PathBuf>,
     /// Format of the results on standard output. Errors and progress messages go to standard error
     #[arg(short, long, global = true, env = "REMUDA_OUTPUT", default_value = "table", ignore_case = true)]
-    #[arg(hide_env_values = true, help_heading = GLOBAL)]
+    #[arg(hide_env_values = true, help_heading = GLOBAL_OPTIONS_HEADING)]
     pub(crate) output: Format,
     #[command(subcommand)]
     pub(crate) command: Command,
@@ -287,12 +287,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_words_are_well_formed() {
+    fn command_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn what_scripts_type_is_understood() {
+    fn parses_command_lines_that_scripts_use() {
         for line in [
             "remuda dev --replicas 3 --workers 4 --data-dir /x --base-port 0 --no-restart --secure",
             "remuda server --config f",
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn the_jobs_flags_are_the_jobs() {
+    fn flags_after_double_dash_go_to_the_job() {
         let cli = Cli::try_parse_from(["remuda", "run", "--pool", "p", "--", "ls", "-o", "json"]).expect("good words");
         let Command::Run(run) = cli.command else { panic!("run is run") };
         assert_eq!(run.command, ["ls", "-o", "json"]);
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_usage() {
+    fn invalid_command_lines_exit_with_usage_status() {
         for line in
             ["remuda", "remuda run --pool p", "remuda worker drain w", "remuda bench nothing", "remuda cluster add"]
         {

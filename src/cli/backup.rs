@@ -35,15 +35,15 @@ use crate::{interruptible, streams, whole_file};
 
 mod folder;
 
-use folder::PARTIAL;
+use folder::PARTIAL_SUFFIX;
 
 /// The name prefix of the scratch directory into which a backup is unpacked for checking.
-const COPY: &str = ".remuda-check-";
+const CHECK_DIR_PREFIX: &str = ".remuda-check-";
 /// The maximum number of characters of a backup's name to reuse in its temporary file name, which must fit in 255
 /// bytes.
-const NAMED: usize = 60;
+const MAX_TEMP_PREFIX_CHARS: usize = 60;
 /// How long to wait for an interrupted check to stop.
-const LET_GO: Duration = Duration::from_secs(1);
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) async fn backup(context: &Context, command: BackupCommand) -> Result<(), Failure> {
     match command {
@@ -59,31 +59,31 @@ async fn save(context: &Context, path: &Path) -> Result<(), Failure> {
             return Err(Failure::usage("cannot write a binary backup to a terminal: give a file name or use a pipe"));
         }
         // Other commands treat a closed pipe as success, but a truncated backup is an error.
-        let cut_off = |failure| match failure {
+        let closed_pipe_to_error = |failure| match failure {
             Failure::Unread => Failure::other("the backup is incomplete: the output pipe was closed"),
             failure => failure,
         };
-        return receive(context, |data| streams::write(data).map_err(cut_off)).await;
+        return receive(context, |data| streams::write(data).map_err(closed_pipe_to_error)).await;
     }
-    let bad = |error: &dyn Display| Failure::other(format!("cannot write {}: {error}", path.display()));
-    let place = whole_file::place_of(path)?;
-    let name = place.file_name().ok_or_else(|| Failure::usage(format!("{} is not a file name", path.display())))?;
-    let name: String = name.to_string_lossy().chars().take(NAMED).collect();
-    let folder = folder_of(&place);
+    let to_failure = |error: &dyn Display| Failure::other(format!("cannot write {}: {error}", path.display()));
+    let destination = whole_file::place_of(path)?;
+    let name = destination.file_name().ok_or_else(|| Failure::usage(format!("{} is not a file name", path.display())))?;
+    let name: String = name.to_string_lossy().chars().take(MAX_TEMP_PREFIX_CHARS).collect();
+    let folder = folder_of(&destination);
     remove_left(folder, |found| is_partial(&name, found));
     // The temporary file is deleted on drop unless it is persisted.
-    let partial = tempfile::Builder::new().prefix(&name).suffix(PARTIAL).tempfile_in(folder);
-    let mut partial = partial.map_err(|error| bad(&error))?;
+    let partial = tempfile::Builder::new().prefix(&name).suffix(PARTIAL_SUFFIX).tempfile_in(folder);
+    let mut partial = partial.map_err(|error| to_failure(&error))?;
     // The lock marks the file as in use. Ignore errors, because some file systems do not support locks.
     let _ = partial.as_file().try_lock();
-    receive(context, |data| partial.write_all(data).map_err(|error| bad(&error))).await?;
-    partial.as_file().sync_all().map_err(|error| bad(&error))?;
+    receive(context, |data| partial.write_all(data).map_err(|error| to_failure(&error))).await?;
+    partial.as_file().sync_all().map_err(|error| to_failure(&error))?;
     // Close the file first, because on object storage mounts it only becomes readable once closed.
     let partial = partial.into_temp_path();
     let (archive, length) = open(&partial)?;
-    let manifest = archive.unpack(None).map_err(|error| bad(&error))?;
-    partial.persist(&place).map_err(|error| bad(&error.error))?;
-    File::open(folder).and_then(|folder| folder.sync_all()).map_err(|error| bad(&error))?;
+    let manifest = archive.unpack(None).map_err(|error| to_failure(&error))?;
+    partial.persist(&destination).map_err(|error| to_failure(&error.error))?;
+    File::open(folder).and_then(|folder| folder.sync_all()).map_err(|error| to_failure(&error))?;
     let (cluster, revision, size) = (manifest.cluster, manifest.revision.to_string(), length.to_string());
     if context.output == Format::Table {
         let size = format!("{size} bytes");
@@ -93,7 +93,7 @@ async fn save(context: &Context, path: &Path) -> Result<(), Failure> {
 }
 
 /// Asks a replica for a backup and passes each received chunk to `on_chunk`.
-async fn receive(context: &Context, mut take: impl FnMut(&[u8]) -> Result<(), Failure>) -> Result<(), Failure> {
+async fn receive(context: &Context, mut on_chunk: impl FnMut(&[u8]) -> Result<(), Failure>) -> Result<(), Failure> {
     let client = context.client()?;
     let answered = client
         .call(&Patience::default(), |attempt| async move {
@@ -104,20 +104,20 @@ async fn receive(context: &Context, mut take: impl FnMut(&[u8]) -> Result<(), Fa
         .await?;
     let mut parts = answered.answer;
     while let Some(part) = parts.message().await.map_err(|status| Error::from_status(&status))? {
-        take(&part.data)?;
+        on_chunk(&part.data)?;
     }
     Ok(())
 }
 
 /// Returns `true` if `found` is the name of a temporary file created by `backup save` for the backup `name`.
 fn is_partial(name: &str, found: &str) -> bool {
-    let drawn = found.strip_prefix(name).and_then(|rest| rest.strip_suffix(PARTIAL));
-    drawn.is_some_and(|drawn| drawn.len() == 6 && drawn.bytes().all(|byte| byte.is_ascii_alphanumeric()))
+    let random_part = found.strip_prefix(name).and_then(|rest| rest.strip_suffix(PARTIAL_SUFFIX));
+    random_part.is_some_and(|random_part| random_part.len() == 6 && random_part.bytes().all(|byte| byte.is_ascii_alphanumeric()))
 }
 
 async fn check(context: &Context, path: &Path) -> Result<(), Failure> {
     if path.is_dir() {
-        return check_folder(context, path).await;
+        return check_directory(context, path).await;
     }
     let summary = examine(path).await?;
     if context.output == Format::Table {
@@ -128,7 +128,7 @@ async fn check(context: &Context, path: &Path) -> Result<(), Failure> {
 }
 
 /// Verifies and prints the newest backup of each cluster in a directory, most recently changed first.
-async fn check_folder(context: &Context, path: &Path) -> Result<(), Failure> {
+async fn check_directory(context: &Context, path: &Path) -> Result<(), Failure> {
     let (mut newest, mut damaged) = (Vec::<(PathBuf, BackupSummary)>::new(), Vec::new());
     for found in folder::find(path)? {
         if newest.iter().any(|(_, summary)| summary.cluster == found.cluster) {
@@ -180,20 +180,20 @@ fn value(summary: &BackupSummary) -> Value {
 async fn examine(path: &Path) -> Result<BackupSummary, Failure> {
     let is_stream = files::is_stream(path);
     if !is_stream {
-        File::open(path).map_err(|error| unusable(path, &error))?;
+        File::open(path).map_err(|error| read_failure(path, &error))?;
     }
     // Install the signal handlers before creating anything that would need cleaning up.
     let mut signals = Signals::new()?;
-    let bad = |error: io::Error| Failure::other(format!("cannot unpack the backup: {error}"));
+    let to_failure = |error: io::Error| Failure::other(format!("cannot unpack the backup: {error}"));
     let parent = if is_stream { std::env::temp_dir() } else { folder_of(path).to_owned() };
     // The backup's directory may be read-only, so fall back to the temporary directory.
-    let copy = ScratchFolder::begin(&parent, COPY).or_else(|_| ScratchFolder::begin(&std::env::temp_dir(), COPY));
-    let copy = copy.map_err(bad)?;
+    let copy = ScratchFolder::begin(&parent, CHECK_DIR_PREFIX).or_else(|_| ScratchFolder::begin(&std::env::temp_dir(), CHECK_DIR_PREFIX));
+    let copy = copy.map_err(to_failure)?;
     let (backup, state) = (path.to_owned(), copy.path().join("state"));
-    fs::create_dir(&state).map_err(bad)?;
+    fs::create_dir(&state).map_err(to_failure)?;
     let mut examined = tokio::task::spawn_blocking(move || {
         let (archive, _) = open(&backup)?;
-        new_cluster::examine(archive, &state).map_err(|error| unusable(&backup, &error))
+        new_cluster::examine(archive, &state).map_err(|error| read_failure(&backup, &error))
     });
     tokio::select! {
         examined = &mut examined => examined.map_err(|error| Failure::other(error.to_string()))?,
@@ -201,7 +201,7 @@ async fn examine(path: &Path) -> Result<BackupSummary, Failure> {
             drop(copy);
             // The check stops soon once its files are gone. Wait for it, because RocksDB may abort a process that exits
             // while it is in use.
-            let _ = tokio::time::timeout(LET_GO, examined).await;
+            let _ = tokio::time::timeout(CANCEL_TIMEOUT, examined).await;
             Err(Failure::Interrupted)
         }
     }
@@ -222,14 +222,14 @@ async fn restore(context: &Context, args: &RestoreArgs) -> Result<(), Failure> {
 fn open(path: &Path) -> Result<(Archive<Box<dyn Read>>, u64), Failure> {
     if files::is_stream(path) {
         let input: Box<dyn Read> = Box::new(io::stdin().lock());
-        let archive = Archive::open(input).map_err(|error| unusable(path, &error))?;
+        let archive = Archive::open(input).map_err(|error| read_failure(path, &error))?;
         let length = archive.length();
         return Ok((archive, length));
     }
-    let file = File::open(path).map_err(|error| unusable(path, &error))?;
+    let file = File::open(path).map_err(|error| read_failure(path, &error))?;
     let found = fs::metadata(path).ok().filter(fs::Metadata::is_file).map(|file| file.len());
     let input: Box<dyn Read> = Box::new(file);
-    let archive = Archive::open(input).map_err(|error| unusable(path, &error))?;
+    let archive = Archive::open(input).map_err(|error| read_failure(path, &error))?;
     let length = archive.length();
     match found.filter(|found| *found != length) {
         Some(found) => Err(Failure::File(format!("{}: the file has {found} bytes, but the backup was saved with {length}", path.display()))),
@@ -238,7 +238,7 @@ fn open(path: &Path) -> Result<(Archive<Box<dyn Read>>, u64), Failure> {
 }
 
 /// Converts an error from reading a backup into a failure for the user.
-fn unusable(path: &Path, error: &io::Error) -> Failure {
+fn read_failure(path: &Path, error: &io::Error) -> Failure {
     let message = format!("{}: {error}", files::name(path).display());
     match error.kind() {
         ErrorKind::InvalidData => Failure::File(message),
@@ -256,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_unfinished_files_of_the_same_name_are_taken_for_leftovers() {
+    fn recognizes_only_partial_files_of_the_same_backup() {
         assert!(is_partial("remuda.tar", "remuda.tarX3fq0b.partial"));
         for other in
             ["remuda.tar", "remuda.tar.partial", "remuda.tar.older.partial", "remuda.tarX3fq0b", "X3fq0b.partial"]

@@ -84,7 +84,7 @@ async fn mixed_clusters(context: &Context, client: &Client) -> Option<String> {
     let urls = client.endpoints().urls();
     let mut requests = tokio::task::JoinSet::new();
     for url in urls.iter().filter(|_| urls.len() > 1).cloned() {
-        let client = context.client_of(std::slice::from_ref(&url)).ok()?.fixed().build().ok()?;
+        let client = context.client_builder(std::slice::from_ref(&url)).ok()?.fixed().build().ok()?;
         requests.spawn(async move {
             let cluster = match client.ask_with(Patience::once(IDENTIFY_TIMEOUT), WhoAmIRequest {}).await {
                 Ok(response) => response.answer.header?.cluster_id,

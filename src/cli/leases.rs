@@ -15,7 +15,7 @@ use remuda_wire::v1::{
 use remuda_wire::{reasons, state_reasons};
 use tonic::Code;
 
-use crate::args::{AcquireArgs, Context, HeldArgs, NamedArgs, OutcomeWord, RenewArgs, ReturnArgs, WantedArgs};
+use crate::args::{AcquireArgs, Context, HeldWorkerArgs, LegacyWorkerArgs, OutcomeArg, RenewArgs, ReturnArgs, LeaseRequestArgs};
 use crate::failure::Failure;
 use crate::held::{self, For};
 use crate::workers::actor;
@@ -34,7 +34,7 @@ pub(crate) const WAIT: Duration = Duration::from_secs(30);
 /// What is asked of the cluster. `program` gives the job its name, unless it has one.
 pub(crate) async fn request(
     client: &Client,
-    wanted: &WantedArgs,
+    wanted: &LeaseRequestArgs,
     program: &OsStr,
     (wait, ttl): (Duration, Option<Duration>),
 ) -> Result<Acquire, Failure> {
@@ -158,7 +158,7 @@ fn write_all(held: &[(LeaseKey, v1::Lease)]) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn find(client: &Client, held: &HeldArgs, named: &NamedArgs) -> Result<(PathBuf, LeaseKey), Failure> {
+async fn find(client: &Client, held: &HeldWorkerArgs, named: &LegacyWorkerArgs) -> Result<(PathBuf, LeaseKey), Failure> {
     let worker = held.worker.as_deref().or(named.named.as_deref());
     held::find(client, held.file.lease_file.as_deref(), worker, For::Holder).await
 }
@@ -186,10 +186,10 @@ pub(crate) async fn give_back(context: &Context, args: ReturnArgs) -> Result<(),
         return Err(Failure::usage(format!("{} is the lease of job {}", files::name(&path).display(), key.job)));
     }
     let outcome = match args.outcome {
-        OutcomeWord::Success => JobOutcome::Success,
-        OutcomeWord::Failure => JobOutcome::Failure,
-        OutcomeWord::Broken => JobOutcome::Broken,
-        OutcomeWord::DoNotReuse => JobOutcome::DoNotReuse,
+        OutcomeArg::Success => JobOutcome::Success,
+        OutcomeArg::Failure => JobOutcome::Failure,
+        OutcomeArg::Broken => JobOutcome::Broken,
+        OutcomeArg::DoNotReuse => JobOutcome::DoNotReuse,
     };
     let begun = client.begin_return_of(&key, outcome, args.exit_code).await;
     if begun.is_ok() || matches!(begun, Err(WorkerReturnError::Stale(_))) {

@@ -14,7 +14,7 @@ use remuda_client::{Client, Error};
 use remuda_wire::v1::worker::State;
 use remuda_wire::v1::{self, GetWorkerRequest, ListWorkersRequest, ListWorkersResponse, Then, Worker};
 
-use crate::args::{Context, DrainArgs, ThenWord, WorkerOperationArgs};
+use crate::args::{Context, DrainArgs, AfterDrainArg, WorkerOperationArgs};
 use crate::cells::{self, short};
 use crate::failure::Failure;
 use crate::output::{self, Format, Named};
@@ -108,12 +108,12 @@ pub(crate) async fn drain(context: &Context, args: DrainArgs) -> Result<(), Fail
     let deadline = deadline.map_err(|error| Failure::usage(format!("--deadline: {error}")))?;
     let (epoch, may_finish) = (args.lease.epoch.unwrap_or(0), deadline.is_none() && !args.now);
     let wanted = match args.then {
-        ThenWord::Ready if may_finish => Order::Cordon,
-        ThenWord::Maintenance if may_finish => Order::Maintenance { now: false, hold: false, epoch },
-        ThenWord::Retired if may_finish => Order::Retire { now: false, epoch },
-        ThenWord::Ready => Order::Drain { deadline, then: Then::Ready, epoch },
-        ThenWord::Maintenance => Order::Drain { deadline, then: Then::Maintenance, epoch },
-        ThenWord::Retired => Order::Drain { deadline, then: Then::Retired, epoch },
+        AfterDrainArg::Ready if may_finish => Order::Cordon,
+        AfterDrainArg::Maintenance if may_finish => Order::Maintenance { now: false, hold: false, epoch },
+        AfterDrainArg::Retired if may_finish => Order::Retire { now: false, epoch },
+        AfterDrainArg::Ready => Order::Drain { deadline, then: Then::Ready, epoch },
+        AfterDrainArg::Maintenance => Order::Drain { deadline, then: Then::Maintenance, epoch },
+        AfterDrainArg::Retired => Order::Drain { deadline, then: Then::Retired, epoch },
     };
     if args.no_wait || !args.operation.workers.is_empty() {
         return order(context, &args.operation, wanted).await;

@@ -36,7 +36,7 @@ use remuda_wire::agent::v1::ExitStatus;
 use remuda_wire::v1::JobOutcome;
 use tokio::sync::mpsc;
 
-use crate::args::{Context, RunArgs, TerminalArgs, WantedArgs};
+use crate::args::{Context, RunArgs, TerminalArgs, LeaseRequestArgs};
 use crate::failure::Failure;
 use crate::lease_file::StoredLease;
 use crate::signals::Signals;
@@ -227,7 +227,7 @@ fn program(command: &[OsString]) -> &OsStr {
 /// Leases a worker whose agent answers. The job has its name already.
 async fn acquire(
     client: &Client,
-    wanted: &WantedArgs,
+    wanted: &LeaseRequestArgs,
     files: &Files,
     times: (Duration, Option<Duration>),
 ) -> Result<Lease, Failure> {

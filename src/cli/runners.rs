@@ -36,7 +36,7 @@ use remuda_wire::v1::root_settings::Network;
 use remuda_wire::{selector, v1};
 use tokio_util::sync::CancellationToken;
 
-use crate::args::{CiServerArgs, Context, IdleArgs, RunnersArgs, RunnersCommand, SystemCommand};
+use crate::args::{CiServerArgs, Context, IdleArgs, RunnersArgs, RunnersCommand, CiSystemCommand};
 use crate::failure::Failure;
 use crate::workers::actor;
 use crate::{daemon, names, run};
@@ -63,14 +63,14 @@ pub(crate) async fn runners(context: &Context, command: RunnersCommand) -> Resul
     };
     let how = (context, only_check);
     match system {
-        SystemCommand::Gitea(args) => serve(how, gitea::Gitea::new(&args)?, args.runners, args.idle, args.server).await,
-        SystemCommand::Github(args) => {
+        CiSystemCommand::Gitea(args) => serve(how, gitea::Gitea::new(&args)?, args.runners, args.idle, args.server).await,
+        CiSystemCommand::Github(args) => {
             serve(how, github::Github::new(&args)?, args.runners, args.idle, args.server).await
         }
-        SystemCommand::Buildkite(args) => {
+        CiSystemCommand::Buildkite(args) => {
             serve(how, buildkite::Buildkite::new(&args)?, args.runners, IdleArgs::default(), args.server).await
         }
-        SystemCommand::Command(args) => {
+        CiSystemCommand::Command(args) => {
             let server = CiServerArgs { max: Some(args.count), insecure: false };
             serve(how, command::Command::new(&args), args.runners, IdleArgs::default(), server).await
         }

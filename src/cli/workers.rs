@@ -5,7 +5,7 @@
 use remuda_client::Client;
 use remuda_wire::v1::{self, worker::State};
 
-use crate::args::{Context, MaintenanceArgs, RetireArgs, StateWord, WorkerCommand, WorkerListArgs};
+use crate::args::{Context, MaintenanceArgs, RetireArgs, StateArg, WorkerCommand, WorkerListArgs};
 use crate::failure::Failure;
 use crate::orders::{Order, drain, order};
 use crate::{names, output, roots, tables};
@@ -61,15 +61,15 @@ async fn list(client: &Client, args: WorkerListArgs) -> Result<v1::ListWorkersRe
     Ok(client.list(request).await?)
 }
 
-fn state(word: StateWord) -> State {
+fn state(word: StateArg) -> State {
     match word {
-        StateWord::Cleaning => State::Cleaning,
-        StateWord::Ready => State::Ready,
-        StateWord::Available => State::Available,
-        StateWord::Busy => State::Busy,
-        StateWord::Maintenance => State::Maintenance,
-        StateWord::Lost => State::Lost,
-        StateWord::Retired => State::Retired,
+        StateArg::Cleaning => State::Cleaning,
+        StateArg::Ready => State::Ready,
+        StateArg::Available => State::Available,
+        StateArg::Busy => State::Busy,
+        StateArg::Maintenance => State::Maintenance,
+        StateArg::Lost => State::Lost,
+        StateArg::Retired => State::Retired,
     }
 }
 

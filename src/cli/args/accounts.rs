@@ -44,7 +44,7 @@ pub(crate) struct AccountCreateArgs {
     pub(crate) name: String,
     /// Role that determines what the account may do
     #[arg(long)]
-    pub(crate) role: RoleWord,
+    pub(crate) role: RoleArg,
     /// Pools that the account may use, separated by commas. `gpu-*` matches every pool whose name starts with `gpu-`
     #[arg(long, value_name = "POOL", value_delimiter = ',', default_value = "*")]
     pub(crate) pools: Vec<String>,
@@ -64,7 +64,7 @@ pub(crate) struct AccountCreateArgs {
 
 /// The roles that can be assigned with `--role`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum RoleWord {
+pub(crate) enum RoleArg {
     /// Read-only access
     Viewer,
     /// Viewer access, plus leasing workers

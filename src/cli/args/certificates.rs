@@ -23,7 +23,7 @@ Example:
 pub(crate) enum CertCommand {
     /// Create a CA to sign replica certificates. Distribute ca.pem to replicas, agents and clients, and keep ca.key
     /// away from all of them
-    Ca(CertFolder),
+    Ca(CertDirArgs),
     /// Create a replica's certificate and key (HOST.pem and HOST.key), signed by the CA in the directory
     #[command(after_help = AFTER_REPLICA)]
     Replica(CertReplicaArgs),
@@ -33,7 +33,7 @@ pub(crate) enum CertCommand {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct CertFolder {
+pub(crate) struct CertDirArgs {
     /// Directory that holds the certificates
     #[arg(long, value_name = "DIR", default_value = "certs", value_parser = values::path())]
     pub(crate) dir: PathBuf,
@@ -49,7 +49,7 @@ pub(crate) struct CertReplicaArgs {
     #[arg(long, value_name = "NAME", default_value = REPLICA_NAME, value_parser = peer_name)]
     pub(crate) peer_name: String,
     #[command(flatten)]
-    pub(crate) folder: CertFolder,
+    pub(crate) folder: CertDirArgs,
 }
 
 #[derive(Debug, Args)]
@@ -58,7 +58,7 @@ pub(crate) struct CertShowArgs {
     #[arg(value_name = "FILE", value_parser = values::path())]
     pub(crate) files: Vec<PathBuf>,
     #[command(flatten)]
-    pub(crate) folder: CertFolder,
+    pub(crate) folder: CertDirArgs,
 }
 
 fn peer_name(text: &str) -> Result<String, String> {

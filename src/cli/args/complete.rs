@@ -21,26 +21,26 @@ use crate::jobs::find::{self, Query};
 use crate::{cells, lease_file, names, streams};
 
 /// The environment variable that the completion script sets to request completions.
-const VARIABLE: &str = "_REMUDA_COMPLETE";
+const COMPLETE_ENV_VAR: &str = "_REMUDA_COMPLETE";
 /// How long a completion waits for the cluster to respond.
-const SOON: Duration = Duration::from_millis(500);
+const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// The flags that select a cluster and authenticate to it.
-const OF_CLUSTER: [&str; 3] = ["--endpoints", "--ca", "--token-file"];
+const CONNECTION_FLAGS: [&str; 3] = ["--endpoints", "--ca", "--token-file"];
 
 /// Prints the completion script for a shell.
 pub(crate) fn completions(args: &CompletionsArgs) -> Result<(), Failure> {
     let shells = Shells::builtins();
     let shell = shells.completer(&args.shell.to_string()).ok_or_else(|| Failure::usage("completion is not supported for that shell"))?;
     let mut script = Vec::new();
-    let written = shell.write_registration(VARIABLE, "remuda", "remuda", "remuda", &mut script);
+    let written = shell.write_registration(COMPLETE_ENV_VAR, "remuda", "remuda", "remuda", &mut script);
     written.map_err(|error| Failure::other(error.to_string()))?;
     streams::write(&script)
 }
 
 /// Handles a completion request from a shell. Returns `None` if this process was not started for one.
-pub(super) fn answer() -> Option<ExitCode> {
-    std::env::var_os(VARIABLE)?;
-    let asked = CompleteEnv::with_factory(|| with_names(Cli::command(), "")).var(VARIABLE);
+pub(super) fn handle_request() -> Option<ExitCode> {
+    std::env::var_os(COMPLETE_ENV_VAR)?;
+    let asked = CompleteEnv::with_factory(|| with_name_completion(Cli::command(), "")).var(COMPLETE_ENV_VAR);
     match asked.try_complete(std::env::args_os(), std::env::current_dir().ok().as_deref()) {
         Ok(false) => None,
         Ok(true) => Some(ExitCode::SUCCESS),
@@ -50,40 +50,40 @@ pub(super) fn answer() -> Option<ExitCode> {
 
 /// Attaches name completion to the arguments of `command` and its subcommands. `parent` is the name of the parent
 /// command.
-fn with_names(command: clap::Command, above: &str) -> clap::Command {
+fn with_name_completion(command: clap::Command, parent: &str) -> clap::Command {
     let name = command.get_name().to_owned();
-    let is_for_holders = above == "remuda" && ["exec", "shell", "renew", "return"].contains(&name.as_str());
+    let takes_held_worker = parent == "remuda" && ["exec", "shell", "renew", "return"].contains(&name.as_str());
     let command = command.mut_args(|arg| {
         let names: fn() -> Vec<String> = match arg.get_id().as_str() {
-            "pool" if name != "create" => || ask(async |client| names::pools(client).await),
-            "worker" if is_for_holders && ["exec", "shell"].contains(&name.as_str()) => {
-                || [held(), ask(async |client| jobs(client, 0).await)].concat()
+            "pool" if name != "create" => || query_cluster(async |client| names::pools(client).await),
+            "worker" if takes_held_worker && ["exec", "shell"].contains(&name.as_str()) => {
+                || [held_workers(), query_cluster(async |client| jobs(client, 0).await)].concat()
             }
-            "worker" if is_for_holders => held,
-            "worker" | "workers" => || ask(workers),
-            "name" if above == "returns" => || ask(workers),
-            "host" => || ask(async |client| names::hosts(client).await),
+            "worker" if takes_held_worker => held_workers,
+            "worker" | "workers" => || query_cluster(workers),
+            "name" if parent == "returns" => || query_cluster(workers),
+            "host" => || query_cluster(async |client| names::hosts(client).await),
             "job" if ["jobs", "logs", "fetch"].contains(&name.as_str()) => {
-                || ask(async |client| jobs(client, 100).await)
+                || query_cluster(async |client| jobs(client, 100).await)
             }
-            "jobs" => || ask(async |client| jobs(client, 0).await),
+            "jobs" => || query_cluster(async |client| jobs(client, 0).await),
             _ => return arg,
         };
         // Job names are untrusted text, and shells insert completions without quoting them.
-        let is_word = |name: &String| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte));
+        let is_shell_safe = |name: &String| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte));
         arg.add(ArgValueCandidates::new(move || {
-            names().into_iter().filter(is_word).map(CompletionCandidate::new).collect()
+            names().into_iter().filter(is_shell_safe).map(CompletionCandidate::new).collect()
         }))
     });
-    command.mut_subcommands(|below| with_names(below, &name))
+    command.mut_subcommands(|subcommand| with_name_completion(subcommand, &name))
 }
 
 /// Queries the cluster selected by the command line being completed, or by the environment. Returns no names on
 /// failure.
-fn ask(question: impl AsyncFnOnce(&Client) -> Result<BTreeSet<String>, Error>) -> Vec<String> {
+fn query_cluster(question: impl AsyncFnOnce(&Client) -> Result<BTreeSet<String>, Error>) -> Vec<String> {
     let asked = async {
-        let (context, _) = Context::of(Cli::try_parse_from(cluster_of(std::env::args())).ok()?);
-        tokio::time::timeout(SOON, question(&context.quiet_client().ok()?)).await.ok()?.ok()
+        let (context, _) = Context::of(Cli::try_parse_from(connection_args(std::env::args())).ok()?);
+        tokio::time::timeout(QUERY_TIMEOUT, question(&context.quiet_client().ok()?)).await.ok()?.ok()
     };
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else { return Vec::new() };
     let names = runtime.block_on(asked);
@@ -93,26 +93,26 @@ fn ask(question: impl AsyncFnOnce(&Client) -> Result<BTreeSet<String>, Error>) -
 }
 
 /// Builds a command line that keeps only the connection flags from `words`. Bash passes `=` and `:` as separate words.
-fn cluster_of(words: impl Iterator<Item = String>) -> Vec<OsString> {
+fn connection_args(words: impl Iterator<Item = String>) -> Vec<OsString> {
     let line = words.collect::<Vec<_>>().join(" ").replace(" = ", " ").replace('=', " ").replace(" : ", ":");
     let words: Vec<&str> = line.split(' ').collect();
     // Skip flags whose value is `-`, because standard input is the user's terminal.
-    let flags = words.windows(2).filter(|pair| OF_CLUSTER.contains(&pair[0]) && pair[1] != "-").flatten();
+    let flags = words.windows(2).filter(|pair| CONNECTION_FLAGS.contains(&pair[0]) && pair[1] != "-").flatten();
     ["remuda", "needs"].iter().chain(flags).map(OsString::from).collect()
 }
 
 /// Returns the two ways to name a worker: `POOL/WORKER` and its ID alone.
-fn both_names(name: &str) -> [String; 2] {
+fn worker_aliases(name: &str) -> [String; 2] {
     [cells::short(name), name.rsplit('/').next().unwrap_or_default().to_owned()]
 }
 
-fn held() -> Vec<String> {
+fn held_workers() -> Vec<String> {
     let stored = lease_file::stored(None).unwrap_or_default();
-    stored.iter().flat_map(|lease| both_names(lease.key.worker.as_str())).collect::<BTreeSet<_>>().into_iter().collect()
+    stored.iter().flat_map(|lease| worker_aliases(lease.key.worker.as_str())).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
 async fn workers(client: &Client) -> Result<BTreeSet<String>, Error> {
-    Ok(names::workers_with(client, "name").await?.iter().flat_map(|worker| both_names(&worker.name)).collect())
+    Ok(names::workers_with(client, "name").await?.iter().flat_map(|worker| worker_aliases(&worker.name)).collect())
 }
 
 /// Returns the names of all waiting and running jobs, and of up to `ended` finished jobs.
@@ -126,10 +126,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_cluster_is_that_of_the_line() {
+    fn extracts_connection_flags_from_command_line() {
         for line in ["--endpoints a:1", "--endpoints=a:1", "--endpoints = a : 1"] {
             let words = format!("remuda -- remuda {line} --ca - worker get w");
-            assert_eq!(cluster_of(words.split(' ').map(str::to_owned)), ["remuda", "needs", "--endpoints", "a:1"]);
+            assert_eq!(connection_args(words.split(' ').map(str::to_owned)), ["remuda", "needs", "--endpoints", "a:1"]);
         }
     }
 }

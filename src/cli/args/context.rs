@@ -16,7 +16,7 @@ use crate::output::Format;
 use crate::{streams, terminal};
 
 /// How long to wait for a response before telling the user that the cluster is not responding.
-const SILENT: Duration = Duration::from_secs(1);
+const UNRESPONSIVE_WARNING_DELAY: Duration = Duration::from_secs(1);
 
 /// The connection settings and output format taken from the global options.
 #[derive(Debug)]
@@ -27,29 +27,29 @@ pub(crate) struct Context {
     token_file: Option<PathBuf>,
     /// The contents of standard input, if `--ca` or `--token-file` is `-`. Cached because a command may build several
     /// clients.
-    piped: OnceLock<String>,
+    stdin_text: OnceLock<String>,
 }
 
 impl Context {
     /// Splits the parsed command line into the context and the subcommand.
     pub(crate) fn from_cli(cli: Cli) -> (Self, super::Command) {
         let Cli { endpoints, ca, token_file, output, command } = cli;
-        (Self { output, endpoints, ca, token_file, piped: OnceLock::new() }, command)
+        (Self { output, endpoints, ca, token_file, stdin_text: OnceLock::new() }, command)
     }
 
     /// Builds a client for the cluster. Calls retry for ten seconds, so an interactive user gets an early warning if no
     /// replica responds.
     pub(crate) fn client(&self) -> Result<Client, Failure> {
-        static ASKED: Once = Once::new();
+        static PROBE_STARTED: Once = Once::new();
         let client = self.quiet_client()?;
         if terminal::shows_notes() {
-            ASKED.call_once(|| drop(tokio::spawn(say_if_silent(client.clone(), self.endpoints.join(",")))));
+            PROBE_STARTED.call_once(|| drop(tokio::spawn(warn_if_unresponsive(client.clone(), self.endpoints.join(",")))));
         }
         Ok(client)
     }
 
     pub(super) fn quiet_client(&self) -> Result<Client, Failure> {
-        self.client_of(&self.endpoints)?.build().map_err(|error| {
+        self.client_builder(&self.endpoints)?.build().map_err(|error| {
             let hint = self.setup_hint(error.message());
             Failure::ClientSetup { error, hint }
         })
@@ -74,14 +74,14 @@ impl Context {
     }
 
     /// Returns a client builder for `endpoints`, configured with the user's CA and access token.
-    pub(crate) fn client_of(&self, endpoints: &[String]) -> Result<ClientBuilder, Failure> {
+    pub(crate) fn client_builder(&self, endpoints: &[String]) -> Result<ClientBuilder, Failure> {
         let builder = Client::builder(endpoints);
         // A replica's local socket needs no CA. Operators use it for recovery, so a broken CA file must not block them.
         if endpoints.iter().filter(|endpoint| !names_none(endpoint)).all(|endpoint| is_socket(endpoint)) {
             return Ok(builder);
         }
         let builder = match &self.ca {
-            Some(path) if files::is_stream(path) => builder.ca(self.piped("--ca", path)?),
+            Some(path) if files::is_stream(path) => builder.ca(self.stdin_text("--ca", path)?),
             Some(path) => builder.ca_file(path),
             None => builder,
         };
@@ -90,7 +90,7 @@ impl Context {
             return Ok(builder);
         }
         let (name, text) = match &self.token_file {
-            Some(path) if files::is_stream(path) => ("standard input", self.piped("--token-file", path)?.to_owned()),
+            Some(path) if files::is_stream(path) => ("standard input", self.stdin_text("--token-file", path)?.to_owned()),
             Some(path) => return Ok(builder.token_file(path)),
             None => ("REMUDA_TOKEN", std::env::var("REMUDA_TOKEN").unwrap_or_default()),
         };
@@ -102,15 +102,15 @@ impl Context {
     }
 
     /// Reads standard input on behalf of `flag`, whose value is `-`, and caches the text.
-    fn piped(&self, flag: &str, path: &Path) -> Result<&str, Failure> {
+    fn stdin_text(&self, flag: &str, path: &Path) -> Result<&str, Failure> {
         if [&self.ca, &self.token_file].iter().all(|path| path.as_deref().is_some_and(files::is_stream)) {
             return Err(Failure::usage("only one of --ca and --token-file can be standard input"));
         }
-        if let Some(text) = self.piped.get() {
+        if let Some(text) = self.stdin_text.get() {
             return Ok(text);
         }
         let text = files::read(path).map_err(|error| Failure::usage(format!("{flag} -: {error}")))?;
-        Ok(self.piped.get_or_init(|| text))
+        Ok(self.stdin_text.get_or_init(|| text))
     }
 }
 
@@ -119,11 +119,11 @@ fn is_socket(endpoint: &str) -> bool {
     endpoint.split_once("unix:").is_some_and(|(before, _)| names_none(before))
 }
 
-async fn say_if_silent(client: Client, endpoints: String) {
-    let asked = client.ask_with(Patience::within(SILENT), GetTimeRequest {}).await;
-    if asked.is_err_and(|error| error.is(reason::UNREACHABLE) || error.is(reason::DEADLINE_PASSED)) {
-        let is_here = endpoints.starts_with("127.") || endpoints.starts_with("localhost");
-        let help = if is_here { ". To start one: `remuda dev`" } else { "" };
+async fn warn_if_unresponsive(client: Client, endpoints: String) {
+    let response = client.ask_with(Patience::within(UNRESPONSIVE_WARNING_DELAY), GetTimeRequest {}).await;
+    if response.is_err_and(|error| error.is(reason::UNREACHABLE) || error.is(reason::DEADLINE_PASSED)) {
+        let is_local = endpoints.starts_with("127.") || endpoints.starts_with("localhost");
+        let help = if is_local { ". To start one: `remuda dev`" } else { "" };
         let place =
             if endpoints == DEFAULT_ENDPOINTS { "on this machine".to_owned() } else { format!("at {endpoints}") };
         streams::note(format_args!("remuda: no replica is responding {place}; still trying{help}"));

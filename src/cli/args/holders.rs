@@ -9,7 +9,7 @@ use clap::{Args, ValueEnum, ValueHint};
 use crate::values;
 
 /// The highest value that `--priority` accepts.
-const MOST: u64 = u32::MAX as u64;
+const MAX_PRIORITY: u64 = u32::MAX as u64;
 
 // Accepts the `-it` flags familiar from `docker exec` and `kubectl exec`. This is not a doc comment, because clap would
 // use it as the command's description.
@@ -25,7 +25,7 @@ pub(crate) struct TerminalArgs {
 
 // Options that describe which worker to lease and for which job.
 #[derive(Debug, Default, Args)]
-pub(crate) struct WantedArgs {
+pub(crate) struct LeaseRequestArgs {
     /// Pool to lease a worker from, or POOL/WORKER for a specific worker. Defaults to REMUDA_POOL, or to the only pool
     #[arg(long)]
     pub(crate) pool: Option<String>,
@@ -36,7 +36,7 @@ pub(crate) struct WantedArgs {
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) selector: String,
     /// Priority while waiting for a worker. Higher values are served first, up to the pool's priority_max
-    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = values::whole::<u32>(0, MOST), allow_negative_numbers = true)]
+    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = values::whole::<u32>(0, MAX_PRIORITY), allow_negative_numbers = true)]
     pub(crate) priority: u32,
     /// Label to attach to the job. Can be repeated. Jobs with the same `job-key` label (or the label named by the
     /// pool's faults.job_key) share caches, and are blocked together if they leave workers dirty. A job that uploads a
@@ -56,19 +56,19 @@ pub(crate) struct FetchArgs {
 
 // The worker that `exec` or `shell` runs on, and the project to upload to it first.
 #[derive(Debug, Args)]
-pub(crate) struct PlaceArgs {
+pub(crate) struct TargetArgs {
     #[command(flatten)]
-    held: HeldArgs,
+    held: HeldWorkerArgs,
     /// Project directory to sync to the worker first, as for `remuda run`. If WORKER is omitted, the path must start
     /// with `.`, `/` or `~`
     #[arg(value_name = "DIR", value_hint = ValueHint::DirPath)]
     folder: Option<PathBuf>,
 }
 
-impl PlaceArgs {
+impl TargetArgs {
     /// Separates the worker from the project directory. A single argument that looks like a path is taken as the
     /// directory.
-    pub(crate) fn split(self) -> (HeldArgs, Option<PathBuf>) {
+    pub(crate) fn split(self) -> (HeldWorkerArgs, Option<PathBuf>) {
         let Self { mut held, folder } = self;
         let first = held.worker.take_if(|word| folder.is_none() && word.starts_with(['.', '/', '~']));
         (held, folder.or(first.map(PathBuf::from)))
@@ -86,7 +86,7 @@ pub(crate) struct RunArgs {
     #[command(flatten)]
     pub(crate) fetch: FetchArgs,
     #[command(flatten)]
-    pub(crate) wanted: WantedArgs,
+    pub(crate) wanted: LeaseRequestArgs,
     /// How long to wait for a free worker, up to 24h. By default, waits until Ctrl-C in a terminal and for 30s
     /// otherwise
     #[arg(long, value_name = "DURATION", value_parser = values::duration)]
@@ -128,7 +128,7 @@ pub(crate) struct LeaseFileArgs {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct HeldArgs {
+pub(crate) struct HeldWorkerArgs {
     /// Worker that you hold, as POOL/WORKER or its ID. For exec and shell, this can also be the name of a running job.
     /// Optional if you give a lease file or hold only one worker
     #[arg(value_name = "WORKER")]
@@ -140,7 +140,7 @@ pub(crate) struct HeldArgs {
 #[derive(Debug, Args)]
 pub(crate) struct ExecArgs {
     #[command(flatten)]
-    pub(crate) place: PlaceArgs,
+    pub(crate) place: TargetArgs,
     #[command(flatten)]
     pub(crate) fetch: FetchArgs,
     #[command(flatten)]
@@ -163,7 +163,7 @@ pub(crate) struct ExecArgs {
 #[derive(Debug, Args)]
 pub(crate) struct ShellArgs {
     #[command(flatten)]
-    pub(crate) place: PlaceArgs,
+    pub(crate) place: TargetArgs,
     /// Lease a worker from this pool (or a specific POOL/WORKER) for the shell, and return it afterward. If you hold no
     /// worker, one is leased even without this flag
     #[arg(long)]
@@ -202,7 +202,7 @@ pub(crate) struct CopyArgs {
 #[derive(Debug, Args)]
 pub(crate) struct AcquireArgs {
     #[command(flatten)]
-    pub(crate) wanted: WantedArgs,
+    pub(crate) wanted: LeaseRequestArgs,
     /// How long to wait for a free worker, up to 24h. By default, waits until Ctrl-C in a terminal. Outside a terminal
     /// the default is 30s with a command, and no wait without one
     #[arg(long, value_name = "DURATION", value_parser = values::duration)]
@@ -223,9 +223,9 @@ pub(crate) struct AcquireArgs {
 #[derive(Debug, Args)]
 pub(crate) struct RenewArgs {
     #[command(flatten)]
-    pub(crate) held: HeldArgs,
+    pub(crate) held: HeldWorkerArgs,
     #[command(flatten)]
-    pub(crate) named: NamedArgs,
+    pub(crate) named: LegacyWorkerArgs,
     /// New time to live of the lease, from 1s to 24h. Unchanged by default
     #[arg(long, value_name = "DURATION", value_parser = values::duration)]
     pub(crate) ttl: Option<Duration>,
@@ -233,14 +233,14 @@ pub(crate) struct RenewArgs {
 
 // The `--worker` flag, kept for compatibility with earlier releases.
 #[derive(Debug, Args)]
-pub(crate) struct NamedArgs {
+pub(crate) struct LegacyWorkerArgs {
     /// Alias for the WORKER argument
     #[arg(long = "worker", value_name = "WORKER", conflicts_with = "worker", hide = true)]
     pub(crate) named: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-pub(crate) enum OutcomeWord {
+pub(crate) enum OutcomeArg {
     /// The job succeeded. The worker is cleaned and leased again
     Success,
     /// The job failed, but the worker is fine. It is cleaned and leased again
@@ -255,15 +255,15 @@ pub(crate) enum OutcomeWord {
 #[derive(Debug, Args)]
 pub(crate) struct ReturnArgs {
     #[command(flatten)]
-    pub(crate) held: HeldArgs,
+    pub(crate) held: HeldWorkerArgs,
     #[command(flatten)]
-    pub(crate) named: NamedArgs,
+    pub(crate) named: LegacyWorkerArgs,
     /// Name of the job that is expected to hold the worker. Fails if the lease file names a different job
     #[arg(long)]
     pub(crate) job: Option<String>,
     /// How the job ended, and whether the worker can be used again
     #[arg(long, default_value = "success", ignore_case = true)]
-    pub(crate) outcome: OutcomeWord,
+    pub(crate) outcome: OutcomeArg,
     /// Exit status of the job, or 128 + N for signal N. The pool's faults.exit_codes can map it to an outcome
     #[arg(long, value_name = "STATUS", value_parser = values::whole::<u8>(0, 255))]
     pub(crate) exit_code: Option<u8>,

@@ -184,7 +184,7 @@ pub(crate) struct WorkerArgs {
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-pub(crate) enum StateWord {
+pub(crate) enum StateArg {
     /// Being cleaned and checked
     Cleaning,
     /// Clean, but not yet available for leases
@@ -214,7 +214,7 @@ pub(crate) struct WorkerListArgs {
     pub(crate) host: Option<String>,
     /// List only the workers in these states, separated by commas
     #[arg(long, value_delimiter = ',', ignore_case = true)]
-    pub(crate) state: Vec<StateWord>,
+    pub(crate) state: Vec<StateArg>,
     /// Read from any replica without consulting the leader. Works without a leader, but results may be out of date
     #[arg(long)]
     pub(crate) stale: bool,
@@ -244,7 +244,7 @@ pub(crate) struct WorkerOperationArgs {
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-pub(crate) enum ThenWord {
+pub(crate) enum AfterDrainArg {
     /// Keep the worker clean but cordoned
     Ready,
     /// Move the worker to Maintenance
@@ -267,7 +267,7 @@ pub(crate) struct DrainArgs {
     pub(crate) now: bool,
     /// State to put the worker in once it is free and clean
     #[arg(long, default_value = "ready", ignore_case = true)]
-    pub(crate) then: ThenWord,
+    pub(crate) then: AfterDrainArg,
     /// With --host or --selector, exit without waiting for the workers to become free and clean
     #[arg(long)]
     pub(crate) no_wait: bool,

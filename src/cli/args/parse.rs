@@ -7,30 +7,30 @@ use clap::error::ErrorKind;
 use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _};
 use remuda_daemon::escape;
 
-use super::unset::without_empty;
+use super::unset::ignore_empty_env;
 use super::{Cli, complete, help};
 use crate::failure::{self, Failure};
 use crate::{run, streams};
 
 /// The subcommands that exit with the status of the command they run.
-const RUNNING: [&str; 3] = ["run", "exec", "shell"];
+const STATUS_FORWARDING_COMMANDS: [&str; 3] = ["run", "exec", "shell"];
 /// The maximum number of arguments after `exec` that are tried as the start of its command when `--` is missing.
-const OPTIONS: usize = 16;
+const MAX_ARGS_BEFORE_COMMAND: usize = 16;
 
 /// Parses the command line. Returns an exit status instead if nothing is left to do, such as after printing help or an
 /// error.
 ///
 /// Empty environment variables count as unset, because CI systems and unit files often leave unknown values empty.
 pub(crate) fn parse() -> Result<Cli, ExitCode> {
-    if let Some(status) = complete::answer() {
+    if let Some(status) = complete::handle_request() {
         return Err(status);
     }
-    let words: Vec<OsString> = std::env::args_os().collect();
-    let mut command = help::for_words(without_empty(Cli::command()), &words);
-    let matches = command.try_get_matches_from_mut(&words);
+    let argv: Vec<OsString> = std::env::args_os().collect();
+    let mut command = help::adapt_to_args(ignore_empty_env(Cli::command()), &argv);
+    let matches = command.try_get_matches_from_mut(&argv);
     let matches = matches.or_else(|error| match error.kind() {
         ErrorKind::UnknownArgument | ErrorKind::MissingRequiredArgument => {
-            exec_as_by_ssh(&mut command, &words).ok_or(error)
+            parse_ssh_style_exec(&mut command, &argv).ok_or(error)
         }
         _ => Err(error),
     });
@@ -39,16 +39,16 @@ pub(crate) fn parse() -> Result<Cli, ExitCode> {
 }
 
 /// Parses `exec WORKER CMD ARGUMENT...` without a `--` before CMD, which is how `rsync -e` invokes an ssh-like program.
-fn exec_as_by_ssh(command: &mut clap::Command, words: &[OsString]) -> Option<ArgMatches> {
-    if words.iter().any(|word| word == "--") {
+fn parse_ssh_style_exec(command: &mut clap::Command, argv: &[OsString]) -> Option<ArgMatches> {
+    if argv.iter().any(|word| word == "--") {
         return None;
     }
-    let exec = words.iter().position(|word| word == "exec")?;
+    let exec = argv.iter().position(|word| word == "exec")?;
     // The command starts after the worker, which may itself follow a few options.
-    let is_program = |place: &usize| !words[*place].as_encoded_bytes().starts_with(b"-");
-    (exec + 2..words.len()).take(OPTIONS).filter(is_program).find_map(|place| {
-        let words = words[..place].iter().cloned().chain([OsString::from("--")]).chain(words[place..].iter().cloned());
-        let matches = command.try_get_matches_from_mut(words).ok()?;
+    let is_program = |index: &usize| !argv[*index].as_encoded_bytes().starts_with(b"-");
+    (exec + 2..argv.len()).take(MAX_ARGS_BEFORE_COMMAND).filter(is_program).find_map(|index| {
+        let argv = argv[..index].iter().cloned().chain([OsString::from("--")]).chain(argv[index..].iter().cloned());
+        let matches = command.try_get_matches_from_mut(argv).ok()?;
         matches.subcommand_matches("exec")?.contains_id("worker").then_some(matches)
     })
 }
@@ -68,18 +68,18 @@ fn report(error: &clap::Error) -> ExitCode {
     };
     if error.use_stderr() {
         let other = u8::try_from(error.exit_code()).unwrap_or(failure::USAGE);
-        return ExitCode::from(if runs(std::env::args_os()) { run::OURS } else { other });
+        return ExitCode::from(if forwards_exit_status(std::env::args_os()) { run::OURS } else { other });
     }
     printed.map_or_else(|error| Failure::unwritten(&error).report(), |()| ExitCode::SUCCESS)
 }
 
 /// Returns `true` if the command line, valid or not, names a subcommand that exits with the status of the command it
 /// runs.
-fn runs(args: impl Iterator<Item = OsString>) -> bool {
+fn forwards_exit_status(args: impl Iterator<Item = OsString>) -> bool {
     let command = Cli::command();
-    let mut words = args.skip(1).take_while(|word| word != "--").filter_map(|word| word.into_string().ok());
-    let word = words.find(|word| command.find_subcommand(word).is_some());
-    word.is_some_and(|word| RUNNING.contains(&word.as_str()))
+    let mut argv = args.skip(1).take_while(|word| word != "--").filter_map(|word| word.into_string().ok());
+    let word = argv.find(|word| command.find_subcommand(word).is_some());
+    word.is_some_and(|word| STATUS_FORWARDING_COMMANDS.contains(&word.as_str()))
 }
 
 #[cfg(test)]
@@ -87,11 +87,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_follows_its_worker_as_with_ssh() {
+    fn exec_accepts_command_without_double_dash() {
         let exec = |line: &str| {
-            let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
+            let argv: Vec<OsString> = line.split(' ').map(OsString::from).collect();
             let mut command = Cli::command();
-            let matches = exec_as_by_ssh(&mut command, &words)?;
+            let matches = parse_ssh_style_exec(&mut command, &argv)?;
             let Cli { command: crate::args::Command::Exec(exec), .. } = Cli::from_arg_matches(&matches).ok()? else {
                 return None;
             };
@@ -106,14 +106,14 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_line_of_run_is_told_from_others() {
-        let runs = |line: &str| runs(line.split(' ').map(OsString::from));
+    fn detects_status_forwarding_in_invalid_command_lines() {
+        let forwards_exit_status = |line: &str| forwards_exit_status(line.split(' ').map(OsString::from));
         for line in ["remuda run --pool", "remuda --endpoints x run", "remuda -o json run -- pool get", "remuda exec w"]
         {
-            assert!(runs(line), "{line}");
+            assert!(forwards_exit_status(line), "{line}");
         }
         for line in ["remuda pool get run", "remuda", "remuda -- run", "remuda rnu"] {
-            assert!(!runs(line), "{line}");
+            assert!(!forwards_exit_status(line), "{line}");
         }
     }
 }

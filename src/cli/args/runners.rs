@@ -25,20 +25,20 @@ Example:
   remuda runners check gitea https://git.example/web --gitea-token-file token --software ./gitea-runner";
 
 /// The largest number of runners that a flag accepts.
-const MOST: u64 = 10_000;
+const MAX_RUNNERS: u64 = 10_000;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RunnersCommand {
     #[command(flatten)]
-    Serve(SystemCommand),
+    Serve(CiSystemCommand),
     /// Check a runner setup, given the same arguments: test the token, inspect a worker, and report anything that is
     /// missing
     #[command(subcommand, after_help = AFTER_CHECK)]
-    Check(SystemCommand),
+    Check(CiSystemCommand),
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum SystemCommand {
+pub(crate) enum CiSystemCommand {
     /// Run Gitea Actions jobs
     Gitea(GiteaArgs),
     /// Run GitHub Actions jobs as a runner scale set
@@ -122,12 +122,12 @@ pub(crate) struct BuildkiteArgs {
 #[derive(Debug, Args)]
 pub(crate) struct CommandArgs {
     /// Number of runners to keep running, whether busy or idle
-    #[arg(long, value_name = "NUMBER", default_value_t = 1, value_parser = values::whole::<usize>(1, MOST))]
+    #[arg(long, value_name = "NUMBER", default_value_t = 1, value_parser = values::whole::<usize>(1, MAX_RUNNERS))]
     pub(crate) count: usize,
     /// Signal that makes the runner exit gracefully, immediately if idle or else after its job. If omitted, the runner
     /// is never asked to exit
     #[arg(long, value_name = "SIGNAL", ignore_case = true)]
-    pub(crate) stop_signal: Option<SignalWord>,
+    pub(crate) stop_signal: Option<SignalArg>,
     #[command(flatten)]
     pub(crate) runners: RunnersArgs,
     /// Runner command, with its arguments. Each runner gets a unique name in RUNNER_NAME
@@ -137,7 +137,7 @@ pub(crate) struct CommandArgs {
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 #[value(rename_all = "UPPER")]
-pub(crate) enum SignalWord {
+pub(crate) enum SignalArg {
     #[value(alias = "SIGHUP")]
     Hup,
     #[value(alias = "SIGINT")]
@@ -154,7 +154,7 @@ pub(crate) enum SignalWord {
 #[derive(Debug, Default, Args)]
 pub(crate) struct IdleArgs {
     /// Number of idle runners to keep ready so that jobs start immediately. Each occupies a worker
-    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = values::whole::<usize>(0, MOST))]
+    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = values::whole::<usize>(0, MAX_RUNNERS))]
     pub(crate) min_idle: usize,
 }
 
@@ -162,7 +162,7 @@ pub(crate) struct IdleArgs {
 #[derive(Debug, Default, Args)]
 pub(crate) struct CiServerArgs {
     /// Maximum number of concurrent runners. By default there is one per job, limited only by the pool's workers
-    #[arg(long, value_name = "NUMBER", value_parser = values::whole::<usize>(1, MOST))]
+    #[arg(long, value_name = "NUMBER", value_parser = values::whole::<usize>(1, MAX_RUNNERS))]
     pub(crate) max: Option<usize>,
     /// Allow http:// URLs for remote machines, even though this exposes tokens to anyone on the network path
     #[arg(long)]
@@ -197,7 +197,7 @@ pub(crate) struct RunnersArgs {
     pub(crate) idle_timeout: Duration,
     /// What to do with running jobs on SIGTERM or Ctrl-C
     #[arg(long, value_name = "ACTION", default_value = "leave")]
-    pub(crate) on_stop: OnStopWord,
+    pub(crate) on_stop: OnStopArg,
     /// Directory that stores the leases of running jobs across restarts. Defaults to a directory in
     /// $XDG_STATE_HOME/remuda/runners or ~/.local/state/remuda/runners
     #[arg(long, value_name = "DIR", value_parser = values::path())]
@@ -208,7 +208,7 @@ pub(crate) struct RunnersArgs {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum OnStopWord {
+pub(crate) enum OnStopArg {
     /// Leave the jobs running. Restarting this command within 5 minutes takes them over
     Leave,
     /// Wait for the jobs to finish

@@ -8,25 +8,25 @@ use clap::builder::Resettable;
 use remuda_client::endpoints;
 
 /// Makes `command` ignore the environment variables that are empty in this process.
-pub(super) fn without_empty(command: clap::Command) -> clap::Command {
-    without(command, &|name: &OsStr| std::env::var_os(name))
+pub(super) fn ignore_empty_env(command: clap::Command) -> clap::Command {
+    ignore_empty_env_with(command, &|name: &OsStr| std::env::var_os(name))
 }
 
-fn without(command: clap::Command, variable: &impl Fn(&OsStr) -> Option<OsString>) -> clap::Command {
+fn ignore_empty_env_with(command: clap::Command, variable: &impl Fn(&OsStr) -> Option<OsString>) -> clap::Command {
     let command = command.mut_args(|arg| {
         let value = arg.get_env().and_then(variable);
-        if value.is_some_and(|value| is_nothing(&arg, &value)) {
+        if value.is_some_and(|value| is_empty_value(&arg, &value)) {
             arg.env(Resettable::<clap::builder::OsStr>::Reset)
         } else {
             arg
         }
     });
-    command.mut_subcommands(|command| without(command, variable))
+    command.mut_subcommands(|command| ignore_empty_env_with(command, variable))
 }
 
 /// Returns `true` if `value` is empty or is a list with no entries. The only list that can come from a variable is the
 /// endpoint list.
-fn is_nothing(arg: &Arg, value: &OsStr) -> bool {
+fn is_empty_value(arg: &Arg, value: &OsStr) -> bool {
     value.is_empty() || arg.get_value_delimiter().is_some() && value.to_str().is_some_and(endpoints::names_none)
 }
 
@@ -38,8 +38,8 @@ mod tests {
     use crate::args::Cli;
 
     #[test]
-    fn an_empty_variable_is_none_in_every_command() {
-        let reset = |value: &'static str| without(Cli::command(), &move |_: &OsStr| Some(OsString::from(value)));
+    fn empty_variables_are_ignored_in_every_command() {
+        let reset = |value: &'static str| ignore_empty_env_with(Cli::command(), &move |_: &OsStr| Some(OsString::from(value)));
         fn with_variables(command: &clap::Command) -> Vec<String> {
             let own = command.get_arguments().filter(|arg| arg.get_env().is_some()).map(|arg| arg.get_id().to_string());
             own.chain(command.get_subcommands().flat_map(with_variables)).collect()

@@ -11,35 +11,35 @@ use crate::failure::Failure;
 use crate::streams::note;
 
 /// The file name suffix of an unfinished backup.
-pub(super) const PARTIAL: &str = ".partial";
+pub(super) const PARTIAL_SUFFIX: &str = ".partial";
 /// A file whose name contains this is reported if it cannot be read, because it may be a compressed backup.
-const ARCHIVE: &str = ".tar";
+const ARCHIVE_EXTENSION: &str = ".tar";
 
 /// A backup file found in a directory.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Found {
+pub(super) struct BackupFile {
     pub(super) path: PathBuf,
     pub(super) cluster: String,
     pub(super) revision: u64,
 }
 
 /// Lists the backups in a directory, highest revision first. Fails if there are none.
-pub(super) fn find(folder: &Path) -> Result<Vec<Found>, Failure> {
+pub(super) fn find(folder: &Path) -> Result<Vec<BackupFile>, Failure> {
     let unreadable = |error: io::Error| Failure::other(format!("cannot read {}: {error}", folder.display()));
     let mut found = Vec::new();
     for item in fs::read_dir(folder).map_err(unreadable)? {
         let path = item.map_err(unreadable)?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         // Do not open special files, because opening a FIFO would block until it has a writer.
-        if fs::metadata(&path).is_ok_and(|file| !file.is_file()) || name.ends_with(PARTIAL) {
+        if fs::metadata(&path).is_ok_and(|file| !file.is_file()) || name.ends_with(PARTIAL_SUFFIX) {
             continue;
         }
         match super::open(&path) {
             Ok((archive, _)) => {
                 let (cluster, revision) = (archive.manifest().cluster.clone(), archive.manifest().revision);
-                found.push(Found { path, cluster, revision });
+                found.push(BackupFile { path, cluster, revision });
             }
-            Err(Failure::File(_)) if !name.contains(ARCHIVE) => {}
+            Err(Failure::File(_)) if !name.contains(ARCHIVE_EXTENSION) => {}
             Err(failure) => note(format!("passed over: {}", failure.message())),
         }
     }
@@ -54,21 +54,21 @@ pub(super) fn find(folder: &Path) -> Result<Vec<Found>, Failure> {
 pub(super) fn newest(folder: &Path) -> Result<PathBuf, Failure> {
     let found = find(folder)?;
     let is_newest = |at: &usize| found[..*at].iter().all(|newer| newer.cluster != found[*at].cluster);
-    let of_clusters: Vec<_> = (0..found.len()).filter(is_newest).map(|at| &found[at]).collect();
-    if of_clusters.len() > 1 {
-        let files = of_clusters.iter().map(|found| format!("\n{}  of cluster {}", found.path.display(), found.cluster));
+    let newest_per_cluster: Vec<_> = (0..found.len()).filter(is_newest).map(|at| &found[at]).collect();
+    if newest_per_cluster.len() > 1 {
+        let files = newest_per_cluster.iter().map(|found| format!("\n{}  of cluster {}", found.path.display(), found.cluster));
         let (folder, files) = (folder.display(), files.collect::<String>());
         return Err(Failure::usage(format!(
             "{folder} contains backups of several clusters. Specify the file to restore:{files}"
         )));
     }
-    for Found { path, .. } in found {
+    for BackupFile { path, .. } in found {
         match super::open(&path)?.0.unpack(None) {
             Ok(_) => {
                 note(format!("restoring {}", path.display()));
                 return Ok(path);
             }
-            Err(error) => note(format!("passed over: {}", super::unusable(&path, &error).message())),
+            Err(error) => note(format!("passed over: {}", super::read_failure(&path, &error).message())),
         }
     }
     Err(Failure::File(format!("{}: all backups are damaged", folder.display())))
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_is_the_one_with_the_latest_state() {
+    fn picks_undamaged_backup_with_highest_revision() {
         let folder = tempfile::tempdir().unwrap();
         assert_eq!(newest(folder.path()).unwrap_err().status(), 3);
         let (middle, first) = (save(folder.path(), "z.tar", "a", 8), save(folder.path(), "a", "a", 9));

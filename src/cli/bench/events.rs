@@ -14,16 +14,16 @@ use crate::failure::Failure;
 
 /// The interval between event reads during a measurement. A million events last about a minute at the highest lease
 /// rate observed, and measurements of typical length finish before the first read.
-pub(super) const READ_EVERY: Duration = Duration::from_secs(15);
+pub(super) const READ_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The interval between event reads while workers join. Nothing is being measured then, and joining can produce a
 /// million events within [`READ_INTERVAL`].
-pub(super) const READ_WHILE_JOINING: Duration = Duration::from_secs(2);
+pub(super) const JOIN_READ_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs `leg` while calling `read` periodically, with a pause of `every` between calls.
 ///
 /// The two run concurrently. If `leg` finishes during a read, that read is completed before returning.
-pub(super) async fn beside<T>(
+pub(super) async fn run_with_periodic_read<T>(
     leg: impl Future<Output = T>,
     every: Duration,
     mut read: impl AsyncFnMut() -> Result<(), Failure>,
@@ -50,39 +50,39 @@ pub(super) struct Events {
     pool: String,
     from: From,
     /// The highest revision read so far.
-    passed: u64,
+    last_revision: u64,
     events: Vec<LeaseEvent>,
 }
 
 impl Events {
     /// Creates a reader that starts at `revision`.
     pub(super) fn from(client: Client, pool: String, revision: u64) -> Self {
-        Self { client, pool, from: From::Revision(revision), passed: 0, events: Vec::new() }
+        Self { client, pool, from: From::Revision(revision), last_revision: 0, events: Vec::new() }
     }
 
     /// Reads events until `revision` has been reached.
     pub(super) async fn read_to(&mut self, revision: u64) -> Result<(), Failure> {
         // The replica serving the watch may lag behind the one that reported `revision`, so keep reading.
-        while self.passed < revision {
-            self.read_on().await?;
+        while self.last_revision < revision {
+            self.read_available().await?;
         }
         Ok(())
     }
 
     /// Reads all events that are currently available.
-    pub(super) async fn read_on(&mut self) -> Result<(), Failure> {
+    pub(super) async fn read_available(&mut self) -> Result<(), Failure> {
         let (parent, from) = (self.pool.clone(), self.from.clone());
         let options = WatchOptions { parent, from, no_follow: true, ..Default::default() };
         let mut changes = self.client.watch(options);
         while let Some(part) = changes.next().await {
             match part? {
                 Part::Events { events, token } => {
-                    self.passed = events.last().map_or(self.passed, |event| event.revision.max(self.passed));
+                    self.last_revision = events.last().map_or(self.last_revision, |event| event.revision.max(self.last_revision));
                     self.events.extend(events.iter().filter_map(lease_event));
                     self.from = From::Token(token);
                 }
                 Part::Bookmark { revision, token } => {
-                    self.passed = self.passed.max(revision);
+                    self.last_revision = self.last_revision.max(revision);
                     self.from = From::Token(token);
                 }
                 Part::Workers { .. } => {}
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn events_are_read_while_a_leg_goes_on_and_do_not_hold_it_up() {
+    async fn reads_events_concurrently_with_a_leg() {
         let (moment, mut read) = (Duration::from_millis(2), 0);
         let (ended, leg) = tokio::sync::oneshot::channel();
         let mut ended = Some(ended);
@@ -136,14 +136,14 @@ mod tests {
             }
             Ok(())
         };
-        assert_eq!(beside(leg, moment, reading).await.unwrap().unwrap(), "done");
+        assert_eq!(run_with_periodic_read(leg, moment, reading).await.unwrap().unwrap(), "done");
         assert_eq!(read, 13);
-        let failed = beside(std::future::pending::<()>(), moment, async || Err(Failure::other("gone"))).await;
+        let failed = run_with_periodic_read(std::future::pending::<()>(), moment, async || Err(Failure::other("gone"))).await;
         assert!(failed.is_err(), "what cannot be read ends the run");
     }
 
     #[test]
-    fn only_leases_and_clean_workers_are_told() {
+    fn keeps_only_lease_and_cleaning_events() {
         let event =
             |from: State, to: State| v1::Event { from: from.into(), to: to.into(), epoch: 7, ..Default::default() };
         let what = |from, to| lease_event(&event(from, to)).map(|event| event.what);

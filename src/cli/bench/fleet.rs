@@ -37,12 +37,12 @@ pub(super) mod limits {
     /// The number of workers per agent session, which is bounded by the API.
     pub(crate) const WORKERS_PER_AGENT: usize = 1_000;
     /// How long a watch may stay idle before it is reopened. Replicas send a bookmark every second.
-    pub(super) const WATCH_SILENT: Duration = Duration::from_secs(2);
+    pub(super) const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
     /// The timeout for opening an agent's first session. It allows for elections and for cleaning the workers of
     /// earlier agents.
-    pub(super) const JOIN: Duration = Duration::from_secs(60);
+    pub(super) const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
     /// The minimum and maximum heartbeat interval, regardless of what the server requests.
-    pub(super) const BEAT: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
+    pub(super) const HEARTBEAT_INTERVAL_RANGE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
 }
 
 /// The set of simulated agents. Dropping it stops them.
@@ -95,7 +95,7 @@ struct Agent {
     link: Arc<Link>,
     /// The request that opens a session. It lists all of the agent's workers, so it is shared instead of copied for
     /// each report.
-    opening: Arc<v1::OpenSessionRequest>,
+    open_request: Arc<v1::OpenSessionRequest>,
     state: Arc<Mutex<AgentState>>,
 }
 
@@ -103,13 +103,13 @@ struct Agent {
 #[derive(Default)]
 struct AgentState {
     /// The latest cleaning run accepted for each worker.
-    taken: HashMap<String, u64>,
+    latest_runs: HashMap<String, u64>,
     /// The cleaning runs that have not been reported yet, by worker.
     open: BTreeMap<String, u64>,
     /// The retired workers to acknowledge in heartbeats.
     retired: BTreeSet<String>,
     /// The latest revision and term seen on the assignment watch.
-    passed: (u64, u64),
+    watch_position: (u64, u64),
 }
 
 impl Fleet {
@@ -136,18 +136,18 @@ impl Fleet {
             let agent = Agent {
                 shared: Arc::clone(&shared),
                 link: Arc::clone(&links[number % links.len()]),
-                opening: Arc::new(config.opening(number)),
+                open_request: Arc::new(config.open_request(number)),
                 state: Arc::default(),
             };
-            let opened = tokio::time::timeout(limits::JOIN, agent.open(1)).await;
+            let opened = tokio::time::timeout(limits::JOIN_TIMEOUT, agent.open(1)).await;
             let (session, interval, revision) = opened
-                .map_err(|_| Failure::other(format!("no session was opened within {:?}", limits::JOIN)))?
+                .map_err(|_| Failure::other(format!("no session was opened within {:?}", limits::JOIN_TIMEOUT)))?
                 .map_err(|why| Failure::other(format!("a simulated agent was refused: {why}")))?;
-            agent.state.lock().passed = (revision, 0);
+            agent.state.lock().watch_position = (revision, 0);
             let stopped = stop.clone();
             tokio::spawn(async move {
                 tokio::select! {
-                    () = agent.keep(session, interval) => {}
+                    () = agent.run_sessions(session, interval) => {}
                     () = stopped.cancelled() => {}
                 }
             });
@@ -190,7 +190,7 @@ impl FleetConfig {
         format!("{}/workers/simulated-{number}", self.pool)
     }
 
-    fn opening(&self, agent: usize) -> v1::OpenSessionRequest {
+    fn open_request(&self, agent: usize) -> v1::OpenSessionRequest {
         let id = format!("simulated-{}-{agent}", self.run);
         let workers = (agent..self.workers).step_by(self.agents).map(|number| v1::SessionWorker {
             name: self.worker(number),
@@ -214,23 +214,23 @@ impl FleetConfig {
 impl Agent {
     /// Opens a session, retrying indefinitely. Returns the session ID, the heartbeat interval and the current revision.
     async fn open(&self, incarnation: u64) -> Result<(u64, Duration, u64), String> {
-        let message = v1::OpenSessionRequest { incarnation, ..v1::OpenSessionRequest::clone(&self.opening) };
+        let message = v1::OpenSessionRequest { incarnation, ..v1::OpenSessionRequest::clone(&self.open_request) };
         let answer =
             self.link.ask(&message).await.map_err(|error| format!("{}: {}", error.reason(), error.message()))?;
         if let Some(worker) = answer.workers.iter().find(|worker| !worker.refused.is_empty()) {
             return Err(format!("{}: {} ({})", worker.name, worker.refused, worker.detail));
         }
         self.shared.sessions.fetch_add(1, Ordering::SeqCst);
-        let interval = duration(answer.heartbeat_interval.as_ref()).unwrap_or(limits::BEAT.1);
+        let interval = duration(answer.heartbeat_interval.as_ref()).unwrap_or(limits::HEARTBEAT_INTERVAL_RANGE.1);
         Ok((answer.session, interval, stood_at(answer.header.as_ref()).0))
     }
 
     /// Runs the agent forever, opening a new session whenever the current one ends.
-    async fn keep(self, mut session: u64, mut interval: Duration) {
+    async fn run_sessions(self, mut session: u64, mut interval: Duration) {
         let mut incarnation = 1;
         loop {
             tokio::select! {
-                () = self.beat(session, interval) => {}
+                () = self.send_heartbeats(session, interval) => {}
                 () = self.watch(session) => {}
             }
             incarnation += 1;
@@ -241,11 +241,11 @@ impl Agent {
                 match self.open(incarnation).await {
                     Ok((opened, asked, revision)) => {
                         (session, interval) = (opened, asked);
-                        self.state.lock().passed = (revision, 0);
+                        self.state.lock().watch_position = (revision, 0);
                         break;
                     }
                     Err(why) => {
-                        tracing::error!(why, agent = self.opening.agent_id, "a simulated agent failed to reopen its session");
+                        tracing::error!(why, agent = self.open_request.agent_id, "a simulated agent failed to reopen its session");
                         tokio::time::sleep(backoff.pause()).await;
                     }
                 }
@@ -254,17 +254,17 @@ impl Agent {
     }
 
     /// Sends heartbeats until the session ends.
-    async fn beat(&self, session: u64, mut interval: Duration) {
+    async fn send_heartbeats(&self, session: u64, mut interval: Duration) {
         loop {
-            let beat = |attempt: Attempt| self.heartbeat(session).send(attempt.channel, attempt.timeout);
-            match self.link.call(beat).await {
+            let send_heartbeats = |attempt: Attempt| self.heartbeat(session).send(attempt.channel, attempt.timeout);
+            match self.link.call(send_heartbeats).await {
                 Ok(Answered { answer, .. }) => {
                     interval = duration(answer.heartbeat_interval.as_ref()).unwrap_or(interval);
                 }
                 Err(refusal) if refusal.is(SESSION_ENDED.name) => return,
                 Err(refusal) => tracing::error!(%refusal, "a heartbeat was refused"),
             }
-            tokio::time::sleep(interval.clamp(limits::BEAT.0, limits::BEAT.1)).await;
+            tokio::time::sleep(interval.clamp(limits::HEARTBEAT_INTERVAL_RANGE.0, limits::HEARTBEAT_INTERVAL_RANGE.1)).await;
         }
     }
 
@@ -277,11 +277,11 @@ impl Agent {
         };
         v1::HeartbeatRequest {
             recheck: Vec::new(),
-            agent_id: self.opening.agent_id.clone(),
+            agent_id: self.open_request.agent_id.clone(),
             session,
             progress: state.open.iter().map(started).collect(),
-            watch_revision: state.passed.0,
-            watch_term: state.passed.1,
+            watch_revision: state.watch_position.0,
+            watch_term: state.watch_position.1,
             retired: state.retired.iter().cloned().collect(),
         }
     }
@@ -290,7 +290,7 @@ impl Agent {
     async fn watch(&self, session: u64) {
         let mut backoff = link::BACKOFF;
         loop {
-            let (agent_id, min_revision) = (self.opening.agent_id.clone(), self.state.lock().passed.0);
+            let (agent_id, min_revision) = (self.open_request.agent_id.clone(), self.state.lock().watch_position.0);
             let message = v1::WatchAssignmentsRequest { agent_id, session, min_revision };
             let (replica, error) = match self.link.watch(message).await {
                 Ok(Answered { answer: stream, url, .. }) => (url, self.follow(session, stream).await),
@@ -306,8 +306,8 @@ impl Agent {
 
     async fn follow(&self, session: u64, mut stream: Streaming<v1::WatchAssignmentsResponse>) -> Error {
         loop {
-            match tokio::time::timeout(limits::WATCH_SILENT, stream.message()).await {
-                Ok(Ok(Some(message))) => self.take(session, message),
+            match tokio::time::timeout(limits::WATCH_IDLE_TIMEOUT, stream.message()).await {
+                Ok(Ok(Some(message))) => self.handle_assignments(session, message),
                 Ok(Ok(None)) => return link::broken("the replica closed the stream"),
                 Ok(Err(status)) => return Error::from_status(&status),
                 Err(_) => return link::broken("the stream timed out"),
@@ -315,17 +315,17 @@ impl Agent {
         }
     }
 
-    fn take(&self, session: u64, message: v1::WatchAssignmentsResponse) {
+    fn handle_assignments(&self, session: u64, message: v1::WatchAssignmentsResponse) {
         let mut state = self.state.lock();
-        let passed = stood_at(message.header.as_ref());
-        state.passed = state.passed.max(passed);
+        let watch_position = stood_at(message.header.as_ref());
+        state.watch_position = state.watch_position.max(watch_position);
         for assignment in message.assignments {
             if assignment.state() == v1::worker::State::Retired {
                 state.retired.insert(assignment.worker);
                 continue;
             }
             let Some(run) = assignment.run else { continue };
-            let known = state.taken.insert(assignment.worker.clone(), run.run);
+            let known = state.latest_runs.insert(assignment.worker.clone(), run.run);
             if known.is_some_and(|known| known >= run.run) {
                 continue;
             }
@@ -343,14 +343,14 @@ impl Agent {
         }
         let plan = run.plan.unwrap_or_default();
         let report = v1::ReportCleaningRequest {
-            agent_id: self.opening.agent_id.clone(),
+            agent_id: self.open_request.agent_id.clone(),
             session,
             worker: worker.clone(),
             run: run.run,
             receipt: Some(receipt::of(&plan, self.shared.measures, began.elapsed())),
         };
         // Do not report a run that a newer one has replaced, because nothing waits for it.
-        let replaced = || self.state.lock().taken.get(&worker) != Some(&run.run);
+        let replaced = || self.state.lock().latest_runs.get(&worker) != Some(&run.run);
         if replaced() {
             return;
         }
@@ -366,12 +366,12 @@ impl Agent {
             state.open.remove(&worker);
         }
         drop(state);
-        self.shared.answered(run.epoch, answer);
+        self.shared.record_report_result(run.epoch, answer);
     }
 }
 
 impl Shared {
-    fn answered(&self, epoch: u64, answer: Result<u64, String>) {
+    fn record_report_result(&self, epoch: u64, answer: Result<u64, String>) {
         match answer {
             Ok(revision) => {
                 self.last_revision.fetch_max(revision, Ordering::SeqCst);

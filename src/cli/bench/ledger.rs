@@ -30,7 +30,7 @@ pub(super) struct HeldLease {
     /// The revision at which the lease was granted.
     pub(super) granted: u64,
     /// The time at which the grant arrived. The lease began no later than this.
-    pub(super) got: Instant,
+    pub(super) granted_at: Instant,
     /// The time at which the return was first sent. The lease lasted at least until then.
     pub(super) sent: Option<Instant>,
     /// The revision at which the lease ended, if a response reported it.
@@ -66,11 +66,11 @@ pub(super) struct LeaseEvent {
 /// A record of the responses that the benchmark's clients have received.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
-    notes: Mutex<Notes>,
+    records: Mutex<Records>,
 }
 
 #[derive(Debug, Default)]
-struct Notes {
+struct Records {
     held: Vec<HeldLease>,
     /// The jobs whose acquire got no response and may have been granted.
     unknown: BTreeSet<String>,
@@ -83,64 +83,64 @@ pub(super) struct Entry(usize);
 impl Ledger {
     /// Records a granted lease.
     pub(super) fn granted(&self, held: HeldLease) -> Entry {
-        let mut notes = self.notes();
-        notes.held.push(held);
-        Entry(notes.held.len() - 1)
+        let mut records = self.records();
+        records.held.push(held);
+        Entry(records.held.len() - 1)
     }
 
     /// Records an acquire that got no response and may have been granted.
     pub(super) fn unknown(&self, job: &str) {
-        self.notes().unknown.insert(job.to_owned());
+        self.records().unknown.insert(job.to_owned());
     }
 
     /// Records that a lease's return is about to be sent.
     pub(super) fn returning(&self, entry: Entry, at: Instant) {
-        self.notes().held[entry.0].sent.get_or_insert(at);
+        self.records().held[entry.0].sent.get_or_insert(at);
     }
 
     /// Records that a lease's return succeeded at `revision`.
     pub(super) fn returned(&self, entry: Entry, revision: u64) {
-        self.notes().held[entry.0].ended = Some(revision);
+        self.records().held[entry.0].ended = Some(revision);
     }
 
     /// Returns the highest revision in any recorded response.
     pub(super) fn last_revision(&self) -> u64 {
-        self.notes().held.iter().map(|held| held.ended.unwrap_or(held.granted)).max().unwrap_or(0)
+        self.records().held.iter().map(|held| held.ended.unwrap_or(held.granted)).max().unwrap_or(0)
     }
 
     /// Checks the recorded leases against `events` and returns a description of each violated guarantee.
-    pub(super) fn judge(&self, events: &[LeaseEvent]) -> Vec<String> {
-        let notes = self.notes();
-        let mut broken = among_themselves(&notes.held);
-        broken.extend(by_events(events));
-        broken.extend(both(&notes.held, &notes.unknown, events));
-        broken
+    pub(super) fn check(&self, events: &[LeaseEvent]) -> Vec<String> {
+        let records = self.records();
+        let mut violations = check_responses(&records.held);
+        violations.extend(check_events(events));
+        violations.extend(check_responses_match_events(&records.held, &records.unknown, events));
+        violations
     }
 
     /// Returns the number of granted leases and the number of acknowledged returns.
     pub(super) fn counts(&self) -> (usize, usize) {
-        let notes = self.notes();
-        (notes.held.len(), notes.held.iter().filter(|held| held.ended.is_some()).count())
+        let records = self.records();
+        (records.held.len(), records.held.iter().filter(|held| held.ended.is_some()).count())
     }
 
-    fn notes(&self) -> parking_lot::MutexGuard<'_, Notes> {
-        self.notes.lock()
+    fn records(&self) -> parking_lot::MutexGuard<'_, Records> {
+        self.records.lock()
     }
 }
 
 /// Checks `single_holder` from the clients' view: no two clients held a worker at once, by either their clocks or the
 /// revisions.
-fn among_themselves(held: &[HeldLease]) -> Vec<String> {
+fn check_responses(held: &[HeldLease]) -> Vec<String> {
     let mut by_worker: BTreeMap<&str, Vec<&HeldLease>> = BTreeMap::new();
     for lease in held {
         by_worker.entry(&lease.worker).or_default().push(lease);
     }
-    let mut broken = Vec::new();
+    let mut violations = Vec::new();
     for (worker, mut leases) in by_worker {
         leases.sort_by_key(|lease| (lease.epoch, lease.granted));
         for pair in leases.windows(2) {
             let (a, b) = (pair[0], pair[1]);
-            let words = |what: &str| {
+            let describe = |what: &str| {
                 let (one, other) = ((&a.job, a.epoch, a.granted), (&b.job, b.epoch, b.granted));
                 format!(
                     "single_holder: {worker} {what}: {} epoch {} at revision {}, {} epoch {} at revision {}",
@@ -148,77 +148,77 @@ fn among_themselves(held: &[HeldLease]) -> Vec<String> {
                 )
             };
             if a.epoch == b.epoch {
-                broken.push(words("was leased twice under one epoch"));
+                violations.push(describe("was leased twice under one epoch"));
             } else if b.granted <= a.granted {
-                broken.push(words("was leased by epochs that do not grow"));
+                violations.push(describe("was leased by epochs that do not grow"));
             } else if a.ended.is_some_and(|ended| b.granted <= ended) {
-                broken.push(words("was leased before its earlier lease had ended"));
-            } else if a.sent.is_some_and(|sent| b.got < sent) {
-                broken.push(words("was held by two at once"));
+                violations.push(describe("was leased before its earlier lease had ended"));
+            } else if a.sent.is_some_and(|sent| b.granted_at < sent) {
+                violations.push(describe("was held by two at once"));
             }
         }
     }
-    broken
+    violations
 }
 
 /// Checks that the events alone show no overlapping leases, reused epochs or cleaning of a leased worker.
-fn by_events(events: &[LeaseEvent]) -> Vec<String> {
+fn check_events(events: &[LeaseEvent]) -> Vec<String> {
     let mut open: BTreeMap<&str, u64> = BTreeMap::new();
     let mut last: BTreeMap<&str, u64> = BTreeMap::new();
-    let mut broken = Vec::new();
+    let mut violations = Vec::new();
     for event in events {
         let (worker, epoch, revision) = (event.worker.as_str(), event.epoch, event.revision);
         match event.what {
             EventKind::Begun => {
                 if let Some(other) = open.insert(worker, epoch) {
-                    broken.push(format!(
+                    violations.push(format!(
                         "single_holder: {worker} leased at revision {revision} while epoch {other} was still leased"
                     ));
                 }
                 if last.insert(worker, epoch).is_some_and(|before| before >= epoch) {
-                    broken.push(format!("single_holder: {worker}: epoch {epoch} at revision {revision} is not new"));
+                    violations.push(format!("single_holder: {worker}: epoch {epoch} at revision {revision} is not new"));
                 }
             }
             EventKind::Ended => {
                 if open.remove(worker) != Some(epoch) {
-                    broken.push(format!(
+                    violations.push(format!(
                         "faithful_events: {worker}: epoch {epoch} ended at revision {revision} but never began"
                     ));
                 }
             }
             EventKind::Cleaned => {
                 if open.contains_key(worker) {
-                    broken.push(format!("one_door: {worker} was cleaned at revision {revision} while leased"));
+                    violations.push(format!("one_door: {worker} was cleaned at revision {revision} while leased"));
                 }
             }
         }
     }
-    broken
+    violations
 }
 
 /// Checks that every response has a matching event, and that every lease in the events was requested by one of our
 /// clients.
-fn both(held: &[HeldLease], unknown: &BTreeSet<String>, events: &[LeaseEvent]) -> Vec<String> {
+fn check_responses_match_events(held: &[HeldLease], unknown: &BTreeSet<String>, events: &[LeaseEvent]) -> Vec<String> {
     let of = |what| events.iter().filter(move |event| event.what == what);
     let begun: BTreeMap<(&str, u64), &LeaseEvent> =
         of(EventKind::Begun).map(|e| ((e.worker.as_str(), e.epoch), e)).collect();
     let ended: BTreeMap<(&str, u64), u64> =
         of(EventKind::Ended).map(|e| ((e.worker.as_str(), e.epoch), e.revision)).collect();
     let mut ours = BTreeSet::new();
-    let mut broken = Vec::new();
+    let mut violations = Vec::new();
     for lease in held {
         let key = (lease.worker.as_str(), lease.epoch);
         ours.insert(key);
         match begun.get(&key) {
             Some(event) if event.revision == lease.granted && event.job == lease.job => {}
-            found => broken.push(format!("acked_is_durable: {lease:?} was granted; the events say {found:?}")),
+            found => violations.push(format!("acked_is_durable: {lease:?} was granted; the events say {found:?}")),
         }
         match (lease.ended, ended.get(&key)) {
             (Some(answered), Some(event)) if answered == *event => {}
             // The return got no response, so there is nothing to compare the event with.
             (None, Some(_)) => {}
             (answered, event) => {
-                broken.push(format!(
+                violations.push(format!(
                     "no_lost_worker: {} epoch {}: its return was acknowledged at {answered:?}, its event is at {event:?}",
                     lease.worker, lease.epoch
                 ));
@@ -227,10 +227,10 @@ fn both(held: &[HeldLease], unknown: &BTreeSet<String>, events: &[LeaseEvent]) -
     }
     for (key, event) in &begun {
         if !ours.contains(key) && !unknown.contains(&event.job) {
-            broken.push(format!("exactly_once: {event:?} was not requested by this run"));
+            violations.push(format!("exactly_once: {event:?} was not requested by this run"));
         }
     }
-    broken
+    violations
 }
 
 #[cfg(test)]

@@ -55,7 +55,7 @@ pub(crate) async fn bench(context: &Context, args: BenchArgs) -> Result<(), Fail
     let made = pool::make(&clients[0], &pool_id).await?;
     // Asking has shown who leads; agents need URLs.
     let replicas = clients[0].endpoints().urls();
-    let (replicas, client) = (replicas.len(), context.client_of(&replicas)?.sticky());
+    let (replicas, client) = (replicas.len(), context.client_builder(&replicas)?.sticky());
     let config = FleetConfig { replicas, client, pool: format!("pools/{pool_id}"), ..config };
     streams::note(format_args!(
         "pool {pool_id}: {} simulated workers on {} simulated agents",
@@ -64,7 +64,7 @@ pub(crate) async fn bench(context: &Context, args: BenchArgs) -> Result<(), Fail
     // To join a million workers takes longer than their first events are kept.
     let mut events = Events::from(clients[0].clone(), config.pool.clone(), made);
     let fleet =
-        events::beside(Fleet::join(&config), events::READ_WHILE_JOINING, async || events.read_on().await).await??;
+        events::run_with_periodic_read(Fleet::join(&config), events::JOIN_READ_INTERVAL, async || events.read_available().await).await??;
     let work = Arc::new(Work {
         pool: config.pool.clone(),
         workers: (0..config.workers).map(|number| config.worker(number)).collect(),
@@ -131,14 +131,14 @@ async fn run(work: &Shared, args: &BenchArgs, mut events: Events) -> Result<(Vec
     let arrival = args.rate.map_or(Arrival::Closed, Arrival::Open);
     let (mut legs, mut broken) = (Vec::new(), Vec::new());
     let joined = pool::all_available(work, work.workers.len());
-    events::beside(joined, events::READ_WHILE_JOINING, async || events.read_to(work.last_revision()).await).await??;
+    events::run_with_periodic_read(joined, events::JOIN_READ_INTERVAL, async || events.read_to(work.last_revision()).await).await??;
     'legs: for operation in &args.operations {
         for clients in &args.clients {
             let callers = usize::try_from(*clients).unwrap_or(1);
             let load = Load { callers, arrival, time: args.duration, count: args.count };
             streams::note(format_args!("{} with {callers} clients", operation.word()));
             let leg = legs::leg(work, *operation, load, watchers);
-            let ended = events::beside(leg, events::READ_EVERY, async || events.read_to(work.last_revision()).await);
+            let ended = events::run_with_periodic_read(leg, events::READ_INTERVAL, async || events.read_to(work.last_revision()).await);
             let ended = ended.await?;
             work.settle().await?;
             let back = pool::all_available(work, work.workers.len()).await;
@@ -162,7 +162,7 @@ async fn run(work: &Shared, args: &BenchArgs, mut events: Events) -> Result<(Vec
             }
         }
     }
-    broken.extend(work.ledger.judge(events.all()));
+    broken.extend(work.ledger.check(events.all()));
     broken.extend(pool::not_back(work).await?);
     Ok((legs, verdict(work, &events, broken)))
 }

@@ -129,7 +129,7 @@ impl Work {
             job: job.to_owned(),
             epoch: lease.epoch,
             granted: lease.granted_revision,
-            got: Instant::now(),
+            granted_at: Instant::now(),
             sent: None,
             ended: None,
         });

@@ -10,7 +10,7 @@ use remuda_server::serve::SOCKET;
 use remuda_wire::v1::{CreateAccountRequest, Role};
 
 use super::again;
-use crate::accounts::make_with_file;
+use crate::accounts::create_with_token_file;
 use crate::failure::Failure;
 
 /// The file with the access token of the admin, in the cluster's folder.
@@ -24,7 +24,7 @@ pub(super) async fn make(folder: &Path, until: Instant) -> Result<(), Failure> {
     for (name, role, file) in [("admin", Role::Admin, ADMIN), ("hosts", Role::Join, JOIN)] {
         let (name, pools) = (name.to_owned(), vec!["*".to_owned()]);
         let request = CreateAccountRequest { name, role: role.into(), pools, ..Default::default() };
-        while let Err(failure) = make_with_file(&client, request.clone(), &folder.join(file)).await {
+        while let Err(failure) = create_with_token_file(&client, request.clone(), &folder.join(file)).await {
             again(failure, until).await?;
         }
     }

@@ -33,7 +33,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::exec::{hold, new_id, tidy};
 use super::{lost, status};
-use crate::args::{Context, CopyArgs, HeldArgs};
+use crate::args::{Context, CopyArgs, HeldWorkerArgs};
 use crate::failure::Failure;
 use crate::signals::{GOODBYE, Signals};
 
@@ -61,7 +61,7 @@ const TERMINATE: i32 = rustix::process::Signal::TERM.as_raw();
 pub(crate) async fn copy(context: &Context, args: CopyArgs) -> Result<(), Failure> {
     let places = Places::new(&args.from, &args.to)?;
     let mut signals = Signals::new()?;
-    let (client, mut lease) = hold(context, &HeldArgs { worker: places.worker.clone(), file: args.file })?;
+    let (client, mut lease) = hold(context, &HeldWorkerArgs { worker: places.worker.clone(), file: args.file })?;
     let mut copy = Attempt { client: &client, lease: &mut lease, signals: &mut signals, no_cache: false };
     let copied = copy.run(async |execution, busy| match places.way {
         // It leaves nothing here.

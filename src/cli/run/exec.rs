@@ -15,7 +15,7 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use super::{End, Files, JobCommand, environment, exit, follow, merged_if_one, needs_no_terminal, signalled, tell};
-use crate::args::{Context, ExecArgs, HeldArgs};
+use crate::args::{Context, ExecArgs, HeldWorkerArgs};
 use crate::failure::Failure;
 use crate::held::{self, For};
 use crate::jobs::keys;
@@ -88,7 +88,7 @@ pub(super) async fn bring_up_to_date(
 }
 
 /// The lease that is meant, renewed for as long as the client lives. A name that is no worker of the caller's is that of a job.
-pub(super) async fn held(context: &Context, held: &HeldArgs) -> Result<(Client, Lease), Failure> {
+pub(super) async fn held(context: &Context, held: &HeldWorkerArgs) -> Result<(Client, Lease), Failure> {
     let client = context.client()?;
     let (file, name) = (held.file.lease_file.as_deref(), held.worker.as_deref());
     let key = match (held::find(&client, file, name, For::Work).await, name) {
@@ -103,7 +103,7 @@ pub(super) async fn held(context: &Context, held: &HeldArgs) -> Result<(Client, 
 }
 
 /// The same for a caller that does not wait.
-pub(super) fn hold(context: &Context, held: &HeldArgs) -> Result<(Client, Lease), Failure> {
+pub(super) fn hold(context: &Context, held: &HeldWorkerArgs) -> Result<(Client, Lease), Failure> {
     tokio::task::block_in_place(|| Handle::current().block_on(self::held(context, held)))
 }
 

@@ -29,7 +29,7 @@ use super::exec::{bring_up_to_date, held, last_anew, new_id, tidy};
 use super::keys::RawTerminal;
 use super::relay::RelayedSignals;
 use super::{End, Files, Wait, acquire, attend, exit, explain, give_back, keys, signalled, status};
-use crate::args::{Context, ShellArgs, WantedArgs};
+use crate::args::{Context, ShellArgs, LeaseRequestArgs};
 use crate::failure::Failure;
 use crate::lease_file::StoredLease;
 use crate::signals::{GOODBYE, HANG_UP, INTERRUPT, Signals, interrupt_foreground_group};
@@ -85,7 +85,7 @@ async fn run_to_end(context: &Context, args: ShellArgs, killed_by_ctrl_c: &Atomi
         }
     }
     let client = context.client()?.held_by(&actor());
-    let wanted = WantedArgs { pool, selector, job: Some(names::job("shell".as_ref())), ..WantedArgs::default() };
+    let wanted = LeaseRequestArgs { pool, selector, job: Some(names::job("shell".as_ref())), ..LeaseRequestArgs::default() };
     let lease = tokio::select! {
         lease = acquire(&client, &wanted, &shell.files, (waiting::patience(wait, leases::WAIT), None)) => lease?,
         signal = signals.next() => {

@@ -8,7 +8,7 @@ use rustix::process::Signal;
 
 use super::http::ServerError;
 use super::source::{Asked, Demand, Dismissal, Job, Launch, Program, Registration, Source, variables};
-use crate::args::{CommandArgs, SignalWord};
+use crate::args::{CommandArgs, SignalArg};
 
 pub(super) struct Command {
     words: Vec<String>,
@@ -20,11 +20,11 @@ pub(super) struct Command {
 impl Command {
     pub(super) fn new(args: &CommandArgs) -> Self {
         let stop_signal = args.stop_signal.map(|word| match word {
-            SignalWord::Hup => Signal::HUP,
-            SignalWord::Int => Signal::INT,
-            SignalWord::Quit => Signal::QUIT,
-            SignalWord::Term => Signal::TERM,
-            SignalWord::Usr1 => Signal::USR1,
+            SignalArg::Hup => Signal::HUP,
+            SignalArg::Int => Signal::INT,
+            SignalArg::Quit => Signal::QUIT,
+            SignalArg::Term => Signal::TERM,
+            SignalArg::Usr1 => Signal::USR1,
         });
         Self { words: args.command.clone(), count: args.count, stop_signal, was_polled: Cell::new(false) }
     }

@@ -31,7 +31,7 @@ use super::plan::{Seen, State, plan};
 use super::runner::{Runner, Stage};
 use super::source::{Asked, Demand, Job, Source};
 use super::store::Store;
-use crate::args::OnStopWord;
+use crate::args::OnStopArg;
 use crate::cells;
 use crate::failure::Failure;
 
@@ -134,7 +134,7 @@ impl<S: Source> Engine<S> {
     fn begin_to_stop(&self) {
         self.stopping.set(Some(Instant::now()));
         match (self.settings.args.on_stop, self.count(Runner::is_working)) {
-            (OnStopWord::Finish, jobs @ 1..) => tracing::info!("stopping after {}", cells::count(jobs, "job")),
+            (OnStopArg::Finish, jobs @ 1..) => tracing::info!("stopping after {}", cells::count(jobs, "job")),
             _ => tracing::info!("stopping"),
         }
     }
@@ -142,10 +142,10 @@ impl<S: Source> Engine<S> {
     fn is_done(&self) -> bool {
         let Some(since) = self.stopping.get() else { return false };
         match (self.settings.args.on_stop, since.elapsed() > GOODBYE) {
-            (OnStopWord::Leave, true) => true,
-            (OnStopWord::Leave, false) => self.count(|runner| !runner.is_working()) == 0,
+            (OnStopArg::Leave, true) => true,
+            (OnStopArg::Leave, false) => self.count(|runner| !runner.is_working()) == 0,
             // What a server that is away still has of a runner is removed by the next start.
-            (OnStopWord::Finish, is_late) => self.count(|runner| !is_late || runner.stage() != Stage::Returned) == 0,
+            (OnStopArg::Finish, is_late) => self.count(|runner| !is_late || runner.stage() != Stage::Returned) == 0,
         }
     }
 

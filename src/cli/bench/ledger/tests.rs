@@ -39,7 +39,7 @@ impl History {
             job: job.into(),
             epoch,
             granted: revisions.0,
-            got: at(millis.0),
+            granted_at: at(millis.0),
             sent: Some(at(millis.1)),
             ended: Some(revisions.1),
         }
@@ -51,7 +51,7 @@ impl History {
             ledger.granted(lease.clone());
         }
         self.unknown.iter().for_each(|job| ledger.unknown(job));
-        ledger.judge(&self.events)
+        ledger.check(&self.events)
     }
 
     /// The one thing that is wrong, named.
@@ -90,7 +90,7 @@ fn a_grant_before_the_earlier_leases_end_is_found() {
 #[test]
 fn two_who_hold_a_worker_at_once_by_their_clocks_are_found() {
     let mut history = History::well();
-    history.held[1].got = history.began + Duration::from_millis(4);
+    history.held[1].granted_at = history.began + Duration::from_millis(4);
     history.breaks("single_holder", "held by two at once");
 }
 
