@@ -119,7 +119,7 @@ fn serving_threads() -> usize {
 }
 
 async fn run(cli: Cli) -> ExitCode {
-    let (context, command) = args::Context::of(cli);
+    let (context, command) = args::Context::from_cli(cli);
     let done = match command {
         Command::Run(args) => return run::run(&context, args).await,
         Command::Exec(args) => return run::exec(&context, args).await,

@@ -82,7 +82,7 @@ fn with_name_completion(command: clap::Command, parent: &str) -> clap::Command {
 /// failure.
 fn query_cluster(question: impl AsyncFnOnce(&Client) -> Result<BTreeSet<String>, Error>) -> Vec<String> {
     let asked = async {
-        let (context, _) = Context::of(Cli::try_parse_from(connection_args(std::env::args())).ok()?);
+        let (context, _) = Context::from_cli(Cli::try_parse_from(connection_args(std::env::args())).ok()?);
         tokio::time::timeout(QUERY_TIMEOUT, question(&context.quiet_client().ok()?)).await.ok()?.ok()
     };
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else { return Vec::new() };
