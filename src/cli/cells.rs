@@ -1,6 +1,4 @@
-//! How values look in tables: names, times, durations; and how they make columns and lines.
-//!
-//! Never here: which values.
+//! Formats names, times, durations and sizes for display, and lays them out as tables and key-value lists.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -22,14 +20,14 @@ pub(crate) fn rows(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>)
 
 pub(crate) fn facts(rows: Vec<(&str, String)>) -> String {
     let width = rows.iter().map(|(k, _)| k.len()).max().unwrap_or(0);
-    // Further lines of a value, as evidence has them, stand below its first one.
+    // Align the continuation lines of a multi-line value with its first line.
     let below = format!("\n{:width$}  ", "");
     let value = |text: &str| escape::lines(text.trim_end()).replace('\n', &below);
     let set = rows.iter().filter(|(_, v)| !v.is_empty());
     set.map(|(k, v)| format!("{k:width$}  {}", value(v))).collect::<Vec<_>>().join("\n")
 }
 
-/// A word of an enum without its prefix: STATE_AVAILABLE is Available.
+/// Converts a protobuf enum name for display: `STATE_AVAILABLE` with the prefix `STATE_` becomes `Available`.
 pub(crate) fn word(name: &str, prefix: &str) -> String {
     let rest = name.strip_prefix(prefix).unwrap_or(name);
     if rest == "UNSPECIFIED" {
@@ -47,7 +45,7 @@ pub(crate) fn state(state: v1::worker::State) -> String {
     word(state.as_str_name(), "STATE_")
 }
 
-/// `pools/p/workers/w` as `p/w`.
+/// Shortens a resource name such as `pools/p/workers/w` to `p/w`.
 pub(crate) fn short(name: &str) -> String {
     name.replacen("pools/", "", 1).replacen("/workers/", "/", 1)
 }
@@ -58,29 +56,30 @@ pub(crate) fn span(duration: Option<prost_types::Duration>) -> String {
     humantime::format_duration(Duration::from_millis(millis)).to_string()
 }
 
-/// A time where this command runs, as TZ or the system says, with its offset from UTC: tables are read elsewhere too.
+/// Formats a timestamp in the local time zone. The UTC offset is included, because the output may be read in another
+/// zone.
 pub(crate) fn moment(at: Option<prost_types::Timestamp>) -> String {
     static HERE: LazyLock<TimeZone> = LazyLock::new(TimeZone::system);
     let at = at.and_then(|t| jiff::Timestamp::new(t.seconds, t.nanos).ok());
     at.map(|at| moment_in(at, &HERE)).unwrap_or_default()
 }
 
-/// When something began: on a terminal how long ago, and elsewhere the time.
+/// Formats a start time as an age on a terminal, and as a timestamp otherwise.
 pub(crate) fn since(at: Option<prost_types::Timestamp>) -> String {
     if crate::terminal::shows_results() { age(at) } else { moment(at) }
 }
 
-/// How long ago something was, by this machine's clock.
+/// Formats the time elapsed since `at`, according to this machine's clock.
 pub(crate) fn age(at: Option<prost_types::Timestamp>) -> String {
     at.map(|at| roughly(jiff::Timestamp::now().as_second().saturating_sub(at.seconds))).unwrap_or_default()
 }
 
-/// A duration in its largest unit.
+/// Formats a duration approximately, using a single unit.
 pub(crate) fn rough(duration: Option<prost_types::Duration>) -> String {
     duration.map(|duration| roughly(duration.seconds)).unwrap_or_default()
 }
 
-/// Seconds in their largest unit. Less than none, which another clock may give, are none.
+/// Formats seconds using a single unit. Negative values, which clock skew can cause, are shown as zero.
 fn roughly(seconds: i64) -> String {
     match seconds.max(0) {
         seconds @ ..120 => format!("{seconds}s"),
@@ -102,7 +101,7 @@ pub(crate) fn count(count: usize, thing: &str) -> String {
     format!("{count} {thing}{}", if count == 1 { "" } else { "s" })
 }
 
-/// The first of some names, and how many more there are.
+/// Joins up to `limit` names with commas, followed by the number of names left out.
 pub(crate) fn some(names: impl IntoIterator<Item = String>, most: usize) -> String {
     let mut names = names.into_iter();
     let first = names.by_ref().take(most).collect::<Vec<_>>().join(", ");

@@ -1,12 +1,12 @@
-//! `cert`: makes the certificates of a cluster, and says what is wrong with any.
+//! The `remuda cert` commands, which create a cluster's certificates and diagnose problems with existing ones.
 //!
-//! | file | who has it |
+//! | File | Who needs it |
 //! |---|---|
 //! | `ca.pem` | replicas, agents and clients |
-//! | `ca.key` | who makes certificates; none of the hosts |
+//! | `ca.key` | only the person who issues certificates, and none of the hosts |
 //! | `HOST.pem`, `HOST.key` | the replica on that host |
 //!
-//! Never here: what makes a certificate good (`remuda_transport`).
+//! The validation rules live in `remuda_transport`.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -25,9 +25,9 @@ use crate::output::{self, Format};
 use crate::streams::note;
 use crate::whole_file;
 
-/// Days that a CA is valid: ten years.
+/// The validity period of a CA in days (ten years).
 const CA: u32 = 3_653;
-/// Days that the certificate of a replica is: five.
+/// The validity period of a replica certificate in days (five years).
 const REPLICA: u32 = 1_826;
 
 pub(crate) fn cert(context: &Context, command: &CertCommand) -> Result<(), Failure> {
@@ -42,14 +42,14 @@ pub(crate) fn cert(context: &Context, command: &CertCommand) -> Result<(), Failu
     }
 }
 
-/// A certificate and its key.
+/// The paths of a certificate and its private key.
 pub(crate) struct Files {
     pub(crate) cert: PathBuf,
     pub(crate) key: PathBuf,
 }
 
 impl Files {
-    /// Where they are in a folder.
+    /// Returns the paths `NAME.pem` and `NAME.key` in a directory.
     pub(crate) fn at(folder: &Path, name: &str) -> Self {
         Self { cert: folder.join(format!("{name}.pem")), key: folder.join(format!("{name}.key")) }
     }
@@ -69,7 +69,7 @@ impl Files {
     }
 }
 
-/// Makes a CA in a folder that has none.
+/// Creates a CA in a directory. Fails if the directory already has one.
 pub(crate) fn ca(folder: &Path) -> Result<Files, Failure> {
     let files = Files::at(folder, "ca");
     if let Some(there) = [&files.key, &files.cert].into_iter().find(|path| path.exists()) {
@@ -82,7 +82,7 @@ pub(crate) fn ca(folder: &Path) -> Result<Files, Failure> {
 }
 
 fn replica(args: &CertReplicaArgs) -> Result<Files, Failure> {
-    // `dig` and zone files end a name with a dot. With it in a certificate, no client would accept that.
+    // Strip the trailing dot that `dig` and zone files add. Clients would reject a certificate name that ends with one.
     let hosts: Vec<_> = args.hosts.iter().map(|host| host.strip_suffix('.').unwrap_or(host).to_owned()).collect();
     let (folder, name) = (&args.folder.dir, &hosts[0]);
     if name == "ca" {
@@ -98,7 +98,7 @@ fn replica(args: &CertReplicaArgs) -> Result<Files, Failure> {
     Ok(files)
 }
 
-/// Makes the certificate of a replica with the CA in the folder.
+/// Creates a replica certificate and key, signed by the CA in the same directory.
 pub(crate) fn signed(folder: &Path, name: &str, hosts: &[String], peer_name: &str) -> Result<Files, Failure> {
     let pair = make::replica(&Files::at(folder, "ca").read()?, hosts, peer_name, Validity::days(REPLICA))?;
     let files = Files::at(folder, name);
@@ -114,7 +114,7 @@ fn print(format: Format, files: &Files) -> Result<(), Failure> {
     output::value(format, &json!({"certificate": cert, "key": key}), None)
 }
 
-/// A certificate of a file, and what is wrong with the file.
+/// A certificate found in a file, together with any problem that makes the file unusable.
 struct Shown {
     file: String,
     found: Description,
@@ -148,7 +148,7 @@ fn show(format: Format, args: &CertShowArgs) -> Result<(), Failure> {
     if problems.is_empty() { Ok(()) } else { Err(Failure::Unhealthy(problems.join("\n"))) }
 }
 
-/// The certificates in a folder, by name.
+/// Lists the `.pem` files in a directory, sorted by name.
 fn certificates(folder: &Path) -> Result<Vec<PathBuf>, Failure> {
     let bad = |error| Failure::File(format!("cannot read {}: {error}", folder.display()));
     let found: Result<Vec<_>, _> = fs::read_dir(folder).map_err(bad)?.map(|item| Ok(item?.path())).collect();
@@ -158,9 +158,10 @@ fn certificates(folder: &Path) -> Result<Vec<PathBuf>, Failure> {
     Ok(found)
 }
 
-/// Why a certificate cannot be used: by itself, with its key beside it, or by the CA there.
+/// Checks a certificate, using the key and CA in its directory if present. Returns the problem, or `None` if it is
+/// usable.
 fn problem(path: &Path) -> Option<String> {
-    // Others may not read the key.
+    // Skip the key if this user cannot read it.
     let key = Some(path.with_extension("key")).filter(|key| File::open(key).is_ok());
     let ca = Some(path.with_file_name("ca.pem")).filter(|ca| ca.exists());
     make::check(path, key.as_deref(), ca.as_deref()).err().map(|error| error.to_string())
@@ -211,13 +212,13 @@ mod tests {
             assert_eq!(files.key, place(&format!("{host}.key")));
             assert!(is_private(&files.key), "{host}");
         };
-        // A key of before that everybody may read, and has open.
+        // An old world-readable key, which someone else may still have open.
         fs::write(place("r1.key"), "old").unwrap();
         fs::set_permissions(place("r1.key"), fs::Permissions::from_mode(0o644)).unwrap();
         fs::hard_link(place("r1.key"), place("open")).unwrap();
         make("r1");
         assert_eq!(fs::read_to_string(place("open")).unwrap(), "old");
-        // A link to a file of somebody else's.
+        // A symlink to someone else's file.
         fs::write(place("public"), "theirs").unwrap();
         symlink(place("public"), place("r2.key")).unwrap();
         make("r2");

@@ -1,6 +1,4 @@
-//! `cluster`: the replicas and their leader.
-//!
-//! Never here: changes of the membership (`members`).
+//! The `remuda cluster` commands for status, leadership transfer and upgrades. Membership changes are in `members`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,17 +16,19 @@ use crate::cells::word;
 use crate::failure::Failure;
 use crate::{members, output, streams};
 
-/// Twice what a replica takes at most for handing over.
+/// The timeout for a leadership transfer, which is twice the longest that a replica spends on one.
 const TRANSFER: Duration = Duration::from_secs(15);
-/// Three times what a replica takes at most for asking all others.
+/// The timeout for finishing an upgrade, which is three times the longest that a replica spends polling its peers.
 const FINISH_UPGRADE: Duration = Duration::from_secs(20);
-/// How long `cluster status` waits for each endpoint to tell its cluster id. A host that is down delays the command by this much.
+/// How long `cluster status` waits for each endpoint to report its cluster ID. A host that is down delays the command
+/// by this much.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The feature level that has brought caches and teams.
+/// The feature level that introduced caches and teams.
 pub(crate) const CACHES_LEVEL: u32 = 3;
 
-/// Refuses what needs a higher feature level than the cluster has. A replica of an earlier release would pass over a new field in silence.
+/// Fails if the cluster's feature level is below `needed`. Without this check, an older replica would silently ignore
+/// the new field.
 pub(crate) async fn check_level(client: &Client, what: &str, needed: u32) -> Result<(), Failure> {
     match client.ask(GetClusterStatusRequest {}).await {
         Ok(status) if status.feature_level < needed => {
@@ -36,7 +36,7 @@ pub(crate) async fn check_level(client: &Client, what: &str, needed: u32) -> Res
             Err(Error::own(reasons::UPGRADE_UNFINISHED.name, tonic::Code::FailedPrecondition, Outcome::Absent, why)
                 .into())
         }
-        // Whatever keeps it from answering, the write will tell.
+        // If the status request failed, the write that follows will report the same problem.
         Ok(_) | Err(_) => Ok(()),
     }
 }
@@ -49,7 +49,8 @@ pub(crate) async fn cluster(context: &Context, command: ClusterCommand) -> Resul
         ClusterCommand::Status(args) => {
             let mut status = client.ask(GetClusterStatusRequest {}).await?;
             let served_by = status.header.as_ref().map_or(0, |h| h.served_by);
-            // The leader knows most. The first answer has named it, so that the next call goes there.
+            // The leader has the most complete status. The first response told the client who leads, so a second call
+            // goes there.
             if status.leader_id != 0
                 && status.leader_id != served_by
                 && let Ok(of_leader) = client.ask(GetClusterStatusRequest {}).await
@@ -79,7 +80,7 @@ pub(crate) async fn cluster(context: &Context, command: ClusterCommand) -> Resul
     }
 }
 
-/// Asks each endpoint for its cluster id, and describes the problem if the ids differ.
+/// Asks each endpoint for its cluster ID, and describes the problem if the IDs differ.
 async fn mixed_clusters(context: &Context, client: &Client) -> Option<String> {
     let urls = client.endpoints().urls();
     let mut requests = tokio::task::JoinSet::new();
@@ -104,7 +105,7 @@ async fn mixed_clusters(context: &Context, client: &Client) -> Option<String> {
     })
 }
 
-/// What the checks found, each with what to do below it; empty if all passed.
+/// Formats each failing or warning health check with its remedy. Returns an empty string if all checks passed.
 pub(crate) fn problems(checks: &[HealthCheck]) -> String {
     let found = checks.iter().filter(|check| !check.problem.is_empty()).map(|check| {
         let HealthCheck { name, problem, remedy, .. } = check;
@@ -114,10 +115,10 @@ pub(crate) fn problems(checks: &[HealthCheck]) -> String {
     found.collect::<Vec<_>>().join("\n")
 }
 
-/// No leader is always unhealthy; with `--check` a replica that is not reached and a check that failed are, too.
+/// Fails if the cluster has no leader. With `--check`, also fails if a replica is unreachable or a health check failed.
 fn judge(status: &GetClusterStatusResponse, check: bool) -> Result<(), Failure> {
     let failed: Vec<&HealthCheck> = status.checks.iter().filter(|check| check.result() == Failed).collect();
-    // A replica goes on naming the last leader that it knew.
+    // A replica keeps reporting the last leader it knew, so also consult the `NO_LEADER` check.
     if status.leader_id == 0 || failed.iter().any(|check| check.name == reasons::NO_LEADER.name) {
         return Err(Failure::Unhealthy("the cluster has no leader".to_owned()));
     }

@@ -1,8 +1,7 @@
-//! `console`: opens the console in a browser.
+//! The `remuda console` command, which opens the web console in a browser.
 //!
-//! Replicas say where their admin ports are. Most listen on loopback, so the first that can be reached from here is taken.
-//!
-//! Never here: the console itself; each replica serves it.
+//! Every replica serves the console on its admin port and reports that address in the cluster status. Most listen only
+//! on loopback, so the command picks the first one that is reachable from this machine.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -15,9 +14,9 @@ use crate::args::Context;
 use crate::failure::Failure;
 use crate::{output, streams};
 
-/// For a port to answer.
+/// The timeout for connecting to a replica's admin port.
 const CONNECT: Duration = Duration::from_secs(2);
-/// Set where there is a desktop.
+/// The environment variables that indicate a graphical session.
 const DESKTOP: [&str; 2] = ["WAYLAND_DISPLAY", "DISPLAY"];
 
 pub(crate) async fn console(context: &Context) -> Result<(), Failure> {
@@ -34,7 +33,7 @@ pub(crate) async fn console(context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The first admin port that takes connections.
+/// Returns the first admin endpoint that accepts a connection.
 async fn reachable(replicas: &[Replica]) -> Option<&str> {
     for replica in replicas {
         let Some((_, address)) = replica.admin_endpoint.split_once("://") else { continue };
@@ -46,7 +45,7 @@ async fn reachable(replicas: &[Replica]) -> Option<&str> {
     None
 }
 
-/// What to do where none can be reached from here.
+/// Returns the error message, with advice, for when no console is reachable from this machine.
 fn unreachable(replicas: &[Replica]) -> String {
     let known = replicas.iter().find(|replica| replica.admin_endpoint.starts_with("http://127."));
     match known.and_then(|replica| replica.admin_endpoint.rsplit_once(':')) {
@@ -60,7 +59,7 @@ fn unreachable(replicas: &[Replica]) -> String {
     }
 }
 
-/// Has the desktop open an address. It is not waited for.
+/// Opens a URL with `xdg-open`, without waiting for it. Returns `false` if the program could not be started.
 fn open(address: &str) -> bool {
     let mut command = Command::new("xdg-open");
     command.arg(address).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());

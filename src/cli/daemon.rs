@@ -1,11 +1,9 @@
-//! `server` and `agent`: the two long-running processes, their settings, logs, and end.
+//! The `remuda server` and `remuda agent` commands: loads their settings, sets up logging and handles shutdown signals.
 //!
-//! The first SIGTERM or SIGINT begins an orderly end, the second ends the process at once. SIGHUP ends it in good order with
-//! its terminal; without one it is meant to open logs or settings again, and the process goes on. So it does after SIGUSR1 and
-//! SIGUSR2, which mean the same elsewhere. A child of `remuda dev` also ends at the end of its standard input, which is a pipe
-//! that only its parent holds.
-//!
-//! Never here: what they do.
+//! The first SIGTERM or SIGINT starts a graceful shutdown, and a second one exits immediately. SIGHUP also starts a
+//! graceful shutdown if the process has a terminal. Without a terminal, SIGHUP conventionally asks a daemon to reopen
+//! its logs or reload its settings, so it is ignored, as are SIGUSR1 and SIGUSR2. A child of `remuda dev` also exits
+//! when its standard input closes, because only its parent holds the other end of that pipe.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -21,14 +19,17 @@ use crate::args::{AgentArgs, Command, RunnersCommand, ServerArgs, SettingsArgs};
 use crate::failure::{self, Failure};
 use crate::signals::{HANG_UP, Signals};
 
-/// What daemons log. openraft logs each step of an election at `info`, and the server itself logs the leader. The usual round
-/// of each worker is in the cluster's events, and would be most of the log.
+/// The default log filter for daemons. openraft is limited to warnings because it logs every election step at `info`,
+/// and the server logs leader changes itself. Routine worker transitions are off because they are already in the
+/// cluster's events and would dominate the log.
 pub(crate) const DAEMONS: &str = "info,openraft=warn,remuda::routine=off";
-/// What other commands log.
+/// The default log filter for commands other than daemons.
 const COMMANDS: &str = "error";
 
-/// Logs go to stderr: of a daemon from `info` on, of other commands only errors. REMUDA_LOG says otherwise, in the form of
-/// `tracing`'s filters, `info` being the most there is; REMUDA_LOG_FORMAT=json makes them one JSON document per line.
+/// Starts logging to stderr, at `info` level for daemons and `error` level for other commands.
+///
+/// `REMUDA_LOG` overrides this with a `tracing` filter, where `info` is the most verbose level available.
+/// `REMUDA_LOG_FORMAT=json` writes one JSON document per line.
 pub(crate) fn start_logging(command: &Command) -> Result<(), Failure> {
     let has_runners = matches!(command, Command::Runners(runners) if matches!(**runners, RunnersCommand::Serve(_)));
     let daemon = has_runners || matches!(command, Command::Server(_) | Command::Agent(_));
@@ -37,11 +38,11 @@ pub(crate) fn start_logging(command: &Command) -> Result<(), Failure> {
     write_logs(serves, filter, std::env::var("REMUDA_LOG_FORMAT").is_ok_and(|format| unquote(&format) == "json"))
 }
 
-/// Sets up logging. A task that logs never waits for the reader of the log.
+/// Installs the global log subscriber. Logging never blocks a task, even if the log's reader is slow.
 pub(crate) fn write_logs(serves: bool, filter: EnvFilter, json: bool) -> Result<(), Failure> {
     log::start(serves).map_err(|e| Failure::other(format!("cannot start the log: {e}")))?;
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| log::Lines).with_ansi(false);
-    // It would report them with a panic.
+    // The subscriber could panic while reporting its own errors.
     let builder = builder.log_internal_errors(false);
     if json {
         builder.json().init();
@@ -51,7 +52,7 @@ pub(crate) fn write_logs(serves: bool, filter: EnvFilter, json: bool) -> Result<
     Ok(())
 }
 
-/// The filter that was asked for, or else the default one.
+/// Parses the requested log filter, or returns `default` if none was requested.
 fn log_filter(asked: Option<OsString>, default: &str) -> Result<EnvFilter, Failure> {
     let wrong = |why: String| Failure::usage(format!("REMUDA_LOG: {why}"));
     let asked = asked.unwrap_or_default();
@@ -80,7 +81,7 @@ pub(crate) async fn server(args: ServerArgs) -> Result<(), Failure> {
     remuda_server::run(config, shutdown).await.map_err(Failure::from)
 }
 
-/// The settings of a replica that is stopped.
+/// Loads the settings of a stopped replica for `backup restore` or `recover`.
 pub(crate) fn replica_settings(args: &SettingsArgs) -> Result<ServerConfig, Failure> {
     let sources = Sources::of_process(args.config.as_deref(), flags(&args.set)?);
     ServerConfig::load(&sources).map_err(|e| Failure::usage(e.to_string()))
@@ -99,7 +100,8 @@ pub(crate) async fn agent(args: AgentArgs) -> Result<(), Failure> {
     remuda_agent::run(config, shutdown).await.map_err(|e| Failure::other(format!("{e:#}")))
 }
 
-/// What the shell had open that this process was started from is for nothing that it starts: jobs would read it.
+/// Keeps child processes from inheriting the file descriptors that this process inherited from its shell. Jobs could
+/// otherwise read them.
 pub(crate) fn keep_open_files() -> Result<(), Failure> {
     remuda_agent::keep_open_files().map_err(|e| Failure::other(format!("cannot see which files are open: {e}")))
 }
@@ -117,7 +119,7 @@ pub(crate) fn stop_at_signals(shutdown: &CancellationToken) -> Result<(), Failur
     let (mut signals, shutdown) = (Signals::new()?, shutdown.clone());
     let has_terminal = File::open("/dev/tty").is_ok();
     for other in [SignalKind::user_defined1(), SignalKind::user_defined2()] {
-        // The handler stays when its listener is dropped.
+        // The handler stays installed after its listener is dropped.
         drop(signal(other).map_err(|e| Failure::other(format!("cannot listen for signals: {e}")))?);
     }
     tokio::spawn(async move {
@@ -129,7 +131,7 @@ pub(crate) fn stop_at_signals(shutdown: &CancellationToken) -> Result<(), Failur
         shutdown.cancel();
         signals.next().await;
         log::flush();
-        // Without the destructors of C++, under which RocksDB's threads would abort the process.
+        // Exit without running C++ destructors, which would make RocksDB's threads abort the process.
         signal_hook::low_level::exit(i32::from(failure::INTERRUPTED));
     });
     Ok(())

@@ -1,14 +1,12 @@
-//! The legs of a run: one operation with a number of clients, driven and measured.
+//! Runs the legs of a benchmark. A leg measures one operation with one number of clients.
 //!
 //! ```text
 //!   cycle, watch   each call is a whole cycle
-//!   acquire        rounds: [acquire every worker] return them, wait until all are back    only what stands in
+//!   acquire        rounds: [acquire every worker] return them, wait until all are back    only the part in
 //!   return         rounds: acquire every worker, [return them], wait until all are back   brackets is measured
 //!   renew          [renew] one lease per client
 //!   get, list      [read]
 //! ```
-//!
-//! Never here: what a call does; how results are shown.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,10 +21,10 @@ use super::work::{Shared, Stock, noted};
 use crate::args::Benchmark;
 use crate::failure::Failure;
 
-/// For the part of a round that is not measured: far above what it takes to acquire or return every worker once.
+/// The time limit for the unmeasured part of a round. It is far longer than acquiring or returning every worker takes.
 const UNMEASURED: Duration = Duration::from_secs(600);
 
-/// Drives one leg; what of it broke a promise, in words.
+/// Runs one leg. Returns its measurements and a description of each guarantee that was violated.
 pub(super) async fn leg(
     work: &Shared,
     operation: Benchmark,
@@ -80,14 +78,15 @@ where
     load.run(move |call| {
         let (read, tally) = (read(Arc::clone(&work), call), Arc::clone(&tally));
         async move {
-            // A failure is counted by its reason; there is nothing else to do about it.
+            // The tally has already counted any failure by its reason.
             let _ = noted(&tally, name, call.due, read.await);
         }
     })
     .await
 }
 
-/// Takes all workers and gives them back, again and again; one of the two is measured.
+/// Repeatedly acquires all workers and returns them. Measures the acquires if `measure_acquires` is set, and otherwise
+/// the returns.
 async fn rounds(
     work: &Shared,
     tally: &Arc<Tally>,
@@ -114,7 +113,7 @@ async fn rounds(
         let then = if acquires { Load { count: held, ..whole } } else { Load { count: held, ..measured } };
         let second = put_back(work, returning, then, &stock);
         let second = if acquires { second.await } else { processors.during(work, second).await };
-        // What the measured time was too short for goes back as well.
+        // Return any leases that were still held when the measured time ran out.
         put_back(work, &unmeasured, Load { count: Some(stock.len()), ..whole }, &stock).await;
         let part = if acquires { first } else { second };
         sum.took += part.took;
@@ -145,7 +144,7 @@ async fn put_back(work: &Shared, tally: &Arc<Tally>, load: Load, stock: &Arc<Sto
         let (work, tally, stock) = (Arc::clone(&work), Arc::clone(&tally), Arc::clone(&stock));
         async move {
             if let Some(taken) = stock.take() {
-                // What fails is counted, and settled between the rounds.
+                // A failed return is counted here and retried between rounds.
                 let _ = noted(&tally, "return", call.due, work.give_back(call.caller, taken).await);
             }
         }
@@ -153,7 +152,7 @@ async fn put_back(work: &Shared, tally: &Arc<Tally>, load: Load, stock: &Arc<Sto
     .await
 }
 
-/// Each client holds a worker and renews its lease.
+/// Measures renewals, with each client repeatedly renewing one lease.
 async fn renewals(
     work: &Shared,
     tally: &Arc<Tally>,
@@ -172,14 +171,14 @@ async fn renewals(
             let (work, tally, held) = (Arc::clone(&renewing), Arc::clone(&tally), Arc::clone(&held));
             async move {
                 let renewed = work.renew(call.caller, &held[call.caller]).await;
-                // A failure is counted by its reason; there is nothing else to do about it.
+                // The tally has already counted any failure by its reason.
                 let _ = noted(&tally, "renew", call.due, renewed);
             }
         });
         processors.during(work, load).await
     };
     for (caller, taken) in Arc::into_inner(held).into_iter().flatten().enumerate() {
-        // What fails is settled after the leg.
+        // A failed return is retried after the leg.
         let _ = work.give_back(caller, taken).await;
     }
     Ok(result)

@@ -1,19 +1,19 @@
-//! `bench`: load on a running cluster, what it took, and whether any promise broke under it.
+//! The `remuda bench` command, which puts load on a running cluster, measures it, and checks that no guarantee was
+//! violated.
 //!
-//! It makes a pool of its own, joins simulated agents that clean in no time, and puts load on it, closed or open (see
-//! `remuda_measure`). The check at the end covers everything that was measured: it exits 0 only if no worker was held by
-//! two, every answer has its event and every event its answer, and every worker is back.
+//! The benchmark creates its own pool, joins simulated agents that clean instantly by default, and applies closed-loop
+//! or open-loop load (see `remuda_measure`). It never touches other pools. The final check covers everything that was
+//! measured. The command exits with 0 only if no worker had two holders, responses and events match one to one, and
+//! every worker is available again.
 //!
 //! ```text
-//!   pool.rs      made ─────────────────────────────────────────────────────────────> workers retired, pool removed
-//!   fleet.rs       simulated agents: sessions, watches, beats, reports (receipt.rs)      ^
+//!   pool.rs      created ──────────────────────────────────────────────────────────> workers retired, pool removed
+//!   fleet.rs       simulated agents: sessions, watches, heartbeats, reports (receipt.rs) ^
 //!   legs.rs          each operation x clients ──> work.rs, watching.rs ──> tally         │
-//!   processors.rs      what it took of the processors                                    │
-//!   events.rs          the pool's events, read beside each leg                           │
-//!   ledger.rs            what clients were answered, compared with them ─> report.rs ────┘
+//!   processors.rs      CPU time used                                                     │
+//!   events.rs          the pool's events, read during each leg                           │
+//!   ledger.rs            responses to clients, compared with the events ─> report.rs ────┘
 //! ```
-//!
-//! Never here: workers of other pools.
 
 mod events;
 mod fleet;
@@ -42,7 +42,7 @@ use ledger::{EventKind, Ledger};
 use report::{Leg, Report, Verdict};
 use work::{Shared, Work};
 
-/// Lines about broken promises in the report: one cause may have a line per lease.
+/// The maximum number of violations listed in the report. A single cause can produce one line per lease.
 const BROKEN_LINES: usize = 20;
 
 pub(crate) async fn bench(context: &Context, args: BenchArgs) -> Result<(), Failure> {
@@ -53,7 +53,7 @@ pub(crate) async fn bench(context: &Context, args: BenchArgs) -> Result<(), Fail
     let clients = clients?;
     let pool_id = format!("bench-{}", config.run);
     let made = pool::make(&clients[0], &pool_id).await?;
-    // Asking has shown who leads; agents need URLs.
+    // Creating the pool has revealed the leader. The agents need the replicas' URLs.
     let replicas = clients[0].endpoints().urls();
     let (replicas, client) = (replicas.len(), context.client_builder(&replicas)?.sticky());
     let config = FleetConfig { replicas, client, pool: format!("pools/{pool_id}"), ..config };
@@ -61,7 +61,7 @@ pub(crate) async fn bench(context: &Context, args: BenchArgs) -> Result<(), Fail
         "pool {pool_id}: {} simulated workers on {} simulated agents",
         config.workers, config.agents
     ));
-    // To join a million workers takes longer than their first events are kept.
+    // Read events while joining, because a million workers take longer to join than their first events are retained.
     let mut events = Events::from(clients[0].clone(), config.pool.clone(), made);
     let fleet =
         events::run_with_periodic_read(Fleet::join(&config), events::JOIN_READ_INTERVAL, async || events.read_available().await).await??;
@@ -98,7 +98,8 @@ pub(crate) async fn bench(context: &Context, args: BenchArgs) -> Result<(), Fail
     }
 }
 
-/// What the arguments mean for the simulated agents; their pool, and the way to the replicas, follow.
+/// Validates the arguments and builds the fleet configuration. The caller fills in the pool and the replica
+/// connections.
 fn config(args: &BenchArgs) -> Result<FleetConfig, Failure> {
     let workers = usize::try_from(args.workers).unwrap_or(1);
     let least = workers.div_ceil(fleet::limits::WORKERS_PER_AGENT);
@@ -125,7 +126,7 @@ fn config(args: &BenchArgs) -> Result<FleetConfig, Failure> {
     Ok(FleetConfig { replicas, client, pool, workers, agents, connections, clean_time, streamed, run })
 }
 
-/// All legs, one after the other, and the verdict on all of them.
+/// Runs all legs in order, then checks the guarantees over the whole run.
 async fn run(work: &Shared, args: &BenchArgs, mut events: Events) -> Result<(Vec<Leg>, Verdict), Failure> {
     let watchers = usize::try_from(args.watchers).unwrap_or(1);
     let arrival = args.rate.map_or(Arrival::Closed, Arrival::Open);
@@ -148,7 +149,7 @@ async fn run(work: &Shared, args: &BenchArgs, mut events: Events) -> Result<(Vec
                     legs.push(leg);
                     broken.extend(found);
                 }
-                // The measurements so far are judged and reported.
+                // Stop measuring, but still check and report the results so far.
                 Err(Failure::Unhealthy(why)) => broken.push(why),
                 Err(other) => return Err(other),
             }

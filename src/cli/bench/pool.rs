@@ -1,6 +1,4 @@
-//! The pool of a run: made for it, watched until all its workers are back, and taken away.
-//!
-//! Never here: workers that are not simulated.
+//! Creates the benchmark's pool, waits for its workers to become available, and removes it afterward.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,21 +12,23 @@ use super::work::{Shared, Work};
 use crate::failure::Failure;
 use crate::workers::actor;
 
-/// Bounds of the pool.
+/// Timeouts and settings for the benchmark's pool.
 mod limits {
     use std::time::Duration;
 
-    /// For all workers to be Available: a second per thousand of them is far more than a release build needs.
+    /// The base timeout for all workers to become Available.
     pub(super) const BACK: Duration = Duration::from_secs(30);
-    /// And for each further thousand.
+    /// The additional timeout per thousand workers, which is far more than a release build needs.
     pub(super) const BACK_PER_THOUSAND: Duration = Duration::from_secs(1);
-    /// Between two looks at the pool's counts.
+    /// The interval at which the pool's worker counts are polled.
     pub(super) const LOOK: Duration = Duration::from_millis(20);
-    /// Leases of a run are not renewed: none must run out while it is measured.
+    /// The lease TTL in seconds. The benchmark does not renew leases in the background, so they must outlast any
+    /// measurement.
     pub(super) const TTL: i64 = 3_600;
-    /// A run that was killed leaves workers whose agents are gone; the registry shall soon forget them.
+    /// How many seconds Lost workers are retained. This is short so that the registry soon forgets the workers of a
+    /// killed benchmark.
     pub(super) const LOST: i64 = 60;
-    /// Retirements under way at once.
+    /// The number of workers to retire concurrently.
     pub(super) const RETIRING: usize = 64;
 }
 
@@ -36,7 +36,7 @@ fn seconds(seconds: i64) -> Option<prost_types::Duration> {
     Some(prost_types::Duration { seconds, nanos: 0 })
 }
 
-/// Makes the pool; the revision in which it was made.
+/// Creates the pool and returns the revision at which it was created.
 pub(super) async fn make(client: &Client, pool_id: &str) -> Result<u64, Failure> {
     let spec = v1::PoolSpec {
         description: "simulated workers of `remuda bench`; they run no jobs".to_owned(),
@@ -50,7 +50,7 @@ pub(super) async fn make(client: &Client, pool_id: &str) -> Result<u64, Failure>
     answer.header.map(|header| header.revision).ok_or_else(|| Failure::other("an answer without a header"))
 }
 
-/// Waits until so many workers are Available.
+/// Waits until `workers` workers of the pool are Available.
 pub(super) async fn all_available(work: &Work, workers: usize) -> Result<(), Failure> {
     let thousands = u32::try_from(workers / 1_000).unwrap_or(u32::MAX);
     let until = Instant::now() + limits::BACK + limits::BACK_PER_THOUSAND * thousands;
@@ -68,7 +68,7 @@ pub(super) async fn all_available(work: &Work, workers: usize) -> Result<(), Fai
     }
 }
 
-/// What is not Available in the end, in words.
+/// Returns a violation message for each worker that is not Available at the end of the run.
 pub(super) async fn not_back(work: &Work) -> Result<Vec<String>, Failure> {
     let request = v1::ListWorkersRequest { parent: work.pool.clone(), page_size: 1_000, ..Default::default() };
     let listed = work.clients[0].list(request).await?.workers;

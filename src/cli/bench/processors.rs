@@ -1,9 +1,8 @@
-//! Processor time of what is measured: that of the replicas, and that of this process, which is all clients and agents.
+//! Measures the CPU time used by the replicas and by this process, which hosts all clients and simulated agents.
 //!
-//! Replicas say in the status of the cluster how much they have used. They are asked before and after each part that is
-//! measured, so that nothing else counts. Where one does not say it, or another has become the leader, nothing is known.
-//!
-//! Never here: releases that do not say it (`cluster/bench` reads the kernel's figures).
+//! Replicas report their CPU time in the cluster status. It is sampled before and after each measured phase, so that
+//! nothing else is counted. The result is unknown if a replica does not report it or if the leader changes. For
+//! releases that do not report it, `cluster/bench` reads the kernel's counters instead.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,10 +13,10 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::work::Shared;
 
-/// What all measured parts of a leg have used so far.
+/// Accumulates the CPU time used in the measured phases of a leg. Holds `None` once any sample is unusable.
 pub(super) struct Processors(Option<ProcessorTime>);
 
-/// What everybody had used at a moment, in microseconds.
+/// A snapshot of the CPU time used by each replica and by this process, in microseconds.
 #[derive(Debug, PartialEq)]
 struct Reading {
     leader: u64,
@@ -26,12 +25,12 @@ struct Reading {
 }
 
 impl Processors {
-    /// Nothing yet.
+    /// Creates a meter with no CPU time recorded.
     pub(super) fn new() -> Self {
         Self(Some(ProcessorTime::default()))
     }
 
-    /// Goes through a part that is measured.
+    /// Runs `part` and adds the CPU time that it used.
     pub(super) async fn during(&mut self, work: &Shared, part: impl Future<Output = LoadResult>) -> LoadResult {
         let before = Reading::take(work).await;
         let result = part.await;
@@ -45,7 +44,7 @@ impl Processors {
         result
     }
 
-    /// What each of so many calls took, if it is known.
+    /// Returns the average CPU time per call, or `None` if it is unknown.
     pub(super) fn per_call(&self, calls: u64) -> Option<ProcessorTime> {
         self.0?.per(calls as f64)
     }
@@ -67,14 +66,14 @@ impl Reading {
         Some(Self { leader: status.leader_id, replicas, own: micros(own) })
     }
 
-    /// What was used from here to `after`.
+    /// Returns the CPU time used between this snapshot and `after`, or `None` if the two are not comparable.
     fn until(&self, after: &Self) -> Option<ProcessorTime> {
         if self.leader != after.leader || !self.replicas.keys().eq(after.replicas.keys()) {
             return None;
         }
         let mut used = ProcessorTime { clients_us: after.own - self.own, ..ProcessorTime::default() };
         for (id, before) in &self.replicas {
-            // One that was started again has used less than before.
+            // A counter that went backward means that the replica restarted.
             let part = Some(after.replicas[id] - before).filter(|part| *part >= 0.0)?;
             if *id == self.leader {
                 used.leader_us += part;

@@ -1,15 +1,13 @@
-//! What a simulated agent reports of a run.
+//! Builds the cleaning receipts that simulated agents report.
 //!
-//! Every step and every probe of the plan it was given, as if done at the first try, and the true measures of the host on
-//! which the simulation runs. The registry judges it like any other.
-//!
-//! Never here: whether it is accepted.
+//! A receipt lists every step and probe of the plan as successful on the first try, along with real measurements of the
+//! host that runs the simulation. The registry validates it like any other receipt.
 
 use std::time::Duration;
 
 use remuda_wire::v1;
 
-/// The receipt of a run of this plan.
+/// Builds a successful receipt for a cleaning run of `plan`.
 pub(super) fn of(plan: &v1::CleaningPlan, measures: v1::Measures, took: Duration) -> v1::CleaningReceipt {
     let step = |step: &v1::Step| v1::StepResult {
         name: step.name.clone(),

@@ -1,6 +1,4 @@
-//! What a run found: a table for people, a document for programs.
-//!
-//! Never here: judging.
+//! The benchmark's report, which is printed as a table or serialized for programs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,84 +7,84 @@ use comfy_table::{ContentArrangement, Table, presets};
 use remuda_measure::{Arrival, Load, LoadResult, ProcessorTime, Summary, Tally};
 use serde::Serialize;
 
-/// A whole run.
+/// The results of a whole benchmark run.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Report {
-    /// `dev` or `release`: figures of the former are for trying the command out.
+    /// The build profile, `dev` or `release`. Results from a dev build are not representative.
     pub(super) build: &'static str,
-    /// Simulated workers.
+    /// The number of simulated workers.
     pub(super) workers: usize,
-    /// Simulated agents.
+    /// The number of simulated agents.
     pub(super) agents: usize,
-    /// Connections of the clients to each replica.
+    /// The number of client connections to each replica.
     pub(super) connections: usize,
-    /// Whether leases and reports went over streams.
+    /// Whether lease calls and cleaning reports were sent over streams.
     pub(super) streamed: bool,
-    /// What was measured, in the order of measuring.
+    /// The results of each leg, in the order in which they ran.
     pub(super) legs: Vec<Leg>,
-    /// Whether the promises held.
+    /// The result of checking the guarantees.
     pub(super) verdict: Verdict,
 }
 
-/// One operation with so many clients.
+/// The results of measuring one operation with one number of clients.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Leg {
-    /// The operation's word.
+    /// The name of the measured operation.
     pub(super) operation: &'static str,
-    /// Clients at once.
+    /// The number of concurrent clients.
     pub(super) clients: usize,
-    /// Calls per second that were asked for; none in a closed loop.
+    /// The requested rate in calls per second, or `None` for closed-loop load.
     pub(super) rate: Option<f64>,
-    /// Calls that were due and could not begin: the rate is more than this cluster, or this many clients, can do.
+    /// The number of scheduled calls that could not start because the rate was too high for the cluster or the clients.
     pub(super) not_begun: u64,
-    /// Its figures, by the name of what was called.
+    /// Throughput and latency for each kind of call made during the leg.
     pub(super) figures: Vec<Summary>,
-    /// What each call took of the processors, if it is known.
+    /// The average CPU time per call, if known.
     pub(super) processor: Option<ProcessorTime>,
 }
 
-/// Whether the promises held.
+/// The result of checking the guarantees, with the counts that were compared.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Verdict {
-    /// Leases that were granted to clients of this command.
+    /// The number of leases granted to the benchmark's clients.
     pub(super) leases: u64,
-    /// Leases in the events.
+    /// The number of leases that began according to the events.
     pub(super) leases_told: u64,
-    /// Returns that were answered.
+    /// The number of acknowledged returns.
     pub(super) returns: u64,
-    /// Ends of leases in the events.
+    /// The number of leases that ended according to the events.
     pub(super) returns_told: u64,
-    /// Reports that were accepted.
+    /// The number of accepted cleaning reports.
     pub(super) reports: u64,
-    /// Clean workers in the events.
+    /// The number of successful cleanings according to the events.
     pub(super) reports_told: u64,
-    /// Reports that were not accepted, by reason.
+    /// The number of rejected cleaning reports, by reason.
     pub(super) reports_refused: BTreeMap<String, u64>,
-    /// Sessions of agents that were opened.
+    /// The number of agent sessions that were opened.
     pub(super) sessions: u64,
-    /// What broke, in words, each beginning with the promise's name.
+    /// A description of each violation, starting with the name of the violated guarantee.
     pub(super) broken: Vec<String>,
 }
 
 impl Leg {
-    /// The figures of a leg.
+    /// Summarizes the calls recorded in `tally` as the results of one leg.
     pub(super) fn of(operation: &'static str, load: Load, result: LoadResult, tally: &Arc<Tally>) -> Self {
         let rate = match load.arrival {
             Arrival::Closed => None,
             Arrival::Open(rate) => Some(rate),
         };
         let mut figures = tally.summaries(result.took);
-        // What was asked for comes first.
+        // List the requested operation first.
         figures.sort_by_key(|figure| figure.operation != operation);
         Self { operation, clients: load.callers, rate, not_begun: result.not_begun, figures, processor: None }
     }
 }
 
 impl Leg {
-    /// What it took of the processors, in one line.
+    /// Formats the leg's CPU time per call as one line. Returns `None` if it is unknown.
     fn cost(&self) -> Option<String> {
         let used = self.processor?;
         let (leader, followers, clients) = (used.leader_us, used.followers_us, used.clients_us);
@@ -97,7 +95,7 @@ impl Leg {
 }
 
 impl Report {
-    /// For people.
+    /// Formats the report as a table followed by summary lines.
     pub(super) fn table(&self) -> String {
         let mut table = Table::new();
         table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
@@ -137,7 +135,7 @@ impl Report {
 }
 
 impl Verdict {
-    /// Whether anything broke, in one line.
+    /// Formats the verdict as a one-line summary.
     fn line(&self) -> String {
         let counts = format!(
             "{} leases, {} returns, {} reports; {}, {}, {} in the events",

@@ -1,11 +1,11 @@
-//! Watchers of the pool while cycles run: how long until each receives the event of a lease, and whether it receives all.
+//! The watchers of the `watch` benchmark. They measure how long each lease event takes to arrive, and check that none
+//! is missed.
 //!
 //! ```text
 //!   client: sent[job] = now, acquire ──> commit ──> events ──> watcher 1 .. n: now - sent[job]
 //! ```
-//! The time counts from the acquire's send, so it includes the commit.
 //!
-//! Never here: what events say of the leases; see `events.rs`.
+//! Latency is measured from sending the acquire, so it includes the commit.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,24 +21,24 @@ use tokio::task::JoinSet;
 use super::work::{SETTLED, Shared};
 use crate::failure::Failure;
 
-/// For every watcher to receive the event of a lease after the load has ended.
+/// How long the watchers have to receive the remaining lease events after the load ends.
 const RECEIVED: Duration = Duration::from_secs(10);
-/// Between two looks at what they have received.
+/// The interval at which the watchers' event counts are polled.
 const LOOK: Duration = Duration::from_millis(10);
 
-/// Open watches.
+/// A set of open watches on the benchmark's pool.
 pub(super) struct Watchers {
-    /// When the acquire of which job was sent.
+    /// The time at which each job's acquire was sent.
     sent: Arc<RwLock<HashMap<String, Instant>>>,
-    /// Leases whose events each has received.
+    /// The number of lease events that each watcher has received.
     received: Vec<Arc<AtomicU64>>,
-    /// Leases that there were since they opened.
+    /// The number of leases that had already been granted when the watches were opened.
     leases: u64,
     tasks: JoinSet<()>,
 }
 
 impl Watchers {
-    /// Opens so many watches and waits until each has shown an event.
+    /// Opens `count` watches and waits until each has delivered an event.
     pub(super) async fn open(work: &Shared, count: usize, tally: &Arc<Tally>) -> Result<Self, Failure> {
         let now = work.clients[0].ask(v1::ListPoolsRequest { page_size: 1, ..Default::default() }).await?;
         let from = now.header.map_or(0, |header| header.revision) + 1;
@@ -49,7 +49,7 @@ impl Watchers {
             let changes = work.clients[number % work.clients.len()].watch(options);
             made.tasks.spawn(receive(changes, Arc::clone(&made.sent), Arc::clone(received), Arc::clone(tally)));
         }
-        // One cycle that is not measured: a watcher that has received its events is open.
+        // Run one unmeasured cycle. A watcher that receives its event is known to be ready.
         let unmeasured = Tally::default();
         work.cycle(&unmeasured, Call { caller: 0, number: 0, due: Instant::now() }, work.job().1).await;
         let broken = made.missing(work).await;
@@ -59,7 +59,7 @@ impl Watchers {
         Ok(made)
     }
 
-    /// Drives cycles under the watchers' eyes.
+    /// Runs lease cycles under `load`, recording when each acquire is sent.
     pub(super) async fn during(&self, work: &Shared, tally: &Arc<Tally>, load: Load) -> LoadResult {
         let (work, tally, sent) = (Arc::clone(work), Arc::clone(tally), Arc::clone(&self.sent));
         load.run(move |call| {
@@ -73,7 +73,8 @@ impl Watchers {
         .await
     }
 
-    /// Waits until each has received the events of every lease. Returns a line for each that has not.
+    /// Waits for the watchers to receive all lease events, then stops them. Returns a violation message for each
+    /// watcher that missed some.
     pub(super) async fn close(mut self, work: &Shared) -> Vec<String> {
         let broken = self.missing(work).await;
         self.tasks.shutdown().await;
@@ -84,7 +85,7 @@ impl Watchers {
         let leases = work.ledger.counts().0 as u64 - self.leases;
         let until = Instant::now() + RECEIVED.min(SETTLED);
         loop {
-            // An acquire that was not answered may have been granted: there can be more events, not fewer.
+            // An acquire that got no response may still have been granted, so extra events are acceptable.
             let behind = |received: &Arc<AtomicU64>| received.load(Ordering::SeqCst) < leases;
             if !self.received.iter().any(behind) {
                 return Vec::new();
@@ -102,7 +103,7 @@ impl Watchers {
     }
 }
 
-/// Listens until it is stopped or the watch gives up.
+/// Counts and times lease events until the task is aborted or the watch fails.
 async fn receive(
     mut changes: Changes,
     sent: Arc<RwLock<HashMap<String, Instant>>>,

@@ -1,6 +1,5 @@
-//! What the clients do: acquire, renew, return, read, each call noted in the ledger where it is about a lease.
-//!
-//! Never here: when a call is made; what a client's answer means for the promises.
+//! The calls that benchmark clients make: acquire, renew, return, get and list. Grants and returns are recorded in the
+//! ledger.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,47 +14,47 @@ use remuda_wire::v1;
 use super::fleet::Fleet;
 use super::ledger::{Entry, HeldLease, Ledger};
 
-/// Bounds of the work.
+/// Timeouts and sizes for the benchmark's calls.
 mod limits {
     use std::time::Duration;
 
-    /// From a return until its worker is Available; what takes longer is counted as a failure.
+    /// The time allowed from a return until its worker is Available. A slower cycle counts as a failure.
     pub(super) const BACK: Duration = Duration::from_secs(30);
-    /// Workers in a page of `list`.
+    /// The number of workers per page in the `list` benchmark.
     pub(super) const PAGE: i32 = 100;
-    /// An acquire that waits is tried for this long at least: for several elections.
+    /// The minimum timeout of a waiting acquire, which is long enough for several elections.
     pub(super) const WAITS: Duration = Duration::from_secs(5);
-    /// Of so many clients one wants several workers, if any does.
+    /// With `--several`, one in this many clients acquires multiple workers at once.
     pub(super) const SEVERAL_OF: usize = 10;
 }
 
-/// What all calls of one run of this command share.
+/// The state shared by all calls in a benchmark run.
 pub(super) struct Work {
-    /// As many as connections; calls take them in turn.
+    /// One client per connection. Callers are spread over them evenly.
     pub(super) clients: Vec<Client>,
-    /// `pools/{pool}`.
+    /// The pool's resource name, `pools/{pool}`.
     pub(super) pool: String,
-    /// Names of the workers.
+    /// The resource names of the simulated workers.
     pub(super) workers: Vec<String>,
     /// The simulated agents.
     pub(super) fleet: Fleet,
-    /// What was answered of leases.
+    /// The record of granted and returned leases.
     pub(super) ledger: Ledger,
-    /// How long an acquire waits where none is free.
+    /// How long an acquire waits if no worker is free.
     pub(super) wait: Duration,
-    /// How many workers some clients want at once.
+    /// The number of workers that multi-worker clients acquire at once, if enabled.
     pub(super) several: Option<u32>,
-    /// Whether reads do without proof of freshness.
+    /// Whether reads may return stale data.
     pub(super) stale: bool,
-    /// Leases whose return was not answered.
+    /// The leases that still have to be returned, for example because their return failed.
     pub(super) loose: Mutex<Vec<ClientLease>>,
-    /// Secrets of acquires that were not answered and may have been granted, by job.
+    /// The secrets of acquires that got no response and may have been granted, by job.
     pub(super) unknown: Mutex<HashMap<String, Secret>>,
-    /// Jobs so far.
+    /// The number of job names generated so far.
     pub(super) jobs: AtomicU64,
 }
 
-/// A lease in the hand of a client.
+/// A lease held by a benchmark client.
 #[derive(Debug)]
 pub(super) struct ClientLease {
     entry: Entry,
@@ -65,7 +64,7 @@ pub(super) struct ClientLease {
     secret: Secret,
 }
 
-/// Why a call failed: its reason, by which failures are counted.
+/// The reason code of a failed call. Failures are counted per reason.
 pub(super) type Reason = String;
 
 impl Work {
@@ -73,23 +72,23 @@ impl Work {
         &self.clients[caller % self.clients.len()]
     }
 
-    /// The highest revision that a client or an agent was answered so far.
+    /// Returns the highest revision that any client or agent has seen in a response.
     pub(super) fn last_revision(&self) -> u64 {
         self.ledger.last_revision().max(self.fleet.accepted().1)
     }
 
-    /// A job that no other acquire names.
+    /// Returns a new job number and the unique job name made from it.
     pub(super) fn job(&self) -> (u64, String) {
         let number = self.jobs.fetch_add(1, Ordering::Relaxed);
         (number, format!("bench-{number}"))
     }
 
-    /// Takes any free worker.
+    /// Acquires any free worker.
     pub(super) async fn acquire(&self, caller: usize, job: String) -> Result<ClientLease, Reason> {
         self.acquire_all(caller, job, 1).await?.pop().ok_or_else(|| "BAD_ANSWER".to_owned())
     }
 
-    /// Takes so many free workers at once, or none.
+    /// Acquires `count` workers atomically.
     async fn acquire_all(&self, caller: usize, job: String, count: u32) -> Result<Vec<ClientLease>, Reason> {
         let secret = Secret::random();
         let request = v1::AcquireWorkerRequest {
@@ -117,12 +116,12 @@ impl Work {
         if taken.len() == count as usize {
             return Ok(taken);
         }
-        // Replicas of release 0.1.0 lease one.
+        // Replicas of release 0.1.0 ignore the count and grant a single lease.
         self.loose.lock().extend(taken);
         Err("BAD_ANSWER".to_owned())
     }
 
-    /// Notes a lease that was granted.
+    /// Records a granted lease in the ledger.
     fn taken(&self, job: &str, secret: &Secret, lease: v1::Lease) -> ClientLease {
         let entry = self.ledger.granted(HeldLease {
             worker: lease.worker.clone(),
@@ -136,7 +135,7 @@ impl Work {
         ClientLease { entry, worker: lease.worker, job: job.to_owned(), epoch: lease.epoch, secret: secret.clone() }
     }
 
-    /// Brings it back, up to the commit. What is not answered is kept for [`settle`](Self::settle).
+    /// Returns a leased worker and waits for the commit. On failure, the lease is kept for [`settle`](Self::settle).
     pub(super) async fn give_back(&self, caller: usize, taken: ClientLease) -> Result<(), Reason> {
         self.ledger.returning(taken.entry, Instant::now());
         match self.client(caller).write(taken.request()).await {
@@ -151,7 +150,7 @@ impl Work {
         }
     }
 
-    /// Renews it once.
+    /// Renews a lease once.
     pub(super) async fn renew(&self, caller: usize, taken: &ClientLease) -> Result<(), Reason> {
         let renewal = v1::Renewal {
             worker: taken.worker.clone(),
@@ -168,14 +167,14 @@ impl Work {
         }
     }
 
-    /// Asks for one worker.
+    /// Reads one worker.
     pub(super) async fn get(&self, call: Call) -> Result<(), Reason> {
         let place = usize::try_from(call.number).unwrap_or(0) % self.workers.len();
         let request = v1::GetWorkerRequest { name: self.workers[place].clone(), read: self.read() };
         self.client(call.caller).ask(request).await.map(drop).map_err(reason)
     }
 
-    /// Asks for a page of workers.
+    /// Lists one page of workers.
     pub(super) async fn list(&self, caller: usize) -> Result<(), Reason> {
         let request = v1::ListWorkersRequest {
             parent: self.pool.clone(),
@@ -191,8 +190,7 @@ impl Work {
         self.stale.then(|| v1::ReadOptions { consistency, ..Default::default() })
     }
 
-    /// The whole way of a worker, or of several that are acquired at once: from when the acquire was due until all are Available
-    /// again.
+    /// Runs one full lease cycle, timed from when the acquire was scheduled until all its workers are Available again.
     pub(super) async fn cycle(&self, tally: &Tally, call: Call, job: String) {
         if let Err(why) = self.whole(tally, call, job).await {
             tally.failed("cycle", &why);
@@ -232,11 +230,12 @@ impl Work {
         Ok(())
     }
 
-    /// Returns each lease whose return was not answered once more, and each that was granted by an unanswered acquire. Leases
-    /// that have ended by themselves show in the events.
+    /// Retries the returns that failed, and returns any lease that was granted to an acquire that got no response.
+    /// Leases that have already ended show up in the events.
     ///
     /// # Errors
-    /// Where the workers cannot be listed.
+    ///
+    /// Fails if the workers cannot be listed.
     pub(super) async fn settle(&self) -> Result<(), Error> {
         let loose = std::mem::take(&mut *self.loose.lock());
         for taken in loose {
@@ -253,7 +252,7 @@ impl Work {
         let leases = self.client(0).list(busy).await?.workers.into_iter().filter_map(|worker| worker.lease);
         for lease in leases {
             if let Some(secret) = unknown.get(&lease.job_id) {
-                // What is not answered again shows as a worker that does not come back.
+                // If this return fails too, the final check reports the worker as unavailable.
                 let _ = self.client(0).write(returning(&lease.worker, &lease.job_id, lease.epoch, secret)).await;
             }
         }
@@ -282,7 +281,7 @@ fn reason(error: Error) -> Reason {
     error.reason().to_owned()
 }
 
-/// Notes how a call ended, counted from when it was due.
+/// Records a call's outcome in `tally`, with its latency measured from `due`, and passes the result through.
 pub(super) fn noted<T>(tally: &Tally, name: &str, due: Instant, ended: Result<T, Reason>) -> Result<T, Reason> {
     match &ended {
         Ok(_) => tally.succeeded(name, due.elapsed()),
@@ -291,29 +290,29 @@ pub(super) fn noted<T>(tally: &Tally, name: &str, due: Instant, ended: Result<T,
     ended
 }
 
-/// Leases taken and not yet given back, in the order in which they were taken.
+/// The leases that have been acquired but not yet returned, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Stock(Mutex<std::collections::VecDeque<ClientLease>>);
 
 impl Stock {
-    /// Adds one.
+    /// Adds a lease to the end of the queue.
     pub(super) fn put(&self, taken: ClientLease) {
         self.0.lock().push_back(taken);
     }
 
-    /// Takes the oldest.
+    /// Removes and returns the oldest lease.
     pub(super) fn take(&self) -> Option<ClientLease> {
         self.0.lock().pop_front()
     }
 
-    /// How many there are.
+    /// Returns the number of queued leases.
     pub(super) fn len(&self) -> u64 {
         self.0.lock().len() as u64
     }
 }
 
-/// How long a call may be under way after the load has ended.
+/// How long a call may remain in flight after the load has ended.
 pub(super) const SETTLED: Duration = limits::BACK;
 
-/// The same work, for tasks.
+/// A handle for sharing the workload between tasks.
 pub(super) type Shared = Arc<Work>;

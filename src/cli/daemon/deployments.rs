@@ -1,7 +1,7 @@
-//! The files that start replicas elsewhere: systemd units, Docker Compose and Kubernetes. Their settings are read by the code
-//! that they are for. `make deployments` judges the files' form.
+//! Tests that the systemd units, Docker Compose file and Kubernetes manifests configure replicas correctly.
 //!
-//! Never here: starting anything.
+//! The tests load the settings with the real configuration code, without starting anything. `make deployments` checks
+//! the files' syntax.
 
 use std::ffi::OsString;
 
@@ -13,14 +13,14 @@ use super::shipped::shipped;
 use crate::failure::{DUPLICATED, USAGE};
 use crate::yaml;
 
-/// The installed settings, which containers have too.
+/// The path of the server settings file that packages and container images install.
 const INSTALLED: &str = "packaging/etc/server.toml";
 
 fn read(path: &str) -> String {
     std::fs::read_to_string(shipped(path)).unwrap()
 }
 
-/// The documents of a YAML file.
+/// Reads all documents of a YAML file in the repository.
 fn documents(path: &str) -> Vec<Value> {
     yaml::documents(&read(path))
 }
@@ -36,7 +36,7 @@ fn load(file: &str, environment: Vec<(String, String)>, flags: &[(&str, String)]
     ServerConfig::load(&sources).unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// A leader hands over and the log is closed before the process is killed.
+/// Asserts that the stop timeout lets a replica transfer leadership and close its log before it is killed.
 fn assert_time_to_stop(config: &ServerConfig, seconds: &str) {
     let seconds: u64 = seconds.trim_end_matches('s').parse().unwrap();
     assert!(seconds * 1_000 > config.shutdown.deadline_ms, "{seconds} s to stop are too few");
@@ -85,14 +85,14 @@ fn kubernetes_starts_three_replicas_that_find_each_other() {
     let (labels, container) = (&set["spec"]["template"]["metadata"]["labels"], &pod["containers"][0]);
     let spread = &pod["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"][0];
     for (found, wanted) in [
-        // Replicas find each other before they are ready.
+        // Replicas must be able to find each other before they are ready.
         (&service["spec"]["clusterIP"], &json!("None")),
         (&service["spec"]["publishNotReadyAddresses"], &json!(true)),
         (&set["spec"]["podManagementPolicy"], &json!("Parallel")),
-        // One at a time, each on a machine of its own.
+        // Only one replica may be down at a time, and each runs on its own machine.
         (&of_kind("PodDisruptionBudget")["spec"]["maxUnavailable"], &json!(1)),
         (&spread["topologyKey"], &json!("kubernetes.io/hostname")),
-        // All of them mean the same pods.
+        // All selectors must match the same pods.
         (&set["spec"]["serviceName"], &service["metadata"]["name"]),
         (&set["spec"]["selector"]["matchLabels"], labels),
         (&service["spec"]["selector"], labels),
@@ -112,7 +112,7 @@ fn kubernetes_starts_three_replicas_that_find_each_other() {
         let given = container["env"].as_array().unwrap().iter().filter(|variable| variable["value"].is_string());
         let environment = given.map(|variable| (text(&variable["name"]), expand(&variable["value"])));
         let config = load(&file.path().to_string_lossy(), environment.collect(), &[]);
-        // By this address the replica sees which of the founders it is.
+        // A replica uses its peer address to find its own ID among the initial members.
         assert_eq!(config.peer_endpoint(), format!("{name}.{service}:7401"));
         assert_eq!((config.replica_id, &config.cluster[&(ordinal + 1)].peer), (None, &config.peer_endpoint()));
         assert_eq!(config.client_endpoint(), format!("{name}.{service}.ci.svc:7400"));

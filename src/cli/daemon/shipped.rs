@@ -1,7 +1,7 @@
-//! The settings files that the repository ships, read by the code that they are for: those in `cluster/`, which start a cluster
-//! by hand, and those in `packaging/etc/`, which packages install.
+//! Tests that the settings files in the repository load correctly: those in `cluster/`, for starting a cluster by hand,
+//! and those in `packaging/etc/`, which packages install.
 //!
-//! Never here: starting anything; the ports in the files may be taken.
+//! The tests start nothing, because the ports named in the files may be in use.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -13,13 +13,13 @@ use remuda_wire::v1;
 
 use crate::spec;
 
-/// A file of the repository.
+/// Resolves a path relative to the repository root.
 pub(super) fn shipped(path: &str) -> PathBuf {
     let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo, or .ci/test, says where the package is");
     Path::new(&package).join("../..").join(path)
 }
 
-/// The file alone: neither the environment nor flags may make up for it.
+/// Returns settings sources that consist of one file, with no environment variables or flags.
 fn alone(path: &str) -> Sources {
     Sources { file: Some(shipped(path)), environment: Vec::new(), flags: Vec::new() }
 }
@@ -48,7 +48,7 @@ fn the_files_that_start_a_cluster_by_hand_are_right_and_fit_together() {
     let pools =
         spec::file(&file, &std::fs::read_to_string(&file).unwrap()).unwrap_or_else(|problems| panic!("{problems:?}"));
     for pool in &pools {
-        // What a replica says to it before the registry is asked.
+        // Apply the validation that a replica performs before submitting the request to the registry.
         let pool_id = pool.name.trim_start_matches("pools/").to_owned();
         let request = v1::CreatePoolRequest { pool_id, spec: Some(pool.spec.clone()), ..Default::default() };
         remuda_wire::convert::pool::create_in(&request).unwrap_or_else(|found| panic!("{}: {found:?}", pool.name));
@@ -58,7 +58,7 @@ fn the_files_that_start_a_cluster_by_hand_are_right_and_fit_together() {
     assert!(!wanted.is_empty() && wanted.is_subset(&named), "the agent's workers want {wanted:?}, there are {named:?}");
 }
 
-/// The keys of a file whose settings are mostly comments, each with its value.
+/// Returns every key and value in a settings file, including those that are commented out.
 fn named(text: &str) -> Vec<(String, &str)> {
     let (mut section, mut found) = (String::new(), Vec::new());
     for line in text.lines().map(|line| line.strip_prefix('#').unwrap_or(line)) {
@@ -91,7 +91,7 @@ fn installed_settings_name_every_key_with_its_default() {
             }
         }
 
-        // With every `#` before a key taken away the file must be right as well: so people will use it.
+        // The file must also be valid with all its keys uncommented, because that is how people will use it.
         let used =
             text.lines().map(|line| line.strip_prefix('#').filter(|rest| !rest.starts_with(' ')).unwrap_or(line));
         let file = tempfile::NamedTempFile::new().unwrap();

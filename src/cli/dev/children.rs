@@ -1,12 +1,11 @@
-//! The children: kept running, and stopped in order, agents before replicas.
+//! Supervises the child processes of `remuda dev`, and stops agents before replicas on shutdown.
 //!
-//! One task per child starts it, waits for its end, and starts it again after a second. Each child leads a process group
-//! of its own, so that Ctrl-C in a terminal reaches this process alone and the end keeps its order.
+//! One task per child starts it, waits for it to exit, and restarts it after a second. Each child leads its own process
+//! group, so that Ctrl-C in a terminal reaches only this process, which can then stop the children in order.
 //!
-//! Invariants
-//! * `dev.json` names a child only while its process has not been waited for.
+//! # Invariants
 //!
-//! Never here: what a child does.
+//! * `dev.json` lists a child only until its process has been reaped.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read as _, Seek as _, SeekFrom};
@@ -29,21 +28,21 @@ use super::pause;
 use super::process_list::{self, Entry};
 use crate::failure::Failure;
 
-/// Bounds of keeping children.
+/// Timeouts and limits for supervising child processes.
 mod limits {
     use std::time::Duration;
 
-    /// A child that died is started again after this long.
+    /// The delay before restarting a child that exited.
     pub(super) const RESTART: Duration = Duration::from_secs(1);
-    /// A child that has to stop gets this long: a replica's own limit is 15 s.
+    /// How long a child has to exit before it is killed. This exceeds a replica's own 15-second shutdown deadline.
     pub(super) const STOP: Duration = Duration::from_secs(20);
-    /// The end of a log, where its last line is looked for.
+    /// The number of bytes at the end of a log that are searched for its last message.
     pub(super) const LAST_BYTES: u64 = 4_096;
-    /// Deaths before the cluster has ever been ready, after which it will never be.
+    /// The number of child exits during startup after which the cluster is considered unable to start.
     pub(super) const DEATHS_BEFORE_READY: u32 = 6;
 }
 
-/// All children of one cluster.
+/// The replica and agent processes of a development cluster.
 #[derive(Debug)]
 pub(super) struct Children {
     folder: PathBuf,
@@ -57,7 +56,7 @@ pub(super) struct Children {
     hopeless: Notify,
 }
 
-/// Children that are stopped together.
+/// A set of child processes that are stopped together.
 #[derive(Debug, Default)]
 struct Group {
     tasks: TaskTracker,
@@ -65,7 +64,7 @@ struct Group {
 }
 
 impl Children {
-    /// None yet; `restart` says whether those that die are started again.
+    /// Creates a supervisor with no children. If `restart` is set, children that exit are restarted.
     pub(super) fn new(folder: PathBuf, restart: bool) -> Result<Self, Failure> {
         let executable =
             std::env::current_exe().map_err(|e| Failure::other(format!("cannot find this executable: {e}")))?;
@@ -92,18 +91,19 @@ impl Children {
         group.tasks.spawn(async move { children.keep(&plan, &stop).await });
     }
 
-    /// From now on a death is no sign that the cluster cannot work.
+    /// Marks the cluster as ready, after which child exits no longer count as startup failures.
     pub(super) fn all_well(&self) {
         self.ready.store(true, Ordering::Relaxed);
     }
 
-    /// Ends when the children die and die before the cluster was ever ready.
+    /// Waits until children have exited too often during startup, and returns the error to report.
     pub(super) async fn hopeless(&self) -> Failure {
         self.hopeless.notified().await;
         Failure::Unhealthy(format!("replicas or agents keep ending; see {}", self.folder.join("logs").display()))
     }
 
-    /// Stops agents, then replicas. They end their jobs and hand over; who takes too long is killed.
+    /// Stops the agents and then the replicas. Agents stop their jobs and replicas transfer leadership. Any child that
+    /// takes too long is killed.
     pub(super) async fn stop(&self) {
         for group in [&self.agents, &self.replicas] {
             group.stop.cancel();
@@ -137,9 +137,9 @@ impl Children {
         }
     }
 
-    /// Waits for a child's end. False when it had to stop.
+    /// Waits for a child to exit. Returns `true` if it exited on its own, and `false` if it was stopped for shutdown.
     async fn attend(&self, plan: &Plan, mut child: Child, stop: &CancellationToken) -> bool {
-        // Held here, since waiting closes what the child itself still holds.
+        // Take the pipe, because `Child::wait` would close it and make the child exit.
         let pipe = child.stdin.take();
         let pid = child.id().unwrap_or_default();
         self.change(|running| running.push(entry(plan, pid)));
@@ -172,7 +172,7 @@ impl Children {
         });
         Command::new(&self.executable)
             .args(&plan.arguments)
-            // Nothing is written to it. It closes when this process ends.
+            // Nothing is written to this pipe. It closes when this process exits, which tells the child to stop.
             .stdin(Stdio::piped())
             .stdout(stdout)
             .stderr(stderr)
@@ -182,7 +182,7 @@ impl Children {
             .spawn()
     }
 
-    /// Changes who runs, and the file that says so.
+    /// Updates the list of running children and rewrites `dev.json`.
     fn change(&self, change: impl FnOnce(&mut Vec<Entry>)) {
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         change(&mut running);
@@ -207,7 +207,7 @@ fn open_log(folder: &Path, plan: &Plan) -> std::io::Result<File> {
     OpenOptions::new().create(true).append(true).open(path)
 }
 
-/// The last that a log says of what happened, be it an error with its hints below it.
+/// Returns the last message in a log, skipping any hints or notes that follow it.
 fn last_words(log: &Path) -> Option<String> {
     let mut file = File::open(log).ok()?;
     let begin = file.metadata().ok()?.len().saturating_sub(limits::LAST_BYTES);
@@ -215,13 +215,13 @@ fn last_words(log: &Path) -> Option<String> {
     let mut end = Vec::new();
     file.read_to_end(&mut end).ok()?;
     let end = String::from_utf8_lossy(&end);
-    // Further mistakes and backtraces are indented.
+    // Indented lines are additional errors or backtraces.
     let is_aside = |line: &str| [" ", "hint: ", "reason: ", "note: "].iter().any(|begin| line.starts_with(begin));
     let line = end.lines().rfind(|line| !line.is_empty() && !is_aside(line))?;
     Some(escape::line(line).into_owned())
 }
 
-/// TERM, and KILL for who takes too long.
+/// Sends SIGTERM to a child, and then SIGKILL if it does not exit in time.
 async fn end(plan: &Plan, child: &mut Child) {
     if let Some(pid) = child.id().and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?)) {
         let _ = kill_process(pid, Signal::TERM);

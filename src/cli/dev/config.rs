@@ -1,6 +1,5 @@
-//! What each child is started with: its configuration file, as one would write it by hand.
-//!
-//! Never here: starting.
+//! Generates the configuration file and arguments for each replica and agent of `remuda dev`. The files are ordinary
+//! ones, as an operator would write them.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,32 +14,32 @@ use super::tokens::JOIN;
 use crate::certificates::{self, Files};
 use crate::failure::Failure;
 
-/// A child to start.
+/// The description of a child process to start.
 #[derive(Debug, Clone)]
 pub(super) struct Plan {
-    /// `replica` or `agent`.
+    /// The child's role: `replica` or `agent`.
     pub(super) role: &'static str,
-    /// Its id among its kind.
+    /// The child's number among those with the same role.
     pub(super) id: u16,
-    /// Where it serves what.
+    /// The addresses that the child listens on, by purpose.
     pub(super) endpoints: BTreeMap<&'static str, String>,
-    /// What follows the executable.
+    /// The child's command-line arguments.
     pub(super) arguments: Vec<String>,
 }
 
-/// The id of the worker that agent `id` serves.
+/// Returns the ID of the worker that agent `id` serves.
 pub(super) fn worker(id: u16) -> String {
     format!("w-{id}")
 }
 
-/// What all children of a cluster with TLS share.
+/// The certificates shared by all processes of a cluster that uses TLS.
 pub(super) struct Certificates {
-    /// The CA, for clients and agents.
+    /// The path of the CA certificate, which clients and agents need.
     pub(super) ca: PathBuf,
     replica: Files,
 }
 
-/// Makes the certificates of a cluster. One that was stopped keeps its CA, for the clients that know it.
+/// Creates the cluster's certificates. A restarted cluster keeps its CA, so that existing clients still trust it.
 pub(super) fn certificates(folder: &Path) -> Result<Certificates, Failure> {
     let (folder, hosts) = (folder.join("certs"), ["localhost".to_owned()]);
     let ca = Files::at(&folder, "ca").cert;
@@ -50,7 +49,7 @@ pub(super) fn certificates(folder: &Path) -> Result<Certificates, Failure> {
     Ok(Certificates { ca, replica: certificates::signed(&folder, "replica", &hosts, REPLICA_NAME)? })
 }
 
-/// A replica of `replicas`, with its file.
+/// Writes the configuration file for replica `id` of `replicas`, and returns how to start it.
 pub(super) fn replica(
     folder: &Path,
     ports: &Ports,
@@ -74,14 +73,14 @@ pub(super) fn replica(
         let access = Table::from_iter([("required".to_owned(), Value::Boolean(true))]);
         table.insert("access".to_owned(), Value::Table(access));
     }
-    // Nobody else's jobs run here.
+    // Allow changes from the console, because nobody else's jobs run on a development cluster.
     let console = Table::from_iter([("write".to_owned(), Value::Boolean(true))]);
     table.insert("console".to_owned(), Value::Table(console));
     let file = write(folder, &format!("replica-{id}.toml"), &table)?;
     Ok(Plan { role: "replica", id, endpoints, arguments: arguments("server", &file) })
 }
 
-/// An agent with one worker, with its file.
+/// Writes the configuration file for an agent with one worker, and returns how to start it.
 pub(super) fn agent(
     folder: &Path,
     ports: &Ports,
@@ -102,7 +101,7 @@ pub(super) fn agent(
     if let Some(Certificates { ca, .. }) = secure {
         table.insert("ca".to_owned(), text(&ca.display()));
         table.insert("join_file".to_owned(), text(&folder.join(JOIN).display()));
-        // On loopback TLS is only for those who ask for it.
+        // On loopback, TLS is only used if the advertised URL asks for it.
         table.insert("advertise".to_owned(), text(&format!("https://{}", ports.executions(id))));
     }
     let file = write(folder, &format!("agent-{id}.toml"), &table)?;

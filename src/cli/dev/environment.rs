@@ -1,7 +1,7 @@
-//! What children have of this process's environment: all of it, so that settings for a whole cluster can be given in
-//! variables. Only where each child needs a value of its own, one for all would keep all but the first from starting.
+//! Adjusts the environment that the children of `remuda dev` inherit.
 //!
-//! Never here: what `remuda dev` writes into the children's files.
+//! Children inherit everything, so that variables can configure the whole cluster. The exception is settings that must
+//! differ per child, where a shared value would keep all but the first child from starting.
 
 use std::ffi::OsString;
 
@@ -9,7 +9,7 @@ use remuda_agent::config::SCHEMA as AGENT;
 use remuda_daemon::settings::unquote;
 use remuda_server::config::SCHEMA as SERVER;
 
-/// Settings that `remuda dev` gives each child by itself.
+/// The settings that `remuda dev` chooses separately for each child, grouped by variable prefix.
 const OWN: [(&str, &[&str]); 2] = [
     (
         SERVER.prefix,
@@ -26,17 +26,18 @@ const OWN: [(&str, &[&str]); 2] = [
     ),
     (AGENT.prefix, &["endpoints", "state_dir", "listen", "advertise", "admin"]),
 ];
-/// User ids that each agent takes from `uids_from` on.
+/// The number of user IDs that each agent reserves, starting at `uids_from`.
 const USER_IDS: u64 = 1 << 16;
 
-/// The variables that the child which is the `id`th of its kind has instead of those here. An empty one counts as not set.
+/// Returns the variables to override for child number `id`, given this process's environment. An empty value counts as
+/// unset.
 pub(super) fn own(id: u16, here: impl Iterator<Item = (OsString, OsString)>) -> Vec<(OsString, String)> {
     let one = |(name, value): (OsString, OsString)| {
         let (prefix, key) = key(&name)?;
         if OWN.iter().any(|(of, keys)| *of == prefix && keys.contains(&key.as_str())) {
             return Some((name, String::new()));
         }
-        // The child itself refuses what is no number.
+        // Leave a non-numeric value alone, so that the child reports the error.
         let first: u64 =
             value.to_str().map(unquote).filter(|_| prefix == AGENT.prefix && key == "uids_from")?.parse().ok()?;
         let first = first.checked_add(u64::from(id.saturating_sub(1)) * USER_IDS)?;
@@ -45,7 +46,7 @@ pub(super) fn own(id: u16, here: impl Iterator<Item = (OsString, OsString)>) -> 
     here.filter_map(one).collect()
 }
 
-/// The setting that a variable names, as `remuda_daemon::settings` reads it.
+/// Splits a variable name into its prefix and settings key, the same way as `remuda_daemon::settings`.
 fn key(name: &OsString) -> Option<(&'static str, String)> {
     let name = name.to_str()?;
     let prefix = [SERVER.prefix, AGENT.prefix].into_iter().find(|prefix| name.starts_with(prefix))?;

@@ -1,36 +1,34 @@
-//! Who has a port that a new cluster needs.
+//! Identifies the process that occupies a port which `remuda dev` needs.
 //!
-//! The kernel's table of sockets has the number of the socket, and /proc shows who holds it: only of this user's processes,
-//! unless root looks.
-//!
-//! Never here: whether the port is free.
+//! The kernel's socket table gives the socket's inode, and `/proc` shows which process has it open. Only root can see
+//! other users' processes this way.
 
 use procfs::net::{TcpState, tcp, tcp6};
 use procfs::process::{FDTarget, Process, all_processes};
 use remuda_daemon::escape;
 
-/// A process that has the port.
+/// The process that occupies a port.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Holder {
-    /// A replica or agent of another `remuda dev`, which is this process.
+    /// A replica or agent of another `remuda dev`. The value is the PID of that `remuda dev`.
     Dev(i32),
-    /// A replica or agent whose `remuda dev` is gone. It notices that, and ends.
+    /// A replica or agent whose `remuda dev` has exited. It will notice that and exit too.
     Orphan,
-    /// Any other.
+    /// Any other process.
     Other {
-        /// Its name.
+        /// The process name.
         name: String,
-        /// Its number.
+        /// The process ID.
         pid: i32,
     },
 }
 
 impl Holder {
-    /// Who has this port; none where that cannot be seen.
+    /// Finds the process that occupies `port`. Returns `None` if it cannot be determined.
     pub(super) fn of(port: u16) -> Option<Self> {
         let sockets = [tcp(), tcp6()].into_iter().flatten().flatten();
         let mut sockets: Vec<_> = sockets.filter(|socket| socket.local_address.port() == port).collect();
-        // A connection that goes out may have the port as well.
+        // Prefer listening sockets, because an outgoing connection may use the same local port.
         sockets.sort_by_key(|socket| socket.state != TcpState::Listen);
         let holds = |process: &Process, inode| {
             let mut open = process.fd().ok()?.flatten();

@@ -1,15 +1,14 @@
-//! `dev`: a whole cluster on this machine, made of real processes: this binary again, as replicas and agents.
+//! The `remuda dev` command, which runs a whole cluster on this machine by starting this executable as replicas and
+//! agents.
 //!
 //! ```text
-//!   remuda dev ──pipe──> remuda server x N  ──log──> D/logs/replica-i.log    D/dev.json: who runs, replaced atomically
-//!       │ └──────pipe──> remuda agent  x M  ──log──> D/logs/agent-j.log      D/config/*.toml: what each was started with
-//!       └─ stdout: the client endpoints, then `ready`; on a terminal what to type next
+//!   remuda dev ──pipe──> remuda server x N  ──log──> D/logs/replica-i.log    D/dev.json: running processes, replaced atomically
+//!       │ └──────pipe──> remuda agent  x M  ──log──> D/logs/agent-j.log      D/config/*.toml: each child's configuration
+//!       └─ stdout: the client endpoints, then `ready`; on a terminal, suggested commands
 //! ```
 //!
-//! The pipe is each child's standard input. Nothing is written to it: it closes when this process ends, and so the
-//! child notices.
-//!
-//! Never here: anything that a cluster started by hand could not do.
+//! The pipe is each child's standard input. Nothing is written to it, but it closes when this process exits, which
+//! tells the child to stop. The cluster uses no features that a manually started cluster lacks.
 
 mod children;
 mod config;
@@ -47,27 +46,28 @@ use crate::{output, terminal};
 use children::Children;
 use ports::Ports;
 
-/// Bounds of a development cluster.
+/// Timeouts and sizes for a development cluster.
 mod limits {
     use std::time::Duration;
 
-    /// From the first start until every worker is Available, on a loaded machine.
+    /// The time allowed for every worker to become Available after startup, sized for a heavily loaded machine.
     pub(super) const READY: Duration = Duration::from_secs(180);
-    /// What each worker keeps of caches: a project with what is built from it.
+    /// The cache size limit per worker in bytes, which is enough for a project and its build output.
     pub(super) const CACHE: u64 = 10 << 30;
-    /// Between two looks at what is not ready yet.
+    /// The interval at which readiness is polled during startup.
     pub(super) const LOOK: Duration = Duration::from_millis(50);
 }
 
-/// The pool of all workers.
+/// The name of the pool that all workers join.
 const POOL: &str = "default";
 
-/// The fresh root of its jobs, or why they have none.
+/// The fresh root settings for the pool's jobs, or the reason why they have no fresh root.
 type Root = Result<RootSettings, String>;
 
-/// The folder of one cluster: given and kept, or temporary and removed.
+/// The cluster's data directory: either one that the user chose, which is kept, or a temporary one.
 enum Folder {
-    /// Locked while this process lives: its files say where this cluster's replicas and agents are.
+    /// A directory chosen by the user. It stays locked while this process runs, because its files hold this cluster's
+    /// addresses.
     Given {
         path: PathBuf,
         _lock: File,
@@ -82,7 +82,7 @@ impl Folder {
             Some(path) => {
                 std::fs::create_dir_all(&path).map_err(bad)?;
                 let (path, lock) = (path.canonicalize().map_err(bad)?, File::open(&path).map_err(bad)?);
-                // Some file systems have no locks.
+                // Ignore other errors, because some file systems do not support locks.
                 if flock(&lock, FlockOperation::NonBlockingLockExclusive) == Err(Errno::WOULDBLOCK) {
                     return Err(Failure::other(format!("{} is in use by another `remuda dev`", path.display())));
                 }
@@ -143,7 +143,7 @@ async fn serve(args: DevArgs) -> Result<(), Failure> {
     result
 }
 
-/// Starts everything, and says so once every worker is on offer.
+/// Starts the replicas and agents, and announces the cluster once every worker is Available.
 async fn bring_up(args: &DevArgs, ports: &Ports, folder: &Path, children: &Arc<Children>) -> Result<(), Failure> {
     let secure = args.secure.then(|| config::certificates(folder)).transpose()?;
     let ca = secure.as_ref().map(|certificates| certificates.ca.as_path());
@@ -151,7 +151,7 @@ async fn bring_up(args: &DevArgs, ports: &Ports, folder: &Path, children: &Arc<C
         children.start(config::replica(folder, ports, id, args.replicas, secure.as_ref())?);
     }
     let endpoints: Vec<String> = (1..=args.replicas).map(|id| ports.client(id)).collect();
-    // Programs read the endpoints, then `ready`. A person is told what to type next.
+    // Programs read the endpoints followed by `ready`. An interactive user gets suggested commands instead.
     let is_watched = terminal::shows_results();
     for endpoint in endpoints.iter().filter(|_| !is_watched) {
         say(endpoint);
@@ -179,7 +179,7 @@ async fn bring_up(args: &DevArgs, ports: &Ports, folder: &Path, children: &Arc<C
         children.start(config::agent(folder, ports, id, &endpoints, secure.as_ref())?);
     }
     if let Some(lacks) = wait_for_workers(&client, args.workers, until).await? {
-        // Settings that somebody has chosen are not given up.
+        // Only fall back to running without a fresh root if the user did not ask for or customize one.
         if args.root.is_some()
             || root.as_ref().is_ok_and(|root| !root.prepare.is_empty() || !root.start.is_empty() || root.from != "host")
         {
@@ -201,7 +201,7 @@ async fn bring_up(args: &DevArgs, ports: &Ports, folder: &Path, children: &Arc<C
     Ok(())
 }
 
-/// What runs, and what to type next.
+/// Builds the welcome message, which describes the cluster and suggests commands to try.
 fn welcome(args: &DevArgs, console: &str, root: &str, variables: &[String]) -> String {
     let (replicas, workers) = (count(args.replicas.into(), "replica"), count(args.workers.into(), "worker"));
     let own = std::env::current_exe().ok();
@@ -216,7 +216,7 @@ fn welcome(args: &DevArgs, console: &str, root: &str, variables: &[String]) -> S
     )
 }
 
-/// The variable that leads commands to this cluster, where they would ask others without it.
+/// Returns the `REMUDA_ENDPOINTS` assignment that clients need, or `None` if they would already reach this cluster.
 fn elsewhere(endpoints: &[String]) -> Option<String> {
     let asked = std::env::var("REMUDA_ENDPOINTS").ok().filter(|asked| !asked.is_empty());
     let asked = asked.as_deref().unwrap_or(DEFAULT_ENDPOINTS);
@@ -224,14 +224,14 @@ fn elsewhere(endpoints: &[String]) -> Option<String> {
     (!found).then(|| format!("REMUDA_ENDPOINTS={}", endpoints.join(",")))
 }
 
-/// Says something on stdout; the cluster runs on if that has no reader or its disk is full.
+/// Prints a line to stdout. The cluster keeps running if stdout is closed or its disk is full.
 fn say(line: &str) {
     if let Err(Failure::Other(why)) = output::line(line) {
         log::say(&format!("warning: {why}"));
     }
 }
 
-/// Waits until a replica serves. Before that all refuse connections, and a client pauses longer and longer between its tries.
+/// Waits until a replica responds. Polls at a fixed interval, because the client's own backoff would delay startup.
 async fn wait_for_replica(client: &Client, replicas: u16, until: Instant) -> Result<(), Failure> {
     let each_once = Patience { attempts: replicas.into(), ..Patience::default() };
     while let Err(error) = client.ask_with(each_once.clone(), GetTimeRequest {}).await {
@@ -240,7 +240,8 @@ async fn wait_for_replica(client: &Client, replicas: u16, until: Instant) -> Res
     Ok(())
 }
 
-/// Makes the pool with the root that was chosen, and gives the root that it has. One of an earlier start keeps its settings.
+/// Creates the pool and returns its effective root settings. A pool from an earlier start keeps its settings unless
+/// `--root` was given.
 async fn make_pool(client: &Client, root: Root, is_asked: bool, until: Instant) -> Result<Root, Failure> {
     loop {
         let (description, cache_bytes) = ("made by remuda dev".to_owned(), limits::CACHE);
@@ -261,7 +262,7 @@ async fn make_pool(client: &Client, root: Root, is_asked: bool, until: Instant) 
     Ok(pool.and_then(|pool| pool.spec?.root).ok_or_else(none))
 }
 
-/// Has the pool's roots made from this, or its jobs run without.
+/// Sets the source of the pool's fresh roots, or disables them if `from` is `None`.
 async fn set_root(client: &Client, from: Option<String>) -> Result<(), Failure> {
     let spec = PoolSpec { root: from.map(|from| RootSettings { from, ..Default::default() }), ..Default::default() };
     let pool = Some(Pool { name: format!("pools/{POOL}"), spec: Some(spec), ..Default::default() });
@@ -270,7 +271,7 @@ async fn set_root(client: &Client, from: Option<String>) -> Result<(), Failure> 
     Ok(())
 }
 
-/// Waits until every worker is Available, or one says why it has no fresh root.
+/// Waits until every worker is Available. Returns `Some(reason)` early if a worker fails to set up its fresh root.
 async fn wait_for_workers(client: &Client, workers: u16, until: Instant) -> Result<Option<String>, Failure> {
     let wanted: Vec<String> = (1..=workers).map(|id| format!("pools/{POOL}/workers/{}", config::worker(id))).collect();
     let mut reported = BTreeSet::new();
@@ -305,7 +306,7 @@ async fn wait_for_workers(client: &Client, workers: u16, until: Instant) -> Resu
     }
 }
 
-/// Why a worker will not become Available soon, for the user who waits for it.
+/// Returns a message explaining the delay if `worker` is in Maintenance.
 fn trouble(worker: &Worker) -> Option<String> {
     let maintenance = worker.maintenance.as_ref().filter(|_| worker.state() == State::Maintenance)?;
     let evidence = if maintenance.evidence.is_empty() { "" } else { ": " };
@@ -314,7 +315,7 @@ fn trouble(worker: &Worker) -> Option<String> {
     Some(escape::line(&line).into_owned())
 }
 
-/// Goes on after an error while there is time.
+/// Pauses before a retry, or returns `error` if the deadline has passed.
 async fn again(error: impl Into<Failure>, until: Instant) -> Result<(), Failure> {
     if Instant::now() > until {
         return Err(error.into());
@@ -323,7 +324,7 @@ async fn again(error: impl Into<Failure>, until: Instant) -> Result<(), Failure>
     Ok(())
 }
 
-/// Waits, but not longer than `token` permits. False when it was cancelled.
+/// Sleeps for `duration`. Returns `false` if `token` is cancelled first.
 async fn pause(duration: Duration, token: &CancellationToken) -> bool {
     tokio::select! {
         () = tokio::time::sleep(duration) => true,

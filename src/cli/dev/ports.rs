@@ -1,10 +1,8 @@
-//! The ports of one development cluster: a block, from a base that was given or that is free.
+//! Allocates a block of ports for a development cluster, starting at a given or automatically chosen base port.
 //!
-//! A free block lies below the range from which the system gives ports to outgoing connections, and is held by a lock
-//! file while this process lives, so that a child that is down for a moment finds its ports free when it comes back,
-//! however many clusters run side by side.
-//!
-//! Never here: listening.
+//! An automatically chosen block lies below the system's ephemeral port range and is reserved with a lock file while
+//! this process runs. A child that restarts therefore finds its ports still free, no matter how many clusters run on
+//! the machine.
 
 use std::fs::{File, OpenOptions};
 use std::io::ErrorKind;
@@ -18,27 +16,27 @@ use rustix::fs::{FlockOperation, flock};
 use super::holder::Holder;
 use crate::failure::Failure;
 
-/// The shape of a block.
+/// The layout of a port block, and limits for allocating one.
 mod limits {
     use std::time::Duration;
 
-    /// Children of a `remuda dev` that was killed end within this time.
+    /// The maximum time that the children of a killed `remuda dev` take to exit and free their ports.
     pub(super) const ORPHANS: Duration = Duration::from_secs(20);
-    /// Replica i begins here.
+    /// The distance between the first ports of consecutive replicas.
     pub(super) const REPLICA: u16 = 10;
-    /// Agents begin after this.
+    /// The offset within the block after which agent ports begin.
     pub(super) const AGENTS: u16 = 100;
-    /// Ports in a block: nine replicas, and 64 agents after the first hundred.
+    /// The number of ports in a block: the first hundred for up to nine replicas, and the rest for up to 64 agents.
     pub(super) const BLOCK: u16 = 200;
-    /// The first free block.
+    /// The lowest port of an automatically chosen block.
     pub(super) const LOW: u16 = 10_000;
-    /// Where the system's own range begins.
+    /// The start of the system's ephemeral port range.
     pub(super) const HIGH: u16 = 32_768;
-    /// Blocks tried before it is given up.
+    /// The number of blocks to try before giving up.
     pub(super) const TRIES: usize = 200;
 }
 
-/// A block of ports.
+/// The block of ports that a development cluster uses.
 #[derive(Debug)]
 pub(super) struct Ports {
     base: u16,
@@ -46,7 +44,7 @@ pub(super) struct Ports {
 }
 
 impl Ports {
-    /// The block at `base`, or a free one for 0.
+    /// Returns the block that starts at `base`, or reserves a free block if `base` is 0.
     pub(super) fn take(base: u16) -> Result<Self, Failure> {
         if base == 0 {
             return Self::free(&std::env::temp_dir());
@@ -70,8 +68,8 @@ impl Ports {
         Err(Failure::other(format!("found no {} free ports in a row; choose some with --base-port", limits::BLOCK)))
     }
 
-    /// Fails where another program has one of the ports that so many replicas and agents need. Otherwise they could never start,
-    /// and what answers there would be taken for them.
+    /// Fails if another program occupies a port that the replicas or agents need. They could not start, and that
+    /// program would be mistaken for them.
     pub(super) async fn check(&self, replicas: u16, agents: u16) -> Result<(), Failure> {
         let of_replica = |id| [self.client(id), self.peer(id), self.admin(id)];
         let needed = (1..=replicas).flat_map(of_replica).chain((1..=agents).map(|id| self.executions(id)));
@@ -93,7 +91,7 @@ impl Ports {
         let free = "--base-port 0 finds free ports";
         Failure::other(match holder {
             Some(Holder::Dev(pid)) => {
-                // Of one at the same ports.
+                // If the other cluster uses the same base port, its console address is known.
                 let console =
                     (port == self.base).then(|| format!(", whose console is http://{}/console/", self.admin(1)));
                 let console = console.unwrap_or_default();
@@ -106,22 +104,22 @@ impl Ports {
         })
     }
 
-    /// Where replica `id` serves clients.
+    /// Returns the client address of replica `id`.
     pub(super) fn client(&self, id: u16) -> String {
         self.replica(id, 0)
     }
 
-    /// Where replica `id` serves peers.
+    /// Returns the peer address of replica `id`.
     pub(super) fn peer(&self, id: u16) -> String {
         self.replica(id, 1)
     }
 
-    /// Where replica `id` serves operators.
+    /// Returns the admin address of replica `id`.
     pub(super) fn admin(&self, id: u16) -> String {
         self.replica(id, 2)
     }
 
-    /// Where agent `id` serves executions.
+    /// Returns the address on which agent `id` serves execution requests.
     pub(super) fn executions(&self, id: u16) -> String {
         format!("127.0.0.1:{}", self.base + limits::AGENTS + id)
     }
@@ -132,12 +130,12 @@ impl Ports {
     }
 }
 
-/// Whether all ports of the block are free.
+/// Returns `true` if all ports in the block starting at `base` are free.
 fn bindable(base: u16) -> bool {
     (base..base + limits::BLOCK).all(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok())
 }
 
-/// A locked file, removed at the end.
+/// A lock file that reserves a block of ports, and is deleted on drop.
 #[derive(Debug)]
 struct Lock {
     path: PathBuf,
@@ -149,7 +147,7 @@ impl Lock {
         let path = folder.join(format!("remuda-ports-{base}.lock"));
         let file = OpenOptions::new().create(true).truncate(false).write(true).open(&path).ok()?;
         flock(&file, FlockOperation::NonBlockingLockExclusive).ok()?;
-        // Its last holder may have removed the file between our opening and locking it.
+        // The previous holder may have deleted the file after we opened it but before we locked it.
         let same = std::fs::metadata(&path).ok()?.ino() == file.metadata().ok()?.ino();
         same.then_some(Self { path, _file: file })
     }

@@ -1,9 +1,8 @@
-//! `dev.json`: the processes of the cluster, for programs that stop or kill some of them.
+//! Writes `dev.json`, which lists the cluster's processes for programs that want to stop or kill some of them.
 //!
-//! Invariants
-//! * A reader sees one whole state or another, never a part.
+//! # Invariants
 //!
-//! Never here: which processes there should be.
+//! * The file is replaced atomically, so readers never see a partial list.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -14,16 +13,16 @@ use serde::Serialize;
 use crate::failure::Failure;
 use crate::whole_file;
 
-/// A running child.
+/// A running child process, as listed in `dev.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(super) struct Entry {
-    /// `replica` or `agent`.
+    /// The child's role: `replica` or `agent`.
     pub(super) role: &'static str,
-    /// Its id among its kind.
+    /// The child's number among those with the same role.
     pub(super) id: String,
-    /// Its process.
+    /// The child's process ID.
     pub(super) pid: u32,
-    /// Where it serves what, `host:port`.
+    /// The `host:port` addresses that the child listens on, by purpose.
     pub(super) endpoints: BTreeMap<&'static str, String>,
 }
 
@@ -32,7 +31,7 @@ struct Content<'a> {
     children: &'a [Entry],
 }
 
-/// Replaces the file.
+/// Atomically replaces `dev.json` with the given list of children.
 pub(super) fn write(folder: &Path, children: &[Entry]) -> Result<(), Failure> {
     let path = folder.join("dev.json");
     let text = serde_json::to_string_pretty(&Content { children });

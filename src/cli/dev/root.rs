@@ -1,9 +1,8 @@
-//! Whether the jobs of `remuda dev` have a fresh root, and the line that says so.
+//! Decides whether the jobs of `remuda dev` get a fresh root, and describes that choice to the user.
 //!
-//! Unasked they have one only where a person has typed the command. A program that starts a cluster gets jobs that see this machine's
-//! files and loopback, as it may rely on.
-//!
-//! Never here: trying it; the agents do, and say what the machine lacks.
+//! By default they only get one when the command runs in a terminal. Programs that start a cluster may rely on jobs
+//! seeing this machine's files and loopback interface. The agents attempt the actual setup and report anything that the
+//! machine lacks.
 
 use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::path::Path;
@@ -14,10 +13,10 @@ use remuda_wire::v1::{RootSettings, root_settings::Network};
 use super::Root;
 use crate::terminal;
 
-/// The value of `--root` that asks for none.
+/// The value of `--root` that disables fresh roots.
 const OFF: &str = "off";
 
-/// The root to try, or why none is.
+/// Returns the fresh root settings to try, or the reason for not using a fresh root.
 pub(super) fn choose(asked: Option<&str>, folder: &Path) -> Root {
     let device = |path: &Path| std::fs::metadata(path).ok().map(|found| found.dev());
     let from = match asked {
@@ -26,7 +25,7 @@ pub(super) fn choose(asked: Option<&str>, folder: &Path) -> Root {
         Some(path) => std::fs::canonicalize(path).map_or_else(|_| path.to_owned(), |path| path.display().to_string()),
         None if !rustix::process::geteuid().is_root() => return Err("that needs `sudo remuda dev`".to_owned()),
         None if !terminal::shows_results() => return Err("--root host gives them one".to_owned()),
-        // It would be copied whole, perhaps into memory.
+        // Across file systems, the whole system would have to be copied, possibly into memory.
         None if device(folder) != device(Path::new("/usr")) => {
             return Err("that needs a --data-dir on the disk of /usr".to_owned());
         }
@@ -41,7 +40,7 @@ pub(super) fn choose(asked: Option<&str>, folder: &Path) -> Root {
     })
 }
 
-/// Has so many agents keep their templates in one folder, so that each is made once.
+/// Makes the agents share one template directory, so that each template is built only once.
 pub(super) fn share_templates(folder: &Path, agents: u16) -> std::io::Result<()> {
     remuda_daemon::files::make_private_folder(&folder.join("templates"))?;
     for state in (1..=agents).map(|id| folder.join(format!("agent-{id}"))) {
@@ -53,7 +52,7 @@ pub(super) fn share_templates(folder: &Path, agents: u16) -> std::io::Result<()>
     Ok(())
 }
 
-/// What jobs have.
+/// Returns a line that tells the user whether jobs get a fresh root.
 pub(super) fn line(root: &Root) -> String {
     match root {
         Ok(root) => {

@@ -1,6 +1,4 @@
-//! The accounts of a cluster that requires them: an admin for whoever has started it, and one by which its agents join.
-//!
-//! Never here: how an account is made.
+//! Creates the accounts for `remuda dev --secure`: an admin account for the user, and a join account for the agents.
 
 use std::path::Path;
 use std::time::Instant;
@@ -13,12 +11,13 @@ use super::again;
 use crate::accounts::create_with_token_file;
 use crate::failure::Failure;
 
-/// The file with the access token of the admin, in the cluster's folder.
+/// The name of the file in the data directory that holds the admin's access token.
 pub(super) const ADMIN: &str = "admin.token";
-/// The same of the account by which agents join.
+/// The name of the file in the data directory that holds the agents' join token.
 pub(super) const JOIN: &str = "join.token";
 
-/// Makes them at the first replica's own socket, once it serves. A cluster that was stopped has them already.
+/// Creates both accounts through the first replica's local socket, retrying until it is up. A restarted cluster keeps
+/// its existing tokens.
 pub(super) async fn make(folder: &Path, until: Instant) -> Result<(), Failure> {
     let client = Client::new([format!("unix:{}", folder.join("replica-1").join(SOCKET).display())])?;
     for (name, role, file) in [("admin", Role::Admin, ADMIN), ("hosts", Role::Join, JOIN)] {

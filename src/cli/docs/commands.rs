@@ -1,4 +1,4 @@
-//! What the pages say one should type.
+//! Tests that the `remuda` command lines shown in the documentation and help are valid.
 
 use clap::{CommandFactory as _, Parser as _};
 use remuda_daemon::settings::{ConfigError, Origin, Schema, Sources};
@@ -8,11 +8,11 @@ use super::pages::{pages, root};
 use crate::args::{Cli, Command, PoolCommand};
 use crate::spec;
 
-/// Languages of blocks that are typed into a shell.
+/// The code block languages that contain shell commands.
 const SHELLS: [&str; 5] = ["", "sh", "bash", "shell", "console"];
-/// What may stand before a command.
+/// Prompts and wrappers that may precede a command.
 const BEFORE: [&str; 8] = ["$", "sudo", "time", "exec", "env", "nohup", "until", "while"];
-/// What stands between two commands.
+/// Shell tokens that separate commands.
 const BETWEEN: [&str; 7] = ["|", "||", "&&", "&", ";", "do", "then"];
 
 #[test]
@@ -63,7 +63,7 @@ fn every_command_in_the_text_exists() {
     none(&found);
 }
 
-/// Files whose texts name commands that help.
+/// The files whose troubleshooting hints mention `remuda` commands.
 const HELPING: [&str; 2] = ["cluster/alerts.yml", "src/server/health/cluster.rs"];
 
 #[test]
@@ -79,9 +79,9 @@ fn every_command_that_helps_exists() {
     none(&found);
 }
 
-/// The lines of a block that name `remuda`, in words; each with its number from 0.
+/// Splits the lines of a code block that mention `remuda` into shell words. Each comes with its zero-based line number.
 fn lines(block: &str) -> Vec<(usize, Vec<String>)> {
-    // Where commands have a prompt, the other lines are what they print.
+    // In a block with prompts, lines without a prompt are command output.
     let prompts = block.lines().any(|line| line.starts_with("$ "));
     let (mut read, mut open, mut first) = (Vec::new(), String::new(), 0);
     for (number, line) in block.lines().enumerate() {
@@ -105,9 +105,9 @@ fn lines(block: &str) -> Vec<(usize, Vec<String>)> {
     read
 }
 
-/// The command lines of `remuda` in a line of a shell.
+/// Extracts the `remuda` invocations from the words of a shell line.
 fn of_remuda(words: &[String]) -> Vec<Vec<String>> {
-    // A semicolon may stand at the end of a word.
+    // Split off a semicolon that is attached to the end of a word.
     let words: Vec<String> = words
         .iter()
         .flat_map(|word| match word.strip_suffix(';') {
@@ -123,7 +123,7 @@ fn of_remuda(words: &[String]) -> Vec<Vec<String>> {
             let before = |word: &&String| BEFORE.contains(&word.as_str()) || word.contains('=');
             let skipped = command.iter().take_while(before).count();
             let command = &command[skipped..];
-            // `sudo -u USER`
+            // Skip the `-u USER` of `sudo -u USER`.
             let command = if command.first().is_some_and(|word| word == "-u") { command.get(2..)? } else { command };
             let is_remuda = command.first()?.rsplit('/').next() == Some("remuda");
             is_remuda.then(|| command.to_vec())
@@ -131,11 +131,11 @@ fn of_remuda(words: &[String]) -> Vec<Vec<String>> {
         .collect()
 }
 
-/// Parses a command line, and the settings in it.
+/// Checks that a command line parses and that any settings in it are valid.
 fn accept(words: &[String]) -> Result<(), String> {
     let cli = match Cli::try_parse_from(words) {
         Ok(cli) => cli,
-        // Help and version are asked for, not wrong.
+        // clap reports help and version requests as errors, but they are valid.
         Err(error) if !error.use_stderr() => return Ok(()),
         Err(error) => return Err(error.to_string().lines().next().unwrap_or_default().to_owned()),
     };
@@ -160,7 +160,7 @@ fn flags(schema: &Schema, sets: &[String]) -> Result<(), String> {
     let flags =
         sets.iter().filter_map(|set| set.split_once('=')).map(|(key, value)| (key.to_owned(), value.to_owned()));
     match schema.read(&Sources { flags: flags.collect(), ..Default::default() }) {
-        // What must be set may stand in the file.
+        // Only check the flags, because required settings may come from the file.
         Err(ConfigError::Problems(problems)) => {
             let wrong = problems.into_iter().find(|problem| problem.origin == Origin::Flag);
             wrong.map_or(Ok(()), |problem| Err(problem.to_string()))
@@ -169,7 +169,7 @@ fn flags(schema: &Schema, sets: &[String]) -> Result<(), String> {
     }
 }
 
-/// Whether the commands and flags of a line exist; the rest may be left out or stand for something.
+/// Checks that the subcommands and flags in a line exist. Arguments may be missing or be placeholders.
 fn known(line: &str) -> Result<(), String> {
     let mut root = Cli::command();
     root.build();
