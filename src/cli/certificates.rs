@@ -34,7 +34,7 @@ pub(crate) fn cert(context: &Context, command: &CertCommand) -> Result<(), Failu
     match command {
         CertCommand::Ca(folder) => {
             let made = ca(&folder.dir)?;
-            note("keep the key off the hosts: whoever has it can be a replica");
+            note("keep the CA key off the cluster's hosts: anyone who has it can impersonate a replica");
             print(context.output, &made)
         }
         CertCommand::Replica(args) => print(context.output, &replica(args)?),
@@ -57,7 +57,7 @@ impl Files {
     fn read(&self) -> Result<Pair, Failure> {
         let read = |path: &Path| {
             let bad =
-                |error| Failure::File(format!("cannot read {}: {error}; `remuda cert ca` makes a CA", path.display()));
+                |error| Failure::File(format!("cannot read {}: {error}; run `remuda cert ca` to create a CA", path.display()));
             files::read(path).map_err(bad)
         };
         Ok(Pair { cert: read(&self.cert)?, key: read(&self.key)? })
@@ -73,7 +73,7 @@ impl Files {
 pub(crate) fn ca(folder: &Path) -> Result<Files, Failure> {
     let files = Files::at(folder, "ca");
     if let Some(there) = [&files.key, &files.cert].into_iter().find(|path| path.exists()) {
-        return Err(Failure::usage(format!("{} exists: use another folder for another CA", there.display())));
+        return Err(Failure::usage(format!("{} already exists: use a different directory to create another CA", there.display())));
     }
     let made = fs::create_dir_all(folder);
     made.map_err(|error| Failure::other(format!("cannot create {}: {error}", folder.display())))?;
@@ -86,14 +86,14 @@ fn replica(args: &CertReplicaArgs) -> Result<Files, Failure> {
     let hosts: Vec<_> = args.hosts.iter().map(|host| host.strip_suffix('.').unwrap_or(host).to_owned()).collect();
     let (folder, name) = (&args.folder.dir, &hosts[0]);
     if name == "ca" {
-        return Err(Failure::usage("the files of host `ca` would replace those of the CA: name another host first"));
+        return Err(Failure::usage("the files for host `ca` would overwrite the CA's files: list a different host first"));
     }
     let files = signed(folder, name, &hosts, &args.peer_name)?;
     let [own, ca] = [&files.cert, &Files::at(folder, "ca").cert].map(|path| make::describe(path));
     let [own, ca] = [own?, ca?].map(|found| found.first().map(|found| found.validity.until));
     if let Some(until) = own.filter(|_| own == ca) {
         let until = moment(timestamp(millis(until)));
-        note(format!("this certificate ends with its CA, at {until}: replace the CA before that"));
+        note(format!("this certificate expires together with its CA at {until}: replace the CA before then"));
     }
     Ok(files)
 }

@@ -28,7 +28,7 @@ pub(crate) async fn console(context: &Context) -> Result<(), Failure> {
     output::line(&address)?;
     let desktop = DESKTOP.iter().any(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()));
     if desktop && !open(&address) {
-        streams::note("no browser could be started: open this address in one");
+        streams::note("could not start a browser: open this URL yourself");
     }
     Ok(())
 }
@@ -50,11 +50,11 @@ fn unreachable(replicas: &[Replica]) -> String {
     let known = replicas.iter().find(|replica| replica.admin_endpoint.starts_with("http://127."));
     match known.and_then(|replica| replica.admin_endpoint.rsplit_once(':')) {
         Some((_, port)) => format!(
-            "the replicas serve their consoles on their own machines only; `ssh -L {port}:127.0.0.1:{port} REPLICA` brings one \
-             here, as http://127.0.0.1:{port}/console/"
+            "the replicas serve the console on loopback only; run `ssh -L {port}:127.0.0.1:{port} REPLICA` and open \
+             http://127.0.0.1:{port}/console/"
         ),
         None => {
-            "no replica's console can be reached from here; `listen.admin` in its settings says where it is".to_owned()
+            "cannot reach any replica's console from this machine; check the replicas' `listen.admin` setting".to_owned()
         }
     }
 }

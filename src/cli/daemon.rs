@@ -103,7 +103,7 @@ pub(crate) async fn agent(args: AgentArgs) -> Result<(), Failure> {
 /// Keeps child processes from inheriting the file descriptors that this process inherited from its shell. Jobs could
 /// otherwise read them.
 pub(crate) fn keep_open_files() -> Result<(), Failure> {
-    remuda_agent::keep_open_files().map_err(|e| Failure::other(format!("cannot see which files are open: {e}")))
+    remuda_agent::keep_open_files().map_err(|e| Failure::other(format!("cannot list open file descriptors: {e}")))
 }
 
 fn flags(sets: &[String]) -> Result<Vec<(String, String)>, Failure> {
@@ -125,7 +125,7 @@ pub(crate) fn stop_at_signals(shutdown: &CancellationToken) -> Result<(), Failur
     tokio::spawn(async move {
         while signals.next().await == HANG_UP && !has_terminal {
             tracing::info!(
-                "SIGHUP has no effect: settings are read at the start, and the log has no file to open again"
+                "SIGHUP has no effect: settings are only read at startup, and there is no log file to reopen"
             );
         }
         shutdown.cancel();

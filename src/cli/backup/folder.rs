@@ -40,7 +40,7 @@ pub(super) fn find(folder: &Path) -> Result<Vec<BackupFile>, Failure> {
                 found.push(BackupFile { path, cluster, revision });
             }
             Err(Failure::File(_)) if !name.contains(ARCHIVE_EXTENSION) => {}
-            Err(failure) => note(format!("passed over: {}", failure.message())),
+            Err(failure) => note(format!("skipped: {}", failure.message())),
         }
     }
     found.sort_by(|a, b| b.revision.cmp(&a.revision).then_with(|| a.path.cmp(&b.path)));
@@ -68,7 +68,7 @@ pub(super) fn newest(folder: &Path) -> Result<PathBuf, Failure> {
                 note(format!("restoring {}", path.display()));
                 return Ok(path);
             }
-            Err(error) => note(format!("passed over: {}", super::read_failure(&path, &error).message())),
+            Err(error) => note(format!("skipped: {}", super::read_failure(&path, &error).message())),
         }
     }
     Err(Failure::File(format!("{}: all backups are damaged", folder.display())))

@@ -162,7 +162,7 @@ async fn renewals(
     let mut held = Vec::new();
     for caller in 0..load.callers {
         let taken = work.acquire(caller, work.job().1).await;
-        held.push(taken.map_err(|why| Failure::other(format!("no lease to renew: {why}")))?);
+        held.push(taken.map_err(|why| Failure::other(format!("cannot acquire a lease to renew: {why}")))?);
     }
     let held = Arc::new(held);
     let result = {

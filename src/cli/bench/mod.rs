@@ -94,7 +94,7 @@ pub(crate) async fn bench(context: &Context, args: BenchArgs) -> Result<(), Fail
     }
     match report.verdict.broken.as_slice() {
         [] => Ok(()),
-        broken => Err(Failure::Unhealthy(format!("promises were broken:\n{}", broken.join("\n")))),
+        broken => Err(Failure::Unhealthy(format!("guarantees were violated:\n{}", broken.join("\n")))),
     }
 }
 

@@ -47,7 +47,7 @@ pub(super) async fn make(client: &Client, pool_id: &str) -> Result<u64, Failure>
     let pool_id = pool_id.to_owned();
     let request = v1::CreatePoolRequest { pool_id, spec: Some(spec), actor: actor(), ..Default::default() };
     let answer = client.write(request).await?;
-    answer.header.map(|header| header.revision).ok_or_else(|| Failure::other("an answer without a header"))
+    answer.header.map(|header| header.revision).ok_or_else(|| Failure::other("the server's response has no header"))
 }
 
 /// Waits until `workers` workers of the pool are Available.

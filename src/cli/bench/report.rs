@@ -90,7 +90,7 @@ impl Leg {
         let (leader, followers, clients) = (used.leader_us, used.followers_us, used.clients_us);
         let parts = format!("leader {leader:.0}, other replicas {followers:.0}, clients and agents {clients:.0}");
         let (operation, callers, all) = (self.operation, self.clients, used.all_us());
-        Some(format!("{operation} with {callers} clients: {all:.0} us of processor time per call: {parts}"))
+        Some(format!("{operation} with {callers} clients: {all:.0} us of CPU time per call: {parts}"))
     }
 }
 
@@ -142,7 +142,7 @@ impl Verdict {
             self.leases, self.returns, self.reports, self.leases_told, self.returns_told, self.reports_told
         );
         match self.broken.len() {
-            0 => format!("every promise held: {counts}"),
+            0 => format!("every guarantee held: {counts}"),
             broken => format!("{broken} BROKEN: {counts}"),
         }
     }
@@ -206,10 +206,10 @@ mod tests {
             "{table}"
         );
         assert!(
-            table.contains("cycle with 8 clients: 545 us of processor time per call: leader 207, other"),
+            table.contains("cycle with 8 clients: 545 us of CPU time per call: leader 207, other"),
             "{table}"
         );
-        assert!(table.ends_with("0, 0, 0 in the events") && table.contains("every promise held"), "{table}");
+        assert!(table.ends_with("0, 0, 0 in the events") && table.contains("every guarantee held"), "{table}");
         assert!(report(vec!["x".into()]).table().contains("1 BROKEN"));
     }
 

@@ -39,7 +39,7 @@ fn load(file: &str, environment: Vec<(String, String)>, flags: &[(&str, String)]
 /// Asserts that the stop timeout lets a replica transfer leadership and close its log before it is killed.
 fn assert_time_to_stop(config: &ServerConfig, seconds: &str) {
     let seconds: u64 = seconds.trim_end_matches('s').parse().unwrap();
-    assert!(seconds * 1_000 > config.shutdown.deadline_ms, "{seconds} s to stop are too few");
+    assert!(seconds * 1_000 > config.shutdown.deadline_ms, "a stop timeout of {seconds} s is too short");
 }
 
 #[test]

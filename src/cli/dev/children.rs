@@ -99,7 +99,7 @@ impl Children {
     /// Waits until children have exited too often during startup, and returns the error to report.
     pub(super) async fn hopeless(&self) -> Failure {
         self.hopeless.notified().await;
-        Failure::Unhealthy(format!("replicas or agents keep ending; see {}", self.folder.join("logs").display()))
+        Failure::Unhealthy(format!("replicas or agents keep exiting; see {}", self.folder.join("logs").display()))
     }
 
     /// Stops the agents and then the replicas. Agents stop their jobs and replicas transfer leadership. Any child that
@@ -167,7 +167,7 @@ impl Children {
         let log = open_log(&self.folder, plan).and_then(|log| Ok((log.try_clone()?.into(), log.into())));
         let (stdout, stderr) = log.unwrap_or_else(|error| {
             let log = log_path(&self.folder, plan);
-            log::say(&format!("warning: {} {} runs without its log {}: {error}", plan.role, plan.id, log.display()));
+            log::say(&format!("warning: {} {} cannot open its log file {}: {error}", plan.role, plan.id, log.display()));
             (Stdio::null(), Stdio::null())
         });
         Command::new(&self.executable)

@@ -77,7 +77,7 @@ enum Folder {
 
 impl Folder {
     fn make(given: Option<PathBuf>) -> Result<Self, Failure> {
-        let bad = |e: std::io::Error| Failure::other(format!("cannot create the data folder: {e}"));
+        let bad = |e: std::io::Error| Failure::other(format!("cannot create the data directory: {e}"));
         match given {
             Some(path) => {
                 std::fs::create_dir_all(&path).map_err(bad)?;
@@ -171,7 +171,7 @@ async fn bring_up(args: &DevArgs, ports: &Ports, folder: &Path, children: &Arc<C
     wait_for_replica(&client, args.replicas, until).await?;
     let mut root = make_pool(&client, root::choose(args.root.as_deref(), folder), args.root.is_some(), until).await?;
     if is_watched && root.is_ok() {
-        log::say("preparing fresh roots, which takes a while the first time; `--root off` starts without");
+        log::say("preparing fresh roots, which takes a while the first time; use `--root off` to skip this");
     }
     root::share_templates(folder, args.workers)
         .map_err(|error| Failure::other(format!("{}: {error}", folder.display())))?;
@@ -183,7 +183,7 @@ async fn bring_up(args: &DevArgs, ports: &Ports, folder: &Path, children: &Arc<C
         if args.root.is_some()
             || root.as_ref().is_ok_and(|root| !root.prepare.is_empty() || !root.start.is_empty() || root.from != "host")
         {
-            return Err(Failure::other(format!("no fresh root: {lacks}\n`--root off` starts without one")));
+            return Err(Failure::other(format!("no fresh root: {lacks}\nuse `--root off` to start without one")));
         }
         root = Err(lacks);
         set_root(&client, None).await?;
@@ -211,8 +211,8 @@ fn welcome(args: &DevArgs, console: &str, root: &str, variables: &[String]) -> S
     let path = folder.map(|folder| format!("PATH='{}':\"$PATH\"", folder.display()));
     let exports: String = path.iter().chain(variables).map(|variable| format!("  export {variable}\n")).collect();
     format!(
-        "{replicas} and {workers} are ready on this machine, until Ctrl-C.\n{root}\nConsole: {console}\nIn another terminal:\n{exports}  \
-         remuda run -- echo hello\n  remuda run . -- make test    # in a project of yours"
+        "{replicas} and {workers} are ready on this machine. Press Ctrl-C to stop.\n{root}\nConsole: {console}\nIn another terminal:\n{exports}  \
+         remuda run -- echo hello\n  remuda run . -- make test    # in one of your projects"
     )
 }
 
@@ -258,7 +258,7 @@ async fn make_pool(client: &Client, root: Root, is_asked: bool, until: Instant) 
         set_root(client, root.as_ref().ok().map(|root| root.from.clone())).await?;
     }
     let pool = client.ask(GetPoolRequest { name: format!("pools/{POOL}"), read: None }).await?.pool;
-    let none = || root.err().unwrap_or_else(|| "--root host gives them one".to_owned());
+    let none = || root.err().unwrap_or_else(|| "use --root host to enable it".to_owned());
     Ok(pool.and_then(|pool| pool.spec?.root).ok_or_else(none))
 }
 

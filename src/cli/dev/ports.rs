@@ -65,7 +65,7 @@ impl Ports {
                 return Ok(Self { base, _lock: Some(lock) });
             }
         }
-        Err(Failure::other(format!("found no {} free ports in a row; choose some with --base-port", limits::BLOCK)))
+        Err(Failure::other(format!("could not find {} consecutive free ports; choose a range with --base-port", limits::BLOCK)))
     }
 
     /// Fails if another program occupies a port that the replicas or agents need. They could not start, and that
@@ -88,7 +88,7 @@ impl Ports {
     }
 
     fn taken(&self, port: u16, error: &std::io::Error, holder: Option<Holder>) -> Failure {
-        let free = "--base-port 0 finds free ports";
+        let free = "use --base-port 0 to pick free ports";
         Failure::other(match holder {
             Some(Holder::Dev(pid)) => {
                 // If the other cluster uses the same base port, its console address is known.
@@ -96,7 +96,7 @@ impl Ports {
                     (port == self.base).then(|| format!(", whose console is http://{}/console/", self.admin(1)));
                 let console = console.unwrap_or_default();
                 format!(
-                    "port {port} is taken by another `remuda dev` (pid {pid}){console}. Stop that one, or leave it: {free}"
+                    "port {port} is taken by another `remuda dev` (pid {pid}){console}. Stop it, or {free}"
                 )
             }
             Some(Holder::Other { name, pid }) => format!("port {port} is taken by {name} (pid {pid}); {free}"),

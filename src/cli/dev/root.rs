@@ -23,11 +23,11 @@ pub(super) fn choose(asked: Option<&str>, folder: &Path) -> Root {
         Some(OFF) => return Err("--root off".to_owned()),
         Some(HOST) => HOST.to_owned(),
         Some(path) => std::fs::canonicalize(path).map_or_else(|_| path.to_owned(), |path| path.display().to_string()),
-        None if !rustix::process::geteuid().is_root() => return Err("that needs `sudo remuda dev`".to_owned()),
-        None if !terminal::shows_results() => return Err("--root host gives them one".to_owned()),
+        None if !rustix::process::geteuid().is_root() => return Err("run `sudo remuda dev` to enable it".to_owned()),
+        None if !terminal::shows_results() => return Err("use --root host to enable it".to_owned()),
         // Across file systems, the whole system would have to be copied, possibly into memory.
         None if device(folder) != device(Path::new("/usr")) => {
-            return Err("that needs a --data-dir on the disk of /usr".to_owned());
+            return Err("use a --data-dir on the same file system as /usr to enable it".to_owned());
         }
         None => HOST.to_owned(),
     };
@@ -57,7 +57,7 @@ pub(super) fn line(root: &Root) -> String {
     match root {
         Ok(root) => {
             let of = if root.from == HOST { "this machine's system" } else { &root.from };
-            let lacks = if root.network() == Network::Host { " For Docker it needs the package passt." } else { "" };
+            let lacks = if root.network() == Network::Host { " To use Docker in jobs, install the passt package." } else { "" };
             format!("Each job is root in a throw-away copy of {of}.{lacks}")
         }
         Err(why) => format!("Jobs have no fresh root: {why}."),

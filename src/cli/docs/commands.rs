@@ -145,7 +145,7 @@ fn accept(words: &[String]) -> Result<(), String> {
         Command::Server(server) => flags(&remuda_server::config::SCHEMA, &server.set),
         Command::Agent(agent) => flags(&remuda_agent::config::SCHEMA, &agent.set),
         Command::Explain(explain) => match explain.reason {
-            Some(reason) if remuda_wire::reasons::find(&reason).is_none() => Err(format!("{reason} is no reason")),
+            Some(reason) if remuda_wire::reasons::find(&reason).is_none() => Err(format!("{reason} is not a known reason code")),
             _ => Ok(()),
         },
         _ => Ok(()),
