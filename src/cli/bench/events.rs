@@ -44,7 +44,7 @@ pub(super) async fn run_with_periodic_read<T>(
     }
 }
 
-/// Reads the events of one pool.
+/// An incremental reader of one pool's events.
 pub(super) struct Events {
     client: Client,
     pool: String,

@@ -347,7 +347,7 @@ impl Agent {
             session,
             worker: worker.clone(),
             run: run.run,
-            receipt: Some(receipt::of(&plan, self.shared.measures, began.elapsed())),
+            receipt: Some(receipt::for_plan(&plan, self.shared.measures, began.elapsed())),
         };
         // Do not report a run that a newer one has replaced, because nothing waits for it.
         let replaced = || self.state.lock().latest_runs.get(&worker) != Some(&run.run);

@@ -54,7 +54,7 @@ pub(super) async fn leg(
         }
     };
     let processor = processors.per_call(result.made);
-    Ok((Leg { processor, ..Leg::of(operation.word(), load, result, &tally) }, broken))
+    Ok((Leg { processor, ..Leg::of(operation.name(), load, result, &tally) }, broken))
 }
 
 async fn cycles(work: &Shared, tally: &Arc<Tally>, load: Load) -> LoadResult {

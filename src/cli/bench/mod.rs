@@ -137,7 +137,7 @@ async fn run(work: &Shared, args: &BenchArgs, mut events: Events) -> Result<(Vec
         for clients in &args.clients {
             let callers = usize::try_from(*clients).unwrap_or(1);
             let load = Load { callers, arrival, time: args.duration, count: args.count };
-            streams::note(format_args!("{} with {callers} clients", operation.word()));
+            streams::note(format_args!("{} with {callers} clients", operation.name()));
             let leg = legs::leg(work, *operation, load, watchers);
             let ended = events::run_with_periodic_read(leg, events::READ_INTERVAL, async || events.read_to(work.last_revision()).await);
             let ended = ended.await?;

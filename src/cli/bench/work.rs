@@ -112,7 +112,7 @@ impl Work {
             }
         };
         let granted = if answer.leases.is_empty() { answer.lease.into_iter().collect() } else { answer.leases };
-        let taken: Vec<ClientLease> = granted.into_iter().map(|lease| self.taken(&job, &secret, lease)).collect();
+        let taken: Vec<ClientLease> = granted.into_iter().map(|lease| self.record_grant(&job, &secret, lease)).collect();
         if taken.len() == count as usize {
             return Ok(taken);
         }
@@ -122,7 +122,7 @@ impl Work {
     }
 
     /// Records a granted lease in the ledger.
-    fn taken(&self, job: &str, secret: &Secret, lease: v1::Lease) -> ClientLease {
+    fn record_grant(&self, job: &str, secret: &Secret, lease: v1::Lease) -> ClientLease {
         let entry = self.ledger.granted(HeldLease {
             worker: lease.worker.clone(),
             job: job.to_owned(),
@@ -253,7 +253,7 @@ impl Work {
         for lease in leases {
             if let Some(secret) = unknown.get(&lease.job_id) {
                 // If this return fails too, the final check reports the worker as unavailable.
-                let _ = self.client(0).write(returning(&lease.worker, &lease.job_id, lease.epoch, secret)).await;
+                let _ = self.client(0).write(return_request(&lease.worker, &lease.job_id, lease.epoch, secret)).await;
             }
         }
         Ok(())
@@ -262,11 +262,11 @@ impl Work {
 
 impl ClientLease {
     fn request(&self) -> v1::ReturnWorkerRequest {
-        returning(&self.worker, &self.job, self.epoch, &self.secret)
+        return_request(&self.worker, &self.job, self.epoch, &self.secret)
     }
 }
 
-fn returning(worker: &str, job: &str, epoch: u64, secret: &Secret) -> v1::ReturnWorkerRequest {
+fn return_request(worker: &str, job: &str, epoch: u64, secret: &Secret) -> v1::ReturnWorkerRequest {
     v1::ReturnWorkerRequest {
         worker: worker.to_owned(),
         job_id: job.to_owned(),

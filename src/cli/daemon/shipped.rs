@@ -14,7 +14,7 @@ use remuda_wire::v1;
 use crate::spec;
 
 /// Resolves a path relative to the repository root.
-pub(super) fn shipped(path: &str) -> PathBuf {
+pub(super) fn repo_path(path: &str) -> PathBuf {
     let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo, or .ci/test, says where the package is");
     Path::new(&package).join("../..").join(path)
 }
@@ -59,7 +59,7 @@ fn the_files_that_start_a_cluster_by_hand_are_right_and_fit_together() {
 }
 
 /// Returns every key and value in a settings file, including those that are commented out.
-fn named(text: &str) -> Vec<(String, &str)> {
+fn keys_and_values(text: &str) -> Vec<(String, &str)> {
     let (mut section, mut found) = (String::new(), Vec::new());
     for line in text.lines().map(|line| line.strip_prefix('#').unwrap_or(line)) {
         if line.starts_with('[') {
@@ -80,7 +80,7 @@ fn installed_settings_name_every_key_with_its_default() {
     ];
     for (path, schema, load) in files {
         let text = std::fs::read_to_string(shipped(path)).unwrap();
-        let named = named(&text);
+        let named = keys_and_values(&text);
         let keys: Vec<_> = schema.keys.iter().filter(|key| !matches!(key.form, Form::Tables)).collect();
         let (found, wanted): (Vec<_>, Vec<_>) =
             (named.iter().map(|(key, _)| key.as_str()).collect(), keys.iter().map(|key| key.path).collect());

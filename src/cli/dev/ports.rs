@@ -87,7 +87,7 @@ impl Ports {
         Ok(())
     }
 
-    fn taken(&self, port: u16, error: &std::io::Error, holder: Option<Holder>) -> Failure {
+    fn port_in_use_error(&self, port: u16, error: &std::io::Error, holder: Option<Holder>) -> Failure {
         let free = "use --base-port 0 to pick free ports";
         Failure::other(match holder {
             Some(Holder::Dev(pid)) => {
