@@ -15,7 +15,7 @@ use serde_json::json;
 
 use crate::args::{AccountCommand, AccountCreateArgs, Context, RoleArg};
 use crate::cells::facts;
-use crate::cluster::{CACHES_LEVEL, check_level};
+use crate::cluster::{CACHES_LEVEL, require_feature_level};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::streams::note;
@@ -42,7 +42,7 @@ async fn remove(client: &Client, name: String, stop: bool) -> Result<RemoveAccou
 
 async fn create(client: &Client, format: Format, args: AccountCreateArgs) -> Result<(), Failure> {
     if args.team.is_some() {
-        check_level(client, "--team", CACHES_LEVEL).await?;
+        require_feature_level(client, "--team", CACHES_LEVEL).await?;
     }
     let lifetime = args.expires.map(prost_types::Duration::try_from).transpose();
     let request = CreateAccountRequest {

@@ -21,8 +21,8 @@ pub(crate) fn rows(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>)
 pub(crate) fn facts(rows: Vec<(&str, String)>) -> String {
     let width = rows.iter().map(|(k, _)| k.len()).max().unwrap_or(0);
     // Align the continuation lines of a multi-line value with its first line.
-    let below = format!("\n{:width$}  ", "");
-    let value = |text: &str| escape::lines(text.trim_end()).replace('\n', &below);
+    let continuation = format!("\n{:width$}  ", "");
+    let value = |text: &str| escape::lines(text.trim_end()).replace('\n', &continuation);
     let set = rows.iter().filter(|(_, v)| !v.is_empty());
     set.map(|(k, v)| format!("{k:width$}  {}", value(v))).collect::<Vec<_>>().join("\n")
 }
@@ -59,9 +59,9 @@ pub(crate) fn span(duration: Option<prost_types::Duration>) -> String {
 /// Formats a timestamp in the local time zone. The UTC offset is included, because the output may be read in another
 /// zone.
 pub(crate) fn moment(at: Option<prost_types::Timestamp>) -> String {
-    static HERE: LazyLock<TimeZone> = LazyLock::new(TimeZone::system);
+    static LOCAL_ZONE: LazyLock<TimeZone> = LazyLock::new(TimeZone::system);
     let at = at.and_then(|t| jiff::Timestamp::new(t.seconds, t.nanos).ok());
-    at.map(|at| moment_in(at, &HERE)).unwrap_or_default()
+    at.map(|at| format_time_in_zone(at, &LOCAL_ZONE)).unwrap_or_default()
 }
 
 /// Formats a start time as an age on a terminal, and as a timestamp otherwise.
@@ -71,16 +71,16 @@ pub(crate) fn since(at: Option<prost_types::Timestamp>) -> String {
 
 /// Formats the time elapsed since `at`, according to this machine's clock.
 pub(crate) fn age(at: Option<prost_types::Timestamp>) -> String {
-    at.map(|at| roughly(jiff::Timestamp::now().as_second().saturating_sub(at.seconds))).unwrap_or_default()
+    at.map(|at| format_rough_seconds(jiff::Timestamp::now().as_second().saturating_sub(at.seconds))).unwrap_or_default()
 }
 
 /// Formats a duration approximately, using a single unit.
 pub(crate) fn rough(duration: Option<prost_types::Duration>) -> String {
-    duration.map(|duration| roughly(duration.seconds)).unwrap_or_default()
+    duration.map(|duration| format_rough_seconds(duration.seconds)).unwrap_or_default()
 }
 
 /// Formats seconds using a single unit. Negative values, which clock skew can cause, are shown as zero.
-fn roughly(seconds: i64) -> String {
+fn format_rough_seconds(seconds: i64) -> String {
     match seconds.max(0) {
         seconds @ ..120 => format!("{seconds}s"),
         seconds @ ..7200 => format!("{}m", seconds / 60),
@@ -102,9 +102,9 @@ pub(crate) fn count(count: usize, thing: &str) -> String {
 }
 
 /// Joins up to `limit` names with commas, followed by the number of names left out.
-pub(crate) fn some(names: impl IntoIterator<Item = String>, most: usize) -> String {
+pub(crate) fn some(names: impl IntoIterator<Item = String>, limit: usize) -> String {
     let mut names = names.into_iter();
-    let first = names.by_ref().take(most).collect::<Vec<_>>().join(", ");
+    let first = names.by_ref().take(limit).collect::<Vec<_>>().join(", ");
     match names.count() {
         0 => first,
         more => format!("{first} and {more} more"),
@@ -117,7 +117,7 @@ pub(crate) fn labels<'a>(labels: impl IntoIterator<Item = (&'a String, &'a Strin
     pairs.join(",")
 }
 
-fn moment_in(at: jiff::Timestamp, zone: &TimeZone) -> String {
+fn format_time_in_zone(at: jiff::Timestamp, zone: &TimeZone) -> String {
     let at = at.to_zoned(zone.clone());
     let form = if at.offset() == Offset::UTC { "%Y-%m-%d %H:%M:%SZ" } else { "%Y-%m-%d %H:%M:%S%:z" };
     at.strftime(form).to_string()
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_lose_their_prefix() {
+    fn strips_prefixes_from_enum_and_resource_names() {
         assert_eq!(word("STATE_AVAILABLE", "STATE_"), "Available");
         assert_eq!(word("OUTCOME_TIMED_OUT", "OUTCOME_"), "TimedOut");
         assert_eq!(word("STATE_UNSPECIFIED", "STATE_"), "");
@@ -136,14 +136,14 @@ mod tests {
     }
 
     #[test]
-    fn ages_have_one_unit_and_are_never_below_nothing() {
-        assert_eq!([-9, 119, 120, 7200, 200_000].map(roughly), ["0s", "119s", "2m", "2h", "2d"]);
+    fn ages_use_one_unit_and_are_never_negative() {
+        assert_eq!([-9, 119, 120, 7200, 200_000].map(format_rough_seconds), ["0s", "119s", "2m", "2h", "2d"]);
     }
 
     #[test]
-    fn times_say_where_they_hold() {
+    fn timestamps_include_utc_offset() {
         let at = jiff::Timestamp::new(1_797_800_399, 0).expect("a time");
-        assert_eq!(moment_in(at, &TimeZone::UTC), "2026-12-20 20:59:59Z");
-        assert_eq!(moment_in(at, &TimeZone::fixed(Offset::constant(-5))), "2026-12-20 15:59:59-05:00");
+        assert_eq!(format_time_in_zone(at, &TimeZone::UTC), "2026-12-20 20:59:59Z");
+        assert_eq!(format_time_in_zone(at, &TimeZone::fixed(Offset::constant(-5))), "2026-12-20 15:59:59-05:00");
     }
 }

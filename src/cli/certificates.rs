@@ -26,16 +26,16 @@ use crate::streams::note;
 use crate::whole_file;
 
 /// The validity period of a CA in days (ten years).
-const CA: u32 = 3_653;
+const CA_VALIDITY_DAYS: u32 = 3_653;
 /// The validity period of a replica certificate in days (five years).
-const REPLICA: u32 = 1_826;
+const REPLICA_VALIDITY_DAYS: u32 = 1_826;
 
 pub(crate) fn cert(context: &Context, command: &CertCommand) -> Result<(), Failure> {
     match command {
         CertCommand::Ca(folder) => {
-            let made = ca(&folder.dir)?;
+            let created = ca(&folder.dir)?;
             note("keep the CA key off the cluster's hosts: anyone who has it can impersonate a replica");
-            print(context.output, &made)
+            print(context.output, &created)
         }
         CertCommand::Replica(args) => print(context.output, &replica(args)?),
         CertCommand::Show(args) => show(context.output, args),
@@ -43,12 +43,12 @@ pub(crate) fn cert(context: &Context, command: &CertCommand) -> Result<(), Failu
 }
 
 /// The paths of a certificate and its private key.
-pub(crate) struct Files {
+pub(crate) struct CertFiles {
     pub(crate) cert: PathBuf,
     pub(crate) key: PathBuf,
 }
 
-impl Files {
+impl CertFiles {
     /// Returns the paths `NAME.pem` and `NAME.key` in a directory.
     pub(crate) fn at(folder: &Path, name: &str) -> Self {
         Self { cert: folder.join(format!("{name}.pem")), key: folder.join(format!("{name}.key")) }
@@ -56,9 +56,9 @@ impl Files {
 
     fn read(&self) -> Result<Pair, Failure> {
         let read = |path: &Path| {
-            let bad =
+            let to_failure =
                 |error| Failure::File(format!("cannot read {}: {error}; run `remuda cert ca` to create a CA", path.display()));
-            files::read(path).map_err(bad)
+            files::read(path).map_err(to_failure)
         };
         Ok(Pair { cert: read(&self.cert)?, key: read(&self.key)? })
     }
@@ -70,26 +70,26 @@ impl Files {
 }
 
 /// Creates a CA in a directory. Fails if the directory already has one.
-pub(crate) fn ca(folder: &Path) -> Result<Files, Failure> {
-    let files = Files::at(folder, "ca");
-    if let Some(there) = [&files.key, &files.cert].into_iter().find(|path| path.exists()) {
-        return Err(Failure::usage(format!("{} already exists: use a different directory to create another CA", there.display())));
+pub(crate) fn ca(folder: &Path) -> Result<CertFiles, Failure> {
+    let files = CertFiles::at(folder, "ca");
+    if let Some(existing) = [&files.key, &files.cert].into_iter().find(|path| path.exists()) {
+        return Err(Failure::usage(format!("{} already exists: use a different directory to create another CA", existing.display())));
     }
-    let made = fs::create_dir_all(folder);
-    made.map_err(|error| Failure::other(format!("cannot create {}: {error}", folder.display())))?;
-    files.write(&make::ca(Validity::days(CA))?)?;
+    let created = fs::create_dir_all(folder);
+    created.map_err(|error| Failure::other(format!("cannot create {}: {error}", folder.display())))?;
+    files.write(&make::ca(Validity::days(CA_VALIDITY_DAYS))?)?;
     Ok(files)
 }
 
-fn replica(args: &CertReplicaArgs) -> Result<Files, Failure> {
+fn replica(args: &CertReplicaArgs) -> Result<CertFiles, Failure> {
     // Strip the trailing dot that `dig` and zone files add. Clients would reject a certificate name that ends with one.
     let hosts: Vec<_> = args.hosts.iter().map(|host| host.strip_suffix('.').unwrap_or(host).to_owned()).collect();
     let (folder, name) = (&args.folder.dir, &hosts[0]);
     if name == "ca" {
         return Err(Failure::usage("the files for host `ca` would overwrite the CA's files: list a different host first"));
     }
-    let files = signed(folder, name, &hosts, &args.peer_name)?;
-    let [own, ca] = [&files.cert, &Files::at(folder, "ca").cert].map(|path| make::describe(path));
+    let files = create_replica_cert(folder, name, &hosts, &args.peer_name)?;
+    let [own, ca] = [&files.cert, &CertFiles::at(folder, "ca").cert].map(|path| make::describe(path));
     let [own, ca] = [own?, ca?].map(|found| found.first().map(|found| found.validity.until));
     if let Some(until) = own.filter(|_| own == ca) {
         let until = moment(timestamp(millis(until)));
@@ -99,14 +99,14 @@ fn replica(args: &CertReplicaArgs) -> Result<Files, Failure> {
 }
 
 /// Creates a replica certificate and key, signed by the CA in the same directory.
-pub(crate) fn signed(folder: &Path, name: &str, hosts: &[String], peer_name: &str) -> Result<Files, Failure> {
-    let pair = make::replica(&Files::at(folder, "ca").read()?, hosts, peer_name, Validity::days(REPLICA))?;
-    let files = Files::at(folder, name);
+pub(crate) fn create_replica_cert(folder: &Path, name: &str, hosts: &[String], peer_name: &str) -> Result<CertFiles, Failure> {
+    let pair = make::replica(&CertFiles::at(folder, "ca").read()?, hosts, peer_name, Validity::days(REPLICA_VALIDITY_DAYS))?;
+    let files = CertFiles::at(folder, name);
     files.write(&pair)?;
     Ok(files)
 }
 
-fn print(format: Format, files: &Files) -> Result<(), Failure> {
+fn print(format: Format, files: &CertFiles) -> Result<(), Failure> {
     let (cert, key) = (files.cert.display().to_string(), files.key.display().to_string());
     if format == Format::Table {
         return output::line(&facts(vec![("certificate", cert), ("key", key)]));
@@ -115,7 +115,7 @@ fn print(format: Format, files: &Files) -> Result<(), Failure> {
 }
 
 /// A certificate found in a file, together with any problem that makes the file unusable.
-struct Shown {
+struct CertReport {
     file: String,
     found: Description,
     problem: Option<String>,
@@ -134,13 +134,13 @@ fn show(format: Format, args: &CertShowArgs) -> Result<(), Failure> {
             (make::describe(path)?, problem(path))
         };
         let file = name.display().to_string();
-        all.extend(found.into_iter().map(|found| Shown { file: file.clone(), found, problem: problem.clone() }));
+        all.extend(found.into_iter().map(|found| CertReport { file: file.clone(), found, problem: problem.clone() }));
     }
     if format == Format::Table {
         let header = ["FILE", "FOR", "VALID UNTIL", "CHECK"];
-        output::line(&rows(&header, all.iter().map(Shown::cells)))?;
+        output::line(&rows(&header, all.iter().map(CertReport::cells)))?;
     } else {
-        let all: Vec<Value> = all.iter().map(Shown::json).collect();
+        let all: Vec<Value> = all.iter().map(CertReport::json).collect();
         output::value(format, &json!({ "certificates": all }), Some("certificates"))?;
     }
     let mut problems: Vec<&str> = all.iter().filter_map(|shown| shown.problem.as_deref()).collect();
@@ -150,9 +150,9 @@ fn show(format: Format, args: &CertShowArgs) -> Result<(), Failure> {
 
 /// Lists the `.pem` files in a directory, sorted by name.
 fn certificates(folder: &Path) -> Result<Vec<PathBuf>, Failure> {
-    let bad = |error| Failure::File(format!("cannot read {}: {error}", folder.display()));
-    let found: Result<Vec<_>, _> = fs::read_dir(folder).map_err(bad)?.map(|item| Ok(item?.path())).collect();
-    let mut found = found.map_err(bad)?;
+    let to_failure = |error| Failure::File(format!("cannot read {}: {error}", folder.display()));
+    let found: Result<Vec<_>, _> = fs::read_dir(folder).map_err(to_failure)?.map(|item| Ok(item?.path())).collect();
+    let mut found = found.map_err(to_failure)?;
     found.retain(|path| path.extension().is_some_and(|extension| extension == "pem"));
     found.sort();
     Ok(found)
@@ -167,7 +167,7 @@ fn problem(path: &Path) -> Option<String> {
     make::check(path, key.as_deref(), ca.as_deref()).err().map(|error| error.to_string())
 }
 
-impl Shown {
+impl CertReport {
     fn cells(&self) -> Vec<String> {
         let Description { names, validity, is_ca, subject, .. } = &self.found;
         let names = if *is_ca || names.is_empty() { subject.clone() } else { names.join(" ") };
@@ -199,29 +199,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_its_owner_can_read_a_key_whatever_lay_in_its_way() {
+    fn key_is_private_even_if_it_replaces_a_file_or_symlink() {
         let folder = tempfile::tempdir().unwrap();
-        let place = |name: &str| folder.path().join(name);
+        let path_of = |name: &str| folder.path().join(name);
         let is_private = |path: &Path| {
             let found = fs::symlink_metadata(path).unwrap();
             found.is_file() && found.permissions().mode() & 0o777 == 0o600
         };
         assert!(is_private(&ca(folder.path()).unwrap().key));
         let make = |host: &str| {
-            let files = signed(folder.path(), host, &[host.to_owned()], REPLICA_NAME).unwrap();
-            assert_eq!(files.key, place(&format!("{host}.key")));
+            let files = create_replica_cert(folder.path(), host, &[host.to_owned()], REPLICA_NAME).unwrap();
+            assert_eq!(files.key, path_of(&format!("{host}.key")));
             assert!(is_private(&files.key), "{host}");
         };
         // An old world-readable key, which someone else may still have open.
-        fs::write(place("r1.key"), "old").unwrap();
-        fs::set_permissions(place("r1.key"), fs::Permissions::from_mode(0o644)).unwrap();
-        fs::hard_link(place("r1.key"), place("open")).unwrap();
+        fs::write(path_of("r1.key"), "old").unwrap();
+        fs::set_permissions(path_of("r1.key"), fs::Permissions::from_mode(0o644)).unwrap();
+        fs::hard_link(path_of("r1.key"), path_of("open")).unwrap();
         make("r1");
-        assert_eq!(fs::read_to_string(place("open")).unwrap(), "old");
+        assert_eq!(fs::read_to_string(path_of("open")).unwrap(), "old");
         // A symlink to someone else's file.
-        fs::write(place("public"), "theirs").unwrap();
-        symlink(place("public"), place("r2.key")).unwrap();
+        fs::write(path_of("public"), "theirs").unwrap();
+        symlink(path_of("public"), path_of("r2.key")).unwrap();
         make("r2");
-        assert_eq!(fs::read_to_string(place("public")).unwrap(), "theirs");
+        assert_eq!(fs::read_to_string(path_of("public")).unwrap(), "theirs");
     }
 }

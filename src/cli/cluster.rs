@@ -17,9 +17,9 @@ use crate::failure::Failure;
 use crate::{members, output, streams};
 
 /// The timeout for a leadership transfer, which is twice the longest that a replica spends on one.
-const TRANSFER: Duration = Duration::from_secs(15);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(15);
 /// The timeout for finishing an upgrade, which is three times the longest that a replica spends polling its peers.
-const FINISH_UPGRADE: Duration = Duration::from_secs(20);
+const FINISH_UPGRADE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long `cluster status` waits for each endpoint to report its cluster ID. A host that is down delays the command
 /// by this much.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_millis(500);
@@ -29,10 +29,10 @@ pub(crate) const CACHES_LEVEL: u32 = 3;
 
 /// Fails if the cluster's feature level is below `needed`. Without this check, an older replica would silently ignore
 /// the new field.
-pub(crate) async fn check_level(client: &Client, what: &str, needed: u32) -> Result<(), Failure> {
+pub(crate) async fn require_feature_level(client: &Client, feature: &str, needed: u32) -> Result<(), Failure> {
     match client.ask(GetClusterStatusRequest {}).await {
         Ok(status) if status.feature_level < needed => {
-            let why = format!("{what} needs feature level {needed}, and the cluster has {}", status.feature_level);
+            let why = format!("{feature} needs feature level {needed}, and the cluster has {}", status.feature_level);
             Err(Error::own(reasons::UPGRADE_UNFINISHED.name, tonic::Code::FailedPrecondition, Outcome::Absent, why)
                 .into())
         }
@@ -53,26 +53,26 @@ pub(crate) async fn cluster(context: &Context, command: ClusterCommand) -> Resul
             // goes there.
             if status.leader_id != 0
                 && status.leader_id != served_by
-                && let Ok(of_leader) = client.ask(GetClusterStatusRequest {}).await
+                && let Ok(leader_status) = client.ask(GetClusterStatusRequest {}).await
             {
-                status = of_leader;
+                status = leader_status;
             }
             output::print(context.output, &status)?;
-            if let Some(problem) = mixed_clusters(context, &client).await {
+            if let Some(problem) = detect_mixed_clusters(context, &client).await {
                 if args.check {
                     return Err(Failure::Unhealthy(problem));
                 }
                 streams::note(format_args!("remuda: {problem}"));
             }
-            judge(&status, args.check)
+            check_health(&status, args.check)
         }
         ClusterCommand::Transfer(args) => {
-            let patience = Patience { total: TRANSFER, attempt: TRANSFER / 2, ..Patience::default() }.with_effect();
+            let patience = Patience { total: TRANSFER_TIMEOUT, attempt: TRANSFER_TIMEOUT / 2, ..Patience::default() }.with_effect();
             let answered = client.ask_with(patience, TransferLeaderRequest { to: args.to }).await?;
             output::print(context.output, &answered.answer)
         }
         ClusterCommand::FinishUpgrade(args) => {
-            let (total, attempt) = (FINISH_UPGRADE, FINISH_UPGRADE / 2);
+            let (total, attempt) = (FINISH_UPGRADE_TIMEOUT, FINISH_UPGRADE_TIMEOUT / 2);
             let patience = Patience { total, attempt, ..Patience::default() }.with_effect();
             let answered = client.ask_with(patience, FinishUpgradeRequest { without: args.without }).await?;
             output::print(context.output, &answered.answer)
@@ -81,7 +81,7 @@ pub(crate) async fn cluster(context: &Context, command: ClusterCommand) -> Resul
 }
 
 /// Asks each endpoint for its cluster ID, and describes the problem if the IDs differ.
-async fn mixed_clusters(context: &Context, client: &Client) -> Option<String> {
+async fn detect_mixed_clusters(context: &Context, client: &Client) -> Option<String> {
     let urls = client.endpoints().urls();
     let mut requests = tokio::task::JoinSet::new();
     for url in urls.iter().filter(|_| urls.len() > 1).cloned() {
@@ -116,16 +116,16 @@ pub(crate) fn problems(checks: &[HealthCheck]) -> String {
 }
 
 /// Fails if the cluster has no leader. With `--check`, also fails if a replica is unreachable or a health check failed.
-fn judge(status: &GetClusterStatusResponse, check: bool) -> Result<(), Failure> {
+fn check_health(status: &GetClusterStatusResponse, check: bool) -> Result<(), Failure> {
     let failed: Vec<&HealthCheck> = status.checks.iter().filter(|check| check.result() == Failed).collect();
     // A replica keeps reporting the last leader it knew, so also consult the `NO_LEADER` check.
     if status.leader_id == 0 || failed.iter().any(|check| check.name == reasons::NO_LEADER.name) {
         return Err(Failure::Unhealthy("the cluster has no leader".to_owned()));
     }
-    let away: Vec<_> = status.replicas.iter().filter(|r| r.role == "UNREACHABLE").map(|r| r.id.to_string()).collect();
-    let away = (!away.is_empty()).then(|| format!("not reachable: replica {}", away.join(", ")));
+    let unreachable: Vec<_> = status.replicas.iter().filter(|r| r.role == "UNREACHABLE").map(|r| r.id.to_string()).collect();
+    let unreachable = (!unreachable.is_empty()).then(|| format!("not reachable: replica {}", unreachable.join(", ")));
     let failed = failed.iter().map(|check| format!("{}: {}", check.name, check.problem));
-    let problems: Vec<String> = away.into_iter().chain(failed).collect();
+    let problems: Vec<String> = unreachable.into_iter().chain(failed).collect();
     if check && !problems.is_empty() { Err(Failure::Unhealthy(problems.join("\n"))) } else { Ok(()) }
 }
 
@@ -152,8 +152,8 @@ mod tests {
     }
 
     #[test]
-    fn health_is_a_status() {
-        let code = |status, check| judge(&status, check).err().map(|f| f.status());
+    fn unhealthy_cluster_sets_exit_status() {
+        let code = |status, check| check_health(&status, check).err().map(|f| f.status());
         assert_eq!(code(status(0, "FOLLOWER", &[]), false), Some(10));
         assert_eq!(code(status(1, "UNREACHABLE", &[]), false), None);
         assert_eq!(code(status(1, "UNREACHABLE", &[]), true), Some(10));
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_was_found_is_shown() {
+    fn lists_only_checks_with_problems() {
         let checks = [("NO_LEADER", CheckResult::Passed), ("NO_SPARE", CheckResult::Failed)];
         assert_eq!(problems(&status(1, "LEADER", &checks).checks), "failed: NO_SPARE: why\n  `do this`");
         assert_eq!(problems(&status(1, "LEADER", &checks[..1]).checks), "");

@@ -15,29 +15,29 @@ use crate::failure::Failure;
 use crate::{output, streams};
 
 /// The timeout for connecting to a replica's admin port.
-const CONNECT: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The environment variables that indicate a graphical session.
-const DESKTOP: [&str; 2] = ["WAYLAND_DISPLAY", "DISPLAY"];
+const DISPLAY_ENV_VARS: [&str; 2] = ["WAYLAND_DISPLAY", "DISPLAY"];
 
 pub(crate) async fn console(context: &Context) -> Result<(), Failure> {
     let status = context.client()?.ask(GetClusterStatusRequest {}).await?;
-    let Some(endpoint) = reachable(&status.replicas).await else {
-        return Err(Failure::other(unreachable(&status.replicas)));
+    let Some(endpoint) = find_reachable_endpoint(&status.replicas).await else {
+        return Err(Failure::other(unreachable_message(&status.replicas)));
     };
     let address = format!("{endpoint}/console/");
     output::line(&address)?;
-    let desktop = DESKTOP.iter().any(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()));
-    if desktop && !open(&address) {
+    let desktop = DISPLAY_ENV_VARS.iter().any(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()));
+    if desktop && !open_in_browser(&address) {
         streams::note("could not start a browser: open this URL yourself");
     }
     Ok(())
 }
 
 /// Returns the first admin endpoint that accepts a connection.
-async fn reachable(replicas: &[Replica]) -> Option<&str> {
+async fn find_reachable_endpoint(replicas: &[Replica]) -> Option<&str> {
     for replica in replicas {
         let Some((_, address)) = replica.admin_endpoint.split_once("://") else { continue };
-        let connected = tokio::time::timeout(CONNECT, TcpStream::connect(address)).await;
+        let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
         if matches!(connected, Ok(Ok(_))) {
             return Some(&replica.admin_endpoint);
         }
@@ -46,7 +46,7 @@ async fn reachable(replicas: &[Replica]) -> Option<&str> {
 }
 
 /// Returns the error message, with advice, for when no console is reachable from this machine.
-fn unreachable(replicas: &[Replica]) -> String {
+fn unreachable_message(replicas: &[Replica]) -> String {
     let known = replicas.iter().find(|replica| replica.admin_endpoint.starts_with("http://127."));
     match known.and_then(|replica| replica.admin_endpoint.rsplit_once(':')) {
         Some((_, port)) => format!(
@@ -60,7 +60,7 @@ fn unreachable(replicas: &[Replica]) -> String {
 }
 
 /// Opens a URL with `xdg-open`, without waiting for it. Returns `false` if the program could not be started.
-fn open(address: &str) -> bool {
+fn open_in_browser(address: &str) -> bool {
     let mut command = Command::new("xdg-open");
     command.arg(address).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     command.spawn().is_ok()
@@ -71,16 +71,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_first_port_that_answers_is_taken() {
+    async fn picks_first_reachable_admin_port() {
         let listen = || std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
         let at = |listener: &std::net::TcpListener| format!("http://{}", listener.local_addr().expect("its address"));
         let listener = listen();
         let (address, closed) = (at(&listener), at(&listen()));
         let replica = |endpoint: &str| Replica { admin_endpoint: endpoint.to_owned(), ..Default::default() };
         let replicas = [replica(""), replica(&closed), replica(&address)];
-        assert_eq!(reachable(&replicas).await, Some(address.as_str()));
-        assert_eq!(reachable(&replicas[..2]).await, None);
-        assert!(unreachable(&replicas[..2]).contains("ssh -L "));
-        assert!(unreachable(&[]).contains("listen.admin"));
+        assert_eq!(find_reachable_endpoint(&replicas).await, Some(address.as_str()));
+        assert_eq!(find_reachable_endpoint(&replicas[..2]).await, None);
+        assert!(unreachable_message(&replicas[..2]).contains("ssh -L "));
+        assert!(unreachable_message(&[]).contains("listen.admin"));
     }
 }

@@ -22,9 +22,9 @@ use crate::signals::{HANG_UP, Signals};
 /// The default log filter for daemons. openraft is limited to warnings because it logs every election step at `info`,
 /// and the server logs leader changes itself. Routine worker transitions are off because they are already in the
 /// cluster's events and would dominate the log.
-pub(crate) const DAEMONS: &str = "info,openraft=warn,remuda::routine=off";
+pub(crate) const DAEMON_LOG_FILTER: &str = "info,openraft=warn,remuda::routine=off";
 /// The default log filter for commands other than daemons.
-const COMMANDS: &str = "error";
+const COMMAND_LOG_FILTER: &str = "error";
 
 /// Starts logging to stderr, at `info` level for daemons and `error` level for other commands.
 ///
@@ -33,14 +33,14 @@ const COMMANDS: &str = "error";
 pub(crate) fn start_logging(command: &Command) -> Result<(), Failure> {
     let has_runners = matches!(command, Command::Runners(runners) if matches!(**runners, RunnersCommand::Serve(_)));
     let daemon = has_runners || matches!(command, Command::Server(_) | Command::Agent(_));
-    let filter = log_filter(std::env::var_os("REMUDA_LOG"), if daemon { DAEMONS } else { COMMANDS })?;
-    let serves = daemon || matches!(command, Command::Dev(_));
-    write_logs(serves, filter, std::env::var("REMUDA_LOG_FORMAT").is_ok_and(|format| unquote(&format) == "json"))
+    let filter = log_filter(std::env::var_os("REMUDA_LOG"), if daemon { DAEMON_LOG_FILTER } else { COMMAND_LOG_FILTER })?;
+    let is_long_running = daemon || matches!(command, Command::Dev(_));
+    init_subscriber(is_long_running, filter, std::env::var("REMUDA_LOG_FORMAT").is_ok_and(|format| unquote(&format) == "json"))
 }
 
 /// Installs the global log subscriber. Logging never blocks a task, even if the log's reader is slow.
-pub(crate) fn write_logs(serves: bool, filter: EnvFilter, json: bool) -> Result<(), Failure> {
-    log::start(serves).map_err(|e| Failure::other(format!("cannot start the log: {e}")))?;
+pub(crate) fn init_subscriber(is_long_running: bool, filter: EnvFilter, json: bool) -> Result<(), Failure> {
+    log::start(is_long_running).map_err(|e| Failure::other(format!("cannot start the log: {e}")))?;
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| log::Lines).with_ansi(false);
     // The subscriber could panic while reporting its own errors.
     let builder = builder.log_internal_errors(false);
@@ -53,12 +53,12 @@ pub(crate) fn write_logs(serves: bool, filter: EnvFilter, json: bool) -> Result<
 }
 
 /// Parses the requested log filter, or returns `default` if none was requested.
-fn log_filter(asked: Option<OsString>, default: &str) -> Result<EnvFilter, Failure> {
-    let wrong = |why: String| Failure::usage(format!("REMUDA_LOG: {why}"));
-    let asked = asked.unwrap_or_default();
-    match unquote(asked.to_str().ok_or_else(|| wrong("must be UTF-8".to_owned()))?) {
+fn log_filter(requested: Option<OsString>, default: &str) -> Result<EnvFilter, Failure> {
+    let invalid = |why: String| Failure::usage(format!("REMUDA_LOG: {why}"));
+    let requested = requested.unwrap_or_default();
+    match unquote(requested.to_str().ok_or_else(|| invalid("must be UTF-8".to_owned()))?) {
         "" => Ok(EnvFilter::new(default)),
-        asked => EnvFilter::builder().parse(asked).map_err(|error| wrong(error.to_string())),
+        requested => EnvFilter::builder().parse(requested).map_err(|error| invalid(error.to_string())),
     }
 }
 
@@ -70,7 +70,7 @@ pub(crate) async fn server(args: ServerArgs) -> Result<(), Failure> {
     let config = ServerConfig::load(&Sources::of_process(args.config.as_deref(), flags))
         .map_err(|e| Failure::usage(e.to_string()))?;
     let shutdown = CancellationToken::new();
-    stop_at_signals(&shutdown)?;
+    shut_down_on_signal(&shutdown)?;
     if args.exit_with_parent {
         let shutdown = shutdown.clone();
         parent::at_end(move || {
@@ -94,7 +94,7 @@ pub(crate) async fn agent(args: AgentArgs) -> Result<(), Failure> {
     let config = remuda_agent::config::AgentConfig::load(&Sources::of_process(args.config.as_deref(), flags))
         .map_err(|e| Failure::usage(e.to_string()))?;
     let shutdown = CancellationToken::new();
-    stop_at_signals(&shutdown)?;
+    shut_down_on_signal(&shutdown)?;
     keep_open_files()?;
     remuda_agent::adopt_orphans();
     remuda_agent::run(config, shutdown).await.map_err(|e| Failure::other(format!("{e:#}")))
@@ -115,7 +115,7 @@ fn flags(sets: &[String]) -> Result<Vec<(String, String)>, Failure> {
     sets.iter().map(split).collect()
 }
 
-pub(crate) fn stop_at_signals(shutdown: &CancellationToken) -> Result<(), Failure> {
+pub(crate) fn shut_down_on_signal(shutdown: &CancellationToken) -> Result<(), Failure> {
     let (mut signals, shutdown) = (Signals::new()?, shutdown.clone());
     let has_terminal = File::open("/dev/tty").is_ok();
     for other in [SignalKind::user_defined1(), SignalKind::user_defined2()] {

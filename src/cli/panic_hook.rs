@@ -56,7 +56,7 @@ mod tests {
         if std::env::var_os(CHILD).is_none() {
             return;
         }
-        crate::daemon::write_logs(true, tracing_subscriber::EnvFilter::new("info"), false).unwrap();
+        crate::daemon::init_subscriber(true, tracing_subscriber::EnvFilter::new("info"), false).unwrap();
         super::abort_at_panic();
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
         let call = runtime.block_on(CatchPanic::new(async { panic!("in one call") }));

@@ -127,19 +127,19 @@ const AVAILABILITY_LEVEL: u32 = 4;
 /// Refuses settings that the cluster does not have.
 pub(crate) async fn check_known(client: &Client, spec: &v1::PoolSpec) -> Result<(), Failure> {
     if spec.root.as_ref().is_some_and(|root| !root.from.is_empty()) {
-        cluster::check_level(client, "root", CACHES_LEVEL).await?;
+        cluster::require_feature_level(client, "root", CACHES_LEVEL).await?;
     }
     let sharing = [("share_by", spec.share_by.len()), ("make_way", spec.make_way.len()), ("limits", spec.limits.len())];
     if let Some((setting, _)) = sharing.iter().find(|(_, length)| *length > 0) {
-        cluster::check_level(client, setting, CACHES_LEVEL).await?;
+        cluster::require_feature_level(client, setting, CACHES_LEVEL).await?;
     }
     if spec.faults.as_ref().is_some_and(|faults| faults.advisory_declarations) {
-        cluster::check_level(client, "faults.advisory_declarations", AVAILABILITY_LEVEL).await?;
+        cluster::require_feature_level(client, "faults.advisory_declarations", AVAILABILITY_LEVEL).await?;
     }
     if spec.breaker.is_some_and(|breaker| breaker.suspend_probes == Some(false)) {
-        cluster::check_level(client, "breaker.suspend_probes = false", AVAILABILITY_LEVEL).await?;
+        cluster::require_feature_level(client, "breaker.suspend_probes = false", AVAILABILITY_LEVEL).await?;
     }
-    if spec.cache_bytes == 0 { Ok(()) } else { cluster::check_level(client, "cache_bytes", CACHES_LEVEL).await }
+    if spec.cache_bytes == 0 { Ok(()) } else { cluster::require_feature_level(client, "cache_bytes", CACHES_LEVEL).await }
 }
 
 /// A pool as a file for `pool apply`, with how it and its `hosts` stand in comments.

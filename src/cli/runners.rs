@@ -113,7 +113,7 @@ async fn serve(
         tracing::warn!("runners will not reach the CI server: {}", check::LOOPBACK);
     }
     let stop = CancellationToken::new();
-    daemon::stop_at_signals(&stop)?;
+    daemon::shut_down_on_signal(&stop)?;
     engine::Engine::new(client, source, settings).await?.run(&stop).await
 }
 

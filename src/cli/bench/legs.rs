@@ -14,50 +14,50 @@ use std::time::Duration;
 use remuda_measure::{Arrival, Call, Load, LoadResult, Tally};
 
 use super::pool;
-use super::processors::Processors;
+use super::processors::CpuMeter;
 use super::report::Leg;
 use super::watching::Watchers;
-use super::work::{Shared, Stock, noted};
+use super::work::{SharedWorkload, LeaseQueue, record_outcome};
 use crate::args::Benchmark;
 use crate::failure::Failure;
 
 /// The time limit for the unmeasured part of a round. It is far longer than acquiring or returning every worker takes.
-const UNMEASURED: Duration = Duration::from_secs(600);
+const UNMEASURED_TIME_LIMIT: Duration = Duration::from_secs(600);
 
 /// Runs one leg. Returns its measurements and a description of each guarantee that was violated.
 pub(super) async fn leg(
-    work: &Shared,
+    work: &SharedWorkload,
     operation: Benchmark,
     load: Load,
     watchers: usize,
 ) -> Result<(Leg, Vec<String>), Failure> {
     let tally = Arc::new(Tally::default());
-    let (mut broken, mut processors) = (Vec::new(), Processors::new());
+    let (mut broken, mut cpu) = (Vec::new(), CpuMeter::new());
     let result = match operation {
-        Benchmark::Cycle => processors.during(work, cycles(work, &tally, load)).await,
+        Benchmark::Cycle => cpu.during(work, measure_cycles(work, &tally, load)).await,
         Benchmark::Watch => {
             let watching = Watchers::open(work, watchers, &tally).await?;
-            let result = processors.during(work, watching.during(work, &tally, load)).await;
+            let result = cpu.during(work, watching.during(work, &tally, load)).await;
             broken = watching.close(work).await;
             result
         }
-        Benchmark::Acquire => rounds(work, &tally, load, true, &mut processors).await?,
-        Benchmark::Return => rounds(work, &tally, load, false, &mut processors).await?,
-        Benchmark::Renew => renewals(work, &tally, load, &mut processors).await?,
+        Benchmark::Acquire => measure_rounds(work, &tally, load, true, &mut cpu).await?,
+        Benchmark::Return => measure_rounds(work, &tally, load, false, &mut cpu).await?,
+        Benchmark::Renew => measure_renewals(work, &tally, load, &mut cpu).await?,
         Benchmark::Get => {
             let reads = reads(&tally, load, work, "get", |work, call| async move { work.get(call).await });
-            processors.during(work, reads).await
+            cpu.during(work, reads).await
         }
         Benchmark::List => {
             let reads = reads(&tally, load, work, "list", |work, call| async move { work.list(call.caller).await });
-            processors.during(work, reads).await
+            cpu.during(work, reads).await
         }
     };
-    let processor = processors.per_call(result.made);
+    let processor = cpu.per_call(result.made);
     Ok((Leg { processor, ..Leg::of(operation.name(), load, result, &tally) }, broken))
 }
 
-async fn cycles(work: &Shared, tally: &Arc<Tally>, load: Load) -> LoadResult {
+async fn measure_cycles(work: &SharedWorkload, tally: &Arc<Tally>, load: Load) -> LoadResult {
     let (work, tally) = (Arc::clone(work), Arc::clone(tally));
     load.run(move |call| {
         let (work, tally) = (Arc::clone(&work), Arc::clone(&tally));
@@ -69,9 +69,9 @@ async fn cycles(work: &Shared, tally: &Arc<Tally>, load: Load) -> LoadResult {
     .await
 }
 
-async fn reads<R, F>(tally: &Arc<Tally>, load: Load, work: &Shared, name: &'static str, read: R) -> LoadResult
+async fn reads<R, F>(tally: &Arc<Tally>, load: Load, work: &SharedWorkload, name: &'static str, read: R) -> LoadResult
 where
-    R: Fn(Shared, Call) -> F + Clone + Send + 'static,
+    R: Fn(SharedWorkload, Call) -> F + Clone + Send + 'static,
     F: Future<Output = Result<(), String>> + Send + 'static,
 {
     let (work, tally) = (Arc::clone(work), Arc::clone(tally));
@@ -79,7 +79,7 @@ where
         let (read, tally) = (read(Arc::clone(&work), call), Arc::clone(&tally));
         async move {
             // The tally has already counted any failure by its reason.
-            let _ = noted(&tally, name, call.due, read.await);
+            let _ = record_outcome(&tally, name, call.due, read.await);
         }
     })
     .await
@@ -87,15 +87,15 @@ where
 
 /// Repeatedly acquires all workers and returns them. Measures the acquires if `measure_acquires` is set, and otherwise
 /// the returns.
-async fn rounds(
-    work: &Shared,
+async fn measure_rounds(
+    work: &SharedWorkload,
     tally: &Arc<Tally>,
     load: Load,
-    acquires: bool,
-    processors: &mut Processors,
+    measure_acquires: bool,
+    cpu: &mut CpuMeter,
 ) -> Result<LoadResult, Failure> {
     let unmeasured = Arc::new(Tally::default());
-    let (acquiring, returning) = if acquires { (tally, &unmeasured) } else { (&unmeasured, tally) };
+    let (acquiring, returning) = if measure_acquires { (tally, &unmeasured) } else { (&unmeasured, tally) };
     let all = work.workers.len() as u64;
     let mut sum = LoadResult { took: Duration::ZERO, made: 0, not_begun: 0 };
     loop {
@@ -104,48 +104,48 @@ async fn rounds(
         if time.is_zero() || left == 0 || sum.not_begun > 0 {
             return Ok(sum);
         }
-        let whole = Load { arrival: Arrival::Closed, time: UNMEASURED, count: Some(left), ..load };
+        let whole = Load { arrival: Arrival::Closed, time: UNMEASURED_TIME_LIMIT, count: Some(left), ..load };
         let measured = Load { time, count: Some(left), ..load };
-        let stock = Arc::new(Stock::default());
-        let first = take(work, acquiring, if acquires { measured } else { whole }, &stock);
-        let first = if acquires { processors.during(work, first).await } else { first.await };
-        let held = Some(stock.len());
-        let then = if acquires { Load { count: held, ..whole } } else { Load { count: held, ..measured } };
-        let second = put_back(work, returning, then, &stock);
-        let second = if acquires { second.await } else { processors.during(work, second).await };
+        let leases = Arc::new(LeaseQueue::default());
+        let first = take(work, acquiring, if measure_acquires { measured } else { whole }, &leases);
+        let first = if measure_acquires { cpu.during(work, first).await } else { first.await };
+        let held = Some(leases.len());
+        let then = if measure_acquires { Load { count: held, ..whole } } else { Load { count: held, ..measured } };
+        let second = return_workers(work, returning, then, &leases);
+        let second = if measure_acquires { second.await } else { cpu.during(work, second).await };
         // Return any leases that were still held when the measured time ran out.
-        put_back(work, &unmeasured, Load { count: Some(stock.len()), ..whole }, &stock).await;
-        let part = if acquires { first } else { second };
+        return_workers(work, &unmeasured, Load { count: Some(leases.len()), ..whole }, &leases).await;
+        let part = if measure_acquires { first } else { second };
         sum.took += part.took;
         sum.made += part.made;
         sum.not_begun += part.not_begun;
-        work.settle().await?;
-        pool::all_available(work, work.workers.len()).await?;
+        work.return_unresolved_leases().await?;
+        pool::wait_until_available(work, work.workers.len()).await?;
     }
 }
 
-async fn take(work: &Shared, tally: &Arc<Tally>, load: Load, stock: &Arc<Stock>) -> LoadResult {
-    let (work, tally, stock) = (Arc::clone(work), Arc::clone(tally), Arc::clone(stock));
+async fn take(work: &SharedWorkload, tally: &Arc<Tally>, load: Load, leases: &Arc<LeaseQueue>) -> LoadResult {
+    let (work, tally, leases) = (Arc::clone(work), Arc::clone(tally), Arc::clone(leases));
     load.run(move |call| {
-        let (work, tally, stock) = (Arc::clone(&work), Arc::clone(&tally), Arc::clone(&stock));
+        let (work, tally, leases) = (Arc::clone(&work), Arc::clone(&tally), Arc::clone(&leases));
         async move {
             let (_, job) = work.job();
-            if let Ok(taken) = noted(&tally, "acquire", call.due, work.acquire(call.caller, job).await) {
-                stock.put(taken);
+            if let Ok(lease) = record_outcome(&tally, "acquire", call.due, work.acquire(call.caller, job).await) {
+                leases.put(lease);
             }
         }
     })
     .await
 }
 
-async fn put_back(work: &Shared, tally: &Arc<Tally>, load: Load, stock: &Arc<Stock>) -> LoadResult {
-    let (work, tally, stock) = (Arc::clone(work), Arc::clone(tally), Arc::clone(stock));
+async fn return_workers(work: &SharedWorkload, tally: &Arc<Tally>, load: Load, leases: &Arc<LeaseQueue>) -> LoadResult {
+    let (work, tally, leases) = (Arc::clone(work), Arc::clone(tally), Arc::clone(leases));
     load.run(move |call| {
-        let (work, tally, stock) = (Arc::clone(&work), Arc::clone(&tally), Arc::clone(&stock));
+        let (work, tally, leases) = (Arc::clone(&work), Arc::clone(&tally), Arc::clone(&leases));
         async move {
-            if let Some(taken) = stock.take() {
+            if let Some(lease) = leases.take() {
                 // A failed return is counted here and retried between rounds.
-                let _ = noted(&tally, "return", call.due, work.give_back(call.caller, taken).await);
+                let _ = record_outcome(&tally, "return", call.due, work.return_lease(call.caller, lease).await);
             }
         }
     })
@@ -153,16 +153,16 @@ async fn put_back(work: &Shared, tally: &Arc<Tally>, load: Load, stock: &Arc<Sto
 }
 
 /// Measures renewals, with each client repeatedly renewing one lease.
-async fn renewals(
-    work: &Shared,
+async fn measure_renewals(
+    work: &SharedWorkload,
     tally: &Arc<Tally>,
     load: Load,
-    processors: &mut Processors,
+    cpu: &mut CpuMeter,
 ) -> Result<LoadResult, Failure> {
     let mut held = Vec::new();
     for caller in 0..load.callers {
-        let taken = work.acquire(caller, work.job().1).await;
-        held.push(taken.map_err(|why| Failure::other(format!("cannot acquire a lease to renew: {why}")))?);
+        let lease = work.acquire(caller, work.job().1).await;
+        held.push(lease.map_err(|why| Failure::other(format!("cannot acquire a lease to renew: {why}")))?);
     }
     let held = Arc::new(held);
     let result = {
@@ -172,14 +172,14 @@ async fn renewals(
             async move {
                 let renewed = work.renew(call.caller, &held[call.caller]).await;
                 // The tally has already counted any failure by its reason.
-                let _ = noted(&tally, "renew", call.due, renewed);
+                let _ = record_outcome(&tally, "renew", call.due, renewed);
             }
         });
-        processors.during(work, load).await
+        cpu.during(work, load).await
     };
-    for (caller, taken) in Arc::into_inner(held).into_iter().flatten().enumerate() {
+    for (caller, lease) in Arc::into_inner(held).into_iter().flatten().enumerate() {
         // A failed return is retried after the leg.
-        let _ = work.give_back(caller, taken).await;
+        let _ = work.return_lease(caller, lease).await;
     }
     Ok(result)
 }

@@ -40,10 +40,10 @@ use events::Events;
 use fleet::{Fleet, FleetConfig};
 use ledger::{EventKind, Ledger};
 use report::{Leg, Report, Verdict};
-use work::{Shared, Work};
+use work::{SharedWorkload, Workload};
 
 /// The maximum number of violations listed in the report. A single cause can produce one line per lease.
-const BROKEN_LINES: usize = 20;
+const MAX_VIOLATION_LINES: usize = 20;
 
 pub(crate) async fn bench(context: &Context, args: BenchArgs) -> Result<(), Failure> {
     let config = config(&args)?;
@@ -52,7 +52,7 @@ pub(crate) async fn bench(context: &Context, args: BenchArgs) -> Result<(), Fail
     let clients: Result<Vec<Client>, Failure> = (0..connections).map(|_| client()).collect();
     let clients = clients?;
     let pool_id = format!("bench-{}", config.run);
-    let made = pool::make(&clients[0], &pool_id).await?;
+    let created_revision = pool::create(&clients[0], &pool_id).await?;
     // Creating the pool has revealed the leader. The agents need the replicas' URLs.
     let replicas = clients[0].endpoints().urls();
     let (replicas, client) = (replicas.len(), context.client_builder(&replicas)?.sticky());
@@ -62,10 +62,10 @@ pub(crate) async fn bench(context: &Context, args: BenchArgs) -> Result<(), Fail
         config.workers, config.agents
     ));
     // Read events while joining, because a million workers take longer to join than their first events are retained.
-    let mut events = Events::from(clients[0].clone(), config.pool.clone(), made);
+    let mut events = Events::from(clients[0].clone(), config.pool.clone(), created_revision);
     let fleet =
         events::run_with_periodic_read(Fleet::join(&config), events::JOIN_READ_INTERVAL, async || events.read_available().await).await??;
-    let work = Arc::new(Work {
+    let work = Arc::new(Workload {
         pool: config.pool.clone(),
         workers: (0..config.workers).map(|number| config.worker(number)).collect(),
         fleet,
@@ -73,7 +73,7 @@ pub(crate) async fn bench(context: &Context, args: BenchArgs) -> Result<(), Fail
         wait: args.wait,
         several: args.several,
         stale: args.stale,
-        loose: Default::default(),
+        unreturned: Default::default(),
         unknown: Default::default(),
         jobs: AtomicU64::new(0),
         clients,
@@ -102,16 +102,16 @@ pub(crate) async fn bench(context: &Context, args: BenchArgs) -> Result<(), Fail
 /// connections.
 fn config(args: &BenchArgs) -> Result<FleetConfig, Failure> {
     let workers = usize::try_from(args.workers).unwrap_or(1);
-    let least = workers.div_ceil(fleet::limits::WORKERS_PER_AGENT);
-    let agents = args.agents.map_or(least, |agents| usize::try_from(agents).unwrap_or(1));
-    if agents < least || agents > workers {
-        return Err(Failure::usage(format!("{workers} workers need {least} to {workers} agents, not {agents}")));
+    let min_agents = workers.div_ceil(fleet::limits::WORKERS_PER_AGENT);
+    let agents = args.agents.map_or(min_agents, |agents| usize::try_from(agents).unwrap_or(1));
+    if agents < min_agents || agents > workers {
+        return Err(Failure::usage(format!("{workers} workers need {min_agents} to {workers} agents, not {agents}")));
     }
     if let Some(rate) = args.rate
         && !(rate > 0.0 && rate <= remuda_measure::limits::PER_SECOND)
     {
-        let most = remuda_measure::limits::PER_SECOND;
-        return Err(Failure::usage(format!("--rate {rate} must be above 0 and at most {most}")));
+        let max_rate = remuda_measure::limits::PER_SECOND;
+        return Err(Failure::usage(format!("--rate {rate} must be above 0 and at most {max_rate}")));
     }
     if args.several.is_some_and(|several| several > args.workers) {
         return Err(Failure::usage(format!("--several must be at most --workers {}", args.workers)));
@@ -127,11 +127,11 @@ fn config(args: &BenchArgs) -> Result<FleetConfig, Failure> {
 }
 
 /// Runs all legs in order, then checks the guarantees over the whole run.
-async fn run(work: &Shared, args: &BenchArgs, mut events: Events) -> Result<(Vec<Leg>, Verdict), Failure> {
+async fn run(work: &SharedWorkload, args: &BenchArgs, mut events: Events) -> Result<(Vec<Leg>, Verdict), Failure> {
     let watchers = usize::try_from(args.watchers).unwrap_or(1);
     let arrival = args.rate.map_or(Arrival::Closed, Arrival::Open);
     let (mut legs, mut broken) = (Vec::new(), Vec::new());
-    let joined = pool::all_available(work, work.workers.len());
+    let joined = pool::wait_until_available(work, work.workers.len());
     events::run_with_periodic_read(joined, events::JOIN_READ_INTERVAL, async || events.read_to(work.last_revision()).await).await??;
     'legs: for operation in &args.operations {
         for clients in &args.clients {
@@ -141,8 +141,8 @@ async fn run(work: &Shared, args: &BenchArgs, mut events: Events) -> Result<(Vec
             let leg = legs::leg(work, *operation, load, watchers);
             let ended = events::run_with_periodic_read(leg, events::READ_INTERVAL, async || events.read_to(work.last_revision()).await);
             let ended = ended.await?;
-            work.settle().await?;
-            let back = pool::all_available(work, work.workers.len()).await;
+            work.return_unresolved_leases().await?;
+            let back = pool::wait_until_available(work, work.workers.len()).await;
             events.read_to(work.last_revision()).await?;
             match ended {
                 Ok((leg, found)) => {
@@ -164,11 +164,11 @@ async fn run(work: &Shared, args: &BenchArgs, mut events: Events) -> Result<(Vec
         }
     }
     broken.extend(work.ledger.check(events.all()));
-    broken.extend(pool::not_back(work).await?);
+    broken.extend(pool::find_unavailable_workers(work).await?);
     Ok((legs, verdict(work, &events, broken)))
 }
 
-fn verdict(work: &Shared, events: &Events, mut broken: Vec<String>) -> Verdict {
+fn verdict(work: &SharedWorkload, events: &Events, mut broken: Vec<String>) -> Verdict {
     let (leases, returns) = work.ledger.counts();
     let (reports, _) = work.fleet.accepted();
     let reports_told = events.count(EventKind::Cleaned);
@@ -176,9 +176,9 @@ fn verdict(work: &Shared, events: &Events, mut broken: Vec<String>) -> Verdict {
         broken.push(format!("acked_is_durable: {reports} reports were accepted, {reports_told} are in the events"));
     }
     let all = broken.len();
-    broken.truncate(BROKEN_LINES);
-    if all > BROKEN_LINES {
-        broken.push(format!("and {} more", all - BROKEN_LINES));
+    broken.truncate(MAX_VIOLATION_LINES);
+    if all > MAX_VIOLATION_LINES {
+        broken.push(format!("and {} more", all - MAX_VIOLATION_LINES));
     }
     Verdict {
         leases: leases as u64,

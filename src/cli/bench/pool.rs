@@ -8,7 +8,7 @@ use remuda_client::Client;
 use remuda_measure::{Arrival, Load, Tally};
 use remuda_wire::v1::{self, worker::State};
 
-use super::work::{Shared, Work};
+use super::work::{SharedWorkload, Workload};
 use crate::failure::Failure;
 use crate::workers::actor;
 
@@ -17,19 +17,19 @@ mod limits {
     use std::time::Duration;
 
     /// The base timeout for all workers to become Available.
-    pub(super) const BACK: Duration = Duration::from_secs(30);
+    pub(super) const AVAILABLE_TIMEOUT: Duration = Duration::from_secs(30);
     /// The additional timeout per thousand workers, which is far more than a release build needs.
-    pub(super) const BACK_PER_THOUSAND: Duration = Duration::from_secs(1);
+    pub(super) const AVAILABLE_TIMEOUT_PER_THOUSAND: Duration = Duration::from_secs(1);
     /// The interval at which the pool's worker counts are polled.
-    pub(super) const LOOK: Duration = Duration::from_millis(20);
+    pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
     /// The lease TTL in seconds. The benchmark does not renew leases in the background, so they must outlast any
     /// measurement.
-    pub(super) const TTL: i64 = 3_600;
+    pub(super) const LEASE_TTL_SECS: i64 = 3_600;
     /// How many seconds Lost workers are retained. This is short so that the registry soon forgets the workers of a
     /// killed benchmark.
-    pub(super) const LOST: i64 = 60;
+    pub(super) const LOST_RETENTION_SECS: i64 = 60;
     /// The number of workers to retire concurrently.
-    pub(super) const RETIRING: usize = 64;
+    pub(super) const RETIRE_CONCURRENCY: usize = 64;
 }
 
 fn seconds(seconds: i64) -> Option<prost_types::Duration> {
@@ -37,11 +37,11 @@ fn seconds(seconds: i64) -> Option<prost_types::Duration> {
 }
 
 /// Creates the pool and returns the revision at which it was created.
-pub(super) async fn make(client: &Client, pool_id: &str) -> Result<u64, Failure> {
+pub(super) async fn create(client: &Client, pool_id: &str) -> Result<u64, Failure> {
     let spec = v1::PoolSpec {
         description: "simulated workers of `remuda bench`; they run no jobs".to_owned(),
-        lease: Some(v1::LeaseSettings { ttl: seconds(limits::TTL), ..Default::default() }),
-        retention: Some(v1::RetentionSettings { lost: seconds(limits::LOST), ..Default::default() }),
+        lease: Some(v1::LeaseSettings { ttl: seconds(limits::LEASE_TTL_SECS), ..Default::default() }),
+        retention: Some(v1::RetentionSettings { lost: seconds(limits::LOST_RETENTION_SECS), ..Default::default() }),
         ..Default::default()
     };
     let pool_id = pool_id.to_owned();
@@ -51,9 +51,9 @@ pub(super) async fn make(client: &Client, pool_id: &str) -> Result<u64, Failure>
 }
 
 /// Waits until `workers` workers of the pool are Available.
-pub(super) async fn all_available(work: &Work, workers: usize) -> Result<(), Failure> {
+pub(super) async fn wait_until_available(work: &Workload, workers: usize) -> Result<(), Failure> {
     let thousands = u32::try_from(workers / 1_000).unwrap_or(u32::MAX);
-    let until = Instant::now() + limits::BACK + limits::BACK_PER_THOUSAND * thousands;
+    let deadline = Instant::now() + limits::AVAILABLE_TIMEOUT + limits::AVAILABLE_TIMEOUT_PER_THOUSAND * thousands;
     loop {
         let request = v1::GetPoolRequest { name: work.pool.clone(), read: None };
         let pool = work.clients[0].ask(request).await?.pool;
@@ -61,24 +61,24 @@ pub(super) async fn all_available(work: &Work, workers: usize) -> Result<(), Fai
         if usize::try_from(counts.available).is_ok_and(|available| available == workers) {
             return Ok(());
         }
-        if Instant::now() > until {
+        if Instant::now() > deadline {
             return Err(Failure::Unhealthy(format!("not all {workers} workers became available again: {counts:?}")));
         }
-        tokio::time::sleep(limits::LOOK).await;
+        tokio::time::sleep(limits::POLL_INTERVAL).await;
     }
 }
 
 /// Returns a violation message for each worker that is not Available at the end of the run.
-pub(super) async fn not_back(work: &Work) -> Result<Vec<String>, Failure> {
+pub(super) async fn find_unavailable_workers(work: &Workload) -> Result<Vec<String>, Failure> {
     let request = v1::ListWorkersRequest { parent: work.pool.clone(), page_size: 1_000, ..Default::default() };
     let listed = work.clients[0].list(request).await?.workers;
     let states: BTreeMap<&str, State> = listed.iter().map(|worker| (worker.name.as_str(), worker.state())).collect();
-    let away = work.workers.iter().filter_map(|name| match states.get(name.as_str()) {
+    let unavailable = work.workers.iter().filter_map(|name| match states.get(name.as_str()) {
         Some(State::Available) => None,
         Some(state) => Some(format!("no_lost_worker: {name} is {}", state.as_str_name())),
         None => Some(format!("no_lost_worker: {name} is gone")),
     });
-    let mut broken: Vec<String> = away.collect();
+    let mut broken: Vec<String> = unavailable.collect();
     if states.len() > work.workers.len() {
         broken.push(format!("no_lost_worker: {} workers are listed, {} joined", states.len(), work.workers.len()));
     }
@@ -86,9 +86,9 @@ pub(super) async fn not_back(work: &Work) -> Result<Vec<String>, Failure> {
 }
 
 /// Retires every worker and removes the pool.
-pub(super) async fn remove(work: &Shared) -> Result<(), Failure> {
+pub(super) async fn remove(work: &SharedWorkload) -> Result<(), Failure> {
     let retire = Load {
-        callers: limits::RETIRING,
+        callers: limits::RETIRE_CONCURRENCY,
         arrival: Arrival::Closed,
         time: Duration::from_secs(3_600),
         count: Some(work.workers.len() as u64),

@@ -11,31 +11,31 @@ use remuda_measure::{LoadResult, ProcessorTime};
 use remuda_wire::v1;
 use rustix::time::{ClockId, clock_gettime};
 
-use super::work::Shared;
+use super::work::SharedWorkload;
 
 /// Accumulates the CPU time used in the measured phases of a leg. Holds `None` once any sample is unusable.
-pub(super) struct Processors(Option<ProcessorTime>);
+pub(super) struct CpuMeter(Option<ProcessorTime>);
 
 /// A snapshot of the CPU time used by each replica and by this process, in microseconds.
 #[derive(Debug, PartialEq)]
-struct Reading {
+struct CpuSnapshot {
     leader: u64,
     replicas: BTreeMap<u64, f64>,
     own: f64,
 }
 
-impl Processors {
+impl CpuMeter {
     /// Creates a meter with no CPU time recorded.
     pub(super) fn new() -> Self {
         Self(Some(ProcessorTime::default()))
     }
 
     /// Runs `part` and adds the CPU time that it used.
-    pub(super) async fn during(&mut self, work: &Shared, part: impl Future<Output = LoadResult>) -> LoadResult {
-        let before = Reading::take(work).await;
+    pub(super) async fn during(&mut self, work: &SharedWorkload, part: impl Future<Output = LoadResult>) -> LoadResult {
+        let before = CpuSnapshot::take(work).await;
         let result = part.await;
-        let after = Reading::take(work).await;
-        let used = before.zip(after).and_then(|(before, after)| before.until(&after));
+        let after = CpuSnapshot::take(work).await;
+        let used = before.zip(after).and_then(|(before, after)| before.usage_until(&after));
         self.0 = self.0.zip(used).map(|(sum, used)| ProcessorTime {
             leader_us: sum.leader_us + used.leader_us,
             followers_us: sum.followers_us + used.followers_us,
@@ -50,14 +50,14 @@ impl Processors {
     }
 }
 
-impl Reading {
-    async fn take(work: &Shared) -> Option<Self> {
+impl CpuSnapshot {
+    async fn take(work: &SharedWorkload) -> Option<Self> {
         let status = work.clients[0].ask(v1::GetClusterStatusRequest {}).await.ok()?;
         let own = Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).ok()?;
-        Self::of(&status, own)
+        Self::from_status(&status, own)
     }
 
-    fn of(status: &v1::GetClusterStatusResponse, own: Duration) -> Option<Self> {
+    fn from_status(status: &v1::GetClusterStatusResponse, own: Duration) -> Option<Self> {
         let used = |replica: &v1::Replica| {
             let used = Duration::try_from(replica.processor_time?).ok()?;
             Some((replica.id, micros(used)))
@@ -67,7 +67,7 @@ impl Reading {
     }
 
     /// Returns the CPU time used between this snapshot and `after`, or `None` if the two are not comparable.
-    fn until(&self, after: &Self) -> Option<ProcessorTime> {
+    fn usage_until(&self, after: &Self) -> Option<ProcessorTime> {
         if self.leader != after.leader || !self.replicas.keys().eq(after.replicas.keys()) {
             return None;
         }
@@ -103,21 +103,21 @@ mod tests {
     }
 
     #[test]
-    fn leader_and_other_replicas_are_told_apart() {
+    fn separates_leader_and_follower_cpu_time() {
         let reading = |leader, millis: [u64; 3], own| {
             let own = Duration::from_millis(own);
-            Reading::of(&status(leader, millis.map(Some)), own).expect("all say it")
+            CpuSnapshot::from_status(&status(leader, millis.map(Some)), own).expect("all say it")
         };
         let before = reading(2, [10, 20, 30], 5);
-        let used = before.until(&reading(2, [11, 26, 33], 7)).expect("the same replicas");
+        let used = before.usage_until(&reading(2, [11, 26, 33], 7)).expect("the same replicas");
         let expected = [(used.leader_us, 6e3), (used.followers_us, 4e3), (used.clients_us, 2e3)];
         assert!(expected.iter().all(|(found, expected)| (found - expected).abs() < 0.1), "{used:?}");
-        assert_eq!(before.until(&reading(1, [11, 26, 33], 7)), None, "another leads");
-        assert_eq!(before.until(&reading(2, [1, 26, 33], 7)), None, "one was started again");
+        assert_eq!(before.usage_until(&reading(1, [11, 26, 33], 7)), None, "another leads");
+        assert_eq!(before.usage_until(&reading(2, [1, 26, 33], 7)), None, "one was started again");
     }
 
     #[test]
-    fn replicas_that_do_not_say_it_are_not_taken_for_idle() {
-        assert_eq!(Reading::of(&status(1, [Some(1), None, Some(1)]), Duration::ZERO), None);
+    fn missing_cpu_time_is_unknown_rather_than_zero() {
+        assert_eq!(CpuSnapshot::from_status(&status(1, [Some(1), None, Some(1)]), Duration::ZERO), None);
     }
 }

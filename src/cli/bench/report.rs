@@ -85,7 +85,7 @@ impl Leg {
 
 impl Leg {
     /// Formats the leg's CPU time per call as one line. Returns `None` if it is unknown.
-    fn cost(&self) -> Option<String> {
+    fn cpu_summary(&self) -> Option<String> {
         let used = self.processor?;
         let (leader, followers, clients) = (used.leader_us, used.followers_us, used.clients_us);
         let parts = format!("leader {leader:.0}, other replicas {followers:.0}, clients and agents {clients:.0}");
@@ -119,7 +119,7 @@ impl Report {
             }
         }
         let mut lines: Vec<String> = table.to_string().lines().map(|line| line.trim().to_owned()).collect();
-        lines.extend(self.legs.iter().filter_map(Leg::cost));
+        lines.extend(self.legs.iter().filter_map(Leg::cpu_summary));
         lines.extend(self.legs.iter().filter(|leg| leg.not_begun > 0).map(|leg| {
             format!(
                 "{} with {} clients: {} scheduled calls could not be sent in time",
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn people_see_each_figure_what_failed_and_the_verdict() {
+    fn table_shows_measurements_failures_and_verdict() {
         let table = report(Vec::new()).table();
         let lines: Vec<&str> = table.lines().collect();
         assert!(
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn programs_see_the_same() {
+    fn json_contains_the_same_results() {
         let json = serde_json::to_value(report(vec!["single_holder: x".into()])).expect("JSON");
         assert_eq!(json["legs"][0]["figures"][0]["operation"], "cycle");
         assert_eq!(json["legs"][0]["figures"][0]["failed"]["NO_AVAILABLE_WORKER"], 1);

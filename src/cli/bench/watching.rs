@@ -18,13 +18,13 @@ use remuda_measure::{Call, Load, LoadResult, Tally};
 use remuda_wire::v1;
 use tokio::task::JoinSet;
 
-use super::work::{SETTLED, Shared};
+use super::work::{IN_FLIGHT_TIMEOUT, SharedWorkload};
 use crate::failure::Failure;
 
 /// How long the watchers have to receive the remaining lease events after the load ends.
-const RECEIVED: Duration = Duration::from_secs(10);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval at which the watchers' event counts are polled.
-const LOOK: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A set of open watches on the benchmark's pool.
 pub(super) struct Watchers {
@@ -39,28 +39,28 @@ pub(super) struct Watchers {
 
 impl Watchers {
     /// Opens `count` watches and waits until each has delivered an event.
-    pub(super) async fn open(work: &Shared, count: usize, tally: &Arc<Tally>) -> Result<Self, Failure> {
+    pub(super) async fn open(work: &SharedWorkload, count: usize, tally: &Arc<Tally>) -> Result<Self, Failure> {
         let now = work.clients[0].ask(v1::ListPoolsRequest { page_size: 1, ..Default::default() }).await?;
         let from = now.header.map_or(0, |header| header.revision) + 1;
         let (sent, received) = (Arc::default(), (0..count).map(|_| Arc::default()).collect());
-        let mut made = Self { sent, received, leases: work.ledger.counts().0 as u64, tasks: JoinSet::new() };
-        for (number, received) in made.received.iter().enumerate() {
+        let mut watchers = Self { sent, received, leases: work.ledger.counts().0 as u64, tasks: JoinSet::new() };
+        for (number, received) in watchers.received.iter().enumerate() {
             let options = WatchOptions { parent: work.pool.clone(), from: From::Revision(from), ..Default::default() };
             let changes = work.clients[number % work.clients.len()].watch(options);
-            made.tasks.spawn(receive(changes, Arc::clone(&made.sent), Arc::clone(received), Arc::clone(tally)));
+            watchers.tasks.spawn(receive(changes, Arc::clone(&watchers.sent), Arc::clone(received), Arc::clone(tally)));
         }
         // Run one unmeasured cycle. A watcher that receives its event is known to be ready.
         let unmeasured = Tally::default();
         work.cycle(&unmeasured, Call { caller: 0, number: 0, due: Instant::now() }, work.job().1).await;
-        let broken = made.missing(work).await;
+        let broken = watchers.wait_for_delivery(work).await;
         if let Some(first) = broken.first() {
             return Err(Failure::Unhealthy(first.clone()));
         }
-        Ok(made)
+        Ok(watchers)
     }
 
     /// Runs lease cycles under `load`, recording when each acquire is sent.
-    pub(super) async fn during(&self, work: &Shared, tally: &Arc<Tally>, load: Load) -> LoadResult {
+    pub(super) async fn during(&self, work: &SharedWorkload, tally: &Arc<Tally>, load: Load) -> LoadResult {
         let (work, tally, sent) = (Arc::clone(work), Arc::clone(tally), Arc::clone(&self.sent));
         load.run(move |call| {
             let (work, tally, sent) = (Arc::clone(&work), Arc::clone(&tally), Arc::clone(&sent));
@@ -75,30 +75,30 @@ impl Watchers {
 
     /// Waits for the watchers to receive all lease events, then stops them. Returns a violation message for each
     /// watcher that missed some.
-    pub(super) async fn close(mut self, work: &Shared) -> Vec<String> {
-        let broken = self.missing(work).await;
+    pub(super) async fn close(mut self, work: &SharedWorkload) -> Vec<String> {
+        let broken = self.wait_for_delivery(work).await;
         self.tasks.shutdown().await;
         broken
     }
 
-    async fn missing(&self, work: &Shared) -> Vec<String> {
+    async fn wait_for_delivery(&self, work: &SharedWorkload) -> Vec<String> {
         let leases = work.ledger.counts().0 as u64 - self.leases;
-        let until = Instant::now() + RECEIVED.min(SETTLED);
+        let deadline = Instant::now() + DELIVERY_TIMEOUT.min(IN_FLIGHT_TIMEOUT);
         loop {
             // An acquire that got no response may still have been granted, so extra events are acceptable.
             let behind = |received: &Arc<AtomicU64>| received.load(Ordering::SeqCst) < leases;
             if !self.received.iter().any(behind) {
                 return Vec::new();
             }
-            if Instant::now() > until {
+            if Instant::now() > deadline {
                 let late = self.received.iter().enumerate().filter(|(_, received)| behind(received));
-                let words = |(number, received): (usize, &Arc<AtomicU64>)| {
+                let describe = |(number, received): (usize, &Arc<AtomicU64>)| {
                     let received = received.load(Ordering::SeqCst);
                     format!("faithful_events: watcher {number} received the events of {received} of {leases} leases")
                 };
-                return late.map(words).collect();
+                return late.map(describe).collect();
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }

@@ -19,17 +19,17 @@ mod limits {
     use std::time::Duration;
 
     /// The time allowed from a return until its worker is Available. A slower cycle counts as a failure.
-    pub(super) const BACK: Duration = Duration::from_secs(30);
+    pub(super) const AVAILABLE_TIMEOUT: Duration = Duration::from_secs(30);
     /// The number of workers per page in the `list` benchmark.
-    pub(super) const PAGE: i32 = 100;
+    pub(super) const LIST_PAGE_SIZE: i32 = 100;
     /// The minimum timeout of a waiting acquire, which is long enough for several elections.
-    pub(super) const WAITS: Duration = Duration::from_secs(5);
+    pub(super) const MIN_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
     /// With `--several`, one in this many clients acquires multiple workers at once.
-    pub(super) const SEVERAL_OF: usize = 10;
+    pub(super) const MULTI_ACQUIRE_EVERY: usize = 10;
 }
 
 /// The state shared by all calls in a benchmark run.
-pub(super) struct Work {
+pub(super) struct Workload {
     /// One client per connection. Callers are spread over them evenly.
     pub(super) clients: Vec<Client>,
     /// The pool's resource name, `pools/{pool}`.
@@ -47,7 +47,7 @@ pub(super) struct Work {
     /// Whether reads may return stale data.
     pub(super) stale: bool,
     /// The leases that still have to be returned, for example because their return failed.
-    pub(super) loose: Mutex<Vec<ClientLease>>,
+    pub(super) unreturned: Mutex<Vec<ClientLease>>,
     /// The secrets of acquires that got no response and may have been granted, by job.
     pub(super) unknown: Mutex<HashMap<String, Secret>>,
     /// The number of job names generated so far.
@@ -67,7 +67,7 @@ pub(super) struct ClientLease {
 /// The reason code of a failed call. Failures are counted per reason.
 pub(super) type Reason = String;
 
-impl Work {
+impl Workload {
     fn client(&self, caller: usize) -> &Client {
         &self.clients[caller % self.clients.len()]
     }
@@ -100,7 +100,7 @@ impl Work {
             ..Default::default()
         };
         let patience =
-            if self.wait.is_zero() { Patience::default() } else { Patience::waiting(self.wait.max(limits::WAITS)) };
+            if self.wait.is_zero() { Patience::default() } else { Patience::waiting(self.wait.max(limits::MIN_WAIT_TIMEOUT)) };
         let answer = match self.client(caller).write_with(patience, request).await {
             Ok(answered) => answered.answer,
             Err(error) => {
@@ -117,7 +117,7 @@ impl Work {
             return Ok(taken);
         }
         // Replicas of release 0.1.0 ignore the count and grant a single lease.
-        self.loose.lock().extend(taken);
+        self.unreturned.lock().extend(taken);
         Err("BAD_ANSWER".to_owned())
     }
 
@@ -135,8 +135,8 @@ impl Work {
         ClientLease { entry, worker: lease.worker, job: job.to_owned(), epoch: lease.epoch, secret: secret.clone() }
     }
 
-    /// Returns a leased worker and waits for the commit. On failure, the lease is kept for [`settle`](Self::settle).
-    pub(super) async fn give_back(&self, caller: usize, taken: ClientLease) -> Result<(), Reason> {
+    /// Returns a leased worker and waits for the commit. On failure, the lease is kept for [`return_unresolved_leases`](Self::settle).
+    pub(super) async fn return_lease(&self, caller: usize, taken: ClientLease) -> Result<(), Reason> {
         self.ledger.returning(taken.entry, Instant::now());
         match self.client(caller).write(taken.request()).await {
             Ok(answer) => {
@@ -144,7 +144,7 @@ impl Work {
                 Ok(())
             }
             Err(error) => {
-                self.loose.lock().push(taken);
+                self.unreturned.lock().push(taken);
                 Err(error.reason().to_owned())
             }
         }
@@ -169,8 +169,8 @@ impl Work {
 
     /// Reads one worker.
     pub(super) async fn get(&self, call: Call) -> Result<(), Reason> {
-        let place = usize::try_from(call.number).unwrap_or(0) % self.workers.len();
-        let request = v1::GetWorkerRequest { name: self.workers[place].clone(), read: self.read() };
+        let index = usize::try_from(call.number).unwrap_or(0) % self.workers.len();
+        let request = v1::GetWorkerRequest { name: self.workers[index].clone(), read: self.read() };
         self.client(call.caller).ask(request).await.map(drop).map_err(reason)
     }
 
@@ -178,7 +178,7 @@ impl Work {
     pub(super) async fn list(&self, caller: usize) -> Result<(), Reason> {
         let request = v1::ListWorkersRequest {
             parent: self.pool.clone(),
-            page_size: limits::PAGE,
+            page_size: limits::LIST_PAGE_SIZE,
             read: self.read(),
             ..Default::default()
         };
@@ -192,22 +192,22 @@ impl Work {
 
     /// Runs one full lease cycle, timed from when the acquire was scheduled until all its workers are Available again.
     pub(super) async fn cycle(&self, tally: &Tally, call: Call, job: String) {
-        if let Err(why) = self.whole(tally, call, job).await {
+        if let Err(why) = self.try_cycle(tally, call, job).await {
             tally.failed("cycle", &why);
         }
     }
 
-    async fn whole(&self, tally: &Tally, call: Call, job: String) -> Result<(), Reason> {
+    async fn try_cycle(&self, tally: &Tally, call: Call, job: String) -> Result<(), Reason> {
         let (name, count) = match self.several {
-            Some(several) if call.caller.is_multiple_of(limits::SEVERAL_OF) => ("acquire-several", several),
+            Some(several) if call.caller.is_multiple_of(limits::MULTI_ACQUIRE_EVERY) => ("acquire-several", several),
             _ => ("acquire", 1),
         };
-        let taken = noted(tally, name, call.due, self.acquire_all(call.caller, job, count).await)?;
+        let taken = record_outcome(tally, name, call.due, self.acquire_all(call.caller, job, count).await)?;
         let (mut returned, mut ended) = (Vec::with_capacity(taken.len()), Ok(()));
         for taken in taken {
             let (epoch, sent) = (taken.epoch, Instant::now());
             let back = self.fleet.expect(epoch);
-            match noted(tally, "return", sent, self.give_back(call.caller, taken).await) {
+            match record_outcome(tally, "return", sent, self.return_lease(call.caller, taken).await) {
                 Ok(()) => returned.push((epoch, sent, back)),
                 Err(why) => {
                     self.fleet.forget(epoch);
@@ -217,7 +217,7 @@ impl Work {
         }
         let mut last = call.due;
         for (epoch, sent, back) in returned {
-            if let Ok(Ok(at)) = tokio::time::timeout(limits::BACK, back).await {
+            if let Ok(Ok(at)) = tokio::time::timeout(limits::AVAILABLE_TIMEOUT, back).await {
                 tally.succeeded("back", at.saturating_duration_since(sent));
                 last = last.max(at);
             } else {
@@ -236,9 +236,9 @@ impl Work {
     /// # Errors
     ///
     /// Fails if the workers cannot be listed.
-    pub(super) async fn settle(&self) -> Result<(), Error> {
-        let loose = std::mem::take(&mut *self.loose.lock());
-        for taken in loose {
+    pub(super) async fn return_unresolved_leases(&self) -> Result<(), Error> {
+        let unreturned = std::mem::take(&mut *self.unreturned.lock());
+        for taken in unreturned {
             if let Ok(answer) = self.client(0).write(taken.request()).await {
                 self.ledger.returned(taken.entry, answer.header.map_or(0, |header| header.revision));
             }
@@ -282,7 +282,7 @@ fn reason(error: Error) -> Reason {
 }
 
 /// Records a call's outcome in `tally`, with its latency measured from `due`, and passes the result through.
-pub(super) fn noted<T>(tally: &Tally, name: &str, due: Instant, ended: Result<T, Reason>) -> Result<T, Reason> {
+pub(super) fn record_outcome<T>(tally: &Tally, name: &str, due: Instant, ended: Result<T, Reason>) -> Result<T, Reason> {
     match &ended {
         Ok(_) => tally.succeeded(name, due.elapsed()),
         Err(why) => tally.failed(name, why),
@@ -292,9 +292,9 @@ pub(super) fn noted<T>(tally: &Tally, name: &str, due: Instant, ended: Result<T,
 
 /// The leases that have been acquired but not yet returned, oldest first.
 #[derive(Debug, Default)]
-pub(super) struct Stock(Mutex<std::collections::VecDeque<ClientLease>>);
+pub(super) struct LeaseQueue(Mutex<std::collections::VecDeque<ClientLease>>);
 
-impl Stock {
+impl LeaseQueue {
     /// Adds a lease to the end of the queue.
     pub(super) fn put(&self, taken: ClientLease) {
         self.0.lock().push_back(taken);
@@ -312,7 +312,7 @@ impl Stock {
 }
 
 /// How long a call may remain in flight after the load has ended.
-pub(super) const SETTLED: Duration = limits::BACK;
+pub(super) const IN_FLIGHT_TIMEOUT: Duration = limits::AVAILABLE_TIMEOUT;
 
 /// A handle for sharing the workload between tasks.
-pub(super) type Shared = Arc<Work>;
+pub(super) type SharedWorkload = Arc<Workload>;

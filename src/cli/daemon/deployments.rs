@@ -14,7 +14,7 @@ use crate::failure::{DUPLICATED, USAGE};
 use crate::yaml;
 
 /// The path of the server settings file that packages and container images install.
-const INSTALLED: &str = "packaging/etc/server.toml";
+const INSTALLED_SETTINGS: &str = "packaging/etc/server.toml";
 
 fn read(path: &str) -> String {
     std::fs::read_to_string(shipped(path)).unwrap()
@@ -37,22 +37,22 @@ fn load(file: &str, environment: Vec<(String, String)>, flags: &[(&str, String)]
 }
 
 /// Asserts that the stop timeout lets a replica transfer leadership and close its log before it is killed.
-fn assert_time_to_stop(config: &ServerConfig, seconds: &str) {
+fn assert_stop_timeout_is_sufficient(config: &ServerConfig, seconds: &str) {
     let seconds: u64 = seconds.trim_end_matches('s').parse().unwrap();
     assert!(seconds * 1_000 > config.shutdown.deadline_ms, "a stop timeout of {seconds} s is too short");
 }
 
 #[test]
-fn the_unit_of_a_replica_fits_its_settings() {
+fn systemd_unit_matches_server_settings() {
     let unit = read("packaging/systemd/remuda-server.service");
     let value = |key: &str| unit.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('=')).unwrap();
     let flags = [("cluster", "1=127.0.0.1:7401".to_owned())];
-    let config = load(&shipped(INSTALLED).to_string_lossy(), Vec::new(), &flags);
+    let config = load(&shipped(INSTALLED_SETTINGS).to_string_lossy(), Vec::new(), &flags);
     let data_dir = config.data_dir.to_string_lossy();
     assert_eq!(format!("/var/lib/{}", value("StateDirectory")), data_dir);
     assert_eq!(value("RequiresMountsFor"), data_dir);
     assert_eq!(value("RestartPreventExitStatus"), format!("{USAGE} {DUPLICATED}"));
-    assert_time_to_stop(&config, value("TimeoutStopSec"));
+    assert_stop_timeout_is_sufficient(&config, value("TimeoutStopSec"));
 }
 
 #[test]
@@ -64,7 +64,7 @@ fn compose_starts_three_replicas_that_find_each_other() {
         let environment = service["environment"].as_object().unwrap().iter();
         let by_default = |value: &Value| text(value).replace("${REMUDA_HOST:-127.0.0.1}", "127.0.0.1");
         let environment: Vec<_> = environment.map(|(name, value)| (name.clone(), by_default(value))).collect();
-        let config = load(&shipped(INSTALLED).to_string_lossy(), environment, &[]);
+        let config = load(&shipped(INSTALLED_SETTINGS).to_string_lossy(), environment, &[]);
         assert_eq!((config.replica_id, config.cluster.len()), (Some(id), 3));
         assert_eq!(config.peer_endpoint(), format!("{name}:{}", config.listen.peer.port()));
         let published = format!("{}:{}", config.client_endpoint(), config.listen.client.port());
@@ -72,7 +72,7 @@ fn compose_starts_three_replicas_that_find_each_other() {
         assert_eq!(service["volumes"][0], format!("{name}:{}", config.data_dir.display()));
         let volume = text(&compose["volumes"][name]["name"]);
         assert_eq!(volume, format!("${{COMPOSE_PROJECT_NAME:-remuda}}-{name}"), "one for each replica and project");
-        assert_time_to_stop(&config, service["stop_grace_period"].as_str().unwrap());
+        assert_stop_timeout_is_sufficient(&config, service["stop_grace_period"].as_str().unwrap());
     }
 }
 
@@ -121,7 +121,7 @@ fn kubernetes_starts_three_replicas_that_find_each_other() {
         assert!(open.eq(ports.map(u64::from)), "{ports:?}");
         let mounts = container["volumeMounts"].as_array().unwrap();
         assert!(mounts.iter().any(|mount| mount["mountPath"] == *config.data_dir.to_string_lossy()), "{mounts:?}");
-        assert_time_to_stop(&config, &pod["terminationGracePeriodSeconds"].to_string());
+        assert_stop_timeout_is_sufficient(&config, &pod["terminationGracePeriodSeconds"].to_string());
     }
 }
 

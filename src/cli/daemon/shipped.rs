@@ -20,15 +20,15 @@ pub(super) fn repo_path(path: &str) -> PathBuf {
 }
 
 /// Returns settings sources that consist of one file, with no environment variables or flags.
-fn alone(path: &str) -> Sources {
+fn file_only(path: &str) -> Sources {
     Sources { file: Some(shipped(path)), environment: Vec::new(), flags: Vec::new() }
 }
 
 #[test]
-fn the_files_that_start_a_cluster_by_hand_are_right_and_fit_together() {
+fn example_cluster_files_are_valid_and_consistent() {
     let replicas: Vec<_> = (1..=3)
         .map(|id| {
-            ServerConfig::load(&alone(&format!("cluster/server{id}.toml"))).unwrap_or_else(|error| panic!("{error}"))
+            ServerConfig::load(&file_only(&format!("cluster/server{id}.toml"))).unwrap_or_else(|error| panic!("{error}"))
         })
         .collect();
     for (id, replica) in (1..).zip(&replicas) {
@@ -37,10 +37,10 @@ fn the_files_that_start_a_cluster_by_hand_are_right_and_fit_together() {
         assert_eq!(replica.client_endpoint(), replica.listen.client.to_string());
         assert_eq!(replica.peer_endpoint(), replica.listen.peer.to_string());
     }
-    let folders: BTreeSet<_> = replicas.iter().map(|replica| &replica.data_dir).collect();
-    assert_eq!(folders.len(), 3, "{folders:?}");
+    let data_dirs: BTreeSet<_> = replicas.iter().map(|replica| &replica.data_dir).collect();
+    assert_eq!(data_dirs.len(), 3, "{data_dirs:?}");
 
-    let agent = AgentConfig::load(&alone("cluster/agent.toml")).unwrap_or_else(|error| panic!("{error}"));
+    let agent = AgentConfig::load(&file_only("cluster/agent.toml")).unwrap_or_else(|error| panic!("{error}"));
     let endpoints: Vec<_> = replicas.iter().map(|replica| format!("http://{}", replica.client_endpoint())).collect();
     assert_eq!(agent.endpoints, endpoints);
 

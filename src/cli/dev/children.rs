@@ -22,9 +22,9 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::config::Plan;
+use super::config::ChildSpec;
 use super::environment;
-use super::pause;
+use super::sleep_unless_cancelled;
 use super::process_list::{self, Entry};
 use crate::failure::Failure;
 
@@ -33,13 +33,13 @@ mod limits {
     use std::time::Duration;
 
     /// The delay before restarting a child that exited.
-    pub(super) const RESTART: Duration = Duration::from_secs(1);
+    pub(super) const RESTART_DELAY: Duration = Duration::from_secs(1);
     /// How long a child has to exit before it is killed. This exceeds a replica's own 15-second shutdown deadline.
-    pub(super) const STOP: Duration = Duration::from_secs(20);
+    pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(20);
     /// The number of bytes at the end of a log that are searched for its last message.
-    pub(super) const LAST_BYTES: u64 = 4_096;
+    pub(super) const LOG_TAIL_BYTES: u64 = 4_096;
     /// The number of child exits during startup after which the cluster is considered unable to start.
-    pub(super) const DEATHS_BEFORE_READY: u32 = 6;
+    pub(super) const MAX_STARTUP_EXITS: u32 = 6;
 }
 
 /// The replica and agent processes of a development cluster.
@@ -51,9 +51,9 @@ pub(super) struct Children {
     running: Mutex<Vec<Entry>>,
     agents: Group,
     replicas: Group,
-    deaths: AtomicU32,
+    startup_exits: AtomicU32,
     ready: AtomicBool,
-    hopeless: Notify,
+    startup_failed: Notify,
 }
 
 /// A set of child processes that are stopped together.
@@ -75,30 +75,30 @@ impl Children {
             running: Mutex::default(),
             agents: Group::default(),
             replicas: Group::default(),
-            deaths: AtomicU32::new(0),
+            startup_exits: AtomicU32::new(0),
             ready: AtomicBool::new(false),
-            hopeless: Notify::new(),
+            startup_failed: Notify::new(),
         };
         children.change(|_| {});
         Ok(children)
     }
 
     /// Starts a child and keeps it running.
-    pub(super) fn start(self: &Arc<Self>, plan: Plan) {
+    pub(super) fn start(self: &Arc<Self>, spec: ChildSpec) {
         let children = Arc::clone(self);
-        let group = self.group(&plan);
+        let group = self.group(&spec);
         let stop = group.stop.clone();
-        group.tasks.spawn(async move { children.keep(&plan, &stop).await });
+        group.tasks.spawn(async move { children.supervise(&spec, &stop).await });
     }
 
     /// Marks the cluster as ready, after which child exits no longer count as startup failures.
-    pub(super) fn all_well(&self) {
+    pub(super) fn mark_ready(&self) {
         self.ready.store(true, Ordering::Relaxed);
     }
 
     /// Waits until children have exited too often during startup, and returns the error to report.
-    pub(super) async fn hopeless(&self) -> Failure {
-        self.hopeless.notified().await;
+    pub(super) async fn startup_failed(&self) -> Failure {
+        self.startup_failed.notified().await;
         Failure::Unhealthy(format!("replicas or agents keep exiting; see {}", self.folder.join("logs").display()))
     }
 
@@ -112,72 +112,72 @@ impl Children {
         }
     }
 
-    fn group(&self, plan: &Plan) -> &Group {
-        if plan.role == "agent" { &self.agents } else { &self.replicas }
+    fn group(&self, spec: &ChildSpec) -> &Group {
+        if spec.role == "agent" { &self.agents } else { &self.replicas }
     }
 
-    async fn keep(&self, plan: &Plan, stop: &CancellationToken) {
+    async fn supervise(&self, spec: &ChildSpec, stop: &CancellationToken) {
         loop {
-            match self.spawn(plan) {
+            match self.spawn(spec) {
                 Ok(child) => {
-                    if !self.attend(plan, child, stop).await {
+                    if !self.wait_for_exit(spec, child, stop).await {
                         return;
                     }
                 }
-                Err(error) => log::say(&format!("error: cannot start {} {}: {error}", plan.role, plan.id)),
+                Err(error) => log::say(&format!("error: cannot start {} {}: {error}", spec.role, spec.id)),
             }
             if !self.ready.load(Ordering::Relaxed)
-                && self.deaths.fetch_add(1, Ordering::Relaxed) + 1 >= limits::DEATHS_BEFORE_READY
+                && self.startup_exits.fetch_add(1, Ordering::Relaxed) + 1 >= limits::MAX_STARTUP_EXITS
             {
-                self.hopeless.notify_one();
+                self.startup_failed.notify_one();
             }
-            if !self.restart || !pause(limits::RESTART, stop).await {
+            if !self.restart || !sleep_unless_cancelled(limits::RESTART_DELAY, stop).await {
                 return;
             }
         }
     }
 
     /// Waits for a child to exit. Returns `true` if it exited on its own, and `false` if it was stopped for shutdown.
-    async fn attend(&self, plan: &Plan, mut child: Child, stop: &CancellationToken) -> bool {
+    async fn wait_for_exit(&self, spec: &ChildSpec, mut child: Child, stop: &CancellationToken) -> bool {
         // Take the pipe, because `Child::wait` would close it and make the child exit.
         let pipe = child.stdin.take();
         let pid = child.id().unwrap_or_default();
-        self.change(|running| running.push(entry(plan, pid)));
+        self.change(|running| running.push(entry(spec, pid)));
         let status = tokio::select! {
             status = child.wait() => Some(status),
             () = stop.cancelled() => None,
         };
         let stopped = status.is_none();
         if stopped {
-            end(plan, &mut child).await;
+            terminate(spec, &mut child).await;
         }
         drop(pipe);
         self.change(|running| running.retain(|entry| entry.pid != pid));
         if let Some(status) = status {
-            let words = status.map_or_else(|e| e.to_string(), |s: ExitStatus| s.to_string());
-            let log = log_path(&self.folder, plan);
-            let last = last_words(&log).map(|last| format!(": {last}")).unwrap_or_default();
+            let exit_status = status.map_or_else(|e| e.to_string(), |s: ExitStatus| s.to_string());
+            let log = log_path(&self.folder, spec);
+            let last = last_log_message(&log).map(|last| format!(": {last}")).unwrap_or_default();
             let log = log.display();
-            log::say(&format!("{} {} (pid {pid}) ended: {words}{last}; its log: {log}", plan.role, plan.id));
+            log::say(&format!("{} {} (pid {pid}) ended: {exit_status}{last}; its log: {log}", spec.role, spec.id));
         }
         !stopped
     }
 
-    fn spawn(&self, plan: &Plan) -> std::io::Result<Child> {
-        let log = open_log(&self.folder, plan).and_then(|log| Ok((log.try_clone()?.into(), log.into())));
+    fn spawn(&self, spec: &ChildSpec) -> std::io::Result<Child> {
+        let log = open_log(&self.folder, spec).and_then(|log| Ok((log.try_clone()?.into(), log.into())));
         let (stdout, stderr) = log.unwrap_or_else(|error| {
-            let log = log_path(&self.folder, plan);
-            log::say(&format!("warning: {} {} cannot open its log file {}: {error}", plan.role, plan.id, log.display()));
+            let log = log_path(&self.folder, spec);
+            log::say(&format!("warning: {} {} cannot open its log file {}: {error}", spec.role, spec.id, log.display()));
             (Stdio::null(), Stdio::null())
         });
         Command::new(&self.executable)
-            .args(&plan.arguments)
+            .args(&spec.arguments)
             // Nothing is written to this pipe. It closes when this process exits, which tells the child to stop.
             .stdin(Stdio::piped())
             .stdout(stdout)
             .stderr(stderr)
             .env_remove("REMUDA_LEASE")
-            .envs(environment::own(plan.id, std::env::vars_os()))
+            .envs(environment::overrides(spec.id, std::env::vars_os()))
             .process_group(0)
             .spawn()
     }
@@ -193,41 +193,41 @@ impl Children {
     }
 }
 
-fn entry(plan: &Plan, pid: u32) -> Entry {
-    Entry { role: plan.role, id: plan.id.to_string(), pid, endpoints: plan.endpoints.clone() }
+fn entry(spec: &ChildSpec, pid: u32) -> Entry {
+    Entry { role: spec.role, id: spec.id.to_string(), pid, endpoints: spec.endpoints.clone() }
 }
 
-fn log_path(folder: &Path, plan: &Plan) -> PathBuf {
-    folder.join("logs").join(format!("{}-{}.log", plan.role, plan.id))
+fn log_path(folder: &Path, spec: &ChildSpec) -> PathBuf {
+    folder.join("logs").join(format!("{}-{}.log", spec.role, spec.id))
 }
 
-fn open_log(folder: &Path, plan: &Plan) -> std::io::Result<File> {
-    let path = log_path(folder, plan);
+fn open_log(folder: &Path, spec: &ChildSpec) -> std::io::Result<File> {
+    let path = log_path(folder, spec);
     std::fs::create_dir_all(folder.join("logs"))?;
     OpenOptions::new().create(true).append(true).open(path)
 }
 
 /// Returns the last message in a log, skipping any hints or notes that follow it.
-fn last_words(log: &Path) -> Option<String> {
+fn last_log_message(log: &Path) -> Option<String> {
     let mut file = File::open(log).ok()?;
-    let begin = file.metadata().ok()?.len().saturating_sub(limits::LAST_BYTES);
+    let begin = file.metadata().ok()?.len().saturating_sub(limits::LOG_TAIL_BYTES);
     file.seek(SeekFrom::Start(begin)).ok()?;
-    let mut end = Vec::new();
-    file.read_to_end(&mut end).ok()?;
-    let end = String::from_utf8_lossy(&end);
+    let mut tail = Vec::new();
+    file.read_to_end(&mut tail).ok()?;
+    let tail = String::from_utf8_lossy(&tail);
     // Indented lines are additional errors or backtraces.
-    let is_aside = |line: &str| [" ", "hint: ", "reason: ", "note: "].iter().any(|begin| line.starts_with(begin));
-    let line = end.lines().rfind(|line| !line.is_empty() && !is_aside(line))?;
+    let is_detail = |line: &str| [" ", "hint: ", "reason: ", "note: "].iter().any(|begin| line.starts_with(begin));
+    let line = tail.lines().rfind(|line| !line.is_empty() && !is_detail(line))?;
     Some(escape::line(line).into_owned())
 }
 
 /// Sends SIGTERM to a child, and then SIGKILL if it does not exit in time.
-async fn end(plan: &Plan, child: &mut Child) {
+async fn terminate(spec: &ChildSpec, child: &mut Child) {
     if let Some(pid) = child.id().and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?)) {
         let _ = kill_process(pid, Signal::TERM);
     }
-    if tokio::time::timeout(limits::STOP, child.wait()).await.is_err() {
-        log::say(&format!("warning: {} {} did not stop within {:?}: killing it", plan.role, plan.id, limits::STOP));
+    if tokio::time::timeout(limits::STOP_TIMEOUT, child.wait()).await.is_err() {
+        log::say(&format!("warning: {} {} did not stop within {:?}: killing it", spec.role, spec.id, limits::STOP_TIMEOUT));
         let _ = child.kill().await;
     }
 }

@@ -10,13 +10,13 @@ use remuda_transport::REPLICA_NAME;
 
 use super::POOL;
 use super::ports::Ports;
-use super::tokens::JOIN;
-use crate::certificates::{self, Files};
+use super::tokens::JOIN_TOKEN_FILE;
+use crate::certificates::{self, CertFiles};
 use crate::failure::Failure;
 
 /// The description of a child process to start.
 #[derive(Debug, Clone)]
-pub(super) struct Plan {
+pub(super) struct ChildSpec {
     /// The child's role: `replica` or `agent`.
     pub(super) role: &'static str,
     /// The child's number among those with the same role.
@@ -36,17 +36,17 @@ pub(super) fn worker(id: u16) -> String {
 pub(super) struct Certificates {
     /// The path of the CA certificate, which clients and agents need.
     pub(super) ca: PathBuf,
-    replica: Files,
+    replica: CertFiles,
 }
 
 /// Creates the cluster's certificates. A restarted cluster keeps its CA, so that existing clients still trust it.
 pub(super) fn certificates(folder: &Path) -> Result<Certificates, Failure> {
     let (folder, hosts) = (folder.join("certs"), ["localhost".to_owned()]);
-    let ca = Files::at(&folder, "ca").cert;
+    let ca = CertFiles::at(&folder, "ca").cert;
     if !ca.exists() {
         certificates::ca(&folder)?;
     }
-    Ok(Certificates { ca, replica: certificates::signed(&folder, "replica", &hosts, REPLICA_NAME)? })
+    Ok(Certificates { ca, replica: certificates::create_replica_cert(&folder, "replica", &hosts, REPLICA_NAME)? })
 }
 
 /// Writes the configuration file for replica `id` of `replicas`, and returns how to start it.
@@ -56,7 +56,7 @@ pub(super) fn replica(
     id: u16,
     replicas: u16,
     secure: Option<&Certificates>,
-) -> Result<Plan, Failure> {
+) -> Result<ChildSpec, Failure> {
     let cluster = (1..=replicas).map(|i| format!("{i}={},{}", ports.peer(i), ports.client(i)));
     let endpoints =
         BTreeMap::from([("client", ports.client(id)), ("peer", ports.peer(id)), ("admin", ports.admin(id))]);
@@ -77,7 +77,7 @@ pub(super) fn replica(
     let console = Table::from_iter([("write".to_owned(), Value::Boolean(true))]);
     table.insert("console".to_owned(), Value::Table(console));
     let file = write(folder, &format!("replica-{id}.toml"), &table)?;
-    Ok(Plan { role: "replica", id, endpoints, arguments: arguments("server", &file) })
+    Ok(ChildSpec { role: "replica", id, endpoints, arguments: arguments("server", &file) })
 }
 
 /// Writes the configuration file for an agent with one worker, and returns how to start it.
@@ -87,7 +87,7 @@ pub(super) fn agent(
     id: u16,
     replicas: &[String],
     secure: Option<&Certificates>,
-) -> Result<Plan, Failure> {
+) -> Result<ChildSpec, Failure> {
     let endpoints = BTreeMap::from([("execution", ports.executions(id))]);
     let mut served = Table::new();
     served.insert("pool".to_owned(), text(&POOL));
@@ -100,18 +100,18 @@ pub(super) fn agent(
     table.insert("workers".to_owned(), Value::Array(vec![Value::Table(served)]));
     if let Some(Certificates { ca, .. }) = secure {
         table.insert("ca".to_owned(), text(&ca.display()));
-        table.insert("join_file".to_owned(), text(&folder.join(JOIN).display()));
+        table.insert("join_file".to_owned(), text(&folder.join(JOIN_TOKEN_FILE).display()));
         // On loopback, TLS is only used if the advertised URL asks for it.
         table.insert("advertise".to_owned(), text(&format!("https://{}", ports.executions(id))));
     }
     let file = write(folder, &format!("agent-{id}.toml"), &table)?;
     let mut arguments = arguments("agent", &file);
     arguments.push("--drain".to_owned());
-    Ok(Plan { role: "agent", id, endpoints, arguments })
+    Ok(ChildSpec { role: "agent", id, endpoints, arguments })
 }
 
-fn arguments(word: &str, file: &Path) -> Vec<String> {
-    [word, "--config", &file.display().to_string(), "--exit-with-parent"].map(str::to_owned).to_vec()
+fn arguments(subcommand: &str, file: &Path) -> Vec<String> {
+    [subcommand, "--config", &file.display().to_string(), "--exit-with-parent"].map(str::to_owned).to_vec()
 }
 
 fn text(value: &dyn std::fmt::Display) -> Value {
@@ -120,10 +120,10 @@ fn text(value: &dyn std::fmt::Display) -> Value {
 
 fn write(folder: &Path, name: &str, table: &Table) -> Result<PathBuf, Failure> {
     let path = folder.join("config").join(name);
-    let bad = |e: &dyn std::fmt::Display| Failure::other(format!("cannot write {}: {e}", path.display()));
-    std::fs::create_dir_all(folder.join("config")).map_err(|e| bad(&e))?;
-    let text = toml::to_string(table).map_err(|e| bad(&e))?;
-    std::fs::write(&path, text).map_err(|e| bad(&e))?;
+    let to_failure = |e: &dyn std::fmt::Display| Failure::other(format!("cannot write {}: {e}", path.display()));
+    std::fs::create_dir_all(folder.join("config")).map_err(|e| to_failure(&e))?;
+    let text = toml::to_string(table).map_err(|e| to_failure(&e))?;
+    std::fs::write(&path, text).map_err(|e| to_failure(&e))?;
     Ok(path)
 }
 
@@ -138,14 +138,14 @@ mod tests {
     }
 
     #[test]
-    fn servers_and_agents_accept_what_they_are_given() {
+    fn generated_server_and_agent_configs_load() {
         let folder = tempfile::tempdir().expect("a folder");
         let ports = Ports::take(7400).expect("a good base");
         let certificates = certificates(folder.path()).expect("made");
         let secure = Some(&certificates);
-        let plan = replica(folder.path(), &ports, 2, 3, secure).expect("written");
+        let spec = replica(folder.path(), &ports, 2, 3, secure).expect("written");
         let file = folder.path().join("config/replica-2.toml");
-        assert_eq!(plan.arguments[..3], ["server".to_owned(), "--config".to_owned(), file.display().to_string()]);
+        assert_eq!(spec.arguments[..3], ["server".to_owned(), "--config".to_owned(), file.display().to_string()]);
         let config = remuda_server::config::ServerConfig::load(&sources(file)).expect("good settings");
         assert_eq!((config.replica_id, config.cluster.len()), (Some(2), 3));
         assert_eq!(config.client_endpoint(), "127.0.0.1:7410");

@@ -10,7 +10,7 @@ use remuda_daemon::settings::unquote;
 use remuda_server::config::SCHEMA as SERVER;
 
 /// The settings that `remuda dev` chooses separately for each child, grouped by variable prefix.
-const OWN: [(&str, &[&str]); 2] = [
+const PER_CHILD_SETTINGS: [(&str, &[&str]); 2] = [
     (
         SERVER.prefix,
         &[
@@ -27,23 +27,23 @@ const OWN: [(&str, &[&str]); 2] = [
     (AGENT.prefix, &["endpoints", "state_dir", "listen", "advertise", "admin"]),
 ];
 /// The number of user IDs that each agent reserves, starting at `uids_from`.
-const USER_IDS: u64 = 1 << 16;
+const UIDS_PER_AGENT: u64 = 1 << 16;
 
 /// Returns the variables to override for child number `id`, given this process's environment. An empty value counts as
 /// unset.
-pub(super) fn own(id: u16, here: impl Iterator<Item = (OsString, OsString)>) -> Vec<(OsString, String)> {
-    let one = |(name, value): (OsString, OsString)| {
+pub(super) fn overrides(id: u16, inherited: impl Iterator<Item = (OsString, OsString)>) -> Vec<(OsString, String)> {
+    let override_for = |(name, value): (OsString, OsString)| {
         let (prefix, key) = key(&name)?;
-        if OWN.iter().any(|(of, keys)| *of == prefix && keys.contains(&key.as_str())) {
+        if PER_CHILD_SETTINGS.iter().any(|(of, keys)| *of == prefix && keys.contains(&key.as_str())) {
             return Some((name, String::new()));
         }
         // Leave a non-numeric value alone, so that the child reports the error.
         let first: u64 =
             value.to_str().map(unquote).filter(|_| prefix == AGENT.prefix && key == "uids_from")?.parse().ok()?;
-        let first = first.checked_add(u64::from(id.saturating_sub(1)) * USER_IDS)?;
+        let first = first.checked_add(u64::from(id.saturating_sub(1)) * UIDS_PER_AGENT)?;
         Some((name, first.to_string()))
     };
-    here.filter_map(one).collect()
+    inherited.filter_map(override_for).collect()
 }
 
 /// Splits a variable name into its prefix and settings key, the same way as `remuda_daemon::settings`.
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_child_has_its_own_where_it_needs_it() {
+    fn overrides_only_per_child_settings() {
         let environment = [
             ("REMUDA_AGENT__UIDS_FROM", "131072"),
             ("REMUDA_AGENT__LISTEN", "127.0.0.1:1"),
@@ -67,19 +67,19 @@ mod tests {
             ("REMUDA_SERVER__RAFT__HEARTBEAT_MS", "50"),
             ("LISTEN", "x"),
         ];
-        let of = |id| own(id, environment.iter().map(|(name, value)| ((*name).into(), (*value).into())));
+        let of = |id| overrides(id, environment.iter().map(|(name, value)| ((*name).into(), (*value).into())));
         let is = |first: &str| {
-            let own =
+            let overrides =
                 [("REMUDA_AGENT__UIDS_FROM", first), ("REMUDA_AGENT__LISTEN", ""), ("REMUDA_SERVER__LISTEN__PEER", "")];
-            own.map(|(name, value)| (OsString::from(name), value.to_owned()))
+            overrides.map(|(name, value)| (OsString::from(name), value.to_owned()))
         };
         assert_eq!(of(1), is("131072"));
         assert_eq!(of(3), is("262144"));
     }
 
     #[test]
-    fn the_keys_are_settings() {
-        for ((_, keys), schema) in OWN.iter().zip([SERVER, AGENT]) {
+    fn per_child_keys_exist_in_the_schemas() {
+        for ((_, keys), schema) in PER_CHILD_SETTINGS.iter().zip([SERVER, AGENT]) {
             assert!(keys.iter().all(|key| schema.keys.iter().any(|known| known.path == *key)));
         }
     }

@@ -9,7 +9,7 @@ use remuda_daemon::escape;
 
 /// The process that occupies a port.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Holder {
+pub(super) enum PortOwner {
     /// A replica or agent of another `remuda dev`. The value is the PID of that `remuda dev`.
     Dev(i32),
     /// A replica or agent whose `remuda dev` has exited. It will notice that and exit too.
@@ -23,9 +23,9 @@ pub(super) enum Holder {
     },
 }
 
-impl Holder {
+impl PortOwner {
     /// Finds the process that occupies `port`. Returns `None` if it cannot be determined.
-    pub(super) fn of(port: u16) -> Option<Self> {
+    pub(super) fn find_for_port(port: u16) -> Option<Self> {
         let sockets = [tcp(), tcp6()].into_iter().flatten().flatten();
         let mut sockets: Vec<_> = sockets.filter(|socket| socket.local_address.port() == port).collect();
         // Prefer listening sockets, because an outgoing connection may use the same local port.
@@ -56,12 +56,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_listens_is_found() {
+    fn finds_the_listening_process() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let port = listener.local_addr().expect("an address").port();
         let pid = i32::try_from(std::process::id()).expect("a number of a process");
-        assert!(matches!(Holder::of(port), Some(Holder::Other { pid: found, .. }) if found == pid));
+        assert!(matches!(PortOwner::find_for_port(port), Some(PortOwner::Other { pid: found, .. }) if found == pid));
         drop(listener);
-        assert_eq!(Holder::of(port), None);
+        assert_eq!(PortOwner::find_for_port(port), None);
     }
 }

@@ -51,11 +51,11 @@ mod limits {
     use std::time::Duration;
 
     /// The time allowed for every worker to become Available after startup, sized for a heavily loaded machine.
-    pub(super) const READY: Duration = Duration::from_secs(180);
+    pub(super) const STARTUP_TIMEOUT: Duration = Duration::from_secs(180);
     /// The cache size limit per worker in bytes, which is enough for a project and its build output.
-    pub(super) const CACHE: u64 = 10 << 30;
+    pub(super) const CACHE_BYTES: u64 = 10 << 30;
     /// The interval at which readiness is polled during startup.
-    pub(super) const LOOK: Duration = Duration::from_millis(50);
+    pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 }
 
 /// The name of the pool that all workers join.
@@ -65,7 +65,7 @@ const POOL: &str = "default";
 type Root = Result<RootSettings, String>;
 
 /// The cluster's data directory: either one that the user chose, which is kept, or a temporary one.
-enum Folder {
+enum DataDir {
     /// A directory chosen by the user. It stays locked while this process runs, because its files hold this cluster's
     /// addresses.
     Given {
@@ -75,20 +75,20 @@ enum Folder {
     Temporary(tempfile::TempDir),
 }
 
-impl Folder {
+impl DataDir {
     fn make(given: Option<PathBuf>) -> Result<Self, Failure> {
-        let bad = |e: std::io::Error| Failure::other(format!("cannot create the data directory: {e}"));
+        let to_failure = |e: std::io::Error| Failure::other(format!("cannot create the data directory: {e}"));
         match given {
             Some(path) => {
-                std::fs::create_dir_all(&path).map_err(bad)?;
-                let (path, lock) = (path.canonicalize().map_err(bad)?, File::open(&path).map_err(bad)?);
+                std::fs::create_dir_all(&path).map_err(to_failure)?;
+                let (path, lock) = (path.canonicalize().map_err(to_failure)?, File::open(&path).map_err(to_failure)?);
                 // Ignore other errors, because some file systems do not support locks.
                 if flock(&lock, FlockOperation::NonBlockingLockExclusive) == Err(Errno::WOULDBLOCK) {
                     return Err(Failure::other(format!("{} is in use by another `remuda dev`", path.display())));
                 }
                 Ok(Self::Given { path, _lock: lock })
             }
-            None => Ok(Self::Temporary(tempfile::Builder::new().prefix("remuda-dev-").tempdir().map_err(bad)?)),
+            None => Ok(Self::Temporary(tempfile::Builder::new().prefix("remuda-dev-").tempdir().map_err(to_failure)?)),
         }
     }
 
@@ -124,18 +124,18 @@ async fn serve(args: DevArgs) -> Result<(), Failure> {
         free = ports.check(args.replicas, args.workers) => free?,
         _ = signals.next() => return Ok(()),
     }
-    let folder = Folder::make(args.data_dir.clone())?;
+    let folder = DataDir::make(args.data_dir.clone())?;
     log::say(&format!("data and logs: {}", folder.path().display()));
     let children = Arc::new(Children::new(folder.path().to_owned(), !args.no_restart)?);
     let result = tokio::select! {
-        result = bring_up(&args, &ports, folder.path(), &children) => match result {
+        result = start_cluster(&args, &ports, folder.path(), &children) => match result {
             Ok(()) => tokio::select! {
                 _ = signals.next() => Ok(()),
-                why = children.hopeless() => Err(why),
+                why = children.startup_failed() => Err(why),
             },
             Err(failure) => Err(failure),
         },
-        why = children.hopeless() => Err(why),
+        why = children.startup_failed() => Err(why),
         _ = signals.next() => Ok(()),
     };
     children.stop().await;
@@ -144,7 +144,7 @@ async fn serve(args: DevArgs) -> Result<(), Failure> {
 }
 
 /// Starts the replicas and agents, and announces the cluster once every worker is Available.
-async fn bring_up(args: &DevArgs, ports: &Ports, folder: &Path, children: &Arc<Children>) -> Result<(), Failure> {
+async fn start_cluster(args: &DevArgs, ports: &Ports, folder: &Path, children: &Arc<Children>) -> Result<(), Failure> {
     let secure = args.secure.then(|| config::certificates(folder)).transpose()?;
     let ca = secure.as_ref().map(|certificates| certificates.ca.as_path());
     for id in 1..=args.replicas {
@@ -152,25 +152,25 @@ async fn bring_up(args: &DevArgs, ports: &Ports, folder: &Path, children: &Arc<C
     }
     let endpoints: Vec<String> = (1..=args.replicas).map(|id| ports.client(id)).collect();
     // Programs read the endpoints followed by `ready`. An interactive user gets suggested commands instead.
-    let is_watched = terminal::shows_results();
-    for endpoint in endpoints.iter().filter(|_| !is_watched) {
+    let is_interactive = terminal::shows_results();
+    for endpoint in endpoints.iter().filter(|_| !is_interactive) {
         say(endpoint);
     }
-    let mut variables = Vec::from_iter(elsewhere(&endpoints).filter(|_| is_watched || terminal::shows_notes()));
-    let (mut client, until) = (Client::builder(&endpoints), Instant::now() + limits::READY);
+    let mut variables = Vec::from_iter(endpoints_variable(&endpoints).filter(|_| is_interactive || terminal::shows_notes()));
+    let (mut client, deadline) = (Client::builder(&endpoints), Instant::now() + limits::STARTUP_TIMEOUT);
     if let Some(ca) = ca {
-        tokens::make(folder, until).await?;
-        let token = folder.join(tokens::ADMIN);
+        tokens::make(folder, deadline).await?;
+        let token = folder.join(tokens::ADMIN_TOKEN_FILE);
         variables.push(format!("REMUDA_CACERT='{}' REMUDA_TOKEN_FILE='{}'", ca.display(), token.display()));
         client = client.ca_file(ca).token_file(token);
     }
-    if !variables.is_empty() && !is_watched {
+    if !variables.is_empty() && !is_interactive {
         log::say(&format!("clients need: export {}", variables.join(" ")));
     }
     let client = client.build()?;
-    wait_for_replica(&client, args.replicas, until).await?;
-    let mut root = make_pool(&client, root::choose(args.root.as_deref(), folder), args.root.is_some(), until).await?;
-    if is_watched && root.is_ok() {
+    wait_for_replica(&client, args.replicas, deadline).await?;
+    let mut root = create_pool(&client, root::choose(args.root.as_deref(), folder), args.root.is_some(), deadline).await?;
+    if is_interactive && root.is_ok() {
         log::say("preparing fresh roots, which takes a while the first time; use `--root off` to skip this");
     }
     root::share_templates(folder, args.workers)
@@ -178,21 +178,21 @@ async fn bring_up(args: &DevArgs, ports: &Ports, folder: &Path, children: &Arc<C
     for id in 1..=args.workers {
         children.start(config::agent(folder, ports, id, &endpoints, secure.as_ref())?);
     }
-    if let Some(lacks) = wait_for_workers(&client, args.workers, until).await? {
+    if let Some(reason) = wait_for_workers(&client, args.workers, deadline).await? {
         // Only fall back to running without a fresh root if the user did not ask for or customize one.
         if args.root.is_some()
             || root.as_ref().is_ok_and(|root| !root.prepare.is_empty() || !root.start.is_empty() || root.from != "host")
         {
-            return Err(Failure::other(format!("no fresh root: {lacks}\nuse `--root off` to start without one")));
+            return Err(Failure::other(format!("no fresh root: {reason}\nuse `--root off` to start without one")));
         }
-        root = Err(lacks);
+        root = Err(reason);
         set_root(&client, None).await?;
-        wait_for_workers(&client, args.workers, until).await?;
+        wait_for_workers(&client, args.workers, deadline).await?;
     }
-    children.all_well();
+    children.mark_ready();
     let console = format!("http://{}/console/", ports.admin(1));
-    if is_watched {
-        say(&welcome(args, &console, &root::line(&root), &variables));
+    if is_interactive {
+        say(&welcome_message(args, &console, &root::line(&root), &variables));
     } else {
         log::say(&format!("console: {console}"));
         log::say(&root::line(&root));
@@ -202,7 +202,7 @@ async fn bring_up(args: &DevArgs, ports: &Ports, folder: &Path, children: &Arc<C
 }
 
 /// Builds the welcome message, which describes the cluster and suggests commands to try.
-fn welcome(args: &DevArgs, console: &str, root: &str, variables: &[String]) -> String {
+fn welcome_message(args: &DevArgs, console: &str, root: &str, variables: &[String]) -> String {
     let (replicas, workers) = (count(args.replicas.into(), "replica"), count(args.workers.into(), "worker"));
     let own = std::env::current_exe().ok();
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -217,10 +217,10 @@ fn welcome(args: &DevArgs, console: &str, root: &str, variables: &[String]) -> S
 }
 
 /// Returns the `REMUDA_ENDPOINTS` assignment that clients need, or `None` if they would already reach this cluster.
-fn elsewhere(endpoints: &[String]) -> Option<String> {
-    let asked = std::env::var("REMUDA_ENDPOINTS").ok().filter(|asked| !asked.is_empty());
-    let asked = asked.as_deref().unwrap_or(DEFAULT_ENDPOINTS);
-    let found = endpoints.iter().any(|endpoint| asked.contains(endpoint));
+fn endpoints_variable(endpoints: &[String]) -> Option<String> {
+    let configured = std::env::var("REMUDA_ENDPOINTS").ok().filter(|configured| !configured.is_empty());
+    let configured = configured.as_deref().unwrap_or(DEFAULT_ENDPOINTS);
+    let found = endpoints.iter().any(|endpoint| configured.contains(endpoint));
     (!found).then(|| format!("REMUDA_ENDPOINTS={}", endpoints.join(",")))
 }
 
@@ -232,29 +232,29 @@ fn say(line: &str) {
 }
 
 /// Waits until a replica responds. Polls at a fixed interval, because the client's own backoff would delay startup.
-async fn wait_for_replica(client: &Client, replicas: u16, until: Instant) -> Result<(), Failure> {
+async fn wait_for_replica(client: &Client, replicas: u16, deadline: Instant) -> Result<(), Failure> {
     let each_once = Patience { attempts: replicas.into(), ..Patience::default() };
     while let Err(error) = client.ask_with(each_once.clone(), GetTimeRequest {}).await {
-        again(error, until).await?;
+        pause_before_retry(error, deadline).await?;
     }
     Ok(())
 }
 
 /// Creates the pool and returns its effective root settings. A pool from an earlier start keeps its settings unless
 /// `--root` was given.
-async fn make_pool(client: &Client, root: Root, is_asked: bool, until: Instant) -> Result<Root, Failure> {
+async fn create_pool(client: &Client, root: Root, root_was_requested: bool, deadline: Instant) -> Result<Root, Failure> {
     loop {
-        let (description, cache_bytes) = ("made by remuda dev".to_owned(), limits::CACHE);
+        let (description, cache_bytes) = ("made by remuda dev".to_owned(), limits::CACHE_BYTES);
         let spec = PoolSpec { description, cache_bytes, root: root.clone().ok(), ..Default::default() };
         let request = CreatePoolRequest { pool_id: POOL.to_owned(), spec: Some(spec), ..Default::default() };
         match client.write(request).await {
             Ok(_) => return Ok(root),
             Err(error) if error.code() == tonic::Code::AlreadyExists => break,
             Err(error) if error.code() == tonic::Code::InvalidArgument => return Err(error.into()),
-            Err(error) => again(error, until).await?,
+            Err(error) => pause_before_retry(error, deadline).await?,
         }
     }
-    if is_asked {
+    if root_was_requested {
         set_root(client, root.as_ref().ok().map(|root| root.from.clone())).await?;
     }
     let pool = client.ask(GetPoolRequest { name: format!("pools/{POOL}"), read: None }).await?.pool;
@@ -272,7 +272,7 @@ async fn set_root(client: &Client, from: Option<String>) -> Result<(), Failure> 
 }
 
 /// Waits until every worker is Available. Returns `Some(reason)` early if a worker fails to set up its fresh root.
-async fn wait_for_workers(client: &Client, workers: u16, until: Instant) -> Result<Option<String>, Failure> {
+async fn wait_for_workers(client: &Client, workers: u16, deadline: Instant) -> Result<Option<String>, Failure> {
     let wanted: Vec<String> = (1..=workers).map(|id| format!("pools/{POOL}/workers/{}", config::worker(id))).collect();
     let mut reported = BTreeSet::new();
     loop {
@@ -288,26 +288,26 @@ async fn wait_for_workers(client: &Client, workers: u16, until: Instant) -> Resu
                 if let Some(out) = out.find(|out| out.reason == "CLEANING_FAILED" && out.subject == "root") {
                     return Ok(Some(escape::line(&out.evidence).into_owned()));
                 }
-                for trouble in list.workers.iter().filter_map(trouble) {
-                    if !reported.contains(&trouble) {
-                        log::say(&trouble);
-                        reported.insert(trouble);
+                for maintenance_notice in list.workers.iter().filter_map(maintenance_notice) {
+                    if !reported.contains(&maintenance_notice) {
+                        log::say(&maintenance_notice);
+                        reported.insert(maintenance_notice);
                     }
                 }
-                if Instant::now() > until {
+                if Instant::now() > deadline {
                     let late: Vec<_> = wanted.into_iter().filter(|name| !available(name)).collect();
                     let late = late.join(", ");
-                    return Err(Failure::Unhealthy(format!("not available after {:?}: {late}", limits::READY)));
+                    return Err(Failure::Unhealthy(format!("not available after {:?}: {late}", limits::STARTUP_TIMEOUT)));
                 }
-                tokio::time::sleep(limits::LOOK).await;
+                tokio::time::sleep(limits::POLL_INTERVAL).await;
             }
-            Err(error) => again(error, until).await?,
+            Err(error) => pause_before_retry(error, deadline).await?,
         }
     }
 }
 
 /// Returns a message explaining the delay if `worker` is in Maintenance.
-fn trouble(worker: &Worker) -> Option<String> {
+fn maintenance_notice(worker: &Worker) -> Option<String> {
     let maintenance = worker.maintenance.as_ref().filter(|_| worker.state() == State::Maintenance)?;
     let evidence = if maintenance.evidence.is_empty() { "" } else { ": " };
     let line =
@@ -316,16 +316,16 @@ fn trouble(worker: &Worker) -> Option<String> {
 }
 
 /// Pauses before a retry, or returns `error` if the deadline has passed.
-async fn again(error: impl Into<Failure>, until: Instant) -> Result<(), Failure> {
-    if Instant::now() > until {
+async fn pause_before_retry(error: impl Into<Failure>, deadline: Instant) -> Result<(), Failure> {
+    if Instant::now() > deadline {
         return Err(error.into());
     }
-    tokio::time::sleep(limits::LOOK).await;
+    tokio::time::sleep(limits::POLL_INTERVAL).await;
     Ok(())
 }
 
 /// Sleeps for `duration`. Returns `false` if `token` is cancelled first.
-async fn pause(duration: Duration, token: &CancellationToken) -> bool {
+async fn sleep_unless_cancelled(duration: Duration, token: &CancellationToken) -> bool {
     tokio::select! {
         () = tokio::time::sleep(duration) => true,
         () = token.cancelled() => false,
@@ -339,14 +339,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_worker_in_maintenance_is_named_and_with_what_is_known_of_it() {
+    fn reports_only_workers_in_maintenance() {
         let mut worker = Worker { name: "pools/default/workers/w-1".into(), ..Default::default() };
         worker.set_state(State::Cleaning);
-        assert_eq!(trouble(&worker), None);
+        assert_eq!(maintenance_notice(&worker), None);
         worker.set_state(State::Maintenance);
         let why = Maintenance { reason: "DISK_LOW".into(), evidence: "3 MB free".into(), ..Default::default() };
         worker.maintenance = Some(why);
         let line = "waiting for pools/default/workers/w-1, in maintenance: DISK_LOW: 3 MB free";
-        assert_eq!(trouble(&worker).as_deref(), Some(line));
+        assert_eq!(maintenance_notice(&worker).as_deref(), Some(line));
     }
 }

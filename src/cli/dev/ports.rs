@@ -13,7 +13,7 @@ use std::time::Instant;
 
 use rustix::fs::{FlockOperation, flock};
 
-use super::holder::Holder;
+use super::holder::PortOwner;
 use crate::failure::Failure;
 
 /// The layout of a port block, and limits for allocating one.
@@ -21,19 +21,19 @@ mod limits {
     use std::time::Duration;
 
     /// The maximum time that the children of a killed `remuda dev` take to exit and free their ports.
-    pub(super) const ORPHANS: Duration = Duration::from_secs(20);
+    pub(super) const ORPHAN_EXIT_TIMEOUT: Duration = Duration::from_secs(20);
     /// The distance between the first ports of consecutive replicas.
-    pub(super) const REPLICA: u16 = 10;
+    pub(super) const REPLICA_STRIDE: u16 = 10;
     /// The offset within the block after which agent ports begin.
-    pub(super) const AGENTS: u16 = 100;
+    pub(super) const AGENT_OFFSET: u16 = 100;
     /// The number of ports in a block: the first hundred for up to nine replicas, and the rest for up to 64 agents.
-    pub(super) const BLOCK: u16 = 200;
+    pub(super) const BLOCK_SIZE: u16 = 200;
     /// The lowest port of an automatically chosen block.
-    pub(super) const LOW: u16 = 10_000;
+    pub(super) const FIRST_PORT: u16 = 10_000;
     /// The start of the system's ephemeral port range.
-    pub(super) const HIGH: u16 = 32_768;
+    pub(super) const EPHEMERAL_RANGE_START: u16 = 32_768;
     /// The number of blocks to try before giving up.
-    pub(super) const TRIES: usize = 200;
+    pub(super) const MAX_ATTEMPTS: usize = 200;
 }
 
 /// The block of ports that a development cluster uses.
@@ -49,48 +49,48 @@ impl Ports {
         if base == 0 {
             return Self::free(&std::env::temp_dir());
         }
-        if base.checked_add(limits::BLOCK).is_none() {
-            return Err(Failure::usage(format!("--base-port {base} leaves no room for {} ports", limits::BLOCK)));
+        if base.checked_add(limits::BLOCK_SIZE).is_none() {
+            return Err(Failure::usage(format!("--base-port {base} leaves no room for {} ports", limits::BLOCK_SIZE)));
         }
         Ok(Self { base, _lock: None })
     }
 
     fn free(locks: &Path) -> Result<Self, Failure> {
-        let blocks = (limits::HIGH - limits::LOW) / limits::BLOCK;
-        for _ in 0..limits::TRIES {
-            let base = limits::LOW + limits::BLOCK * rand::random_range(0..blocks);
+        let blocks = (limits::EPHEMERAL_RANGE_START - limits::FIRST_PORT) / limits::BLOCK_SIZE;
+        for _ in 0..limits::MAX_ATTEMPTS {
+            let base = limits::FIRST_PORT + limits::BLOCK_SIZE * rand::random_range(0..blocks);
             if let Some(lock) = Lock::take(locks, base)
                 && bindable(base)
             {
                 return Ok(Self { base, _lock: Some(lock) });
             }
         }
-        Err(Failure::other(format!("could not find {} consecutive free ports; choose a range with --base-port", limits::BLOCK)))
+        Err(Failure::other(format!("could not find {} consecutive free ports; choose a range with --base-port", limits::BLOCK_SIZE)))
     }
 
     /// Fails if another program occupies a port that the replicas or agents need. They could not start, and that
     /// program would be mistaken for them.
     pub(super) async fn check(&self, replicas: u16, agents: u16) -> Result<(), Failure> {
-        let of_replica = |id| [self.client(id), self.peer(id), self.admin(id)];
-        let needed = (1..=replicas).flat_map(of_replica).chain((1..=agents).map(|id| self.executions(id)));
-        let until = Instant::now() + limits::ORPHANS;
+        let replica_addresses = |id| [self.client(id), self.peer(id), self.admin(id)];
+        let needed = (1..=replicas).flat_map(replica_addresses).chain((1..=agents).map(|id| self.executions(id)));
+        let deadline = Instant::now() + limits::ORPHAN_EXIT_TIMEOUT;
         for address in needed {
             while let Err(error) = TcpListener::bind(&address) {
                 let port = address.rsplit(':').next().and_then(|port| port.parse().ok()).unwrap_or_default();
-                let holder = Holder::of(port).filter(|_| error.kind() == ErrorKind::AddrInUse);
-                if holder != Some(Holder::Orphan) || Instant::now() > until {
-                    return Err(self.taken(port, &error, holder));
+                let holder = PortOwner::find_for_port(port).filter(|_| error.kind() == ErrorKind::AddrInUse);
+                if holder != Some(PortOwner::Orphan) || Instant::now() > deadline {
+                    return Err(self.port_in_use_error(port, &error, holder));
                 }
-                tokio::time::sleep(super::limits::LOOK).await;
+                tokio::time::sleep(super::limits::POLL_INTERVAL).await;
             }
         }
         Ok(())
     }
 
-    fn port_in_use_error(&self, port: u16, error: &std::io::Error, holder: Option<Holder>) -> Failure {
+    fn port_in_use_error(&self, port: u16, error: &std::io::Error, holder: Option<PortOwner>) -> Failure {
         let free = "use --base-port 0 to pick free ports";
         Failure::other(match holder {
-            Some(Holder::Dev(pid)) => {
+            Some(PortOwner::Dev(pid)) => {
                 // If the other cluster uses the same base port, its console address is known.
                 let console =
                     (port == self.base).then(|| format!(", whose console is http://{}/console/", self.admin(1)));
@@ -99,8 +99,8 @@ impl Ports {
                     "port {port} is taken by another `remuda dev` (pid {pid}){console}. Stop it, or {free}"
                 )
             }
-            Some(Holder::Other { name, pid }) => format!("port {port} is taken by {name} (pid {pid}); {free}"),
-            Some(Holder::Orphan) | None => format!("cannot listen on port {port}: {error}; {free}"),
+            Some(PortOwner::Other { name, pid }) => format!("port {port} is taken by {name} (pid {pid}); {free}"),
+            Some(PortOwner::Orphan) | None => format!("cannot listen on port {port}: {error}; {free}"),
         })
     }
 
@@ -121,18 +121,18 @@ impl Ports {
 
     /// Returns the address on which agent `id` serves execution requests.
     pub(super) fn executions(&self, id: u16) -> String {
-        format!("127.0.0.1:{}", self.base + limits::AGENTS + id)
+        format!("127.0.0.1:{}", self.base + limits::AGENT_OFFSET + id)
     }
 
     fn replica(&self, id: u16, offset: u16) -> String {
         assert!(id > 0, "replicas are counted from 1");
-        format!("127.0.0.1:{}", self.base + limits::REPLICA * (id - 1) + offset)
+        format!("127.0.0.1:{}", self.base + limits::REPLICA_STRIDE * (id - 1) + offset)
     }
 }
 
 /// Returns `true` if all ports in the block starting at `base` are free.
 fn bindable(base: u16) -> bool {
-    (base..base + limits::BLOCK).all(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok())
+    (base..base + limits::BLOCK_SIZE).all(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok())
 }
 
 /// A lock file that reserves a block of ports, and is deleted on drop.
@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_are_where_the_documentation_says() {
+    fn port_layout_matches_documentation() {
         let ports = Ports::take(7400).expect("a good base");
         assert_eq!((ports.client(1), ports.peer(1), ports.admin(1)), at([7400, 7401, 7402]));
         assert_eq!((ports.client(3), ports.peer(3), ports.admin(3)), at([7420, 7421, 7422]));
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_is_held_until_it_is_let_go() {
+    fn block_stays_locked_until_dropped() {
         let folder = tempfile::tempdir().expect("a folder");
         let first = Lock::take(folder.path(), 10_000).expect("free");
         assert!(Lock::take(folder.path(), 10_000).is_none());
@@ -195,6 +195,6 @@ mod tests {
         bases.sort_unstable();
         bases.dedup();
         assert_eq!(bases.len(), 3);
-        assert!(bases.iter().all(|b| b % limits::BLOCK == 0 && b + limits::BLOCK <= limits::HIGH));
+        assert!(bases.iter().all(|b| b % limits::BLOCK_SIZE == 0 && b + limits::BLOCK_SIZE <= limits::EPHEMERAL_RANGE_START));
     }
 }

@@ -17,9 +17,9 @@ use crate::terminal;
 const OFF: &str = "off";
 
 /// Returns the fresh root settings to try, or the reason for not using a fresh root.
-pub(super) fn choose(asked: Option<&str>, folder: &Path) -> Root {
+pub(super) fn choose(requested: Option<&str>, folder: &Path) -> Root {
     let device = |path: &Path| std::fs::metadata(path).ok().map(|found| found.dev());
-    let from = match asked {
+    let from = match requested {
         Some(OFF) => return Err("--root off".to_owned()),
         Some(HOST) => HOST.to_owned(),
         Some(path) => std::fs::canonicalize(path).map_or_else(|_| path.to_owned(), |path| path.display().to_string()),
@@ -53,12 +53,12 @@ pub(super) fn share_templates(folder: &Path, agents: u16) -> std::io::Result<()>
 }
 
 /// Returns a line that tells the user whether jobs get a fresh root.
-pub(super) fn line(root: &Root) -> String {
+pub(super) fn describe(root: &Root) -> String {
     match root {
         Ok(root) => {
-            let of = if root.from == HOST { "this machine's system" } else { &root.from };
-            let lacks = if root.network() == Network::Host { " To use Docker in jobs, install the passt package." } else { "" };
-            format!("Each job is root in a throw-away copy of {of}.{lacks}")
+            let source = if root.from == HOST { "this machine's system" } else { &root.from };
+            let docker_hint = if root.network() == Network::Host { " To use Docker in jobs, install the passt package." } else { "" };
+            format!("Each job is root in a throw-away copy of {source}.{docker_hint}")
         }
         Err(why) => format!("Jobs have no fresh root: {why}."),
     }

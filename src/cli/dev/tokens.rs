@@ -7,24 +7,24 @@ use remuda_client::Client;
 use remuda_server::serve::SOCKET;
 use remuda_wire::v1::{CreateAccountRequest, Role};
 
-use super::again;
+use super::pause_before_retry;
 use crate::accounts::create_with_token_file;
 use crate::failure::Failure;
 
 /// The name of the file in the data directory that holds the admin's access token.
-pub(super) const ADMIN: &str = "admin.token";
+pub(super) const ADMIN_TOKEN_FILE: &str = "admin.token";
 /// The name of the file in the data directory that holds the agents' join token.
-pub(super) const JOIN: &str = "join.token";
+pub(super) const JOIN_TOKEN_FILE: &str = "join.token";
 
 /// Creates both accounts through the first replica's local socket, retrying until it is up. A restarted cluster keeps
 /// its existing tokens.
-pub(super) async fn make(folder: &Path, until: Instant) -> Result<(), Failure> {
+pub(super) async fn make(folder: &Path, deadline: Instant) -> Result<(), Failure> {
     let client = Client::new([format!("unix:{}", folder.join("replica-1").join(SOCKET).display())])?;
-    for (name, role, file) in [("admin", Role::Admin, ADMIN), ("hosts", Role::Join, JOIN)] {
+    for (name, role, file) in [("admin", Role::Admin, ADMIN_TOKEN_FILE), ("hosts", Role::Join, JOIN_TOKEN_FILE)] {
         let (name, pools) = (name.to_owned(), vec!["*".to_owned()]);
         let request = CreateAccountRequest { name, role: role.into(), pools, ..Default::default() };
         while let Err(failure) = create_with_token_file(&client, request.clone(), &folder.join(file)).await {
-            again(failure, until).await?;
+            pause_before_retry(failure, deadline).await?;
         }
     }
     Ok(())

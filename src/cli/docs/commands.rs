@@ -9,21 +9,21 @@ use crate::args::{Cli, Command, PoolCommand};
 use crate::spec;
 
 /// The code block languages that contain shell commands.
-const SHELLS: [&str; 5] = ["", "sh", "bash", "shell", "console"];
+const SHELL_LANGUAGES: [&str; 5] = ["", "sh", "bash", "shell", "console"];
 /// Prompts and wrappers that may precede a command.
-const BEFORE: [&str; 8] = ["$", "sudo", "time", "exec", "env", "nohup", "until", "while"];
+const COMMAND_PREFIXES: [&str; 8] = ["$", "sudo", "time", "exec", "env", "nohup", "until", "while"];
 /// Shell tokens that separate commands.
-const BETWEEN: [&str; 7] = ["|", "||", "&&", "&", ";", "do", "then"];
+const COMMAND_SEPARATORS: [&str; 7] = ["|", "||", "&&", "&", ";", "do", "then"];
 
 #[test]
 fn every_command_line_is_accepted() {
     let (mut found, mut seen) = (Vec::new(), 0);
     for page in pages() {
-        for (_, block) in page.blocks.iter().filter(|(language, _)| SHELLS.contains(&language.as_str())) {
+        for (_, block) in page.blocks.iter().filter(|(language, _)| SHELL_LANGUAGES.contains(&language.as_str())) {
             for (line, words) in lines(&block.text) {
-                for command in of_remuda(&words) {
+                for command in remuda_invocations(&words) {
                     seen += 1;
-                    if let Err(why) = accept(&command) {
+                    if let Err(why) = check_command_line(&command) {
                         found.push(page.at(block.line + line, format!("{}: {why}", command.join(" "))));
                     }
                 }
@@ -40,9 +40,9 @@ fn every_example_in_the_help_is_accepted() {
     let (mut found, mut seen) = (Vec::new(), 0);
     while let Some(command) = commands.pop() {
         let notes = command.get_after_help().map(ToString::to_string).unwrap_or_default();
-        for example in lines(&notes).iter().flat_map(|(_, words)| of_remuda(words)) {
+        for example in lines(&notes).iter().flat_map(|(_, words)| remuda_invocations(words)) {
             seen += 1;
-            found.extend(accept(&example).err().map(|why| format!("{}: {why}", example.join(" "))));
+            found.extend(check_command_line(&example).err().map(|why| format!("{}: {why}", example.join(" "))));
         }
         commands.extend(command.get_subcommands().cloned());
     }
@@ -55,7 +55,7 @@ fn every_command_in_the_text_exists() {
     let mut found = Vec::new();
     for page in pages() {
         for span in page.spans.iter().filter(|span| span.text.starts_with("remuda ")) {
-            if let Err(why) = known(&span.text) {
+            if let Err(why) = check_names_exist(&span.text) {
                 found.push(page.at(span.line, format!("`{}`: {why}", span.text)));
             }
         }
@@ -64,16 +64,16 @@ fn every_command_in_the_text_exists() {
 }
 
 /// The files whose troubleshooting hints mention `remuda` commands.
-const HELPING: [&str; 2] = ["cluster/alerts.yml", "src/server/health/cluster.rs"];
+const FILES_WITH_HINTS: [&str; 2] = ["cluster/alerts.yml", "src/server/health/cluster.rs"];
 
 #[test]
-fn every_command_that_helps_exists() {
+fn every_command_in_a_hint_exists() {
     let mut found = Vec::new();
-    for path in HELPING {
+    for path in FILES_WITH_HINTS {
         let text = std::fs::read_to_string(root().join(path)).expect("the file is there");
         let commands: Vec<&str> = text.split('`').filter(|part| part.starts_with("remuda ")).collect();
         assert!(!commands.is_empty(), "{path} names no command");
-        let wrong = commands.iter().filter_map(|command| Some((command, known(command).err()?)));
+        let wrong = commands.iter().filter_map(|command| Some((command, check_names_exist(command).err()?)));
         found.extend(wrong.map(|(command, why)| format!("{path}: `{command}`: {why}")));
     }
     none(&found);
@@ -106,7 +106,7 @@ fn lines(block: &str) -> Vec<(usize, Vec<String>)> {
 }
 
 /// Extracts the `remuda` invocations from the words of a shell line.
-fn of_remuda(words: &[String]) -> Vec<Vec<String>> {
+fn remuda_invocations(words: &[String]) -> Vec<Vec<String>> {
     // Split off a semicolon that is attached to the end of a word.
     let words: Vec<String> = words
         .iter()
@@ -115,12 +115,12 @@ fn of_remuda(words: &[String]) -> Vec<Vec<String>> {
             None => vec![word.clone()],
         })
         .collect();
-    let commands = words.split(|word| BETWEEN.contains(&word.as_str()));
+    let commands = words.split(|word| COMMAND_SEPARATORS.contains(&word.as_str()));
     commands
         .filter_map(|command| {
             let redirected = |word: &String| word.trim_start_matches(['1', '2', '&']).starts_with(['>', '<']);
             let command = &command[..command.iter().position(redirected).unwrap_or(command.len())];
-            let before = |word: &&String| BEFORE.contains(&word.as_str()) || word.contains('=');
+            let before = |word: &&String| COMMAND_PREFIXES.contains(&word.as_str()) || word.contains('=');
             let skipped = command.iter().take_while(before).count();
             let command = &command[skipped..];
             // Skip the `-u USER` of `sudo -u USER`.
@@ -132,7 +132,7 @@ fn of_remuda(words: &[String]) -> Vec<Vec<String>> {
 }
 
 /// Checks that a command line parses and that any settings in it are valid.
-fn accept(words: &[String]) -> Result<(), String> {
+fn check_command_line(words: &[String]) -> Result<(), String> {
     let cli = match Cli::try_parse_from(words) {
         Ok(cli) => cli,
         // clap reports help and version requests as errors, but they are valid.
@@ -170,7 +170,7 @@ fn flags(schema: &Schema, sets: &[String]) -> Result<(), String> {
 }
 
 /// Checks that the subcommands and flags in a line exist. Arguments may be missing or be placeholders.
-fn known(line: &str) -> Result<(), String> {
+fn check_names_exist(line: &str) -> Result<(), String> {
     let mut root = Cli::command();
     root.build();
     let mut command = &root;
@@ -188,8 +188,8 @@ fn known(line: &str) -> Result<(), String> {
             if value.is_none() && argument.get_num_args().is_some_and(|number| number.takes_values()) {
                 words.next();
             }
-        } else if let Some(below) = command.find_subcommand(word) {
-            command = below;
+        } else if let Some(subcommand) = command.find_subcommand(word) {
+            command = subcommand;
         } else if command.has_subcommands() && word.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'-') {
             return Err(format!("{} has no {word}", command.get_name()));
         }
@@ -198,10 +198,10 @@ fn known(line: &str) -> Result<(), String> {
 }
 
 #[test]
-fn lines_of_a_shell_are_taken_apart() {
+fn extracts_and_checks_commands_from_shell_lines() {
     let commands = |block: &str| {
         let lines =
-            lines(block).into_iter().flat_map(|(line, words)| of_remuda(&words).into_iter().map(move |c| (line, c)));
+            lines(block).into_iter().flat_map(|(line, words)| remuda_invocations(&words).into_iter().map(move |c| (line, c)));
         lines.map(|(line, command)| format!("{line} {}", command.join(" "))).collect::<Vec<_>>()
     };
     assert_eq!(commands("ls\nremuda dev &   # it's a cluster\n"), ["1 remuda dev"]);
@@ -224,7 +224,7 @@ fn lines_of_a_shell_are_taken_apart() {
         ("remuda explain NO_SUCH_REASON", false),
     ] {
         let words: Vec<_> = line.split(' ').map(str::to_owned).collect();
-        assert_eq!(accept(&words).is_ok(), good, "{line}");
+        assert_eq!(check_command_line(&words).is_ok(), good, "{line}");
     }
     for (line, good) in [
         ("remuda pool unfence POOL KEY", true),
@@ -233,6 +233,6 @@ fn lines_of_a_shell_are_taken_apart() {
         ("remuda pool burn", false),
         ("remuda -o json worker get", true),
     ] {
-        assert_eq!(known(line).is_ok(), good, "{line}");
+        assert_eq!(check_names_exist(line).is_ok(), good, "{line}");
     }
 }

@@ -27,7 +27,7 @@ pub(super) fn page() -> String {
             row(
                 "REMUDA_LOG",
                 "filter of Rust's `tracing`",
-                crate::daemon::DAEMONS,
+                crate::daemon::DAEMON_LOG_FILTER,
                 "What is logged; `info` is the most.",
             ),
             row("REMUDA_LOG_FORMAT", "`json`", "", "One JSON document per line instead of text."),
