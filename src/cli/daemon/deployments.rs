@@ -9,7 +9,7 @@ use remuda_daemon::settings::Sources;
 use remuda_server::config::ServerConfig;
 use serde_json::{Value, json};
 
-use super::shipped::shipped;
+use super::shipped::repo_path;
 use crate::failure::{DUPLICATED, USAGE};
 use crate::yaml;
 
@@ -17,7 +17,7 @@ use crate::yaml;
 const INSTALLED_SETTINGS: &str = "packaging/etc/server.toml";
 
 fn read(path: &str) -> String {
-    std::fs::read_to_string(shipped(path)).unwrap()
+    std::fs::read_to_string(repo_path(path)).unwrap()
 }
 
 /// Reads all documents of a YAML file in the repository.
@@ -47,7 +47,7 @@ fn systemd_unit_matches_server_settings() {
     let unit = read("packaging/systemd/remuda-server.service");
     let value = |key: &str| unit.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('=')).unwrap();
     let flags = [("cluster", "1=127.0.0.1:7401".to_owned())];
-    let config = load(&shipped(INSTALLED_SETTINGS).to_string_lossy(), Vec::new(), &flags);
+    let config = load(&repo_path(INSTALLED_SETTINGS).to_string_lossy(), Vec::new(), &flags);
     let data_dir = config.data_dir.to_string_lossy();
     assert_eq!(format!("/var/lib/{}", value("StateDirectory")), data_dir);
     assert_eq!(value("RequiresMountsFor"), data_dir);
@@ -64,7 +64,7 @@ fn compose_starts_three_replicas_that_find_each_other() {
         let environment = service["environment"].as_object().unwrap().iter();
         let by_default = |value: &Value| text(value).replace("${REMUDA_HOST:-127.0.0.1}", "127.0.0.1");
         let environment: Vec<_> = environment.map(|(name, value)| (name.clone(), by_default(value))).collect();
-        let config = load(&shipped(INSTALLED_SETTINGS).to_string_lossy(), environment, &[]);
+        let config = load(&repo_path(INSTALLED_SETTINGS).to_string_lossy(), environment, &[]);
         assert_eq!((config.replica_id, config.cluster.len()), (Some(id), 3));
         assert_eq!(config.peer_endpoint(), format!("{name}:{}", config.listen.peer.port()));
         let published = format!("{}:{}", config.client_endpoint(), config.listen.client.port());

@@ -21,7 +21,7 @@ pub(super) fn repo_path(path: &str) -> PathBuf {
 
 /// Returns settings sources that consist of one file, with no environment variables or flags.
 fn file_only(path: &str) -> Sources {
-    Sources { file: Some(shipped(path)), environment: Vec::new(), flags: Vec::new() }
+    Sources { file: Some(repo_path(path)), environment: Vec::new(), flags: Vec::new() }
 }
 
 #[test]
@@ -44,7 +44,7 @@ fn example_cluster_files_are_valid_and_consistent() {
     let endpoints: Vec<_> = replicas.iter().map(|replica| format!("http://{}", replica.client_endpoint())).collect();
     assert_eq!(agent.endpoints, endpoints);
 
-    let file = shipped("cluster/pools.toml");
+    let file = repo_path("cluster/pools.toml");
     let pools =
         spec::file(&file, &std::fs::read_to_string(&file).unwrap()).unwrap_or_else(|problems| panic!("{problems:?}"));
     for pool in &pools {
@@ -79,7 +79,7 @@ fn installed_settings_name_every_key_with_its_default() {
         ("packaging/etc/agent.toml", remuda_agent::config::SCHEMA, |from| AgentConfig::load(from).map(drop)),
     ];
     for (path, schema, load) in files {
-        let text = std::fs::read_to_string(shipped(path)).unwrap();
+        let text = std::fs::read_to_string(repo_path(path)).unwrap();
         let named = keys_and_values(&text);
         let keys: Vec<_> = schema.keys.iter().filter(|key| !matches!(key.form, Form::Tables)).collect();
         let (found, wanted): (Vec<_>, Vec<_>) =

@@ -192,10 +192,10 @@ async fn start_cluster(args: &DevArgs, ports: &Ports, folder: &Path, children: &
     children.mark_ready();
     let console = format!("http://{}/console/", ports.admin(1));
     if is_interactive {
-        say(&welcome_message(args, &console, &root::line(&root), &variables));
+        say(&welcome_message(args, &console, &root::describe(&root), &variables));
     } else {
         log::say(&format!("console: {console}"));
-        log::say(&root::line(&root));
+        log::say(&root::describe(&root));
         say("ready");
     }
     Ok(())
