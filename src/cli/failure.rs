@@ -254,8 +254,9 @@ pub(crate) const NEW_CLUSTER: [Word; 2] = [
 ];
 
 /// What helps a replica whose data is damaged.
-const DAMAGED: &str = "If this release is as new as that of the other replicas and a majority of them runs, move the folder \
-                       `replica` in `data_dir` away and start this one again: it gets a new copy from them";
+const DAMAGED: &str = "\
+    If a majority of the replicas is running and this replica's release is at least as new as theirs, move the directory \
+    `replica` out of `data_dir` and restart this replica. It will fetch a new copy from the others";
 
 /// Reasons that are given on this side of the connection: name, meaning and remedy.
 pub(crate) const OWN: [(&str, &str, &str); 4] = [

@@ -6,8 +6,8 @@ use super::page::{Page, code, prose};
 use crate::args::Cli;
 
 const ABOUT: &str = "\
-Every command of `remuda` with its arguments; `remuda COMMAND --help` prints the same. \
-[Command line](../commands.md) shows them at work.";
+This page lists every `remuda` command and its arguments. `remuda COMMAND --help` prints the same information. \
+See [Command line](../commands.md) for examples.";
 
 /// The page.
 pub(super) fn page() -> String {

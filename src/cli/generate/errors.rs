@@ -6,13 +6,13 @@ use tonic::Code;
 use super::page::{Page, code, prose};
 
 const ABOUT: &str = "\
-Every reason that a call to a cluster or an agent can fail with, by gRPC status code. The reason is in the status's \
-`google.rpc.ErrorInfo`, in the Rust client's `Error::reason()`, and in the last line that `remuda` prints; \
-`remuda explain REASON` prints its row.
+This page lists every reason for which a call to a cluster or an agent can fail, grouped by gRPC status code. You can find the \
+reason in the status's `google.rpc.ErrorInfo`, in the Rust client's `Error::reason()`, and on the last line of an error that \
+`remuda` prints. `remuda explain REASON` shows the entry for one reason.
 
-The outcome says whether the call had an effect: `absent` means that it had none and will have none, `unknown` that it may have \
-had one or may yet have. Where it depends on the call, each error says which. [Rust and gRPC](../client.md#absent-and-unknown) \
-explains how to retry.";
+The outcome tells you whether the call had an effect. `absent` means that it had none and never will. `unknown` means that it may \
+have had one, or may still have one. If the outcome depends on the call, each error reports its own. \
+[Rust and gRPC](../client.md#absent-and-unknown) explains how to retry.";
 
 /// The page.
 pub(super) fn page() -> String {

@@ -3,10 +3,10 @@
 use super::page::{Page, code, prose};
 
 const ABOUT: &str = "\
-Every metric that replicas (`listen.admin`), agents (`admin`) and `remuda runners` (`--admin`) serve at `/metrics`, in the text form of OpenMetrics. A histogram \
-`NAME` is scraped as `NAME_bucket`, `NAME_sum` and `NAME_count`. Add up the replicas' values as the column `over replicas` says: \
-with `sum` each replica reports its own part, with `max` each reports the whole cluster. [Operations](../operations.md) says which \
-to watch.";
+This page lists every metric that replicas (`listen.admin`), agents (`admin`) and `remuda runners` (`--admin`) serve at `/metrics` \
+in the OpenMetrics text format. A histogram `NAME` is scraped as `NAME_bucket`, `NAME_sum` and `NAME_count`. The Aggregation column \
+shows how to combine values across replicas: `sum` means that each replica reports its own share, and `max` means that each reports \
+the value for the whole cluster. [Operations](../operations.md) recommends which metrics to monitor.";
 
 /// What the names of a replica's metrics begin with, and what these are about; the first that fits counts.
 const GROUPS: [(&str, &str); 4] = [

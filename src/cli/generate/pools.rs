@@ -19,9 +19,9 @@ use crate::output::{DESCRIPTORS, Named as _};
 use crate::spec::{self, DURATION};
 
 const ABOUT: &str = "\
-Every setting of a pool. `remuda pool apply -f FILE` takes them from the `[[pool]]` tables of a TOML file, `remuda pool create` and \
-`remuda pool update` from flags `--set KEY=VALUE`. Durations are texts such as `\"45s\"` or `\"2m 30s\"`. [Pools](../pools.md) \
-explains them with examples.";
+This page lists every pool setting. `remuda pool apply -f FILE` reads them from the `[[pool]]` tables of a TOML file, while \
+`remuda pool create` and `remuda pool update` take them as `--set KEY=VALUE` flags. Durations are strings such as `\"45s\"` or \
+`\"2m 30s\"`. [Pools](../pools.md) explains the settings with examples.";
 
 /// Pools in which every kind of table stands once, with no more than it must have: what a replica adds are the defaults. The
 /// first pool that has a setting decides, since some settings change the defaults of others.

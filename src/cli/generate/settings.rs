@@ -5,9 +5,9 @@ use remuda_daemon::settings::{Form, Key, Schema, Unset};
 use super::page::{Page, code, one_of, prose};
 
 const ABOUT: &str = "\
-Every setting of a replica (`remuda server --config FILE`) and of an agent (`remuda agent --config FILE`). A setting stands in the \
-TOML file, in an environment variable, or in a flag `--set KEY=VALUE`; a flag wins over a variable, and a variable over the file. \
-[Install](../install.md) shows whole files and says what to choose.";
+This page lists every setting of a replica (`remuda server --config FILE`) and of an agent (`remuda agent --config FILE`). You can \
+set each one in the TOML file, in an environment variable, or with `--set KEY=VALUE`. A flag overrides a variable, and a variable \
+overrides the file. [Install](../install.md) shows complete files and recommends values.";
 
 /// The page.
 pub(super) fn page() -> String {
