@@ -1,9 +1,7 @@
-//! `events`: prints events from a revision or a token on.
+//! The `remuda events` command, which prints events starting at a revision or resume token.
 //!
-//! Without `--since` it prints the events that are still kept, or with `--follow` those from now on. The token to resume
-//! from is printed on stderr at the end.
-//!
-//! Never here: keeping a stream alive; the client does.
+//! Without `--since` it prints all retained events, or only new ones with `--follow`. When it exits, it prints a resume
+//! token on stderr. The client library handles reconnecting.
 
 use std::future::pending;
 use std::pin::pin;
@@ -17,10 +15,10 @@ use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::{names, streams, tables};
 
-/// Facts of REVISION_COMPACTED that name the oldest revision kept.
+/// The metadata keys under which a `REVISION_COMPACTED` error may report the oldest retained revision.
 const OLDEST: [&str; 3] = ["oldest_revision", "compact_revision", "oldest"];
 
-/// Without `--follow` an unreachable cluster is reported as soon as by other commands.
+/// How long to retry an unreachable cluster without `--follow`. This matches the timeout of other commands.
 const GIVE_UP: Duration = Duration::from_secs(10);
 
 pub(crate) async fn events(context: &Context, args: EventsArgs) -> Result<(), Failure> {
@@ -53,7 +51,7 @@ pub(crate) async fn events(context: &Context, args: EventsArgs) -> Result<(), Fa
         give_up: (!args.follow).then_some(GIVE_UP),
     };
     match show(&client, context.output, &options).await {
-        // Without `--since` the events that are gone were not asked for.
+        // Without `--since`, the user did not ask for compacted events, so restart at the oldest retained one.
         Err(Failure::Call(error)) if args.since.is_none() && error.is("REVISION_COMPACTED") => {
             let oldest = oldest(&error).ok_or(Failure::Call(error))?;
             show(&client, context.output, &WatchOptions { from: remuda_client::From::Revision(oldest), ..options })
@@ -63,7 +61,8 @@ pub(crate) async fn events(context: &Context, args: EventsArgs) -> Result<(), Fa
     }
 }
 
-/// The latest events, at least so many if there are. One answer may have fewer: where they are large, or others lie in between.
+/// Fetches the latest events, at least `wanted` of them if available. This may take several requests, because a page
+/// can be short when events are large or filtered out.
 async fn latest(
     parent: String,
     wanted: u16,
@@ -89,10 +88,10 @@ fn oldest(error: &Error) -> Option<u64> {
 
 async fn show(client: &Client, format: Format, options: &WatchOptions) -> Result<(), Failure> {
     let mut watch = Watch(client.watch(options.clone()));
-    // A document has an end; what goes on for ever is printed line by line.
+    // A JSON or YAML document needs an end, so an endless stream is printed one line per event.
     let whole = options.no_follow && matches!(format, Format::Json | Format::Yaml);
     let mut all = WatchEventsResponse::default();
-    // A script that waits for an event has it, and goes on.
+    // Stop following when the reader closes the pipe, so that a script that waited for one event can continue.
     let mut unread = pin!(async { if options.no_follow { pending().await } else { streams::unread().await } });
     loop {
         let part = tokio::select! {
@@ -139,7 +138,7 @@ mod tests {
 
     #[tokio::test]
     async fn no_more_is_asked_for_than_is_missing() {
-        // Each revision has an event, and an answer at most six.
+        // In this fake, each revision has one event and each response holds at most six.
         let ask = async |request: ListEventsRequest| {
             let until = if request.before_revision == 0 { 101 } else { request.before_revision };
             let from = until - u64::try_from(request.page_size).expect("a number of events").min(6);

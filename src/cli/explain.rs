@@ -1,9 +1,8 @@
-//! `explain`: what a word means that a command, a worker or a return gives as its reason, and what to do about it. It needs
-//! no cluster.
+//! The `remuda explain` command, which describes a reason code and what to do about it. It works without a cluster.
 //!
-//! Never here: the words. Each stands where it is given: errors of calls in `remuda_wire::reasons`, why a worker is where it is
-//! in `remuda_wire::state_reasons`, checks of the cluster in `remuda_server::health`, this program's own below and in
-//! `failure.rs`.
+//! Each reason is defined next to the code that reports it: API errors in `remuda_wire::reasons`, worker state reasons
+//! in `remuda_wire::state_reasons`, cluster health checks in `remuda_server::health`, and the CLI's own reasons here
+//! and in `failure.rs`.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +13,7 @@ use crate::args::ExplainArgs;
 use crate::failure::{Failure, NEW_CLUSTER, OWN, REPLICA_DUPLICATED, REPLICA_LOST, REPLICA_REMOVED};
 use crate::{output, terminal};
 
-/// Words of this program about jobs and measurements, as in [`OWN`].
+/// The reasons that the CLI reports for jobs and benchmarks, as name, meaning and remedy.
 const JOBS: [(&str, &str, &str); 4] = [
     (
         "NOT_FOUND",
@@ -34,7 +33,7 @@ const JOBS: [(&str, &str, &str); 4] = [
     ),
 ];
 
-/// Words of the Python package, as in [`OWN`].
+/// The reasons that the Python client reports, as name, meaning and remedy.
 const PYTHON: [(&str, &str, &str); 2] = [
     (
         "CLIENT_CLOSED",
@@ -48,10 +47,10 @@ const PYTHON: [(&str, &str, &str); 2] = [
     ),
 ];
 
-/// All that is known of one word.
+/// The explanation of one reason code.
 struct Entry {
     name: &'static str,
-    /// What it is said of.
+    /// The kind of thing that the reason applies to, shown as a heading.
     of: &'static str,
     meaning: &'static str,
     remedy: &'static str,
@@ -70,7 +69,7 @@ fn entries() -> impl Iterator<Item = Entry> {
     own.chain(of_replicas).chain(clients).chain(checks).chain(reasons)
 }
 
-/// Prints what a reason means. Some words are said of several things, a full disk of a replica and of a worker.
+/// Prints the explanation of a reason. Some codes have several, such as `DISK_LOW` for both replicas and workers.
 pub(crate) fn explain(args: &ExplainArgs) -> Result<(), Failure> {
     let Some(name) = &args.reason else { return list() };
     match explained(name) {
@@ -90,7 +89,7 @@ fn explained(name: &str) -> Option<String> {
     (!found.is_empty()).then(|| found.join("\n\n"))
 }
 
-/// For people by what the words are said of, and by the alphabet.
+/// Lists all reasons for a terminal, grouped by what they apply to and sorted by name.
 fn list_by_subject() -> Result<(), Failure> {
     let calls = reasons::ALL.iter().map(|reason| ("an error of a call", reason.name, reason.meaning));
     let mut subjects: BTreeMap<&str, BTreeMap<&str, &str>> = BTreeMap::new();
@@ -119,7 +118,7 @@ mod tests {
 
     use super::*;
 
-    /// Words that stand in a source between two texts.
+    /// Finds the upper-case reason codes that appear in `source` between `before` and `after`.
     fn words<'a>(source: &'a str, before: &'a str, after: &'a str) -> impl Iterator<Item = &'a str> {
         let words = source.split(before).skip(1).filter_map(move |rest| Some(rest.split_once(after)?.0));
         let is_name = |word: &str| word.bytes().all(|letter| letter.is_ascii_uppercase() || letter == b'_');
@@ -128,10 +127,10 @@ mod tests {
 
     #[test]
     fn every_word_that_is_printed_is_known() {
-        // The types that replicas take their words from are matched in full where the rows stand.
+        // The reason tables are matched exhaustively against the replicas' types where they are defined.
         let cluster = reasons::ALL.iter().map(|reason| reason.name).chain(state_reasons::all().map(|row| row.name));
         let known = cluster.chain(remuda_server::health::cluster::names()).chain(reason::ALL.iter().copied());
-        // These have no table, so they are taken from where they are said.
+        // These reasons have no table, so extract them from the source code that reports them.
         let jobs: Vec<_> = words(include_str!("../agent/supervisor/serve.rs"), "format!(\"", ": ").collect();
         let commands: Vec<_> = words(include_str!("failure.rs"), "    \"", "\",").collect();
         let python: Vec<_> = [
@@ -157,7 +156,7 @@ mod tests {
         assert_eq!(explained("NO_SUCH_REASON"), None);
         assert_eq!(explained("flapping"), explained("FLAPPING"));
         assert!(explained("REPLICA_LOST:").is_some());
-        // A full disk of a replica, as a call and as a check say it, and of a worker's host.
+        // `DISK_LOW` is an API error, a health check and a worker state reason.
         assert!(explained("DISK_LOW").is_some_and(|text| text.matches("What to do: ").count() == 3));
         let unknown = ExplainArgs { reason: Some("NO_SUCH_REASON".into()) };
         assert_eq!(explain(&unknown).err().map(|failure| failure.status()), Some(3));

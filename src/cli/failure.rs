@@ -1,4 +1,4 @@
-//! How a command fails: the words on stderr and the exit status.
+//! The CLI's error type, which determines the message on stderr and the exit status.
 //!
 //! ```text
 //! error: no worker of pools/default became free within 30s
@@ -6,10 +6,9 @@
 //! reason: NO_AVAILABLE_WORKER
 //! ```
 //!
-//! Invariants
-//! * The status follows from the reason alone, so that scripts can rely on it.
+//! # Invariants
 //!
-//! Never here: a debug print.
+//! * The exit status depends only on the reason, so that scripts can rely on it.
 
 use std::process::ExitCode;
 
@@ -24,57 +23,57 @@ use tonic::Code;
 
 use crate::streams::note;
 
-/// Anything that has no status of its own.
+/// The exit status for any failure that has no more specific status.
 pub(crate) const OTHER: u8 = 1;
-/// The command line or a file named by it is wrong.
+/// The exit status for an invalid command line or input file.
 pub(crate) const USAGE: u8 = 2;
-/// What was named does not exist.
+/// The exit status when the named resource does not exist.
 pub(crate) const NOT_FOUND: u8 = 3;
-/// It is in another state, or was changed by another.
+/// The exit status when the resource is in the wrong state or was changed concurrently.
 pub(crate) const CONFLICT: u8 = 4;
-/// No worker is free, or the cluster is full.
+/// The exit status when no worker is free or a limit has been reached.
 pub(crate) const NO_CAPACITY: u8 = 5;
-/// Not known, or not permitted.
+/// The exit status when the caller is not authenticated or not authorized.
 pub(crate) const AUTH: u8 = 6;
-/// No leader, or no answer; the call had no effect.
+/// The exit status when there is no leader or no response, and the call had no effect.
 pub(crate) const UNREACHABLE: u8 = 7;
-/// Time was over, and it may have happened.
+/// The exit status when a call timed out and may have taken effect.
 pub(crate) const UNKNOWN: u8 = 8;
-/// A replica with another one's data, which must not be started again.
+/// The exit status of a replica whose data duplicates another's. It must not be restarted automatically.
 pub(crate) const DUPLICATED: u8 = 9;
-/// It answers and is not well.
+/// The exit status when the cluster or a worker responds but is unhealthy.
 pub(crate) const UNHEALTHY: u8 = 10;
-/// Ended by a signal.
+/// The exit status when a signal interrupted the command.
 pub(crate) const INTERRUPTED: u8 = 130;
 
-/// Why a command failed.
+/// The error that a CLI command fails with.
 #[derive(Debug)]
 pub(crate) enum Failure {
-    /// The cluster, an agent or the way there.
+    /// A call to the cluster or an agent failed.
     Call(Error),
-    /// The client could not be set up from the endpoints, CA and token that were given.
+    /// The client could not be built from the given endpoints, CA and token.
     ClientSetup { error: Error, hint: String },
-    /// A return that did not end well.
+    /// Returning a worker failed, or the worker did not come back clean.
     Return(WorkerReturnError),
-    /// The caller's words.
+    /// The command line is invalid.
     Usage(String),
-    /// A file that is not what it must be.
+    /// An input file is unreadable or invalid.
     File(String),
-    /// No new cluster was made.
+    /// Restoring or recovering a cluster failed.
     NewCluster(Box<NewClusterError>),
-    /// Nothing of that name, as this command found.
+    /// The CLI could not find the resource that the user named.
     NotFound(String),
-    /// It answered, and is not well.
+    /// The cluster or a worker responded but is unhealthy.
     Unhealthy(String),
-    /// The lease ended under a job, or the job is gone. The message names the reason.
+    /// The lease ended while the job was running, or the job disappeared. The message includes the reason.
     JobLost { message: String, reason: String },
-    /// This replica must not go on with the data that it has.
+    /// This replica must not keep running with its current data.
     Replica(String, &'static Word),
-    /// A signal came.
+    /// A signal interrupted the command.
     Interrupted,
-    /// Standard output was closed by its reader; the rest is not wanted.
+    /// The reader closed standard output, so the remaining output is not needed.
     Unread,
-    /// Anything else.
+    /// Any other failure.
     Other(String),
 }
 
@@ -87,7 +86,7 @@ impl Failure {
         Self::Usage(message.into())
     }
 
-    /// What a result that could not be written means.
+    /// Converts an error from writing to stdout. A broken pipe becomes [`Self::StdoutClosed`].
     pub(crate) fn unwritten(error: &std::io::Error) -> Self {
         match error.kind() {
             std::io::ErrorKind::BrokenPipe => Self::Unread,
@@ -95,7 +94,7 @@ impl Failure {
         }
     }
 
-    /// The exit status.
+    /// Returns the exit status for this failure.
     pub(crate) fn status(&self) -> u8 {
         match self {
             Self::Call(error) | Self::ClientSetup { error, .. } => of_error(error),
@@ -118,7 +117,7 @@ impl Failure {
         }
     }
 
-    /// What `remuda explain` has more on, if anything.
+    /// Returns the reason code that `remuda explain` describes, if this failure has one.
     pub(crate) fn reason(&self) -> Option<&str> {
         match self {
             Self::Call(error)
@@ -135,7 +134,7 @@ impl Failure {
         }
     }
 
-    /// What went wrong, in a line.
+    /// Returns the error message, without hints.
     pub(crate) fn message(&self) -> String {
         match self {
             Self::Call(error) | Self::Return(WorkerReturnError::Stale(error) | WorkerReturnError::Refused(error)) => {
@@ -156,13 +155,13 @@ impl Failure {
         }
     }
 
-    /// Prints it on stderr; gives the exit status.
+    /// Prints the failure on stderr and returns its exit status.
     pub(crate) fn report(&self) -> ExitCode {
         self.print();
         ExitCode::from(self.status())
     }
 
-    /// Prints it on stderr.
+    /// Prints the failure on stderr, with its hint and reason code if it has them.
     pub(crate) fn print(&self) {
         if matches!(self, Self::Unread) {
             return;
@@ -211,10 +210,10 @@ fn print_details(error: &Error) {
     note(format_args!("reason: {}", error.reason()));
 }
 
-/// A reason: name, meaning and remedy.
+/// A reason code's name, meaning and remedy.
 pub(crate) type Word = (&'static str, &'static str, &'static str);
 
-/// Another process runs with the same data folder, or a copy of it.
+/// The reason reported when another process runs with the same data directory or a copy of it.
 pub(crate) const REPLICA_DUPLICATED: Word = (
     "REPLICA_DUPLICATED",
     "Another process answers as this replica: one of the two data folders is a copy of the other. Both would vote in its name, so \
@@ -222,13 +221,13 @@ pub(crate) const REPLICA_DUPLICATED: Word = (
     "Stop the replica that is not wanted. For a replica of its own, move the folder `replica` in `data_dir` away, and start it \
      again.",
 );
-/// The cluster went on without the replica.
+/// The reason reported when the cluster has removed this replica.
 pub(crate) const REPLICA_REMOVED: Word = (
     "REPLICA_REMOVED",
     "The replica was removed from the cluster, or its disk was put back to an earlier state. Its data must not count any more.",
     "Start it again if systemd does not: it sets its data aside and waits, empty, until it is added. To keep it out, stop it.",
 );
-/// What replicas of release 0.1.0 end with.
+/// The reason with which a replica of release 0.1.0 exits after losing its data.
 pub(crate) const REPLICA_LOST: Word = (
     "REPLICA_LOST",
     "A replica of release 0.1.0 found its data folder deleted or replaced, or its disk not mounted, and stays out.",
@@ -236,7 +235,7 @@ pub(crate) const REPLICA_LOST: Word = (
      releases replace such a replica by themselves.",
 );
 
-/// Why no new cluster is made from what is left of another: name, meaning and remedy.
+/// The reasons for refusing to restore or recover a cluster.
 pub(crate) const NEW_CLUSTER: [Word; 2] = [
     (
         "CLUSTER_ALIVE",
@@ -253,12 +252,12 @@ pub(crate) const NEW_CLUSTER: [Word; 2] = [
     ),
 ];
 
-/// What helps a replica whose data is damaged.
+/// The advice appended to the error of a replica whose data is corrupt.
 const DAMAGED: &str = "\
     If a majority of the replicas is running and this replica's release is at least as new as theirs, move the directory \
     `replica` out of `data_dir` and restart this replica. It will fetch a new copy from the others";
 
-/// Reasons that are given on this side of the connection: name, meaning and remedy.
+/// The reasons that the client library generates itself, as name, meaning and remedy.
 pub(crate) const OWN: [(&str, &str, &str); 4] = [
     (
         "UNREACHABLE",
@@ -281,7 +280,7 @@ pub(crate) const OWN: [(&str, &str, &str); 4] = [
 ];
 
 fn hint(error: &Error) -> Option<&'static str> {
-    // With STALE_LEASE another job may hold the worker by now, which a drain would stop.
+    // Do not suggest this for STALE_LEASE, because draining would stop whichever job holds the worker by then.
     if error.is("WRONG_SECRET") {
         return Some("to take the worker back without its lease file, run `remuda worker drain --now`");
     }
@@ -295,7 +294,7 @@ fn hint(error: &Error) -> Option<&'static str> {
         return Some("the lease has ended, and the worker was cleaned. Lease one again; --ttl says for how long");
     }
     let own = OWN.iter().find(|(name, ..)| error.is(name)).map(|(.., remedy)| *remedy);
-    // The remedies of transient errors are for programs: the client has retried for this command already.
+    // The standard remedy for a transient error is to retry, but the client has already done that.
     match of_error(error) {
         UNKNOWN => Some("the command may have taken effect: check the result before you repeat it"),
         UNREACHABLE if own.is_none() => {
@@ -307,7 +306,7 @@ fn hint(error: &Error) -> Option<&'static str> {
 
 fn of_error(error: &Error) -> u8 {
     match error.code() {
-        // Its code is not the cluster's.
+        // The status code of a transport error comes from a proxy or the connection, so ignore it.
         _ if error.is(reason::TRANSPORT) && error.outcome() == Outcome::Unknown => UNKNOWN,
         Code::NotFound => NOT_FOUND,
         Code::AlreadyExists | Code::FailedPrecondition | Code::Aborted | Code::OutOfRange => CONFLICT,
@@ -338,7 +337,7 @@ fn of_new_cluster(error: &NewClusterError) -> u8 {
     }
 }
 
-/// Name and remedy of the reason, where there is one.
+/// Returns the reason code and remedy for a failed restore or recovery, if it has them.
 fn reason_of(error: &NewClusterError) -> Option<(&'static str, &'static str)> {
     let [alive, behind] = NEW_CLUSTER;
     match error {

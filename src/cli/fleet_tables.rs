@@ -1,6 +1,7 @@
-//! Tables about the fleet as a whole: who waits, the last hour, what needs attention, where a worker has been.
+//! Table output for fleet-wide views: waiting jobs, per-minute pool statistics, problems that need attention, worker
+//! history and events.
 //!
-//! Never here: single workers and pools, see `tables`.
+//! The tables for individual workers and pools are in `tables`.
 
 use remuda_wire::v1;
 
@@ -46,7 +47,7 @@ impl Tabular for v1::ListWaitersResponse {
     }
 }
 
-/// What a job waits for, such as `os=linux, 3 at once`; nothing where any worker will do.
+/// Describes what a job is waiting for, such as `os=linux, 3 at once`. Returns an empty string if any worker will do.
 fn wants(waiter: &v1::Waiter) -> String {
     let several = if waiter.count > 1 { format!("{} at once", waiter.count) } else { String::new() };
     let parts = [short(&waiter.worker), waiter.selector.clone(), several];

@@ -1,14 +1,14 @@
-//! Which lease a command means: that of the file or of the worker that it names, else the only one.
+//! Decides which lease a command refers to: the one in the given file, the one for the given worker, or else the only
+//! one held.
 //!
 //! ```text
-//!   files of leases ──fit the name──> of the cluster that is called ──one──> that one
-//!                                                                  └─more──> those that still hold ──one──> that one
+//!   lease files ──match the name──> belong to the target cluster ──one───> use it
+//!                                                                └─more──> still active ──one──> use it
 //! ```
 //!
-//! Workers of two clusters may have the same name, and `exec` goes to the agent that stands in the file. So only leases of the
-//! cluster that is called count. Any of its replicas says which cluster that is, also without a leader.
-//!
-//! Never here: the files, see `lease_file.rs`.
+//! Workers in two clusters may have the same name, and `exec` connects directly to the agent recorded in the file. Only
+//! leases of the target cluster are therefore considered. Any replica can report its cluster's ID, even without a
+//! leader. The files themselves are handled by `lease_file.rs`.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -22,22 +22,24 @@ use crate::cells;
 use crate::failure::Failure;
 use crate::lease_file::{self, Stored};
 
-/// For a cluster that is only asked whether a file that the user has named is its own: without an answer it is taken to be.
+/// The timeout for checking that an explicitly given lease file belongs to the target cluster. If the check times out,
+/// the file is used anyway.
 const SOON: Duration = Duration::from_secs(1);
-/// As long as a return itself is tried.
+/// The timeout for identifying the cluster before a renewal or return. It matches the timeout of the return itself.
 const RETURN: Duration = Duration::from_secs(30);
 
-/// For whom the only lease is sought, where none is named.
+/// The purpose for which a lease is looked up, which determines the leases that are considered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum For {
-    /// Something beside the job. The lease goes on.
+    /// Running a command or copying files alongside the job, without ending the lease.
     Work,
-    /// Its holder. That of a command which runs elsewhere is not meant: it returns the worker by itself.
+    /// Renewing or returning the lease. A lease owned by a running command is skipped, because that command returns it.
     Holder,
 }
 
 impl For {
-    /// For the question which cluster is called. Without a return a worker stays away until its lease ends.
+    /// Returns the timeout for identifying the cluster. A holder waits longer, because a failed return leaves the
+    /// worker unavailable until its lease expires.
     fn patience(self) -> Patience {
         match self {
             Self::Work => Patience::default(),
@@ -46,7 +48,7 @@ impl For {
     }
 }
 
-/// Finds a lease, and the file that it is in.
+/// Finds the lease that a command refers to, and returns it with the path of its file.
 pub(crate) async fn find(
     client: &Client,
     file: Option<&Path>,
@@ -85,13 +87,13 @@ pub(crate) async fn find(
     }
 }
 
-/// Whether a lease is of the cluster that is called.
+/// Returns `true` if a lease belongs to the cluster that `client` is connected to.
 async fn is_of_called(client: &Client, key: &LeaseKey, patience: Patience) -> Result<bool, Error> {
     let read = ReadOptions { consistency: Consistency::Stale.into(), min_revision: 0 };
     let request = GetLeaseRequest { worker: key.worker.to_string(), read: Some(read) };
     let cluster = match client.ask_with(patience.clone(), request.clone()).await {
         Ok(answered) => answered.answer.header.map(|header| header.cluster_id).unwrap_or_default(),
-        // A refusal has it, too.
+        // Error responses also carry the cluster ID.
         Err(error) => match error.fact("cluster_id") {
             Some(cluster) => cluster.to_owned(),
             None => return Err(error),
@@ -100,14 +102,15 @@ async fn is_of_called(client: &Client, key: &LeaseKey, patience: Patience) -> Re
     if key.secret.is_of(&cluster) {
         return Ok(true);
     }
-    // Made by an earlier release, or before the cluster was restored from a backup; or of another cluster, which is not to learn
-    // the secret: only one that knows such a lease is asked whether it is this one.
+    // The lease may come from an earlier release or predate a restore from backup. It may also belong to another
+    // cluster, and this cluster must then not learn its secret. So only send the secret if the cluster has a matching
+    // lease.
     match client.ask_with(patience, GetLeaseRequest { read: None, ..request }).await {
         Ok(answered) if answered.answer.lease.as_ref().is_some_and(|lease| is_like(key, lease)) => {}
         Ok(_) => return Ok(false),
         Err(error) => match error.code() {
             Code::NotFound => return Ok(false),
-            // Whoever has only the lease may not ask.
+            // A caller who has the lease but no account may not read it, so fall through to the renewal.
             Code::Unauthenticated | Code::PermissionDenied => {}
             _ => return Err(error),
         },
@@ -120,7 +123,8 @@ fn is_like(key: &LeaseKey, lease: &remuda_wire::v1::Lease) -> bool {
     lease.epoch == key.epoch && lease.job_id == key.job.as_str()
 }
 
-/// Without those that have ended, as far as the cluster tells. Commands that were killed leave such files.
+/// Filters out the leases that the cluster reports as ended, and removes their files. Killed commands leave such files
+/// behind.
 async fn those_that_hold(client: &Client, leases: Vec<Stored>) -> Vec<Stored> {
     let mut held = Vec::new();
     for one in leases {
@@ -141,7 +145,7 @@ fn names(leases: &[Stored]) -> String {
     leases.iter().map(|one| cells::short(one.key.worker.as_str())).collect::<Vec<_>>().join(", ")
 }
 
-/// The cluster that is called does not have this lease.
+/// Returns the error for a lease that the target cluster does not have.
 fn not_here(path: &Path, key: &LeaseKey) -> Failure {
     let path = remuda_daemon::files::name(path).into_owned();
     let message = format!(
@@ -152,7 +156,7 @@ fn not_here(path: &Path, key: &LeaseKey) -> Failure {
     Error::own(reasons::STALE_LEASE.name, reasons::STALE_LEASE.code, Outcome::Absent, message).into()
 }
 
-/// No replica has said which cluster this is.
+/// Returns the error for a lease whose cluster could not be verified.
 fn unknown(lease: &Stored, error: &Error) -> Failure {
     let message = format!(
         "no replica says whether {} is a lease of this cluster ({}); --lease-file with that file uses it in any case",
@@ -172,7 +176,7 @@ fn none() -> Failure {
     Failure::NotFound(format!("you hold no worker of this cluster: {why}"))
 }
 
-/// Why there is no file: none can be written, or else what makes one.
+/// Explains why there is no lease file: the reason that none can be written, or else the `usual` advice.
 fn why(usual: &str) -> String {
     lease_file::why_none().unwrap_or_else(|| usual.to_owned())
 }

@@ -1,6 +1,4 @@
-//! `jobs`: what waits, runs and has ended, and how one job stands.
-//!
-//! Never here: the sentence of a job that waits, see `waiting.rs`.
+//! The `remuda jobs` command, which lists waiting, running and finished jobs, or shows one job in detail.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -26,9 +24,9 @@ mod stop;
 
 pub(crate) use stop::{of_account, stop};
 
-/// For what only adds to the story of a job.
+/// The timeout for optional lookups that only add detail to a job's description.
 const SOON: Duration = Duration::from_secs(2);
-/// Commands and earlier jobs of the same name that a story tells of.
+/// The maximum number of commands or other jobs listed in a job's description.
 const TOLD: usize = 5;
 
 pub(crate) async fn jobs(context: &Context, args: JobsArgs) -> Result<(), Failure> {
@@ -36,7 +34,8 @@ pub(crate) async fn jobs(context: &Context, args: JobsArgs) -> Result<(), Failur
     let jobs = match &args.job {
         Some(name) => find::named(&client, name, &pool).await?,
         None => {
-            // Those of other roles look after the cluster, and mostly have no jobs.
+            // Only clients are limited to their team by default. Other roles operate the cluster and rarely have jobs
+            // of their own.
             let team = find::team(&client).await?.filter(|(_, role)| *role == Role::Client && !args.all);
             let team = team.map(|(team, _)| team);
             find::list(&client, &Query { pool, name: None, team, failed: args.failed, ended: args.last }).await?
@@ -64,7 +63,7 @@ fn state(job: &Job) -> String {
     cells::word(job.state().as_str_name(), "STATE_").to_lowercase()
 }
 
-/// Why it waits, or what is special about its run or its end.
+/// Returns the text of the ABOUT column: why a job is waiting, or anything notable about its run or its end.
 fn about(job: &Found) -> String {
     match job {
         Found::Waiting(waiter) => waiting::why(waiter),
@@ -81,7 +80,7 @@ fn stopped(job: &Job) -> String {
     if job.stop_reason.is_empty() { format!("by {by}") } else { format!("by {by}: {}", job.stop_reason) }
 }
 
-/// To the second, or to a tenth of it for a short one.
+/// Formats a job's duration in whole seconds, or in tenths of a second if it is under ten seconds.
 fn took(job: &Job) -> String {
     match job.took.and_then(|took| Duration::try_from(took).ok()) {
         Some(took) if took < Duration::from_secs(10) => format!("{:.1}s", took.as_secs_f64()),
@@ -104,12 +103,13 @@ fn row(found: &Found) -> Vec<String> {
     vec![name, state, found.place(), cells::since(since), took, holder, about]
 }
 
-/// Whose job of a CI system it is: most of them are called `build` or `test`.
+/// Returns the repository or pipeline of a CI job. The job's name alone says little, because most are called `build` or
+/// `test`.
 pub(crate) fn origin(labels: &HashMap<String, String>) -> Option<&str> {
     labels.get("repository").or_else(|| labels.get("pipeline")).map(String::as_str)
 }
 
-/// How a job has ended, as a sentence without its full stop.
+/// Describes how a job ended, as a sentence without a final period.
 pub(crate) fn ending(job: &Job) -> String {
     let (name, took) = (&job.job_id, took(job));
     match (job.state(), job.exit_code) {
@@ -123,7 +123,7 @@ pub(crate) fn ending(job: &Job) -> String {
     }
 }
 
-/// Of all that wait and run, or else of the last one; and which others have the name.
+/// Describes every waiting or running job in `jobs`, or else the latest one, and lists earlier jobs with the same name.
 async fn stories(client: &Client, jobs: &[Found]) -> String {
     let (told, earlier) = jobs.split_at(jobs.iter().filter(|job| job.is_live()).count().max(1));
     let mut parts = Vec::new();
@@ -191,7 +191,7 @@ async fn of_leased(client: &Client, job: &Job, about: &str) -> Story {
     if commands.iter().any(|command| !command.results.is_empty()) {
         known.push(("  results", format!("remuda fetch {}", quoted(&job.job_id))));
     }
-    // Each command makes a visit of its own, so only the last one of each kind is told of each person.
+    // Each command creates its own visit, so show only the latest visit of each kind for each person.
     let mut told = HashSet::new();
     visits.sort_by_key(|visit| Reverse(visit.began_at.map(|at| (at.seconds, at.nanos))));
     visits.retain(|visit| told.insert((visit.actor.clone(), visit.enters)));
@@ -199,7 +199,8 @@ async fn of_leased(client: &Client, job: &Job, about: &str) -> Story {
     (sentence, known)
 }
 
-/// Only by the job's own lease: a visit is on record, and is not made for a glance.
+/// Lists a job's commands if this user holds its lease. Visits are recorded for auditing, so none is opened just for
+/// this.
 async fn own_commands(job: &Job) -> Option<Vec<JobCommand>> {
     Some(Logs::new(&keys::own(job)?).ok()?.commands().await.ok()?.commands)
 }
@@ -217,7 +218,7 @@ fn visited(visit: &Visit) -> String {
     format!("{} {what}, {}", visit.actor, cells::moment(visit.began_at))
 }
 
-/// A command as it would be typed.
+/// Formats a command and its arguments with shell quoting.
 pub(crate) fn line_of(words: &[String]) -> String {
     words.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" ")
 }
@@ -228,7 +229,7 @@ fn quoted(word: &str) -> String {
     if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
 }
 
-/// In the form that messages of the protocol have.
+/// Converts a job to JSON, using the same conventions as the protocol's messages.
 fn json(found: &Found) -> Value {
     let time = |at: Option<prost_types::Timestamp>| at.map(|at| at.to_string()).unwrap_or_default();
     let (mut job, more) = match found {

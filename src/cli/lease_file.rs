@@ -1,20 +1,21 @@
-//! The file that keeps a lease between two commands: what proves that one holds a worker.
+//! Lease files, which store the proof of holding a worker between commands.
 //!
 //! ```text
-//!   leases/default.w-1.json            the newest lease of a worker of this name
-//!   leases/default.w-1.3fa90c1e.json   one of another cluster, which has a worker of the same name
-//!   jobs/1885601122667724807.json      for a month: a lease that has ended or was detached, by which `remuda logs` reads its job
+//!   leases/default.w-1.json            the newest lease on a worker with this name
+//!   leases/default.w-1.3fa90c1e.json   a lease from another cluster that has a worker with the same name
+//!   jobs/1885601122667724807.json      an ended or detached lease, kept for a month so that `remuda logs` can read its job
 //! ```
 //!
-//! Only its owner can read it. It is replaced atomically, so that a crash leaves the old lease or the new one. A script can keep
-//! the lease itself: the file `-` is written to stdout and read from stdin.
+//! Only its owner can read a lease file. It is replaced atomically, so a crash leaves either the old lease or the new
+//! one. A script can store the lease itself by using the file name `-`, which writes to stdout and reads from stdin.
+//! `held.rs` decides which lease a command refers to.
 //!
-//! Invariants
-//! * No lease takes away another's file, unless both are of one worker of one cluster: then the older one has ended.
-//! * Release 0.1.0 reads these files, and refuses those with any field that it does not know. So what else is to be told stands in
-//!   what there is: the cluster in the secret, and in the permissions whether a command that runs will return the worker.
+//! # Invariants
 //!
-//! Never here: which lease a command means, see `held.rs`; whether it still holds; the cluster knows.
+//! * A lease only overwrites another lease's file if both are for the same worker in the same cluster, in which case
+//!   the older one has ended.
+//! * Release 0.1.0 reads these files and rejects unknown fields, so extra information is encoded elsewhere. The secret
+//!   identifies the cluster, and the file mode shows whether a running command will return the worker.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -30,21 +31,22 @@ use serde::{Deserialize, Serialize};
 use crate::failure::Failure;
 use crate::{names, streams, whole_file};
 
-/// Permissions of a lease that somebody keeps, and will return.
+/// The file mode of a lease that the user will return with a later command.
 const KEPT: u32 = 0o600;
-/// Those of one that a running command returns itself.
+/// The file mode of a lease that a running command will return itself.
 const RUNNING: u32 = 0o400;
-/// From the begin of a job: the longest `lease.max`, and the day for which its host keeps its output.
+/// How long a job's lease file is kept after the job starts: the largest `lease.max`, plus the day for which the host
+/// keeps the output.
 const REMEMBERED: Duration = Duration::from_secs(31 * 24 * 3_600);
 
-/// What stands in the file.
+/// The JSON contents of a lease file.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(crate) struct Content {
     worker: String,
     job: String,
     epoch: u64,
-    /// Hexadecimal.
+    /// The lease secret in hexadecimal.
     secret: String,
     granted_revision: u64,
     execution_endpoint: String,
@@ -76,10 +78,10 @@ impl Content {
     }
 }
 
-/// The folder of the leases that have no path of their own.
+/// Returns the default directory for lease files.
 pub(crate) fn folder() -> Result<PathBuf, Failure> {
     let state = std::env::var_os("XDG_STATE_HOME").filter(|folder| !folder.is_empty()).map(PathBuf::from);
-    // Where HOME is not set, as in a unit, the list of users says where it is.
+    // If HOME is not set, as in a systemd unit, the home directory comes from the user database.
     let home = || std::env::home_dir().filter(|home| home.is_absolute());
     let state = state.or_else(|| home().map(|home| home.join(".local/state")));
     let state = state.ok_or_else(|| Failure::usage("no folder for lease files: set HOME or use --lease-file"))?;
@@ -91,7 +93,7 @@ fn file_of(worker: &WorkerId) -> String {
     format!("{pool}.{}.json", worker.bare())
 }
 
-/// Makes the folder in which a lease is to be written, and tries whether one can write there.
+/// Creates the directory for a lease file and checks that it is writable.
 pub(crate) fn prepare(path: Option<&Path>) -> Result<(), Failure> {
     let folder = match path {
         Some(path) if files::is_stream(path) => return Ok(()),
@@ -102,15 +104,15 @@ pub(crate) fn prepare(path: Option<&Path>) -> Result<(), Failure> {
     tried.map_err(|e| Failure::other(format!("cannot write a lease file in {}: {e}", folder.display())))
 }
 
-/// Makes the folder of a lease file. Only that of the leases is private: any other, such as `build` or `~/.local`, is the user's for
-/// more than leases, and the file is closed by itself.
+/// Creates the directory for a lease file. Only the default lease directory is made private. Any other, such as `build`
+/// or `~/.local`, has other uses, and the lease file is private anyway.
 fn make(folder: &Path) -> std::io::Result<()> {
     fs::create_dir_all(folder_of(folder))?;
     let mode = if self::folder().is_ok_and(|own| own == folder) { 0o700 } else { 0o777 };
     fs::DirBuilder::new().recursive(true).mode(mode).create(folder)
 }
 
-/// Writes a lease to `path`, or to the worker's own file. Gives the path.
+/// Writes a lease to `path`, or to the worker's default file if `path` is `None`. Returns the path that was written.
 pub(crate) fn write(path: Option<&Path>, key: &LeaseKey) -> Result<PathBuf, Failure> {
     match path {
         Some(path) if files::is_stream(path) => streams::line(&text(key)?)?,
@@ -125,33 +127,37 @@ fn store(path: &Path, key: &LeaseKey, mode: u32, synced: Durability) -> Result<(
     whole_file::write(path, &format!("{}\n", text(key)?), mode, synced)
 }
 
-/// Writes the worker's own file. A lease that is there, of another cluster, gets another name first.
+/// Writes a lease to the worker's default file. If that file holds a lease from another cluster, it is first moved to
+/// another name.
 fn store_beside_others(folder: &Path, key: &LeaseKey, mode: u32, synced: Durability) -> Result<PathBuf, Failure> {
     let path = folder.join(file_of(&key.worker));
     if let Ok(other) = read(&path)
         && (other.worker != key.worker || !other.secret.is_beside(&key.secret))
     {
         let aside = path.with_extension(format!("{}.json", name_of(&other)));
-        // Some file systems have no links. Without either it is lost, and its worker is free again when the lease runs out.
+        // Some file systems do not support hard links. If the rename fails too, the other lease is lost and its worker
+        // is freed when it expires.
         let _ = fs::hard_link(&path, &aside).or_else(|_| fs::rename(&path, &aside));
     }
     store(&path, key, mode, synced)?;
     Ok(path)
 }
 
-/// What tells a lease's file from others of workers with the same name.
+/// Returns the suffix that distinguishes a lease's file from those of other workers with the same name.
 fn name_of(key: &LeaseKey) -> String {
     key.secret.sha256().iter().take(4).map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A lease in its worker's own file for as long as this process holds it: other commands of the same user find it there.
+/// A guard that keeps a lease in its worker's default file while this process holds it, so that the user's other
+/// commands can find it.
 pub(crate) struct StoredLease {
     path: PathBuf,
     key: LeaseKey,
 }
 
 impl StoredLease {
-    /// Stores it; none where nothing can be written, since this process does not need the file.
+    /// Writes the lease file. Returns `None` if that fails, which is harmless because this process does not need the
+    /// file.
     pub(crate) fn new(key: &LeaseKey) -> Option<Self> {
         let path = store_beside_others(&folder().ok()?, key, RUNNING, Durability::Nothing).ok()?;
         Some(Self { path, key: key.clone() })
@@ -168,7 +174,7 @@ fn text(key: &LeaseKey) -> Result<String, Failure> {
     serde_json::to_string_pretty(&Content::of(key)).map_err(|e| Failure::other(format!("cannot write the lease: {e}")))
 }
 
-/// Reads the lease in `path`, which must be that of `worker`, if one is named.
+/// Reads the lease in `path`. Fails if `worker` is given and the lease is for a different worker.
 pub(crate) fn named(path: &Path, worker: Option<&str>) -> Result<LeaseKey, Failure> {
     let key = read(path)?;
     warn_of_readers(path);
@@ -182,21 +188,21 @@ pub(crate) fn named(path: &Path, worker: Option<&str>) -> Result<LeaseKey, Failu
     }
 }
 
-/// Whether a name, in full or bare, is that of this worker.
+/// Returns `true` if `name`, which may be a full name or a bare ID, refers to `worker`.
 fn means(name: &str, worker: &WorkerId) -> Result<bool, Failure> {
     Ok(name == worker.bare() || names::full_worker(name)?.as_ref() == Some(worker))
 }
 
-/// A lease in its worker's own file.
+/// A lease found in the default lease directory.
 #[derive(Debug)]
 pub(crate) struct Stored {
     pub(crate) path: PathBuf,
     pub(crate) key: LeaseKey,
-    /// A command that runs, such as `remuda run`, will return the worker itself.
+    /// Whether a running command, such as `remuda run`, will return the worker itself.
     pub(crate) is_running: bool,
 }
 
-/// All leases in files of their workers; only those of `worker`, if one is named. Some may have ended long ago.
+/// Lists the leases in the default directory, optionally only those for `worker`. Some may have ended long ago.
 pub(crate) fn stored(worker: Option<&str>) -> Result<Vec<Stored>, Failure> {
     let mut found: Vec<Stored> = Vec::new();
     for entry in fs::read_dir(folder()?).into_iter().flatten().flatten() {
@@ -207,13 +213,13 @@ pub(crate) fn stored(worker: Option<&str>) -> Result<Vec<Stored>, Failure> {
         let name = entry.file_name().to_string_lossy().into_owned();
         let key = match read(&path) {
             Ok(key) => key,
-            // It is the one that is meant.
+            // Report an unreadable file if it belongs to the requested worker.
             Err(failure) if worker.is_some_and(|worker| name.ends_with(&format!(".{}", own_name(worker)))) => {
                 return Err(failure);
             }
             Err(_) => continue,
         };
-        // While one gets another name it has two.
+        // Skip duplicates, because a file has two names while it is being moved aside.
         if worker.map_or(Ok(true), |worker| means(worker, &key.worker))? && found.iter().all(|one| one.key != key) {
             warn_of_readers(&path);
             let is_running = mode_of(&path).is_some_and(|mode| mode & 0o200 == 0);
@@ -224,12 +230,12 @@ pub(crate) fn stored(worker: Option<&str>) -> Result<Vec<Stored>, Failure> {
     Ok(found)
 }
 
-/// What the name of a worker's file ends with.
+/// Returns the suffix of a worker's default lease file name.
 fn own_name(worker: &str) -> String {
     format!("{}.json", worker.rsplit('/').next().unwrap_or(worker))
 }
 
-/// Why there are no leases in files of their workers: nothing can be written there.
+/// Returns the error message if the default lease directory is not writable.
 pub(crate) fn why_none() -> Option<String> {
     prepare(None).err().map(|failure| failure.message())
 }
@@ -247,7 +253,7 @@ fn warn_of_readers(path: &Path) {
 fn read(path: &Path) -> Result<LeaseKey, Failure> {
     let bad = |e: &dyn std::fmt::Display| Failure::other(format!("{}: {e}", files::name(path).display()));
     let text = files::read(path).map_err(|e| match e.kind() {
-        // Its secret must not get into a message: that may go to a log.
+        // The user passed the lease itself as a path. Do not echo it, because the message may be logged.
         _ if path.to_string_lossy().contains("\"secret\"") => Failure::usage(
             "a lease stands where the name of its file belongs; `--lease-file -` reads it from standard input",
         ),
@@ -265,12 +271,12 @@ fn secret(hex: &str) -> Option<Secret> {
     if digits.len() != 64 { None } else { Some(Secret::from_bytes(bytes.try_into().ok()?)) }
 }
 
-/// Removes the file of a lease that has ended, also where it has got another name since.
+/// Removes or archives the file of an ended lease, even if it has been moved aside since it was written.
 pub(crate) fn forget(path: &Path, key: &LeaseKey) {
     if files::is_stream(path) {
         return;
     }
-    // A pipe or `/dev/stdin` is not ours to remove.
+    // Never remove a pipe or `/dev/stdin`.
     let Ok(path) = whole_file::place_of(path) else { return };
     for path in [path.clone(), path.with_extension(format!("{}.json", name_of(key)))] {
         if read(&path).is_ok_and(|found| found.secret == key.secret) && remember(&path, key).is_none() {
@@ -283,11 +289,12 @@ fn of_jobs() -> Option<PathBuf> {
     Some(folder().ok()?.with_file_name("jobs"))
 }
 
-/// Moves a file from the folder of the leases to that of the jobs. Where the user has chosen its place, no copy stays elsewhere.
+/// Moves a lease file from the default lease directory to the job archive. Returns `None` for a file at a user-chosen
+/// path, which is not archived.
 fn remember(path: &Path, key: &LeaseKey) -> Option<()> {
     let jobs = of_jobs().filter(|_| folder().is_ok_and(|own| own == folder_of(path)))?;
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&jobs).ok()?;
-    // Now and then: a machine that starts many jobs has many files.
+    // Prune old files only occasionally, because a machine that starts many jobs has many of them.
     if key.secret.bytes()[31] < 4 || fs::metadata(&jobs).is_ok_and(|found| age(&found) > REMEMBERED / 31) {
         let old = |entry: &fs::DirEntry| entry.metadata().is_ok_and(|found| age(&found) > REMEMBERED);
         fs::read_dir(&jobs).ok()?.flatten().filter(old).for_each(|entry| drop(fs::remove_file(entry.path())));
@@ -299,12 +306,12 @@ fn age(found: &fs::Metadata) -> Duration {
     found.modified().ok().and_then(|at| at.elapsed().ok()).unwrap_or_default()
 }
 
-/// The lease with this epoch, if it has ended here lately or was detached.
+/// Returns the archived lease with this epoch, if it ended recently or was detached on this machine.
 pub(crate) fn remembered(epoch: u64) -> Option<LeaseKey> {
     read(&of_jobs()?.join(format!("{epoch}.json"))).ok()
 }
 
-/// All of them, the newest first.
+/// Returns all archived leases, newest first.
 pub(crate) fn all_remembered() -> impl Iterator<Item = LeaseKey> {
     let entries = of_jobs().and_then(|jobs| fs::read_dir(jobs).ok()).into_iter().flatten().flatten();
     let epochs = entries.filter_map(|entry| entry.file_name().to_str()?.strip_suffix(".json")?.parse().ok());

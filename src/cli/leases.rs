@@ -1,6 +1,4 @@
-//! `acquire`, `renew` and `return`: a lease across several commands, kept in a file.
-//!
-//! Never here: running anything, see `run/`.
+//! The `remuda acquire`, `renew` and `return` commands, which manage a lease that is stored in a file between commands.
 
 use std::ffi::OsStr;
 use std::path::PathBuf;
@@ -21,17 +19,18 @@ use crate::held::{self, For};
 use crate::workers::actor;
 use crate::{cells, lease_file, names, output, streams, tables, terminal, waiting};
 
-/// How long `return` waits for the receipt; `--no-wait` and `returns get --wait` are for other needs.
+/// How long `return` waits for cleaning to finish. For other timeouts, use `--no-wait` and `returns get --wait`.
 const RECEIPT: Duration = Duration::from_secs(5 * 60);
-/// How long `acquire` waits for the current state of its leases.
+/// How long `acquire` waits for the current state of its leases before printing them.
 const SHOWN: Duration = Duration::from_secs(2);
 
-/// How long a lease lasts that is taken at a terminal: somebody thinks between two commands, each of which starts that time anew.
+/// The default TTL of a lease acquired in a terminal. It leaves the user time to think between commands, each of which
+/// renews the lease.
 const AT_TERMINAL: Duration = Duration::from_secs(15 * 60);
-/// How long a command that holds a worker waits for one, unless it is said or somebody watches.
+/// How long a non-interactive command waits for a worker if `--wait` is not given.
 pub(crate) const WAIT: Duration = Duration::from_secs(30);
 
-/// What is asked of the cluster. `program` gives the job its name, unless it has one.
+/// Builds the acquire request from the command-line options. The job is named after `program` unless `--job` is given.
 pub(crate) async fn request(
     client: &Client,
     wanted: &LeaseRequestArgs,
@@ -59,7 +58,7 @@ pub(crate) async fn acquire(context: &Context, args: AcquireArgs) -> Result<(), 
     if args.count > 1 {
         return acquire_all(context, &client, &request, &args).await;
     }
-    // A lease without its file is useless, so it is tried first whether the file can be written.
+    // A lease is useless without its file, so check that the file can be written before acquiring.
     lease_file::prepare(args.file.lease_file.as_deref())?;
     let held = acquire_granted(&client, &request, 1).await?;
     let Some((key, granted)) = held.into_iter().next() else {
@@ -73,7 +72,7 @@ pub(crate) async fn acquire(context: &Context, args: AcquireArgs) -> Result<(), 
         }
     };
     if files::is_stream(&path) {
-        // The lease itself is the result.
+        // The lease has already been printed to stdout, and is the only output.
         return Ok(());
     }
     let (worker, minutes) = (cells::short(key.worker.as_str()), AT_TERMINAL.as_secs() / 60);
@@ -95,7 +94,7 @@ pub(crate) async fn acquire(context: &Context, args: AcquireArgs) -> Result<(), 
     )
 }
 
-/// Leases workers whose agents answer, as far as there are any. Nobody renews the leases yet.
+/// Acquires `count` workers, preferring those whose agents respond. The leases are not renewed in the background.
 pub(crate) async fn acquire_granted(
     client: &Client,
     request: &Acquire,
@@ -112,13 +111,14 @@ pub(crate) async fn acquire_granted(
     .await
 }
 
-/// How a lease stands now. It is held and its file is there, so this is only for people: soon the grant has to do.
+/// Fetches the current state of a lease for display. Falls back to the state at the grant if that fails or the deadline
+/// passes.
 async fn shown(client: &Client, key: &LeaseKey, granted: v1::Lease, until: tokio::time::Instant) -> v1::Lease {
     let lease = tokio::time::timeout_at(until, client.lease(&key.worker)).await.ok().and_then(Result::ok);
     lease.filter(|lease| lease.epoch == key.epoch).unwrap_or(granted)
 }
 
-/// Several leases, each in its worker's own file.
+/// Acquires several workers at once and writes each lease to its worker's default file.
 async fn acquire_all(context: &Context, client: &Client, request: &Acquire, args: &AcquireArgs) -> Result<(), Failure> {
     if args.file.lease_file.is_some() {
         let why = "one lease file cannot keep several leases: leave out --lease-file and REMUDA_LEASE";
@@ -126,10 +126,10 @@ async fn acquire_all(context: &Context, client: &Client, request: &Acquire, args
     }
     lease_file::prepare(None)?;
     let held = acquire_granted(client, request, args.count).await?;
-    // Before anything else that takes time: a signal would leave workers that nobody can return.
+    // Write the files immediately, because a signal before that would leave leases that nobody can return.
     if let Err(failure) = write_all(&held) {
         for (key, _) in &held {
-            // One that fails becomes free when its lease runs out.
+            // If a return fails, the worker is freed when its lease expires.
             let _ = client.return_unused(key).await;
         }
         return Err(failure);
@@ -168,7 +168,7 @@ pub(crate) async fn renew(context: &Context, args: RenewArgs) -> Result<(), Fail
     let (path, key) = find(&client, &args.held, &args.named).await?;
     let result = client.renew(&key, args.ttl).await?;
     if !result.refused.is_empty() {
-        // Interrupted, the lease is not renewed, but the worker can and should be returned.
+        // An interrupted lease cannot be renewed, but keep its file so that the worker can still be returned.
         if !result.interrupted {
             lease_file::forget(&path, &key);
         }
@@ -200,11 +200,11 @@ pub(crate) async fn give_back(context: &Context, args: ReturnArgs) -> Result<(),
         return output::print(context.output, &ReturnWorkerResponse { header: None, return_name });
     }
     let ret = match client.finish_return(&return_name, RECEIPT).await {
-        // That is where a worker declared broken is meant to go.
+        // Maintenance is the expected result for a worker that was declared broken.
         Err(WorkerReturnError::Maintenance { reason, .. }) if reason == "DECLARED_BROKEN" => {
             client.wait_return(&return_name, RECEIPT).await?
         }
-        // The lease proves who may return the worker. A job needs no account for that, and sees no more.
+        // The lease alone authorizes the return, but reading the result requires an account.
         Err(WorkerReturnError::Unfinished { last, .. }) if last.is(reasons::TOKEN_NEEDED.name) => {
             streams::note("returned; whether the worker is clean is shown only with an access token");
             return output::print(context.output, &ReturnWorkerResponse { header: None, return_name });

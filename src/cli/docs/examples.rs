@@ -1,4 +1,4 @@
-//! The settings that the pages show, read as the program would read them.
+//! Tests that the TOML examples in the documentation load with the real configuration code.
 
 use std::path::Path;
 
@@ -12,11 +12,11 @@ use super::none;
 use super::pages::pages;
 use crate::spec;
 
-/// Settings that a replica must have, for examples that show others.
+/// The required replica settings, which are merged into examples that omit them.
 const REPLICA: &str = "replica_id = 1\ndata_dir = \"/x\"\ncluster = [\"1=127.0.0.1:7401\"]\n";
-/// What a part of a pool stands in.
+/// The header that turns a fragment of pool settings into a complete pool file.
 const POOL: &str = "[[pool]]\nname = \"p\"\n";
-/// The same of an agent.
+/// The required agent settings, which are merged into examples that omit them.
 const AGENT: &str =
     "endpoints = [\"127.0.0.1:7400\"]\nstate_dir = \"/x\"\nworkers = [{ pool = \"p\", name = \"w\" }]\n";
 
@@ -35,7 +35,7 @@ fn every_example_of_settings_is_accepted() {
     assert!(seen > 0, "no examples were found");
 }
 
-/// Reads an example as what its keys say that it is.
+/// Validates an example, using its keys to tell whether it configures a pool, a replica or an agent.
 fn accept(text: &str) -> Result<(), String> {
     if text.contains("[[pool]]") {
         return pools(text);
@@ -55,13 +55,13 @@ fn accept(text: &str) -> Result<(), String> {
     if fits(&remuda_agent::config::SCHEMA) {
         read.push(load(&table, AGENT, |sources| AgentConfig::load(sources).map(|_| ())));
     }
-    // Some keys are a replica's and an agent's. All others are parts of a pool.
+    // Some keys are valid for both replicas and agents. An example that fits neither is treated as pool settings.
     let good = read.iter().position(Result::is_ok);
     let part = || pools(&format!("{POOL}{text}"));
     good.or(read.len().checked_sub(1)).map_or_else(part, |which| read.swap_remove(which))
 }
 
-/// Reads pools as `remuda pool apply` does, and judges them as a replica does.
+/// Parses pools as `remuda pool apply` does, and validates them as a replica does.
 fn pools(text: &str) -> Result<(), String> {
     let pools = spec::file(Path::new("pools.toml"), text).map_err(|problems| problems[0].to_string())?;
     pools.into_iter().try_for_each(|pool| {
@@ -71,7 +71,7 @@ fn pools(text: &str) -> Result<(), String> {
     })
 }
 
-/// Loads settings from a file, with what must be set where the example leaves it out.
+/// Loads an example as a settings file, taking any required settings that it omits from `required_settings`.
 fn load<E: std::fmt::Display>(
     table: &Table,
     needed: &str,
@@ -102,7 +102,7 @@ fn examples_are_told_apart() {
     ] {
         assert_eq!(accept(text).is_ok(), good, "{text}");
     }
-    // All that must be set is in the texts above.
+    // Check that the constants above cover every required setting.
     for (schema, needed) in [(remuda_server::config::SCHEMA, REPLICA), (remuda_agent::config::SCHEMA, AGENT)] {
         let required = schema.keys.iter().filter(|key| key.unset == Unset::Refused && !key.path.contains('.'));
         required.for_each(|key| assert!(needed.contains(key.path), "{} is needed", key.path));

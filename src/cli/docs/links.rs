@@ -1,4 +1,4 @@
-//! Where the pages lead.
+//! Tests that the links in the documentation resolve and that every page is reachable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
@@ -6,7 +6,8 @@ use std::path::{Component, Path, PathBuf};
 use super::none;
 use super::pages::{Page, Piece, pages, root};
 
-/// Where a link leads: a path from the top of the repository, and an anchor, which may be empty. None leads out of it.
+/// Resolves a link to a path relative to the repository root and an anchor, which may be empty. Returns `None` for
+/// external links.
 fn target(page: &str, link: &str) -> Option<(String, String)> {
     if link.contains("://") || link.starts_with("mailto:") {
         return None;
@@ -35,7 +36,7 @@ fn every_link_leads_somewhere() {
     for page in &pages {
         for link in &page.links {
             let Some((path, anchor)) = target(&page.path, &link.text) else { continue };
-            // Of other files lines are named, which GitHub counts.
+            // Only check anchors in Markdown pages. In other files they are line numbers, which GitHub provides.
             let known = anchors.get(path.as_str()).is_none_or(|anchors| anchor.is_empty() || anchors.contains(&anchor));
             if !root.join(&path).exists() {
                 found.push(page.at(link.line, format!("{}: there is no {path}", link.text)));

@@ -1,8 +1,7 @@
-//! The documentation, held to the code: its commands are accepted, its settings and metrics exist, its links lead somewhere.
+//! Tests that check the documentation against the code: its commands must parse, its settings and metrics must exist,
+//! and its links must resolve.
 //!
-//! Each check names the page and line of everything that it finds.
-//!
-//! Never here: starting anything; a command is parsed, not run.
+//! Each test reports the page and line of every problem that it finds. Commands are only parsed, never run.
 
 mod commands;
 mod examples;
@@ -11,7 +10,7 @@ mod names;
 mod pages;
 mod reference;
 
-/// Fails with everything that was found, unless that is nothing.
+/// Panics with the list of problems, unless it is empty.
 fn none(found: &[String]) {
     assert!(found.is_empty(), "\n{}\n", found.join("\n"));
 }

@@ -1,4 +1,4 @@
-//! Settings, variables and metrics that the pages name.
+//! Tests that the settings, environment variables and metrics mentioned in the documentation exist.
 
 use std::collections::BTreeSet;
 
@@ -12,12 +12,12 @@ use crate::output::{DESCRIPTORS, Named as _};
 use crate::spec::DURATION;
 
 const SCHEMAS: [Schema; 2] = [remuda_server::config::SCHEMA, remuda_agent::config::SCHEMA];
-/// Folders whose programs have variables.
+/// The directories whose source code is searched for environment variables.
 const SOURCES: [&str; 4] = ["src", "tests", "cluster", "jepsen"];
-/// Ends of files, which look like settings of a section.
+/// File extensions, used to tell file names such as `lease.rs` from settings such as `lease.ttl`.
 const FILES: [&str; 10] = ["rs", "toml", "md", "proto", "json", "jsonl", "html", "svg", "service", "log"];
 
-/// The paths of all settings.
+/// Returns the dotted paths of all replica, agent and pool settings.
 fn settings() -> BTreeSet<String> {
     let mut paths: BTreeSet<String> =
         SCHEMAS.iter().flat_map(|schema| schema.keys).map(|key| key.path.to_owned()).collect();
@@ -38,7 +38,7 @@ fn fields(message: &MessageDescriptor, place: &str, paths: &mut BTreeSet<String>
     }
 }
 
-/// A setting that a piece of code names: `section.key`, or the key before a `=`.
+/// Returns the setting that a code span mentions, written as either `section.key` or `key = value`.
 fn setting(code: &str) -> Option<&str> {
     let is_path =
         |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_lowercase() || b == b'_' || b == b'.');
@@ -72,7 +72,8 @@ fn every_setting_that_is_named_exists() {
     assert!(seen > 10, "only {seen} settings were found");
 }
 
-/// All words of a text that begin so and go on with these letters, each with its line.
+/// Finds each identifier in `text` that starts with `prefix` and consists of characters accepted by `fits`, with its
+/// line number.
 fn words<'a>(text: &'a str, begin: &'a str, fits: fn(char) -> bool) -> impl Iterator<Item = (usize, &'a str)> {
     let is_whole = move |at: usize| !text[..at].ends_with(|letter: char| letter.is_alphanumeric() || letter == '_');
     text.match_indices(begin).filter(move |(at, _)| is_whole(*at)).map(move |(at, _)| {
@@ -107,7 +108,8 @@ fn every_variable_that_is_named_exists() {
     let mut found = Vec::new();
     for page in pages() {
         for (line, name) in words(&page.text, "REMUDA_", of_variable) {
-            // `REMUDA_SERVER__` alone, or with `SECTION__KEY`, stands for all of its settings.
+            // `REMUDA_SERVER__`, alone or followed by `SECTION__KEY`, is a pattern for all settings and not a real
+            // variable.
             let pattern = name.ends_with('_') || name.ends_with("__KEY");
             if !pattern && !known.contains(name) {
                 found.push(page.at(line, format!("{name} is no variable")));

@@ -1,57 +1,55 @@
-//! The pages of the repository, and what can be held to the code in each.
-//!
-//! Never here: what is right.
+//! Reads the repository's Markdown pages and extracts the parts that the documentation tests check.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use pulldown_cmark::{CodeBlockKind, Event, Options, Parser, Tag, TagEnd};
 
-/// Folders with pages, beside those at the top.
+/// The directories that are searched for pages, in addition to the repository root.
 const FOLDERS: [&str; 3] = ["docs", "cluster", "jepsen"];
 
-/// A piece of a page.
+/// A code block, code span or link found in a page.
 #[derive(Debug, Clone)]
 pub(super) struct Piece {
-    /// Its line, from 1.
+    /// The line on which the fragment starts, counted from 1.
     pub(super) line: usize,
-    /// What it says; of a link where it leads.
+    /// The fragment's text or, for a link, its destination.
     pub(super) text: String,
 }
 
-/// A page.
+/// A parsed Markdown page.
 #[derive(Debug, Default)]
 pub(super) struct Page {
-    /// Its path from the top of the repository.
+    /// The page's path relative to the repository root.
     pub(super) path: String,
-    /// All of it.
+    /// The page's full text.
     pub(super) text: String,
-    /// Code blocks, each with its language.
+    /// The page's code blocks, each with its language.
     pub(super) blocks: Vec<(String, Piece)>,
-    /// Code within text.
+    /// The page's inline code spans.
     pub(super) spans: Vec<Piece>,
-    /// Links and images.
+    /// The page's links and images.
     pub(super) links: Vec<Piece>,
-    /// Those of them that stand in tables.
+    /// The subset of `links` that appear in tables.
     pub(super) links_in_tables: Vec<Piece>,
-    /// What can follow `#` in a link to this page.
+    /// The heading anchors that links to this page can use.
     pub(super) anchors: BTreeSet<String>,
 }
 
 impl Page {
-    /// A finding at a line of this page.
+    /// Formats a problem found at `line` of this page.
     pub(super) fn at(&self, line: usize, what: impl std::fmt::Display) -> String {
         format!("{}:{line}: {what}", self.path)
     }
 }
 
-/// The top of the repository.
+/// Returns the path of the repository root.
 pub(super) fn root() -> PathBuf {
     let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo, or .ci/test, says where the package is");
     Path::new(&package).join("../..").canonicalize().expect("the package is in the repository")
 }
 
-/// All pages.
+/// Reads and parses all documentation pages.
 pub(super) fn pages() -> Vec<Page> {
     let root = root();
     let mut paths = files(&root, false, "md");
@@ -63,7 +61,7 @@ pub(super) fn pages() -> Vec<Page> {
     paths.iter().map(|path| read(&root, path)).collect()
 }
 
-/// The files of a folder whose names end so.
+/// Lists the files in a directory that have the given extension, including subdirectories if `recursive` is set.
 pub(super) fn files(folder: &Path, below: bool, extension: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(folder).into_iter().flatten() {
@@ -131,7 +129,7 @@ fn parse(path: String, text: String) -> Page {
     page
 }
 
-/// The anchor that GitHub gives a heading.
+/// Returns the anchor that GitHub generates for a heading.
 fn slug(heading: &str) -> String {
     let kept = heading.trim().chars().filter(|letter| letter.is_alphanumeric() || " -_".contains(*letter));
     kept.flat_map(char::to_lowercase).map(|letter| if letter == ' ' { '-' } else { letter }).collect()

@@ -1,4 +1,4 @@
-//! The generated pages are those that the code makes.
+//! Tests that the committed reference pages match what the code generates.
 
 use super::{none, pages};
 use crate::generate;

@@ -1,4 +1,4 @@
-//! The command line, as it is parsed.
+//! Generates the command-line reference from the clap definitions.
 
 use clap::{Arg, Command, CommandFactory as _};
 
@@ -9,7 +9,7 @@ const ABOUT: &str = "\
 This page lists every `remuda` command and its arguments. `remuda COMMAND --help` prints the same information. \
 See [Command line](../commands.md) for examples.";
 
-/// The page.
+/// Returns the command-line reference page as Markdown.
 pub(super) fn page() -> String {
     let mut root = Cli::command().disable_help_subcommand(true);
     root.build();
@@ -28,7 +28,7 @@ fn shown(command: &Command) -> impl Iterator<Item = &Command> {
     command.get_subcommands().filter(|below| !below.is_hide_set())
 }
 
-/// A command, then those below it.
+/// Adds a section for `command`, followed by sections for its subcommands.
 fn commands(page: &mut Page, depth: usize, command: &Command) {
     let text = |text: Option<&clap::builder::StyledStr>| text.map(ToString::to_string).unwrap_or_default();
     page.section(depth, command.get_bin_name().unwrap_or_else(|| command.get_name()));
@@ -44,7 +44,7 @@ fn commands(page: &mut Page, depth: usize, command: &Command) {
     }
 }
 
-/// What stands below the arguments in a command's help.
+/// Adds the notes that follow the arguments in a command's help.
 fn notes(page: &mut Page, command: &Command) {
     if let Some(notes) = command.get_after_help() {
         page.paragraph(&format!("```text\n{notes}\n```"));

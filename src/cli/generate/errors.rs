@@ -1,4 +1,4 @@
-//! The reasons of errors, from the table that replicas choose them from.
+//! Generates the error reference from the table of reasons that replicas use.
 
 use remuda_wire::reasons::{self, Effect, Reason};
 use tonic::Code;
@@ -14,7 +14,7 @@ The outcome tells you whether the call had an effect. `absent` means that it had
 have had one, or may still have one. If the outcome depends on the call, each error reports its own. \
 [Rust and gRPC](../client.md#absent-and-unknown) explains how to retry.";
 
-/// The page.
+/// Returns the error reference page as Markdown.
 pub(super) fn page() -> String {
     let mut page = Page::new("Errors", ABOUT);
     let mut codes: Vec<Code> = Vec::new();
@@ -45,7 +45,7 @@ fn row(reason: &Reason) -> [String; 5] {
     [code(reason.name), outcome.to_owned(), retry, prose(reason.meaning), prose(reason.remedy)]
 }
 
-/// `DeadlineExceeded` as gRPC writes it, `DEADLINE_EXCEEDED`.
+/// Converts a name such as `DeadlineExceeded` to gRPC's spelling, `DEADLINE_EXCEEDED`.
 fn upper_snake(name: &str) -> String {
     let mut snake = String::new();
     for letter in name.chars() {

@@ -1,4 +1,4 @@
-//! The metrics of replicas, agents and runners, from the text that their registries write.
+//! Generates the metrics reference from the OpenMetrics output of replicas, agents and runners.
 
 use super::page::{Page, code, prose};
 
@@ -8,7 +8,7 @@ in the OpenMetrics text format. A histogram `NAME` is scraped as `NAME_bucket`, 
 shows how to combine values across replicas: `sum` means that each replica reports its own share, and `max` means that each reports \
 the value for the whole cluster. [Operations](../operations.md) recommends which metrics to monitor.";
 
-/// What the names of a replica's metrics begin with, and what these are about; the first that fits counts.
+/// The name prefix and section title of each group of replica metrics. A metric goes into the first group that matches.
 const GROUPS: [(&str, &str); 4] = [
     ("grpc_server_", "Calls"),
     ("remuda_raft_log_", "Raft log"),
@@ -16,7 +16,7 @@ const GROUPS: [(&str, &str); 4] = [
     ("remuda_", "Pools, leases and agents"),
 ];
 
-/// One metric.
+/// The description of one metric family.
 struct Metric {
     name: String,
     kind: String,
@@ -24,7 +24,7 @@ struct Metric {
     help: String,
 }
 
-/// The page.
+/// Returns the metrics reference page as Markdown.
 pub(super) fn page() -> String {
     let mut page = Page::new("Metrics", ABOUT);
     page.section(2, "Replica");
@@ -50,14 +50,14 @@ fn table<'a>(page: &mut Page, metrics: impl Iterator<Item = &'a Metric>) {
     page.table(["Metric", "Type", "Labels", "Meaning", "Over replicas"], &metrics.map(row).collect::<Vec<_>>());
 }
 
-/// Takes `Every replica ..: aggregate by max ..` off a help.
+/// Splits a metric's help text into its description and the function named in a trailing `aggregate by` clause.
 fn split_help(help: &str) -> (&str, &str) {
     let Some((before, after)) = help.split_once("aggregate by ") else { return (help, "") };
     let function = after.split(|letter: char| !letter.is_alphabetic()).next().unwrap_or_default();
     (&before[..before.rfind([';', '.']).unwrap_or(before.len())], function)
 }
 
-/// The metrics of an exposition in which each has a series.
+/// Parses the metric families in OpenMetrics text. Each family needs at least one series for its labels to be found.
 fn read(text: &str) -> Vec<Metric> {
     let mut metrics: Vec<Metric> = Vec::new();
     for line in text.lines() {

@@ -1,9 +1,8 @@
-//! Pages made from the tables that the program itself works with: the reference in `docs/reference/`, and man pages.
+//! Generates the reference in `docs/reference/` and the man pages from the definitions that the program itself uses.
 //!
-//! `make reference` writes the reference, `make package` the man pages. The tests in `docs/` fail when the reference that is
-//! committed differs from the one made here.
-//!
-//! Never here: the text of a setting, flag, metric or reason, which stands beside its definition.
+//! `make reference` writes the reference, and `make package` writes the man pages. The tests in `docs/` fail if the
+//! committed reference differs from the generated one. The description of each setting, flag, metric and reason lives
+//! next to its definition.
 
 mod commands;
 mod errors;
@@ -20,7 +19,7 @@ use clap::CommandFactory as _;
 use crate::args::{Cli, GenerateCommand};
 use crate::failure::Failure;
 
-/// The pages of the reference: file name and text.
+/// Returns the file name and contents of each reference page.
 pub(crate) fn reference() -> [(&'static str, String); 5] {
     [
         ("command-line.md", commands::page()),
@@ -31,7 +30,7 @@ pub(crate) fn reference() -> [(&'static str, String); 5] {
     ]
 }
 
-/// Writes pages into a folder, which is made if it does not exist.
+/// Writes the reference or the man pages into a directory, creating it if necessary.
 pub(crate) fn generate(command: &GenerateCommand) -> Result<(), Failure> {
     let (GenerateCommand::Reference { folder } | GenerateCommand::Man { folder }) = command;
     let write = || match command {
@@ -48,7 +47,7 @@ pub(crate) fn generate(command: &GenerateCommand) -> Result<(), Failure> {
     written.map_err(|error| Failure::other(format!("{}: {error}", folder.display())))
 }
 
-/// Writes the man page of a command and those of the commands below it.
+/// Writes the man pages for a command and all its visible subcommands.
 fn man(command: &clap::Command, folder: &Path) -> io::Result<()> {
     let source = concat!("Remuda ", env!("CARGO_PKG_VERSION"));
     clap_mangen::Man::new(command.clone()).source(source).manual("Remuda").generate_to(folder)?;

@@ -1,30 +1,28 @@
-//! A page of the reference in Markdown.
-//!
-//! Never here: what the pages say.
+//! Helpers for writing the reference pages in Markdown.
 
-/// A page that is being written.
+/// A Markdown page under construction.
 pub(super) struct Page(String);
 
 impl Page {
-    /// A page with its title and what it is about.
+    /// Starts a page with a title and an introduction.
     pub(super) fn new(title: &str, about: &str) -> Self {
         let note = "<!-- `make reference` writes this page from the code. Change the text there. -->";
         Self(format!("{note}\n\n# {title}\n\n{about}\n"))
     }
 
-    /// Begins a section; `depth` is 2 for those of the page.
+    /// Starts a section. `depth` is the heading level, which is 2 for top-level sections.
     pub(super) fn section(&mut self, depth: usize, title: &str) {
         self.paragraph(&format!("{} {title}", "#".repeat(depth)));
     }
 
-    /// Adds a paragraph of Markdown; nothing if it is empty.
+    /// Adds a paragraph of Markdown, unless `text` is empty.
     pub(super) fn paragraph(&mut self, text: &str) {
         if !text.is_empty() {
             self.0.push_str(&format!("\n{text}\n"));
         }
     }
 
-    /// Adds a table of Markdown cells. Columns in which no row has anything are left out.
+    /// Adds a table whose cells are Markdown. Columns that are empty in every row are omitted.
     pub(super) fn table<const N: usize>(&mut self, heads: [&str; N], rows: &[[String; N]]) {
         if rows.is_empty() {
             return;
@@ -47,17 +45,17 @@ impl Page {
     }
 }
 
-/// A word of the program as code; nothing for nothing.
+/// Formats `text` as inline code. Returns an empty string if `text` is empty.
 pub(super) fn code(text: &str) -> String {
     if text.is_empty() { String::new() } else { format!("`{text}`") }
 }
 
-/// Words as code, as a choice.
+/// Formats a list of choices as comma-separated inline code.
 pub(super) fn one_of<'a>(words: impl IntoIterator<Item = &'a str>) -> String {
     words.into_iter().map(code).collect::<Vec<_>>().join(", ")
 }
 
-/// A text of the code as a sentence on one line. Outside of code spans it must not be taken for markup.
+/// Turns a doc comment or help string into a one-line sentence, escaping Markdown characters outside code spans.
 pub(super) fn prose(text: &str) -> String {
     let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
     let parts = text.split('`').enumerate();
@@ -66,7 +64,7 @@ pub(super) fn prose(text: &str) -> String {
     if text.is_empty() || text.ends_with(['.', ':', '?']) { text } else { text + "." }
 }
 
-/// The text with a capital at its begin. Names such as gRPC stay as they are.
+/// Capitalizes the first letter of `text`, unless it starts with a name such as gRPC.
 pub(super) fn capital(text: &str) -> String {
     let mut letters = text.chars();
     match (letters.next(), letters.next()) {

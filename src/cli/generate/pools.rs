@@ -1,8 +1,8 @@
-//! The settings of pools: names, values and comments from the protocol's descriptors, defaults from the conversion that
-//! replicas use.
+//! Generates the reference of pool settings. Names, types and descriptions come from the protobuf descriptors, and
+//! defaults come from the conversion that replicas use.
 //!
-//! Comments state defaults for those who read the protocol. Here they have a column of their own, and a test holds them to
-//! what a replica fills in.
+//! The protobuf comments also state the defaults, for people who read the protocol. This page moves them into their own
+//! column, and a test checks that they match what a replica fills in.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -23,8 +23,9 @@ This page lists every pool setting. `remuda pool apply -f FILE` reads them from 
 `remuda pool create` and `remuda pool update` take them as `--set KEY=VALUE` flags. Durations are strings such as `\"45s\"` or \
 `\"2m 30s\"`. [Pools](../pools.md) explains the settings with examples.";
 
-/// Pools in which every kind of table stands once, with no more than it must have: what a replica adds are the defaults. The
-/// first pool that has a setting decides, since some settings change the defaults of others.
+/// Minimal pools that together contain every kind of settings table, with only the required keys. Whatever a replica
+/// adds to them is a default. The first pool that has a setting determines its default, because some settings change
+/// the defaults of others.
 const LEAST: &str = r#"
 [[pool]]
 name = "plain"
@@ -56,13 +57,13 @@ name = "a"
 kind = "stop"
 "#;
 
-/// A table of settings, and each place in a pool where it can stand.
+/// A table of settings, with every path at which it can appear in a pool.
 struct Table {
     message: MessageDescriptor,
     places: Vec<String>,
 }
 
-/// The page.
+/// Returns the reference page of pool settings as Markdown.
 pub(super) fn page() -> String {
     let mut page = Page::new("Settings of pools", ABOUT);
     let (tables, defaults) = (tables(), defaults());
@@ -96,7 +97,7 @@ pub(super) fn page() -> String {
     page.finish()
 }
 
-/// The pool's id, which is no part of its settings in the protocol.
+/// Returns the row for the pool's name, which the protocol keeps outside the pool's settings.
 fn name_row() -> [String; 4] {
     let request = DESCRIPTORS.get_message_by_name("remuda.v1.CreatePoolRequest").expect("pools can be created");
     let field = request.get_field_by_name("pool_id").expect("a pool has an id");
@@ -104,7 +105,7 @@ fn name_row() -> [String; 4] {
 }
 
 fn row(table: &Table, field: &FieldDescriptor, defaults: &Defaults, words: &Words) -> [String; 4] {
-    // Tables that stand in several places or in a list have no path that `--set` takes.
+    // A table that appears at several paths or inside a list has no single path for `--set`.
     let path = match table.places.as_slice() {
         [place] if !place.is_empty() && !place.contains('[') => format!("{place}.{}", field.name()),
         _ => field.name().to_owned(),
@@ -134,7 +135,7 @@ fn value(field: &FieldDescriptor) -> String {
     if field.is_list() { format!("list of {one}s") } else { one }
 }
 
-/// The tables of a pool in the order of the protocol, each once.
+/// Returns each kind of settings table once, in protocol order.
 fn tables() -> Vec<Table> {
     let spec = DESCRIPTORS.get_message_by_name(PoolSpec::NAME).expect("the spec is in the descriptors");
     let mut tables = vec![Table { message: spec.clone(), places: vec![String::new()] }];
@@ -160,7 +161,7 @@ fn below(message: &MessageDescriptor, place: &str, tables: &mut Vec<Table>) {
     }
 }
 
-/// What replicas fill in, by the field's full name.
+/// The default values that replicas fill in, keyed by the field's full name.
 type Defaults = HashMap<String, Value>;
 
 fn defaults() -> Defaults {
@@ -182,7 +183,7 @@ fn dynamic(spec: &PoolSpec) -> DynamicMessage {
     message
 }
 
-/// Notes the fields of `answered` that `given` left out.
+/// Records as defaults the fields that are set in `answered` but were omitted from `given`.
 fn note(given: &DynamicMessage, answered: &DynamicMessage, defaults: &mut Defaults) {
     for field in answered.descriptor().fields() {
         if field.supports_presence() && !answered.has_field(&field) {
@@ -213,7 +214,7 @@ fn note(given: &DynamicMessage, answered: &DynamicMessage, defaults: &mut Defaul
     }
 }
 
-/// A default as a file would have it.
+/// Formats a default value as it would be written in a pool file.
 fn shown(value: &Value) -> String {
     match value {
         Value::Message(message) => {
@@ -231,7 +232,8 @@ fn span(message: &DynamicMessage) -> Option<Duration> {
     message.transcode_to::<prost_types::Duration>().ok()?.try_into().ok()
 }
 
-/// Takes `Default 30 s.` out of a comment. What explains the default stays there.
+/// Extracts the default from a sentence such as `Default 30 s.`, and returns it with the rest of the comment. The
+/// sentence is kept if it goes on to explain the default.
 fn split_default(comment: &str) -> (Option<&str>, String) {
     const WORD: &str = "Default ";
     let begins = |at: &usize| *at == 0 || comment[..*at].ends_with(". ");
@@ -254,27 +256,27 @@ fn comment_of(field: &FieldDescriptor) -> String {
     comment(field.parent_file().file_descriptor_proto(), field.path())
 }
 
-/// The comment above a definition, on one line.
+/// Returns the protobuf comment above a definition, joined into one line.
 fn comment(file: &FileDescriptorProto, path: &[i32]) -> String {
     let mut places = file.source_code_info.iter().flat_map(|info| &info.location);
     let comment = places.find(|place| place.path == path).map(|place| place.leading_comments()).unwrap_or_default();
     comment.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// What the protocol's names are called in a file.
+/// A map from protobuf message and enum value names to their spelling in a pool file.
 type Words = HashMap<String, String>;
 
 fn words(tables: &[Table]) -> Words {
     let mut words = Words::new();
     for table in tables {
-        // One word, such as Step, may be no name.
+        // A single-word name such as `Step` could be an ordinary word, so it is not translated.
         let is_name = table.message.name().matches(char::is_uppercase).count() > 1;
         let place = table.places.iter().min_by_key(|place| place.len()).filter(|place| is_name && !place.is_empty());
         words.extend(place.map(|place| (table.message.name().to_owned(), place.clone())));
         for choice in table.message.fields().filter_map(|field| field.kind().as_enum().cloned()) {
             for value in choice.values() {
                 let word = spec::word_of(&choice, &value);
-                // Comments may leave out the prefix that all of an enum's values have.
+                // Comments may omit the prefix that all values of an enum share.
                 if word.contains('_') {
                     words.insert(word.to_uppercase(), word.clone());
                 }
@@ -285,7 +287,7 @@ fn words(tables: &[Table]) -> Words {
     words
 }
 
-/// A comment with the names that a file has.
+/// Rewrites the protobuf names in a comment to their spelling in a pool file.
 fn translated(comment: &str, words: &Words) -> String {
     let is_name = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
     let mut translated = String::new();
@@ -313,10 +315,10 @@ fn translated(comment: &str, words: &Words) -> String {
 mod tests {
     use super::*;
 
-    /// Whether a comment's words mean this value.
+    /// Returns `true` if the default stated in a comment equals `value`.
     fn means(stated: &str, value: &Value) -> bool {
         let stated = stated.trim_matches('`').to_lowercase();
-        // `268435456 (256 MiB)`
+        // Drop a remark in parentheses, as in `268435456 (256 MiB)`.
         let stated = stated.split(" (").next().unwrap_or_default();
         match value {
             Value::String(text) if text.is_empty() => stated == "empty",

@@ -1,4 +1,4 @@
-//! The settings of replicas and agents, from their schemas.
+//! Generates the reference of replica and agent settings from their schemas.
 
 use remuda_daemon::settings::{Form, Key, Schema, Unset};
 
@@ -9,7 +9,7 @@ This page lists every setting of a replica (`remuda server --config FILE`) and o
 set each one in the TOML file, in an environment variable, or with `--set KEY=VALUE`. A flag overrides a variable, and a variable \
 overrides the file. [Install](../install.md) shows complete files and recommends values.";
 
-/// The page.
+/// Returns the settings reference page as Markdown.
 pub(super) fn page() -> String {
     let mut page = Page::new("Settings of replicas and agents", ABOUT);
     page.section(2, "Replica");
@@ -36,7 +36,7 @@ pub(super) fn page() -> String {
     page.finish()
 }
 
-/// The keys, section by section of the file.
+/// Adds a table of settings for each section of a schema.
 fn schema(page: &mut Page, schema: &Schema) {
     for keys in schema.keys.chunk_by(|one, next| section(one) == section(next)) {
         let name = section(&keys[0]);
@@ -61,7 +61,7 @@ fn schema(page: &mut Page, schema: &Schema) {
     }
 }
 
-/// The table of the file that a key stands in; empty for the top.
+/// Returns the TOML table that a key belongs to, or an empty string for a top-level key.
 fn section(key: &Key) -> &'static str {
     key.path.rsplit_once('.').map_or("", |(section, _)| section)
 }

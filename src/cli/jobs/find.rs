@@ -1,9 +1,7 @@
-//! Which jobs there are, and which one a name means.
+//! Lists jobs and resolves job names.
 //!
-//! One waits as an acquire in a pool's queue, runs as the lease of a worker, and has a row of its own once it has ended. They are
-//! asked for in this order, so that none is missed that moves on meanwhile.
-//!
-//! Never here: how they are shown.
+//! A waiting job is an acquire in a pool's queue, a running job is a worker's lease, and a finished job has a record of
+//! its own. They are queried in that order, so that a job that advances between queries is not missed.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -19,30 +17,30 @@ use crate::cells::short;
 use crate::failure::Failure;
 use crate::names;
 
-/// The label that has a job's team.
+/// The key of the label that holds a job's team.
 const TEAM: &str = "team";
-/// Ended jobs of one name among which the caller's own is sought.
+/// The maximum number of finished jobs with the same name that a lookup fetches.
 const NAMESAKES: usize = 100;
 
-/// A job.
+/// A waiting, running or finished job.
 #[derive(Debug, Clone)]
 pub(crate) enum Found {
     Waiting(Waiter),
-    /// It has or had a worker. The text says what is special about one that runs.
+    /// A job that has or had a worker. The string describes anything notable about a running job.
     Leased(Job, String),
 }
 
-/// Which jobs are asked for.
+/// The filters for listing jobs.
 #[derive(Debug, Default)]
 pub(crate) struct Query {
-    /// `pools/{pool}`; empty for all of the caller's.
+    /// The pool's resource name, `pools/{pool}`, or empty for all pools that the caller can access.
     pub(crate) pool: String,
-    /// `NAME`, or `NAME@NUMBER` for one of several.
+    /// The job name to match: `NAME`, or `NAME@NUMBER` to select one of several jobs with that name.
     pub(crate) name: Option<String>,
     pub(crate) team: Option<String>,
-    /// Only those that have ended and not succeeded.
+    /// Whether to list only finished jobs that did not succeed.
     pub(crate) failed: bool,
-    /// So many of those that have ended, at most.
+    /// The maximum number of finished jobs to list.
     pub(crate) ended: usize,
 }
 
@@ -54,7 +52,7 @@ impl Found {
         }
     }
 
-    /// What tells it from others of its name.
+    /// Returns the number that distinguishes this job from others with the same name.
     fn number(&self) -> u64 {
         match self {
             Self::Waiting(waiter) => waiter.waiter,
@@ -62,7 +60,7 @@ impl Found {
         }
     }
 
-    /// The name that means no other.
+    /// Returns the job's unambiguous name, `NAME@NUMBER`.
     pub(crate) fn exact_name(&self) -> String {
         format!("{}@{}", self.name(), self.number())
     }
@@ -81,12 +79,12 @@ impl Found {
         }
     }
 
-    /// Whether it waits or runs.
+    /// Returns `true` if the job is waiting or running.
     pub(crate) fn is_live(&self) -> bool {
         !matches!(self, Self::Leased(job, _) if job.state() != job::State::Running)
     }
 
-    /// Its worker, or the pool that it waits in.
+    /// Returns the short name of the job's worker, or of the pool in which it is waiting.
     pub(crate) fn place(&self) -> String {
         match self {
             Self::Waiting(waiter) => short(&waiter.pool),
@@ -95,13 +93,14 @@ impl Found {
     }
 }
 
-/// A name, and the number behind it. Numbers are tokens, which have more digits than a job's own name would.
+/// Splits `NAME@NUMBER` into its parts. Only a number of more than 15 digits counts, so that names such as `build@17`
+/// stay intact.
 pub(crate) fn split(name: &str) -> (&str, Option<u64>) {
     let numbered = name.rsplit_once('@').filter(|(_, digits)| digits.len() > 15);
     numbered.and_then(|(name, digits)| Some((name, Some(digits.parse().ok()?)))).unwrap_or((name, None))
 }
 
-/// Those that wait in the order of their queues, then those that run and those that have ended, the newest first.
+/// Lists the jobs that match `query`: waiting jobs in queue order, then running and finished jobs, newest first.
 pub(crate) async fn list(client: &Client, query: &Query) -> Result<Vec<Found>, Error> {
     let (name, number) = query.name.as_deref().map(split).map_or((None, None), |(name, number)| (Some(name), number));
     let mut jobs = if query.failed { Vec::new() } else { live(client, &query.pool).await? };
@@ -137,10 +136,10 @@ pub(crate) async fn list(client: &Client, query: &Query) -> Result<Vec<Found>, E
     Ok(jobs)
 }
 
-/// Those that wait and run.
+/// Lists the waiting and running jobs in a pool, or in all pools if `pool` is empty.
 async fn live(client: &Client, pool: &str) -> Result<Vec<Found>, Error> {
     let (mut waiting, mut running) = match live_in(client, pool).await {
-        // An account for some pools may only ask about each of them.
+        // An account that is limited to some pools has to query each of them separately.
         Err(error) if pool.is_empty() && error.is(reasons::ROLE_MISSING.name) => {
             let mut all = (Vec::new(), Vec::new());
             for pool in names::pools(client).await? {
@@ -157,7 +156,8 @@ async fn live(client: &Client, pool: &str) -> Result<Vec<Found>, Error> {
     Ok(waiting)
 }
 
-/// The jobs that run in a pool and match a selector, each once for each of its workers.
+/// Returns the names of the running jobs in a pool that match the selector `jobs`. A job appears once for each worker
+/// it holds.
 pub(crate) async fn running_with(client: &Client, pool: &str, jobs: &str) -> Option<Vec<String>> {
     let (selector, running) = (remuda_wire::selector::parse(jobs).ok()?, running_in(client, pool).await.ok()?);
     let labels = |job: &Found| job.labels().iter().map(|(key, value)| ((**key).into(), (**value).into())).collect();
@@ -209,7 +209,7 @@ fn running(mut worker: Worker) -> Option<Found> {
     Some(Found::Leased(job, about))
 }
 
-/// The caller's team and role; none without an account.
+/// Returns the caller's team and role, or `None` if the caller has no account.
 pub(crate) async fn team(client: &Client) -> Result<Option<(String, Role)>, Error> {
     let account = match client.ask(WhoAmIRequest {}).await {
         Err(error) if error.is(reasons::UNKNOWN_METHOD.name) => None,
@@ -221,7 +221,8 @@ pub(crate) async fn team(client: &Client) -> Result<Option<(String, Role)>, Erro
     }))
 }
 
-/// The jobs of this name, the one that is meant first. Those of other teams count only where the caller's has none.
+/// Returns the jobs with the given name, best match first. Other teams' jobs are only considered if the caller's team
+/// has none.
 pub(crate) async fn named(client: &Client, name: &str, pool: &str) -> Result<Vec<Found>, Failure> {
     let team = team(client).await?.map(|(team, _)| team);
     let mut query = Query { pool: pool.to_owned(), name: Some(name.to_owned()), team, ended: NAMESAKES, failed: false };
@@ -235,7 +236,8 @@ pub(crate) async fn named(client: &Client, name: &str, pool: &str) -> Result<Vec
     Ok(jobs)
 }
 
-/// The one job of this name that waits or runs; else the last that has ended.
+/// Returns the waiting or running job with the given name, or else the latest finished one. Fails if several are
+/// active.
 pub(crate) async fn only(client: &Client, name: &str) -> Result<Found, Failure> {
     let mut jobs = named(client, name, "").await?;
     let live: Vec<String> = jobs.iter().filter(|job| job.is_live()).map(Found::exact_name).collect();

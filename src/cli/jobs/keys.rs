@@ -1,6 +1,5 @@
-//! What opens a job: its own lease, where this user has started it on this machine; else a visit.
-//!
-//! Never here: the files, see `lease_file.rs`.
+//! Obtains the key for accessing a job: its own lease if this user started it on this machine, or else a visit granted
+//! by the cluster.
 
 use remuda_client::{Client, LeaseKey};
 use remuda_wire::v1::{GetTimeRequest, Job};
@@ -10,7 +9,7 @@ use crate::failure::Failure;
 use crate::lease_file;
 use crate::workers::actor;
 
-/// The job's own lease, with the place at which its agent is now.
+/// Returns the job's lease from this user's lease files, updated with the agent's current endpoint.
 pub(crate) fn own(job: &Job) -> Option<LeaseKey> {
     let is_meant = |key: &LeaseKey| key.epoch == job.epoch && key.worker.as_str() == job.worker;
     let held = || lease_file::stored(None).ok()?.into_iter().map(|stored| stored.key).find(is_meant);
@@ -18,7 +17,8 @@ pub(crate) fn own(job: &Job) -> Option<LeaseKey> {
     Some(LeaseKey { execution_endpoint: job.execution_endpoint.clone(), ..key })
 }
 
-/// The lease or a visit. `enter`: to run commands, too.
+/// Returns the job's own lease if available, and otherwise requests a visit. With `enter`, the visit also allows
+/// running commands.
 pub(crate) async fn open(client: &Client, job: &Job, enter: bool) -> Result<LeaseKey, Failure> {
     match own(job) {
         Some(key) => Ok(key),
@@ -26,7 +26,7 @@ pub(crate) async fn open(client: &Client, job: &Job, enter: bool) -> Result<Leas
     }
 }
 
-/// What lets the caller run commands in the job of this name; none where no such job is known to the caller.
+/// Returns a key for running commands in the named job, or `None` if the caller cannot see a job with that name.
 pub(crate) async fn enter(client: &Client, name: &str) -> Result<Option<LeaseKey>, Failure> {
     let found = match find::only(client, name).await {
         Err(Failure::NotFound(_)) => return Ok(None),
@@ -42,7 +42,8 @@ pub(crate) async fn enter(client: &Client, name: &str) -> Result<Option<LeaseKey
     }
 }
 
-/// The lease of the last job that this user has started on this machine, in this cluster; of this name, if one is given.
+/// Returns the lease of the latest job that this user started on this machine in this cluster, optionally restricted to
+/// `name`.
 pub(crate) async fn last(client: &Client, name: Option<&str>) -> Result<Option<LeaseKey>, Failure> {
     let cluster = client.ask(GetTimeRequest {}).await?.header.unwrap_or_default().cluster_id;
     let is_meant = |key: &LeaseKey| key.secret.is_of(&cluster) && name.is_none_or(|name| name == key.job.as_str());

@@ -1,6 +1,7 @@
-//! `stop`: ends jobs that wait or run. And the jobs that an account leaves behind when it is removed.
+//! The `remuda stop` command, which stops waiting or running jobs. Also handles the jobs of an account that is being
+//! removed.
 //!
-//! Never here: whose jobs one may stop; the cluster decides that.
+//! The cluster decides whose jobs the caller may stop.
 
 use remuda_client::{Client, Error, Patience};
 use remuda_wire::reasons;
@@ -15,7 +16,8 @@ use crate::output::{self, Format};
 use crate::streams::note;
 use crate::workers::actor;
 
-/// A job may get its worker, and then end, between the look and the order.
+/// The number of attempts to stop a job. Between the lookup and the request, a job may first get its worker and then
+/// finish.
 const TRIES: u32 = 3;
 
 pub(crate) async fn stop(context: &Context, args: StopArgs) -> Result<(), Failure> {
@@ -28,7 +30,7 @@ pub(crate) async fn stop(context: &Context, args: StopArgs) -> Result<(), Failur
                 output::line(&remuda_daemon::escape::line(&sentence))?;
             }
             Ok((job, _)) => stopped.extend(job),
-            // The others are stopped all the same.
+            // Continue with the remaining jobs after a failure.
             Err(failure) => failed.replace(failure).iter().for_each(Failure::print),
         }
     }
@@ -38,7 +40,8 @@ pub(crate) async fn stop(context: &Context, args: StopArgs) -> Result<(), Failur
     failed.map_or(Ok(()), Err)
 }
 
-/// The job's exact name, unless it had ended; and what to say.
+/// Stops the named job. Returns its exact name, or `None` if it had already finished, along with a message for the
+/// user.
 async fn stop_named(client: &Client, name: &str, reason: &str) -> Result<(Option<String>, String), Failure> {
     let mut tries = 0;
     loop {
@@ -65,7 +68,7 @@ async fn order(client: &Client, job: &Found, reason: &str) -> Result<(), Error> 
     client.ask_with(Patience::default().with_effect(), request).await.map(drop)
 }
 
-/// Names the jobs of an account that was removed, or stops them. A detached one needs no account to go on.
+/// Stops the jobs of a removed account, or only warns about them. Detached jobs keep running without an account.
 pub(crate) async fn of_account(client: &Client, account: &str, is_to_stop: bool) -> Result<(), Failure> {
     let mut jobs = match find::list(client, &Query::default()).await {
         // The caller may have removed its own account.
