@@ -18,18 +18,18 @@ const JOBS: [(&str, &str, &str); 4] = [
     (
         "NOT_FOUND",
         "The job could not be started: the worker has no such command.",
-        "Check its spelling. It is looked up on the worker, in the PATH that jobs have there.",
+        "Check the command's spelling. It is looked up on the worker, using the job's PATH.",
     ),
     (
         "NOT_EXECUTABLE",
         "The job could not be started: the file cannot be executed on the worker.",
-        "Check its permissions and its first line. A script needs an interpreter that the worker has.",
+        "Check the file's permissions and its `#!` line. A script's interpreter must be installed on the worker.",
     ),
     ("LET_GO", "The program that had leased the worker stopped renewing the lease.", "Acquire a worker again."),
     (
         "NOT_BACK_IN_TIME",
-        "In `remuda bench`: a worker was not available again in time after its return.",
-        "`remuda returns list` shows what became of it.",
+        "During `remuda bench`, a returned worker did not become available again in time.",
+        "Run `remuda returns list` to see what happened to the worker.",
     ),
 ];
 
@@ -37,12 +37,12 @@ const JOBS: [(&str, &str, &str); 4] = [
 const PYTHON: [(&str, &str, &str); 2] = [
     (
         "CLIENT_CLOSED",
-        "The client was closed while the call went on, or before it began.",
+        "The client was closed before or during the call.",
         "Close a client only when nothing uses it any more.",
     ),
     (
         "OUTPUT_LOST",
-        "The command ended, but a part of its output was lost: nobody read it for long, or the worker's disk was full.",
+        "The command finished, but part of its output was lost because it went unread for too long or the worker's disk was full.",
         "Read the output while the command runs, or have the command write it into a file.",
     ),
 ];
@@ -63,8 +63,8 @@ fn entries() -> impl Iterator<Item = Entry> {
         state_reasons::all().map(|row| Entry { name: row.name, of: row.of, meaning: row.meaning, remedy: row.remedy });
     let own = OWN.into_iter().map(entry("reported by the client"));
     let of_replicas = [REPLICA_DUPLICATED, REPLICA_REMOVED, REPLICA_LOST].into_iter().chain(NEW_CLUSTER);
-    let of_replicas = of_replicas.map(entry("of a replica"));
-    let checks = KINDS.iter().map(|kind| (kind.name, kind.meaning, kind.remedy)).map(entry("a check of the cluster"));
+    let of_replicas = of_replicas.map(entry("reported by a replica"));
+    let checks = KINDS.iter().map(|kind| (kind.name, kind.meaning, kind.remedy)).map(entry("cluster health check"));
     let clients = JOBS.into_iter().chain(PYTHON).map(entry("reported by the client"));
     own.chain(of_replicas).chain(clients).chain(checks).chain(reasons)
 }
@@ -91,7 +91,7 @@ fn explained(name: &str) -> Option<String> {
 
 /// Lists all reasons for a terminal, grouped by what they apply to and sorted by name.
 fn list_by_subject() -> Result<(), Failure> {
-    let calls = reasons::ALL.iter().map(|reason| ("an error of a call", reason.name, reason.meaning));
+    let calls = reasons::ALL.iter().map(|reason| ("API error", reason.name, reason.meaning));
     let mut subjects: BTreeMap<&str, BTreeMap<&str, &str>> = BTreeMap::new();
     for (of, name, meaning) in calls.chain(entries().map(|entry| (entry.of, entry.name, entry.meaning))) {
         subjects.entry(of).or_default().insert(name, meaning);
@@ -144,7 +144,7 @@ mod tests {
         .flat_map(|source| words(source, "rror(\"", "\", "))
         .collect();
         for (said, word) in [(&jobs, "NOT_FOUND"), (&commands, "CLUSTER_ALIVE"), (&python, "OUTPUT_LOST")] {
-            assert!(said.contains(&word), "{word} is said in another way: {said:?}");
+            assert!(said.contains(&word), "{word} was not found in the source: {said:?}");
         }
         for name in known.chain(jobs).chain(commands).chain(python) {
             assert!(explained(name).is_some_and(|text| text.contains("What to do: ")), "{name}");

@@ -173,11 +173,11 @@ impl Failure {
             }
             Self::Return(WorkerReturnError::Unfinished { return_name, committed, last }) => {
                 let state = if *committed { "it continues" } else { "it may continue" };
-                note(format_args!("hint: {state}; `remuda returns get {return_name}` shows its result"));
+                note(format_args!("hint: {state}; `remuda returns get {return_name}` shows the result"));
                 note(format_args!("reason: {}", last.reason()));
             }
             Self::Return(WorkerReturnError::Maintenance { reason, .. }) => {
-                note(format_args!("hint: `remuda explain {reason}` says what to do"));
+                note(format_args!("hint: `remuda explain {reason}` explains what to do"));
                 note(format_args!("reason: {reason}"));
             }
             Self::ClientSetup { error, hint } => {
@@ -216,39 +216,39 @@ pub(crate) type Word = (&'static str, &'static str, &'static str);
 /// The reason reported when another process runs with the same data directory or a copy of it.
 pub(crate) const REPLICA_DUPLICATED: Word = (
     "REPLICA_DUPLICATED",
-    "Another process answers as this replica: one of the two data folders is a copy of the other. Both would vote in its name, so \
-     this one ends.",
-    "Stop the replica that is not wanted. For a replica of its own, move the folder `replica` in `data_dir` away, and start it \
-     again.",
+    "Another process is running with this replica's identity, because one data directory is a copy of the other. Both would \
+     vote as the same replica, so this one exits.",
+    "Stop the unwanted replica. To turn it into a separate replica, move the directory `replica` out of its `data_dir` and \
+     restart it.",
 );
 /// The reason reported when the cluster has removed this replica.
 pub(crate) const REPLICA_REMOVED: Word = (
     "REPLICA_REMOVED",
-    "The replica was removed from the cluster, or its disk was put back to an earlier state. Its data must not count any more.",
-    "Start it again if systemd does not: it sets its data aside and waits, empty, until it is added. To keep it out, stop it.",
+    "The replica was removed from the cluster, or its disk was rolled back to an earlier state. Its data can no longer be used.",
+    "Restart the replica, unless systemd does. It sets its old data aside and waits to be added again. To keep it out, stop it.",
 );
 /// The reason with which a replica of release 0.1.0 exits after losing its data.
 pub(crate) const REPLICA_LOST: Word = (
     "REPLICA_LOST",
-    "A replica of release 0.1.0 found its data folder deleted or replaced, or its disk not mounted, and stays out.",
-    "Mount the disk or put the old folder back, then start the replica again. If the data is gone, upgrade all replicas: later \
-     releases replace such a replica by themselves.",
+    "A replica of release 0.1.0 did not rejoin because its data directory was deleted or replaced, or its disk is not mounted.",
+    "Mount the disk or restore the old directory, then restart the replica. If the data is gone, upgrade all replicas. Later \
+     releases replace such a replica automatically.",
 );
 
 /// The reasons for refusing to restore or recover a cluster.
 pub(crate) const NEW_CLUSTER: [Word; 2] = [
     (
         "CLUSTER_ALIVE",
-        "A replica with data answers at an address of the cluster that is to be replaced. Clients and agents would find two \
+        "A replica of the cluster that you are replacing is still running and has data. Clients and agents would see two \
          clusters.",
-        "Start the other replicas if a majority of them still has its data: then nothing is lost. Otherwise stop the one that \
-         answers, and repeat the command.",
+        "If a majority of the replicas still have their data, start them instead, and nothing is lost. Otherwise stop the \
+         running replica and repeat the command.",
     ),
     (
         "CLOCK_BEHIND",
         "The clock of this machine is behind the last change in the data, so it is unknown how much time has passed since.",
-        "Set the clock, and repeat the command. If it is right, the cluster's was ahead: say with `--lost` how long ago the last change \
-         was at most, such as `--lost 2h`.",
+        "Correct the clock and repeat the command. If this clock is right, the cluster's clock was ahead. In that case, pass an \
+         upper bound on the time since the last change, such as `--lost 2h`.",
     ),
 ];
 
@@ -267,16 +267,16 @@ pub(crate) const OWN: [(&str, &str, &str); 4] = [
     ),
     (
         "TLS_FAILED",
-        "The client and the other side do not agree on TLS: only one of them uses it, or a certificate is not accepted. The \
-         message says which.",
-        "Name the cluster's CA with --ca or REMUDA_CACERT. `remuda cert show` checks certificates.",
+        "The TLS handshake failed, because only one side uses TLS or a certificate was rejected. The error message says \
+         which.",
+        "Pass the cluster's CA with --ca or REMUDA_CACERT. Use `remuda cert show` to check certificates.",
     ),
     (
         "TRANSPORT",
-        "The answer came from a proxy or another program, not from a replica.",
+        "The response came from a proxy or another program, not from a replica.",
         "Check that --endpoints or REMUDA_ENDPOINTS names client endpoints, not peer or admin endpoints.",
     ),
-    ("BAD_ANSWER", "An answer lacked a required field.", "Compare the versions of this command and of the replicas."),
+    ("BAD_ANSWER", "A response lacked a required field.", "Compare the versions of this command and of the replicas."),
 ];
 
 fn hint(error: &Error) -> Option<&'static str> {
@@ -285,13 +285,13 @@ fn hint(error: &Error) -> Option<&'static str> {
         return Some("to take the worker back without its lease file, run `remuda worker drain --now`");
     }
     if error.is(reason::NO_AVAILABLE_WORKER) {
-        return Some("`remuda jobs` shows who has the workers and who waits; --wait says for how long to wait");
+        return Some("`remuda jobs` shows which jobs hold or wait for workers; use --wait to wait longer");
     }
     if error.is(reasons::REQUEST_CANCELLED.name) {
         return Some("nothing has run; repeat the command to wait again");
     }
     if error.is(reasons::STALE_LEASE.name) && crate::terminal::shows_notes() {
-        return Some("the lease has ended, and the worker was cleaned. Lease one again; --ttl says for how long");
+        return Some("the lease has ended, and the worker was cleaned. Acquire a new one, and use --ttl to keep it longer");
     }
     let own = OWN.iter().find(|(name, ..)| error.is(name)).map(|(.., remedy)| *remedy);
     // The standard remedy for a transient error is to retry, but the client has already done that.
@@ -345,7 +345,7 @@ fn reason_of(error: &NewClusterError) -> Option<(&'static str, &'static str)> {
         NewClusterError::ClockBehind(_) => Some((behind.0, behind.2)),
         NewClusterError::DiskLow { .. } => Some((
             "DISK_LOW",
-            "free disk space there, or set another `data_dir`. To do without the reserve: `--set storage.disk_reserve_bytes=0`",
+            "free up disk space, or choose another `data_dir`. To ignore the disk reserve, add `--set storage.disk_reserve_bytes=0`",
         )),
         _ => None,
     }
@@ -405,7 +405,7 @@ mod tests {
         assert_eq!(status(Code::InvalidArgument, Outcome::Absent), 2);
         assert_eq!(status(Code::Internal, Outcome::Unknown), 1);
         let broken = Error::own("TRANSPORT", Code::ResourceExhausted, Outcome::Unknown, "x");
-        assert_eq!(Failure::Call(broken).status(), 8, "a broken connection is no lack of workers");
+        assert_eq!(Failure::Call(broken).status(), 8, "a broken connection is not a capacity error");
         assert_eq!(Failure::Interrupted.status(), 130);
         assert_eq!(Failure::Unhealthy(String::new()).status(), 10);
     }
@@ -414,7 +414,7 @@ mod tests {
     fn only_damage_is_a_reason_to_move_data_away() {
         let start = |kind| Failure::from(ServeError::Start(StartError::State(std::io::Error::new(kind, "why"))));
         let said =
-            |failure| matches!(failure, Failure::Other(message) if message.contains("move the folder `replica`"));
+            |failure| matches!(failure, Failure::Other(message) if message.contains("move the directory `replica`"));
         assert!(said(start(std::io::ErrorKind::InvalidData)));
         assert!(!said(start(std::io::ErrorKind::StorageFull)));
     }

@@ -36,7 +36,7 @@ impl Tabular for v1::ListWaitersResponse {
 
     fn for_eyes(&self) -> String {
         if self.waiters.is_empty() {
-            return "No job waits.".to_owned();
+            return "No jobs are waiting.".to_owned();
         }
         let row = |w: &v1::Waiter| {
             vec![w.job_id.clone(), short(&w.pool), since(w.queued_at), w.holder.clone(), wants(w), waiting::why(w)]
@@ -85,7 +85,7 @@ impl Tabular for v1::ListNeedsResponse {
         if self.needs.is_empty() {
             return "Nothing needs attention.".to_owned();
         }
-        format!("{}\n\n`remuda explain KIND` says what helps.", self.table())
+        format!("{}\n\nRun `remuda explain KIND` to see what to do.", self.table())
     }
 }
 

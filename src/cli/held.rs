@@ -149,7 +149,7 @@ fn names(leases: &[Stored]) -> String {
 fn not_here(path: &Path, key: &LeaseKey) -> Failure {
     let path = remuda_daemon::files::name(path).into_owned();
     let message = format!(
-        "the cluster has no such lease of {} as {}: it has ended, or is of another cluster",
+        "the cluster has no lease on {} that matches {}: it has ended or belongs to another cluster",
         key.worker,
         path.display()
     );
@@ -159,7 +159,7 @@ fn not_here(path: &Path, key: &LeaseKey) -> Failure {
 /// Returns the error for a lease whose cluster could not be verified.
 fn unknown(lease: &Stored, error: &Error) -> Failure {
     let message = format!(
-        "no replica says whether {} is a lease of this cluster ({}); --lease-file with that file uses it in any case",
+        "cannot verify that the lease in {} belongs to this cluster ({}); pass the file with --lease-file to use it anyway",
         lease.path.display(),
         error.message()
     );
@@ -167,13 +167,13 @@ fn unknown(lease: &Stored, error: &Error) -> Failure {
 }
 
 fn none_of(worker: &str) -> Failure {
-    let why = why("whoever leases the worker has one, from `remuda run` or `remuda acquire`");
-    Failure::NotFound(format!("no lease file of {worker}: {why}"))
+    let why = why("only the user who leased the worker with `remuda run` or `remuda acquire` has one");
+    Failure::NotFound(format!("no lease file for {worker}: {why}"))
 }
 
 fn none() -> Failure {
-    let why = why("`remuda acquire` leases one");
-    Failure::NotFound(format!("you hold no worker of this cluster: {why}"))
+    let why = why("run `remuda acquire` to lease one");
+    Failure::NotFound(format!("you hold no worker in this cluster: {why}"))
 }
 
 /// Explains why there is no lease file: the reason that none can be written, or else the `usual` advice.

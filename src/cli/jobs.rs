@@ -52,7 +52,7 @@ pub(crate) async fn jobs(context: &Context, args: JobsArgs) -> Result<(), Failur
         return output::line(if args.failed {
             "No job has failed."
         } else {
-            "No job waits, runs or has ended lately."
+            "There are no waiting, running or recently finished jobs."
         });
     }
     let header = ["JOB", "STATE", "WORKER", "SINCE", "TOOK", "BY", "ABOUT"];
@@ -115,9 +115,9 @@ pub(crate) fn ending(job: &Job) -> String {
     match (job.state(), job.exit_code) {
         (State::Failed, Some(status)) => format!("{name} failed with status {status} after {took}"),
         (State::Stopped, _) => format!("{name} was stopped after {took} {}", stopped(job)),
-        (State::Lost, _) => format!("{name} was lost after {took}: its host was restarted, or did not answer"),
+        (State::Lost, _) => format!("{name} was lost after {took}: its host restarted or stopped responding"),
         (State::Expired, _) => {
-            format!("{name} expired after {took}: nobody renewed its lease, or that reached lease.max")
+            format!("{name} expired after {took}: its lease was not renewed or reached lease.max")
         }
         _ => format!("{name} {} after {took}", state(job)),
     }

@@ -84,7 +84,7 @@ pub(crate) fn folder() -> Result<PathBuf, Failure> {
     // If HOME is not set, as in a systemd unit, the home directory comes from the user database.
     let home = || std::env::home_dir().filter(|home| home.is_absolute());
     let state = state.or_else(|| home().map(|home| home.join(".local/state")));
-    let state = state.ok_or_else(|| Failure::usage("no folder for lease files: set HOME or use --lease-file"))?;
+    let state = state.ok_or_else(|| Failure::usage("cannot find a directory for lease files: set HOME or use --lease-file"))?;
     Ok(state.join("remuda").join("leases"))
 }
 
@@ -255,7 +255,7 @@ fn read(path: &Path) -> Result<LeaseKey, Failure> {
     let text = files::read(path).map_err(|e| match e.kind() {
         // The user passed the lease itself as a path. Do not echo it, because the message may be logged.
         _ if path.to_string_lossy().contains("\"secret\"") => Failure::usage(
-            "a lease stands where the name of its file belongs; `--lease-file -` reads it from standard input",
+            "expected a file name but got the contents of a lease; use `--lease-file -` to read a lease from standard input",
         ),
         std::io::ErrorKind::NotFound => Failure::NotFound(format!("no lease file {}", path.display())),
         _ => bad(&e),

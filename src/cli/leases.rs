@@ -62,7 +62,7 @@ pub(crate) async fn acquire(context: &Context, args: AcquireArgs) -> Result<(), 
     lease_file::prepare(args.file.lease_file.as_deref())?;
     let held = acquire_granted(&client, &request, 1).await?;
     let Some((key, granted)) = held.into_iter().next() else {
-        return Err(Failure::other("the cluster leased no worker, and did not say why"));
+        return Err(Failure::other("the cluster's response contains neither a lease nor an error"));
     };
     let path = match lease_file::write(args.file.lease_file.as_deref(), &key) {
         Ok(path) => path,
@@ -102,7 +102,7 @@ pub(crate) async fn acquire_granted(
 ) -> Result<Vec<(LeaseKey, v1::Lease)>, Failure> {
     let say_silent = |worker: &WorkerId| {
         streams::note(format_args!(
-            "remuda: the agent of {worker} does not answer: another worker is taken, and this one is returned"
+            "remuda: the agent of {worker} does not answer: returning this worker and acquiring another"
         ));
     };
     waiting::for_workers(client, (request, count), async |asked| {
@@ -121,7 +121,7 @@ async fn shown(client: &Client, key: &LeaseKey, granted: v1::Lease, until: tokio
 /// Acquires several workers at once and writes each lease to its worker's default file.
 async fn acquire_all(context: &Context, client: &Client, request: &Acquire, args: &AcquireArgs) -> Result<(), Failure> {
     if args.file.lease_file.is_some() {
-        let why = "one lease file cannot keep several leases: leave out --lease-file and REMUDA_LEASE";
+        let why = "one lease file cannot hold several leases: omit --lease-file and unset REMUDA_LEASE";
         return Err(Failure::usage(why));
     }
     lease_file::prepare(None)?;
@@ -206,7 +206,7 @@ pub(crate) async fn give_back(context: &Context, args: ReturnArgs) -> Result<(),
         }
         // The lease alone authorizes the return, but reading the result requires an account.
         Err(WorkerReturnError::Unfinished { last, .. }) if last.is(reasons::TOKEN_NEEDED.name) => {
-            streams::note("returned; whether the worker is clean is shown only with an access token");
+            streams::note("returned; an access token is needed to see whether the worker is clean");
             return output::print(context.output, &ReturnWorkerResponse { header: None, return_name });
         }
         ended => ended?,

@@ -64,7 +64,7 @@ fn every_setting_that_is_named_exists() {
             let Some(named) = setting(&span.text) else { continue };
             seen += 1;
             if !exists(named) {
-                found.push(page.at(span.line, format!("`{named}` is no setting")));
+                found.push(page.at(span.line, format!("`{named}` is not a known setting")));
             }
         }
     }
@@ -112,7 +112,7 @@ fn every_variable_that_is_named_exists() {
             // variable.
             let pattern = name.ends_with('_') || name.ends_with("__KEY");
             if !pattern && !known.contains(name) {
-                found.push(page.at(line, format!("{name} is no variable")));
+                found.push(page.at(line, format!("{name} is not a known variable")));
             }
         }
     }
@@ -149,7 +149,7 @@ fn every_metric_that_is_named_exists() {
                 let is_crate = crates.contains(&format!("{name} = "));
                 let is_fixture = [format!("def {name}("), format!("\"{name}\"")].iter().any(|own| plugin.contains(own));
                 if !name.ends_with('_') && !is_crate && !is_fixture && !metrics.contains(name) {
-                    found.push(page.at(line, format!("{name} is no metric")));
+                    found.push(page.at(line, format!("{name} is not a known metric")));
                 }
             }
         }

@@ -27,7 +27,7 @@ pub(super) fn page() -> String {
         page.section(2, &upper_snake(&format!("{status:?}")));
         let rows: Vec<_> =
             reasons::ALL.iter().filter(|reason| reason.code == status).map(|reason| row(reason)).collect();
-        page.table(["Reason", "Outcome", "Retry as it is", "Meaning", "What to do"], &rows);
+        page.table(["Reason", "Outcome", "Retry unchanged", "Meaning", "What to do"], &rows);
     }
     page.finish()
 }

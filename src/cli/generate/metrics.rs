@@ -47,7 +47,7 @@ fn table<'a>(page: &mut Page, metrics: impl Iterator<Item = &'a Metric>) {
         let (help, over_replicas) = split_help(&metric.help);
         [code(&metric.name), metric.kind.clone(), metric.labels.clone(), prose(help), code(over_replicas)]
     };
-    page.table(["Metric", "Type", "Labels", "Meaning", "Over replicas"], &metrics.map(row).collect::<Vec<_>>());
+    page.table(["Metric", "Type", "Labels", "Meaning", "Aggregation"], &metrics.map(row).collect::<Vec<_>>());
 }
 
 /// Splits a metric's help text into its description and the function named in a trailing `aggregate by` clause.

@@ -127,7 +127,7 @@ fn value(field: &FieldDescriptor) -> String {
     let one = match field.kind() {
         Kind::String => "text".to_owned(),
         Kind::Bool => "`true` or `false`".to_owned(),
-        Kind::Enum(_) => "word, see below".to_owned(),
+        Kind::Enum(_) => "one of the values below".to_owned(),
         Kind::Message(message) if message.full_name() == DURATION => "duration".to_owned(),
         Kind::Message(_) => "table".to_owned(),
         _ => "whole number".to_owned(),
@@ -166,10 +166,10 @@ type Defaults = HashMap<String, Value>;
 
 fn defaults() -> Defaults {
     let mut defaults = Defaults::new();
-    for pool in spec::file(Path::new("pools.toml"), LEAST).expect("the least pools are well-formed") {
+    for pool in spec::file(Path::new("pools.toml"), LEAST).expect("the minimal pools are well-formed") {
         let pool_id = pool.name.trim_start_matches("pools/").to_owned();
         let request = CreatePoolRequest { pool_id, spec: Some(pool.spec.clone()), ..Default::default() };
-        let (_, made, _) = remuda_wire::convert::pool::create_in(&request).expect("the least pools are valid");
+        let (_, made, _) = remuda_wire::convert::pool::create_in(&request).expect("the minimal pools are valid");
         let answered = remuda_wire::convert::pool::spec_out(&made);
         note(&dynamic(&pool.spec), &dynamic(&answered), &mut defaults);
     }

@@ -17,7 +17,7 @@ pub(super) fn page() -> String {
     page.section(2, "Agent");
     schema(&mut page, &remuda_agent::config::SCHEMA);
     page.section(2, "Logs");
-    page.paragraph("Replicas and agents log to standard error. These are variables only.");
+    page.paragraph("Replicas and agents log to standard error. Logging can only be configured through environment variables.");
     let row = |name: &str, value: &str, default: &str, meaning: &str| {
         [code(name), value.to_owned(), code(default), meaning.to_owned()]
     };
@@ -26,11 +26,11 @@ pub(super) fn page() -> String {
         &[
             row(
                 "REMUDA_LOG",
-                "filter of Rust's `tracing`",
+                "filter in the syntax of Rust's `tracing` crate",
                 crate::daemon::DAEMON_LOG_FILTER,
-                "What is logged; `info` is the most.",
+                "Selects which messages are logged. The most verbose level is `info`.",
             ),
-            row("REMUDA_LOG_FORMAT", "`json`", "", "One JSON document per line instead of text."),
+            row("REMUDA_LOG_FORMAT", "`json`", "", "Writes one JSON document per line instead of plain text."),
         ],
     );
     page.finish()
@@ -73,12 +73,12 @@ fn value(form: &Form) -> String {
         Form::Path => "path".to_owned(),
         Form::Address => "`ip:port`".to_owned(),
         Form::Word(words) => one_of(words.iter().copied()),
-        Form::Text(_) => "text".to_owned(),
+        Form::Text(_) => "string".to_owned(),
         Form::List { between, .. } if between.contains(&',') => {
-            "list of texts; in a variable with commas between".to_owned()
+            "list of strings, separated by commas in a variable".to_owned()
         }
-        Form::List { .. } => "list of texts; in a variable with spaces between".to_owned(),
-        Form::Table => "table of texts".to_owned(),
+        Form::List { .. } => "list of strings, separated by spaces in a variable".to_owned(),
+        Form::Table => "table of strings".to_owned(),
         Form::Tables => "list of tables".to_owned(),
     }
 }

@@ -170,7 +170,7 @@ async fn live_in(client: &Client, pool: &str) -> Result<(Vec<Found>, Vec<Found>)
     let queue = client.list(ListWaitersRequest { pool: pool.to_owned(), page_size: 1000, ..Default::default() }).await;
     let mut waiters = match queue {
         Err(error) if error.is(reasons::UNKNOWN_METHOD.name) => {
-            crate::streams::note("remuda: replicas of release 0.1.0 do not say which jobs wait");
+            crate::streams::note("remuda: replicas of release 0.1.0 cannot list waiting jobs");
             Vec::new()
         }
         queue => queue?.waiters,
@@ -231,7 +231,7 @@ pub(crate) async fn named(client: &Client, name: &str, pool: &str) -> Result<Vec
         jobs = list(client, &query).await?;
     }
     if jobs.is_empty() {
-        return Err(Failure::NotFound(format!("there is no job {name}; `remuda jobs` lists those of the last day")));
+        return Err(Failure::NotFound(format!("there is no job {name}; `remuda jobs` lists the last day's jobs")));
     }
     Ok(jobs)
 }

@@ -35,7 +35,7 @@ pub(crate) async fn enter(client: &Client, name: &str) -> Result<Option<LeaseKey
     match &found {
         Found::Leased(job, _) if found.is_live() => open(client, job, true).await.map(Some),
         Found::Leased(job, _) => Err(Failure::NotFound(format!(
-            "{}, and its worker is cleaned; `remuda logs` has its output",
+            "{}, and its worker is cleaned; use `remuda logs` to see its output",
             super::ending(job)
         ))),
         Found::Waiting(_) => Err(Failure::NotFound(format!("{name} has no worker yet; `remuda jobs {name}` says why"))),

@@ -49,7 +49,7 @@ async fn stop_named(client: &Client, name: &str, reason: &str) -> Result<(Option
         let sentence = match &job {
             Found::Leased(ended, _) if !job.is_live() => return Ok((None, format!("{}.", super::ending(ended)))),
             Found::Leased(..) => format!("{} is stopped; {} is cleaned and offered again.", job.name(), job.place()),
-            Found::Waiting(_) => format!("{} no longer waits.", job.name()),
+            Found::Waiting(_) => format!("{} is no longer waiting.", job.name()),
         };
         tries += 1;
         match order(client, &job, reason).await {
@@ -88,7 +88,7 @@ pub(crate) async fn of_account(client: &Client, account: &str, is_to_stop: bool)
     match (jobs.is_empty(), is_to_stop) {
         (true, _) => {}
         (false, true) => note(format_args!("remuda: stopped {names}")),
-        (false, false) => note(format_args!("warning: its jobs may go on: {names}; `remuda stop` ends them")),
+        (false, false) => note(format_args!("warning: the account's jobs may keep running: {names}; use `remuda stop` to stop them")),
     }
     Ok(())
 }
