@@ -53,7 +53,7 @@ pub(crate) struct Content {
 }
 
 impl Content {
-    pub(crate) fn of(key: &LeaseKey) -> Self {
+    pub(crate) fn from_key(key: &LeaseKey) -> Self {
         Self {
             worker: key.worker.to_string(),
             job: key.job.to_string(),
