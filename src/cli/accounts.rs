@@ -36,7 +36,7 @@ async fn remove(client: &Client, name: String, stop: bool) -> Result<RemoveAccou
     let name = name.strip_prefix("accounts/").unwrap_or(&name).to_owned();
     let answered =
         client.ask_with(Patience::default().with_effect(), RemoveAccountRequest { name: name.clone() }).await?;
-    crate::jobs::of_account(client, &name, stop).await?;
+    crate::jobs::handle_account_jobs(client, &name, stop).await?;
     Ok(answered.answer)
 }
 

@@ -60,7 +60,7 @@ async fn save(context: &Context, path: &Path) -> Result<(), Failure> {
         }
         // Other commands treat a closed pipe as success, but a truncated backup is an error.
         let closed_pipe_to_error = |failure| match failure {
-            Failure::Unread => Failure::other("the backup is incomplete: the output pipe was closed"),
+            Failure::StdoutClosed => Failure::other("the backup is incomplete: the output pipe was closed"),
             failure => failure,
         };
         return receive(context, |data| streams::write(data).map_err(closed_pipe_to_error)).await;

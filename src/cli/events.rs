@@ -16,10 +16,10 @@ use crate::output::{self, Format};
 use crate::{names, streams, tables};
 
 /// The metadata keys under which a `REVISION_COMPACTED` error may report the oldest retained revision.
-const OLDEST: [&str; 3] = ["oldest_revision", "compact_revision", "oldest"];
+const OLDEST_REVISION_KEYS: [&str; 3] = ["oldest_revision", "compact_revision", "oldest"];
 
 /// How long to retry an unreachable cluster without `--follow`. This matches the timeout of other commands.
-const GIVE_UP: Duration = Duration::from_secs(10);
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) async fn events(context: &Context, args: EventsArgs) -> Result<(), Failure> {
     let client = context.client()?;
@@ -48,13 +48,13 @@ pub(crate) async fn events(context: &Context, args: EventsArgs) -> Result<(), Fa
         selector: args.selector,
         from,
         no_follow: !args.follow,
-        give_up: (!args.follow).then_some(GIVE_UP),
+        give_up: (!args.follow).then_some(UNREACHABLE_TIMEOUT),
     };
-    match show(&client, context.output, &options).await {
+    match print_events(&client, context.output, &options).await {
         // Without `--since`, the user did not ask for compacted events, so restart at the oldest retained one.
         Err(Failure::Call(error)) if args.since.is_none() && error.is("REVISION_COMPACTED") => {
             let oldest = oldest(&error).ok_or(Failure::Call(error))?;
-            show(&client, context.output, &WatchOptions { from: remuda_client::From::Revision(oldest), ..options })
+            print_events(&client, context.output, &WatchOptions { from: remuda_client::From::Revision(oldest), ..options })
                 .await
         }
         done => done,
@@ -83,24 +83,24 @@ async fn latest(
 }
 
 fn oldest(error: &Error) -> Option<u64> {
-    OLDEST.iter().find_map(|key| error.fact(key)?.parse().ok())
+    OLDEST_REVISION_KEYS.iter().find_map(|key| error.fact(key)?.parse().ok())
 }
 
-async fn show(client: &Client, format: Format, options: &WatchOptions) -> Result<(), Failure> {
+async fn print_events(client: &Client, format: Format, options: &WatchOptions) -> Result<(), Failure> {
     let mut watch = Watch(client.watch(options.clone()));
     // A JSON or YAML document needs an end, so an endless stream is printed one line per event.
-    let whole = options.no_follow && matches!(format, Format::Json | Format::Yaml);
+    let as_one_document = options.no_follow && matches!(format, Format::Json | Format::Yaml);
     let mut all = WatchEventsResponse::default();
     // Stop following when the reader closes the pipe, so that a script that waited for one event can continue.
-    let mut unread = pin!(async { if options.no_follow { pending().await } else { streams::unread().await } });
+    let mut stdout_closed = pin!(async { if options.no_follow { pending().await } else { streams::unread().await } });
     loop {
         let part = tokio::select! {
             part = watch.0.next() => part,
-            () = &mut unread => return Err(Failure::Unread),
+            () = &mut stdout_closed => return Err(Failure::StdoutClosed),
         };
         let Some(part) = part else { break };
         let Part::Events { events, token } = part? else { continue };
-        if whole {
+        if as_one_document {
             all.events.extend(events);
             all.resume_token = token;
             continue;
@@ -113,7 +113,7 @@ async fn show(client: &Client, format: Format, options: &WatchOptions) -> Result
             })?;
         }
     }
-    if whole {
+    if as_one_document {
         output::print(format, &all)?;
     }
     Ok(())
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn no_more_is_asked_for_than_is_missing() {
+    async fn requests_only_the_missing_number_of_events() {
         // In this fake, each revision has one event and each response holds at most six.
         let ask = async |request: ListEventsRequest| {
             let until = if request.before_revision == 0 { 101 } else { request.before_revision };

@@ -10,11 +10,11 @@ use remuda_server::health::cluster::KINDS;
 use remuda_wire::{reasons, state_reasons};
 
 use crate::args::ExplainArgs;
-use crate::failure::{Failure, NEW_CLUSTER, OWN, REPLICA_DUPLICATED, REPLICA_LOST, REPLICA_REMOVED};
+use crate::failure::{Failure, NEW_CLUSTER_REASONS, CLIENT_REASONS, REPLICA_DUPLICATED, REPLICA_LOST, REPLICA_REMOVED};
 use crate::{output, terminal};
 
 /// The reasons that the CLI reports for jobs and benchmarks, as name, meaning and remedy.
-const JOBS: [(&str, &str, &str); 4] = [
+const JOB_REASONS: [(&str, &str, &str); 4] = [
     (
         "NOT_FOUND",
         "The job could not be started: the worker has no such command.",
@@ -34,7 +34,7 @@ const JOBS: [(&str, &str, &str); 4] = [
 ];
 
 /// The reasons that the Python client reports, as name, meaning and remedy.
-const PYTHON: [(&str, &str, &str); 2] = [
+const PYTHON_REASONS: [(&str, &str, &str); 2] = [
     (
         "CLIENT_CLOSED",
         "The client was closed before or during the call.",
@@ -61,24 +61,24 @@ fn entries() -> impl Iterator<Item = Entry> {
     let entry = |of: &'static str| move |(name, meaning, remedy): Row| Entry { name, of, meaning, remedy };
     let reasons =
         state_reasons::all().map(|row| Entry { name: row.name, of: row.of, meaning: row.meaning, remedy: row.remedy });
-    let own = OWN.into_iter().map(entry("reported by the client"));
-    let of_replicas = [REPLICA_DUPLICATED, REPLICA_REMOVED, REPLICA_LOST].into_iter().chain(NEW_CLUSTER);
-    let of_replicas = of_replicas.map(entry("reported by a replica"));
+    let own = CLIENT_REASONS.into_iter().map(entry("reported by the client"));
+    let replica_reasons = [REPLICA_DUPLICATED, REPLICA_REMOVED, REPLICA_LOST].into_iter().chain(NEW_CLUSTER_REASONS);
+    let replica_reasons = replica_reasons.map(entry("reported by a replica"));
     let checks = KINDS.iter().map(|kind| (kind.name, kind.meaning, kind.remedy)).map(entry("cluster health check"));
-    let clients = JOBS.into_iter().chain(PYTHON).map(entry("reported by the client"));
-    own.chain(of_replicas).chain(clients).chain(checks).chain(reasons)
+    let clients = JOB_REASONS.into_iter().chain(PYTHON_REASONS).map(entry("reported by the client"));
+    own.chain(replica_reasons).chain(clients).chain(checks).chain(reasons)
 }
 
 /// Prints the explanation of a reason. Some codes have several, such as `DISK_LOW` for both replicas and workers.
 pub(crate) fn explain(args: &ExplainArgs) -> Result<(), Failure> {
     let Some(name) = &args.reason else { return list() };
-    match explained(name) {
+    match explanation(name) {
         Some(text) => output::line(&text),
         None => Err(Failure::NotFound(format!("unknown reason {name}; `remuda explain` lists all reasons"))),
     }
 }
 
-fn explained(name: &str) -> Option<String> {
+fn explanation(name: &str) -> Option<String> {
     let name = name.trim_end_matches(':').to_uppercase();
     let call = reasons::find(&name).map(|reason| reasons::explain(reason).trim_end().to_owned());
     let others = entries().filter(|entry| entry.name == name).map(|Entry { name, of, meaning, remedy }| {
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn every_word_that_is_printed_is_known() {
+    fn every_reported_reason_has_an_explanation() {
         // The reason tables are matched exhaustively against the replicas' types where they are defined.
         let cluster = reasons::ALL.iter().map(|reason| reason.name).chain(state_reasons::all().map(|row| row.name));
         let known = cluster.chain(remuda_server::health::cluster::names()).chain(reason::ALL.iter().copied());
@@ -143,21 +143,21 @@ mod tests {
         .into_iter()
         .flat_map(|source| words(source, "rror(\"", "\", "))
         .collect();
-        for (said, word) in [(&jobs, "NOT_FOUND"), (&commands, "CLUSTER_ALIVE"), (&python, "OUTPUT_LOST")] {
-            assert!(said.contains(&word), "{word} was not found in the source: {said:?}");
+        for (found, word) in [(&jobs, "NOT_FOUND"), (&commands, "CLUSTER_ALIVE"), (&python, "OUTPUT_LOST")] {
+            assert!(found.contains(&word), "{word} was not found in the source: {found:?}");
         }
         for name in known.chain(jobs).chain(commands).chain(python) {
-            assert!(explained(name).is_some_and(|text| text.contains("What to do: ")), "{name}");
+            assert!(explanation(name).is_some_and(|text| text.contains("What to do: ")), "{name}");
         }
     }
 
     #[test]
-    fn words_are_taken_as_they_are_copied() {
-        assert_eq!(explained("NO_SUCH_REASON"), None);
-        assert_eq!(explained("flapping"), explained("FLAPPING"));
-        assert!(explained("REPLICA_LOST:").is_some());
+    fn ignores_case_and_trailing_colon() {
+        assert_eq!(explanation("NO_SUCH_REASON"), None);
+        assert_eq!(explanation("flapping"), explanation("FLAPPING"));
+        assert!(explanation("REPLICA_LOST:").is_some());
         // `DISK_LOW` is an API error, a health check and a worker state reason.
-        assert!(explained("DISK_LOW").is_some_and(|text| text.matches("What to do: ").count() == 3));
+        assert!(explanation("DISK_LOW").is_some_and(|text| text.matches("What to do: ").count() == 3));
         let unknown = ExplainArgs { reason: Some("NO_SUCH_REASON".into()) };
         assert_eq!(explain(&unknown).err().map(|failure| failure.status()), Some(3));
     }

@@ -68,11 +68,11 @@ pub(crate) enum Failure {
     /// The lease ended while the job was running, or the job disappeared. The message includes the reason.
     JobLost { message: String, reason: String },
     /// This replica must not keep running with its current data.
-    Replica(String, &'static Word),
+    Replica(String, &'static ReasonInfo),
     /// A signal interrupted the command.
     Interrupted,
     /// The reader closed standard output, so the remaining output is not needed.
-    Unread,
+    StdoutClosed,
     /// Any other failure.
     Other(String),
 }
@@ -87,9 +87,9 @@ impl Failure {
     }
 
     /// Converts an error from writing to stdout. A broken pipe becomes [`Self::StdoutClosed`].
-    pub(crate) fn unwritten(error: &std::io::Error) -> Self {
+    pub(crate) fn from_stdout_error(error: &std::io::Error) -> Self {
         match error.kind() {
-            std::io::ErrorKind::BrokenPipe => Self::Unread,
+            std::io::ErrorKind::BrokenPipe => Self::StdoutClosed,
             _ => Self::other(format!("cannot write to stdout: {error}")),
         }
     }
@@ -97,22 +97,22 @@ impl Failure {
     /// Returns the exit status for this failure.
     pub(crate) fn status(&self) -> u8 {
         match self {
-            Self::Call(error) | Self::ClientSetup { error, .. } => of_error(error),
+            Self::Call(error) | Self::ClientSetup { error, .. } => exit_status_for_call(error),
             Self::Return(error) => match error {
                 WorkerReturnError::NotHeld { .. } | WorkerReturnError::Stale(_) => CONFLICT,
                 WorkerReturnError::Maintenance { .. } | WorkerReturnError::Lost { .. } => UNHEALTHY,
                 WorkerReturnError::Unfinished { .. } => UNKNOWN,
-                WorkerReturnError::Refused(error) => of_error(error),
+                WorkerReturnError::Refused(error) => exit_status_for_call(error),
             },
             Self::Usage(_) | Self::File(_) => USAGE,
-            Self::NewCluster(error) => of_new_cluster(error),
+            Self::NewCluster(error) => exit_status_for_new_cluster(error),
             Self::NotFound(_) => NOT_FOUND,
             Self::JobLost { .. } => CONFLICT,
             Self::Unhealthy(_) => UNHEALTHY,
-            Self::Replica(_, word) if **word == REPLICA_DUPLICATED => DUPLICATED,
+            Self::Replica(_, info) if **info == REPLICA_DUPLICATED => DUPLICATED,
             Self::Replica(..) => OTHER,
             Self::Interrupted => INTERRUPTED,
-            Self::Unread => 0,
+            Self::StdoutClosed => 0,
             Self::Other(_) => OTHER,
         }
     }
@@ -128,7 +128,7 @@ impl Failure {
                 | WorkerReturnError::Unfinished { last: error, .. },
             ) => Some(error.reason()),
             Self::Return(WorkerReturnError::Maintenance { reason, .. }) | Self::JobLost { reason, .. } => Some(reason),
-            Self::NewCluster(error) => reason_of(error).map(|(name, _)| name),
+            Self::NewCluster(error) => new_cluster_reason(error).map(|(name, _)| name),
             Self::Replica(_, (name, ..)) => Some(name),
             _ => None,
         }
@@ -151,7 +151,7 @@ impl Failure {
             | Self::Replica(message, _)
             | Self::Other(message) => message.clone(),
             Self::Interrupted => "interrupted".to_owned(),
-            Self::Unread => "standard output was closed".to_owned(),
+            Self::StdoutClosed => "standard output was closed".to_owned(),
         }
     }
 
@@ -163,7 +163,7 @@ impl Failure {
 
     /// Prints the failure on stderr, with its hint and reason code if it has them.
     pub(crate) fn print(&self) {
-        if matches!(self, Self::Unread) {
+        if matches!(self, Self::StdoutClosed) {
             return;
         }
         note(format_args!("error: {}", self.message()));
@@ -186,7 +186,7 @@ impl Failure {
             }
             Self::Usage(_) => note("hint: see `remuda --help`"),
             Self::NewCluster(error) => {
-                if let Some((name, remedy)) = reason_of(error) {
+                if let Some((name, remedy)) = new_cluster_reason(error) {
                     note(format_args!("hint: {remedy}"));
                     note(format_args!("reason: {name}"));
                 }
@@ -211,10 +211,10 @@ fn print_details(error: &Error) {
 }
 
 /// A reason code's name, meaning and remedy.
-pub(crate) type Word = (&'static str, &'static str, &'static str);
+pub(crate) type ReasonInfo = (&'static str, &'static str, &'static str);
 
 /// The reason reported when another process runs with the same data directory or a copy of it.
-pub(crate) const REPLICA_DUPLICATED: Word = (
+pub(crate) const REPLICA_DUPLICATED: ReasonInfo = (
     "REPLICA_DUPLICATED",
     "Another process is running with this replica's identity, because one data directory is a copy of the other. Both would \
      vote as the same replica, so this one exits.",
@@ -222,13 +222,13 @@ pub(crate) const REPLICA_DUPLICATED: Word = (
      restart it.",
 );
 /// The reason reported when the cluster has removed this replica.
-pub(crate) const REPLICA_REMOVED: Word = (
+pub(crate) const REPLICA_REMOVED: ReasonInfo = (
     "REPLICA_REMOVED",
     "The replica was removed from the cluster, or its disk was rolled back to an earlier state. Its data can no longer be used.",
     "Restart the replica, unless systemd does. It sets its old data aside and waits to be added again. To keep it out, stop it.",
 );
 /// The reason with which a replica of release 0.1.0 exits after losing its data.
-pub(crate) const REPLICA_LOST: Word = (
+pub(crate) const REPLICA_LOST: ReasonInfo = (
     "REPLICA_LOST",
     "A replica of release 0.1.0 did not rejoin because its data directory was deleted or replaced, or its disk is not mounted.",
     "Mount the disk or restore the old directory, then restart the replica. If the data is gone, upgrade all replicas. Later \
@@ -236,7 +236,7 @@ pub(crate) const REPLICA_LOST: Word = (
 );
 
 /// The reasons for refusing to restore or recover a cluster.
-pub(crate) const NEW_CLUSTER: [Word; 2] = [
+pub(crate) const NEW_CLUSTER_REASONS: [ReasonInfo; 2] = [
     (
         "CLUSTER_ALIVE",
         "A replica of the cluster that you are replacing is still running and has data. Clients and agents would see two \
@@ -253,12 +253,12 @@ pub(crate) const NEW_CLUSTER: [Word; 2] = [
 ];
 
 /// The advice appended to the error of a replica whose data is corrupt.
-const DAMAGED: &str = "\
+const CORRUPT_DATA_ADVICE: &str = "\
     If a majority of the replicas is running and this replica's release is at least as new as theirs, move the directory \
     `replica` out of `data_dir` and restart this replica. It will fetch a new copy from the others";
 
 /// The reasons that the client library generates itself, as name, meaning and remedy.
-pub(crate) const OWN: [(&str, &str, &str); 4] = [
+pub(crate) const CLIENT_REASONS: [(&str, &str, &str); 4] = [
     (
         "UNREACHABLE",
         "No replica could be reached.",
@@ -293,9 +293,9 @@ fn hint(error: &Error) -> Option<&'static str> {
     if error.is(reasons::STALE_LEASE.name) && crate::terminal::shows_notes() {
         return Some("the lease has ended, and the worker was cleaned. Acquire a new one, and use --ttl to keep it longer");
     }
-    let own = OWN.iter().find(|(name, ..)| error.is(name)).map(|(.., remedy)| *remedy);
+    let own = CLIENT_REASONS.iter().find(|(name, ..)| error.is(name)).map(|(.., remedy)| *remedy);
     // The standard remedy for a transient error is to retry, but the client has already done that.
-    match of_error(error) {
+    match exit_status_for_call(error) {
         UNKNOWN => Some("the command may have taken effect: check the result before you repeat it"),
         UNREACHABLE if own.is_none() => {
             Some("the command had no effect: check `remuda cluster status`, then repeat it")
@@ -304,7 +304,7 @@ fn hint(error: &Error) -> Option<&'static str> {
     }
 }
 
-fn of_error(error: &Error) -> u8 {
+fn exit_status_for_call(error: &Error) -> u8 {
     match error.code() {
         // The status code of a transport error comes from a proxy or the connection, so ignore it.
         _ if error.is(reason::TRANSPORT) && error.outcome() == Outcome::Unknown => UNKNOWN,
@@ -321,7 +321,7 @@ fn of_error(error: &Error) -> u8 {
     }
 }
 
-fn of_new_cluster(error: &NewClusterError) -> u8 {
+fn exit_status_for_new_cluster(error: &NewClusterError) -> u8 {
     match error {
         NewClusterError::Alive { .. }
         | NewClusterError::Unknown { .. }
@@ -338,8 +338,8 @@ fn of_new_cluster(error: &NewClusterError) -> u8 {
 }
 
 /// Returns the reason code and remedy for a failed restore or recovery, if it has them.
-fn reason_of(error: &NewClusterError) -> Option<(&'static str, &'static str)> {
-    let [alive, behind] = NEW_CLUSTER;
+fn new_cluster_reason(error: &NewClusterError) -> Option<(&'static str, &'static str)> {
+    let [alive, behind] = NEW_CLUSTER_REASONS;
     match error {
         NewClusterError::Alive { .. } | NewClusterError::Unknown { .. } => Some((alive.0, alive.2)),
         NewClusterError::ClockBehind(_) => Some((behind.0, behind.2)),
@@ -375,7 +375,7 @@ impl From<ServeError> for Failure {
         match error {
             ServeError::Start(StartError::Duplicated { .. }) => Self::Replica(message, &REPLICA_DUPLICATED),
             ServeError::Start(StartError::Removed(_)) => Self::Replica(message, &REPLICA_REMOVED),
-            ServeError::Start(error) if error.is_damage() => Self::Other(format!("{message}. {DAMAGED}")),
+            ServeError::Start(error) if error.is_damage() => Self::Other(format!("{message}. {CORRUPT_DATA_ADVICE}")),
             _ => Self::Other(message),
         }
     }
@@ -411,9 +411,9 @@ mod tests {
     }
 
     #[test]
-    fn only_damage_is_a_reason_to_move_data_away() {
+    fn suggests_moving_data_only_when_it_is_corrupt() {
         let start = |kind| Failure::from(ServeError::Start(StartError::State(std::io::Error::new(kind, "why"))));
-        let said =
+        let suggests_move =
             |failure| matches!(failure, Failure::Other(message) if message.contains("move the directory `replica`"));
         assert!(said(start(std::io::ErrorKind::InvalidData)));
         assert!(!said(start(std::io::ErrorKind::StorageFull)));
@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_has_lost_a_worker_is_not_told_to_stop_the_next_job() {
+    fn stale_lease_hint_does_not_suggest_draining() {
         let hint =
             |reason| hint(&Error::own(reason, Code::FailedPrecondition, Outcome::Absent, "x")).unwrap_or_default();
         assert!(hint("STALE_LEASE").contains("Stop the job") && !hint("STALE_LEASE").contains("drain"));
@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn a_return_fails_by_how_it_ended() {
+    fn failed_return_status_depends_on_its_outcome() {
         let maintenance = WorkerReturnError::Maintenance {
             return_name: "r".into(),
             reason: "DISK_LOW".into(),

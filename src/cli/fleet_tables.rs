@@ -25,7 +25,7 @@ impl Tabular for v1::ListWaitersResponse {
                 w.holder.clone(),
                 moment(w.queued_at),
                 moment(w.expires_at),
-                wants(w),
+                describe_request(w),
                 fits.to_string(),
                 why,
             ]
@@ -34,12 +34,12 @@ impl Tabular for v1::ListWaitersResponse {
         rows(&header, self.waiters.iter().map(row))
     }
 
-    fn for_eyes(&self) -> String {
+    fn format_for_terminal(&self) -> String {
         if self.waiters.is_empty() {
             return "No jobs are waiting.".to_owned();
         }
         let row = |w: &v1::Waiter| {
-            vec![w.job_id.clone(), short(&w.pool), since(w.queued_at), w.holder.clone(), wants(w), waiting::why(w)]
+            vec![w.job_id.clone(), short(&w.pool), since(w.queued_at), w.holder.clone(), describe_request(w), waiting::why(w)]
         };
         let mut waiters: Vec<_> = self.waiters.iter().collect();
         waiters.sort_by_key(|waiter| waiting::order(waiter));
@@ -48,7 +48,7 @@ impl Tabular for v1::ListWaitersResponse {
 }
 
 /// Describes what a job is waiting for, such as `os=linux, 3 at once`. Returns an empty string if any worker will do.
-fn wants(waiter: &v1::Waiter) -> String {
+fn describe_request(waiter: &v1::Waiter) -> String {
     let several = if waiter.count > 1 { format!("{} at once", waiter.count) } else { String::new() };
     let parts = [short(&waiter.worker), waiter.selector.clone(), several];
     parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", ")
@@ -81,7 +81,7 @@ impl Tabular for v1::ListNeedsResponse {
         rows(&["POOL", "KIND", "SUBJECT", "COUNT", "SINCE", "DETAIL"], self.needs.iter().map(row))
     }
 
-    fn for_eyes(&self) -> String {
+    fn format_for_terminal(&self) -> String {
         if self.needs.is_empty() {
             return "Nothing needs attention.".to_owned();
         }
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_waits_in_vain_is_told() {
+    fn table_marks_waiters_that_can_never_be_served() {
         let waiter = |stuck, ahead| v1::Waiter {
             pool: "pools/ci".into(),
             place: 1,

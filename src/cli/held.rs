@@ -20,30 +20,30 @@ use tonic::Code;
 
 use crate::cells;
 use crate::failure::Failure;
-use crate::lease_file::{self, Stored};
+use crate::lease_file::{self, StoredLease};
 
 /// The timeout for checking that an explicitly given lease file belongs to the target cluster. If the check times out,
 /// the file is used anyway.
-const SOON: Duration = Duration::from_secs(1);
+const EXPLICIT_FILE_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout for identifying the cluster before a renewal or return. It matches the timeout of the return itself.
-const RETURN: Duration = Duration::from_secs(30);
+const HOLDER_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The purpose for which a lease is looked up, which determines the leases that are considered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum For {
+pub(crate) enum LeaseUse {
     /// Running a command or copying files alongside the job, without ending the lease.
     Work,
     /// Renewing or returning the lease. A lease owned by a running command is skipped, because that command returns it.
     Holder,
 }
 
-impl For {
+impl LeaseUse {
     /// Returns the timeout for identifying the cluster. A holder waits longer, because a failed return leaves the
     /// worker unavailable until its lease expires.
     fn patience(self) -> Patience {
         match self {
             Self::Work => Patience::default(),
-            Self::Holder => Patience::within(RETURN),
+            Self::Holder => Patience::within(HOLDER_CHECK_TIMEOUT),
         }
     }
 }
@@ -53,42 +53,42 @@ pub(crate) async fn find(
     client: &Client,
     file: Option<&Path>,
     worker: Option<&str>,
-    whom: For,
+    purpose: LeaseUse,
 ) -> Result<(PathBuf, LeaseKey), Failure> {
     if let Some(path) = file {
         let key = lease_file::named(path, worker)?;
-        return match is_of_called(client, &key, Patience::within(SOON)).await {
-            Ok(false) => Err(not_here(path, &key)),
+        return match belongs_to_cluster(client, &key, Patience::within(EXPLICIT_FILE_CHECK_TIMEOUT)).await {
+            Ok(false) => Err(lease_not_in_cluster(path, &key)),
             Ok(true) | Err(_) => Ok((path.to_owned(), key)),
         };
     }
     let mut stored = lease_file::stored(worker)?;
-    stored.retain(|one| worker.is_some() || whom == For::Work || !one.is_running);
-    let mut here = Vec::new();
+    stored.retain(|candidate| worker.is_some() || purpose == LeaseUse::Work || !candidate.is_running);
+    let mut candidates = Vec::new();
     let mut elsewhere = None;
-    for one in stored {
-        match is_of_called(client, &one.key, whom.patience()).await {
-            Ok(true) => here.push(one),
-            Ok(false) => elsewhere = Some(not_here(&one.path, &one.key)),
-            Err(error) => return Err(unknown(&one, &error)),
+    for candidate in stored {
+        match belongs_to_cluster(client, &candidate.key, purpose.patience()).await {
+            Ok(true) => candidates.push(candidate),
+            Ok(false) => elsewhere = Some(lease_not_in_cluster(&candidate.path, &candidate.key)),
+            Err(error) => return Err(unverified_lease(&candidate, &error)),
         }
     }
-    if here.len() > 1 {
-        here = those_that_hold(client, here).await;
+    if candidates.len() > 1 {
+        candidates = retain_active(client, candidates).await;
     }
-    match (here.len(), worker) {
-        (1, _) => Ok(here.pop().map(|one| (one.path, one.key)).expect("it has one")),
-        (0, Some(worker)) => Err(elsewhere.unwrap_or_else(|| none_of(worker))),
-        (0, None) => Err(none()),
+    match (candidates.len(), worker) {
+        (1, _) => Ok(candidates.pop().map(|candidate| (candidate.path, candidate.key)).expect("it has one")),
+        (0, Some(worker)) => Err(elsewhere.unwrap_or_else(|| no_lease_for_worker(worker))),
+        (0, None) => Err(no_lease_held()),
         (_, Some(worker)) => {
             Err(Failure::usage(format!("several pools have a worker {worker}; name it as POOL/WORKER")))
         }
-        (_, None) => Err(Failure::usage(format!("you hold several workers, so name one: {}", names(&here)))),
+        (_, None) => Err(Failure::usage(format!("you hold several workers, so name one: {}", names(&candidates)))),
     }
 }
 
 /// Returns `true` if a lease belongs to the cluster that `client` is connected to.
-async fn is_of_called(client: &Client, key: &LeaseKey, patience: Patience) -> Result<bool, Error> {
+async fn belongs_to_cluster(client: &Client, key: &LeaseKey, patience: Patience) -> Result<bool, Error> {
     let read = ReadOptions { consistency: Consistency::Stale.into(), min_revision: 0 };
     let request = GetLeaseRequest { worker: key.worker.to_string(), read: Some(read) };
     let cluster = match client.ask_with(patience.clone(), request.clone()).await {
@@ -106,7 +106,7 @@ async fn is_of_called(client: &Client, key: &LeaseKey, patience: Patience) -> Re
     // cluster, and this cluster must then not learn its secret. So only send the secret if the cluster has a matching
     // lease.
     match client.ask_with(patience, GetLeaseRequest { read: None, ..request }).await {
-        Ok(answered) if answered.answer.lease.as_ref().is_some_and(|lease| is_like(key, lease)) => {}
+        Ok(answered) if answered.answer.lease.as_ref().is_some_and(|lease| is_same_lease(key, lease)) => {}
         Ok(_) => return Ok(false),
         Err(error) => match error.code() {
             Code::NotFound => return Ok(false),
@@ -119,34 +119,34 @@ async fn is_of_called(client: &Client, key: &LeaseKey, patience: Patience) -> Re
     Ok(renewed.refused.is_empty() || renewed.interrupted)
 }
 
-fn is_like(key: &LeaseKey, lease: &remuda_wire::v1::Lease) -> bool {
+fn is_same_lease(key: &LeaseKey, lease: &remuda_wire::v1::Lease) -> bool {
     lease.epoch == key.epoch && lease.job_id == key.job.as_str()
 }
 
 /// Filters out the leases that the cluster reports as ended, and removes their files. Killed commands leave such files
 /// behind.
-async fn those_that_hold(client: &Client, leases: Vec<Stored>) -> Vec<Stored> {
+async fn retain_active(client: &Client, leases: Vec<StoredLease>) -> Vec<StoredLease> {
     let mut held = Vec::new();
-    for one in leases {
-        let ended = match client.lease(&one.key.worker).await {
-            Ok(lease) => !is_like(&one.key, &lease),
+    for candidate in leases {
+        let ended = match client.lease(&candidate.key.worker).await {
+            Ok(lease) => !is_same_lease(&candidate.key, &lease),
             Err(error) => error.is(reasons::LEASE_NOT_FOUND.name) || error.is(reasons::WORKER_NOT_FOUND.name),
         };
         if ended {
-            lease_file::forget(&one.path, &one.key);
+            lease_file::forget(&candidate.path, &candidate.key);
         } else {
-            held.push(one);
+            held.push(candidate);
         }
     }
     held
 }
 
-fn names(leases: &[Stored]) -> String {
-    leases.iter().map(|one| cells::short(one.key.worker.as_str())).collect::<Vec<_>>().join(", ")
+fn names(leases: &[StoredLease]) -> String {
+    leases.iter().map(|candidate| cells::short(candidate.key.worker.as_str())).collect::<Vec<_>>().join(", ")
 }
 
 /// Returns the error for a lease that the target cluster does not have.
-fn not_here(path: &Path, key: &LeaseKey) -> Failure {
+fn lease_not_in_cluster(path: &Path, key: &LeaseKey) -> Failure {
     let path = remuda_daemon::files::name(path).into_owned();
     let message = format!(
         "the cluster has no lease on {} that matches {}: it has ended or belongs to another cluster",
@@ -157,7 +157,7 @@ fn not_here(path: &Path, key: &LeaseKey) -> Failure {
 }
 
 /// Returns the error for a lease whose cluster could not be verified.
-fn unknown(lease: &Stored, error: &Error) -> Failure {
+fn unverified_lease(lease: &StoredLease, error: &Error) -> Failure {
     let message = format!(
         "cannot verify that the lease in {} belongs to this cluster ({}); pass the file with --lease-file to use it anyway",
         lease.path.display(),
@@ -166,17 +166,17 @@ fn unknown(lease: &Stored, error: &Error) -> Failure {
     Error::own(error.reason(), error.code(), Outcome::Absent, message).into()
 }
 
-fn none_of(worker: &str) -> Failure {
+fn no_lease_for_worker(worker: &str) -> Failure {
     let why = why("only the user who leased the worker with `remuda run` or `remuda acquire` has one");
     Failure::NotFound(format!("no lease file for {worker}: {why}"))
 }
 
-fn none() -> Failure {
+fn no_lease_held() -> Failure {
     let why = why("run `remuda acquire` to lease one");
     Failure::NotFound(format!("you hold no worker in this cluster: {why}"))
 }
 
 /// Explains why there is no lease file: the reason that none can be written, or else the `usual` advice.
 fn why(usual: &str) -> String {
-    lease_file::why_none().unwrap_or_else(|| usual.to_owned())
+    lease_file::unwritable_reason().unwrap_or_else(|| usual.to_owned())
 }

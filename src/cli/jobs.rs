@@ -16,18 +16,18 @@ use crate::cells::{self, facts, rows, short};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::{names, tables, terminal, waiting};
-use find::{Found, Query};
+use find::{JobEntry, Query};
 
 pub(crate) mod find;
 pub(crate) mod keys;
 mod stop;
 
-pub(crate) use stop::{of_account, stop};
+pub(crate) use stop::{handle_account_jobs, stop};
 
 /// The timeout for optional lookups that only add detail to a job's description.
-const SOON: Duration = Duration::from_secs(2);
+const DETAIL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of commands or other jobs listed in a job's description.
-const TOLD: usize = 5;
+const MAX_LISTED: usize = 5;
 
 pub(crate) async fn jobs(context: &Context, args: JobsArgs) -> Result<(), Failure> {
     let (client, pool) = (context.client()?, args.pool.as_deref().map(names::pool).unwrap_or_default());
@@ -46,7 +46,7 @@ pub(crate) async fn jobs(context: &Context, args: JobsArgs) -> Result<(), Failur
         return output::value(context.output, &json!({ "jobs": jobs }), Some("jobs"));
     }
     if args.job.is_some() {
-        return output::line(&stories(&client, &jobs).await);
+        return output::line(&describe_jobs(&client, &jobs).await);
     }
     if jobs.is_empty() && terminal::shows_results() {
         return output::line(if args.failed {
@@ -64,11 +64,11 @@ fn state(job: &Job) -> String {
 }
 
 /// Returns the text of the ABOUT column: why a job is waiting, or anything notable about its run or its end.
-fn about(job: &Found) -> String {
+fn about(job: &JobEntry) -> String {
     match job {
-        Found::Waiting(waiter) => waiting::why(waiter),
-        Found::Leased(job, _) if job.state() == State::Stopped => stopped(job),
-        Found::Leased(_, about) => about.clone(),
+        JobEntry::Waiting(waiter) => waiting::why(waiter),
+        JobEntry::Leased(job, _) if job.state() == State::Stopped => stopped(job),
+        JobEntry::Leased(_, about) => about.clone(),
     }
 }
 
@@ -89,10 +89,10 @@ fn took(job: &Job) -> String {
     }
 }
 
-fn row(found: &Found) -> Vec<String> {
+fn row(found: &JobEntry) -> Vec<String> {
     let (state, since, took) = match found {
-        Found::Waiting(waiter) => ("waiting".to_owned(), waiter.queued_at, String::new()),
-        Found::Leased(job, _) => {
+        JobEntry::Waiting(waiter) => ("waiting".to_owned(), waiter.queued_at, String::new()),
+        JobEntry::Leased(job, _) => {
             let status = job.exit_code.filter(|_| job.state() == State::Failed).map(|code| format!(" ({code})"));
             (state(job) + &status.unwrap_or_default(), job.ended_at.or(job.began_at), took(job))
         }
@@ -100,7 +100,7 @@ fn row(found: &Found) -> Vec<String> {
     let (name, holder) = (found.name().to_owned(), found.holder().to_owned());
     let about = [origin(found.labels()).map(str::to_owned), Some(about(found)).filter(|about| !about.is_empty())];
     let about = about.into_iter().flatten().collect::<Vec<_>>().join(": ");
-    vec![name, state, found.place(), cells::since(since), took, holder, about]
+    vec![name, state, found.location(), cells::since(since), took, holder, about]
 }
 
 /// Returns the repository or pipeline of a CI job. The job's name alone says little, because most are called `build` or
@@ -124,42 +124,42 @@ pub(crate) fn ending(job: &Job) -> String {
 }
 
 /// Describes every waiting or running job in `jobs`, or else the latest one, and lists earlier jobs with the same name.
-async fn stories(client: &Client, jobs: &[Found]) -> String {
-    let (told, earlier) = jobs.split_at(jobs.iter().filter(|job| job.is_live()).count().max(1));
+async fn describe_jobs(client: &Client, jobs: &[JobEntry]) -> String {
+    let (shown_jobs, earlier) = jobs.split_at(jobs.iter().filter(|job| job.is_live()).count().max(1));
     let mut parts = Vec::new();
-    for job in told {
-        let (sentence, mut known) = match job {
-            Found::Waiting(waiter) => of_waiting(client, waiter).await,
-            Found::Leased(job, about) => of_leased(client, job, about).await,
+    for job in shown_jobs {
+        let (sentence, mut details) = match job {
+            JobEntry::Waiting(waiter) => describe_waiting(client, waiter).await,
+            JobEntry::Leased(job, about) => describe_leased(client, job, about).await,
         };
-        known.extend([("  by", job.holder().to_owned()), ("  labels", cells::labels(job.labels()))]);
-        known.extend((jobs.len() > 1).then(|| ("  name", job.exact_name())));
-        parts.push(format!("{}.\n{}", remuda_daemon::escape::line(&sentence), facts(known)));
+        details.extend([("  by", job.holder().to_owned()), ("  labels", cells::labels(job.labels()))]);
+        details.extend((jobs.len() > 1).then(|| ("  name", job.exact_name())));
+        parts.push(format!("{}.\n{}", remuda_daemon::escape::line(&sentence), facts(details)));
     }
     if !earlier.is_empty() {
-        let named = |job: &Found| [job.exact_name()].into_iter().chain(row(job).drain(1..5)).collect();
-        parts.push(rows(&["EARLIER", "STATE", "WORKER", "SINCE", "TOOK"], earlier.iter().take(TOLD).map(named)));
+        let named = |job: &JobEntry| [job.exact_name()].into_iter().chain(row(job).drain(1..5)).collect();
+        parts.push(rows(&["EARLIER", "STATE", "WORKER", "SINCE", "TOOK"], earlier.iter().take(MAX_LISTED).map(named)));
     }
     parts.join("\n\n")
 }
 
-type Story = (String, Vec<(&'static str, String)>);
+type Description = (String, Vec<(&'static str, String)>);
 
-async fn of_waiting(client: &Client, waiter: &Waiter) -> Story {
+async fn describe_waiting(client: &Client, waiter: &Waiter) -> Description {
     let (name, pool, time) = (&waiter.job_id, short(&waiter.pool), cells::age(waiter.queued_at));
     let why = waiting::why_with_labels(client, waiter).await;
-    let mut known =
+    let mut details =
         vec![("  since", cells::moment(waiter.queued_at)), ("  gives up", cells::moment(waiter.expires_at))];
     if let Some(limit) = &waiter.held_back_by {
-        let others = tokio::time::timeout(SOON, find::running_with(client, &waiter.pool, &limit.jobs)).await;
+        let others = tokio::time::timeout(DETAIL_TIMEOUT, find::running_with(client, &waiter.pool, &limit.jobs)).await;
         let mut others = others.ok().flatten().unwrap_or_default();
         others.dedup();
-        known.insert(0, ("  behind", cells::some(others, TOLD)));
+        details.insert(0, ("  behind", cells::some(others, MAX_LISTED)));
     }
-    (format!("{name} has waited for a worker of {pool} for {time}: {why}"), known)
+    (format!("{name} has waited for a worker of {pool} for {time}: {why}"), details)
 }
 
-async fn of_leased(client: &Client, job: &Job, about: &str) -> Story {
+async fn describe_leased(client: &Client, job: &Job, about: &str) -> Description {
     let sentence = match (job.state(), about) {
         (State::Running, "") => format!("{} has run for {}", job.job_id, cells::age(job.began_at)),
         (State::Running, about) => format!("{} has run for {}: {about}", job.job_id, cells::age(job.began_at)),
@@ -172,31 +172,31 @@ async fn of_leased(client: &Client, job: &Job, about: &str) -> Story {
         Some(_) => format!("no: {reason}"),
         None => String::new(),
     };
-    let commands = tokio::time::timeout(SOON, own_commands(job)).await.ok().flatten().unwrap_or_default();
+    let commands = tokio::time::timeout(DETAIL_TIMEOUT, own_commands(job)).await.ok().flatten().unwrap_or_default();
     let shown = commands.iter().filter(|command| command.results.is_empty());
-    let shown = shown.clone().skip(shown.count().saturating_sub(TOLD));
-    let mut known: Vec<_> = shown.map(|command| ("  command", line_of(&command.command))).collect();
+    let shown = shown.clone().skip(shown.count().saturating_sub(MAX_LISTED));
+    let mut details: Vec<_> = shown.map(|command| ("  command", format_command(&command.command))).collect();
     let host = if job.host.is_empty() { String::new() } else { format!(" on {}", job.host) };
-    known.extend([
+    details.extend([
         ("  worker", short(&job.worker) + &host),
         ("  waited", waited),
         ("  since", cells::moment(job.began_at)),
         ("  until", cells::moment(job.ended_at)),
-        ("  return", returned(client, job).await),
+        ("  return", describe_return(client, job).await),
     ]);
     let output = commands.iter().filter(|command| command.readable && command.results.is_empty());
     let bytes = output.map(|command| command.stdout_bytes + command.stderr_bytes).reduce(u64::saturating_add);
     let size = bytes.map(|bytes| format!("{}: ", cells::size(bytes))).unwrap_or_default();
-    known.push(("  output", format!("{size}remuda logs {}", quoted(&job.job_id))));
+    details.push(("  output", format!("{size}remuda logs {}", shell_quote(&job.job_id))));
     if commands.iter().any(|command| !command.results.is_empty()) {
-        known.push(("  results", format!("remuda fetch {}", quoted(&job.job_id))));
+        details.push(("  results", format!("remuda fetch {}", shell_quote(&job.job_id))));
     }
     // Each command creates its own visit, so show only the latest visit of each kind for each person.
-    let mut told = HashSet::new();
+    let mut seen = HashSet::new();
     visits.sort_by_key(|visit| Reverse(visit.began_at.map(|at| (at.seconds, at.nanos))));
-    visits.retain(|visit| told.insert((visit.actor.clone(), visit.enters)));
-    known.extend(visits.iter().rev().map(|visit| ("  visit", visited(visit))));
-    (sentence, known)
+    visits.retain(|visit| seen.insert((visit.actor.clone(), visit.enters)));
+    details.extend(visits.iter().rev().map(|visit| ("  visit", describe_visit(visit))));
+    (sentence, details)
 }
 
 /// Lists a job's commands if this user holds its lease. Visits are recorded for auditing, so none is opened just for
@@ -205,7 +205,7 @@ async fn own_commands(job: &Job) -> Option<Vec<JobCommand>> {
     Some(Logs::new(&keys::own(job)?).ok()?.commands().await.ok()?.commands)
 }
 
-async fn returned(client: &Client, job: &Job) -> String {
+async fn describe_return(client: &Client, job: &Job) -> String {
     if job.return_name.is_empty() {
         return String::new();
     }
@@ -213,31 +213,31 @@ async fn returned(client: &Client, job: &Job) -> String {
     ret.map(|ret| format!("the worker was {}", tables::verdict(&ret))).unwrap_or_default()
 }
 
-fn visited(visit: &Visit) -> String {
+fn describe_visit(visit: &Visit) -> String {
     let what = if visit.enters { "ran commands" } else { "read the output" };
     format!("{} {what}, {}", visit.actor, cells::moment(visit.began_at))
 }
 
 /// Formats a command and its arguments with shell quoting.
-pub(crate) fn line_of(words: &[String]) -> String {
-    words.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" ")
+pub(crate) fn format_command(words: &[String]) -> String {
+    words.iter().map(|word| shell_quote(word)).collect::<Vec<_>>().join(" ")
 }
 
-fn quoted(word: &str) -> String {
+fn shell_quote(word: &str) -> String {
     let is_plain =
-        !word.is_empty() && word.chars().all(|letter| letter.is_alphanumeric() || "-_./:=@%+,".contains(letter));
+        !word.is_empty() && word.chars().all(|character| character.is_alphanumeric() || "-_./:=@%+,".contains(character));
     if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
 }
 
 /// Converts a job to JSON, using the same conventions as the protocol's messages.
-fn json(found: &Found) -> Value {
+fn json(found: &JobEntry) -> Value {
     let time = |at: Option<prost_types::Timestamp>| at.map(|at| at.to_string()).unwrap_or_default();
     let (mut job, more) = match found {
-        Found::Waiting(waiter) => (
+        JobEntry::Waiting(waiter) => (
             json!({ "jobId": waiter.job_id, "state": "STATE_WAITING", "holder": waiter.holder, "jobLabels": waiter.job_labels }),
             json!({ "pool": waiter.pool, "since": time(waiter.queued_at), "expiresAt": time(waiter.expires_at) }),
         ),
-        Found::Leased(job, _) => (
+        JobEntry::Leased(job, _) => (
             output::json(&Job { execution_endpoint: String::new(), ..job.clone() }),
             json!({ "pool": job.worker.split("/workers/").next(), "since": time(job.ended_at.or(job.began_at)) }),
         ),

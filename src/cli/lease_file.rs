@@ -32,12 +32,12 @@ use crate::failure::Failure;
 use crate::{names, streams, whole_file};
 
 /// The file mode of a lease that the user will return with a later command.
-const KEPT: u32 = 0o600;
+const MODE_USER_HELD: u32 = 0o600;
 /// The file mode of a lease that a running command will return itself.
-const RUNNING: u32 = 0o400;
+const MODE_COMMAND_HELD: u32 = 0o400;
 /// How long a job's lease file is kept after the job starts: the largest `lease.max`, plus the day for which the host
 /// keeps the output.
-const REMEMBERED: Duration = Duration::from_secs(31 * 24 * 3_600);
+const ARCHIVE_RETENTION: Duration = Duration::from_secs(31 * 24 * 3_600);
 
 /// The JSON contents of a lease file.
 #[derive(Debug, Serialize, Deserialize)]
@@ -65,13 +65,13 @@ impl Content {
     }
 
     pub(crate) fn key(self, path: &Path) -> Result<LeaseKey, Failure> {
-        let bad =
+        let to_failure =
             || Failure::other(format!("{}: the secret is not 64 hexadecimal digits", files::name(path).display()));
         Ok(LeaseKey {
             worker: self.worker.parse()?,
             job: self.job.parse()?,
             epoch: self.epoch,
-            secret: secret(&self.secret).ok_or_else(bad)?,
+            secret: secret(&self.secret).ok_or_else(to_failure)?,
             granted_revision: self.granted_revision,
             execution_endpoint: self.execution_endpoint,
         })
@@ -88,7 +88,7 @@ pub(crate) fn folder() -> Result<PathBuf, Failure> {
     Ok(state.join("remuda").join("leases"))
 }
 
-fn file_of(worker: &WorkerId) -> String {
+fn default_file_name(worker: &WorkerId) -> String {
     let pool = worker.pool().trim_start_matches("pools/");
     format!("{pool}.{}.json", worker.bare())
 }
@@ -100,13 +100,13 @@ pub(crate) fn prepare(path: Option<&Path>) -> Result<(), Failure> {
         Some(path) => folder_of(&whole_file::place_of(path)?).to_owned(),
         None => folder()?,
     };
-    let tried = make(&folder).and_then(|()| tempfile::NamedTempFile::new_in(&folder).map(drop));
+    let tried = create_directory(&folder).and_then(|()| tempfile::NamedTempFile::new_in(&folder).map(drop));
     tried.map_err(|e| Failure::other(format!("cannot write a lease file in {}: {e}", folder.display())))
 }
 
 /// Creates the directory for a lease file. Only the default lease directory is made private. Any other, such as `build`
 /// or `~/.local`, has other uses, and the lease file is private anyway.
-fn make(folder: &Path) -> std::io::Result<()> {
+fn create_directory(folder: &Path) -> std::io::Result<()> {
     fs::create_dir_all(folder_of(folder))?;
     let mode = if self::folder().is_ok_and(|own| own == folder) { 0o700 } else { 0o777 };
     fs::DirBuilder::new().recursive(true).mode(mode).create(folder)
@@ -116,55 +116,55 @@ fn make(folder: &Path) -> std::io::Result<()> {
 pub(crate) fn write(path: Option<&Path>, key: &LeaseKey) -> Result<PathBuf, Failure> {
     match path {
         Some(path) if files::is_stream(path) => streams::line(&text(key)?)?,
-        Some(path) => store(&whole_file::place_of(path)?, key, KEPT, Durability::Content)?,
-        None => return store_beside_others(&folder()?, key, KEPT, Durability::Content),
+        Some(path) => store(&whole_file::place_of(path)?, key, MODE_USER_HELD, Durability::Content)?,
+        None => return store_in_default_file(&folder()?, key, MODE_USER_HELD, Durability::Content),
     }
     Ok(path.map(Path::to_owned).unwrap_or_default())
 }
 
-fn store(path: &Path, key: &LeaseKey, mode: u32, synced: Durability) -> Result<(), Failure> {
-    make(folder_of(path)).map_err(|e| Failure::other(format!("cannot write {}: {e}", path.display())))?;
-    whole_file::write(path, &format!("{}\n", text(key)?), mode, synced)
+fn store(path: &Path, key: &LeaseKey, mode: u32, durability: Durability) -> Result<(), Failure> {
+    create_directory(folder_of(path)).map_err(|e| Failure::other(format!("cannot write {}: {e}", path.display())))?;
+    whole_file::write(path, &format!("{}\n", text(key)?), mode, durability)
 }
 
 /// Writes a lease to the worker's default file. If that file holds a lease from another cluster, it is first moved to
 /// another name.
-fn store_beside_others(folder: &Path, key: &LeaseKey, mode: u32, synced: Durability) -> Result<PathBuf, Failure> {
-    let path = folder.join(file_of(&key.worker));
+fn store_in_default_file(folder: &Path, key: &LeaseKey, mode: u32, durability: Durability) -> Result<PathBuf, Failure> {
+    let path = folder.join(default_file_name(&key.worker));
     if let Ok(other) = read(&path)
         && (other.worker != key.worker || !other.secret.is_beside(&key.secret))
     {
-        let aside = path.with_extension(format!("{}.json", name_of(&other)));
+        let aside = path.with_extension(format!("{}.json", unique_suffix(&other)));
         // Some file systems do not support hard links. If the rename fails too, the other lease is lost and its worker
         // is freed when it expires.
         let _ = fs::hard_link(&path, &aside).or_else(|_| fs::rename(&path, &aside));
     }
-    store(&path, key, mode, synced)?;
+    store(&path, key, mode, durability)?;
     Ok(path)
 }
 
 /// Returns the suffix that distinguishes a lease's file from those of other workers with the same name.
-fn name_of(key: &LeaseKey) -> String {
+fn unique_suffix(key: &LeaseKey) -> String {
     key.secret.sha256().iter().take(4).map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// A guard that keeps a lease in its worker's default file while this process holds it, so that the user's other
 /// commands can find it.
-pub(crate) struct StoredLease {
+pub(crate) struct LeaseFileGuard {
     path: PathBuf,
     key: LeaseKey,
 }
 
-impl StoredLease {
+impl LeaseFileGuard {
     /// Writes the lease file. Returns `None` if that fails, which is harmless because this process does not need the
     /// file.
     pub(crate) fn new(key: &LeaseKey) -> Option<Self> {
-        let path = store_beside_others(&folder().ok()?, key, RUNNING, Durability::Nothing).ok()?;
+        let path = store_in_default_file(&folder().ok()?, key, MODE_COMMAND_HELD, Durability::Nothing).ok()?;
         Some(Self { path, key: key.clone() })
     }
 }
 
-impl Drop for StoredLease {
+impl Drop for LeaseFileGuard {
     fn drop(&mut self) {
         forget(&self.path, &self.key);
     }
@@ -177,9 +177,9 @@ fn text(key: &LeaseKey) -> Result<String, Failure> {
 /// Reads the lease in `path`. Fails if `worker` is given and the lease is for a different worker.
 pub(crate) fn named(path: &Path, worker: Option<&str>) -> Result<LeaseKey, Failure> {
     let key = read(path)?;
-    warn_of_readers(path);
+    warn_if_readable_by_others(path);
     match worker {
-        Some(worker) if !means(worker, &key.worker)? => Err(Failure::usage(format!(
+        Some(worker) if !refers_to(worker, &key.worker)? => Err(Failure::usage(format!(
             "{} is the lease of {}, not of {worker}",
             files::name(path).display(),
             key.worker
@@ -189,13 +189,13 @@ pub(crate) fn named(path: &Path, worker: Option<&str>) -> Result<LeaseKey, Failu
 }
 
 /// Returns `true` if `name`, which may be a full name or a bare ID, refers to `worker`.
-fn means(name: &str, worker: &WorkerId) -> Result<bool, Failure> {
+fn refers_to(name: &str, worker: &WorkerId) -> Result<bool, Failure> {
     Ok(name == worker.bare() || names::full_worker(name)?.as_ref() == Some(worker))
 }
 
 /// A lease found in the default lease directory.
 #[derive(Debug)]
-pub(crate) struct Stored {
+pub(crate) struct StoredLease {
     pub(crate) path: PathBuf,
     pub(crate) key: LeaseKey,
     /// Whether a running command, such as `remuda run`, will return the worker itself.
@@ -203,8 +203,8 @@ pub(crate) struct Stored {
 }
 
 /// Lists the leases in the default directory, optionally only those for `worker`. Some may have ended long ago.
-pub(crate) fn stored(worker: Option<&str>) -> Result<Vec<Stored>, Failure> {
-    let mut found: Vec<Stored> = Vec::new();
+pub(crate) fn stored(worker: Option<&str>) -> Result<Vec<StoredLease>, Failure> {
+    let mut found: Vec<StoredLease> = Vec::new();
     for entry in fs::read_dir(folder()?).into_iter().flatten().flatten() {
         let path = entry.path();
         if path.extension().is_none_or(|end| end != "json") {
@@ -214,16 +214,16 @@ pub(crate) fn stored(worker: Option<&str>) -> Result<Vec<Stored>, Failure> {
         let key = match read(&path) {
             Ok(key) => key,
             // Report an unreadable file if it belongs to the requested worker.
-            Err(failure) if worker.is_some_and(|worker| name.ends_with(&format!(".{}", own_name(worker)))) => {
+            Err(failure) if worker.is_some_and(|worker| name.ends_with(&format!(".{}", file_name_suffix(worker)))) => {
                 return Err(failure);
             }
             Err(_) => continue,
         };
         // Skip duplicates, because a file has two names while it is being moved aside.
-        if worker.map_or(Ok(true), |worker| means(worker, &key.worker))? && found.iter().all(|one| one.key != key) {
-            warn_of_readers(&path);
+        if worker.map_or(Ok(true), |worker| refers_to(worker, &key.worker))? && found.iter().all(|one| one.key != key) {
+            warn_if_readable_by_others(&path);
             let is_running = mode_of(&path).is_some_and(|mode| mode & 0o200 == 0);
-            found.push(Stored { path, key, is_running });
+            found.push(StoredLease { path, key, is_running });
         }
     }
     found.sort_by(|one, other| one.key.worker.cmp(&other.key.worker));
@@ -231,12 +231,12 @@ pub(crate) fn stored(worker: Option<&str>) -> Result<Vec<Stored>, Failure> {
 }
 
 /// Returns the suffix of a worker's default lease file name.
-fn own_name(worker: &str) -> String {
+fn file_name_suffix(worker: &str) -> String {
     format!("{}.json", worker.rsplit('/').next().unwrap_or(worker))
 }
 
 /// Returns the error message if the default lease directory is not writable.
-pub(crate) fn why_none() -> Option<String> {
+pub(crate) fn unwritable_reason() -> Option<String> {
     prepare(None).err().map(|failure| failure.message())
 }
 
@@ -244,23 +244,23 @@ fn mode_of(path: &Path) -> Option<u32> {
     if files::is_stream(path) { None } else { fs::metadata(path).ok().map(|found| found.permissions().mode()) }
 }
 
-fn warn_of_readers(path: &Path) {
+fn warn_if_readable_by_others(path: &Path) {
     if let Some(mode) = mode_of(path).filter(|mode| mode & 0o077 != 0) {
         streams::note(format_args!("warning: other users can read {} (mode {:o})", path.display(), mode & 0o777));
     }
 }
 
 fn read(path: &Path) -> Result<LeaseKey, Failure> {
-    let bad = |e: &dyn std::fmt::Display| Failure::other(format!("{}: {e}", files::name(path).display()));
+    let to_failure = |e: &dyn std::fmt::Display| Failure::other(format!("{}: {e}", files::name(path).display()));
     let text = files::read(path).map_err(|e| match e.kind() {
         // The user passed the lease itself as a path. Do not echo it, because the message may be logged.
         _ if path.to_string_lossy().contains("\"secret\"") => Failure::usage(
             "expected a file name but got the contents of a lease; use `--lease-file -` to read a lease from standard input",
         ),
         std::io::ErrorKind::NotFound => Failure::NotFound(format!("no lease file {}", path.display())),
-        _ => bad(&e),
+        _ => to_failure(&e),
     })?;
-    let content: Content = serde_json::from_str(&text).map_err(|e| bad(&e))?;
+    let content: Content = serde_json::from_str(&text).map_err(|e| to_failure(&e))?;
     content.key(path)
 }
 
@@ -278,25 +278,25 @@ pub(crate) fn forget(path: &Path, key: &LeaseKey) {
     }
     // Never remove a pipe or `/dev/stdin`.
     let Ok(path) = whole_file::place_of(path) else { return };
-    for path in [path.clone(), path.with_extension(format!("{}.json", name_of(key)))] {
-        if read(&path).is_ok_and(|found| found.secret == key.secret) && remember(&path, key).is_none() {
+    for path in [path.clone(), path.with_extension(format!("{}.json", unique_suffix(key)))] {
+        if read(&path).is_ok_and(|found| found.secret == key.secret) && archive(&path, key).is_none() {
             remove(&path);
         }
     }
 }
 
-fn of_jobs() -> Option<PathBuf> {
+fn archive_directory() -> Option<PathBuf> {
     Some(folder().ok()?.with_file_name("jobs"))
 }
 
 /// Moves a lease file from the default lease directory to the job archive. Returns `None` for a file at a user-chosen
 /// path, which is not archived.
-fn remember(path: &Path, key: &LeaseKey) -> Option<()> {
-    let jobs = of_jobs().filter(|_| folder().is_ok_and(|own| own == folder_of(path)))?;
+fn archive(path: &Path, key: &LeaseKey) -> Option<()> {
+    let jobs = archive_directory().filter(|_| folder().is_ok_and(|own| own == folder_of(path)))?;
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&jobs).ok()?;
     // Prune old files only occasionally, because a machine that starts many jobs has many of them.
-    if key.secret.bytes()[31] < 4 || fs::metadata(&jobs).is_ok_and(|found| age(&found) > REMEMBERED / 31) {
-        let old = |entry: &fs::DirEntry| entry.metadata().is_ok_and(|found| age(&found) > REMEMBERED);
+    if key.secret.bytes()[31] < 4 || fs::metadata(&jobs).is_ok_and(|found| age(&found) > ARCHIVE_RETENTION / 31) {
+        let old = |entry: &fs::DirEntry| entry.metadata().is_ok_and(|found| age(&found) > ARCHIVE_RETENTION);
         fs::read_dir(&jobs).ok()?.flatten().filter(old).for_each(|entry| drop(fs::remove_file(entry.path())));
     }
     fs::rename(path, jobs.join(format!("{}.json", key.epoch))).ok()
@@ -307,15 +307,15 @@ fn age(found: &fs::Metadata) -> Duration {
 }
 
 /// Returns the archived lease with this epoch, if it ended recently or was detached on this machine.
-pub(crate) fn remembered(epoch: u64) -> Option<LeaseKey> {
-    read(&of_jobs()?.join(format!("{epoch}.json"))).ok()
+pub(crate) fn archived(epoch: u64) -> Option<LeaseKey> {
+    read(&archive_directory()?.join(format!("{epoch}.json"))).ok()
 }
 
 /// Returns all archived leases, newest first.
-pub(crate) fn all_remembered() -> impl Iterator<Item = LeaseKey> {
-    let entries = of_jobs().and_then(|jobs| fs::read_dir(jobs).ok()).into_iter().flatten().flatten();
+pub(crate) fn all_archived() -> impl Iterator<Item = LeaseKey> {
+    let entries = archive_directory().and_then(|jobs| fs::read_dir(jobs).ok()).into_iter().flatten().flatten();
     let epochs = entries.filter_map(|entry| entry.file_name().to_str()?.strip_suffix(".json")?.parse().ok());
-    BTreeSet::<u64>::from_iter(epochs).into_iter().rev().filter_map(remembered)
+    BTreeSet::<u64>::from_iter(epochs).into_iter().rev().filter_map(archived)
 }
 
 fn remove(path: &Path) {
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_comes_back_as_it_was_and_only_its_owner_can_read_it() {
+    fn lease_round_trips_through_a_private_file() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("deep/lease.json");
         let key = key("a");
@@ -357,11 +357,11 @@ mod tests {
     }
 
     #[test]
-    fn leases_of_two_clusters_lie_side_by_side_and_an_older_one_of_the_same_makes_way() {
+    fn overwrites_only_leases_of_the_same_cluster() {
         let folder = tempfile::tempdir().expect("a folder");
         let (here, there) = (key("a"), key("b"));
         let store =
-            |key: &LeaseKey| store_beside_others(folder.path(), key, KEPT, Durability::Nothing).expect("written");
+            |key: &LeaseKey| store_in_default_file(folder.path(), key, MODE_USER_HELD, Durability::Nothing).expect("written");
         let count = || fs::read_dir(folder.path()).expect("there").count();
         let path = store(&here);
         assert_eq!(path, store(&there), "the newest has the path that scripts know");
@@ -372,19 +372,19 @@ mod tests {
     }
 
     #[test]
-    fn a_stored_lease_takes_only_its_own_file_away() {
+    fn guard_removes_only_its_own_lease_file() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("ci.w-1.json");
         let own = key("a");
         for (stored, stays) in [(own.clone(), false), (key("a"), true)] {
-            store(&path, &stored, RUNNING, Durability::Nothing).expect("written");
-            drop(StoredLease { path: path.clone(), key: own.clone() });
+            store(&path, &stored, MODE_COMMAND_HELD, Durability::Nothing).expect("written");
+            drop(LeaseFileGuard { path: path.clone(), key: own.clone() });
             assert_eq!(path.exists(), stays);
         }
     }
 
     #[test]
-    fn a_place_where_nothing_can_be_kept_is_told_before_it_is_needed() {
+    fn prepare_rejects_unwritable_location() {
         let folder = tempfile::tempdir().expect("a folder");
         prepare(Some(&folder.path().join("deep/er/lease.json"))).expect("made");
         let file = folder.path().join("file");
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_file_is_said_to_be() {
+    fn rejects_corrupt_lease_file() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("lease.json");
         for text in ["", "{}", "{\"worker\":1}"] {

@@ -15,18 +15,18 @@ use tonic::Code;
 
 use crate::args::{AcquireArgs, Context, HeldWorkerArgs, LegacyWorkerArgs, OutcomeArg, RenewArgs, ReturnArgs, LeaseRequestArgs};
 use crate::failure::Failure;
-use crate::held::{self, For};
+use crate::held::{self, LeaseUse};
 use crate::workers::actor;
 use crate::{cells, lease_file, names, output, streams, tables, terminal, waiting};
 
 /// How long `return` waits for cleaning to finish. For other timeouts, use `--no-wait` and `returns get --wait`.
-const RECEIPT: Duration = Duration::from_secs(5 * 60);
+const CLEANING_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// How long `acquire` waits for the current state of its leases before printing them.
-const SHOWN: Duration = Duration::from_secs(2);
+const LEASE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The default TTL of a lease acquired in a terminal. It leaves the user time to think between commands, each of which
 /// renews the lease.
-const AT_TERMINAL: Duration = Duration::from_secs(15 * 60);
+const INTERACTIVE_TTL: Duration = Duration::from_secs(15 * 60);
 /// How long a non-interactive command waits for a worker if `--wait` is not given.
 pub(crate) const WAIT: Duration = Duration::from_secs(30);
 
@@ -52,8 +52,8 @@ pub(crate) async fn request(
 
 pub(crate) async fn acquire(context: &Context, args: AcquireArgs) -> Result<(), Failure> {
     let client = context.client()?.held_by(&actor());
-    let by_hand = args.ttl.is_none() && terminal::is_typed();
-    let times = (waiting::patience(args.wait, Duration::ZERO), if by_hand { Some(AT_TERMINAL) } else { args.ttl });
+    let is_interactive = args.ttl.is_none() && terminal::is_typed();
+    let times = (waiting::patience(args.wait, Duration::ZERO), if is_interactive { Some(INTERACTIVE_TTL) } else { args.ttl });
     let request = request(&client, &args.wanted, "acquire".as_ref(), times).await?;
     if args.count > 1 {
         return acquire_all(context, &client, &request, &args).await;
@@ -75,22 +75,22 @@ pub(crate) async fn acquire(context: &Context, args: AcquireArgs) -> Result<(), 
         // The lease has already been printed to stdout, and is the only output.
         return Ok(());
     }
-    let (worker, minutes) = (cells::short(key.worker.as_str()), AT_TERMINAL.as_secs() / 60);
-    let yours = match by_hand {
+    let (worker, minutes) = (cells::short(key.worker.as_str()), INTERACTIVE_TTL.as_secs() / 60);
+    let message = match is_interactive {
         true => format!("{worker} is yours for {minutes} minutes after each command, or until `remuda return`."),
         false => format!("{worker} is yours for {}, or until `remuda return`.", cells::span(granted.remaining)),
     };
     if output::is_short(context.output) {
-        return output::line(&yours);
+        return output::line(&message);
     }
     streams::note(format_args!("lease: {}", path.display()));
-    if by_hand {
-        streams::note(yours);
+    if is_interactive {
+        streams::note(message);
     }
-    let until = tokio::time::Instant::now() + SHOWN;
+    let deadline = tokio::time::Instant::now() + LEASE_LOOKUP_TIMEOUT;
     output::print(
         context.output,
-        &GetLeaseResponse { header: None, lease: Some(shown(&client, &key, granted, until).await) },
+        &GetLeaseResponse { header: None, lease: Some(current_lease(&client, &key, granted, deadline).await) },
     )
 }
 
@@ -100,21 +100,21 @@ pub(crate) async fn acquire_granted(
     request: &Acquire,
     count: u32,
 ) -> Result<Vec<(LeaseKey, v1::Lease)>, Failure> {
-    let say_silent = |worker: &WorkerId| {
+    let report_unresponsive = |worker: &WorkerId| {
         streams::note(format_args!(
             "remuda: the agent of {worker} does not answer: returning this worker and acquiring another"
         ));
     };
     waiting::for_workers(client, (request, count), async |asked| {
-        client.acquire_answering(asked, count, say_silent).await
+        client.acquire_answering(asked, count, report_unresponsive).await
     })
     .await
 }
 
 /// Fetches the current state of a lease for display. Falls back to the state at the grant if that fails or the deadline
 /// passes.
-async fn shown(client: &Client, key: &LeaseKey, granted: v1::Lease, until: tokio::time::Instant) -> v1::Lease {
-    let lease = tokio::time::timeout_at(until, client.lease(&key.worker)).await.ok().and_then(Result::ok);
+async fn current_lease(client: &Client, key: &LeaseKey, granted: v1::Lease, deadline: tokio::time::Instant) -> v1::Lease {
+    let lease = tokio::time::timeout_at(deadline, client.lease(&key.worker)).await.ok().and_then(Result::ok);
     lease.filter(|lease| lease.epoch == key.epoch).unwrap_or(granted)
 }
 
@@ -135,9 +135,9 @@ async fn acquire_all(context: &Context, client: &Client, request: &Acquire, args
         return Err(failure);
     }
     let mut answer = AcquireWorkerResponse::default();
-    let until = tokio::time::Instant::now() + SHOWN;
+    let deadline = tokio::time::Instant::now() + LEASE_LOOKUP_TIMEOUT;
     for (key, granted) in held {
-        answer.leases.push(shown(client, &key, granted, until).await);
+        answer.leases.push(current_lease(client, &key, granted, deadline).await);
     }
     output::print(context.output, &answer)
 }
@@ -160,7 +160,7 @@ fn write_all(held: &[(LeaseKey, v1::Lease)]) -> Result<(), Failure> {
 
 async fn find(client: &Client, held: &HeldWorkerArgs, named: &LegacyWorkerArgs) -> Result<(PathBuf, LeaseKey), Failure> {
     let worker = held.worker.as_deref().or(named.named.as_deref());
-    held::find(client, held.file.lease_file.as_deref(), worker, For::Holder).await
+    held::find(client, held.file.lease_file.as_deref(), worker, LeaseUse::Holder).await
 }
 
 pub(crate) async fn renew(context: &Context, args: RenewArgs) -> Result<(), Failure> {
@@ -179,7 +179,7 @@ pub(crate) async fn renew(context: &Context, args: RenewArgs) -> Result<(), Fail
     output::print(context.output, &RenewLeasesResponse { header: None, results: vec![result] })
 }
 
-pub(crate) async fn give_back(context: &Context, args: ReturnArgs) -> Result<(), Failure> {
+pub(crate) async fn return_worker(context: &Context, args: ReturnArgs) -> Result<(), Failure> {
     let client = context.client()?;
     let (path, key) = find(&client, &args.held, &args.named).await?;
     if args.job.as_ref().is_some_and(|job| job != key.job.as_str()) {
@@ -199,10 +199,10 @@ pub(crate) async fn give_back(context: &Context, args: ReturnArgs) -> Result<(),
     if args.no_wait {
         return output::print(context.output, &ReturnWorkerResponse { header: None, return_name });
     }
-    let ret = match client.finish_return(&return_name, RECEIPT).await {
+    let ret = match client.finish_return(&return_name, CLEANING_TIMEOUT).await {
         // Maintenance is the expected result for a worker that was declared broken.
         Err(WorkerReturnError::Maintenance { reason, .. }) if reason == "DECLARED_BROKEN" => {
-            client.wait_return(&return_name, RECEIPT).await?
+            client.wait_return(&return_name, CLEANING_TIMEOUT).await?
         }
         // The lease alone authorizes the return, but reading the result requires an account.
         Err(WorkerReturnError::Unfinished { last, .. }) if last.is(reasons::TOKEN_NEEDED.name) => {

@@ -131,7 +131,7 @@ async fn run(cli: Cli) -> ExitCode {
         Command::Acquire(args) if !args.command.is_empty() => return run::guard(&context, args).await,
         Command::Acquire(args) => interruptible(leases::acquire(&context, args)).await,
         Command::Renew(args) => interruptible(leases::renew(&context, args)).await,
-        Command::Return(args) => interruptible(leases::give_back(&context, args)).await,
+        Command::Return(args) => interruptible(leases::return_worker(&context, args)).await,
         Command::Jobs(args) => interruptible(jobs::jobs(&context, args)).await,
         Command::Logs(args) => return run::logs(&context, args).await,
         Command::Stop(args) => interruptible(jobs::stop(&context, args)).await,

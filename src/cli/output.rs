@@ -110,7 +110,7 @@ fn add_lists(message: &MessageDescriptor, value: &mut Value) {
 /// Prints a response.
 pub(crate) fn print<M: Named + Tabular>(format: Format, message: &M) -> Result<(), Failure> {
     match format {
-        _ if is_short(format) => line(&message.for_eyes()),
+        _ if is_short(format) => line(&message.format_for_terminal()),
         Format::Table => line(&message.table()),
         _ => value(format, &json(message), M::ITEMS),
     }

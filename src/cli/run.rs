@@ -38,7 +38,7 @@ use tokio::sync::mpsc;
 
 use crate::args::{Context, RunArgs, TerminalArgs, LeaseRequestArgs};
 use crate::failure::Failure;
-use crate::lease_file::StoredLease;
+use crate::lease_file::LeaseFileGuard;
 use crate::signals::Signals;
 use crate::workers::actor;
 use crate::{leases, names, waiting};
@@ -114,10 +114,10 @@ pub(crate) async fn run(context: &Context, args: RunArgs) -> ExitCode {
     let ended = run_and_return(context, args, &mut report).await;
     match (report.end(&ended), ended) {
         // The job's own failure is more to know than that of the file.
-        (Err(unwritten), Ok(0)) => exit(Err(unwritten)),
+        (Err(from_stdout_error), Ok(0)) => exit(Err(from_stdout_error)),
         (written, ended) => {
-            if let Err(unwritten) = written {
-                unwritten.print();
+            if let Err(from_stdout_error) = written {
+                from_stdout_error.print();
             }
             exit(ended)
         }
@@ -156,7 +156,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -
     report.worker = Some(lease.worker().to_string());
     let job = JobCommand { command: args.command, env, input: !args.no_input && !args.detach };
     // Meanwhile `remuda exec` and `remuda shell` find it.
-    let stored = StoredLease::new(lease.key());
+    let stored = LeaseFileGuard::new(lease.key());
     let terms = Terms::of(&client, lease.worker());
     let mut start_attempted = false;
     let running = execute(&client, lease.clone(), (job, &mut files, args.detach), &mut signals, &mut start_attempted);
@@ -445,7 +445,7 @@ async fn attend(
                 }
             }
             error = errors.recv() => match (error, exited.take()) {
-                (Some(OutputError::Unread(stream)), exit) => {
+                (Some(OutputError::StdoutClosed(stream)), exit) => {
                     (unread, exited) = (true, exit);
                     let execution = Arc::clone(execution);
                     let stdout = stream == Stream::Stdout;

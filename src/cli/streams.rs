@@ -18,7 +18,7 @@ use crate::failure::Failure;
 /// Writes to stdout as it is.
 pub(crate) fn write(bytes: &[u8]) -> Result<(), Failure> {
     let mut stdout = std::io::stdout().lock();
-    stdout.write_all(bytes).and_then(|()| stdout.flush()).map_err(|error| Failure::unwritten(&error))
+    stdout.write_all(bytes).and_then(|()| stdout.flush()).map_err(|error| Failure::from_stdout_error(&error))
 }
 
 /// Writes lines to stdout, for people or programs; none for an empty text. No terminal obeys what is in them.

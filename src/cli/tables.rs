@@ -17,7 +17,7 @@ pub(crate) trait Tabular {
     fn table(&self) -> String;
 
     /// What a terminal shows in place of it.
-    fn for_eyes(&self) -> String {
+    fn format_for_terminal(&self) -> String {
         self.table()
     }
 }
@@ -75,7 +75,7 @@ impl Tabular for v1::ListWorkersResponse {
         rows(&["WORKER", "STATE", "SINCE", "USES", "ABOUT", "LABELS"], self.workers.iter().map(row))
     }
 
-    fn for_eyes(&self) -> String {
+    fn format_for_terminal(&self) -> String {
         let row = |w: &v1::Worker| {
             let about = match (&w.maintenance, &w.run) {
                 (Some(rests), _) if !rests.actor.is_empty() => ordered_by(rests),
@@ -191,7 +191,7 @@ impl Tabular for v1::ListPoolsResponse {
         rows(&["POOL", "WORKERS", "WAITING", "GENERATION", "DESCRIPTION"], self.pools.iter().map(row))
     }
 
-    fn for_eyes(&self) -> String {
+    fn format_for_terminal(&self) -> String {
         terminal::fitted(&self.table())
     }
 }
@@ -328,7 +328,7 @@ impl Tabular for v1::ListReturnsResponse {
         rows(&header, self.returns.iter().map(row))
     }
 
-    fn for_eyes(&self) -> String {
+    fn format_for_terminal(&self) -> String {
         let row = |r: &v1::Return| {
             vec![
                 short(&r.worker),

@@ -70,7 +70,7 @@ fn report(error: &clap::Error) -> ExitCode {
         let other = u8::try_from(error.exit_code()).unwrap_or(failure::USAGE);
         return ExitCode::from(if forwards_exit_status(std::env::args_os()) { run::OURS } else { other });
     }
-    printed.map_or_else(|error| Failure::unwritten(&error).report(), |()| ExitCode::SUCCESS)
+    printed.map_or_else(|error| Failure::from_stdout_error(&error).report(), |()| ExitCode::SUCCESS)
 }
 
 /// Returns `true` if the command line, valid or not, names a subcommand that exits with the status of the command it

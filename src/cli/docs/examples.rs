@@ -13,11 +13,11 @@ use super::pages::pages;
 use crate::spec;
 
 /// The required replica settings, which are merged into examples that omit them.
-const REPLICA: &str = "replica_id = 1\ndata_dir = \"/x\"\ncluster = [\"1=127.0.0.1:7401\"]\n";
+const REQUIRED_REPLICA_SETTINGS: &str = "replica_id = 1\ndata_dir = \"/x\"\ncluster = [\"1=127.0.0.1:7401\"]\n";
 /// The header that turns a fragment of pool settings into a complete pool file.
-const POOL: &str = "[[pool]]\nname = \"p\"\n";
+const POOL_HEADER: &str = "[[pool]]\nname = \"p\"\n";
 /// The required agent settings, which are merged into examples that omit them.
-const AGENT: &str =
+const REQUIRED_AGENT_SETTINGS: &str =
     "endpoints = [\"127.0.0.1:7400\"]\nstate_dir = \"/x\"\nworkers = [{ pool = \"p\", name = \"w\" }]\n";
 
 #[test]
@@ -26,7 +26,7 @@ fn every_example_of_settings_is_accepted() {
     for page in pages() {
         for (_, block) in page.blocks.iter().filter(|(language, _)| language == "toml") {
             seen += 1;
-            if let Err(why) = accept(&block.text) {
+            if let Err(why) = check_example(&block.text) {
                 found.push(page.at(block.line, why));
             }
         }
@@ -36,7 +36,7 @@ fn every_example_of_settings_is_accepted() {
 }
 
 /// Validates an example, using its keys to tell whether it configures a pool, a replica or an agent.
-fn accept(text: &str) -> Result<(), String> {
+fn check_example(text: &str) -> Result<(), String> {
     if text.contains("[[pool]]") {
         return pools(text);
     }
@@ -50,14 +50,14 @@ fn accept(text: &str) -> Result<(), String> {
     };
     let mut read = Vec::new();
     if fits(&remuda_server::config::SCHEMA) {
-        read.push(load(&table, REPLICA, |sources| ServerConfig::load(sources).map(|_| ())));
+        read.push(load(&table, REQUIRED_REPLICA_SETTINGS, |sources| ServerConfig::load(sources).map(|_| ())));
     }
     if fits(&remuda_agent::config::SCHEMA) {
-        read.push(load(&table, AGENT, |sources| AgentConfig::load(sources).map(|_| ())));
+        read.push(load(&table, REQUIRED_AGENT_SETTINGS, |sources| AgentConfig::load(sources).map(|_| ())));
     }
     // Some keys are valid for both replicas and agents. An example that fits neither is treated as pool settings.
     let good = read.iter().position(Result::is_ok);
-    let part = || pools(&format!("{POOL}{text}"));
+    let part = || pools(&format!("{POOL_HEADER}{text}"));
     good.or(read.len().checked_sub(1)).map_or_else(part, |which| read.swap_remove(which))
 }
 
@@ -74,19 +74,19 @@ fn pools(text: &str) -> Result<(), String> {
 /// Loads an example as a settings file, taking any required settings that it omits from `required_settings`.
 fn load<E: std::fmt::Display>(
     table: &Table,
-    needed: &str,
+    required_settings: &str,
     load: impl Fn(&Sources) -> Result<(), E>,
 ) -> Result<(), String> {
-    let mut whole: Table = needed.parse().expect("these are TOML");
-    whole.extend(table.clone());
+    let mut merged: Table = required_settings.parse().expect("these are TOML");
+    merged.extend(table.clone());
     let file = tempfile::NamedTempFile::new().map_err(|error| error.to_string())?;
-    std::fs::write(file.path(), whole.to_string()).map_err(|error| error.to_string())?;
+    std::fs::write(file.path(), merged.to_string()).map_err(|error| error.to_string())?;
     let sources = Sources { file: Some(file.path().to_owned()), ..Default::default() };
     load(&sources).map_err(|error| error.to_string())
 }
 
 #[test]
-fn examples_are_told_apart() {
+fn accepts_valid_examples_and_rejects_invalid_ones() {
     for (text, good) in [
         ("[[pool]]\nname = \"a\"\nmax_uses = 3", true),
         ("[[pool]]\nname = \"a\"\nmax_use = 3", false),
@@ -100,11 +100,11 @@ fn examples_are_told_apart() {
         ("[pool.lease]\ncolour = 3", false),
         ("colour = 1", false),
     ] {
-        assert_eq!(accept(text).is_ok(), good, "{text}");
+        assert_eq!(check_example(text).is_ok(), good, "{text}");
     }
     // Check that the constants above cover every required setting.
-    for (schema, needed) in [(remuda_server::config::SCHEMA, REPLICA), (remuda_agent::config::SCHEMA, AGENT)] {
+    for (schema, required_settings) in [(remuda_server::config::SCHEMA, REQUIRED_REPLICA_SETTINGS), (remuda_agent::config::SCHEMA, REQUIRED_AGENT_SETTINGS)] {
         let required = schema.keys.iter().filter(|key| key.unset == Unset::Refused && !key.path.contains('.'));
-        required.for_each(|key| assert!(needed.contains(key.path), "{} is needed", key.path));
+        required.for_each(|key| assert!(required_settings.contains(key.path), "{} is needed", key.path));
     }
 }

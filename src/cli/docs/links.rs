@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 
 use super::none;
-use super::pages::{Page, Piece, pages, root};
+use super::pages::{Page, Fragment, pages, root};
 
 /// Resolves a link to a path relative to the repository root and an anchor, which may be empty. Returns `None` for
 /// external links.
@@ -28,7 +28,7 @@ fn target(page: &str, link: &str) -> Option<(String, String)> {
 }
 
 #[test]
-fn every_link_leads_somewhere() {
+fn every_link_resolves() {
     let (root, pages) = (root(), pages());
     let anchors: BTreeMap<&str, &BTreeSet<String>> =
         pages.iter().map(|page| (page.path.as_str(), &page.anchors)).collect();
@@ -49,10 +49,10 @@ fn every_link_leads_somewhere() {
 }
 
 #[test]
-fn the_readme_leads_to_every_page() {
+fn every_page_is_reachable_from_the_readme() {
     let pages = pages();
     let page = |path: &str| pages.iter().find(|page| page.path == path);
-    let targets = |from: &Page, links: &[Piece]| -> Vec<String> {
+    let targets = |from: &Page, links: &[Fragment]| -> Vec<String> {
         links.iter().filter_map(|link| Some(target(&from.path, &link.text)?.0)).collect()
     };
     let readme = page("README.md").expect("there is a README");
@@ -65,9 +65,9 @@ fn the_readme_leads_to_every_page() {
             next.extend(targets(page, &page.links));
         }
     }
-    let lost = pages.iter().filter(|page| page.path.starts_with("docs/") && !reached.contains(&page.path));
+    let unreachable = pages.iter().filter(|page| page.path.starts_with("docs/") && !reached.contains(&page.path));
     none(
-        &lost
+        &unreachable
             .map(|page| format!("{}: no link leads here from the table of pages in README.md", page.path))
             .collect::<Vec<_>>(),
     );
@@ -75,9 +75,9 @@ fn the_readme_leads_to_every_page() {
 
 #[test]
 fn links_are_resolved() {
-    let led = |link| target("docs/a.md", link).map(|(path, anchor)| format!("{path} {anchor}"));
-    assert_eq!(led("b.md#c").as_deref(), Some("docs/b.md c"));
-    assert_eq!(led("../README.md").as_deref(), Some("README.md "));
-    assert_eq!(led("#here").as_deref(), Some("docs/a.md here"));
-    assert_eq!(led("https://example.com/x.md"), None);
+    let resolve = |link| target("docs/a.md", link).map(|(path, anchor)| format!("{path} {anchor}"));
+    assert_eq!(resolve("b.md#c").as_deref(), Some("docs/b.md c"));
+    assert_eq!(resolve("../README.md").as_deref(), Some("README.md "));
+    assert_eq!(resolve("#here").as_deref(), Some("docs/a.md here"));
+    assert_eq!(resolve("https://example.com/x.md"), None);
 }

@@ -13,9 +13,9 @@ use crate::spec::DURATION;
 
 const SCHEMAS: [Schema; 2] = [remuda_server::config::SCHEMA, remuda_agent::config::SCHEMA];
 /// The directories whose source code is searched for environment variables.
-const SOURCES: [&str; 4] = ["src", "tests", "cluster", "jepsen"];
+const SOURCE_DIRS: [&str; 4] = ["src", "tests", "cluster", "jepsen"];
 /// File extensions, used to tell file names such as `lease.rs` from settings such as `lease.ttl`.
-const FILES: [&str; 10] = ["rs", "toml", "md", "proto", "json", "jsonl", "html", "svg", "service", "log"];
+const FILE_EXTENSIONS: [&str; 10] = ["rs", "toml", "md", "proto", "json", "jsonl", "html", "svg", "service", "log"];
 
 /// Returns the dotted paths of all replica, agent and pool settings.
 fn settings() -> BTreeSet<String> {
@@ -26,9 +26,9 @@ fn settings() -> BTreeSet<String> {
     paths
 }
 
-fn fields(message: &MessageDescriptor, place: &str, paths: &mut BTreeSet<String>) {
+fn fields(message: &MessageDescriptor, parent: &str, paths: &mut BTreeSet<String>) {
     for field in message.fields() {
-        let path = format!("{place}{}", field.name());
+        let path = format!("{parent}{}", field.name());
         if let Kind::Message(inner) = field.kind()
             && inner.full_name() != DURATION
         {
@@ -45,7 +45,7 @@ fn setting(code: &str) -> Option<&str> {
     if let Some((key, _)) = code.split_once(" = ") {
         return Some(key).filter(|key| is_path(key));
     }
-    let is_file = FILES.iter().any(|ending| code.rsplit('.').next() == Some(ending));
+    let is_file = FILE_EXTENSIONS.iter().any(|ending| code.rsplit('.').next() == Some(ending));
     Some(code).filter(|code| is_path(code) && code.contains('.') && !code.starts_with('.') && !is_file)
 }
 
@@ -74,21 +74,21 @@ fn every_setting_that_is_named_exists() {
 
 /// Finds each identifier in `text` that starts with `prefix` and consists of characters accepted by `fits`, with its
 /// line number.
-fn words<'a>(text: &'a str, begin: &'a str, fits: fn(char) -> bool) -> impl Iterator<Item = (usize, &'a str)> {
-    let is_whole = move |at: usize| !text[..at].ends_with(|letter: char| letter.is_alphanumeric() || letter == '_');
-    text.match_indices(begin).filter(move |(at, _)| is_whole(*at)).map(move |(at, _)| {
+fn find_identifiers<'a>(text: &'a str, prefix: &'a str, fits: fn(char) -> bool) -> impl Iterator<Item = (usize, &'a str)> {
+    let is_whole = move |at: usize| !text[..at].ends_with(|character: char| character.is_alphanumeric() || character == '_');
+    text.match_indices(prefix).filter(move |(at, _)| is_whole(*at)).map(move |(at, _)| {
         let rest = &text[at..];
-        let end = rest.find(|letter: char| !fits(letter)).unwrap_or(rest.len());
+        let end = rest.find(|character: char| !fits(character)).unwrap_or(rest.len());
         (text[..at].matches('\n').count() + 1, &rest[..end])
     })
 }
 
-fn of_variable(letter: char) -> bool {
-    letter.is_ascii_uppercase() || letter.is_ascii_digit() || letter == '_'
+fn is_variable_char(character: char) -> bool {
+    character.is_ascii_uppercase() || character.is_ascii_digit() || character == '_'
 }
 
-fn of_metric(letter: char) -> bool {
-    letter.is_ascii_lowercase() || letter == '_'
+fn is_metric_char(character: char) -> bool {
+    character.is_ascii_lowercase() || character == '_'
 }
 
 #[test]
@@ -98,16 +98,16 @@ fn every_variable_that_is_named_exists() {
     });
     let mut known: BTreeSet<String> = settings.collect();
     let root = root();
-    let mut sources: Vec<_> = SOURCES.iter().flat_map(|folder| files(&root.join(folder), true, "rs")).collect();
+    let mut sources: Vec<_> = SOURCE_DIRS.iter().flat_map(|folder| files(&root.join(folder), true, "rs")).collect();
     sources.push(root.join("Makefile"));
     for source in sources.iter().filter(|path| !path.starts_with(root.join("src/cli/docs"))) {
         let text = std::fs::read_to_string(source).expect("a source can be read");
         let code = text.lines().filter(|line| !line.trim_start().starts_with("//"));
-        known.extend(code.flat_map(|line| words(line, "REMUDA_", of_variable)).map(|(_, name)| name.to_owned()));
+        known.extend(code.flat_map(|line| find_identifiers(line, "REMUDA_", is_variable_char)).map(|(_, name)| name.to_owned()));
     }
     let mut found = Vec::new();
     for page in pages() {
-        for (line, name) in words(&page.text, "REMUDA_", of_variable) {
+        for (line, name) in find_identifiers(&page.text, "REMUDA_", is_variable_char) {
             // `REMUDA_SERVER__`, alone or followed by `SECTION__KEY`, is a pattern for all settings and not a real
             // variable.
             let pattern = name.ends_with('_') || name.ends_with("__KEY");
@@ -144,8 +144,8 @@ fn every_metric_that_is_named_exists() {
     let alerts = "cluster/alerts.yml".to_owned();
     let text = std::fs::read_to_string(root().join(&alerts)).expect("there are alert rules");
     for page in pages().into_iter().chain([Page { path: alerts, text, ..Default::default() }]) {
-        for begin in ["remuda_", "grpc_server_"] {
-            for (line, name) in words(&page.text, begin, of_metric) {
+        for prefix in ["remuda_", "grpc_server_"] {
+            for (line, name) in find_identifiers(&page.text, prefix, is_metric_char) {
                 let is_crate = crates.contains(&format!("{name} = "));
                 let is_fixture = [format!("def {name}("), format!("\"{name}\"")].iter().any(|own| plugin.contains(own));
                 if !name.ends_with('_') && !is_crate && !is_fixture && !metrics.contains(name) {
@@ -158,7 +158,7 @@ fn every_metric_that_is_named_exists() {
 }
 
 #[test]
-fn settings_are_told_from_other_code() {
+fn distinguishes_settings_from_other_code_spans() {
     for (code, named) in [
         ("lease.ttl", Some("lease.ttl")),
         ("containment = \"off\"", Some("containment")),
@@ -170,6 +170,6 @@ fn settings_are_told_from_other_code() {
         assert_eq!(setting(code), named, "{code}");
     }
     assert!(settings().contains("cleaning.hooks.pre_clean.command") && settings().contains("raft.heartbeat_ms"));
-    let found: Vec<_> = words("a\nREMUDA_LOG=x XREMUDA_NO", "REMUDA_", of_variable).collect();
+    let found: Vec<_> = find_identifiers("a\nREMUDA_LOG=x XREMUDA_NO", "REMUDA_", is_variable_char).collect();
     assert_eq!(found, [(2, "REMUDA_LOG")]);
 }

@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use pulldown_cmark::{CodeBlockKind, Event, Options, Parser, Tag, TagEnd};
 
 /// The directories that are searched for pages, in addition to the repository root.
-const FOLDERS: [&str; 3] = ["docs", "cluster", "jepsen"];
+const PAGE_DIRS: [&str; 3] = ["docs", "cluster", "jepsen"];
 
 /// A code block, code span or link found in a page.
 #[derive(Debug, Clone)]
-pub(super) struct Piece {
+pub(super) struct Fragment {
     /// The line on which the fragment starts, counted from 1.
     pub(super) line: usize,
     /// The fragment's text or, for a link, its destination.
@@ -25,13 +25,13 @@ pub(super) struct Page {
     /// The page's full text.
     pub(super) text: String,
     /// The page's code blocks, each with its language.
-    pub(super) blocks: Vec<(String, Piece)>,
+    pub(super) blocks: Vec<(String, Fragment)>,
     /// The page's inline code spans.
-    pub(super) spans: Vec<Piece>,
+    pub(super) spans: Vec<Fragment>,
     /// The page's links and images.
-    pub(super) links: Vec<Piece>,
+    pub(super) links: Vec<Fragment>,
     /// The subset of `links` that appear in tables.
-    pub(super) links_in_tables: Vec<Piece>,
+    pub(super) links_in_tables: Vec<Fragment>,
     /// The heading anchors that links to this page can use.
     pub(super) anchors: BTreeSet<String>,
 }
@@ -53,7 +53,7 @@ pub(super) fn root() -> PathBuf {
 pub(super) fn pages() -> Vec<Page> {
     let root = root();
     let mut paths = files(&root, false, "md");
-    for folder in FOLDERS {
+    for folder in PAGE_DIRS {
         paths.extend(files(&root.join(folder), true, "md"));
     }
     paths.sort();
@@ -62,12 +62,12 @@ pub(super) fn pages() -> Vec<Page> {
 }
 
 /// Lists the files in a directory that have the given extension, including subdirectories if `recursive` is set.
-pub(super) fn files(folder: &Path, below: bool, extension: &str) -> Vec<PathBuf> {
+pub(super) fn files(folder: &Path, recursive: bool, extension: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(folder).into_iter().flatten() {
         let path = entry.expect("a folder of the repository can be read").path();
-        if path.is_dir() && below {
-            found.extend(files(&path, below, extension));
+        if path.is_dir() && recursive {
+            found.extend(files(&path, recursive, extension));
         } else if path.extension().is_some_and(|ending| ending == extension) {
             found.push(path);
         }
@@ -83,10 +83,10 @@ fn read(root: &Path, path: &Path) -> Page {
 
 fn parse(path: String, text: String) -> Page {
     let mut page = Page { path, ..Default::default() };
-    let (mut block, mut heading, mut in_table) = (None::<(String, Piece)>, None::<String>, false);
+    let (mut block, mut heading, mut in_table) = (None::<(String, Fragment)>, None::<String>, false);
     let options = Options::ENABLE_TABLES | Options::ENABLE_STRIKETHROUGH | Options::ENABLE_TASKLISTS;
-    for (event, place) in Parser::new_ext(&text, options).into_offset_iter() {
-        let line = text[..place.start].matches('\n').count() + 1;
+    for (event, range) in Parser::new_ext(&text, options).into_offset_iter() {
+        let line = text[..range.start].matches('\n').count() + 1;
         match event {
             Event::Start(Tag::CodeBlock(kind)) => {
                 // The first line of a fenced block is the fence.
@@ -94,7 +94,7 @@ fn parse(path: String, text: String) -> Page {
                     CodeBlockKind::Fenced(language) => (language.to_string(), line + 1),
                     CodeBlockKind::Indented => (String::new(), line),
                 };
-                block = Some((language, Piece { line, text: String::new() }));
+                block = Some((language, Fragment { line, text: String::new() }));
             }
             Event::End(TagEnd::CodeBlock) => page.blocks.extend(block.take()),
             Event::Start(Tag::Heading { .. }) => heading = Some(String::new()),
@@ -107,7 +107,7 @@ fn parse(path: String, text: String) -> Page {
             Event::Start(Tag::Table(_)) => in_table = true,
             Event::End(TagEnd::Table) => in_table = false,
             Event::Start(Tag::Link { dest_url, .. } | Tag::Image { dest_url, .. }) => {
-                let link = Piece { line, text: dest_url.to_string() };
+                let link = Fragment { line, text: dest_url.to_string() };
                 page.links_in_tables.extend(in_table.then(|| link.clone()));
                 page.links.push(link);
             }
@@ -120,7 +120,7 @@ fn parse(path: String, text: String) -> Page {
                 if let Some(heading) = &mut heading {
                     heading.push_str(&part);
                 }
-                page.spans.push(Piece { line, text: part.to_string() });
+                page.spans.push(Fragment { line, text: part.to_string() });
             }
             _ => {}
         }
@@ -131,18 +131,18 @@ fn parse(path: String, text: String) -> Page {
 
 /// Returns the anchor that GitHub generates for a heading.
 fn slug(heading: &str) -> String {
-    let kept = heading.trim().chars().filter(|letter| letter.is_alphanumeric() || " -_".contains(*letter));
-    kept.flat_map(char::to_lowercase).map(|letter| if letter == ' ' { '-' } else { letter }).collect()
+    let kept = heading.trim().chars().filter(|character| character.is_alphanumeric() || " -_".contains(*character));
+    kept.flat_map(char::to_lowercase).map(|character| if character == ' ' { '-' } else { character }).collect()
 }
 
 #[test]
-fn a_page_is_taken_apart() {
+fn extracts_anchors_links_spans_and_blocks() {
     let text =
         "# A `b` (c)\n\n## A b c\n\nSee [x](y.md#z) and `code`.\n\n| a |\n|---|\n| [t](u.md) |\n\n```sh\nls\n```\n";
     let page = parse("p.md".into(), text.into());
     assert_eq!(page.anchors, ["a-b-c".to_owned(), "a-b-c-1".to_owned()].into());
     let seen =
-        |pieces: &[Piece]| pieces.iter().map(|piece| format!("{} {}", piece.line, piece.text)).collect::<Vec<_>>();
+        |pieces: &[Fragment]| pieces.iter().map(|piece| format!("{} {}", piece.line, piece.text)).collect::<Vec<_>>();
     assert_eq!(seen(&page.links), ["5 y.md#z", "9 u.md"]);
     assert_eq!(seen(&page.links_in_tables), ["9 u.md"]);
     assert_eq!(seen(&page.spans), ["1 b", "5 code"]);

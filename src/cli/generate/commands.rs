@@ -16,20 +16,20 @@ pub(super) fn page() -> String {
     let mut page = Page::new("Command line", ABOUT);
     page.section(2, "Flags of every command");
     arguments(&mut page, root.get_arguments());
-    for command in shown(&root) {
-        commands(&mut page, 2, command);
+    for command in visible_subcommands(&root) {
+        add_command(&mut page, 2, command);
     }
     page.section(2, "Exit status");
     notes(&mut page, &root);
     page.finish()
 }
 
-fn shown(command: &Command) -> impl Iterator<Item = &Command> {
-    command.get_subcommands().filter(|below| !below.is_hide_set())
+fn visible_subcommands(command: &Command) -> impl Iterator<Item = &Command> {
+    command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set())
 }
 
 /// Adds a section for `command`, followed by sections for its subcommands.
-fn commands(page: &mut Page, depth: usize, command: &Command) {
+fn add_command(page: &mut Page, depth: usize, command: &Command) {
     let text = |text: Option<&clap::builder::StyledStr>| text.map(ToString::to_string).unwrap_or_default();
     page.section(depth, command.get_bin_name().unwrap_or_else(|| command.get_name()));
     page.paragraph(&prose(&text(command.get_about())));
@@ -39,8 +39,8 @@ fn commands(page: &mut Page, depth: usize, command: &Command) {
         arguments(page, command.get_arguments().filter(|argument| !argument.is_global_set()));
     }
     notes(page, command);
-    for below in shown(command) {
-        commands(page, depth + 1, below);
+    for subcommand in visible_subcommands(command) {
+        add_command(page, depth + 1, subcommand);
     }
 }
 
@@ -77,17 +77,17 @@ fn row(argument: &Arg) -> [String; 3] {
     };
 
     let mut meaning = prose(&argument.get_help().map(ToString::to_string).unwrap_or_default());
-    let words: Vec<_> = argument
+    let choices: Vec<_> = argument
         .get_possible_values()
         .into_iter()
         .filter(|_| takes_value)
-        .map(|word| {
-            let help = word.get_help().map(|help| format!(" ({help})")).unwrap_or_default();
-            code(word.get_name()) + &help
+        .map(|choice| {
+            let help = choice.get_help().map(|help| format!(" ({help})")).unwrap_or_default();
+            code(choice.get_name()) + &help
         })
         .collect();
-    if !words.is_empty() {
-        meaning.push_str(&format!(" One of {}.", words.join(", ")));
+    if !choices.is_empty() {
+        meaning.push_str(&format!(" One of {}.", choices.join(", ")));
     }
     if let Some(variable) = argument.get_env() {
         meaning.push_str(&format!(" Variable: {}.", code(&variable.to_string_lossy())));

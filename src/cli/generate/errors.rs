@@ -48,11 +48,11 @@ fn row(reason: &Reason) -> [String; 5] {
 /// Converts a name such as `DeadlineExceeded` to gRPC's spelling, `DEADLINE_EXCEEDED`.
 fn upper_snake(name: &str) -> String {
     let mut snake = String::new();
-    for letter in name.chars() {
-        if letter.is_uppercase() && !snake.is_empty() {
+    for character in name.chars() {
+        if character.is_uppercase() && !snake.is_empty() {
             snake.push('_');
         }
-        snake.extend(letter.to_uppercase());
+        snake.extend(character.to_uppercase());
     }
     snake
 }

@@ -28,7 +28,7 @@ struct Metric {
 pub(super) fn page() -> String {
     let mut page = Page::new("Metrics", ABOUT);
     page.section(2, "Replica");
-    let metrics = read(&remuda_server::metrics::Metrics::catalogue());
+    let metrics = parse_metrics(&remuda_server::metrics::Metrics::catalogue());
     let group =
         |metric: &Metric| GROUPS.iter().find(|(prefix, _)| metric.name.starts_with(prefix)).map(|(_, title)| *title);
     for (_, title) in GROUPS {
@@ -36,9 +36,9 @@ pub(super) fn page() -> String {
         table(&mut page, metrics.iter().filter(|metric| group(metric) == Some(title)));
     }
     page.section(2, "Agent");
-    table(&mut page, read(&remuda_agent::metrics::Metrics::catalogue()).iter());
+    table(&mut page, parse_metrics(&remuda_agent::metrics::Metrics::catalogue()).iter());
     page.section(2, "Runners");
-    table(&mut page, read(&crate::runners::metrics::Metrics::default().text()).iter());
+    table(&mut page, parse_metrics(&crate::runners::metrics::Metrics::default().text()).iter());
     page.finish()
 }
 
@@ -53,12 +53,12 @@ fn table<'a>(page: &mut Page, metrics: impl Iterator<Item = &'a Metric>) {
 /// Splits a metric's help text into its description and the function named in a trailing `aggregate by` clause.
 fn split_help(help: &str) -> (&str, &str) {
     let Some((before, after)) = help.split_once("aggregate by ") else { return (help, "") };
-    let function = after.split(|letter: char| !letter.is_alphabetic()).next().unwrap_or_default();
+    let function = after.split(|character: char| !character.is_alphabetic()).next().unwrap_or_default();
     (&before[..before.rfind([';', '.']).unwrap_or(before.len())], function)
 }
 
 /// Parses the metric families in OpenMetrics text. Each family needs at least one series for its labels to be found.
-fn read(text: &str) -> Vec<Metric> {
+fn parse_metrics(text: &str) -> Vec<Metric> {
     let mut metrics: Vec<Metric> = Vec::new();
     for line in text.lines() {
         if let Some((name, help)) = line.strip_prefix("# HELP ").and_then(|line| line.split_once(' ')) {

@@ -40,7 +40,7 @@ pub(crate) fn generate(command: &GenerateCommand) -> Result<(), Failure> {
         GenerateCommand::Man { .. } => {
             let mut root = Cli::command().disable_help_subcommand(true);
             root.build();
-            man(&root, folder)
+            write_man_pages(&root, folder)
         }
     };
     let written = std::fs::create_dir_all(folder).and_then(|()| write());
@@ -48,8 +48,8 @@ pub(crate) fn generate(command: &GenerateCommand) -> Result<(), Failure> {
 }
 
 /// Writes the man pages for a command and all its visible subcommands.
-fn man(command: &clap::Command, folder: &Path) -> io::Result<()> {
+fn write_man_pages(command: &clap::Command, folder: &Path) -> io::Result<()> {
     let source = concat!("Remuda ", env!("CARGO_PKG_VERSION"));
     clap_mangen::Man::new(command.clone()).source(source).manual("Remuda").generate_to(folder)?;
-    command.get_subcommands().filter(|below| !below.is_hide_set()).try_for_each(|below| man(below, folder))
+    command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()).try_for_each(|subcommand| write_man_pages(subcommand, folder))
 }

@@ -23,7 +23,7 @@ impl Page {
     }
 
     /// Adds a table whose cells are Markdown. Columns that are empty in every row are omitted.
-    pub(super) fn table<const N: usize>(&mut self, heads: [&str; N], rows: &[[String; N]]) {
+    pub(super) fn table<const N: usize>(&mut self, headers: [&str; N], rows: &[[String; N]]) {
         if rows.is_empty() {
             return;
         }
@@ -33,7 +33,7 @@ impl Page {
             format!("| {} |\n", cells.join(" | "))
         };
         self.0.push('\n');
-        self.0.push_str(&line(&|column| heads[column].to_owned()));
+        self.0.push_str(&line(&|column| headers[column].to_owned()));
         self.0.push_str(&line(&|_| "---".to_owned()));
         for row in rows {
             self.0.push_str(&line(&|column| row[column].clone()));
@@ -60,14 +60,14 @@ pub(super) fn prose(text: &str) -> String {
     let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
     let parts = text.split('`').enumerate();
     let escaped = parts.map(|(at, part)| if at % 2 == 0 { escape(part) } else { part.to_owned() });
-    let text = capital(&escaped.collect::<Vec<_>>().join("`"));
+    let text = capitalize(&escaped.collect::<Vec<_>>().join("`"));
     if text.is_empty() || text.ends_with(['.', ':', '?']) { text } else { text + "." }
 }
 
 /// Capitalizes the first letter of `text`, unless it starts with a name such as gRPC.
-pub(super) fn capital(text: &str) -> String {
-    let mut letters = text.chars();
-    match (letters.next(), letters.next()) {
+pub(super) fn capitalize(text: &str) -> String {
+    let mut chars = text.chars();
+    match (chars.next(), chars.next()) {
         (Some(first), second) if !second.is_some_and(char::is_uppercase) => {
             first.to_uppercase().chain(text.chars().skip(1)).collect()
         }
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_code_says_is_no_markup() {
+    fn prose_escapes_markdown_outside_code_spans() {
         assert_eq!(prose("host:port, or\n  `a|b*` of <FILE> * 2"), "Host:port, or `a|b*` of \\<FILE> \\* 2.");
         assert_eq!(prose("gRPC for peers."), "gRPC for peers.");
         assert_eq!(prose(""), "");

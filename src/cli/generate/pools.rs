@@ -14,7 +14,7 @@ use prost_reflect::{
 use prost_types::FileDescriptorProto;
 use remuda_wire::v1::{CreatePoolRequest, PoolSpec};
 
-use super::page::{Page, capital, code, prose};
+use super::page::{Page, capitalize, code, prose};
 use crate::output::{DESCRIPTORS, Named as _};
 use crate::spec::{self, DURATION};
 
@@ -26,7 +26,7 @@ This page lists every pool setting. `remuda pool apply -f FILE` reads them from 
 /// Minimal pools that together contain every kind of settings table, with only the required keys. Whatever a replica
 /// adds to them is a default. The first pool that has a setting determines its default, because some settings change
 /// the defaults of others.
-const LEAST: &str = r#"
+const MINIMAL_POOLS: &str = r#"
 [[pool]]
 name = "plain"
 [[pool]]
@@ -104,13 +104,13 @@ fn name_row() -> [String; 4] {
     [code("name"), "text".to_owned(), "required".to_owned(), prose(&comment_of(&field))]
 }
 
-fn row(table: &Table, field: &FieldDescriptor, defaults: &Defaults, words: &Words) -> [String; 4] {
+fn row(table: &Table, field: &FieldDescriptor, defaults: &Defaults, words: &NameMap) -> [String; 4] {
     // A table that appears at several paths or inside a list has no single path for `--set`.
     let path = match table.places.as_slice() {
         [place] if !place.is_empty() && !place.contains('[') => format!("{place}.{}", field.name()),
         _ => field.name().to_owned(),
     };
-    let filled = defaults.get(field.full_name()).map(shown).unwrap_or_default();
+    let filled = defaults.get(field.full_name()).map(format_default).unwrap_or_default();
     let comment = comment_of(field);
     let (stated, meaning) = split_default(&comment);
     let default = match stated {
@@ -118,7 +118,7 @@ fn row(table: &Table, field: &FieldDescriptor, defaults: &Defaults, words: &Word
         Some(stated) => translated(stated, words).replace('`', ""),
         None => filled,
     };
-    let default = if default.starts_with(|letter: char| letter.is_ascii_digit()) { default } else { code(&default) };
+    let default = if default.starts_with(|character: char| character.is_ascii_digit()) { default } else { code(&default) };
     let meaning = if default.is_empty() { &comment } else { &meaning };
     [code(&path), value(field), default, prose(&translated(meaning, words))]
 }
@@ -139,11 +139,11 @@ fn value(field: &FieldDescriptor) -> String {
 fn tables() -> Vec<Table> {
     let spec = DESCRIPTORS.get_message_by_name(PoolSpec::NAME).expect("the spec is in the descriptors");
     let mut tables = vec![Table { message: spec.clone(), places: vec![String::new()] }];
-    below(&spec, "", &mut tables);
+    collect_nested_tables(&spec, "", &mut tables);
     tables
 }
 
-fn below(message: &MessageDescriptor, place: &str, tables: &mut Vec<Table>) {
+fn collect_nested_tables(message: &MessageDescriptor, place: &str, tables: &mut Vec<Table>) {
     for field in message.fields() {
         let Kind::Message(inner) = field.kind() else { continue };
         if inner.full_name() == DURATION {
@@ -155,7 +155,7 @@ fn below(message: &MessageDescriptor, place: &str, tables: &mut Vec<Table>) {
             Some(known) => known.places.push(place),
             None => {
                 tables.push(Table { message: inner.clone(), places: vec![place.clone()] });
-                below(&inner, &place, tables);
+                collect_nested_tables(&inner, &place, tables);
             }
         }
     }
@@ -166,12 +166,12 @@ type Defaults = HashMap<String, Value>;
 
 fn defaults() -> Defaults {
     let mut defaults = Defaults::new();
-    for pool in spec::file(Path::new("pools.toml"), LEAST).expect("the minimal pools are well-formed") {
+    for pool in spec::file(Path::new("pools.toml"), MINIMAL_POOLS).expect("the minimal pools are well-formed") {
         let pool_id = pool.name.trim_start_matches("pools/").to_owned();
         let request = CreatePoolRequest { pool_id, spec: Some(pool.spec.clone()), ..Default::default() };
         let (_, made, _) = remuda_wire::convert::pool::create_in(&request).expect("the minimal pools are valid");
         let answered = remuda_wire::convert::pool::spec_out(&made);
-        note(&dynamic(&pool.spec), &dynamic(&answered), &mut defaults);
+        collect_defaults(&dynamic(&pool.spec), &dynamic(&answered), &mut defaults);
     }
     defaults
 }
@@ -184,19 +184,19 @@ fn dynamic(spec: &PoolSpec) -> DynamicMessage {
 }
 
 /// Records as defaults the fields that are set in `answered` but were omitted from `given`.
-fn note(given: &DynamicMessage, answered: &DynamicMessage, defaults: &mut Defaults) {
+fn collect_defaults(given: &DynamicMessage, answered: &DynamicMessage, defaults: &mut Defaults) {
     for field in answered.descriptor().fields() {
         if field.supports_presence() && !answered.has_field(&field) {
             continue;
         }
         match (given.get_field(&field).as_ref(), answered.get_field(&field).as_ref()) {
             (Value::Message(given), Value::Message(answered)) if given.descriptor().full_name() != DURATION => {
-                note(given, answered, defaults);
+                collect_defaults(given, answered, defaults);
             }
             (Value::List(given), Value::List(answered)) => {
                 for pair in given.iter().zip(answered) {
                     if let (Value::Message(given), Value::Message(answered)) = pair {
-                        note(given, answered, defaults);
+                        collect_defaults(given, answered, defaults);
                     }
                 }
             }
@@ -215,7 +215,7 @@ fn note(given: &DynamicMessage, answered: &DynamicMessage, defaults: &mut Defaul
 }
 
 /// Formats a default value as it would be written in a pool file.
-fn shown(value: &Value) -> String {
+fn format_default(value: &Value) -> String {
     match value {
         Value::Message(message) => {
             span(message).map(|span| humantime::format_duration(span).to_string()).unwrap_or_default()
@@ -235,18 +235,18 @@ fn span(message: &DynamicMessage) -> Option<Duration> {
 /// Extracts the default from a sentence such as `Default 30 s.`, and returns it with the rest of the comment. The
 /// sentence is kept if it goes on to explain the default.
 fn split_default(comment: &str) -> (Option<&str>, String) {
-    const WORD: &str = "Default ";
+    const DEFAULT_PREFIX: &str = "Default ";
     let begins = |at: &usize| *at == 0 || comment[..*at].ends_with(". ");
-    let Some(at) = comment.match_indices(WORD).map(|(at, _)| at).find(begins) else {
+    let Some(at) = comment.match_indices(DEFAULT_PREFIX).map(|(at, _)| at).find(begins) else {
         return (None, comment.to_owned());
     };
-    let rest = &comment[at + WORD.len()..];
+    let rest = &comment[at + DEFAULT_PREFIX.len()..];
     let end = rest.find([';', ':', ',']).unwrap_or(rest.len()).min(rest.find(". ").unwrap_or(rest.len()));
     let stated = rest[..end].trim_end_matches('.');
     let before = &comment[..at];
     let after = match rest[end..].chars().next() {
         None | Some('.') => rest[end..].trim_start_matches(['.', ' ']).to_owned(),
-        Some(';') => capital(rest[end + 1..].trim_start()),
+        Some(';') => capitalize(rest[end + 1..].trim_start()),
         Some(_) => return (Some(stated), comment.to_owned()),
     };
     (Some(stated), format!("{before}{after}").trim_end().to_owned())
@@ -264,10 +264,10 @@ fn comment(file: &FileDescriptorProto, path: &[i32]) -> String {
 }
 
 /// A map from protobuf message and enum value names to their spelling in a pool file.
-type Words = HashMap<String, String>;
+type NameMap = HashMap<String, String>;
 
-fn words(tables: &[Table]) -> Words {
-    let mut words = Words::new();
+fn words(tables: &[Table]) -> NameMap {
+    let mut words = NameMap::new();
     for table in tables {
         // A single-word name such as `Step` could be an ordinary word, so it is not translated.
         let is_name = table.message.name().matches(char::is_uppercase).count() > 1;
@@ -288,14 +288,14 @@ fn words(tables: &[Table]) -> Words {
 }
 
 /// Rewrites the protobuf names in a comment to their spelling in a pool file.
-fn translated(comment: &str, words: &Words) -> String {
-    let is_name = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
+fn translated(comment: &str, words: &NameMap) -> String {
+    let is_name = |character: char| character.is_ascii_alphanumeric() || character == '_';
     let mut translated = String::new();
     let mut in_code = false;
     let mut rest = comment;
     while let Some(first) = rest.chars().next() {
         let end = if is_name(first) {
-            rest.find(|letter: char| !is_name(letter)).unwrap_or(rest.len())
+            rest.find(|character: char| !is_name(character)).unwrap_or(rest.len())
         } else {
             first.len_utf8()
         };
@@ -316,14 +316,14 @@ mod tests {
     use super::*;
 
     /// Returns `true` if the default stated in a comment equals `value`.
-    fn means(stated: &str, value: &Value) -> bool {
+    fn matches_value(stated: &str, value: &Value) -> bool {
         let stated = stated.trim_matches('`').to_lowercase();
         // Drop a remark in parentheses, as in `268435456 (256 MiB)`.
         let stated = stated.split(" (").next().unwrap_or_default();
         match value {
             Value::String(text) if text.is_empty() => stated == "empty",
             Value::Message(message) => humantime::parse_duration(stated).ok() == span(message),
-            value => shown(value) == stated,
+            value => format_default(value) == stated,
         }
     }
 
@@ -336,10 +336,10 @@ mod tests {
             assert!(!comment.is_empty(), "{} has no comment", field.full_name());
             if let (Some(stated), Some(value)) = (split_default(&comment).0, defaults.get(field.full_name())) {
                 assert!(
-                    means(stated, value),
+                    matches_value(stated, value),
                     "{}: {stated:?} is stated, {} is filled in",
                     field.full_name(),
-                    shown(value)
+                    format_default(value)
                 );
                 compared += 1;
             }
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stated_default_is_cut_out_unless_it_is_explained() {
+    fn removes_stated_default_unless_explained() {
         let split = |comment| {
             let (stated, rest) = split_default(comment);
             (stated.unwrap_or("none").to_owned(), rest)
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_the_protocol_become_those_of_a_file() {
+    fn translates_protobuf_names_to_file_names() {
         let words = words(&tables());
         assert_eq!(
             translated("See KIND_HOOK, `KIND_HOOK` and BreakerSettings.", &words),

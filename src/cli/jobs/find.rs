@@ -18,13 +18,13 @@ use crate::failure::Failure;
 use crate::names;
 
 /// The key of the label that holds a job's team.
-const TEAM: &str = "team";
+const TEAM_LABEL: &str = "team";
 /// The maximum number of finished jobs with the same name that a lookup fetches.
-const NAMESAKES: usize = 100;
+const MAX_JOBS_PER_NAME: usize = 100;
 
 /// A waiting, running or finished job.
 #[derive(Debug, Clone)]
-pub(crate) enum Found {
+pub(crate) enum JobEntry {
     Waiting(Waiter),
     /// A job that has or had a worker. The string describes anything notable about a running job.
     Leased(Job, String),
@@ -44,7 +44,7 @@ pub(crate) struct Query {
     pub(crate) ended: usize,
 }
 
-impl Found {
+impl JobEntry {
     pub(crate) fn name(&self) -> &str {
         match self {
             Self::Waiting(waiter) => &waiter.job_id,
@@ -85,7 +85,7 @@ impl Found {
     }
 
     /// Returns the short name of the job's worker, or of the pool in which it is waiting.
-    pub(crate) fn place(&self) -> String {
+    pub(crate) fn location(&self) -> String {
         match self {
             Self::Waiting(waiter) => short(&waiter.pool),
             Self::Leased(job, _) => short(&job.worker),
@@ -101,18 +101,18 @@ pub(crate) fn split(name: &str) -> (&str, Option<u64>) {
 }
 
 /// Lists the jobs that match `query`: waiting jobs in queue order, then running and finished jobs, newest first.
-pub(crate) async fn list(client: &Client, query: &Query) -> Result<Vec<Found>, Error> {
+pub(crate) async fn list(client: &Client, query: &Query) -> Result<Vec<JobEntry>, Error> {
     let (name, number) = query.name.as_deref().map(split).map_or((None, None), |(name, number)| (Some(name), number));
     let mut jobs = if query.failed { Vec::new() } else { live(client, &query.pool).await? };
     jobs.retain(|job| {
         name.is_none_or(|name| name == job.name())
             && number.is_none_or(|number| number == job.number())
-            && query.team.as_ref().is_none_or(|team| job.labels().get(TEAM) == Some(team))
+            && query.team.as_ref().is_none_or(|team| job.labels().get(TEAM_LABEL) == Some(team))
     });
     let mut request = ListEndedJobsRequest {
         parent: query.pool.clone(),
         job_id: name.unwrap_or_default().to_owned(),
-        selector: query.team.as_ref().map(|team| format!("{TEAM}={team}")).unwrap_or_default(),
+        selector: query.team.as_ref().map(|team| format!("{TEAM_LABEL}={team}")).unwrap_or_default(),
         failed: query.failed,
         ..Default::default()
     };
@@ -132,12 +132,12 @@ pub(crate) async fn list(client: &Client, query: &Query) -> Result<Vec<Found>, E
     }
     let epochs: std::collections::HashSet<u64> = ended.iter().map(|job| job.epoch).collect();
     jobs.retain(|job| !epochs.contains(&job.number()));
-    jobs.extend(ended.into_iter().map(|job| Found::Leased(job, String::new())));
+    jobs.extend(ended.into_iter().map(|job| JobEntry::Leased(job, String::new())));
     Ok(jobs)
 }
 
 /// Lists the waiting and running jobs in a pool, or in all pools if `pool` is empty.
-async fn live(client: &Client, pool: &str) -> Result<Vec<Found>, Error> {
+async fn live(client: &Client, pool: &str) -> Result<Vec<JobEntry>, Error> {
     let (mut waiting, mut running) = match live_in(client, pool).await {
         // An account that is limited to some pools has to query each of them separately.
         Err(error) if pool.is_empty() && error.is(reasons::ROLE_MISSING.name) => {
@@ -160,13 +160,13 @@ async fn live(client: &Client, pool: &str) -> Result<Vec<Found>, Error> {
 /// it holds.
 pub(crate) async fn running_with(client: &Client, pool: &str, jobs: &str) -> Option<Vec<String>> {
     let (selector, running) = (remuda_wire::selector::parse(jobs).ok()?, running_in(client, pool).await.ok()?);
-    let labels = |job: &Found| job.labels().iter().map(|(key, value)| ((**key).into(), (**value).into())).collect();
-    let mut names: Vec<_> = running.iter().filter(|job| selector.matches(&labels(job))).map(Found::name).collect();
+    let labels = |job: &JobEntry| job.labels().iter().map(|(key, value)| ((**key).into(), (**value).into())).collect();
+    let mut names: Vec<_> = running.iter().filter(|job| selector.matches(&labels(job))).map(JobEntry::name).collect();
     names.sort_unstable();
     Some(names.into_iter().map(str::to_owned).collect())
 }
 
-async fn live_in(client: &Client, pool: &str) -> Result<(Vec<Found>, Vec<Found>), Error> {
+async fn live_in(client: &Client, pool: &str) -> Result<(Vec<JobEntry>, Vec<JobEntry>), Error> {
     let queue = client.list(ListWaitersRequest { pool: pool.to_owned(), page_size: 1000, ..Default::default() }).await;
     let mut waiters = match queue {
         Err(error) if error.is(reasons::UNKNOWN_METHOD.name) => {
@@ -176,16 +176,16 @@ async fn live_in(client: &Client, pool: &str) -> Result<(Vec<Found>, Vec<Found>)
         queue => queue?.waiters,
     };
     waiters.sort_by_key(crate::waiting::order);
-    Ok((waiters.into_iter().map(Found::Waiting).collect(), running_in(client, pool).await?))
+    Ok((waiters.into_iter().map(JobEntry::Waiting).collect(), running_in(client, pool).await?))
 }
 
-async fn running_in(client: &Client, pool: &str) -> Result<Vec<Found>, Error> {
+async fn running_in(client: &Client, pool: &str) -> Result<Vec<JobEntry>, Error> {
     let (parent, states) = (pool.to_owned(), vec![worker::State::Busy.into()]);
     let busy = client.list(ListWorkersRequest { parent, states, page_size: 1000, ..Default::default() }).await?;
     Ok(busy.workers.into_iter().filter_map(running).collect())
 }
 
-fn running(mut worker: Worker) -> Option<Found> {
+fn running(mut worker: Worker) -> Option<JobEntry> {
     let lease = worker.lease?;
     let about = match &worker.cordon {
         _ if lease.interrupted => "its host was restarted, or the job was lost there".to_owned(),
@@ -206,7 +206,7 @@ fn running(mut worker: Worker) -> Option<Found> {
         execution_endpoint: lease.execution_endpoint,
         ..Default::default()
     };
-    Some(Found::Leased(job, about))
+    Some(JobEntry::Leased(job, about))
 }
 
 /// Returns the caller's team and role, or `None` if the caller has no account.
@@ -223,9 +223,9 @@ pub(crate) async fn team(client: &Client) -> Result<Option<(String, Role)>, Erro
 
 /// Returns the jobs with the given name, best match first. Other teams' jobs are only considered if the caller's team
 /// has none.
-pub(crate) async fn named(client: &Client, name: &str, pool: &str) -> Result<Vec<Found>, Failure> {
+pub(crate) async fn named(client: &Client, name: &str, pool: &str) -> Result<Vec<JobEntry>, Failure> {
     let team = team(client).await?.map(|(team, _)| team);
-    let mut query = Query { pool: pool.to_owned(), name: Some(name.to_owned()), team, ended: NAMESAKES, failed: false };
+    let mut query = Query { pool: pool.to_owned(), name: Some(name.to_owned()), team, ended: MAX_JOBS_PER_NAME, failed: false };
     let mut jobs = list(client, &query).await?;
     if jobs.is_empty() && query.team.take().is_some() {
         jobs = list(client, &query).await?;
@@ -238,9 +238,9 @@ pub(crate) async fn named(client: &Client, name: &str, pool: &str) -> Result<Vec
 
 /// Returns the waiting or running job with the given name, or else the latest finished one. Fails if several are
 /// active.
-pub(crate) async fn only(client: &Client, name: &str) -> Result<Found, Failure> {
+pub(crate) async fn only(client: &Client, name: &str) -> Result<JobEntry, Failure> {
     let mut jobs = named(client, name, "").await?;
-    let live: Vec<String> = jobs.iter().filter(|job| job.is_live()).map(Found::exact_name).collect();
+    let live: Vec<String> = jobs.iter().filter(|job| job.is_live()).map(JobEntry::exact_name).collect();
     if live.len() > 1 {
         return Err(Failure::usage(format!(
             "several jobs are called {name}, so name one: {}",
@@ -255,7 +255,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_token_behind_a_name_is_a_number() {
+    fn splits_off_only_long_numeric_suffixes() {
         assert_eq!(split("a@b@1885601122667724807"), ("a@b", Some(1_885_601_122_667_724_807)));
         for name in ["build", "build@17", "me@example.org", "x@99999999999999999999999"] {
             assert_eq!(split(name), (name, None));

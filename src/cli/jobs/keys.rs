@@ -4,16 +4,16 @@
 use remuda_client::{Client, LeaseKey};
 use remuda_wire::v1::{GetTimeRequest, Job};
 
-use super::find::{self, Found};
+use super::find::{self, JobEntry};
 use crate::failure::Failure;
 use crate::lease_file;
 use crate::workers::actor;
 
 /// Returns the job's lease from this user's lease files, updated with the agent's current endpoint.
 pub(crate) fn own(job: &Job) -> Option<LeaseKey> {
-    let is_meant = |key: &LeaseKey| key.epoch == job.epoch && key.worker.as_str() == job.worker;
-    let held = || lease_file::stored(None).ok()?.into_iter().map(|stored| stored.key).find(is_meant);
-    let key = lease_file::remembered(job.epoch).filter(is_meant).or_else(held)?;
+    let is_match = |key: &LeaseKey| key.epoch == job.epoch && key.worker.as_str() == job.worker;
+    let held = || lease_file::stored(None).ok()?.into_iter().map(|stored| stored.key).find(is_match);
+    let key = lease_file::archived(job.epoch).filter(is_match).or_else(held)?;
     Some(LeaseKey { execution_endpoint: job.execution_endpoint.clone(), ..key })
 }
 
@@ -33,12 +33,12 @@ pub(crate) async fn enter(client: &Client, name: &str) -> Result<Option<LeaseKey
         found => found?,
     };
     match &found {
-        Found::Leased(job, _) if found.is_live() => open(client, job, true).await.map(Some),
-        Found::Leased(job, _) => Err(Failure::NotFound(format!(
+        JobEntry::Leased(job, _) if found.is_live() => open(client, job, true).await.map(Some),
+        JobEntry::Leased(job, _) => Err(Failure::NotFound(format!(
             "{}, and its worker is cleaned; use `remuda logs` to see its output",
             super::ending(job)
         ))),
-        Found::Waiting(_) => Err(Failure::NotFound(format!("{name} has no worker yet; `remuda jobs {name}` says why"))),
+        JobEntry::Waiting(_) => Err(Failure::NotFound(format!("{name} has no worker yet; `remuda jobs {name}` says why"))),
     }
 }
 
@@ -46,7 +46,7 @@ pub(crate) async fn enter(client: &Client, name: &str) -> Result<Option<LeaseKey
 /// `name`.
 pub(crate) async fn last(client: &Client, name: Option<&str>) -> Result<Option<LeaseKey>, Failure> {
     let cluster = client.ask(GetTimeRequest {}).await?.header.unwrap_or_default().cluster_id;
-    let is_meant = |key: &LeaseKey| key.secret.is_of(&cluster) && name.is_none_or(|name| name == key.job.as_str());
-    let held = lease_file::stored(None).unwrap_or_default().into_iter().map(|stored| stored.key).filter(is_meant);
-    Ok(held.chain(lease_file::all_remembered().find(is_meant)).max_by_key(|key| key.epoch))
+    let is_match = |key: &LeaseKey| key.secret.is_of(&cluster) && name.is_none_or(|name| name == key.job.as_str());
+    let held = lease_file::stored(None).unwrap_or_default().into_iter().map(|stored| stored.key).filter(is_match);
+    Ok(held.chain(lease_file::all_archived().find(is_match)).max_by_key(|key| key.epoch))
 }

@@ -8,7 +8,7 @@ use remuda_wire::reasons;
 use remuda_wire::v1::StopJobRequest;
 use serde_json::json;
 
-use super::find::{self, Found, Query};
+use super::find::{self, JobEntry, Query};
 use crate::args::{Context, StopArgs};
 use crate::cells;
 use crate::failure::Failure;
@@ -18,7 +18,7 @@ use crate::workers::actor;
 
 /// The number of attempts to stop a job. Between the lookup and the request, a job may first get its worker and then
 /// finish.
-const TRIES: u32 = 3;
+const MAX_ATTEMPTS: u32 = 3;
 
 pub(crate) async fn stop(context: &Context, args: StopArgs) -> Result<(), Failure> {
     let client = context.client()?;
@@ -47,45 +47,45 @@ async fn stop_named(client: &Client, name: &str, reason: &str) -> Result<(Option
     loop {
         let job = find::only(client, name).await?;
         let sentence = match &job {
-            Found::Leased(ended, _) if !job.is_live() => return Ok((None, format!("{}.", super::ending(ended)))),
-            Found::Leased(..) => format!("{} is stopped; {} is cleaned and offered again.", job.name(), job.place()),
-            Found::Waiting(_) => format!("{} is no longer waiting.", job.name()),
+            JobEntry::Leased(ended, _) if !job.is_live() => return Ok((None, format!("{}.", super::ending(ended)))),
+            JobEntry::Leased(..) => format!("{} is stopped; {} is cleaned and offered again.", job.name(), job.location()),
+            JobEntry::Waiting(_) => format!("{} is no longer waiting.", job.name()),
         };
         tries += 1;
-        match order(client, &job, reason).await {
-            Err(error) if error.is(reasons::JOB_NOT_FOUND.name) && tries < TRIES => {}
-            ordered => return Ok(ordered.map(|()| (Some(job.exact_name()), sentence))?),
+        match request_stop(client, &job, reason).await {
+            Err(error) if error.is(reasons::JOB_NOT_FOUND.name) && tries < MAX_ATTEMPTS => {}
+            result => return Ok(result.map(|()| (Some(job.exact_name()), sentence))?),
         }
     }
 }
 
-async fn order(client: &Client, job: &Found, reason: &str) -> Result<(), Error> {
-    let by = StopJobRequest { actor: actor(), reason: reason.to_owned(), ..Default::default() };
+async fn request_stop(client: &Client, job: &JobEntry, reason: &str) -> Result<(), Error> {
+    let base_request = StopJobRequest { actor: actor(), reason: reason.to_owned(), ..Default::default() };
     let request = match job {
-        Found::Waiting(waiter) => StopJobRequest { waiter: waiter.waiter, ..by },
-        Found::Leased(job, _) => StopJobRequest { worker: job.worker.clone(), epoch: job.epoch, ..by },
+        JobEntry::Waiting(waiter) => StopJobRequest { waiter: waiter.waiter, ..base_request },
+        JobEntry::Leased(job, _) => StopJobRequest { worker: job.worker.clone(), epoch: job.epoch, ..base_request },
     };
     client.ask_with(Patience::default().with_effect(), request).await.map(drop)
 }
 
 /// Stops the jobs of a removed account, or only warns about them. Detached jobs keep running without an account.
-pub(crate) async fn of_account(client: &Client, account: &str, is_to_stop: bool) -> Result<(), Failure> {
+pub(crate) async fn handle_account_jobs(client: &Client, account: &str, should_stop: bool) -> Result<(), Failure> {
     let mut jobs = match find::list(client, &Query::default()).await {
         // The caller may have removed its own account.
-        Err(_) if !is_to_stop => return Ok(()),
+        Err(_) if !should_stop => return Ok(()),
         jobs => jobs?,
     };
     let holder = format!("accounts/{account}");
     jobs.retain(|job| job.holder().split(' ').next() == Some(&holder));
     let names = cells::some(jobs.iter().map(|job| job.name().to_owned()), 8);
     let names = remuda_daemon::escape::line(&names);
-    for job in jobs.iter().filter(|_| is_to_stop) {
-        match order(client, job, "its account was removed").await {
+    for job in jobs.iter().filter(|_| should_stop) {
+        match request_stop(client, job, "its account was removed").await {
             Err(error) if !error.is(reasons::JOB_NOT_FOUND.name) => return Err(error.into()),
             _ => {}
         }
     }
-    match (jobs.is_empty(), is_to_stop) {
+    match (jobs.is_empty(), should_stop) {
         (true, _) => {}
         (false, true) => note(format_args!("remuda: stopped {names}")),
         (false, false) => note(format_args!("warning: the account's jobs may keep running: {names}; use `remuda stop` to stop them")),

@@ -236,7 +236,7 @@ async fn fetch(execution: &Execution, places: &Places, busy: mpsc::Sender<()>) -
     let is_sent = sent?;
     match written {
         Ok(((), missing)) => words.end(missing > 0 || !is_sent).map(|()| true),
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(Failure::Unread),
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(Failure::StdoutClosed),
         // The worker has said why.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && !is_sent => {
             words.end(true).map_err(|said| if words.is_silent() { failure(&error) } else { said }).map(|()| true)

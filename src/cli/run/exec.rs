@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::{End, Files, JobCommand, environment, exit, follow, merged_if_one, needs_no_terminal, signalled, tell};
 use crate::args::{Context, ExecArgs, HeldWorkerArgs};
 use crate::failure::Failure;
-use crate::held::{self, For};
+use crate::held::{self, LeaseUse};
 use crate::jobs::keys;
 use crate::signals::Signals;
 
@@ -91,7 +91,7 @@ pub(super) async fn bring_up_to_date(
 pub(super) async fn held(context: &Context, held: &HeldWorkerArgs) -> Result<(Client, Lease), Failure> {
     let client = context.client()?;
     let (file, name) = (held.file.lease_file.as_deref(), held.worker.as_deref());
-    let key = match (held::find(&client, file, name, For::Work).await, name) {
+    let key = match (held::find(&client, file, name, LeaseUse::Work).await, name) {
         (Ok((_, key)), _) => key,
         (Err(no_lease @ (Failure::NotFound(_) | Failure::Usage(_))), Some(name)) if file.is_none() => {
             keys::enter(&client, name).await?.ok_or(no_lease)?

@@ -28,7 +28,7 @@ use super::terms::Terms;
 use super::{NO_COMMAND, NOT_EXECUTABLE, Wait, exit, give_back, lost, program, signalled};
 use crate::args::{AcquireArgs, Context};
 use crate::failure::Failure;
-use crate::lease_file::{self, StoredLease};
+use crate::lease_file::{self, LeaseFileGuard};
 use crate::leases::{WAIT, acquire_granted, request};
 use crate::signals::{HANG_UP, INTERRUPT, Signals, is_in_front};
 use crate::streams::note;
@@ -98,7 +98,7 @@ async fn with_file(
     spawned: &mut bool,
 ) -> Result<u8, Failure> {
     // `remuda exec` from elsewhere finds the worker by its name.
-    let _stored = StoredLease::new(lease.key());
+    let _stored = LeaseFileGuard::new(lease.key());
     lease_file::write(Some(file), lease.key())?;
     follow(command, file, lease.clone(), signals, spawned).await
 }

@@ -38,11 +38,11 @@ pub(crate) async fn logs(context: &Context, args: LogsArgs) -> ExitCode {
                 status = &mut shown, if ended.is_none() => ended = Some(status),
                 // The channel closes when all is written.
                 error = errors.recv() => match error {
-                    Some(OutputError::Unread(_)) => return Ok(0),
+                    Some(OutputError::StdoutClosed(_)) => return Ok(0),
                     Some(OutputError::Failed(error)) => {
                         return Err(Failure::other(format!("cannot write the job's output: {}", std::io::Error::from(error))));
                     }
-                    None => return ended.unwrap_or(Err(Failure::Unread)),
+                    None => return ended.unwrap_or(Err(Failure::StdoutClosed)),
                 },
                 signal = signals.next() => return Ok(signalled(signal)),
             }
@@ -67,7 +67,7 @@ async fn show(mut reader: Reader, args: &LogsArgs, printer: &mut Printer) -> Res
         let new: Vec<_> = listed.commands.iter().filter(|command| seen.insert(command.id.clone())).collect();
         for command in &new {
             if !is_alone || terminal::shows_notes() {
-                printer.note(&format!("$ {}", jobs::line_of(&command.command))).await?;
+                printer.note(&format!("$ {}", jobs::format_command(&command.command))).await?;
             }
             match print(&mut reader, command, args, printer).await {
                 Err(failure) if args.follow && reader.is_lost() => {
@@ -177,13 +177,13 @@ impl Printer {
             self.is_whole = data.last().map_or(self.is_whole, |last| *last == b'\n');
         }
         let output = if stream == Stream::Stdout { Output::Stdout(data) } else { Output::Stderr(data) };
-        self.outputs.send(output).await.map_err(|_| Failure::Unread)
+        self.outputs.send(output).await.map_err(|_| Failure::StdoutClosed)
     }
 
     async fn note(&mut self, text: &str) -> Result<(), Failure> {
         let begin = if std::mem::replace(&mut self.is_whole, true) { "" } else { "\n" };
         let line = format!("{begin}{}\n", remuda_daemon::escape::line(text));
-        self.outputs.send(Output::Stderr(line.into_bytes())).await.map_err(|_| Failure::Unread)
+        self.outputs.send(Output::Stderr(line.into_bytes())).await.map_err(|_| Failure::StdoutClosed)
     }
 }
 

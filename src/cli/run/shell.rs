@@ -31,7 +31,7 @@ use super::relay::RelayedSignals;
 use super::{End, Files, Wait, acquire, attend, exit, explain, give_back, keys, signalled, status};
 use crate::args::{Context, ShellArgs, LeaseRequestArgs};
 use crate::failure::Failure;
-use crate::lease_file::StoredLease;
+use crate::lease_file::LeaseFileGuard;
 use crate::signals::{GOODBYE, HANG_UP, INTERRUPT, Signals, interrupt_foreground_group};
 use crate::workers::actor;
 use crate::{leases, names, waiting};
@@ -93,7 +93,7 @@ async fn run_to_end(context: &Context, args: ShellArgs, killed_by_ctrl_c: &Atomi
             return Ok(signalled(signal));
         }
     };
-    let stored = StoredLease::new(lease.key());
+    let stored = LeaseFileGuard::new(lease.key());
     let ended = open(&client, lease.clone(), shell, &mut signals).await;
     drop(stored);
     // What the last command in it ended with says nothing about a job.

@@ -32,7 +32,7 @@ use super::http::ServerError;
 use super::plan::State;
 use super::source::{Dismissal, Job, JobResult, JobStatus, Registration, Source};
 use crate::failure::Failure;
-use crate::lease_file::StoredLease;
+use crate::lease_file::LeaseFileGuard;
 use crate::{cells, project, run};
 
 /// How long a lease lasts without the engine, and so how long that may be away. So long a job may also do without its agent.
@@ -228,7 +228,7 @@ impl<S: Source> Engine<S> {
         };
         if let Some(lease) = lease {
             // Meanwhile `remuda logs` and `remuda shell` find it.
-            let stored = StoredLease::new(lease.key());
+            let stored = LeaseFileGuard::new(lease.key());
             let end = match if adopted.is_some() { Ok(()) } else { self.start(&runner, &lease).await } {
                 Ok(()) => self.attend(&runner, &lease).await,
                 Err(end) => end,
