@@ -14,7 +14,7 @@ use remuda_wire::v1::{
 use serde_json::json;
 
 use crate::args::{AccountCommand, AccountCreateArgs, Context, RoleArg};
-use crate::cells::facts;
+use crate::cells::key_value_list;
 use crate::cluster::{CACHES_LEVEL, require_feature_level};
 use crate::failure::Failure;
 use crate::output::{self, Format};
@@ -61,7 +61,7 @@ async fn create(client: &Client, format: Format, args: AccountCreateArgs) -> Res
         create_with_token_file(client, request, path).await?;
         let path = path.display().to_string();
         return if format == Format::Table {
-            output::line(&facts(vec![("account", name), ("token", path)]))
+            output::line(&key_value_list(vec![("account", name), ("token", path)]))
         } else {
             output::value(format, &json!({"name": name, "tokenFile": path}), None)
         };

@@ -25,7 +25,7 @@ use remuda_wire::v1::cluster_service_client::ClusterServiceClient;
 use serde_json::{Value, json};
 
 use crate::args::{BackupCommand, Context, RestoreArgs};
-use crate::cells::{facts, moment};
+use crate::cells::{key_value_list, format_time};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::recover::{first_replica, report_successor};
@@ -87,7 +87,7 @@ async fn save(context: &Context, path: &Path) -> Result<(), Failure> {
     let (cluster, revision, size) = (manifest.cluster, manifest.revision.to_string(), length.to_string());
     if context.output == Format::Table {
         let size = format!("{size} bytes");
-        return output::line(&facts(vec![("cluster", cluster), ("revision", revision), ("size", size)]));
+        return output::line(&key_value_list(vec![("cluster", cluster), ("revision", revision), ("size", size)]));
     }
     output::value(context.output, &json!({"cluster": cluster, "revision": revision, "bytes": size}), None)
 }
@@ -157,11 +157,11 @@ async fn check_directory(context: &Context, path: &Path) -> Result<(), Failure> 
 
 fn table(file: Option<&Path>, summary: &BackupSummary) -> String {
     let BackupSummary { cluster, revision, newest_ms, pools, workers, leased } = summary;
-    facts(vec![
+    key_value_list(vec![
         ("file", file.map(|path| path.display().to_string()).unwrap_or_default()),
         ("cluster", cluster.clone()),
         ("revision", revision.to_string()),
-        ("last change", moment(timestamp(*newest_ms))),
+        ("last change", format_time(timestamp(*newest_ms))),
         ("pools", pools.to_string()),
         ("workers", format!("{workers}, of which {leased} are leased")),
     ])

@@ -8,7 +8,7 @@ use jiff::tz::{Offset, TimeZone};
 use remuda_daemon::escape;
 use remuda_wire::v1;
 
-pub(crate) fn rows(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
+pub(crate) fn format_table(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
     table.set_header(header.iter().copied());
@@ -18,7 +18,7 @@ pub(crate) fn rows(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>)
     table.to_string().lines().map(|l| l.trim().to_owned()).collect::<Vec<_>>().join("\n")
 }
 
-pub(crate) fn facts(rows: Vec<(&str, String)>) -> String {
+pub(crate) fn key_value_list(rows: Vec<(&str, String)>) -> String {
     let width = rows.iter().map(|(k, _)| k.len()).max().unwrap_or(0);
     // Align the continuation lines of a multi-line value with its first line.
     let continuation = format!("\n{:width$}  ", "");
@@ -28,7 +28,7 @@ pub(crate) fn facts(rows: Vec<(&str, String)>) -> String {
 }
 
 /// Converts a protobuf enum name for display: `STATE_AVAILABLE` with the prefix `STATE_` becomes `Available`.
-pub(crate) fn word(name: &str, prefix: &str) -> String {
+pub(crate) fn enum_label(name: &str, prefix: &str) -> String {
     let rest = name.strip_prefix(prefix).unwrap_or(name);
     if rest == "UNSPECIFIED" {
         return String::new();
@@ -42,15 +42,15 @@ pub(crate) fn word(name: &str, prefix: &str) -> String {
 }
 
 pub(crate) fn state(state: v1::worker::State) -> String {
-    word(state.as_str_name(), "STATE_")
+    enum_label(state.as_str_name(), "STATE_")
 }
 
 /// Shortens a resource name such as `pools/p/workers/w` to `p/w`.
-pub(crate) fn short(name: &str) -> String {
+pub(crate) fn short_name(name: &str) -> String {
     name.replacen("pools/", "", 1).replacen("/workers/", "/", 1)
 }
 
-pub(crate) fn span(duration: Option<prost_types::Duration>) -> String {
+pub(crate) fn format_duration(duration: Option<prost_types::Duration>) -> String {
     let Some(duration) = duration.and_then(|d| Duration::try_from(d).ok()) else { return String::new() };
     let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     humantime::format_duration(Duration::from_millis(millis)).to_string()
@@ -58,7 +58,7 @@ pub(crate) fn span(duration: Option<prost_types::Duration>) -> String {
 
 /// Formats a timestamp in the local time zone. The UTC offset is included, because the output may be read in another
 /// zone.
-pub(crate) fn moment(at: Option<prost_types::Timestamp>) -> String {
+pub(crate) fn format_time(at: Option<prost_types::Timestamp>) -> String {
     static LOCAL_ZONE: LazyLock<TimeZone> = LazyLock::new(TimeZone::system);
     let at = at.and_then(|t| jiff::Timestamp::new(t.seconds, t.nanos).ok());
     at.map(|at| format_time_in_zone(at, &LOCAL_ZONE)).unwrap_or_default()
@@ -66,7 +66,7 @@ pub(crate) fn moment(at: Option<prost_types::Timestamp>) -> String {
 
 /// Formats a start time as an age on a terminal, and as a timestamp otherwise.
 pub(crate) fn since(at: Option<prost_types::Timestamp>) -> String {
-    if crate::terminal::shows_results() { age(at) } else { moment(at) }
+    if crate::terminal::shows_results() { age(at) } else { format_time(at) }
 }
 
 /// Formats the time elapsed since `at`, according to this machine's clock.
@@ -75,7 +75,7 @@ pub(crate) fn age(at: Option<prost_types::Timestamp>) -> String {
 }
 
 /// Formats a duration approximately, using a single unit.
-pub(crate) fn rough(duration: Option<prost_types::Duration>) -> String {
+pub(crate) fn format_rough_duration(duration: Option<prost_types::Duration>) -> String {
     duration.map(|duration| format_rough_seconds(duration.seconds)).unwrap_or_default()
 }
 
@@ -102,7 +102,7 @@ pub(crate) fn count(count: usize, thing: &str) -> String {
 }
 
 /// Joins up to `limit` names with commas, followed by the number of names left out.
-pub(crate) fn some(names: impl IntoIterator<Item = String>, limit: usize) -> String {
+pub(crate) fn join_limited(names: impl IntoIterator<Item = String>, limit: usize) -> String {
     let mut names = names.into_iter();
     let first = names.by_ref().take(limit).collect::<Vec<_>>().join(", ");
     match names.count() {
@@ -129,10 +129,10 @@ mod tests {
 
     #[test]
     fn strips_prefixes_from_enum_and_resource_names() {
-        assert_eq!(word("STATE_AVAILABLE", "STATE_"), "Available");
-        assert_eq!(word("OUTCOME_TIMED_OUT", "OUTCOME_"), "TimedOut");
-        assert_eq!(word("STATE_UNSPECIFIED", "STATE_"), "");
-        assert_eq!(short("pools/ci/workers/w-1"), "ci/w-1");
+        assert_eq!(enum_label("STATE_AVAILABLE", "STATE_"), "Available");
+        assert_eq!(enum_label("OUTCOME_TIMED_OUT", "OUTCOME_"), "TimedOut");
+        assert_eq!(enum_label("STATE_UNSPECIFIED", "STATE_"), "");
+        assert_eq!(short_name("pools/ci/workers/w-1"), "ci/w-1");
     }
 
     #[test]

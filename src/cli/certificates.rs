@@ -19,7 +19,7 @@ use remuda_wire::convert::timestamp;
 use serde_json::{Value, json};
 
 use crate::args::{CertCommand, CertReplicaArgs, CertShowArgs, Context};
-use crate::cells::{facts, moment, rows};
+use crate::cells::{key_value_list, format_time, format_table};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::streams::note;
@@ -33,7 +33,7 @@ const REPLICA_VALIDITY_DAYS: u32 = 1_826;
 pub(crate) fn cert(context: &Context, command: &CertCommand) -> Result<(), Failure> {
     match command {
         CertCommand::Ca(folder) => {
-            let created = ca(&folder.dir)?;
+            let created = create_ca(&folder.dir)?;
             note("keep the CA key off the cluster's hosts: anyone who has it can impersonate a replica");
             print(context.output, &created)
         }
@@ -70,7 +70,7 @@ impl CertFiles {
 }
 
 /// Creates a CA in a directory. Fails if the directory already has one.
-pub(crate) fn ca(folder: &Path) -> Result<CertFiles, Failure> {
+pub(crate) fn create_ca(folder: &Path) -> Result<CertFiles, Failure> {
     let files = CertFiles::at(folder, "ca");
     if let Some(existing) = [&files.key, &files.cert].into_iter().find(|path| path.exists()) {
         return Err(Failure::usage(format!("{} already exists: use a different directory to create another CA", existing.display())));
@@ -92,7 +92,7 @@ fn replica(args: &CertReplicaArgs) -> Result<CertFiles, Failure> {
     let [own, ca] = [&files.cert, &CertFiles::at(folder, "ca").cert].map(|path| make::describe(path));
     let [own, ca] = [own?, ca?].map(|found| found.first().map(|found| found.validity.until));
     if let Some(until) = own.filter(|_| own == ca) {
-        let until = moment(timestamp(millis(until)));
+        let until = format_time(timestamp(millis(until)));
         note(format!("this certificate expires together with its CA at {until}: replace the CA before then"));
     }
     Ok(files)
@@ -109,7 +109,7 @@ pub(crate) fn create_replica_cert(folder: &Path, name: &str, hosts: &[String], p
 fn print(format: Format, files: &CertFiles) -> Result<(), Failure> {
     let (cert, key) = (files.cert.display().to_string(), files.key.display().to_string());
     if format == Format::Table {
-        return output::line(&facts(vec![("certificate", cert), ("key", key)]));
+        return output::line(&key_value_list(vec![("certificate", cert), ("key", key)]));
     }
     output::value(format, &json!({"certificate": cert, "key": key}), None)
 }
@@ -138,7 +138,7 @@ fn show(format: Format, args: &CertShowArgs) -> Result<(), Failure> {
     }
     if format == Format::Table {
         let header = ["FILE", "FOR", "VALID UNTIL", "CHECK"];
-        output::line(&rows(&header, all.iter().map(CertReport::cells)))?;
+        output::line(&format_table(&header, all.iter().map(CertReport::cells)))?;
     } else {
         let all: Vec<Value> = all.iter().map(CertReport::json).collect();
         output::value(format, &json!({ "certificates": all }), Some("certificates"))?;
@@ -172,7 +172,7 @@ impl CertReport {
         let Description { names, validity, is_ca, subject, .. } = &self.found;
         let names = if *is_ca || names.is_empty() { subject.clone() } else { names.join(" ") };
         let check = if self.problem.is_some() { "failed" } else { "ok" };
-        vec![self.file.clone(), names, moment(timestamp(millis(validity.until))), check.to_owned()]
+        vec![self.file.clone(), names, format_time(timestamp(millis(validity.until))), check.to_owned()]
     }
 
     fn json(&self) -> Value {
@@ -206,7 +206,7 @@ mod tests {
             let found = fs::symlink_metadata(path).unwrap();
             found.is_file() && found.permissions().mode() & 0o777 == 0o600
         };
-        assert!(is_private(&ca(folder.path()).unwrap().key));
+        assert!(is_private(&create_ca(folder.path()).unwrap().key));
         let make = |host: &str| {
             let files = create_replica_cert(folder.path(), host, &[host.to_owned()], REPLICA_NAME).unwrap();
             assert_eq!(files.key, path_of(&format!("{host}.key")));

@@ -12,7 +12,7 @@ use remuda_wire::v1::{
 };
 
 use crate::args::{ClusterCommand, Context};
-use crate::cells::word;
+use crate::cells::enum_label;
 use crate::failure::Failure;
 use crate::{members, output, streams};
 
@@ -109,7 +109,7 @@ async fn detect_mixed_clusters(context: &Context, client: &Client) -> Option<Str
 pub(crate) fn problems(checks: &[HealthCheck]) -> String {
     let found = checks.iter().filter(|check| !check.problem.is_empty()).map(|check| {
         let HealthCheck { name, problem, remedy, .. } = check;
-        let result = word(check.result().as_str_name(), "RESULT_").to_lowercase();
+        let result = enum_label(check.result().as_str_name(), "RESULT_").to_lowercase();
         format!("{result}: {name}: {problem}\n  {remedy}")
     });
     found.collect::<Vec<_>>().join("\n")

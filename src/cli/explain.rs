@@ -131,8 +131,8 @@ mod tests {
         let cluster = reasons::ALL.iter().map(|reason| reason.name).chain(state_reasons::all().map(|row| row.name));
         let known = cluster.chain(remuda_server::health::cluster::names()).chain(reason::ALL.iter().copied());
         // These reasons have no table, so extract them from the source code that reports them.
-        let jobs: Vec<_> = words(include_str!("../agent/supervisor/serve.rs"), "format!(\"", ": ").collect();
-        let commands: Vec<_> = words(include_str!("failure.rs"), "    \"", "\",").collect();
+        let jobs: Vec<_> = reason_codes_between(include_str!("../agent/supervisor/serve.rs"), "format!(\"", ": ").collect();
+        let commands: Vec<_> = reason_codes_between(include_str!("failure.rs"), "    \"", "\",").collect();
         let python: Vec<_> = [
             include_str!("../clients/python/remuda/_acquire.py"),
             include_str!("../clients/python/remuda/_connections.py"),
@@ -141,7 +141,7 @@ mod tests {
             include_str!("../clients/python/remuda/_process.py"),
         ]
         .into_iter()
-        .flat_map(|source| words(source, "rror(\"", "\", "))
+        .flat_map(|source| reason_codes_between(source, "rror(\"", "\", "))
         .collect();
         for (found, word) in [(&jobs, "NOT_FOUND"), (&commands, "CLUSTER_ALIVE"), (&python, "OUTPUT_LOST")] {
             assert!(found.contains(&word), "{word} was not found in the source: {found:?}");

@@ -5,7 +5,7 @@
 
 use remuda_wire::v1;
 
-use crate::cells::{moment, rows, short, since, span, state};
+use crate::cells::{format_time, format_table, short_name, since, format_duration, state};
 use crate::tables::{Tabular, event};
 use crate::{terminal, waiting};
 
@@ -19,19 +19,19 @@ impl Tabular for v1::ListWaitersResponse {
                 None => format!("{} before it", w.ahead),
             };
             vec![
-                short(&w.pool),
+                short_name(&w.pool),
                 w.place.to_string(),
                 w.job_id.clone(),
                 w.holder.clone(),
-                moment(w.queued_at),
-                moment(w.expires_at),
+                format_time(w.queued_at),
+                format_time(w.expires_at),
                 describe_request(w),
                 fits.to_string(),
                 why,
             ]
         };
         let header = ["POOL", "PLACE", "JOB", "ASKED BY", "SINCE", "UNTIL", "WANTS", "WORKERS IN USE", "ABOUT"];
-        rows(&header, self.waiters.iter().map(row))
+        format_table(&header, self.waiters.iter().map(row))
     }
 
     fn format_for_terminal(&self) -> String {
@@ -39,30 +39,30 @@ impl Tabular for v1::ListWaitersResponse {
             return "No jobs are waiting.".to_owned();
         }
         let row = |w: &v1::Waiter| {
-            vec![w.job_id.clone(), short(&w.pool), since(w.queued_at), w.holder.clone(), describe_request(w), waiting::why(w)]
+            vec![w.job_id.clone(), short_name(&w.pool), since(w.queued_at), w.holder.clone(), describe_request(w), waiting::why(w)]
         };
         let mut waiters: Vec<_> = self.waiters.iter().collect();
         waiters.sort_by_key(|waiter| waiting::order(waiter));
-        terminal::fitted(&rows(&["JOB", "POOL", "SINCE", "BY", "WANTS", "WHY"], waiters.into_iter().map(row)))
+        terminal::fitted(&format_table(&["JOB", "POOL", "SINCE", "BY", "WANTS", "WHY"], waiters.into_iter().map(row)))
     }
 }
 
 /// Describes what a job is waiting for, such as `os=linux, 3 at once`. Returns an empty string if any worker will do.
 fn describe_request(waiter: &v1::Waiter) -> String {
     let several = if waiter.count > 1 { format!("{} at once", waiter.count) } else { String::new() };
-    let parts = [short(&waiter.worker), waiter.selector.clone(), several];
+    let parts = [short_name(&waiter.worker), waiter.selector.clone(), several];
     parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", ")
 }
 
 impl Tabular for v1::ListPoolMinutesResponse {
     fn table(&self) -> String {
         let row = |m: &v1::PoolMinute| {
-            let waits = [span(m.acquire_wait_p50), span(m.acquire_wait_p99), span(m.return_p50), span(m.return_p99)];
+            let waits = [format_duration(m.acquire_wait_p50), format_duration(m.acquire_wait_p99), format_duration(m.return_p50), format_duration(m.return_p99)];
             let numbers = [m.free, m.free_least, m.waiting].map(|number| number.to_string());
-            [moment(m.at)].into_iter().chain(numbers).chain(waits).collect::<Vec<_>>()
+            [format_time(m.at)].into_iter().chain(numbers).chain(waits).collect::<Vec<_>>()
         };
         let header = ["MINUTE", "FREE", "FEWEST", "WAITING", "WAIT P50", "WAIT P99", "RETURN P50", "RETURN P99"];
-        rows(&header, self.minutes.iter().map(row))
+        format_table(&header, self.minutes.iter().map(row))
     }
 }
 
@@ -70,7 +70,7 @@ impl Tabular for v1::ListNeedsResponse {
     fn table(&self) -> String {
         let row = |n: &v1::Need| {
             vec![
-                short(&n.pool),
+                short_name(&n.pool),
                 n.kind.clone(),
                 n.subject.clone(),
                 n.count.to_string(),
@@ -78,7 +78,7 @@ impl Tabular for v1::ListNeedsResponse {
                 n.detail.clone(),
             ]
         };
-        rows(&["POOL", "KIND", "SUBJECT", "COUNT", "SINCE", "DETAIL"], self.needs.iter().map(row))
+        format_table(&["POOL", "KIND", "SUBJECT", "COUNT", "SINCE", "DETAIL"], self.needs.iter().map(row))
     }
 
     fn format_for_terminal(&self) -> String {
@@ -93,9 +93,9 @@ impl Tabular for v1::GetWorkerHistoryResponse {
     fn table(&self) -> String {
         let row = |p: &v1::HistoryPart| {
             let about = if p.job_id.is_empty() { &p.return_name } else { &p.job_id };
-            vec![state(p.state()), moment(p.at), moment(p.until), about.clone()]
+            vec![state(p.state()), format_time(p.at), format_time(p.until), about.clone()]
         };
-        rows(&["STATE", "SINCE", "UNTIL", "ABOUT"], self.parts.iter().map(row))
+        format_table(&["STATE", "SINCE", "UNTIL", "ABOUT"], self.parts.iter().map(row))
     }
 }
 

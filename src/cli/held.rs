@@ -56,13 +56,13 @@ pub(crate) async fn find(
     purpose: LeaseUse,
 ) -> Result<(PathBuf, LeaseKey), Failure> {
     if let Some(path) = file {
-        let key = lease_file::named(path, worker)?;
+        let key = lease_file::read_for_worker(path, worker)?;
         return match belongs_to_cluster(client, &key, Patience::within(EXPLICIT_FILE_CHECK_TIMEOUT)).await {
             Ok(false) => Err(lease_not_in_cluster(path, &key)),
             Ok(true) | Err(_) => Ok((path.to_owned(), key)),
         };
     }
-    let mut stored = lease_file::stored(worker)?;
+    let mut stored = lease_file::list_stored(worker)?;
     stored.retain(|candidate| worker.is_some() || purpose == LeaseUse::Work || !candidate.is_running);
     let mut candidates = Vec::new();
     let mut elsewhere = None;
@@ -142,7 +142,7 @@ async fn retain_active(client: &Client, leases: Vec<StoredLease>) -> Vec<StoredL
 }
 
 fn names(leases: &[StoredLease]) -> String {
-    leases.iter().map(|candidate| cells::short(candidate.key.worker.as_str())).collect::<Vec<_>>().join(", ")
+    leases.iter().map(|candidate| cells::short_name(candidate.key.worker.as_str())).collect::<Vec<_>>().join(", ")
 }
 
 /// Returns the error for a lease that the target cluster does not have.
@@ -167,16 +167,16 @@ fn unverified_lease(lease: &StoredLease, error: &Error) -> Failure {
 }
 
 fn no_lease_for_worker(worker: &str) -> Failure {
-    let why = why("only the user who leased the worker with `remuda run` or `remuda acquire` has one");
+    let why = missing_file_hint("only the user who leased the worker with `remuda run` or `remuda acquire` has one");
     Failure::NotFound(format!("no lease file for {worker}: {why}"))
 }
 
 fn no_lease_held() -> Failure {
-    let why = why("run `remuda acquire` to lease one");
+    let why = missing_file_hint("run `remuda acquire` to lease one");
     Failure::NotFound(format!("you hold no worker in this cluster: {why}"))
 }
 
 /// Explains why there is no lease file: the reason that none can be written, or else the `usual` advice.
-fn why(usual: &str) -> String {
+fn missing_file_hint(usual: &str) -> String {
     lease_file::unwritable_reason().unwrap_or_else(|| usual.to_owned())
 }

@@ -12,7 +12,7 @@ use remuda_wire::v1::{GetJobRequest, GetJobResponse, Job, Role, Visit, Waiter, j
 use serde_json::{Value, json};
 
 use crate::args::{Context, JobsArgs};
-use crate::cells::{self, facts, rows, short};
+use crate::cells::{self, key_value_list, format_table, short_name};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::{names, tables, terminal, waiting};
@@ -32,7 +32,7 @@ const MAX_LISTED: usize = 5;
 pub(crate) async fn jobs(context: &Context, args: JobsArgs) -> Result<(), Failure> {
     let (client, pool) = (context.client()?, args.pool.as_deref().map(names::pool).unwrap_or_default());
     let jobs = match &args.job {
-        Some(name) => find::named(&client, name, &pool).await?,
+        Some(name) => find::find_by_name(&client, name, &pool).await?,
         None => {
             // Only clients are limited to their team by default. Other roles operate the cluster and rarely have jobs
             // of their own.
@@ -56,11 +56,11 @@ pub(crate) async fn jobs(context: &Context, args: JobsArgs) -> Result<(), Failur
         });
     }
     let header = ["JOB", "STATE", "WORKER", "SINCE", "TOOK", "BY", "ABOUT"];
-    output::line(&terminal::fitted(&rows(&header, jobs.iter().map(row))))
+    output::line(&terminal::fitted(&format_table(&header, jobs.iter().map(row))))
 }
 
 fn state(job: &Job) -> String {
-    cells::word(job.state().as_str_name(), "STATE_").to_lowercase()
+    cells::enum_label(job.state().as_str_name(), "STATE_").to_lowercase()
 }
 
 /// Returns the text of the ABOUT column: why a job is waiting, or anything notable about its run or its end.
@@ -81,7 +81,7 @@ fn stopped(job: &Job) -> String {
 }
 
 /// Formats a job's duration in whole seconds, or in tenths of a second if it is under ten seconds.
-fn took(job: &Job) -> String {
+fn format_elapsed(job: &Job) -> String {
     match job.took.and_then(|took| Duration::try_from(took).ok()) {
         Some(took) if took < Duration::from_secs(10) => format!("{:.1}s", took.as_secs_f64()),
         Some(took) => humantime::format_duration(Duration::from_secs(took.as_secs())).to_string().replace(' ', ""),
@@ -94,24 +94,24 @@ fn row(found: &JobEntry) -> Vec<String> {
         JobEntry::Waiting(waiter) => ("waiting".to_owned(), waiter.queued_at, String::new()),
         JobEntry::Leased(job, _) => {
             let status = job.exit_code.filter(|_| job.state() == State::Failed).map(|code| format!(" ({code})"));
-            (state(job) + &status.unwrap_or_default(), job.ended_at.or(job.began_at), took(job))
+            (state(job) + &status.unwrap_or_default(), job.ended_at.or(job.began_at), format_elapsed(job))
         }
     };
     let (name, holder) = (found.name().to_owned(), found.holder().to_owned());
-    let about = [origin(found.labels()).map(str::to_owned), Some(about(found)).filter(|about| !about.is_empty())];
+    let about = [ci_origin(found.labels()).map(str::to_owned), Some(about(found)).filter(|about| !about.is_empty())];
     let about = about.into_iter().flatten().collect::<Vec<_>>().join(": ");
     vec![name, state, found.location(), cells::since(since), took, holder, about]
 }
 
 /// Returns the repository or pipeline of a CI job. The job's name alone says little, because most are called `build` or
 /// `test`.
-pub(crate) fn origin(labels: &HashMap<String, String>) -> Option<&str> {
+pub(crate) fn ci_origin(labels: &HashMap<String, String>) -> Option<&str> {
     labels.get("repository").or_else(|| labels.get("pipeline")).map(String::as_str)
 }
 
 /// Describes how a job ended, as a sentence without a final period.
-pub(crate) fn ending(job: &Job) -> String {
-    let (name, took) = (&job.job_id, took(job));
+pub(crate) fn describe_ending(job: &Job) -> String {
+    let (name, took) = (&job.job_id, format_elapsed(job));
     match (job.state(), job.exit_code) {
         (State::Failed, Some(status)) => format!("{name} failed with status {status} after {took}"),
         (State::Stopped, _) => format!("{name} was stopped after {took} {}", stopped(job)),
@@ -134,11 +134,11 @@ async fn describe_jobs(client: &Client, jobs: &[JobEntry]) -> String {
         };
         details.extend([("  by", job.holder().to_owned()), ("  labels", cells::labels(job.labels()))]);
         details.extend((jobs.len() > 1).then(|| ("  name", job.exact_name())));
-        parts.push(format!("{}.\n{}", remuda_daemon::escape::line(&sentence), facts(details)));
+        parts.push(format!("{}.\n{}", remuda_daemon::escape::line(&sentence), key_value_list(details)));
     }
     if !earlier.is_empty() {
         let named = |job: &JobEntry| [job.exact_name()].into_iter().chain(row(job).drain(1..5)).collect();
-        parts.push(rows(&["EARLIER", "STATE", "WORKER", "SINCE", "TOOK"], earlier.iter().take(MAX_LISTED).map(named)));
+        parts.push(format_table(&["EARLIER", "STATE", "WORKER", "SINCE", "TOOK"], earlier.iter().take(MAX_LISTED).map(named)));
     }
     parts.join("\n\n")
 }
@@ -146,15 +146,15 @@ async fn describe_jobs(client: &Client, jobs: &[JobEntry]) -> String {
 type Description = (String, Vec<(&'static str, String)>);
 
 async fn describe_waiting(client: &Client, waiter: &Waiter) -> Description {
-    let (name, pool, time) = (&waiter.job_id, short(&waiter.pool), cells::age(waiter.queued_at));
+    let (name, pool, time) = (&waiter.job_id, short_name(&waiter.pool), cells::age(waiter.queued_at));
     let why = waiting::why_with_labels(client, waiter).await;
     let mut details =
-        vec![("  since", cells::moment(waiter.queued_at)), ("  gives up", cells::moment(waiter.expires_at))];
+        vec![("  since", cells::format_time(waiter.queued_at)), ("  gives up", cells::format_time(waiter.expires_at))];
     if let Some(limit) = &waiter.held_back_by {
         let others = tokio::time::timeout(DETAIL_TIMEOUT, find::running_with(client, &waiter.pool, &limit.jobs)).await;
         let mut others = others.ok().flatten().unwrap_or_default();
         others.dedup();
-        details.insert(0, ("  behind", cells::some(others, MAX_LISTED)));
+        details.insert(0, ("  behind", cells::join_limited(others, MAX_LISTED)));
     }
     (format!("{name} has waited for a worker of {pool} for {time}: {why}"), details)
 }
@@ -163,12 +163,12 @@ async fn describe_leased(client: &Client, job: &Job, about: &str) -> Description
     let sentence = match (job.state(), about) {
         (State::Running, "") => format!("{} has run for {}", job.job_id, cells::age(job.began_at)),
         (State::Running, about) => format!("{} has run for {}: {about}", job.job_id, cells::age(job.began_at)),
-        _ => ending(job),
+        _ => describe_ending(job),
     };
     let asked = client.ask(GetJobRequest { worker: job.worker.clone(), epoch: job.epoch, read: None }).await;
     let GetJobResponse { mut visits, waited, reason, .. } = asked.unwrap_or_default();
     let waited = match waited {
-        Some(waited) if waited != Default::default() => format!("{}: {reason}", cells::rough(Some(waited))),
+        Some(waited) if waited != Default::default() => format!("{}: {reason}", cells::format_rough_duration(Some(waited))),
         Some(_) => format!("no: {reason}"),
         None => String::new(),
     };
@@ -178,10 +178,10 @@ async fn describe_leased(client: &Client, job: &Job, about: &str) -> Description
     let mut details: Vec<_> = shown.map(|command| ("  command", format_command(&command.command))).collect();
     let host = if job.host.is_empty() { String::new() } else { format!(" on {}", job.host) };
     details.extend([
-        ("  worker", short(&job.worker) + &host),
+        ("  worker", short_name(&job.worker) + &host),
         ("  waited", waited),
-        ("  since", cells::moment(job.began_at)),
-        ("  until", cells::moment(job.ended_at)),
+        ("  since", cells::format_time(job.began_at)),
+        ("  until", cells::format_time(job.ended_at)),
         ("  return", describe_return(client, job).await),
     ]);
     let output = commands.iter().filter(|command| command.readable && command.results.is_empty());
@@ -202,7 +202,7 @@ async fn describe_leased(client: &Client, job: &Job, about: &str) -> Description
 /// Lists a job's commands if this user holds its lease. Visits are recorded for auditing, so none is opened just for
 /// this.
 async fn own_commands(job: &Job) -> Option<Vec<JobCommand>> {
-    Some(Logs::new(&keys::own(job)?).ok()?.commands().await.ok()?.commands)
+    Some(Logs::new(&keys::own_lease(job)?).ok()?.commands().await.ok()?.commands)
 }
 
 async fn describe_return(client: &Client, job: &Job) -> String {
@@ -215,7 +215,7 @@ async fn describe_return(client: &Client, job: &Job) -> String {
 
 fn describe_visit(visit: &Visit) -> String {
     let what = if visit.enters { "ran commands" } else { "read the output" };
-    format!("{} {what}, {}", visit.actor, cells::moment(visit.began_at))
+    format!("{} {what}, {}", visit.actor, cells::format_time(visit.began_at))
 }
 
 /// Formats a command and its arguments with shell quoting.

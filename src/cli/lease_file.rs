@@ -79,7 +79,7 @@ impl Content {
 }
 
 /// Returns the default directory for lease files.
-pub(crate) fn folder() -> Result<PathBuf, Failure> {
+pub(crate) fn default_directory() -> Result<PathBuf, Failure> {
     let state = std::env::var_os("XDG_STATE_HOME").filter(|folder| !folder.is_empty()).map(PathBuf::from);
     // If HOME is not set, as in a systemd unit, the home directory comes from the user database.
     let home = || std::env::home_dir().filter(|home| home.is_absolute());
@@ -98,7 +98,7 @@ pub(crate) fn prepare(path: Option<&Path>) -> Result<(), Failure> {
     let folder = match path {
         Some(path) if files::is_stream(path) => return Ok(()),
         Some(path) => folder_of(&whole_file::place_of(path)?).to_owned(),
-        None => folder()?,
+        None => default_directory()?,
     };
     let tried = create_directory(&folder).and_then(|()| tempfile::NamedTempFile::new_in(&folder).map(drop));
     tried.map_err(|e| Failure::other(format!("cannot write a lease file in {}: {e}", folder.display())))
@@ -108,7 +108,7 @@ pub(crate) fn prepare(path: Option<&Path>) -> Result<(), Failure> {
 /// or `~/.local`, has other uses, and the lease file is private anyway.
 fn create_directory(folder: &Path) -> std::io::Result<()> {
     fs::create_dir_all(folder_of(folder))?;
-    let mode = if self::folder().is_ok_and(|own| own == folder) { 0o700 } else { 0o777 };
+    let mode = if self::default_directory().is_ok_and(|own| own == folder) { 0o700 } else { 0o777 };
     fs::DirBuilder::new().recursive(true).mode(mode).create(folder)
 }
 
@@ -117,7 +117,7 @@ pub(crate) fn write(path: Option<&Path>, key: &LeaseKey) -> Result<PathBuf, Fail
     match path {
         Some(path) if files::is_stream(path) => streams::line(&text(key)?)?,
         Some(path) => store(&whole_file::place_of(path)?, key, MODE_USER_HELD, Durability::Content)?,
-        None => return store_in_default_file(&folder()?, key, MODE_USER_HELD, Durability::Content),
+        None => return store_in_default_file(&default_directory()?, key, MODE_USER_HELD, Durability::Content),
     }
     Ok(path.map(Path::to_owned).unwrap_or_default())
 }
@@ -159,7 +159,7 @@ impl LeaseFileGuard {
     /// Writes the lease file. Returns `None` if that fails, which is harmless because this process does not need the
     /// file.
     pub(crate) fn new(key: &LeaseKey) -> Option<Self> {
-        let path = store_in_default_file(&folder().ok()?, key, MODE_COMMAND_HELD, Durability::Nothing).ok()?;
+        let path = store_in_default_file(&default_directory().ok()?, key, MODE_COMMAND_HELD, Durability::Nothing).ok()?;
         Some(Self { path, key: key.clone() })
     }
 }
@@ -171,11 +171,11 @@ impl Drop for LeaseFileGuard {
 }
 
 fn text(key: &LeaseKey) -> Result<String, Failure> {
-    serde_json::to_string_pretty(&Content::of(key)).map_err(|e| Failure::other(format!("cannot write the lease: {e}")))
+    serde_json::to_string_pretty(&Content::from_key(key)).map_err(|e| Failure::other(format!("cannot write the lease: {e}")))
 }
 
 /// Reads the lease in `path`. Fails if `worker` is given and the lease is for a different worker.
-pub(crate) fn named(path: &Path, worker: Option<&str>) -> Result<LeaseKey, Failure> {
+pub(crate) fn read_for_worker(path: &Path, worker: Option<&str>) -> Result<LeaseKey, Failure> {
     let key = read(path)?;
     warn_if_readable_by_others(path);
     match worker {
@@ -203,9 +203,9 @@ pub(crate) struct StoredLease {
 }
 
 /// Lists the leases in the default directory, optionally only those for `worker`. Some may have ended long ago.
-pub(crate) fn stored(worker: Option<&str>) -> Result<Vec<StoredLease>, Failure> {
+pub(crate) fn list_stored(worker: Option<&str>) -> Result<Vec<StoredLease>, Failure> {
     let mut found: Vec<StoredLease> = Vec::new();
-    for entry in fs::read_dir(folder()?).into_iter().flatten().flatten() {
+    for entry in fs::read_dir(default_directory()?).into_iter().flatten().flatten() {
         let path = entry.path();
         if path.extension().is_none_or(|end| end != "json") {
             continue;
@@ -286,13 +286,13 @@ pub(crate) fn forget(path: &Path, key: &LeaseKey) {
 }
 
 fn archive_directory() -> Option<PathBuf> {
-    Some(folder().ok()?.with_file_name("jobs"))
+    Some(default_directory().ok()?.with_file_name("jobs"))
 }
 
 /// Moves a lease file from the default lease directory to the job archive. Returns `None` for a file at a user-chosen
 /// path, which is not archived.
 fn archive(path: &Path, key: &LeaseKey) -> Option<()> {
-    let jobs = archive_directory().filter(|_| folder().is_ok_and(|own| own == folder_of(path)))?;
+    let jobs = archive_directory().filter(|_| default_directory().is_ok_and(|own| own == folder_of(path)))?;
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&jobs).ok()?;
     // Prune old files only occasionally, because a machine that starts many jobs has many of them.
     if key.secret.bytes()[31] < 4 || fs::metadata(&jobs).is_ok_and(|found| age(&found) > ARCHIVE_RETENTION / 31) {
@@ -349,11 +349,11 @@ mod tests {
         assert_eq!(write(Some(&path), &key).expect("written"), path);
         assert_eq!(mode_of(&path).map(|mode| mode & 0o777), Some(0o600));
         for worker in [None, Some("w-1"), Some("ci/w-1"), Some("pools/ci/workers/w-1")] {
-            assert_eq!(named(&path, worker).expect("found"), key);
+            assert_eq!(read_for_worker(&path, worker).expect("found"), key);
         }
-        assert_eq!(named(&path, Some("w-2")).expect_err("another worker").status(), 2);
+        assert_eq!(read_for_worker(&path, Some("w-2")).expect_err("another worker").status(), 2);
         forget(&path, &key);
-        assert_eq!(named(&path, None).expect_err("gone").status(), 3);
+        assert_eq!(read_for_worker(&path, None).expect_err("gone").status(), 3);
     }
 
     #[test]
@@ -365,9 +365,9 @@ mod tests {
         let count = || fs::read_dir(folder.path()).expect("there").count();
         let path = store(&here);
         assert_eq!(path, store(&there), "the newest has the path that scripts know");
-        assert_eq!((named(&path, None).expect("there"), count()), (there.clone(), 2));
+        assert_eq!((read_for_worker(&path, None).expect("there"), count()), (there.clone(), 2));
         forget(&path, &here);
-        assert_eq!((named(&path, None).expect("still there"), count()), (there, 1));
+        assert_eq!((read_for_worker(&path, None).expect("still there"), count()), (there, 1));
         assert_eq!((store(&key("b")), count()), (path, 1));
     }
 
@@ -398,7 +398,7 @@ mod tests {
         let path = folder.path().join("lease.json");
         for text in ["", "{}", "{\"worker\":1}"] {
             fs::write(&path, text).expect("written");
-            assert_eq!(named(&path, None).expect_err("damaged").status(), 1);
+            assert_eq!(read_for_worker(&path, None).expect_err("damaged").status(), 1);
         }
         assert!(secret("zz").is_none() && secret(&"0".repeat(63)).is_none() && secret(&"f".repeat(64)).is_some());
     }

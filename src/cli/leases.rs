@@ -28,7 +28,7 @@ const LEASE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// renews the lease.
 const INTERACTIVE_TTL: Duration = Duration::from_secs(15 * 60);
 /// How long a non-interactive command waits for a worker if `--wait` is not given.
-pub(crate) const WAIT: Duration = Duration::from_secs(30);
+pub(crate) const DEFAULT_WAIT: Duration = Duration::from_secs(30);
 
 /// Builds the acquire request from the command-line options. The job is named after `program` unless `--job` is given.
 pub(crate) async fn request(
@@ -75,10 +75,10 @@ pub(crate) async fn acquire(context: &Context, args: AcquireArgs) -> Result<(), 
         // The lease has already been printed to stdout, and is the only output.
         return Ok(());
     }
-    let (worker, minutes) = (cells::short(key.worker.as_str()), INTERACTIVE_TTL.as_secs() / 60);
+    let (worker, minutes) = (cells::short_name(key.worker.as_str()), INTERACTIVE_TTL.as_secs() / 60);
     let message = match is_interactive {
         true => format!("{worker} is yours for {minutes} minutes after each command, or until `remuda return`."),
-        false => format!("{worker} is yours for {}, or until `remuda return`.", cells::span(granted.remaining)),
+        false => format!("{worker} is yours for {}, or until `remuda return`.", cells::format_duration(granted.remaining)),
     };
     if output::is_short(context.output) {
         return output::line(&message);
@@ -212,6 +212,6 @@ pub(crate) async fn return_worker(context: &Context, args: ReturnArgs) -> Result
         ended => ended?,
     };
     let took = cells::seconds(ret.took.and_then(|took| took.try_into().ok()).unwrap_or_default());
-    let sentence = format!("{} is {} ({took}).", cells::short(&ret.worker), tables::verdict(&ret));
+    let sentence = format!("{} is {} ({took}).", cells::short_name(&ret.worker), tables::verdict(&ret));
     output::answer(context.output, &GetReturnResponse { header: None, ret: Some(ret) }, &sentence)
 }

@@ -45,7 +45,7 @@ pub(crate) async fn source_or_default(client: &Client, typed: Option<&str>) -> R
         1 => Ok(pool(&pools.pop_first().unwrap_or_default())),
         _ => Err(Failure::usage(format!(
             "name a pool with --pool or {POOL_VARIABLE}: {}",
-            cells::some(pools, POOLS_NAMED)
+            cells::join_limited(pools, POOLS_NAMED)
         ))),
     }
 }
@@ -58,14 +58,14 @@ fn pool_of_variable() -> Option<String> {
 pub(crate) async fn other_pools(client: &Client, missing: &str) -> Option<String> {
     let is_of_variable = pool_of_variable().is_some_and(|named| source(&named).starts_with(missing));
     let origin = if is_of_variable { format!("{POOL_VARIABLE} names it; ") } else { String::new() };
-    let pools = cells::some(pools(client).await.ok()?, POOLS_NAMED);
+    let pools = cells::join_limited(pools(client).await.ok()?, POOLS_NAMED);
     Some(format!("{origin}the cluster has {}", if pools.is_empty() { "none" } else { &pools }))
 }
 
 /// The pools that the caller sees, without `pools/`.
 pub(crate) async fn pools(client: &Client) -> Result<BTreeSet<String>, Error> {
     let pools = client.list(v1::ListPoolsRequest { page_size: 1000, ..Default::default() }).await?.pools;
-    Ok(pools.iter().map(|pool| cells::short(&pool.name)).collect())
+    Ok(pools.iter().map(|pool| cells::short_name(&pool.name)).collect())
 }
 
 /// The hosts that workers are on.

@@ -15,7 +15,7 @@ use remuda_wire::v1::worker::State;
 use remuda_wire::v1::{self, GetWorkerRequest, ListWorkersRequest, ListWorkersResponse, Then, Worker};
 
 use crate::args::{Context, DrainArgs, AfterDrainArg, WorkerOperationArgs};
-use crate::cells::{self, short};
+use crate::cells::{self, short_name};
 use crate::failure::Failure;
 use crate::output::{self, Format, Named};
 use crate::tables::{Tabular, about};
@@ -184,7 +184,7 @@ async fn none_selected(client: &Client, args: &WorkerOperationArgs) -> Failure {
     let Some(host) = args.host.as_ref().filter(|_| args.selector.is_none() && args.pool.is_none()) else {
         return Failure::NotFound("no worker fits; `remuda worker list` shows their labels".to_owned());
     };
-    let hosts = cells::some(names::hosts(client).await.unwrap_or_default(), NAMED);
+    let hosts = cells::join_limited(names::hosts(client).await.unwrap_or_default(), NAMED);
     let others =
         if hosts.is_empty() { "agents of earlier releases set none".to_owned() } else { format!("there are: {hosts}") };
     Failure::NotFound(format!("no worker has the label host={host}; {others}"))
@@ -196,10 +196,10 @@ async fn wait_until_free(client: &Client, args: &WorkerOperationArgs) -> Result<
         let workers = selected(client, args).await?;
         let at_work = workers.iter().filter(|worker| matches!(worker.state(), State::Busy | State::Cleaning));
         let what = |worker: &Worker| match &worker.lease {
-            Some(lease) => format!("{} on {}", lease.job_id, short(&worker.name)),
-            None => format!("the cleaning of {}", short(&worker.name)),
+            Some(lease) => format!("{} on {}", lease.job_id, short_name(&worker.name)),
+            None => format!("the cleaning of {}", short_name(&worker.name)),
         };
-        match cells::some(at_work.map(what), NAMED) {
+        match cells::join_limited(at_work.map(what), NAMED) {
             at_work if at_work.is_empty() => return Ok(workers),
             at_work => line.show(&format!("waiting for {at_work}")),
         }
@@ -239,5 +239,5 @@ fn standing(worker: &Worker) -> String {
         (State::Maintenance, None) => "is in Maintenance".to_owned(),
         (state, _) => format!("is {}", cells::state(state).to_lowercase()),
     };
-    remuda_daemon::escape::line(&format!("{} {standing}.", short(&worker.name))).into_owned()
+    remuda_daemon::escape::line(&format!("{} {standing}.", short_name(&worker.name))).into_owned()
 }

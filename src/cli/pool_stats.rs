@@ -2,7 +2,7 @@
 
 use remuda_wire::v1;
 
-use crate::cells::{self, facts, rough, rows, span};
+use crate::cells::{self, key_value_list, format_rough_duration, format_table, format_duration};
 use crate::tables::{Tabular, counts};
 
 /// Idle hosts that are named.
@@ -14,10 +14,10 @@ impl Tabular for v1::GetPoolStatsResponse {
         let mut failed: Vec<_> = s.returns_failed_by_reason.iter().map(|(k, v)| format!("{v} {k}")).collect();
         failed.sort();
         let ended = s.returns_succeeded + s.returns_failed;
-        let latency = format!("p50 {}, p99 {}, max {}", span(s.return_p50), span(s.return_p99), span(s.return_max));
+        let latency = format!("p50 {}, p99 {}, max {}", format_duration(s.return_p50), format_duration(s.return_p99), format_duration(s.return_max));
         let made_way = s.teams.iter().map(|team| team.made_way).sum::<u64>();
-        let idle = |host: &v1::IdleHost| format!("{} (no job for {})", host.host, rough(host.idle_for));
-        let figures = facts(vec![
+        let idle = |host: &v1::IdleHost| format!("{} (no job for {})", host.host, format_rough_duration(host.idle_for));
+        let figures = key_value_list(vec![
             ("pool", s.pool.clone()),
             ("workers", counts(s.workers.as_ref())),
             ("waiting", s.waiting.to_string()),
@@ -29,13 +29,13 @@ impl Tabular for v1::GetPoolStatsResponse {
             ("returns failed", failed.join(", ")),
             ("made way", if made_way == 0 { String::new() } else { format!("{made_way} of {} leases", s.leases) }),
             ("short", short(&s.shortages)),
-            ("to spare", cells::some(s.idle_hosts.iter().map(idle), HOSTS)),
+            ("to spare", cells::join_limited(s.idle_hosts.iter().map(idle), HOSTS)),
         ]);
         if s.teams.iter().all(|team| team.team.is_empty()) {
             return figures;
         }
         let header = ["TEAM", "HAS", "WAITING", "LONGEST WAIT", "LEASES", "WORKER TIME", "MADE WAY"];
-        format!("{figures}\n\n{}", rows(&header, s.teams.iter().map(team)))
+        format!("{figures}\n\n{}", format_table(&header, s.teams.iter().map(team)))
     }
 }
 
@@ -46,7 +46,7 @@ fn team(team: &v1::TeamStats) -> Vec<String> {
         yielding => format!("{} ({yielding} make way)", team.workers),
     };
     let (waiting, leases, made_way) = (team.waiting.to_string(), team.leases.to_string(), team.made_way.to_string());
-    vec![name.to_owned(), has, waiting, rough(team.longest_wait), leases, rough(team.worker_time), made_way]
+    vec![name.to_owned(), has, waiting, format_rough_duration(team.longest_wait), leases, format_rough_duration(team.worker_time), made_way]
 }
 
 /// Such as `12 workers (9 with arch=arm, 3 of any kind), for all to begin within 5 min`.

@@ -8,7 +8,7 @@ use remuda_daemon::escape;
 use remuda_wire::v1;
 
 use crate::args::{Context, PoolCommand, PoolUpdateArgs, PoolWriteArgs};
-use crate::cells::short;
+use crate::cells::short_name;
 use crate::cluster::{self, CACHES_LEVEL};
 use crate::failure::Failure;
 use crate::workers::actor;
@@ -32,7 +32,7 @@ pub(crate) async fn pool(context: &Context, command: PoolCommand) -> Result<(), 
             let made = client.write(request).await?;
             let sentence = match args.dry_run {
                 true => file(made.pool.as_ref(), false, Vec::new()),
-                false => format!("{} is there. It needs an agent: remuda agent --help", short(&args.pool)),
+                false => format!("{} is there. It needs an agent: remuda agent --help", short_name(&args.pool)),
             };
             output::answer(format, &made, &sentence)
         }
@@ -106,7 +106,7 @@ async fn update(context: &Context, args: PoolUpdateArgs) -> Result<(), Failure> 
     let after = answer.pool.as_ref().and_then(|pool| pool.spec.as_ref());
     let changes =
         before.as_ref().zip(after).map(|(before, after)| spec::write::changes(before, after)).unwrap_or_default();
-    let (pool, dry) = (short(&args.write.pool), if validate_only { " (dry run)" } else { "" });
+    let (pool, dry) = (short_name(&args.write.pool), if validate_only { " (dry run)" } else { "" });
     // What only follows from a root is no news.
     let is_of_root = changes.iter().any(|change| change.starts_with("root."));
     let follows = |change: &&String| {
@@ -150,7 +150,7 @@ fn file(pool: Option<&v1::Pool>, all: bool, hosts: Vec<String>) -> String {
     notes.extend(pool.suspended_probes.iter().map(|probe| format!("suspended: probe {}", probe.name)));
     notes.extend((!all).then(|| "All other settings have their defaults: --all shows them.".to_owned()));
     let notes: String = notes.iter().map(|note| format!("# {}\n", escape::line(note))).collect();
-    notes + &spec::write::file(&short(&pool.name), &pool.spec.clone().unwrap_or_default(), all)
+    notes + &spec::write::file(&short_name(&pool.name), &pool.spec.clone().unwrap_or_default(), all)
 }
 
 fn settings(args: &PoolWriteArgs) -> Result<(v1::PoolSpec, Vec<String>), Failure> {

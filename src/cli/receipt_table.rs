@@ -4,17 +4,17 @@
 
 use remuda_wire::v1;
 
-use crate::cells::{facts, rows, span, word};
+use crate::cells::{key_value_list, format_table, format_duration, enum_label};
 
 /// What an agent observed.
 pub(crate) fn receipt(receipt: &v1::CleaningReceipt) -> String {
     let result = |s: &v1::StepResult| {
-        let outcome = word(s.outcome().as_str_name(), "OUTCOME_");
+        let outcome = enum_label(s.outcome().as_str_name(), "OUTCOME_");
         let seen = if s.observed { "observed" } else { "not observed" };
-        vec![s.name.clone(), outcome, seen.to_owned(), span(s.took), s.removed.to_string(), s.evidence.clone()]
+        vec![s.name.clone(), outcome, seen.to_owned(), format_duration(s.took), s.removed.to_string(), s.evidence.clone()]
     };
     let header = ["CLEANING", "OUTCOME", "AFTERWARDS", "TOOK", "REMOVED", "EVIDENCE"];
-    let cleaning = rows(&header, receipt.steps.iter().map(result));
+    let cleaning = format_table(&header, receipt.steps.iter().map(result));
     [cleaning, health(receipt)].join("\n\n").trim_end().to_owned()
 }
 
@@ -24,13 +24,13 @@ fn health(receipt: &v1::CleaningReceipt) -> String {
         let outcome = match probe.outcome() {
             v1::probe_result::Outcome::Unspecified if probe.passed => "Passed".to_owned(),
             v1::probe_result::Outcome::Unspecified => "Failed".to_owned(),
-            said => word(said.as_str_name(), "OUTCOME_"),
+            said => enum_label(said.as_str_name(), "OUTCOME_"),
         };
-        vec![probe.name.clone(), outcome, span(probe.took), probe.detail.clone()]
+        vec![probe.name.clone(), outcome, format_duration(probe.took), probe.detail.clone()]
     };
     let probes = match receipt.probes.as_slice() {
         [] => None,
-        probes => Some(rows(&["PROBE", "OUTCOME", "TOOK", "DETAIL"], probes.iter().map(probe))),
+        probes => Some(format_table(&["PROBE", "OUTCOME", "TOOK", "DETAIL"], probes.iter().map(probe))),
     };
     let parts = [probes, receipt.measures.as_ref().map(measures)];
     parts.into_iter().flatten().collect::<Vec<_>>().join("\n\n")
@@ -46,7 +46,7 @@ fn measures(m: &v1::Measures) -> String {
         Some(more) => format!("{least} to {} ms", least.saturating_add(more)),
         None => format!("{least} ms"),
     });
-    facts(vec![
+    key_value_list(vec![
         ("disk free", format!("{}, {}", mebibytes(m.disk_free_bytes), percent(m.disk_free_permille))),
         ("inodes free", percent(m.inodes_free_permille)),
         ("work folder", said(m.read_only.map(|it| if it { "read-only" } else { "writable" }.to_owned()))),

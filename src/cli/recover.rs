@@ -10,7 +10,7 @@ use remuda_wire::convert::timestamp;
 use serde_json::json;
 
 use crate::args::{Context, RecoverArgs, SettingsArgs};
-use crate::cells::{facts, moment};
+use crate::cells::{key_value_list, format_time};
 use crate::daemon;
 use crate::failure::Failure;
 use crate::output::{self, Format};
@@ -67,11 +67,11 @@ fn print(format: Format, summary: &SurvivorSummary) -> Result<(), Failure> {
 
 fn table(summary: &SurvivorSummary) -> String {
     let voters: Vec<_> = summary.voters.iter().map(|(id, peer)| format!("{id} at {peer}")).collect();
-    facts(vec![
+    key_value_list(vec![
         ("cluster", summary.cluster.clone()),
         ("replica", summary.replica.to_string()),
         ("last entry", format!("term {}, index {}", summary.term, summary.index)),
-        ("last change", moment(timestamp(summary.newest_ms))),
+        ("last change", format_time(timestamp(summary.newest_ms))),
         ("voters", voters.join("\n")),
     ])
 }
@@ -94,13 +94,13 @@ pub(crate) fn report_successor(context: &Context, first: &FirstReplica, made: &S
     let newest = timestamp(made.newest_ms);
     let others: Vec<_> = first.listed.iter().filter(|peer| **peer != first.peer).cloned().collect();
     if context.output == Format::Table {
-        let lost = format!("all changes after {}, which is {} ago", moment(newest), humantime::format_duration(lost));
+        let lost = format!("all changes after {}, which is {} ago", format_time(newest), humantime::format_duration(lost));
         let mut next = "start this replica".to_owned();
         if !others.is_empty() {
             next += ". Start the others with empty data folders, then:\nremuda cluster add ";
             next += &others.join(" ");
         }
-        return output::line(&facts(vec![("cluster", made.cluster.clone()), ("lost", lost), ("next", next)]));
+        return output::line(&key_value_list(vec![("cluster", made.cluster.clone()), ("lost", lost), ("next", next)]));
     }
     let lost = format!("{}s", lost.as_secs());
     let newest = newest.map(|at| at.to_string());

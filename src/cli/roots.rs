@@ -9,7 +9,7 @@ use remuda_client::Client;
 use remuda_wire::convert::root::{FAILED, MAKING};
 use remuda_wire::v1::{self, step::Kind, step_result::Outcome, worker::State};
 
-use crate::cells::{count, some};
+use crate::cells::{count, join_limited};
 
 /// Receipts that are asked for at once.
 const AT_ONCE: usize = 16;
@@ -56,7 +56,7 @@ pub(crate) async fn of_hosts(client: &Client, pool: &v1::Pool) -> Vec<String> {
         ways.entry(way).or_default().push(host.clone());
     }
     let line = |(way, hosts): (String, Vec<String>)| {
-        format!("root on {} ({}): {way}", count(hosts.len(), "host"), some(hosts, NAMED))
+        format!("root on {} ({}): {way}", count(hosts.len(), "host"), join_limited(hosts, NAMED))
     };
     ways.into_iter().map(line).collect()
 }

@@ -8,7 +8,7 @@
 use remuda_daemon::escape;
 use remuda_wire::v1;
 
-use crate::cells::{facts, labels, moment, rows, short, since, span, state, word};
+use crate::cells::{key_value_list, labels, format_time, format_table, short_name, since, format_duration, state, enum_label};
 use crate::terminal;
 
 /// A response that people can read.
@@ -64,15 +64,15 @@ impl Tabular for v1::ListWorkersResponse {
     fn table(&self) -> String {
         let row = |w: &v1::Worker| {
             vec![
-                short(&w.name),
+                short_name(&w.name),
                 state(w.state()) + cordoned(w),
-                moment(w.since),
+                format_time(w.since),
                 w.uses.to_string(),
                 about(w),
                 labels(&w.labels),
             ]
         };
-        rows(&["WORKER", "STATE", "SINCE", "USES", "ABOUT", "LABELS"], self.workers.iter().map(row))
+        format_table(&["WORKER", "STATE", "SINCE", "USES", "ABOUT", "LABELS"], self.workers.iter().map(row))
     }
 
     fn format_for_terminal(&self) -> String {
@@ -85,7 +85,7 @@ impl Tabular for v1::ListWorkersResponse {
             let host = w.labels.get("host").cloned().unwrap_or_default();
             let others = labels(w.labels.iter().filter(|(key, _)| *key != "host"));
             vec![
-                short(&w.name),
+                short_name(&w.name),
                 state(w.state()) + cordoned(w),
                 since(w.since),
                 host,
@@ -95,7 +95,7 @@ impl Tabular for v1::ListWorkersResponse {
             ]
         };
         let header = ["WORKER", "STATE", "SINCE", "HOST", "USES", "ABOUT", "LABELS"];
-        terminal::fitted(&rows(&header, self.workers.iter().map(row)))
+        terminal::fitted(&format_table(&header, self.workers.iter().map(row)))
     }
 }
 
@@ -118,14 +118,14 @@ pub(crate) fn worker(worker: Option<&v1::Worker>, root: String) -> String {
     let has = |names: &[String], name: &str| names.iter().any(|it| it == name);
     let is_root = has(&w.capabilities, "root") && has(&w.missing_capabilities, "own-uid") && terminal::shows_results();
     let maintenance = w.maintenance.as_ref();
-    facts(vec![
+    key_value_list(vec![
         ("worker", w.name.clone()),
         ("state", state(w.state())),
-        ("since", moment(w.since)),
+        ("since", format_time(w.since)),
         ("about", about(w)),
         (
             if terminal::shows_results() { "reported" } else { "declared" },
-            word(w.declared().as_str_name(), "DECLARATION_"),
+            enum_label(w.declared().as_str_name(), "DECLARATION_"),
         ),
         ("failed jobs", w.failed_jobs.join(" ") + if w.fenced { " (quarantined)" } else { "" }),
         ("ordered by", maintenance.map(ordered_by).unwrap_or_default()),
@@ -147,7 +147,7 @@ pub(crate) fn worker(worker: Option<&v1::Worker>, root: String) -> String {
         ("capabilities", w.capabilities.join(" ")),
         ("missing", w.missing_capabilities.join(" ")),
         ("last return", w.last_return.clone()),
-        ("registered", moment(w.registered_at)),
+        ("registered", format_time(w.registered_at)),
         ("revision", w.revision.to_string()),
     ])
 }
@@ -186,9 +186,9 @@ impl Tabular for v1::ListPoolsResponse {
     fn table(&self) -> String {
         let row = |p: &v1::Pool| {
             let about = p.spec.as_ref().map(|s| s.description.clone()).unwrap_or_default();
-            vec![short(&p.name), counts(p.workers.as_ref()), p.waiting.to_string(), p.generation.to_string(), about]
+            vec![short_name(&p.name), counts(p.workers.as_ref()), p.waiting.to_string(), p.generation.to_string(), about]
         };
-        rows(&["POOL", "WORKERS", "WAITING", "GENERATION", "DESCRIPTION"], self.pools.iter().map(row))
+        format_table(&["POOL", "WORKERS", "WAITING", "GENERATION", "DESCRIPTION"], self.pools.iter().map(row))
     }
 
     fn format_for_terminal(&self) -> String {
@@ -198,7 +198,7 @@ impl Tabular for v1::ListPoolsResponse {
 
 fn pool(pool: Option<&v1::Pool>) -> String {
     let Some(p) = pool else { return String::new() };
-    let head = facts(vec![
+    let head = key_value_list(vec![
         ("pool", p.name.clone()),
         ("workers", counts(p.workers.as_ref())),
         ("waiting", p.waiting.to_string()),
@@ -247,19 +247,19 @@ impl Tabular for v1::ListJobKeysResponse {
             let name = if k.team.is_empty() { k.key.clone() } else { format!("{}/{}", k.team, k.key) };
             vec![name, fenced.to_owned(), k.workers.join(" ")]
         };
-        rows(&["JOB KEY", "IS", "LEFT DIRTY"], self.job_keys.iter().map(row))
+        format_table(&["JOB KEY", "IS", "LEFT DIRTY"], self.job_keys.iter().map(row))
     }
 }
 
 impl Tabular for v1::GetLeaseResponse {
     fn table(&self) -> String {
         let Some(l) = &self.lease else { return String::new() };
-        facts(vec![
+        key_value_list(vec![
             ("worker", l.worker.clone()),
             ("job", l.job_id.clone()),
             ("holder", l.holder.clone()),
             ("epoch", l.epoch.to_string()),
-            ("remaining", span(l.remaining)),
+            ("remaining", format_duration(l.remaining)),
             ("executions", l.execution_endpoint.clone()),
         ])
     }
@@ -267,8 +267,8 @@ impl Tabular for v1::GetLeaseResponse {
 
 impl Tabular for v1::AcquireWorkerResponse {
     fn table(&self) -> String {
-        let row = |l: &v1::Lease| vec![short(&l.worker), l.epoch.to_string(), l.job_id.clone(), span(l.remaining)];
-        rows(&["WORKER", "EPOCH", "JOB", "REMAINING"], self.leases.iter().map(row))
+        let row = |l: &v1::Lease| vec![short_name(&l.worker), l.epoch.to_string(), l.job_id.clone(), format_duration(l.remaining)];
+        format_table(&["WORKER", "EPOCH", "JOB", "REMAINING"], self.leases.iter().map(row))
     }
 }
 
@@ -280,9 +280,9 @@ impl Tabular for v1::RenewLeasesResponse {
             let marks = [(r.interrupted, "interrupted"), (r.agent_silent, "agent silent")];
             let mut marks: Vec<_> = marks.iter().filter(|(on, _)| *on).map(|(_, word)| (*word).to_owned()).collect();
             marks.extend((!drain.is_empty()).then_some(drain));
-            vec![short(&r.worker), span(r.granted), span(r.renew_after), marks.join(", ")]
+            vec![short_name(&r.worker), format_duration(r.granted), format_duration(r.renew_after), marks.join(", ")]
         };
-        rows(&["WORKER", "GRANTED", "RENEW AFTER", "ABOUT"], self.results.iter().map(row))
+        format_table(&["WORKER", "GRANTED", "RENEW AFTER", "ABOUT"], self.results.iter().map(row))
     }
 }
 
@@ -293,7 +293,7 @@ impl Tabular for v1::ReturnWorkerResponse {
 }
 
 fn result(ret: &v1::Return) -> String {
-    let result = word(ret.result().as_str_name(), "RESULT_");
+    let result = enum_label(ret.result().as_str_name(), "RESULT_");
     let result = if result.is_empty() { "in progress".to_owned() } else { result };
     if ret.reason.is_empty() { result } else { format!("{result} {}", ret.reason) }
 }
@@ -314,53 +314,53 @@ impl Tabular for v1::ListReturnsResponse {
         let row = |r: &v1::Return| {
             let steps: Vec<_> = r.steps.iter().map(|s| s.name.to_lowercase()).collect();
             vec![
-                short(&r.worker),
+                short_name(&r.worker),
                 if r.epoch == 0 { String::new() } else { r.epoch.to_string() },
                 r.job_id.clone(),
                 r.cause.clone(),
                 result(r),
-                span(r.took),
-                moment(r.began_at),
+                format_duration(r.took),
+                format_time(r.began_at),
                 steps.join(" "),
             ]
         };
         let header = ["WORKER", "EPOCH", "JOB", "CAUSE", "RESULT", "TOOK", "BEGAN", "STEPS"];
-        rows(&header, self.returns.iter().map(row))
+        format_table(&header, self.returns.iter().map(row))
     }
 
     fn format_for_terminal(&self) -> String {
         let row = |r: &v1::Return| {
             vec![
-                short(&r.worker),
+                short_name(&r.worker),
                 r.job_id.clone(),
                 since(r.began_at),
-                span(r.took),
+                format_duration(r.took),
                 r.cause.to_lowercase(),
                 verdict(r),
             ]
         };
-        terminal::fitted(&rows(&["WORKER", "JOB", "SINCE", "TOOK", "CAUSE", "RESULT"], self.returns.iter().map(row)))
+        terminal::fitted(&format_table(&["WORKER", "JOB", "SINCE", "TOOK", "CAUSE", "RESULT"], self.returns.iter().map(row)))
     }
 }
 
 impl Tabular for v1::GetReturnResponse {
     fn table(&self) -> String {
         let Some(r) = &self.ret else { return String::new() };
-        let head = facts(vec![
+        let head = key_value_list(vec![
             ("return", r.name.clone()),
             ("job", r.job_id.clone()),
             ("cause", r.cause.clone()),
             ("result", if terminal::shows_results() { verdict(r) } else { result(r) }),
             ("evidence", r.evidence.clone()),
-            ("began", moment(r.began_at)),
-            ("took", span(r.took)),
+            ("began", format_time(r.began_at)),
+            ("took", format_duration(r.took)),
             ("receipt", r.receipt_digest.iter().map(|byte| format!("{byte:02x}")).collect()),
         ]);
         let step = |s: &v1::ReturnStep| {
             let place = format!("{} in term {}", s.revision, s.term);
-            vec![s.name.clone(), s.attempt.to_string(), span(s.after), place, s.detail.clone()]
+            vec![s.name.clone(), s.attempt.to_string(), format_duration(s.after), place, s.detail.clone()]
         };
-        let steps = rows(&["STEP", "ATTEMPT", "AFTER", "REVISION", "DETAIL"], r.steps.iter().map(step));
+        let steps = format_table(&["STEP", "ATTEMPT", "AFTER", "REVISION", "DETAIL"], r.steps.iter().map(step));
         let Some(receipt) = &r.receipt else { return format!("{head}\n\n{steps}") };
         format!("{head}\n\n{steps}\n\n{}", crate::receipt_table::receipt(receipt))
     }
@@ -368,9 +368,9 @@ impl Tabular for v1::GetReturnResponse {
 
 /// One event in one line.
 pub(crate) fn event(e: &v1::Event) -> String {
-    let mut parts = vec![format!("{}.{}", e.revision, e.ordinal), moment(e.at), e.kind.clone()];
+    let mut parts = vec![format!("{}.{}", e.revision, e.ordinal), format_time(e.at), e.kind.clone()];
     let concerned = if e.worker.is_empty() { &e.pool } else { &e.worker };
-    parts.push(short(concerned));
+    parts.push(short_name(concerned));
     let (from, to) = (state(e.from()), state(e.to()));
     if !to.is_empty() {
         parts.push(if from.is_empty() { to } else { format!("{from} -> {to}") });
@@ -400,7 +400,7 @@ impl Tabular for v1::GetClusterStatusResponse {
                 r.peer_endpoint.clone(),
                 r.last_log.to_string(),
                 r.applied.to_string(),
-                span(r.last_contact),
+                format_duration(r.last_contact),
                 r.digest.chars().take(12).collect(),
                 r.version.clone(),
                 if r.feature_level_max == 0 { String::new() } else { r.feature_level_max.to_string() },
@@ -409,14 +409,14 @@ impl Tabular for v1::GetClusterStatusResponse {
         let header =
             ["REPLICA", "ROLE", "CLIENTS", "PEERS", "LOG", "APPLIED", "LAST CONTACT", "DIGEST", "VERSION", "LEVEL"];
         let term = self.header.as_ref().map_or(0, |h| h.term);
-        let head = facts(vec![
+        let head = key_value_list(vec![
             ("cluster", self.header.as_ref().map(|h| h.cluster_id.clone()).unwrap_or_default()),
             ("leader", if self.leader_id == 0 { "none".to_owned() } else { self.leader_id.to_string() }),
             ("term", term.to_string()),
             ("feature level", self.feature_level.to_string()),
             ("version", self.version.clone()),
         ]);
-        let replicas = rows(&header, self.replicas.iter().map(row));
+        let replicas = format_table(&header, self.replicas.iter().map(row));
         let parts = [head, replicas, crate::cluster::problems(&self.checks)];
         parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("\n\n")
     }
@@ -447,14 +447,14 @@ impl Tabular for v1::FinishUpgradeResponse {
 }
 
 fn role(account: &v1::Account) -> String {
-    word(account.role().as_str_name(), "ROLE_").to_lowercase()
+    enum_label(account.role().as_str_name(), "ROLE_").to_lowercase()
 }
 
 impl Tabular for v1::ListAccountsResponse {
     fn table(&self) -> String {
         let row = |a: &v1::Account| {
             let uses = a.uses.map(|uses| uses.to_string()).unwrap_or_default();
-            let (expires, created) = (moment(a.expires_at), moment(a.created_at));
+            let (expires, created) = (format_time(a.expires_at), format_time(a.created_at));
             vec![
                 a.name.clone(),
                 role(a),
@@ -466,7 +466,7 @@ impl Tabular for v1::ListAccountsResponse {
                 a.team.clone(),
             ]
         };
-        rows(&["ACCOUNT", "ROLE", "POOLS", "EXPIRES", "USES", "CREATED", "BY", "TEAM"], self.accounts.iter().map(row))
+        format_table(&["ACCOUNT", "ROLE", "POOLS", "EXPIRES", "USES", "CREATED", "BY", "TEAM"], self.accounts.iter().map(row))
     }
 }
 
@@ -475,12 +475,12 @@ impl Tabular for v1::WhoAmIResponse {
         let Some(a) = &self.account else {
             return "nobody: no access token was sent, and the cluster requires none".to_owned();
         };
-        facts(vec![
+        key_value_list(vec![
             ("account", a.name.clone()),
             ("role", role(a)),
             ("team", a.team.clone()),
             ("pools", a.pools.join(",")),
-            ("expires", moment(a.expires_at)),
+            ("expires", format_time(a.expires_at)),
         ])
     }
 }
@@ -521,9 +521,9 @@ mod tests {
     #[test]
     fn what_others_wrote_stays_in_its_cell() {
         let tricks = "red\u{1b}[31m\u{202e}\nworker  pools/p/workers/x".to_owned();
-        let table = facts(vec![("evidence", tricks.clone()), ("uses", "1".to_owned())]);
+        let table = key_value_list(vec![("evidence", tricks.clone()), ("uses", "1".to_owned())]);
         assert_eq!(table, "evidence  red\\u{1b}[31m\\u{202e}\n          worker  pools/p/workers/x\nuses      1");
-        let table = rows(&["A", "B"], [vec![tricks.clone(), "1".to_owned()]]);
+        let table = format_table(&["A", "B"], [vec![tricks.clone(), "1".to_owned()]]);
         assert_eq!(table.lines().count(), 2, "{table}");
         let line = event(&v1::Event { detail: tricks, kind: "X".into(), ..Default::default() });
         assert!(line.lines().count() == 1 && !line.contains('\u{1b}'), "{line}");

@@ -84,7 +84,7 @@ async fn show(client: &Client, request: &Acquire) -> Infallible {
         return std::future::pending().await;
     }
     let (mut line, pool) = (StatusLine::default(), pool_of(request));
-    let (begin, holder) = (format!("waiting for a worker of {}", cells::short(pool)), crate::workers::actor());
+    let (begin, holder) = (format!("waiting for a worker of {}", cells::short_name(pool)), crate::workers::actor());
     loop {
         sleep(limits::LOOK).await;
         let (pool, job_id) = (pool.to_owned(), request.job.to_string());
@@ -153,7 +153,7 @@ pub(crate) async fn why_with_labels(client: &Client, waiter: &Waiter) -> String 
     let pairs = pairs.map(|(key, value)| (!waiter.selector.contains(key.as_str()), key, value));
     let pairs: BTreeSet<_> = pairs.filter(|(is_other, key, _)| !is_other || *key != "host").collect();
     let named = pairs.into_iter().map(|(_, key, value)| format!("{key}={value}"));
-    match cells::some(named, limits::LABELS) {
+    match cells::join_limited(named, limits::LABELS) {
         named if named.is_empty() => why,
         named => format!("{why}. Labels there: {named}"),
     }

@@ -103,11 +103,11 @@ fn connection_args(words: impl Iterator<Item = String>) -> Vec<OsString> {
 
 /// Returns the two ways to name a worker: `POOL/WORKER` and its ID alone.
 fn worker_aliases(name: &str) -> [String; 2] {
-    [cells::short(name), name.rsplit('/').next().unwrap_or_default().to_owned()]
+    [cells::short_name(name), name.rsplit('/').next().unwrap_or_default().to_owned()]
 }
 
 fn held_workers() -> Vec<String> {
-    let stored = lease_file::stored(None).unwrap_or_default();
+    let stored = lease_file::list_stored(None).unwrap_or_default();
     stored.iter().flat_map(|lease| worker_aliases(lease.key.worker.as_str())).collect::<BTreeSet<_>>().into_iter().collect()
 }
 

@@ -45,7 +45,7 @@ pub(super) async fn run_with_periodic_read<T>(
 }
 
 /// An incremental reader of one pool's events.
-pub(super) struct Events {
+pub(super) struct EventReader {
     client: Client,
     pool: String,
     from: From,
@@ -54,7 +54,7 @@ pub(super) struct Events {
     events: Vec<LeaseEvent>,
 }
 
-impl Events {
+impl EventReader {
     /// Creates a reader that starts at `revision`.
     pub(super) fn from(client: Client, pool: String, revision: u64) -> Self {
         Self { client, pool, from: From::Revision(revision), last_revision: 0, events: Vec::new() }

@@ -36,7 +36,7 @@ use crate::args::{BenchArgs, Context};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::streams;
-use events::Events;
+use events::EventReader;
 use fleet::{Fleet, FleetConfig};
 use ledger::{EventKind, Ledger};
 use report::{Leg, Report, Verdict};
@@ -62,7 +62,7 @@ pub(crate) async fn bench(context: &Context, args: BenchArgs) -> Result<(), Fail
         config.workers, config.agents
     ));
     // Read events while joining, because a million workers take longer to join than their first events are retained.
-    let mut events = Events::from(clients[0].clone(), config.pool.clone(), created_revision);
+    let mut events = EventReader::from(clients[0].clone(), config.pool.clone(), created_revision);
     let fleet =
         events::run_with_periodic_read(Fleet::join(&config), events::JOIN_READ_INTERVAL, async || events.read_available().await).await??;
     let work = Arc::new(Workload {
@@ -127,7 +127,7 @@ fn config(args: &BenchArgs) -> Result<FleetConfig, Failure> {
 }
 
 /// Runs all legs in order, then checks the guarantees over the whole run.
-async fn run(work: &SharedWorkload, args: &BenchArgs, mut events: Events) -> Result<(Vec<Leg>, Verdict), Failure> {
+async fn run(work: &SharedWorkload, args: &BenchArgs, mut events: EventReader) -> Result<(Vec<Leg>, Verdict), Failure> {
     let watchers = usize::try_from(args.watchers).unwrap_or(1);
     let arrival = args.rate.map_or(Arrival::Closed, Arrival::Open);
     let (mut legs, mut broken) = (Vec::new(), Vec::new());
@@ -168,7 +168,7 @@ async fn run(work: &SharedWorkload, args: &BenchArgs, mut events: Events) -> Res
     Ok((legs, verdict(work, &events, broken)))
 }
 
-fn verdict(work: &SharedWorkload, events: &Events, mut broken: Vec<String>) -> Verdict {
+fn verdict(work: &SharedWorkload, events: &EventReader, mut broken: Vec<String>) -> Verdict {
     let (leases, returns) = work.ledger.counts();
     let (reports, _) = work.fleet.accepted();
     let reports_told = events.count(EventKind::Cleaned);

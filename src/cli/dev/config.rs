@@ -44,7 +44,7 @@ pub(super) fn certificates(folder: &Path) -> Result<Certificates, Failure> {
     let (folder, hosts) = (folder.join("certs"), ["localhost".to_owned()]);
     let ca = CertFiles::at(&folder, "ca").cert;
     if !ca.exists() {
-        certificates::ca(&folder)?;
+        certificates::create_ca(&folder)?;
     }
     Ok(Certificates { ca, replica: certificates::create_replica_cert(&folder, "replica", &hosts, REPLICA_NAME)? })
 }

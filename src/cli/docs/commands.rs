@@ -3,7 +3,7 @@
 use clap::{CommandFactory as _, Parser as _};
 use remuda_daemon::settings::{ConfigError, Origin, Schema, Sources};
 
-use super::none;
+use super::assert_no_problems;
 use super::pages::{pages, root};
 use crate::args::{Cli, Command, PoolCommand};
 use crate::spec;
@@ -30,7 +30,7 @@ fn every_command_line_is_accepted() {
             }
         }
     }
-    none(&found);
+    assert_no_problems(&found);
     assert!(seen > 10, "only {seen} command lines were found");
 }
 
@@ -46,7 +46,7 @@ fn every_example_in_the_help_is_accepted() {
         }
         commands.extend(command.get_subcommands().cloned());
     }
-    none(&found);
+    assert_no_problems(&found);
     assert!(seen > 0, "no examples were found");
 }
 
@@ -60,7 +60,7 @@ fn every_command_in_the_text_exists() {
             }
         }
     }
-    none(&found);
+    assert_no_problems(&found);
 }
 
 /// The files whose troubleshooting hints mention `remuda` commands.
@@ -76,7 +76,7 @@ fn every_command_in_a_hint_exists() {
         let wrong = commands.iter().filter_map(|command| Some((command, check_names_exist(command).err()?)));
         found.extend(wrong.map(|(command, why)| format!("{path}: `{command}`: {why}")));
     }
-    none(&found);
+    assert_no_problems(&found);
 }
 
 /// Splits the lines of a code block that mention `remuda` into shell words. Each comes with its zero-based line number.

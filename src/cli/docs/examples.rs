@@ -8,7 +8,7 @@ use remuda_server::config::ServerConfig;
 use remuda_wire::v1::CreatePoolRequest;
 use toml::Table;
 
-use super::none;
+use super::assert_no_problems;
 use super::pages::pages;
 use crate::spec;
 
@@ -31,7 +31,7 @@ fn every_example_of_settings_is_accepted() {
             }
         }
     }
-    none(&found);
+    assert_no_problems(&found);
     assert!(seen > 0, "no examples were found");
 }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 
-use super::none;
+use super::assert_no_problems;
 use super::pages::{Page, Fragment, pages, root};
 
 /// Resolves a link to a path relative to the repository root and an anchor, which may be empty. Returns `None` for
@@ -45,7 +45,7 @@ fn every_link_resolves() {
             }
         }
     }
-    none(&found);
+    assert_no_problems(&found);
 }
 
 #[test]
@@ -66,7 +66,7 @@ fn every_page_is_reachable_from_the_readme() {
         }
     }
     let unreachable = pages.iter().filter(|page| page.path.starts_with("docs/") && !reached.contains(&page.path));
-    none(
+    assert_no_problems(
         &unreachable
             .map(|page| format!("{}: no link leads here from the table of pages in README.md", page.path))
             .collect::<Vec<_>>(),

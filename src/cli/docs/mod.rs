@@ -11,6 +11,6 @@ mod pages;
 mod reference;
 
 /// Panics with the list of problems, unless it is empty.
-fn none(found: &[String]) {
+fn assert_no_problems(found: &[String]) {
     assert!(found.is_empty(), "\n{}\n", found.join("\n"));
 }

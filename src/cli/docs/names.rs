@@ -6,7 +6,7 @@ use prost_reflect::{Kind, MessageDescriptor};
 use remuda_daemon::settings::Schema;
 use remuda_wire::v1::PoolSpec;
 
-use super::none;
+use super::assert_no_problems;
 use super::pages::{Page, files, pages, root};
 use crate::output::{DESCRIPTORS, Named as _};
 use crate::spec::DURATION;
@@ -68,7 +68,7 @@ fn every_setting_that_is_named_exists() {
             }
         }
     }
-    none(&found);
+    assert_no_problems(&found);
     assert!(seen > 10, "only {seen} settings were found");
 }
 
@@ -116,7 +116,7 @@ fn every_variable_that_is_named_exists() {
             }
         }
     }
-    none(&found);
+    assert_no_problems(&found);
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn every_check_of_the_cluster_is_explained() {
     let page = pages.iter().find(|page| page.path == "docs/troubleshooting.md").expect("there is a page on failures");
     let rows: Vec<&str> = page.text.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next()).collect();
     let missing = remuda_server::health::cluster::names().filter(|name| !rows.contains(name));
-    none(&missing.map(|name| page.at(1, format!("{name} has no row"))).collect::<Vec<_>>());
+    assert_no_problems(&missing.map(|name| page.at(1, format!("{name} has no row"))).collect::<Vec<_>>());
 }
 
 #[test]
@@ -154,7 +154,7 @@ fn every_metric_that_is_named_exists() {
             }
         }
     }
-    none(&found);
+    assert_no_problems(&found);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Tests that the committed reference pages match what the code generates.
 
-use super::{none, pages};
+use super::{assert_no_problems, pages};
 use crate::generate;
 
 #[test]
@@ -12,5 +12,5 @@ fn the_reference_is_up_to_date() {
     let known = |path: &std::path::PathBuf| generated.iter().any(|(name, _)| path.ends_with(name));
     let unexpected = pages::files(&folder, true, "md").into_iter().filter(|path| !known(path));
     let unexpected = unexpected.map(|path| format!("{} is not generated: it belongs elsewhere", path.display()));
-    none(&outdated.chain(unexpected).collect::<Vec<_>>());
+    assert_no_problems(&outdated.chain(unexpected).collect::<Vec<_>>());
 }

@@ -67,12 +67,12 @@ struct Table {
 pub(super) fn page() -> String {
     let mut page = Page::new("Settings of pools", ABOUT);
     let (tables, defaults) = (tables(), defaults());
-    let words = words(&tables);
+    let words = name_map(&tables);
     for table in &tables {
         let title = table.places.join(", ");
         if !title.is_empty() {
             page.section(2 + table.places[0].matches('.').count().min(2), &title);
-            page.paragraph(&prose(&translated(
+            page.paragraph(&prose(&translate_names(
                 &comment(table.message.parent_file_descriptor_proto(), table.message.path()),
                 &words,
             )));
@@ -87,7 +87,7 @@ pub(super) fn page() -> String {
                 page.paragraph(&format!("Values of `{}`:", field.name()));
                 let row = |word: &EnumValueDescriptor| {
                     let comment = comment(choice.parent_file_descriptor_proto(), word.path());
-                    [code(&spec::word_of(&choice, word)), prose(&translated(&comment, &words))]
+                    [code(&spec::word_of(&choice, word)), prose(&translate_names(&comment, &words))]
                 };
                 let values: Vec<_> = choice.values().filter(|word| word.number() != 0).map(|word| row(&word)).collect();
                 page.table(["Value", "Meaning"], &values);
@@ -101,7 +101,7 @@ pub(super) fn page() -> String {
 fn name_row() -> [String; 4] {
     let request = DESCRIPTORS.get_message_by_name("remuda.v1.CreatePoolRequest").expect("pools can be created");
     let field = request.get_field_by_name("pool_id").expect("a pool has an id");
-    [code("name"), "text".to_owned(), "required".to_owned(), prose(&comment_of(&field))]
+    [code("name"), "string".to_owned(), "required".to_owned(), prose(&comment_of(&field))]
 }
 
 fn row(table: &Table, field: &FieldDescriptor, defaults: &Defaults, words: &NameMap) -> [String; 4] {
@@ -115,22 +115,22 @@ fn row(table: &Table, field: &FieldDescriptor, defaults: &Defaults, words: &Name
     let (stated, meaning) = split_default(&comment);
     let default = match stated {
         _ if filled.is_empty() => filled,
-        Some(stated) => translated(stated, words).replace('`', ""),
+        Some(stated) => translate_names(stated, words).replace('`', ""),
         None => filled,
     };
     let default = if default.starts_with(|character: char| character.is_ascii_digit()) { default } else { code(&default) };
     let meaning = if default.is_empty() { &comment } else { &meaning };
-    [code(&path), value(field), default, prose(&translated(meaning, words))]
+    [code(&path), value(field), default, prose(&translate_names(meaning, words))]
 }
 
 fn value(field: &FieldDescriptor) -> String {
     let one = match field.kind() {
-        Kind::String => "text".to_owned(),
+        Kind::String => "string".to_owned(),
         Kind::Bool => "`true` or `false`".to_owned(),
         Kind::Enum(_) => "one of the values below".to_owned(),
         Kind::Message(message) if message.full_name() == DURATION => "duration".to_owned(),
         Kind::Message(_) => "table".to_owned(),
-        _ => "whole number".to_owned(),
+        _ => "integer".to_owned(),
     };
     if field.is_list() { format!("list of {one}s") } else { one }
 }
@@ -266,7 +266,7 @@ fn comment(file: &FileDescriptorProto, path: &[i32]) -> String {
 /// A map from protobuf message and enum value names to their spelling in a pool file.
 type NameMap = HashMap<String, String>;
 
-fn words(tables: &[Table]) -> NameMap {
+fn name_map(tables: &[Table]) -> NameMap {
     let mut words = NameMap::new();
     for table in tables {
         // A single-word name such as `Step` could be an ordinary word, so it is not translated.
@@ -288,7 +288,7 @@ fn words(tables: &[Table]) -> NameMap {
 }
 
 /// Rewrites the protobuf names in a comment to their spelling in a pool file.
-fn translated(comment: &str, words: &NameMap) -> String {
+fn translate_names(comment: &str, words: &NameMap) -> String {
     let is_name = |character: char| character.is_ascii_alphanumeric() || character == '_';
     let mut translated = String::new();
     let mut in_code = false;
@@ -362,9 +362,9 @@ mod tests {
 
     #[test]
     fn translates_protobuf_names_to_file_names() {
-        let words = words(&tables());
+        let words = name_map(&tables());
         assert_eq!(
-            translated("See KIND_HOOK, `KIND_HOOK` and BreakerSettings.", &words),
+            translate_names("See KIND_HOOK, `KIND_HOOK` and BreakerSettings.", &words),
             "See `hook`, `hook` and `breaker`."
         );
     }

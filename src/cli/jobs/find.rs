@@ -13,7 +13,7 @@ use remuda_wire::v1::{
     Job, ListEndedJobsRequest, ListWaitersRequest, ListWorkersRequest, Role, Waiter, WhoAmIRequest, Worker, job, worker,
 };
 
-use crate::cells::short;
+use crate::cells::short_name;
 use crate::failure::Failure;
 use crate::names;
 
@@ -87,8 +87,8 @@ impl JobEntry {
     /// Returns the short name of the job's worker, or of the pool in which it is waiting.
     pub(crate) fn location(&self) -> String {
         match self {
-            Self::Waiting(waiter) => short(&waiter.pool),
-            Self::Leased(job, _) => short(&job.worker),
+            Self::Waiting(waiter) => short_name(&waiter.pool),
+            Self::Leased(job, _) => short_name(&job.worker),
         }
     }
 }
@@ -223,7 +223,7 @@ pub(crate) async fn team(client: &Client) -> Result<Option<(String, Role)>, Erro
 
 /// Returns the jobs with the given name, best match first. Other teams' jobs are only considered if the caller's team
 /// has none.
-pub(crate) async fn named(client: &Client, name: &str, pool: &str) -> Result<Vec<JobEntry>, Failure> {
+pub(crate) async fn find_by_name(client: &Client, name: &str, pool: &str) -> Result<Vec<JobEntry>, Failure> {
     let team = team(client).await?.map(|(team, _)| team);
     let mut query = Query { pool: pool.to_owned(), name: Some(name.to_owned()), team, ended: MAX_JOBS_PER_NAME, failed: false };
     let mut jobs = list(client, &query).await?;
@@ -238,13 +238,13 @@ pub(crate) async fn named(client: &Client, name: &str, pool: &str) -> Result<Vec
 
 /// Returns the waiting or running job with the given name, or else the latest finished one. Fails if several are
 /// active.
-pub(crate) async fn only(client: &Client, name: &str) -> Result<JobEntry, Failure> {
-    let mut jobs = named(client, name, "").await?;
+pub(crate) async fn resolve_one(client: &Client, name: &str) -> Result<JobEntry, Failure> {
+    let mut jobs = find_by_name(client, name, "").await?;
     let live: Vec<String> = jobs.iter().filter(|job| job.is_live()).map(JobEntry::exact_name).collect();
     if live.len() > 1 {
         return Err(Failure::usage(format!(
             "several jobs are called {name}, so name one: {}",
-            crate::cells::some(live, 8)
+            crate::cells::join_limited(live, 8)
         )));
     }
     Ok(jobs.swap_remove(0))

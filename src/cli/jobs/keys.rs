@@ -10,9 +10,9 @@ use crate::lease_file;
 use crate::workers::actor;
 
 /// Returns the job's lease from this user's lease files, updated with the agent's current endpoint.
-pub(crate) fn own(job: &Job) -> Option<LeaseKey> {
+pub(crate) fn own_lease(job: &Job) -> Option<LeaseKey> {
     let is_match = |key: &LeaseKey| key.epoch == job.epoch && key.worker.as_str() == job.worker;
-    let held = || lease_file::stored(None).ok()?.into_iter().map(|stored| stored.key).find(is_match);
+    let held = || lease_file::list_stored(None).ok()?.into_iter().map(|stored| stored.key).find(is_match);
     let key = lease_file::archived(job.epoch).filter(is_match).or_else(held)?;
     Some(LeaseKey { execution_endpoint: job.execution_endpoint.clone(), ..key })
 }
@@ -20,7 +20,7 @@ pub(crate) fn own(job: &Job) -> Option<LeaseKey> {
 /// Returns the job's own lease if available, and otherwise requests a visit. With `enter`, the visit also allows
 /// running commands.
 pub(crate) async fn open(client: &Client, job: &Job, enter: bool) -> Result<LeaseKey, Failure> {
-    match own(job) {
+    match own_lease(job) {
         Some(key) => Ok(key),
         None => Ok(client.visit(&job.worker.parse()?, job.epoch, enter, &actor()).await?),
     }
@@ -28,7 +28,7 @@ pub(crate) async fn open(client: &Client, job: &Job, enter: bool) -> Result<Leas
 
 /// Returns a key for running commands in the named job, or `None` if the caller cannot see a job with that name.
 pub(crate) async fn enter(client: &Client, name: &str) -> Result<Option<LeaseKey>, Failure> {
-    let found = match find::only(client, name).await {
+    let found = match find::resolve_one(client, name).await {
         Err(Failure::NotFound(_)) => return Ok(None),
         found => found?,
     };
@@ -36,7 +36,7 @@ pub(crate) async fn enter(client: &Client, name: &str) -> Result<Option<LeaseKey
         JobEntry::Leased(job, _) if found.is_live() => open(client, job, true).await.map(Some),
         JobEntry::Leased(job, _) => Err(Failure::NotFound(format!(
             "{}, and its worker is cleaned; use `remuda logs` to see its output",
-            super::ending(job)
+            super::describe_ending(job)
         ))),
         JobEntry::Waiting(_) => Err(Failure::NotFound(format!("{name} has no worker yet; `remuda jobs {name}` says why"))),
     }
@@ -47,6 +47,6 @@ pub(crate) async fn enter(client: &Client, name: &str) -> Result<Option<LeaseKey
 pub(crate) async fn last(client: &Client, name: Option<&str>) -> Result<Option<LeaseKey>, Failure> {
     let cluster = client.ask(GetTimeRequest {}).await?.header.unwrap_or_default().cluster_id;
     let is_match = |key: &LeaseKey| key.secret.is_of(&cluster) && name.is_none_or(|name| name == key.job.as_str());
-    let held = lease_file::stored(None).unwrap_or_default().into_iter().map(|stored| stored.key).filter(is_match);
+    let held = lease_file::list_stored(None).unwrap_or_default().into_iter().map(|stored| stored.key).filter(is_match);
     Ok(held.chain(lease_file::all_archived().find(is_match)).max_by_key(|key| key.epoch))
 }

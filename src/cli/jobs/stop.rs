@@ -45,9 +45,9 @@ pub(crate) async fn stop(context: &Context, args: StopArgs) -> Result<(), Failur
 async fn stop_named(client: &Client, name: &str, reason: &str) -> Result<(Option<String>, String), Failure> {
     let mut tries = 0;
     loop {
-        let job = find::only(client, name).await?;
+        let job = find::resolve_one(client, name).await?;
         let sentence = match &job {
-            JobEntry::Leased(ended, _) if !job.is_live() => return Ok((None, format!("{}.", super::ending(ended)))),
+            JobEntry::Leased(ended, _) if !job.is_live() => return Ok((None, format!("{}.", super::describe_ending(ended)))),
             JobEntry::Leased(..) => format!("{} is stopped; {} is cleaned and offered again.", job.name(), job.location()),
             JobEntry::Waiting(_) => format!("{} is no longer waiting.", job.name()),
         };
@@ -77,7 +77,7 @@ pub(crate) async fn handle_account_jobs(client: &Client, account: &str, should_s
     };
     let holder = format!("accounts/{account}");
     jobs.retain(|job| job.holder().split(' ').next() == Some(&holder));
-    let names = cells::some(jobs.iter().map(|job| job.name().to_owned()), 8);
+    let names = cells::join_limited(jobs.iter().map(|job| job.name().to_owned()), 8);
     let names = remuda_daemon::escape::line(&names);
     for job in jobs.iter().filter(|_| should_stop) {
         match request_stop(client, job, "its account was removed").await {

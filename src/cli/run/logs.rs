@@ -89,7 +89,7 @@ async fn show(mut reader: Reader, args: &LogsArgs, printer: &mut Printer) -> Res
     own.into_iter().for_each(explain);
     let job = reader.job().await.filter(|job| job.state() != State::Running);
     if let Some(job) = job.as_ref().filter(|job| terminal::shows_notes() && job.state() != State::Succeeded) {
-        printer.note(&format!("remuda: {}", jobs::ending(job))).await?;
+        printer.note(&format!("remuda: {}", jobs::describe_ending(job))).await?;
     }
     Ok(match job.as_ref().map(|job| (job.state(), job.exit_code)) {
         _ if !args.follow => 0,

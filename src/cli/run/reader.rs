@@ -11,7 +11,7 @@ use remuda_wire::reasons;
 use remuda_wire::v1::{GetJobRequest, Job, job::State};
 use tokio::time::Instant;
 
-use crate::cells::short;
+use crate::cells::short_name;
 use crate::failure::Failure;
 use crate::jobs::find::{self, Found};
 use crate::jobs::{self, keys};
@@ -96,11 +96,11 @@ impl Reader {
             }
             let (job, since) = (self.job().await, *since.get_or_insert_with(Instant::now));
             let host = job.as_ref().map(|job| job.host.clone()).filter(|host| !host.is_empty());
-            let host = host.unwrap_or_else(|| format!("the host of {}", short(self.key.worker.as_str())));
+            let host = host.unwrap_or_else(|| format!("the host of {}", short_name(self.key.worker.as_str())));
             let ended = job.as_ref().filter(|job| job.state() != State::Running);
             if since.elapsed() > SILENCE && (!self.follows || ended.is_some()) {
                 self.is_lost = ended.is_some_and(|job| job.state() == State::Lost);
-                let how = ended.map(|job| format!("; {}", jobs::ending(job))).unwrap_or_default();
+                let how = ended.map(|job| format!("; {}", jobs::describe_ending(job))).unwrap_or_default();
                 let message = format!("{host} has the output, and does not answer{how}");
                 return Err(Error::own(
                     reason::UNREACHABLE,
@@ -123,14 +123,14 @@ impl Reader {
 async fn leased(client: &Client, name: &str, waits: bool) -> Result<Job, Failure> {
     let (mut line, mut waited_since) = (StatusLine::default(), 0);
     loop {
-        match find::named(client, name, "").await?.swap_remove(0) {
+        match find::find_by_name(client, name, "").await?.swap_remove(0) {
             // Tokens grow with time: this one is an earlier job of the name.
             Found::Leased(job, _) if job.epoch < waited_since => {
                 return Err(Failure::other(format!("{name} no longer waits, and got no worker")));
             }
             Found::Leased(job, _) => return Ok(job),
             Found::Waiting(waiter) => {
-                let says = format!("{name} waits for a worker of {}: {}", short(&waiter.pool), waiting::why(&waiter));
+                let says = format!("{name} waits for a worker of {}: {}", short_name(&waiter.pool), waiting::why(&waiter));
                 if !waits {
                     return Err(Failure::other(says));
                 }

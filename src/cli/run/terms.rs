@@ -157,6 +157,6 @@ fn whole(time: Duration) -> Duration {
 pub(super) async fn stopped(client: &Client, key: &LeaseKey) -> Option<Failure> {
     let request = GetJobRequest { worker: key.worker.to_string(), epoch: key.epoch, read: None };
     let job = timeout(limits::ASK, client.ask(request)).await.ok()?.ok()?.job?;
-    let message = remuda_daemon::escape::line(&crate::jobs::ending(&job)).into_owned();
+    let message = remuda_daemon::escape::line(&crate::jobs::describe_ending(&job)).into_owned();
     (job.state() == State::Stopped).then(|| Failure::JobLost { message, reason: reasons::LEASE_ENDED.name.to_owned() })
 }

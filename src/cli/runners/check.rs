@@ -63,7 +63,7 @@ pub(super) async fn check(
     settings: &Settings,
     spec: &PoolSpec,
 ) -> Result<(), Failure> {
-    let (program, pool) = (source.program(), cells::short(&settings.pool));
+    let (program, pool) = (source.program(), cells::short_name(&settings.pool));
     let mut findings = Vec::new();
     if !program.server.is_empty() {
         findings.push(Finding::new("server", source.connect().await.map_err(|error| error.message)));
@@ -72,7 +72,7 @@ pub(super) async fn check(
     findings.push(Finding::new("fresh root", root.ok_or_else(|| "jobs cannot install anything".to_owned())));
     let caches = (spec.cache_bytes > 0).then(|| format!("{} for each worker", cells::size(spec.cache_bytes)));
     findings.push(Finding::new("caches", caches.ok_or_else(|| "each job begins cold".to_owned())));
-    let wait = waiting::patience(None, leases::WAIT);
+    let wait = waiting::patience(None, leases::DEFAULT_WAIT);
     let acquire = Acquire { job: "runners-check".parse()?, wait, ..settings.acquire.clone() };
     let lease =
         waiting::for_workers(client, (&acquire, 1), async |asked| client.acquire_in_reach(asked, |_| ()).await).await?;
@@ -80,7 +80,7 @@ pub(super) async fn check(
     client.return_unused(lease.key()).await?;
     findings.extend(on_worker?);
     let is_here = program.server.parse().is_ok_and(|url| super::http::is_here(&url));
-    let mut lines = vec![format!("As a job on {}:", cells::short(lease.worker().as_str()))];
+    let mut lines = vec![format!("As a job on {}:", cells::short_name(lease.worker().as_str()))];
     for finding in &findings {
         let word = match (finding.is_there, finding.is_vital()) {
             (true, _) => "ok",

@@ -274,7 +274,7 @@ impl<S: Source> Engine<S> {
                 Ok(demand) => {
                     if !std::mem::replace(&mut has_answered, true) || failures > 0 {
                         let (jobs, pool) =
-                            (connected.as_deref().unwrap_or_default(), cells::short(&self.settings.pool));
+                            (connected.as_deref().unwrap_or_default(), cells::short_name(&self.settings.pool));
                         tracing::info!("ready: {} run in pool {pool}", line(jobs));
                     }
                     failures = 0;

@@ -349,7 +349,7 @@ impl<S: Source> Engine<S> {
             let known = runner.known();
             if described.as_ref() != Some(&known) && self.describe(lease, &known, expected.as_ref()).await {
                 if let Some(job) = known.job.as_ref().filter(|job| !job.name.is_empty() && job.result.is_none()) {
-                    tracing::info!("{} runs on {}", title(job), cells::short(lease.worker().as_str()));
+                    tracing::info!("{} runs on {}", title(job), cells::short_name(lease.worker().as_str()));
                 }
                 if let Err(failure) = self.store.save(lease.key(), &known) {
                     tracing::warn!("{}", failure.message());
@@ -496,7 +496,7 @@ impl<S: Source> Engine<S> {
 
     /// Logs and counts a runner's end, and has its group wait after a failure.
     fn report(&self, runner: &Runner, lease: &Lease, end: &End) {
-        let (Registration { name, wanted, job }, worker) = (runner.known(), cells::short(lease.worker().as_str()));
+        let (Registration { name, wanted, job }, worker) = (runner.known(), cells::short_name(lease.worker().as_str()));
         self.metrics.ended(matches!(end, End::NotStarted(_)), job.is_some());
         match (end, job) {
             (End::NotStarted(why), _) => {
@@ -602,7 +602,7 @@ fn name_of(job: &Job) -> Option<JobId> {
 
 /// A job in a line of the log.
 fn title(job: &Job) -> String {
-    let of = crate::jobs::origin(&job.labels.clone().into_iter().collect()).map(|origin| format!(" of {origin}"));
+    let of = crate::jobs::ci_origin(&job.labels.clone().into_iter().collect()).map(|origin| format!(" of {origin}"));
     let name = if job.name.is_empty() { "a job" } else { &job.name };
     line(&format!("{name}{}", of.unwrap_or_default())).into_owned()
 }

@@ -40,7 +40,7 @@ impl Store {
         let folder = match named {
             Some(named) => named.to_owned(),
             None => {
-                lease_file::folder()?.with_file_name("runners").join(&blake3::hash(identity.as_bytes()).to_hex()[..16])
+                lease_file::default_directory()?.with_file_name("runners").join(&blake3::hash(identity.as_bytes()).to_hex()[..16])
             }
         };
         let unusable =
@@ -76,7 +76,7 @@ impl Store {
     }
 
     pub(super) fn save(&self, key: &LeaseKey, runner: &Registration) -> Result<(), Failure> {
-        let text = serde_json::to_string_pretty(&Kept { lease: Content::of(key), runner: runner.clone() });
+        let text = serde_json::to_string_pretty(&Kept { lease: Content::from_key(key), runner: runner.clone() });
         whole_file::write(&self.file_of(key), &text.unwrap_or_default(), 0o600, Durability::Content)
     }
 

@@ -122,7 +122,7 @@ impl Files {
         let fetched = fetched.ok_or_else(|| too_old(lease))?;
         let names = fetched.iter().map(|path| shown(path.strip_prefix(self.folder()).unwrap_or(path)));
         if !fetched.is_empty() {
-            tell(lease, &format!("{} fetched", cells::some(names, limits::NAMED)));
+            tell(lease, &format!("{} fetched", cells::join_limited(names, limits::NAMED)));
         }
         Ok(())
     }
@@ -137,7 +137,7 @@ pub(super) fn suffix_of(key: &LeaseKey) -> String {
 /// Tells a person what happens on a worker.
 pub(in crate::run) fn tell(lease: &Lease, what: &str) {
     if terminal::shows_notes() {
-        note(format_args!("{}: {what}", cells::short(lease.worker().as_str())));
+        note(format_args!("{}: {what}", cells::short_name(lease.worker().as_str())));
     }
 }
 
@@ -163,7 +163,7 @@ fn summary(Sent { files, changed, removed, bytes }: Sent, took: Duration) -> Str
 }
 
 async fn show(lease: &Lease, progress: &Progress) -> Infallible {
-    let (mut line, worker) = (StatusLine::default(), cells::short(lease.worker().as_str()));
+    let (mut line, worker) = (StatusLine::default(), cells::short_name(lease.worker().as_str()));
     loop {
         tokio::time::sleep(limits::LOOK).await;
         match [&progress.sent, &progress.total].map(|bytes| bytes.load(Ordering::Relaxed)) {
