@@ -1,11 +1,11 @@
-//! The command line: one binary for replicas, agents, a whole cluster on one machine, and everything one asks of it.
+//! The `remuda` command line: a single executable that runs replicas, agents and development clusters, and provides all
+//! client commands.
 //!
-//! A library, so that the product and the build with failpoints are the same program. Results go to stdout and all else
-//! to stderr; what went wrong decides the exit status, see `failure.rs`.
-//!
-//! Never here: the protocol, which is the client's; anything that a script could not rely on.
+//! It is a library so that the production binary and the failpoint-enabled test binary share the same code. Results go
+//! to stdout and everything else goes to stderr. `failure.rs` maps errors to exit statuses. The protocol itself is
+//! implemented by the client crate.
 
-// These panic when their reader is gone; `streams.rs` does not.
+// `println!` and `eprintln!` panic if the pipe is closed. Use `streams.rs` instead.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 mod accounts;
@@ -64,17 +64,20 @@ use std::time::Duration;
 use args::{Cli, Command};
 use failure::Failure;
 
-/// Under load a replica allocates on all threads at once, and frees on others than it allocated on. RocksDB keeps the system's
-/// allocator: to replace that for C++ as well would change it for every library in the process.
+/// The global allocator. jemalloc suits a loaded replica, which allocates on all threads and often frees memory on a
+/// different thread. RocksDB keeps the system allocator, because replacing it for C++ would affect every library in the
+/// process.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// For a replica's tasks, and then its threads, to let go of its databases at the end. Each takes milliseconds.
+/// How long to wait at exit for a replica's tasks, and then its threads, to close its databases. Each step normally
+/// takes milliseconds.
 const CLOSE: Duration = Duration::from_secs(2);
 
-/// Runs the command line of this process.
+/// Parses this process's command line, runs the command and returns its exit status.
 pub fn main() -> ExitCode {
-    // A job's supervisor is this binary again. It comes first: no runtime, no logging, no parsing.
+    // This executable also serves as a job's supervisor, which must start without a runtime, logging or argument
+    // parsing.
     if std::env::args_os().nth(1).is_some_and(|a| a == remuda_agent::HIDDEN) {
         return remuda_agent::supervisor_main();
     }
@@ -101,10 +104,10 @@ pub fn main() -> ExitCode {
     };
     let code = runtime.block_on(run(cli));
     if serves {
-        // RocksDB aborts a process that ends while a task still has a database open.
+        // RocksDB aborts the process if it exits while a task still has a database open.
         runtime.shutdown_timeout(CLOSE);
     } else {
-        // A thread may be stuck in a read of standard input; it must not hold up the end.
+        // A thread may be blocked reading standard input, and must not delay the exit.
         runtime.shutdown_background();
     }
     remuda_server::raft::state::rows::wait_until_closed(CLOSE);
@@ -112,8 +115,8 @@ pub fn main() -> ExitCode {
     signals::end_as_expected(code)
 }
 
-/// Threads with which a replica serves its clients: one processor is left to Raft, which has a thread of its own. With one for each
-/// processor they would wake each other for work that is done by then.
+/// Returns the number of runtime threads for a replica, leaving one CPU for Raft's dedicated thread. With one thread
+/// per CPU, the threads would keep waking each other for work that is already done.
 fn serving_threads() -> usize {
     std::thread::available_parallelism().map_or(1, |processors| processors.get().saturating_sub(1).max(1))
 }
@@ -159,13 +162,13 @@ async fn run(cli: Cli) -> ExitCode {
     }
 }
 
-/// Ends a command at SIGINT or SIGTERM. Dropping the command gives up what it had asked for.
+/// Runs `command` until it finishes or a termination signal arrives. Dropping the command cancels its pending requests.
 async fn interruptible(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
     let mut signals = signals::Signals::new()?;
     tokio::select! {
         done = command => done,
         _ = signals.next() => {
-            // What was given up is cancelled in the background; that takes one call.
+            // Give the background task time to cancel the pending request, which takes one call.
             tokio::time::sleep(signals::GOODBYE).await;
             Err(Failure::Interrupted)
         }

@@ -1,4 +1,4 @@
-//! The `remuda` command.
+//! The entry point of the `remuda` executable.
 
 fn main() -> std::process::ExitCode {
     remuda::main()

@@ -1,6 +1,6 @@
-//! `cluster add` and `cluster remove`: which replicas belong to the cluster.
+//! The `remuda cluster add` and `remuda cluster remove` commands, which change the cluster's membership.
 //!
-//! Never here: whether a change is safe; the leader decides that.
+//! The leader decides whether a change is safe.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -16,13 +16,15 @@ use crate::failure::Failure;
 use crate::output;
 use crate::streams::note;
 
-/// One attempt: a replica that was just started, and two entries of the log.
+/// The timeout of one attempt at a membership change. It allows for a replica that has just started and for two log
+/// entries.
 const ATTEMPT: Duration = Duration::from_secs(15);
-/// All of them: a leader that is to be removed hands over first, and its successor is asked again.
+/// The total timeout of a membership change. Removing the leader takes a leadership transfer and a retry at its
+/// successor.
 const CHANGE: Duration = Duration::from_secs(45);
-/// For a new replica to answer: it may still be starting, or DNS may not have its name yet.
+/// How long to wait for a new replica to become reachable. It may still be starting, or its name may not be in DNS yet.
 const ANSWERS: Duration = Duration::from_secs(60);
-/// Between two looks at replicas that start or catch up.
+/// The interval at which new replicas are polled while they start or catch up.
 const LOOK: Duration = Duration::from_millis(500);
 
 fn patience() -> Patience {
@@ -40,7 +42,7 @@ pub(crate) async fn add(context: &Context, args: AddReplicaArgs) -> Result<(), F
     output::print(context.output, &added)
 }
 
-/// Has the replicas admitted. Waits for one that does not answer yet.
+/// Asks the leader to add the replicas, retrying while any of them is unreachable.
 async fn admit(client: &Client, request: AddReplicaRequest) -> Result<AddReplicaResponse, Error> {
     let (until, mut noted) = (Instant::now() + ANSWERS, false);
     loop {
@@ -57,7 +59,7 @@ async fn admit(client: &Client, request: AddReplicaRequest) -> Result<AddReplica
     }
 }
 
-/// Waits until these replicas vote. The leader gives them their votes by itself.
+/// Waits until the given replicas are voters. The leader promotes them automatically.
 async fn wait_for_votes(client: &Client, ids: &[u64]) -> Result<(), Failure> {
     let (mut noted, mut members) = (false, BTreeSet::new());
     loop {
@@ -79,7 +81,8 @@ async fn wait_for_votes(client: &Client, ids: &[u64]) -> Result<(), Failure> {
     }
 }
 
-/// Which of these is no member any more, as the leader says: another replica may not have heard yet that it is one.
+/// Returns one of `members` that has left the cluster. Only the leader's status is trusted, because a follower may not
+/// know about a new member yet.
 fn find_removed(status: &GetClusterStatusResponse, members: &BTreeSet<u64>) -> Option<u64> {
     let of_leader = status.header.as_ref().is_some_and(|header| header.served_by == status.leader_id);
     let is_gone = |id: &&u64| status.replicas.iter().all(|replica| replica.id != **id);
@@ -105,7 +108,7 @@ pub(crate) async fn remove(context: &Context, args: RemoveReplicaArgs) -> Result
     output::print(context.output, &answered.answer)
 }
 
-/// The member at this peer endpoint.
+/// Returns the ID of the replica with the given peer endpoint.
 fn find(status: &GetClusterStatusResponse, endpoint: &str) -> Result<u64, Failure> {
     let found = status.replicas.iter().find(|replica| replica.peer_endpoint == endpoint);
     found.map(|replica| replica.id).ok_or_else(|| {

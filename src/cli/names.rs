@@ -1,6 +1,4 @@
-//! Names as people type them: in full, or bare where that is unique.
-//!
-//! Never here: names in answers; those are always full.
+//! Resolves the short names that users type for pools, workers and jobs into full resource names.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ffi::OsStr;
@@ -14,19 +12,19 @@ use remuda_wire::v1;
 use crate::cells;
 use crate::failure::Failure;
 
-/// Names the pool where a command line does not.
+/// The environment variable that selects the pool if `--pool` is not given.
 pub(crate) const POOL_VARIABLE: &str = "REMUDA_POOL";
-/// Pools that an error names.
+/// The maximum number of pools listed in an error message.
 const POOLS_NAMED: usize = 12;
-/// Letters of a program's name in that of its job.
+/// The maximum number of characters of a program's name used in a generated job name.
 const PROGRAM_LETTERS: usize = 24;
 
-/// `p` or `pools/p` as `pools/p`.
+/// Expands a pool name such as `p` to `pools/p`. A full name is returned unchanged.
 pub(crate) fn pool(text: &str) -> String {
     if text.starts_with("pools/") { text.to_owned() } else { format!("pools/{text}") }
 }
 
-/// Where a worker is leased from: a pool, or with `p/w` this very worker of it.
+/// Expands the value of `--pool` to a resource name. `p` selects a pool, and `p/w` selects a specific worker.
 pub(crate) fn source(text: &str) -> String {
     match text.strip_prefix("pools/").unwrap_or(text).split_once('/') {
         None => pool(text),
@@ -34,7 +32,7 @@ pub(crate) fn source(text: &str) -> String {
     }
 }
 
-/// The same of what was typed; else of what the variable names; else the only pool.
+/// Returns the pool or worker to lease from: the `--pool` value, else `REMUDA_POOL`, else the cluster's only pool.
 pub(crate) async fn source_or_default(client: &Client, typed: Option<&str>) -> Result<String, Failure> {
     if let Some(named) = typed.map(str::to_owned).or_else(pool_of_variable) {
         return Ok(source(&named));
@@ -54,7 +52,7 @@ fn pool_of_variable() -> Option<String> {
     std::env::var(POOL_VARIABLE).ok().filter(|pool| !pool.is_empty())
 }
 
-/// For somebody who has named a pool that is not there: where its name came from, and which there are.
+/// Builds a hint for a pool that does not exist, saying where the name came from and which pools do exist.
 pub(crate) async fn other_pools(client: &Client, missing: &str) -> Option<String> {
     let is_of_variable = pool_of_variable().is_some_and(|named| source(&named).starts_with(missing));
     let origin = if is_of_variable { format!("{POOL_VARIABLE} names it; ") } else { String::new() };
@@ -62,13 +60,13 @@ pub(crate) async fn other_pools(client: &Client, missing: &str) -> Option<String
     Some(format!("{origin}the cluster has {}", if pools.is_empty() { "none" } else { &pools }))
 }
 
-/// The pools that the caller sees, without `pools/`.
+/// Lists the pools that the caller can see, without the `pools/` prefix.
 pub(crate) async fn pools(client: &Client) -> Result<BTreeSet<String>, Error> {
     let pools = client.list(v1::ListPoolsRequest { page_size: 1000, ..Default::default() }).await?.pools;
     Ok(pools.iter().map(|pool| cells::short_name(&pool.name)).collect())
 }
 
-/// The hosts that workers are on.
+/// Lists the hosts that have workers.
 pub(crate) async fn hosts(client: &Client) -> Result<BTreeSet<String>, Error> {
     Ok(workers_with(client, "labels")
         .await?
@@ -77,13 +75,13 @@ pub(crate) async fn hosts(client: &Client) -> Result<BTreeSet<String>, Error> {
         .collect())
 }
 
-/// One field of all workers.
+/// Lists all workers, fetching only the given field.
 pub(crate) async fn workers_with(client: &Client, field: &str) -> Result<Vec<v1::Worker>, Error> {
     let read_mask = Some(FieldMask { paths: vec![field.to_owned()] });
     Ok(client.list(v1::ListWorkersRequest { page_size: 1000, read_mask, ..Default::default() }).await?.workers)
 }
 
-/// A selector for the workers of a host that have these labels, too.
+/// Combines `--host` and `--selector` into one label selector.
 pub(crate) fn selector(host: Option<&str>, labels: &str) -> Result<String, Failure> {
     let is_name =
         |host: &str| !host.is_empty() && host.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b));
@@ -95,21 +93,23 @@ pub(crate) fn selector(host: Option<&str>, labels: &str) -> Result<String, Failu
     }
 }
 
-/// A name for a job: that of its program and four letters, such as `make-k3f9`. Arguments stay out of it, since they may be secret.
+/// Generates a job name from the program's name and four random characters, such as `make-k3f9`. Arguments are left out
+/// because they may be secret.
 pub(crate) fn job(program: &OsStr) -> String {
     let is_plain = |letter: &char| letter.is_ascii_alphanumeric() || "-_".contains(*letter);
-    // A line for a shell, or `PASSWORD=..`, where a program should stand.
+    // The user may have passed a whole shell line or `PASSWORD=..` as the program, so keep only the first word.
     let program = program.to_string_lossy();
     let program = program.split([' ', '=']).next().unwrap_or_default();
     let stem = Path::new(program).file_stem().unwrap_or_default().to_string_lossy();
     let stem: String = stem.trim_start_matches(['-', '.']).chars().take_while(is_plain).take(PROGRAM_LETTERS).collect();
-    // Without vowels, which would make words.
+    // The alphabet has no vowels, so the suffix cannot spell a word.
     let drawn =
         (0..4).filter_map(|_| b"bcdfghjklmnpqrstvwxz23456789".choose(&mut rand::rng()).map(|it| char::from(*it)));
     format!("{}-{}", if stem.is_empty() { "job" } else { &stem }, drawn.collect::<String>())
 }
 
-/// `pools/p/workers/w` or `p/w` as it is; a bare `w` is looked up.
+/// Resolves a worker name. `pools/p/workers/w` and `p/w` are parsed directly, and a bare `w` is looked up in the
+/// cluster.
 pub(crate) async fn worker(client: &Client, text: &str) -> Result<WorkerId, Failure> {
     if let Some(id) = full_worker(text)? {
         return Ok(id);
@@ -119,7 +119,7 @@ pub(crate) async fn worker(client: &Client, text: &str) -> Result<WorkerId, Fail
     unique(text, names)
 }
 
-/// `KEY=VALUE` words as labels of a job.
+/// Parses `--job-label KEY=VALUE` arguments into a map.
 pub(crate) fn labels(words: &[String]) -> Result<HashMap<String, String>, Failure> {
     let one = |word: &String| match word.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
@@ -128,7 +128,7 @@ pub(crate) fn labels(words: &[String]) -> Result<HashMap<String, String>, Failur
     words.iter().map(one).collect()
 }
 
-/// The worker, where the text alone says which.
+/// Parses a worker name that includes its pool. Returns `None` for a bare ID, which needs a lookup.
 pub(crate) fn full_worker(text: &str) -> Result<Option<WorkerId>, Failure> {
     if text.starts_with("pools/") {
         return Ok(Some(text.parse()?));
@@ -139,7 +139,7 @@ pub(crate) fn full_worker(text: &str) -> Result<Option<WorkerId>, Failure> {
     }
 }
 
-/// The one name among these whose last part is `bare`.
+/// Returns the worker in `names` whose ID is `bare`. Fails unless there is exactly one.
 pub(crate) fn unique<'a>(bare: &str, names: impl Iterator<Item = &'a str>) -> Result<WorkerId, Failure> {
     let found: Vec<&str> = names.filter(|name| name.rsplit('/').next() == Some(bare)).collect();
     match found.as_slice() {

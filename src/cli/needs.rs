@@ -1,6 +1,4 @@
-//! `needs`: what does not pass by itself.
-//!
-//! Never here: what that is; the cluster finds it.
+//! The `remuda needs` command, which lists the problems that the cluster cannot resolve without an operator.
 
 use remuda_wire::v1::ListNeedsRequest;
 

@@ -1,11 +1,11 @@
-//! Orders for workers: `cordon`, `drain`, `maintenance` and the like, for one worker, for several, or for a whole host.
+//! Applies operator actions such as `cordon`, `drain` and `maintenance` to one worker, several workers or a whole host.
 //!
-//! Invariants
-//! * Nothing is changed unless all names are known.
-//! * A worker that refuses its order keeps no other from getting it.
-//! * All workers of a host are closed before any is waited for, so that no job moves to one that is about to go as well.
+//! # Invariants
 //!
-//! Never here: what an order does; the cluster decides that.
+//! * Nothing is changed unless all the named workers exist.
+//! * If the action is refused for one worker, it is still applied to the others.
+//! * All workers of a host are cordoned before waiting for any of them, so that no job moves to a worker that is about
+//!   to be drained too.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,12 +23,12 @@ use crate::terminal::{self, StatusLine};
 use crate::workers::actor;
 use crate::{names, streams};
 
-/// Between two looks at workers that are drained.
+/// The interval at which draining workers are polled.
 const LOOK: Duration = Duration::from_millis(500);
-/// Jobs or hosts that a line names.
+/// The maximum number of jobs or hosts listed in one message.
 const NAMED: usize = 8;
 
-/// What workers are to do. `epoch` is that of the lease which is meant, or zero.
+/// An operator action on a worker. `epoch` restricts the action to that lease, or is zero for any lease.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Order {
     Cordon,
@@ -41,7 +41,7 @@ pub(crate) enum Order {
 }
 
 impl Order {
-    /// Whether it means anything to a worker that was not named, but is on the host.
+    /// Returns `true` if this action is applicable to a worker that was selected by host or labels instead of by name.
     fn concerns(self, worker: &Worker) -> bool {
         let is_pending = worker.cordon.as_ref().is_some_and(|cordon| !cordon.then.is_empty() && cordon.then != "READY");
         match (self, worker.state()) {
@@ -60,7 +60,7 @@ impl Order {
         }
     }
 
-    /// Gives it to one worker.
+    /// Sends this action to the cluster for one worker.
     async fn give(self, client: &Client, name: &str, args: &WorkerOperationArgs) -> Result<Answer, Error> {
         macro_rules! send {
             ($request:ident { $($field:ident $(: $value:expr)?),* }) => {{
@@ -81,10 +81,10 @@ impl Order {
     }
 }
 
-/// What the cluster has answered to an order.
+/// The cluster's response to an operator action.
 struct Answer {
     worker: Worker,
-    /// Prints it as it came.
+    /// Prints the original response message in the given format.
     print: Box<dyn FnOnce(Format) -> Result<(), Failure>>,
 }
 
@@ -94,7 +94,7 @@ impl Answer {
     }
 }
 
-/// Gives an order to the workers that are meant.
+/// Applies an action to the selected workers and prints the result.
 pub(crate) async fn order(context: &Context, args: &WorkerOperationArgs, order: Order) -> Result<(), Failure> {
     let client = context.client()?;
     let (answers, failure) = give_all(&client, args, order).await?;
@@ -102,7 +102,7 @@ pub(crate) async fn order(context: &Context, args: &WorkerOperationArgs, order: 
     failure.map_or(Ok(()), Err)
 }
 
-/// `drain`. For a host it waits until all its workers are free.
+/// Runs `remuda worker drain`. With `--host` or `--selector`, waits until all selected workers are free.
 pub(crate) async fn drain(context: &Context, args: DrainArgs) -> Result<(), Failure> {
     let deadline = args.deadline.map(prost_types::Duration::try_from).transpose();
     let deadline = deadline.map_err(|error| Failure::usage(format!("--deadline: {error}")))?;
@@ -127,7 +127,8 @@ pub(crate) async fn drain(context: &Context, args: DrainArgs) -> Result<(), Fail
     print_all(context.output, workers)
 }
 
-/// The answers, and the first failure. Further ones are printed.
+/// Applies an action to each selected worker. Returns the responses and the first failure, and prints any later
+/// failures.
 async fn give_all(
     client: &Client,
     args: &WorkerOperationArgs,
@@ -138,7 +139,7 @@ async fn give_all(
     for name in names {
         match order.give(client, &name, args).await {
             Ok(answer) => answers.push(answer),
-            // The others would wait for the cluster as long, each.
+            // The cluster is unreachable, so stop instead of timing out again for every remaining worker.
             Err(error) if !error.said_by_cluster() => return Ok((answers, Some(error.into()))),
             Err(error) if first.is_none() => first = Some(error.into()),
             Err(error) => streams::note(format_args!("error: {}", error.message())),
@@ -147,7 +148,7 @@ async fn give_all(
     Ok((answers, first))
 }
 
-/// The full names of the workers that get the order.
+/// Returns the full names of the workers that the action should be applied to.
 async fn meant(client: &Client, args: &WorkerOperationArgs, order: Order) -> Result<BTreeSet<String>, Failure> {
     if order.epoch() != 0 && args.workers.len() != 1 {
         return Err(Failure::usage("--epoch is that of one lease: name one worker"));
@@ -173,7 +174,7 @@ async fn meant(client: &Client, args: &WorkerOperationArgs, order: Order) -> Res
 async fn selected(client: &Client, args: &WorkerOperationArgs) -> Result<Vec<Worker>, Failure> {
     let selector = names::selector(args.host.as_deref(), args.selector.as_deref().unwrap_or_default())?;
     if selector.trim().is_empty() {
-        // A variable that was not set must not mean all workers.
+        // An unset shell variable must not end up selecting all workers.
         return Err(Failure::usage("--selector is empty: name workers, a host, or labels"));
     }
     let parent = args.pool.as_deref().map(names::pool).unwrap_or_default();
@@ -207,7 +208,8 @@ async fn wait_until_free(client: &Client, args: &WorkerOperationArgs) -> Result<
     }
 }
 
-/// Programs get the answer itself for one name, and else a list of workers.
+/// Prints the results. Machine-readable output is the raw response if one worker was named, and a worker list
+/// otherwise.
 fn print(format: Format, args: &WorkerOperationArgs, mut answers: Vec<Answer>) -> Result<(), Failure> {
     if args.workers.len() == 1 && !output::is_short(format) {
         return answers.pop().map_or(Ok(()), |answer| (answer.print)(format));
@@ -222,7 +224,7 @@ fn print_all(format: Format, workers: Vec<Worker>) -> Result<(), Failure> {
     output::line(&terminal::fitted(&workers.iter().map(standing).collect::<Vec<_>>().join("\n")))
 }
 
-/// How a worker stands after an order, in a line.
+/// Describes a worker's status after an operator action, in one line.
 fn standing(worker: &Worker) -> String {
     let then = worker.cordon.as_ref().map(|cordon| match cordon.then.as_str() {
         "MAINTENANCE" | "HELD" => "goes to Maintenance",

@@ -1,10 +1,8 @@
-//! How results are printed: a table for people, or the response as canonical protobuf JSON for programs.
+//! Prints results, either as a table for people or as canonical protobuf JSON for programs.
 //!
-//! JSON is made from the message's bytes and the descriptors that the wire crate carries, so that it is what any other
-//! client of the protocol would print: camel case, enums by name, 64-bit numbers as strings, defaults left out. Only lists
-//! are there also when they are empty, so that a program can go through them without a look first.
-//!
-//! Never here: errors, which go to stderr.
+//! The JSON is produced from the encoded message and the wire crate's descriptors, so it matches what any other client
+//! of the protocol would print: camel case names, enums by name, 64-bit numbers as strings, and defaults omitted. The
+//! one exception is that empty lists are included, so that programs can iterate over them without checking first.
 
 use std::sync::LazyLock;
 
@@ -19,24 +17,24 @@ use crate::failure::Failure;
 pub(crate) use crate::streams::line;
 use crate::tables::Tabular;
 
-/// A form of results.
+/// The output format of a command's results.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
-    /// Columns for people; not stable
+    /// Human-readable columns, which may change between releases
     Table,
     /// One JSON document
     Json,
-    /// One JSON document per line: of a list, one per item
+    /// One JSON document per line, with one line for each item of a list
     Jsonl,
-    /// The same as json, in YAML
+    /// The same data as json, in YAML
     Yaml,
 }
 
-/// A message with the name that its descriptor has.
+/// A protobuf message that can be looked up in the descriptors by name.
 pub(crate) trait Named: Message {
-    /// Its full name.
+    /// The message's fully qualified protobuf name.
     const NAME: &'static str;
-    /// The JSON name of the field that holds the items, where it is a list.
+    /// The JSON name of the field that holds the items, if the message is a list response.
     const ITEMS: Option<&'static str> = None;
 }
 
@@ -73,12 +71,12 @@ named! {
     ListAccountsResponse = "accounts",
 }
 
-/// The descriptors of the public protocol.
+/// The protobuf descriptors of the public API.
 pub(crate) static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(remuda_wire::FILE_DESCRIPTOR_SET).expect("the descriptors were made with the code")
 });
 
-/// A message as canonical JSON, with all lists.
+/// Converts a message to canonical protobuf JSON, including empty lists.
 pub(crate) fn json<M: Named>(message: &M) -> Value {
     let descriptor = DESCRIPTORS.get_message_by_name(M::NAME).expect("each named message is in the descriptors");
     let dynamic = DynamicMessage::decode(descriptor.clone(), message.encode_to_vec().as_slice())
@@ -90,9 +88,9 @@ pub(crate) fn json<M: Named>(message: &M) -> Value {
     value
 }
 
-/// Adds the lists that are empty, at every depth.
+/// Recursively inserts the empty lists that canonical JSON omits.
 fn add_lists(message: &MessageDescriptor, value: &mut Value) {
-    // Durations and the like are texts.
+    // Well-known types such as durations are serialized as strings.
     let Value::Object(fields) = value else { return };
     for field in message.fields().filter(|field| !field.is_map()) {
         if field.is_list() {
@@ -107,7 +105,7 @@ fn add_lists(message: &MessageDescriptor, value: &mut Value) {
     }
 }
 
-/// Prints a response.
+/// Prints a response in the given format.
 pub(crate) fn print<M: Named + Tabular>(format: Format, message: &M) -> Result<(), Failure> {
     match format {
         _ if is_short(format) => line(&message.format_for_terminal()),
@@ -116,17 +114,19 @@ pub(crate) fn print<M: Named + Tabular>(format: Format, message: &M) -> Result<(
     }
 }
 
-/// Whether a person reads the result, who wants no more than a line of what went well. Pipes and files get all of it.
+/// Returns `true` if results go to a terminal in table format, where a brief summary is preferred. Pipes and files get
+/// the full result.
 pub(crate) fn is_short(format: Format) -> bool {
     format == Format::Table && crate::terminal::shows_results()
 }
 
-/// Prints the response to a change: for a person a sentence.
+/// Prints `sentence` on a terminal, and the full response otherwise.
 pub(crate) fn answer<M: Named + Tabular>(format: Format, message: &M, sentence: &str) -> Result<(), Failure> {
     if is_short(format) { line(sentence) } else { print(format, message) }
 }
 
-/// Prints a document; as lines, one per item of its list `items`, if it has one.
+/// Prints a JSON value in the given format. For `jsonl`, prints one line per element of the list named by `items`, if
+/// given.
 pub(crate) fn value(format: Format, value: &Value, items: Option<&str>) -> Result<(), Failure> {
     match format {
         Format::Table | Format::Json => line(&pretty(value)?),
@@ -137,7 +137,8 @@ pub(crate) fn value(format: Format, value: &Value, items: Option<&str>) -> Resul
 
 fn yaml(value: &Value) -> Result<String, Failure> {
     let text = serde_saphyr::to_string(value).map_err(|e| Failure::other(e.to_string()))?;
-    // Characters that turn the direction of writing would stand there as they are. JSON is YAML, and gives their number.
+    // The YAML serializer does not escape bidirectional control characters. Fall back to JSON, which is valid YAML and
+    // escapes them.
     if escape::lines(&text) == text { Ok(text.trim_end().to_owned()) } else { pretty(value) }
 }
 
@@ -147,7 +148,7 @@ fn lines(value: &Value, items: Option<&str>) -> Result<(), Failure> {
     items.iter().try_for_each(|item| line(&compact(item)))
 }
 
-/// A document on one line.
+/// Serializes a JSON value on one line, with control characters escaped.
 pub(crate) fn compact(value: &Value) -> String {
     escape::json(&value.to_string()).into_owned()
 }

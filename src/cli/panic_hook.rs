@@ -1,11 +1,13 @@
-//! The panic hook of daemons: logs the panic and aborts the process, whichever task it was in.
+//! The panic hook of daemons, which logs a panic in any task and aborts the process.
 //!
-//! Tokio would end only the task. The rest would look alive and not be: a leader without its coordinator ends no lease, and a
-//! state half changed by a command is read as if it were whole. After an abort, a replica comes back with what its log says,
-//! and an agent finds its jobs again: they run on under supervisors of their own. Only panics in the handler of one call are
-//! caught: else one bad request, sent again and again, would end every replica.
+//! By default Tokio would end only the task, leaving a process that looks healthy but is not. A leader without its
+//! coordinator never expires leases, and a half-applied command would be read as if it were complete. Aborting is safe:
+//! a replica recovers from its log, and an agent reattaches to its jobs, which keep running under their own
+//! supervisors.
 //!
-//! Never here: commands that end anyway; supervisors, which nothing starts again.
+//! Panics in a request handler are caught instead, because otherwise one bad request, retried over and over, would
+//! crash every replica. The hook is not installed for short-lived commands, or for supervisors, which nothing would
+//! restart.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::sync::mpsc;
@@ -14,10 +16,10 @@ use std::time::Duration;
 use remuda_daemon::catch_panic::is_caught;
 use remuda_daemon::log;
 
-/// For the last line to be written: a lock that it needs may be what the panic has left behind.
+/// How long to wait for the panic message to be logged. Logging may need a lock that the panicking thread holds.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// From here on a panic that is not caught ends the process.
+/// Installs a panic hook that aborts the process on any panic outside a request handler.
 pub(crate) fn abort_at_panic() {
     std::panic::set_hook(Box::new(|panic| {
         let (text, trace) = (panic.to_string(), Backtrace::capture());
@@ -26,14 +28,14 @@ pub(crate) fn abort_at_panic() {
             return tracing::error!(trace, "a bug in remuda ended one call: {text}");
         }
         let (written, waits) = mpsc::channel::<()>();
-        // Without a thread the process ends with no message.
+        // If the thread cannot be spawned, the process aborts without a message.
         let _ = std::thread::Builder::new().spawn(move || {
             let trace = (trace.status() == BacktraceStatus::Captured).then(|| trace.to_string());
             tracing::error!(trace, "a bug in remuda ends this process; start it again: {text}");
             log::flush();
             drop(written);
         });
-        // Nothing is ever sent: the other end is dropped, or it takes too long.
+        // Nothing is ever sent. This returns when the thread drops the sender or the timeout passes.
         let _: Result<(), _> = waits.recv_timeout(PATIENCE);
         std::process::abort();
     }));
@@ -49,7 +51,7 @@ mod tests {
     const CHILD: &str = "REMUDA_TEST_PANIC_HOOK";
     const SIGABRT: i32 = 6;
 
-    /// A process in which a task panics. Only a child process runs it.
+    /// The child process for the test below, in which a task panics. Does nothing unless `CHILD_ENV_VAR` is set.
     #[test]
     #[ignore = "run by the test of this file, in a process of its own"]
     fn child() {

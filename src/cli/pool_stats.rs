@@ -1,11 +1,11 @@
-//! What `pool stats` prints: the counters of a pool, whether it has too few workers or too many, and what each team has and had.
+//! The output of `remuda pool stats`: a pool's counters, its shortage or surplus of workers, and usage per team.
 
 use remuda_wire::v1;
 
 use crate::cells::{self, key_value_list, format_rough_duration, format_table, format_duration};
 use crate::tables::{Tabular, counts};
 
-/// Idle hosts that are named.
+/// The maximum number of idle hosts listed.
 const HOSTS: usize = 5;
 
 impl Tabular for v1::GetPoolStatsResponse {
@@ -49,7 +49,8 @@ fn team(team: &v1::TeamStats) -> Vec<String> {
     vec![name.to_owned(), has, waiting, format_rough_duration(team.longest_wait), leases, format_rough_duration(team.worker_time), made_way]
 }
 
-/// Such as `12 workers (9 with arch=arm, 3 of any kind), for all to begin within 5 min`.
+/// Describes how many more workers the pool needs, such as `12 workers (9 with arch=arm, 3 of any kind), for all jobs
+/// to begin within 5 min`.
 fn short(shortages: &[v1::Shortage]) -> String {
     let all = cells::count(shortages.iter().map(|short| short.workers as usize).sum(), "worker");
     let kind = |short: &v1::Shortage| match short.selector.as_str() {
@@ -65,7 +66,7 @@ fn short(shortages: &[v1::Shortage]) -> String {
     format!("{all}{kinds}, for all jobs to begin within 5 min")
 }
 
-/// A share of what there was; of nothing there is none.
+/// Formats a rate as a percentage of `total`, or as `none yet` if `total` is zero.
 fn share(permille: u32, of: u64, what: &str) -> String {
     if of == 0 { "none yet".to_owned() } else { format!("{}.{} % of {of} {what}", permille / 10, permille % 10) }
 }

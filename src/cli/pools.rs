@@ -1,6 +1,4 @@
-//! `pool`: creating, changing and looking at pools.
-//!
-//! Never here: reading files of pools, see `apply.rs`.
+//! The `remuda pool` commands, which create, change and inspect pools. `pool apply` is in `apply.rs`.
 
 use prost_types::FieldMask;
 use remuda_client::Client;
@@ -107,7 +105,7 @@ async fn update(context: &Context, args: PoolUpdateArgs) -> Result<(), Failure> 
     let changes =
         before.as_ref().zip(after).map(|(before, after)| spec::write::changes(before, after)).unwrap_or_default();
     let (pool, dry) = (short_name(&args.write.pool), if validate_only { " (dry run)" } else { "" });
-    // What only follows from a root is no news.
+    // Hide the cleaning changes that follow automatically from a change to the root.
     let is_of_root = changes.iter().any(|change| change.starts_with("root."));
     let follows = |change: &&String| {
         is_of_root && ["cleaning.steps:", "cleaning.timeout:"].iter().any(|it| change.starts_with(it))
@@ -124,7 +122,7 @@ async fn update(context: &Context, args: PoolUpdateArgs) -> Result<(), Failure> 
 /// The feature level that introduced `faults.advisory_declarations` and `breaker.suspend_probes`.
 const AVAILABILITY_LEVEL: u32 = 4;
 
-/// Refuses settings that the cluster does not have.
+/// Fails if `spec` uses a setting that the cluster's feature level does not support.
 pub(crate) async fn check_known(client: &Client, spec: &v1::PoolSpec) -> Result<(), Failure> {
     if spec.root.as_ref().is_some_and(|root| !root.from.is_empty()) {
         cluster::require_feature_level(client, "root", CACHES_LEVEL).await?;
@@ -142,7 +140,7 @@ pub(crate) async fn check_known(client: &Client, spec: &v1::PoolSpec) -> Result<
     if spec.cache_bytes == 0 { Ok(()) } else { cluster::require_feature_level(client, "cache_bytes", CACHES_LEVEL).await }
 }
 
-/// A pool as a file for `pool apply`, with how it and its `hosts` stand in comments.
+/// Formats a pool as a file for `pool apply`, with the status of the pool and its `hosts` in comments.
 fn file(pool: Option<&v1::Pool>, all: bool, hosts: Vec<String>) -> String {
     let Some(pool) = pool else { return String::new() };
     let mut notes = vec![format!("workers: {}; {} waiting", tables::counts(pool.workers.as_ref()), pool.waiting)];

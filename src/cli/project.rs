@@ -1,12 +1,13 @@
-//! A project on this machine: which files go to a worker with `remuda run .`.
+//! Determines which local files `remuda run .` uploads to a worker.
 //!
-//! They are those that git sees, in the whole work tree: tracked and new ones, as they are on disk. `.remudaignore` leaves out more,
-//! or brings something along. Without git all files go.
+//! These are the tracked and untracked files that git sees in the whole work tree, in their current state on disk.
+//! `.remudaignore` can exclude more files or include ignored ones. Outside a git repository, all files are uploaded.
+//! The upload itself is in `run/copy/project.rs`.
 //!
-//! Invariants
-//! * Where git is there and cannot be asked, nothing is sent: what it ignores may be secret.
+//! # Invariants
 //!
-//! Never here: sending them, see `run/copy/project.rs`.
+//! * If the directory is in a git repository but git cannot be run, nothing is uploaded, because ignored files may be
+//!   secret.
 
 mod git;
 mod key;
@@ -27,22 +28,23 @@ use crate::failure::Failure;
 use crate::whole_file;
 pub(crate) use key::{key, label_value};
 
-/// The name of our own files in the syntax of `.gitignore`.
+/// The name of Remuda's ignore files, which use `.gitignore` syntax.
 const IGNORE_FILE: &str = ".remudaignore";
-/// Bytes of all such files together, and of git's that the worker does not have: they are one part of the exchange.
+/// The maximum total size in bytes of all `.remudaignore` files and git's local exclude patterns. They are sent to the
+/// worker in one message.
 const PATTERNS_MAX: usize = 1 << 20;
 
-/// A folder that somebody has named, and the project that it is in.
+/// The project that contains a directory given on the command line.
 #[derive(Debug, Clone)]
 pub(crate) struct Project {
-    /// The project's outermost folder.
+    /// The project's root directory.
     pub(crate) top: PathBuf,
-    /// The way from there to the folder that was named, in which commands begin.
+    /// The directory that the user named, relative to the project root. Commands start there.
     pub(crate) folder: String,
-    /// Its job key, by which workers keep it.
+    /// The project's job key, under which workers cache it.
     pub(crate) key: String,
     has_git: bool,
-    /// Of the outermost folder only these belong to it.
+    /// If set, only these entries of the root directory belong to the project.
     entries: Option<Vec<OsString>>,
 }
 
@@ -59,7 +61,7 @@ impl Project {
         }
         Self::refuse_home(&folder).map_err(|why| wrong(&why))?;
         let tree = git::work_tree(&folder)?;
-        // Some keep their whole home in git.
+        // Some people keep their whole home directory in git, which should not count as the project.
         let top = tree.clone().filter(|top| Self::refuse_home(top).is_ok()).unwrap_or_else(|| folder.clone());
         let within = folder.strip_prefix(&top).ok().and_then(Path::to_str);
         let within = within.ok_or_else(|| wrong(&"a command can begin only in a folder whose name is UTF-8"))?;
@@ -68,12 +70,13 @@ impl Project {
         Ok(Self { folder: within.to_owned(), key, top, has_git: tree.is_some(), entries: None })
     }
 
-    /// Some files and folders of one folder, whatever git says.
+    /// Creates a project from selected entries of a directory, without consulting git.
     pub(crate) fn of_entries(top: PathBuf, entries: Vec<OsString>) -> Self {
         Self { top, folder: String::new(), key: String::new(), has_git: false, entries: Some(entries) }
     }
 
-    /// Says why a folder is too much to be sent.
+    /// Fails if a directory is the file system root, the home directory or one of its ancestors, which are too large to
+    /// upload.
     pub(crate) fn refuse_home(folder: &Path) -> Result<(), &'static str> {
         let home = std::env::home_dir().and_then(|home| fs::canonicalize(home).ok());
         match folder.parent().is_none() || home.is_some_and(|home| home.starts_with(folder)) {
@@ -82,14 +85,14 @@ impl Project {
         }
     }
 
-    /// Lists the files.
+    /// Lists the files to upload.
     pub(crate) fn source(&self) -> Result<Source, Failure> {
         let mut paths = if self.has_git { git::files(&self.top)? } else { Vec::new() };
         let mut ignored = ProjectDone { git: self.has_git, ..ProjectDone::default() };
         if self.has_git {
             ignored.excludes = git::excludes(&self.top)?;
         }
-        // Also those that git ignores, where they are in the way to the folder.
+        // Also read the ignore files between the root and the working directory, even if git ignores them.
         let mut folders: BTreeSet<PathBuf> = Path::new(&self.folder).ancestors().map(Path::to_owned).collect();
         let listed = paths.iter().map(|path| as_path(path)).filter(|path| path.ends_with(IGNORE_FILE));
         folders.extend(listed.filter_map(|path| Some(path.parent()?.to_owned())));
@@ -124,7 +127,8 @@ impl Project {
         Failure::usage(format!("{} has more than {FILES_MAX} files: leave some out in {IGNORE_FILE}", shown(&self.top)))
     }
 
-    /// Reads a folder's `.remudaignore`, if it has one that is not known yet. What it cannot understand might have kept a secret here.
+    /// Reads a directory's `.remudaignore`, unless it was already read. An invalid file is an error, because it may be
+    /// meant to exclude secrets.
     fn read_rules(&self, folder: &Path, rules: &mut Rules, ignored: &mut ProjectDone) -> Result<(), Failure> {
         let (name, bytes) = (folder.join(IGNORE_FILE), folder.as_os_str().as_bytes());
         let file = self.top.join(&name);
@@ -142,7 +146,8 @@ impl Project {
         Ok(())
     }
 
-    /// Without git all files and empty folders, and with it those that `.remudaignore` brings along.
+    /// Walks the directory tree. Without git, returns all files and empty directories that are not ignored. With git,
+    /// returns only those that `.remudaignore` re-includes.
     fn walk(&self, rules: &mut Rules, ignored: &mut ProjectDone) -> Result<Vec<Vec<u8>>, Failure> {
         let goes = |rules: &Rules, path: &Path, is_folder| {
             rules.ignore(path, is_folder).map_or(!self.has_git, |ignored| !ignored)
@@ -179,7 +184,8 @@ impl Project {
     }
 }
 
-/// A path that `--fetch` names, from the project's outermost folder on. It is typed as the command in `folder` would.
+/// Converts a `--fetch` path, given relative to the command's working directory, into a path relative to the project
+/// root.
 pub(crate) fn result_path(folder: &str, typed: &Path) -> Result<PathBuf, Failure> {
     let wrong = |why: &str| Failure::usage(format!("--fetch {}: {why}", shown(typed)));
     let mut path = PathBuf::from(folder);
@@ -197,7 +203,7 @@ pub(crate) fn result_path(folder: &str, typed: &Path) -> Result<PathBuf, Failure
     Ok(path)
 }
 
-/// What tells this folder of this user on this machine from all others.
+/// Returns a hash that uniquely identifies a directory of this user on this machine.
 fn id_of(top: &Path) -> blake3::Hash {
     let mut hasher = blake3::Hasher::new();
     hasher.update(crate::workers::actor().as_bytes()).update(b"\0").update(top.as_os_str().as_bytes()).finalize()
@@ -207,7 +213,7 @@ fn as_path(bytes: &[u8]) -> &Path {
     Path::new(OsStr::from_bytes(bytes))
 }
 
-/// Where hashes are kept between two runs; none where nothing can be written.
+/// Returns the directory that caches file hashes between runs, or `None` if it cannot be created.
 fn cache_folder() -> Option<PathBuf> {
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from).filter(|cache| cache.is_absolute());
     let cache = cache.or_else(|| Some(std::env::home_dir().filter(|home| home.is_absolute())?.join(".cache")))?;
@@ -215,7 +221,7 @@ fn cache_folder() -> Option<PathBuf> {
     fs::create_dir_all(&folder).ok().map(|()| folder)
 }
 
-/// This user's secret, with which workers sign their lists of files.
+/// Returns this user's secret key, with which workers sign their file lists. Creates the key on first use.
 fn signing_key(cache: &Path) -> Option<[u8; 32]> {
     let file = cache.join("key");
     let text = fs::read_to_string(&file).ok().filter(|text| !text.is_empty()).or_else(|| {

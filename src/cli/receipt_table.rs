@@ -1,12 +1,12 @@
-//! A receipt as tables for people: steps, probes, measures.
+//! Formats a cleaning receipt as tables of its steps, probes and measurements.
 //!
-//! Never here: anything that cannot be found in the message, thresholds among it; `pool get` has those.
+//! The thresholds are not part of a receipt. `remuda pool get` shows them.
 
 use remuda_wire::v1;
 
 use crate::cells::{key_value_list, format_table, format_duration, enum_label};
 
-/// What an agent observed.
+/// Formats a receipt's cleaning steps, followed by its health results.
 pub(crate) fn receipt(receipt: &v1::CleaningReceipt) -> String {
     let result = |s: &v1::StepResult| {
         let outcome = enum_label(s.outcome().as_str_name(), "OUTCOME_");
@@ -18,7 +18,7 @@ pub(crate) fn receipt(receipt: &v1::CleaningReceipt) -> String {
     [cleaning, health(receipt)].join("\n\n").trim_end().to_owned()
 }
 
-/// The probes and measures; empty where it has neither.
+/// Formats a receipt's probes and measurements. Returns an empty string if it has neither.
 fn health(receipt: &v1::CleaningReceipt) -> String {
     let probe = |probe: &v1::ProbeResult| {
         let outcome = match probe.outcome() {

@@ -1,6 +1,7 @@
-//! `recover`: makes the replica that is left a cluster of its own, after a majority was lost for good.
+//! The `remuda recover` command, which turns a surviving replica into a new cluster after a majority has been
+//! permanently lost.
 //!
-//! Never here: what becomes of the state (`remuda_server::raft`).
+//! `remuda_server::raft` performs the recovery itself.
 
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
@@ -18,7 +19,8 @@ use crate::streams::note;
 
 pub(crate) async fn recover(context: &Context, args: RecoverArgs) -> Result<(), Failure> {
     let first = if args.inspect {
-        // A look asks nobody and stores next to nothing: certificates may be missing, and the disk nearly full.
+        // Inspecting contacts no peers and writes almost nothing, so it should work without certificates and on a
+        // nearly full disk.
         let mut settings = daemon::replica_settings(&args.settings)?;
         settings.storage.disk_reserve_bytes = 0;
         (settings.tls.cert, settings.tls.key, settings.tls.ca) = (None, None, None);
@@ -45,7 +47,7 @@ pub(crate) async fn recover(context: &Context, args: RecoverArgs) -> Result<(), 
     report_successor(context, &first, &successor)
 }
 
-/// The replica that a new cluster begins with.
+/// Loads the configuration of the replica from which a new cluster starts.
 pub(crate) fn first_replica(args: &SettingsArgs) -> Result<FirstReplica, Failure> {
     let first = remuda_server::first_replica(&daemon::replica_settings(args)?)?;
     Ok(FirstReplica { lost: args.lost, ..first })
@@ -76,7 +78,7 @@ fn table(summary: &SurvivorSummary) -> String {
     ])
 }
 
-/// Has the operator type the cluster's id, so that the command is not run by mistake.
+/// Prompts the operator to type the cluster's ID, to guard against running the command by mistake.
 fn ask(summary: &SurvivorSummary) -> Result<String, Failure> {
     if !io::stdin().is_terminal() {
         return Err(Failure::usage("without a terminal, name the cluster that is lost with --confirm"));
@@ -88,7 +90,7 @@ fn ask(summary: &SurvivorSummary) -> Result<String, Failure> {
     Ok(typed.trim().to_owned())
 }
 
-/// Says what was lost with the cluster before, and how the new one grows.
+/// Prints which changes were lost with the old cluster, and how to add replicas to the new one.
 pub(crate) fn report_successor(context: &Context, first: &FirstReplica, made: &Successor) -> Result<(), Failure> {
     let lost = Duration::from_secs(made.made_ms.saturating_sub(made.newest_ms) / 1_000);
     let newest = timestamp(made.newest_ms);

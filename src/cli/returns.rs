@@ -1,6 +1,4 @@
-//! `returns`: how workers came back.
-//!
-//! Never here: returning one, see `leases.rs`.
+//! The `remuda returns` commands, which list and show past returns. The `remuda return` command is in `leases.rs`.
 
 use remuda_client::Client;
 use remuda_wire::v1;

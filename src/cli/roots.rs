@@ -1,6 +1,5 @@
-//! Which fresh root hosts have, for `worker get` and `pool get`: what the step `root` of their last receipts says.
-//!
-//! Never here: the pool's settings, which `spec` shows.
+//! Reports the status of fresh roots for `worker get` and `pool get`, based on the `root` step of each worker's latest
+//! receipt.
 
 use std::collections::BTreeMap;
 
@@ -11,25 +10,26 @@ use remuda_wire::v1::{self, step::Kind, step_result::Outcome, worker::State};
 
 use crate::cells::{count, join_limited};
 
-/// Receipts that are asked for at once.
+/// The number of receipts to fetch concurrently.
 const AT_ONCE: usize = 16;
-/// Hosts that are named in a line.
+/// The maximum number of hosts listed in one line.
 const NAMED: usize = 5;
 
-/// The name of the step that looks after a pool's root, if it has one.
+/// Returns the name of the cleaning step that prepares a pool's fresh root, if it has one.
 fn step_of(pool: &v1::Pool) -> Option<&str> {
     let steps = &pool.spec.as_ref()?.cleaning.as_ref()?.steps;
     steps.iter().find(|step| step.kind() == Kind::Root).map(|step| step.name.as_str())
 }
 
-/// The result of that step in a worker's last receipt.
+/// Fetches the result of `step` from a worker's latest receipt.
 async fn result(client: &Client, worker: &v1::Worker, step: &str) -> Option<v1::StepResult> {
     let request = v1::GetReturnRequest { name: worker.last_return.clone(), ..Default::default() };
     let receipt = client.ask(request).await.ok()?.ret?.receipt?;
     receipt.steps.into_iter().find(|result| result.name == step)
 }
 
-/// The root that a worker's next job gets; empty where it gets none, or that is not known.
+/// Describes the fresh root that a worker's next job will get. Returns an empty string if there is none or it is
+/// unknown.
 pub(crate) async fn of_worker(client: &Client, worker: &v1::Worker) -> String {
     let name = worker.name.split("/workers/").next().unwrap_or_default().to_owned();
     let pool = client.ask(v1::GetPoolRequest { name, read: None }).await.ok().and_then(|answer| answer.pool);
@@ -38,13 +38,13 @@ pub(crate) async fn of_worker(client: &Client, worker: &v1::Worker) -> String {
     result.map(|result| result.evidence).unwrap_or_default()
 }
 
-/// Which hosts have a pool's root as its settings say, a line for each way that they stand.
+/// Describes whether each host's fresh root matches the pool's settings, with one line per distinct status.
 pub(crate) async fn of_hosts(client: &Client, pool: &v1::Pool) -> Vec<String> {
     let Some(step) = step_of(pool) else { return Vec::new() };
     let request = v1::ListWorkersRequest { parent: pool.name.clone(), page_size: 1000, ..Default::default() };
     let mut workers = client.list(request).await.map(|list| list.workers).unwrap_or_default();
     workers.retain(|worker| !matches!(worker.state(), State::Retired | State::Lost));
-    // Of each host the worker that was cleaned last. One that is being cleaned has no receipt.
+    // Use each host's most recently cleaned worker. A worker that is still being cleaned has no receipt yet.
     workers.sort_by_key(|worker| {
         let run = worker.last_return.rsplit('/').next().and_then(|run| run.parse::<u64>().ok());
         (worker.state() != State::Cleaning, run)

@@ -1,24 +1,25 @@
-//! `run`: lease a worker, run a command on it as if it ran here, and return the worker, whatever happens.
+//! The `remuda run` command, which leases a worker, runs a command on it as if it were local, and always returns the
+//! worker.
 //!
 //! ```text
 //!   acquire ──> execute ──> attach ──exit──> return ──commit──> the job's status
 //!                  ▲           │  ▲ stdout, stderr               └─ --wait-clean: when the receipt is accepted
-//!      stdin ──────┘           └──┴─ re-attached by offset when the agent or the way to it breaks
+//!      stdin ──────┘           └──┴─ reattached by offset if the agent or the connection fails
 //! ```
 //!
-//! A project is sent between the acquire and the command, and results are fetched before the return, see `copy/project.rs`.
+//! A project is uploaded between the acquire and the command, and results are fetched before the return (see
+//! `copy/project.rs`).
 //!
-//! A first SIGINT, SIGTERM or SIGHUP goes to the job; when it has not ended after as long as its pool lets jobs take, or at the
-//! second one, the worker is returned with the job still running: cleaning stops it. A signal during the return ends the wait for
-//! it. A failure of our own is status 125.
+//! The first SIGINT, SIGTERM or SIGHUP is forwarded to the job. If the job has not exited after the pool's grace
+//! period, or a second signal arrives, the worker is returned with the job still running, and cleaning stops it. A
+//! signal during the return ends the wait for it. If Remuda itself fails, the exit status is 125.
 //!
-//! Signals that do not usually end programs go to the job alone. When a reader closes our output, the job's is closed too.
+//! Signals that do not normally terminate a program are only forwarded. When a reader closes our output, the job's
+//! output is closed too.
 //!
-//! With `--detach` the agent takes the lease over once the command runs, and this process ends; `logs.rs` shows the rest.
-//!
-//! Further commands under a lease that is held already are run in the same way, see `exec.rs`, `shell.rs` and `copy.rs`.
-//!
-//! Never here: cleaning up on the worker; that is what the return does.
+//! With `--detach`, the agent takes over the lease once the command is running, and this process exits. `logs.rs` shows
+//! the output later. `exec.rs`, `shell.rs` and `copy.rs` use the same machinery for further commands under an existing
+//! lease.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -70,39 +71,41 @@ mod screen;
 mod shell;
 mod terms;
 
-/// Bounds of a run.
+/// Timeouts of `remuda run`.
 mod limits {
     use std::time::Duration;
 
-    /// With `--wait-clean`: all the attempts that a pool makes by default, with their pauses.
+    /// How long `--wait-clean` waits. This covers a pool's default number of cleaning attempts and the pauses between
+    /// them.
     pub(super) const CLEAN: Duration = Duration::from_secs(5 * 60);
 }
 
-/// Statuses as shells have them.
+/// The exit status when Remuda itself fails. This and the next two statuses follow the conventions of shells.
 pub(crate) const OURS: u8 = 125;
 const NOT_EXECUTABLE: u8 = 126;
 const NO_COMMAND: u8 = 127;
 
-/// The label that has a job's key, unless a pool names another.
+/// The label that holds a job's key, unless the pool configures a different one.
 const JOB_KEY: &str = "job-key";
 
-/// Commands that only a shell knows, as people type them first in a line.
+/// Shell builtins that users may mistakenly pass as the program.
 const OF_SHELLS: [&str; 10] = ["cd", "export", "source", ".", "set", "unset", "ulimit", "umask", "alias", "eval"];
 
-/// How the job went, as far as this process saw.
+/// How a job ended, as observed by this process.
 enum End {
-    /// It ended.
+    /// The job exited.
     Exited(Exit),
-    /// It was given up after this signal to us. It may have ended, with only its output still to be written.
+    /// We stopped waiting after receiving this signal. The job may already have exited, with only its output left to
+    /// write.
     Signalled(i32, Option<ExitStatus>),
 }
 
-/// The job's end, and what became of its output.
+/// A job's exit status, and whether its output was delivered.
 struct Exit {
     status: ExitStatus,
-    /// Its output was closed by the reader, so its status says nothing about the job.
+    /// Whether our reader closed the output early, in which case the exit status does not reflect the job's success.
     unread: bool,
-    /// Bytes of output that never arrived here.
+    /// The number of output bytes that were lost.
     missing: u64,
 }
 
@@ -113,7 +116,7 @@ pub(crate) async fn run(context: &Context, args: RunArgs) -> ExitCode {
     };
     let ended = run_and_return(context, args, &mut report).await;
     match (report.end(&ended), ended) {
-        // The job's own failure is more to know than that of the file.
+        // Failing to write the status file only determines the exit status if the job succeeded.
         (Err(from_stdout_error), Ok(0)) => exit(Err(from_stdout_error)),
         (written, ended) => {
             if let Err(from_stdout_error) = written {
@@ -124,7 +127,7 @@ pub(crate) async fn run(context: &Context, args: RunArgs) -> ExitCode {
     }
 }
 
-/// The command's status, or ours.
+/// Converts a result into the exit code: the command's status, or 125 after printing the failure.
 fn exit(ended: Result<u8, Failure>) -> ExitCode {
     match ended {
         Ok(status) => ExitCode::from(status),
@@ -155,7 +158,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -
     };
     report.worker = Some(lease.worker().to_string());
     let job = JobCommand { command: args.command, env, input: !args.no_input && !args.detach };
-    // Meanwhile `remuda exec` and `remuda shell` find it.
+    // Store the lease so that `remuda exec` and `remuda shell` can find it while the job runs.
     let stored = LeaseFileGuard::new(lease.key());
     let terms = Terms::of(&client, lease.worker());
     let mut start_attempted = false;
@@ -188,7 +191,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -
     {
         return Err(stopped);
     }
-    // The first failure is what the user needs to know; a failed return is printed as well.
+    // Report the first failure. If the return failed too, print that as well.
     match (end, returned) {
         (Ok(_), Err(failure)) => terms.explain(Err(failure)).await,
         (Ok(End::Signalled(signal, _)), Ok(_)) | (Ok(End::Exited(_)), Ok(Some(signal))) => Ok(signalled(signal)),
@@ -203,7 +206,8 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -
 }
 
 impl Exit {
-    /// The status of a command that has ended. Its own failure is more to know than that of what was to follow.
+    /// Returns the exit status of a finished command. The command's own failure takes precedence over a failure to
+    /// fetch results.
     fn status_after(&self, fetched: Result<(), Failure>, what: &str) -> Result<u8, Failure> {
         explain(&self.status);
         match (status(&self.status), fetched) {
@@ -224,7 +228,7 @@ fn program(command: &[OsString]) -> &OsStr {
     command.first().map_or(OsStr::new(""), OsString::as_os_str)
 }
 
-/// Leases a worker whose agent answers. The job has its name already.
+/// Leases a worker whose agent responds. `wanted` must already have a job name.
 async fn acquire(
     client: &Client,
     wanted: &LeaseRequestArgs,
@@ -238,7 +242,7 @@ async fn acquire(
     waiting::for_workers(client, (&request, 1), async |asked| client.acquire_in_reach(asked, say_given_up).await).await
 }
 
-/// Refuses `-t`, as `docker run` has it, with the line that does what is meant.
+/// Rejects the `-t` flag known from `docker run`, and suggests the equivalent `remuda shell` command.
 fn needs_no_terminal(terminal: &TerminalArgs, place: &[&str], command: &[OsString]) -> Result<(), Failure> {
     if !terminal.is_wanted {
         return Ok(());
@@ -255,8 +259,10 @@ fn say_given_up(worker: &WorkerId) {
     ));
 }
 
-/// Returns the worker. A signal ends the wait and is given back: before the commit it takes a second one, since without
-/// the return the worker stays away until its lease ends.
+/// Returns the worker to its pool. Yields the signal number if a signal ended the wait for cleaning.
+///
+/// Before the return is committed, it takes two signals to abort, because otherwise the worker stays leased until its
+/// lease expires.
 ///
 /// `result` is the job's outcome and exit code, or `None` if we failed before anything was started.
 async fn give_back(
@@ -304,11 +310,11 @@ async fn give_back(
     }
 }
 
-/// What is waited for, once a return has begun.
+/// How much of a return to wait for after it is committed.
 #[derive(Debug, Clone, Copy)]
 enum Wait {
     No,
-    /// A moment, so that the next job finds the caches.
+    /// Wait briefly, so that the next job can find this job's caches.
     Caches,
     Clean,
 }
@@ -323,11 +329,11 @@ impl Wait {
 struct JobCommand {
     command: Vec<OsString>,
     env: HashMap<String, String>,
-    /// Whether it gets our standard input.
+    /// Whether our standard input is forwarded to the command.
     input: bool,
 }
 
-/// Sends the project, and runs the command. None: it was to be detached, and the agent has taken it over.
+/// Uploads the project and runs the command. Returns `None` if the job was detached and the agent has taken it over.
 ///
 /// Sets `start_attempted` before it asks the agent to start the command.
 async fn execute(
@@ -362,7 +368,7 @@ async fn execute(
     follow(&execution, (client, lease), job, signals).await.map(Some)
 }
 
-/// Names a job that its agent has taken over. The status is 0, unless its command could not be started.
+/// Prints the name of a detached job. Returns status 0 unless its command could not be started.
 async fn detached(lease: &Lease, report: &mut Report) -> Result<u8, Failure> {
     crate::streams::line(lease.job().as_str())?;
     let commands = Logs::new(lease.key())?.commands().await.unwrap_or_default().commands;
@@ -373,7 +379,7 @@ async fn detached(lease: &Lease, report: &mut Report) -> Result<u8, Failure> {
     Ok(status(&exit))
 }
 
-/// Before somebody waits a night for it.
+/// Tells the user right away what a detached job will keep, so that they do not find out after waiting for it.
 fn say_what_stays(lease: &Lease, files: &Files, keeps_output: bool) {
     let job = lease.job();
     match (keeps_output, files.results().is_empty()) {
@@ -386,12 +392,12 @@ fn say_what_stays(lease: &Lease, files: &Files, keeps_output: bool) {
     }
 }
 
-/// The command's output is one where ours is.
+/// Merges the command's stdout and stderr if ours go to the same destination.
 fn merged_if_one(execution: Execution) -> Execution {
     if screen::is_one() { execution.merging_output() } else { execution }
 }
 
-/// Starts a command, and passes its input, output and signals on until it has ended or is given up.
+/// Starts a command and forwards its input, output and signals until it exits or we stop waiting.
 async fn follow(
     execution: &Arc<Execution>,
     (client, lease): (&Client, Lease),
@@ -406,7 +412,9 @@ async fn follow(
     attend(execution, (client, lease), job.input, (Some(signals), &mut relayed)).await
 }
 
-/// The same for a command that was started. `input`: it gets our standard input. Without `signals` the caller minds those.
+/// Forwards the input, output and signals of a command that is already running.
+///
+/// Standard input is only forwarded if `input` is set. If `signals` is `None`, the caller handles termination signals.
 async fn attend(
     execution: &Arc<Execution>,
     (client, mut lease): (&Client, Lease),
@@ -440,7 +448,7 @@ async fn attend(
             },
             room = room(outputs.clone()), if waiting.is_some() => {
                 if let (Some(room), Some(output)) = (room, waiting.take()) {
-                    // The sender that comes back is one of two.
+                    // `send` returns its sender, which is only a clone and can be dropped.
                     drop(room.send(output));
                 }
             }
@@ -490,7 +498,7 @@ async fn end_of(patience: &mut Option<Pin<Box<impl Future<Output = ()>>>>) {
     }
 }
 
-/// Ends when the job can no longer be ours: the lease is no more, or the job is known to be gone.
+/// Waits until the lease ends or the job is known to be gone, and returns the failure to report.
 pub(crate) async fn lost(lease: &mut Lease) -> Failure {
     loop {
         let standing = lease.standing();
@@ -507,7 +515,7 @@ pub(crate) async fn lost(lease: &mut Lease) -> Failure {
     }
 }
 
-/// Room for a piece of output; None when nothing takes any more.
+/// Reserves space for one chunk in the output channel. Returns `None` if the channel is closed.
 async fn room(outputs: Option<mpsc::Sender<Output>>) -> Option<mpsc::OwnedPermit<Output>> {
     outputs?.reserve_owned().await.ok()
 }
@@ -522,7 +530,8 @@ fn explain(exit: &ExitStatus) {
     }
 }
 
-/// What may have been meant by a command that was not found: it is the name of a program, and looked for on the worker.
+/// Returns a hint for a command that was not found, based on common mistakes such as passing a shell line or a local
+/// file.
 fn hint(failure: &str) -> Option<&'static str> {
     let (program, _) = failure.strip_prefix("NOT_FOUND: ")?.rsplit_once(": ")?;
     if program.contains(|sign: char| sign.is_whitespace() || ";&|<>".contains(sign)) {
@@ -553,7 +562,7 @@ pub(crate) fn status(exit: &ExitStatus) -> u8 {
     if exit.signal != 0 { signalled(exit.signal) } else { u8::try_from(exit.code & 0xff).unwrap_or(OURS) }
 }
 
-/// The status that the job itself ended with; none where it never began.
+/// Returns the job's own exit code, or `None` if it never started.
 fn code_of(exit: &ExitStatus) -> Option<u8> {
     exit.failure.is_empty().then(|| status(exit))
 }
@@ -593,7 +602,7 @@ mod tests {
             assert_eq!(missing(other), None);
         }
         assert_eq!(hint("NOT_EXECUTABLE: a b: Permission denied (os error 13)"), None);
-        // As an older agent has it.
+        // Older agents do not include the program's name.
         assert_eq!(hint("NOT_FOUND: No such file or directory (os error 2)"), None);
     }
 }

@@ -1,6 +1,5 @@
-//! What git says of a project. The program itself is asked: nothing else knows all of its settings, its index and its patterns.
-//!
-//! Never here: `.remudaignore`.
+//! Queries git about a project. This runs the `git` program, because nothing else honors all of its settings, its index
+//! and its ignore patterns.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
@@ -13,7 +12,8 @@ use super::as_path;
 use crate::failure::Failure;
 use crate::streams::note;
 
-/// Variables by which git tells a hook its repository. They would hold for submodules, too.
+/// The variables that git sets to tell a hook its repository. They are removed because they would also apply to
+/// submodules.
 const OF_HOOKS: [&str; 5] = ["GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE", "GIT_PREFIX", "GIT_COMMON_DIR"];
 
 fn git(folder: &Path, words: &[&str]) -> Result<Output, Failure> {
@@ -29,7 +29,7 @@ fn git(folder: &Path, words: &[&str]) -> Result<Output, Failure> {
     })
 }
 
-/// What a command prints that must succeed.
+/// Runs a git command that must succeed, and returns its stdout.
 fn ask(folder: &Path, words: &[&str]) -> Result<Vec<u8>, Failure> {
     let said = git(folder, words)?;
     if said.status.success() {
@@ -44,7 +44,8 @@ fn path_in(mut line: Vec<u8>) -> PathBuf {
     OsString::from_vec(line).into()
 }
 
-/// The top of the work tree that a folder belongs to. One that git ignores belongs to none.
+/// Returns the root of the work tree that contains a directory, or `None` if there is none or git ignores the
+/// directory.
 pub(super) fn work_tree(folder: &Path) -> Result<Option<PathBuf>, Failure> {
     if !folder.ancestors().any(|above| above.join(".git").exists()) {
         return Ok(None);
@@ -54,7 +55,8 @@ pub(super) fn work_tree(folder: &Path) -> Result<Option<PathBuf>, Failure> {
     Ok(Some(top).filter(|_| !is_ignored))
 }
 
-/// The tracked files below a folder, and the new ones that are not ignored; also those of submodules and other repositories there.
+/// Lists the tracked files and the untracked, unignored files under `top`, including those of submodules and nested
+/// repositories.
 pub(super) fn files(top: &Path) -> Result<Vec<Vec<u8>>, Failure> {
     let (mut found, mut open) = (Vec::new(), vec![Vec::new()]);
     while let Some(repository) = open.pop() {
@@ -81,7 +83,8 @@ pub(super) fn files(top: &Path) -> Result<Vec<Vec<u8>>, Failure> {
     Ok(found)
 }
 
-/// The path in a line of `ls-files`, and whether it is that of a repository: `? PATH`, or `H MODE OBJECT STAGE\tPATH`.
+/// Parses a line of `ls-files`, either `? PATH` or `H MODE OBJECT STAGE\tPATH`. Returns the path and whether it is a
+/// repository.
 fn entry(line: &[u8]) -> Option<(&[u8], bool)> {
     if let Some(new) = line.strip_prefix(b"? ") {
         return Some(new.strip_suffix(b"/").map_or((new, false), |repository| (repository, true)));
@@ -90,7 +93,7 @@ fn entry(line: &[u8]) -> Option<(&[u8], bool)> {
     Some((&line[tab + 1..], line.get(2..)?.starts_with(b"160000")))
 }
 
-/// The address of the remote `origin`, or else of the first one.
+/// Returns the URL of the `origin` remote, or else of the first remote.
 pub(super) fn remote(top: &Path) -> Result<Option<String>, Failure> {
     let said = git(top, &["config", "--get-regexp", r"^remote\..*\.url$"])?.stdout;
     let said = String::from_utf8_lossy(&said);
@@ -99,7 +102,7 @@ pub(super) fn remote(top: &Path) -> Result<Option<String>, Failure> {
     Ok(origin.or_else(|| remotes.next()).map(|(_, address)| address.to_owned()))
 }
 
-/// The patterns of git that are in no file of the project: the user's own, then those of this clone.
+/// Returns git's ignore patterns that are stored outside the project: the user's global ones, followed by this clone's.
 pub(super) fn excludes(top: &Path) -> Result<String, Failure> {
     let set = git(top, &["config", "--path", "core.excludesFile"])?;
     let config = std::env::var_os("XDG_CONFIG_HOME").filter(|config| !config.is_empty()).map(PathBuf::from);

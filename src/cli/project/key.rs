@@ -1,20 +1,22 @@
-//! The job key of a project, such as `web.shop-3f2a91c0`: the same in each clone of a repository, and another for each other project.
+//! Derives a project's job key, such as `web.shop-3f2a91c0`. All clones of a repository get the same key, and different
+//! projects get different keys.
 //!
-//! Invariants
-//! * It is the value of a label, and has nothing of a password in an address. CI systems put a new one there for each job.
+//! # Invariants
 //!
-//! Never here: whose caches a key leads to; the cluster adds the team.
+//! * The key is a valid label value.
+//! * The key does not depend on credentials in the remote URL, which CI systems change for every job.
 
 use std::path::Path;
 
-/// Letters before the hash, so that both fit into a label.
+/// The maximum length of the name part of a key, so that the name and hash together fit in a label value.
 const NAME: usize = 50;
 
-/// Of a project with this remote, however that is reached. None for a folder on this machine.
+/// Derives the key from a git remote URL, regardless of protocol or credentials. Returns `None` if the remote is a
+/// local path.
 pub(super) fn of_remote(address: &str) -> Option<String> {
     let (host, path) = match address.split_once("://") {
         Some((_, rest)) => rest.rsplit_once('@').map_or(rest, |(_, rest)| rest).split_once('/')?,
-        // As for scp.
+        // This is the scp-like form, `user@host:path`.
         None => address.split_once(':').filter(|(host, _)| !host.contains('/'))?,
     };
     let host = host.rsplit('@').next()?.split(':').next().filter(|host| !host.is_empty())?.to_lowercase();
@@ -22,23 +24,24 @@ pub(super) fn of_remote(address: &str) -> Option<String> {
     Some(key(path, &blake3::hash(format!("{host}/{path}").as_bytes())))
 }
 
-/// Of one without a remote. Its name alone would mix up all that are called `backend`.
+/// Derives the key of a project without a remote. The hash keeps apart projects with a common name such as `backend`.
 pub(super) fn of_folder(top: &Path, id: &blake3::Hash) -> String {
     key(&top.file_name().unwrap_or_default().to_string_lossy(), id)
 }
 
-/// Of what has this name, and this hash to tell it from others of the name.
+/// Builds a job key from a readable name and a hash that makes it unique.
 pub(crate) fn key(name: &str, hash: &blake3::Hash) -> String {
     let name = plain(name, NAME);
     format!("{}-{}", if name.is_empty() { "project" } else { &name }, &hash.to_hex()[..8])
 }
 
-/// What the value of a label can have of a text.
+/// Converts arbitrary text into a valid label value.
 pub(crate) fn label_value(text: &str) -> String {
     plain(text, 63)
 }
 
-/// The last so many letters, with `.` for `/`, and `-` for others that a label cannot have.
+/// Keeps the last `max_len` characters of `text`, replacing `/` with `.` and any other character that a label forbids
+/// with `-`.
 fn plain(text: &str, most: usize) -> String {
     let plain = |letter: char| match letter {
         '/' => '.',

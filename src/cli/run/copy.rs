@@ -1,18 +1,17 @@
-//! `cp`: files and folders to and from a worker that is held already.
+//! The `remuda cp` command, which copies files and directories to and from a worker that is already leased.
 //!
-//! Both sides run `remuda_agent::transfer`: here in a thread of its own, on the worker as the job's user. An older agent has a
-//! script do it.
+//! Both sides run `remuda_agent::transfer`: locally in a dedicated thread, and on the worker as the job's user. With an
+//! older agent, a shell script does the worker's part.
 //!
 //! ```text
-//!   to a worker:    files ──thread──> pieces ──calls with offsets──> agent
-//!   from a worker:  agent ──attachment──> pieces ──thread──> files
+//!   to a worker:    files ──thread──> chunks ──calls with offsets──> agent
+//!   from a worker:  agent ──attachment──> chunks ──thread──> files
 //! ```
 //!
-//! Invariants
-//! * Memory is bounded, whatever the size.
-//! * An interrupted copy removes what has arrived here before the command ends.
+//! # Invariants
 //!
-//! Never here: taking or ending leases; what becomes of files.
+//! * Memory use is bounded, regardless of the size of the copy.
+//! * An interrupted copy removes its partial local files before the command exits.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -51,11 +50,12 @@ pub(super) use project::{Files, tell};
 pub(crate) use results::fetch as fetch_results;
 use words::Words;
 
-/// Pieces on their way to a worker: one is read here while others are sent, and far workers do not wait for each answer.
+/// The maximum number of chunks in flight. Pipelining overlaps reading with sending, and hides the latency to distant
+/// workers.
 const CALLS: usize = 3;
-/// For an interrupted copy to remove what it has here.
+/// How long an interrupted copy has to remove its partial local files.
 const REMOVAL: Duration = Duration::from_secs(10);
-/// SIGTERM.
+/// The signal number of SIGTERM.
 const TERMINATE: i32 = rustix::process::Signal::TERM.as_raw();
 
 pub(crate) async fn copy(context: &Context, args: CopyArgs) -> Result<(), Failure> {
@@ -64,7 +64,7 @@ pub(crate) async fn copy(context: &Context, args: CopyArgs) -> Result<(), Failur
     let (client, mut lease) = hold(context, &HeldWorkerArgs { worker: places.worker.clone(), file: args.file })?;
     let mut copy = Attempt { client: &client, lease: &mut lease, signals: &mut signals, no_cache: false };
     let copied = copy.run(async |execution, busy| match places.way {
-        // It leaves nothing here.
+        // An upload leaves no local files to clean up.
         Way::ToWorker => send(execution, &places).await,
         Way::FromWorker => fetch(execution, &places, busy).await,
     });
@@ -80,17 +80,18 @@ pub(crate) async fn copy(context: &Context, args: CopyArgs) -> Result<(), Failur
     copied.await
 }
 
-/// What a copy needs, and what may end it early.
+/// The context of one copy: the client and lease that it uses, and the signals that can interrupt it.
 struct Attempt<'a> {
     client: &'a Client,
     lease: &'a mut Lease,
     signals: &'a mut Signals,
-    /// It may be the first command of a job that begins without caches.
+    /// Whether the job starts without caches. This matters because the copy may be the job's first command.
     no_cache: bool,
 }
 
 impl Attempt<'_> {
-    /// Copies by a command of its own. What is given along is held by a thread for as long as it has to remove something here.
+    /// Runs a copy as its own execution under the lease. `work` receives a sender that its thread must hold while it
+    /// has local files to clean up.
     async fn run<T>(
         &mut self,
         work: impl AsyncFnOnce(&Execution, mpsc::Sender<()>) -> Result<T, Failure>,
@@ -99,13 +100,14 @@ impl Attempt<'_> {
         let (busy, mut idle) = mpsc::channel(1);
         let copied = tokio::select! {
             biased;
-            // First: Ctrl-C ends the programs of a copy, too.
+            // Check signals first, because Ctrl-C also kills the copy's local subprocesses, which would look like a
+            // failure.
             _ = self.signals.next() => Err(Failure::Interrupted),
             copied = work(&execution, busy) => copied,
             failure = lost(self.lease) => Err(failure),
         };
         if copied.is_err() {
-            // What waits for the rest removes what it has.
+            // Stop the worker's side, and let both sides remove their partial files.
             let _ = tokio::time::timeout(GOODBYE, execution.signal(TERMINATE)).await;
             let _ = tokio::time::timeout(REMOVAL, idle.recv()).await;
         }
@@ -114,7 +116,7 @@ impl Attempt<'_> {
     }
 }
 
-/// The places of a copy by an agent of an earlier release.
+/// Converts the paths for the script-based copy that older agents need.
 fn for_script(lease: &Lease, places: &Places) -> Result<(script::Place, script::Place), Failure> {
     let old = |what: &str| Failure::other(format!("the agent of {} runs an earlier release: {what}", lease.worker()));
     let place = |path: &OsStr| script::Place::new(path).ok_or_else(|| old("only names in UTF-8"));
@@ -122,10 +124,10 @@ fn for_script(lease: &Lease, places: &Places) -> Result<(script::Place, script::
     Ok((place(from)?, place(&places.to)?))
 }
 
-/// What a thread has done, and how many files it could not copy.
+/// The result of a copy thread, with the number of files that it could not copy.
 type Done<T> = io::Result<(T, u64)>;
 
-/// Copies in a thread of its own: a file may be slow, and a pipe may have nobody at its other end.
+/// Runs the local side of a copy in its own thread, because file I/O may be slow and a pipe may block indefinitely.
 fn in_thread<T: Send + 'static>(
     busy: Option<mpsc::Sender<()>>,
     words: &Words,
@@ -149,7 +151,7 @@ fn failure(error: &io::Error) -> Failure {
     Failure::other(error.to_string())
 }
 
-/// To the worker. False: its agent copies no files.
+/// Copies files to the worker. Returns `false` if the agent is too old to support copying.
 async fn send(execution: &Execution, places: &Places) -> Result<bool, Failure> {
     let files = ReceivedFiles { path: places.to.clone().into_vec(), into_folder: places.from.len() > 1 };
     if !execution.copy(FileCopy { direction: Some(Direction::Receive(files)) }).await? {
@@ -172,10 +174,10 @@ async fn send(execution: &Execution, places: &Places) -> Result<bool, Failure> {
     words.end(sent.is_none_or(|((), missing)| missing > 0)).map(|()| true)
 }
 
-/// What was fed to the worker; none if the worker's side has failed.
+/// Waits for both sides of an upload. Returns the result of `fed`, or `None` if the worker's side failed.
 ///
-/// Either may end first: the worker's side ends with the last part, and its exit can overtake the answer to the call that brought
-/// that part.
+/// Either side may finish first. The worker exits on receiving the last chunk, and its exit status can arrive before
+/// the response to the call that carried that chunk.
 async fn delivered<T>(
     fed: impl Future<Output = Result<T, Failure>>,
     is_received: impl Future<Output = Result<bool, Failure>>,
@@ -191,7 +193,7 @@ async fn delivered<T>(
     }
 }
 
-/// Writes the pieces to the worker, and says what the thread has done.
+/// Sends the chunks that the reading thread produces to the worker, and returns that thread's result.
 async fn feed<T>(
     execution: &Execution,
     read: mpsc::Receiver<Vec<u8>>,
@@ -210,7 +212,7 @@ async fn feed<T>(
     Ok(done)
 }
 
-/// From the worker. False: its agent copies no files.
+/// Copies files from the worker. Returns `false` if the agent is too old to support copying.
 async fn fetch(execution: &Execution, places: &Places, busy: mpsc::Sender<()>) -> Result<bool, Failure> {
     let files = SentFiles { paths: places.from.iter().cloned().map(OsString::into_vec).collect() };
     if !execution.copy(FileCopy { direction: Some(Direction::Send(files)) }).await? {
@@ -218,7 +220,7 @@ async fn fetch(execution: &Execution, places: &Places, busy: mpsc::Sender<()>) -
     }
     let (words, (pieces, arrived)) = (Words::default(), mpsc::channel(CALLS));
     let (to, several) = (places.to.clone(), places.from.len() > 1);
-    // A pipe that nobody reads holds the thread up for ever, and has nothing to remove.
+    // Do not wait for the thread if the destination is a pipe. It could block forever, and has nothing to clean up.
     let is_stream = to == "-" || std::fs::metadata(&to).is_ok_and(|found| !found.is_dir() && !found.is_file());
     let writing = in_thread(Some(busy).filter(|_| !is_stream), &words, move |report| {
         let from = BufReader::new(Taker::new(arrived));
@@ -229,7 +231,7 @@ async fn fetch(execution: &Execution, places: &Places, busy: mpsc::Sender<()>) -
         let target = Target { path: to.into(), into_folder: several, confined: true };
         receive(&target, from, report)
     });
-    // A thread that takes nothing more has an error, or the whole copy.
+    // If the thread stops accepting data, it has either failed or received the whole copy.
     let sent = follow(execution, &words, async |data| pieces.send(data).await.is_ok()).await;
     drop(pieces);
     let written = end_of(writing).await;
@@ -237,7 +239,7 @@ async fn fetch(execution: &Execution, places: &Places, busy: mpsc::Sender<()>) -
     match written {
         Ok(((), missing)) => words.end(missing > 0 || !is_sent).map(|()| true),
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(Failure::StdoutClosed),
-        // The worker has said why.
+        // The worker has normally already reported the cause.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && !is_sent => {
             words.end(true).map_err(|said| if words.is_silent() { failure(&error) } else { said }).map(|()| true)
         }
@@ -245,7 +247,8 @@ async fn fetch(execution: &Execution, places: &Places, busy: mpsc::Sender<()>) -
     }
 }
 
-/// Follows the worker's side to its end, or until its output is not wanted. False: some file was not copied.
+/// Passes the output of the worker's side to `on_data` until it exits or `on_data` returns `false`. Returns `false` if
+/// the worker failed to copy some file.
 async fn follow(
     execution: &Execution,
     words: &Words,
@@ -294,7 +297,7 @@ mod tests {
         assert_eq!(delivered(later(7), future::ok(true)).await.unwrap(), Some(7));
         assert_eq!(delivered(future::ok(7), later(true)).await.unwrap(), Some(7));
         assert_eq!(delivered(future::ok(7), later(false)).await.unwrap(), None);
-        // Input that never ends keeps nobody from learning of a failure.
+        // A failure is reported even if the input never ends.
         assert_eq!(delivered::<u8>(future::pending(), later(false)).await.unwrap(), None);
     }
 }

@@ -1,12 +1,10 @@
-//! The bytes of a copy between the thread that has the files and the task that has the connection.
-//!
-//! Never here: what the bytes mean.
+//! Blocking `Read` and `Write` adapters over channels, which connect a copy's file I/O thread to its network task.
 
 use std::io::{self, ErrorKind, Read, Write};
 
 use tokio::sync::mpsc;
 
-/// Where the thread writes.
+/// A writer that sends each chunk of bytes to the network task.
 pub(super) struct Pieces(pub(super) mpsc::Sender<Vec<u8>>);
 
 impl Write for Pieces {
@@ -20,7 +18,7 @@ impl Write for Pieces {
     }
 }
 
-/// Where the thread reads. It ends when the task drops the other end.
+/// A reader of the chunks that the network task sends. It reaches end of file when the task drops its sender.
 pub(super) struct Taker {
     from: mpsc::Receiver<Vec<u8>>,
     piece: Vec<u8>,

@@ -1,6 +1,4 @@
-//! What the words after `cp` name: paths here, and paths on a worker.
-//!
-//! Never here: whether anything is there.
+//! Parses the arguments of `remuda cp` into local paths and paths on a worker.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
@@ -8,30 +6,31 @@ use std::path::Path;
 
 use crate::failure::Failure;
 
-/// Which way files are copied.
+/// The direction of a copy.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Way {
     ToWorker,
     FromWorker,
 }
 
-/// What is to be copied, and where to.
+/// The sources and destination of a copy.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Places {
     pub(super) way: Way,
-    /// As it was named; none for that of the lease file.
+    /// The worker as the user named it, or `None` to use the one in the lease file.
     pub(super) worker: Option<String>,
     pub(super) from: Vec<OsString>,
     pub(super) to: OsString,
 }
 
-/// A word as it can be read.
+/// One `cp` argument, with its possible interpretations.
 #[derive(Debug, Clone, Copy)]
 struct Word<'a> {
     typed: &'a OsStr,
-    /// The worker and the path there, if it can name one.
+    /// The worker and the path on it, if the argument can be read as a remote path.
     there: Option<(&'a str, &'a OsStr)>,
-    /// It can also be a path here: `POOL/WORKER:PATH` looks like one with a colon in its last name.
+    /// Whether the argument could also be local. `POOL/WORKER:PATH` looks like a local path with a colon in its file
+    /// name.
     is_open: bool,
 }
 
@@ -44,7 +43,7 @@ impl<'a> Word<'a> {
             Some((worker, OsStr::from_bytes(&bytes[colon + 1..])))
         });
         let slashes = parted.map_or(0, |(worker, _)| worker.matches('/').count());
-        // POOL/WORKER, or pools/POOL/workers/WORKER.
+        // A worker is named as `WORKER`, `POOL/WORKER` or `pools/POOL/workers/WORKER`.
         let is_worker = |worker: &str| {
             !worker.starts_with(['.', '/', '~']) && (slashes < 2 || slashes == 3 && worker.starts_with("pools/"))
         };
@@ -63,7 +62,7 @@ impl<'a> Word<'a> {
 impl Places {
     pub(super) fn new(from: &[OsString], to: &OsStr) -> Result<Self, Failure> {
         let (words, target): (Vec<Word<'_>>, _) = (from.iter().map(|word| Word::new(word)).collect(), Word::new(to));
-        // What can be read in two ways is the opposite of what is certain.
+        // If one side is clearly local or remote, an ambiguous argument on the other side must be the opposite.
         let goes_there = if target.is_here() || words.iter().any(|word| word.is_there()) {
             false
         } else if target.is_there() || words.iter().any(|word| word.is_here()) {
@@ -101,7 +100,7 @@ fn named(worker: &str) -> Option<String> {
     Some(worker.to_owned()).filter(|worker| !worker.is_empty())
 }
 
-/// A path on the worker; nothing is the job's folder.
+/// Returns the path to use on the worker. An empty path means the job's working directory.
 fn there(path: &OsStr) -> OsString {
     if path.is_empty() { OsString::from_vec(b".".to_vec()) } else { path.to_owned() }
 }
@@ -127,7 +126,8 @@ mod tests {
             (&["a", "b", ":"], true, None, &["a", "b"], "."),
             (&["w-1:a", "w-1:b", "."], false, Some("w-1"), &["a", "b"], "."),
             (&["./a:b", ":-f"], true, None, &["./a:b"], "-f"),
-            // A name with a colon in a folder looks like a worker of a pool, and is none beside one that is certain.
+            // A local path with a colon looks like `POOL/WORKER:PATH`, but is local if the other side is clearly
+            // remote.
             (&["reports/10:11.xml", "w-1:"], true, Some("w-1"), &["reports/10:11.xml"], "."),
             (&["w-1:x", "logs/10:11"], false, Some("w-1"), &["x"], "logs/10:11"),
             (&["default/w-1:x", "out"], false, Some("default/w-1"), &["x"], "out"),

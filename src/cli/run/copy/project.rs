@@ -1,8 +1,7 @@
-//! A project on its way to a worker before a command, and results on their way back after it.
+//! Uploads a project to a worker before a command, and downloads the results afterward.
 //!
-//! Both are copies under the lease, with the exchange of `remuda_agent::transfer::project`.
-//!
-//! Never here: which files a project has, see `project.rs`.
+//! Both transfers run under the lease and use the protocol in `remuda_agent::transfer::project`. The top-level
+//! `project.rs` decides which files belong to a project.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -34,30 +33,32 @@ use crate::terminal::{self, StatusLine};
 mod limits {
     use std::time::Duration;
 
-    /// From so many bytes on, somebody is told which folders they are in: mostly they were not meant.
+    /// The upload size in bytes at which the user is shown the largest directories, since such uploads are usually
+    /// unintended.
     pub(super) const LARGE: u64 = 500_000_000;
-    /// Folders or files that a line names.
+    /// The maximum number of files or directories listed in one message.
     pub(super) const NAMED: usize = 4;
-    /// A list of files that is older is made anew: people go on working while their job waits.
+    /// The age at which the file list is rebuilt, because the user may keep editing while the job waits for a worker.
     pub(super) const FRESH: Duration = Duration::from_secs(1);
-    /// Between two looks at how far a project is.
+    /// The interval at which upload progress is refreshed.
     pub(super) const LOOK: Duration = Duration::from_millis(500);
 }
 
-/// The files around a command: the project that goes along, and the results that come back.
+/// The file transfers of a command: the project to upload before it, and the results to download after it.
 #[derive(Debug)]
 pub(in crate::run) struct Files {
     project: Option<Project>,
-    /// The project's files, and when they were listed.
+    /// The project's files, and the time at which they were listed.
     listed: Option<(Source, Instant)>,
     results: Vec<PathBuf>,
     began: SystemTime,
-    /// The job begins without caches.
+    /// Whether the job starts without caches.
     pub(in crate::run) no_cache: bool,
 }
 
 impl Files {
-    /// Finds all that can be wrong here, before a worker is asked for.
+    /// Finds and lists the project and validates the `--fetch` paths, so that local errors surface before a worker is
+    /// leased.
     pub(in crate::run) fn new(folder: Option<&Path>, fetch: &[PathBuf]) -> Result<Self, Failure> {
         let began = SystemTime::now();
         let project = folder.map(Project::find).transpose()?;
@@ -71,17 +72,17 @@ impl Files {
         self.project.as_ref()
     }
 
-    /// Where the command begins, from the working folder on.
+    /// Returns the directory in which the command starts, relative to the job's working directory.
     pub(in crate::run) fn folder(&self) -> &str {
         self.project.as_ref().map_or("", |project| &project.folder)
     }
 
-    /// The paths that are to come back.
+    /// Returns the paths to download after the command.
     pub(in crate::run) fn results(&self) -> Vec<Vec<u8>> {
         self.results.iter().map(|path| path.as_os_str().as_bytes().to_vec()).collect()
     }
 
-    /// Sends the project, and says in some words what that came to; none without a project.
+    /// Uploads the project and returns a short summary of the transfer, or `None` if there is no project.
     pub(in crate::run) async fn send(
         &mut self,
         (client, lease): (&Client, &Lease),
@@ -106,7 +107,7 @@ impl Files {
         Ok(Some(summary(sent, took)))
     }
 
-    /// Brings the results here. One that must not replace a file gets the job's name behind its own.
+    /// Downloads the results. A result that must not overwrite a local file is saved with the job's name as a suffix.
     pub(in crate::run) async fn fetch(
         &self,
         (client, lease): (&Client, &Lease),
@@ -128,13 +129,13 @@ impl Files {
     }
 }
 
-/// What follows the name of a result that must not replace a file.
+/// Returns the file name suffix for a result that must not overwrite a local file.
 pub(super) fn suffix_of(key: &LeaseKey) -> String {
     let is_odd = |letter: char| !letter.is_alphanumeric() && !"-_.".contains(letter);
     format!(".{}", key.job.as_str().replace(is_odd, "-"))
 }
 
-/// Tells a person what happens on a worker.
+/// Prints a progress message prefixed with the worker's name, if stderr is a terminal.
 pub(in crate::run) fn tell(lease: &Lease, what: &str) {
     if terminal::shows_notes() {
         note(format_args!("{}: {what}", cells::short_name(lease.worker().as_str())));
@@ -173,7 +174,7 @@ async fn show(lease: &Lease, progress: &Progress) -> Infallible {
     }
 }
 
-/// Names the largest folders and files of a project that is large.
+/// Warns about a large upload, listing its largest top-level files and directories.
 fn warn_if_large(files: &mut dyn Iterator<Item = (&[u8], u64)>) {
     let mut sizes: HashMap<&[u8], u64> = HashMap::new();
     for (path, size) in files {
@@ -190,16 +191,16 @@ fn warn_if_large(files: &mut dyn Iterator<Item = (&[u8], u64)>) {
     }
 }
 
-/// Sends files as a project for a caller that nobody watches, and that minds signals and the lease's end itself.
+/// Uploads files as a project without showing progress. The caller must handle signals and the end of the lease.
 pub(crate) async fn send_project(client: &Client, lease: &Lease, source: Source) -> Result<(), Failure> {
     let execution = client.execution_with_id(lease.key(), new_id("cp"))?;
     send(&execution, source, (Arc::default(), |_| ())).await?.map(drop).ok_or_else(|| too_old(lease))
 }
 
-/// Learns the path and size of each file that is about to be sent.
+/// A callback that receives the path and size of each file about to be uploaded.
 type Planned = fn(&mut dyn Iterator<Item = (&[u8], u64)>);
 
-/// None: the agent takes no project.
+/// Uploads a project. Returns `None` if the agent is too old to support projects.
 async fn send(
     execution: &Execution,
     source: Source,
@@ -213,7 +214,7 @@ async fn send(
         project::send(source, (Taker::new(answered), Pieces(pieces)), (&progress, planned), report)
     });
     let received = follow(execution, &words, async move |data| {
-        // A thread that takes nothing more has said all, or fails.
+        // If the thread stops accepting data, it has either finished or failed.
         let _ = answers.send(data).await;
         true
     });
@@ -221,7 +222,7 @@ async fn send(
     words.end(sent.is_none()).map(|()| sent)
 }
 
-/// The files that are new here. None: the agent sends no results.
+/// Downloads the results and returns the paths written. Returns `None` if the agent is too old to support this.
 async fn fetch(execution: &Execution, wanted: Wanted, busy: mpsc::Sender<()>) -> Result<Option<Vec<PathBuf>>, Failure> {
     let paths = wanted.paths.iter().map(|path| path.as_os_str().as_bytes().to_vec()).collect();
     if !execution.copy(FileCopy { direction: Some(Direction::Results(SentResults { paths })) }).await? {
@@ -233,7 +234,7 @@ async fn fetch(execution: &Execution, wanted: Wanted, busy: mpsc::Sender<()>) ->
     let (written, is_sent) = (end_of(writing).await, is_sent?);
     match written {
         Ok((fetched, missing)) => words.end(missing > 0 || !is_sent).map(|()| Some(fetched)),
-        // The worker has said why.
+        // The worker has already reported the cause.
         Err(_) if !is_sent && !words.is_silent() => words.end(true).map(|()| None),
         Err(error) => Err(failure(&error)),
     }

@@ -1,6 +1,7 @@
-//! `fetch`: the files that `run --detach --fetch` has named, from the job's host to where `--fetch` would have put them.
+//! The `remuda fetch` command, which downloads the files that `run --detach --fetch` collected, to the same paths that
+//! `--fetch` would use.
 //!
-//! Never here: what may be written where; see `remuda_agent::transfer::project`.
+//! `remuda_agent::transfer::project` decides which files may be written where.
 
 use std::ffi::OsString;
 use std::io::ErrorKind;
@@ -27,7 +28,7 @@ use crate::run::status;
 use crate::signals::Signals;
 use crate::terminal::StatusLine;
 
-/// Between two looks at a job that has not ended.
+/// The interval at which an unfinished job is polled.
 const LOOK: Duration = Duration::from_millis(250);
 
 pub(crate) async fn fetch(context: &Context, args: JobArgs) -> Result<(), Failure> {
@@ -36,7 +37,7 @@ pub(crate) async fn fetch(context: &Context, args: JobArgs) -> Result<(), Failur
         fetched = fetch_all(context, args, busy) => fetched,
         _ = signals.next() => Err(Failure::Interrupted),
     };
-    // What was cut off is removed.
+    // Wait for the copy thread to remove any partial files.
     let _ = tokio::time::timeout(REMOVAL, idle.recv()).await;
     fetched
 }
@@ -48,7 +49,8 @@ async fn fetch_all(context: &Context, args: JobArgs, busy: mpsc::Sender<()>) -> 
         let why = remuda_daemon::escape::line(exit.failure.trim_start_matches("NOT_EXECUTABLE: "));
         return Err(Failure::other(format!("the host could not collect the results of {}: {why}", reader.key.job)));
     }
-    // The host says which paths were asked for, and is believed no further than `--fetch` itself.
+    // The host reports which paths were requested. Validate them like `--fetch` arguments, because the host is not
+    // trusted.
     let paths = results.results.iter().map(|path| result_path("", Path::new(&OsString::from_vec(path.clone()))));
     let top = Project::find(Path::new(".")).map_or_else(|_| PathBuf::from("."), |project| project.top);
     let wanted = Wanted { top, paths: paths.collect::<Result<_, _>>()?, since, suffix: suffix_of(&reader.key) };
@@ -65,7 +67,7 @@ async fn fetch_all(context: &Context, args: JobArgs, busy: mpsc::Sender<()>) -> 
                 )));
             }
             offsets[0] += chunk.data.len() as u64;
-            // A thread that takes nothing more has all, or says why not.
+            // If the thread stops accepting data, it has either finished or will report an error.
             let _ = pieces.send(chunk.data).await;
         }
         if let Some(chunk) = answer.stderr {
@@ -90,7 +92,7 @@ async fn fetch_all(context: &Context, args: JobArgs, busy: mpsc::Sender<()>) -> 
     fetched.iter().try_for_each(|path| output::line(&shown(path)))
 }
 
-/// The results, once the job has ended; and when it began.
+/// Waits for the job to finish. Returns the command that collected its results, and the job's start time.
 async fn results(reader: &mut Reader) -> Result<(JobCommand, SystemTime), Failure> {
     let mut line = StatusLine::default();
     loop {
