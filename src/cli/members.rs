@@ -49,7 +49,7 @@ async fn admit(client: &Client, request: AddReplicaRequest) -> Result<AddReplica
         match client.ask_with(patience(), request.clone()).await {
             Err(error) if error.is(reasons::REPLICA_UNREACHABLE.name) && Instant::now() < until => {
                 if !noted {
-                    note(format_args!("{}; waiting for it, {} seconds at most", error.message(), ANSWERS.as_secs()));
+                    note(format_args!("{}; waiting up to {} seconds for it", error.message(), ANSWERS.as_secs()));
                     noted = true;
                 }
             }
@@ -68,12 +68,12 @@ async fn wait_for_votes(client: &Client, ids: &[u64]) -> Result<(), Failure> {
             return Ok(());
         }
         if let Some(id) = find_removed(&status, &members) {
-            return Err(Failure::other(format!("replica {id} was removed again before it had a vote")));
+            return Err(Failure::other(format!("replica {id} was removed again before it became a voter")));
         }
         members.extend(status.replicas.iter().map(|replica| replica.id).filter(|id| ids.contains(id)));
         if !noted {
             note(
-                "added; waiting until the new replicas have caught up and vote, which goes on without this command too",
+                "added; waiting until the new replicas have caught up and become voters (this continues if you interrupt the command)",
             );
             noted = true;
         }
@@ -113,7 +113,7 @@ fn find(status: &GetClusterStatusResponse, endpoint: &str) -> Result<u64, Failur
     let found = status.replicas.iter().find(|replica| replica.peer_endpoint == endpoint);
     found.map(|replica| replica.id).ok_or_else(|| {
         let known: Vec<_> = status.replicas.iter().map(|replica| replica.peer_endpoint.as_str()).collect();
-        Failure::NotFound(format!("no replica of the cluster is at {endpoint}; they are at {}", known.join(", ")))
+        Failure::NotFound(format!("no replica has the peer endpoint {endpoint}; the cluster's peer endpoints are {}", known.join(", ")))
     })
 }
 
@@ -158,6 +158,6 @@ mod tests {
     fn a_replica_is_found_by_its_peer_endpoint() {
         assert_eq!(find(&status(), "r-1342:7401").unwrap(), 1_342);
         let error = find(&status(), "r-1342:7400").unwrap_err();
-        assert_eq!(error.status(), 3, "clients' endpoints are others");
+        assert_eq!(error.status(), 3, "a client endpoint does not match");
     }
 }

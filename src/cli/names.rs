@@ -39,7 +39,7 @@ pub(crate) async fn source_or_default(client: &Client, typed: Option<&str>) -> R
     }
     let mut pools = pools(client).await?;
     match pools.len() {
-        0 => Err(Failure::NotFound("there is no pool: `remuda pool create NAME` makes one".to_owned())),
+        0 => Err(Failure::NotFound("there is no pool: create one with `remuda pool create NAME`".to_owned())),
         1 => Ok(pool(&pools.pop_first().unwrap_or_default())),
         _ => Err(Failure::usage(format!(
             "name a pool with --pool or {POOL_VARIABLE}: {}",

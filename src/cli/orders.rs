@@ -151,7 +151,7 @@ async fn give_all(
 /// Returns the full names of the workers that the action should be applied to.
 async fn meant(client: &Client, args: &WorkerOperationArgs, order: Order) -> Result<BTreeSet<String>, Failure> {
     if order.epoch() != 0 && args.workers.len() != 1 {
-        return Err(Failure::usage("--epoch is that of one lease: name one worker"));
+        return Err(Failure::usage("--epoch identifies a single lease: name exactly one worker"));
     }
     if args.workers.is_empty() {
         let workers = selected(client, args).await?;
@@ -183,11 +183,11 @@ async fn selected(client: &Client, args: &WorkerOperationArgs) -> Result<Vec<Wor
 
 async fn none_selected(client: &Client, args: &WorkerOperationArgs) -> Failure {
     let Some(host) = args.host.as_ref().filter(|_| args.selector.is_none() && args.pool.is_none()) else {
-        return Failure::NotFound("no worker fits; `remuda worker list` shows their labels".to_owned());
+        return Failure::NotFound("no worker matches; run `remuda worker list` to see their labels".to_owned());
     };
     let hosts = cells::join_limited(names::hosts(client).await.unwrap_or_default(), NAMED);
     let others =
-        if hosts.is_empty() { "agents of earlier releases set none".to_owned() } else { format!("there are: {hosts}") };
+        if hosts.is_empty() { "agents of earlier releases do not set this label".to_owned() } else { format!("known hosts: {hosts}") };
     Failure::NotFound(format!("no worker has the label host={host}; {others}"))
 }
 

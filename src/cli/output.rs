@@ -73,7 +73,7 @@ named! {
 
 /// The protobuf descriptors of the public API.
 pub(crate) static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
-    DescriptorPool::decode(remuda_wire::FILE_DESCRIPTOR_SET).expect("the descriptors were made with the code")
+    DescriptorPool::decode(remuda_wire::FILE_DESCRIPTOR_SET).expect("the descriptors are generated together with the code")
 });
 
 /// Converts a message to canonical protobuf JSON, including empty lists.

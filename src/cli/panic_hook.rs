@@ -25,13 +25,13 @@ pub(crate) fn abort_at_panic() {
         let (text, trace) = (panic.to_string(), Backtrace::capture());
         if is_caught() {
             let trace = (trace.status() == BacktraceStatus::Captured).then(|| trace.to_string());
-            return tracing::error!(trace, "a bug in remuda ended one call: {text}");
+            return tracing::error!(trace, "a bug in remuda caused a panic in a request handler: {text}");
         }
         let (written, waits) = mpsc::channel::<()>();
         // If the thread cannot be spawned, the process aborts without a message.
         let _ = std::thread::Builder::new().spawn(move || {
             let trace = (trace.status() == BacktraceStatus::Captured).then(|| trace.to_string());
-            tracing::error!(trace, "a bug in remuda ends this process; start it again: {text}");
+            tracing::error!(trace, "a bug in remuda caused a panic; the process will abort and must be restarted: {text}");
             log::flush();
             drop(written);
         });

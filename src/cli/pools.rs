@@ -30,7 +30,7 @@ pub(crate) async fn pool(context: &Context, command: PoolCommand) -> Result<(), 
             let made = client.write(request).await?;
             let sentence = match args.dry_run {
                 true => file(made.pool.as_ref(), false, Vec::new()),
-                false => format!("{} is there. It needs an agent: remuda agent --help", short_name(&args.pool)),
+                false => format!("Created pool {}. To add workers, start an agent: see remuda agent --help", short_name(&args.pool)),
             };
             output::answer(format, &made, &sentence)
         }
@@ -113,9 +113,9 @@ async fn update(context: &Context, args: PoolUpdateArgs) -> Result<(), Failure> 
     let news = changes.iter().filter(|change| !follows(change));
     let mut lines: Vec<String> = news.map(|change| format!("{pool}: {change}{dry}")).collect();
     if is_of_root && !validate_only && after.is_some_and(|after| after.root.is_some()) {
-        lines.push(format!("Hosts make the new root; `remuda pool get {pool}` shows which have it."));
+        lines.push(format!("Hosts are building the new root. Run `remuda pool get {pool}` to see which have finished."));
     }
-    let sentence = if lines.is_empty() { format!("{pool} has these settings already.") } else { lines.join("\n") };
+    let sentence = if lines.is_empty() { format!("{pool} already has these settings.") } else { lines.join("\n") };
     output::answer(context.output, &answer, &sentence)
 }
 

@@ -53,18 +53,18 @@ impl Project {
         let wrong = |why: &dyn std::fmt::Display| Failure::usage(format!("{}: {why}", shown(named)));
         let folder = files::locate(named).map_err(|why| wrong(&why))?;
         let folder = fs::canonicalize(folder).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => wrong(&"no such folder; the command stands behind `--`"),
+            io::ErrorKind::NotFound => wrong(&"no such directory; put the command after `--`"),
             _ => wrong(&error),
         })?;
         if !folder.is_dir() {
-            return Err(wrong(&"is no folder; name that of the project, and the command behind `--`"));
+            return Err(wrong(&"not a directory; give the project's directory, and put the command after `--`"));
         }
         Self::refuse_home(&folder).map_err(|why| wrong(&why))?;
         let tree = git::work_tree(&folder)?;
         // Some people keep their whole home directory in git, which should not count as the project.
         let top = tree.clone().filter(|top| Self::refuse_home(top).is_ok()).unwrap_or_else(|| folder.clone());
         let within = folder.strip_prefix(&top).ok().and_then(Path::to_str);
-        let within = within.ok_or_else(|| wrong(&"a command can begin only in a folder whose name is UTF-8"))?;
+        let within = within.ok_or_else(|| wrong(&"the working directory's path must be valid UTF-8"))?;
         let remote = if tree.as_ref() == Some(&top) { git::remote(&top)? } else { None };
         let key = remote.as_deref().and_then(key::of_remote).unwrap_or_else(|| key::of_folder(&top, &id_of(&top)));
         Ok(Self { folder: within.to_owned(), key, top, has_git: tree.is_some(), entries: None })
@@ -80,7 +80,7 @@ impl Project {
     pub(crate) fn refuse_home(folder: &Path) -> Result<(), &'static str> {
         let home = std::env::home_dir().and_then(|home| fs::canonicalize(home).ok());
         match folder.parent().is_none() || home.is_some_and(|home| home.starts_with(folder)) {
-            true => Err("has your home folder in it, and is no project: name a folder below"),
+            true => Err("contains your home directory, so it cannot be a project: choose a subdirectory"),
             false => Ok(()),
         }
     }
@@ -114,7 +114,7 @@ impl Project {
             > PATTERNS_MAX
         {
             return Err(Failure::usage(format!(
-                "the patterns of {IGNORE_FILE} and git's excludes have more than 1 MiB"
+                "the patterns of {IGNORE_FILE} and git's excludes exceed 1 MiB"
             )));
         }
         let cache = cache_folder();
@@ -124,7 +124,7 @@ impl Project {
     }
 
     fn too_many(&self) -> Failure {
-        Failure::usage(format!("{} has more than {FILES_MAX} files: leave some out in {IGNORE_FILE}", shown(&self.top)))
+        Failure::usage(format!("{} has more than {FILES_MAX} files: exclude some with {IGNORE_FILE}", shown(&self.top)))
     }
 
     /// Reads a directory's `.remudaignore`, unless it was already read. An invalid file is an error, because it may be
@@ -137,7 +137,7 @@ impl Project {
         }
         let text = files::read(&file).map_err(|error| Failure::usage(format!("{}: {error}", shown(&name))))?;
         if text.contains('\0') {
-            return Err(Failure::usage(format!("{}: must be UTF-8, and is UTF-16 or no text", shown(&name))));
+            return Err(Failure::usage(format!("{}: must be UTF-8, but appears to be UTF-16 or binary", shown(&name))));
         }
         if let Some((line, why)) = rules.add(folder, &text).first() {
             return Err(Failure::usage(format!("{}:{line}: {why}", shown(&name))));
@@ -192,12 +192,12 @@ pub(crate) fn result_path(folder: &str, typed: &Path) -> Result<PathBuf, Failure
     for part in typed.components() {
         match part {
             Component::Normal(name) if name.eq_ignore_ascii_case(".git") => {
-                return Err(wrong("nothing is fetched into .git"));
+                return Err(wrong("cannot fetch files into .git"));
             }
             Component::Normal(name) if name != "~" => path.push(name),
             Component::CurDir => {}
             Component::ParentDir if path.pop() => {}
-            _ => return Err(wrong("is outside the job's working folder: have the job copy it there")),
+            _ => return Err(wrong("is outside the job's working directory: have the job copy it there")),
         }
     }
     Ok(path)

@@ -39,11 +39,11 @@ pub(crate) async fn recover(context: &Context, args: RecoverArgs) -> Result<(), 
     };
     if confirmed != cluster {
         return Err(Failure::usage(format!(
-            "this replica is of cluster {cluster}, not {confirmed:?}: nothing was changed"
+            "this replica belongs to cluster {cluster}, not {confirmed:?}: nothing was changed"
         )));
     }
     let successor = survivor.recover(&first).await?;
-    note("the old data is in `replica.before-recover`, beside the new; remove it once all is well");
+    note("the old data was moved to `replica.before-recover` in the data directory; remove it once the new cluster works");
     report_successor(context, &first, &successor)
 }
 
@@ -81,10 +81,10 @@ fn table(summary: &SurvivorSummary) -> String {
 /// Prompts the operator to type the cluster's ID, to guard against running the command by mistake.
 fn ask(summary: &SurvivorSummary) -> Result<String, Failure> {
     if !io::stdin().is_terminal() {
-        return Err(Failure::usage("without a terminal, name the cluster that is lost with --confirm"));
+        return Err(Failure::usage("standard input is not a terminal: pass the lost cluster's ID with --confirm"));
     }
     note(table(summary));
-    note("whatever the lost replicas have acknowledged after that is gone for good. To go on, type the cluster's id:");
+    note("any later changes that the lost replicas acknowledged will be lost permanently. To continue, type the cluster's ID:");
     let mut typed = String::new();
     io::stdin().read_line(&mut typed).map_err(|error| Failure::other(format!("cannot read the answer: {error}")))?;
     Ok(typed.trim().to_owned())
@@ -99,7 +99,7 @@ pub(crate) fn report_successor(context: &Context, first: &FirstReplica, made: &S
         let lost = format!("all changes after {}, which is {} ago", format_time(newest), humantime::format_duration(lost));
         let mut next = "start this replica".to_owned();
         if !others.is_empty() {
-            next += ". Start the others with empty data folders, then:\nremuda cluster add ";
+            next += ". Start the others with empty data directories, then:\nremuda cluster add ";
             next += &others.join(" ");
         }
         return output::line(&key_value_list(vec![("cluster", made.cluster.clone()), ("lost", lost), ("next", next)]));

@@ -64,9 +64,9 @@ pub(crate) async fn of_hosts(client: &Client, pool: &v1::Pool) -> Vec<String> {
 fn standing(result: Option<v1::StepResult>) -> String {
     let Some(result) = result else { return "not reported yet".to_owned() };
     match (result.outcome(), result.evidence.split_once(FAILED)) {
-        (Outcome::Done, Some((_, why))) => format!("an earlier one; the new one has failed: {why}"),
+        (Outcome::Done, Some((_, why))) => format!("outdated; building the new root failed: {why}"),
         (Outcome::Done, None) if result.evidence.ends_with(MAKING) => {
-            "an earlier one; the new one is being made".to_owned()
+            "outdated; the new root is being built".to_owned()
         }
         (Outcome::Done, None) => "up to date".to_owned(),
         _ => format!("none: {}", result.evidence),

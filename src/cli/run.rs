@@ -250,7 +250,7 @@ fn needs_no_terminal(terminal: &TerminalArgs, place: &[&str], command: &[OsStrin
     let command = command.iter().map(|word| word.to_string_lossy());
     let words = place.iter().copied().chain(["--"]).map(Cow::Borrowed).chain(command);
     let words: Vec<_> = words.filter(|word| !word.is_empty()).collect();
-    Err(Failure::usage(format!("only `remuda shell` gives a terminal: remuda shell {}", words.join(" "))))
+    Err(Failure::usage(format!("only `remuda shell` allocates a terminal: remuda shell {}", words.join(" "))))
 }
 
 fn say_given_up(worker: &WorkerId) {
@@ -362,7 +362,7 @@ async fn execute(
         }
         let worker = lease.worker();
         crate::streams::note(format_args!(
-            "remuda: the agent of {worker} runs an earlier release, so the job stays here"
+            "remuda: the agent of {worker} runs an earlier release, so the job stays attached"
         ));
     }
     follow(&execution, (client, lease), job, signals).await.map(Some)
@@ -384,11 +384,11 @@ fn say_what_stays(lease: &Lease, files: &Files, keeps_output: bool) {
     let job = lease.job();
     match (keeps_output, files.results().is_empty()) {
         (false, _) => crate::streams::note(format_args!(
-            "warning: the host of {} keeps neither output nor files of ended jobs; only the status will be known",
+            "warning: the host of {} does not keep the output or files of finished jobs; only the exit status will be available",
             lease.worker()
         )),
-        (true, true) => tell(lease, &format!("`remuda logs -f {job}` shows it. No files are kept: see --fetch")),
-        (true, false) => tell(lease, &format!("`remuda logs -f {job}` shows it, `remuda fetch` its files")),
+        (true, true) => tell(lease, &format!("follow it with `remuda logs -f {job}`. No files are kept unless you use --fetch")),
+        (true, false) => tell(lease, &format!("follow it with `remuda logs -f {job}`, and get its files with `remuda fetch`")),
     }
 }
 
@@ -535,17 +535,17 @@ fn explain(exit: &ExitStatus) {
 fn hint(failure: &str) -> Option<&'static str> {
     let (program, _) = failure.strip_prefix("NOT_FOUND: ")?.rsplit_once(": ")?;
     if program.contains(|sign: char| sign.is_whitespace() || ";&|<>".contains(sign)) {
-        return Some("this is one word, and so the name of one program; for a command line run a shell: -- sh -c '..'");
+        return Some("the whole argument was taken as a program name; to run a command line, use a shell: -- sh -c '..'");
     }
     if OF_SHELLS.contains(&program) {
-        return Some("that is a word of shells and no program; run one: -- sh -c 'cd build && make'");
+        return Some("that is a shell builtin, not a program; use a shell: -- sh -c 'cd build && make'");
     }
     if program.split_once('=').is_some_and(|(name, _)| !name.is_empty() && !name.contains('/')) {
-        return Some("variables of the command stand before the `--`: --env NAME=VALUE");
+        return Some("set the command's environment variables before the `--`: --env NAME=VALUE");
     }
     let is_here = program.contains('/') && Path::new(program).exists();
     is_here.then_some(
-        "that file is on this machine: `remuda run . -- ..` sends its folder along, and `remuda cp` copies files",
+        "that file exists only on this machine: upload its directory with `remuda run . -- ..`, or copy it with `remuda cp`",
     )
 }
 

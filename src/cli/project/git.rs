@@ -23,7 +23,7 @@ fn git(folder: &Path, words: &[&str]) -> Result<Output, Failure> {
     }
     command.args(words).current_dir(folder).stdin(Stdio::null()).output().map_err(|error| {
         Failure::other(format!(
-            "{} is in a git repository, and git, which says what is ignored, cannot be run: {error}",
+            "{} is in a git repository, but git cannot be run to find out which files are ignored: {error}",
             shown(folder)
         ))
     })
@@ -36,7 +36,7 @@ fn ask(folder: &Path, words: &[&str]) -> Result<Vec<u8>, Failure> {
         return Ok(said.stdout);
     }
     let why = String::from_utf8_lossy(&said.stderr);
-    Err(Failure::other(format!("git cannot say which files {} has:\n{why}", shown(folder))))
+    Err(Failure::other(format!("git failed to list the files in {}:\n{why}", shown(folder))))
 }
 
 fn path_in(mut line: Vec<u8>) -> PathBuf {
@@ -72,7 +72,7 @@ pub(super) fn files(top: &Path) -> Result<Vec<Vec<u8>>, Failure> {
             } else {
                 if place().is_dir() {
                     note(format_args!(
-                        "remuda: submodule {} is not checked out, and arrives empty",
+                        "remuda: submodule {} is not checked out, so it will be empty on the worker",
                         shown(as_path(&path))
                     ));
                 }

@@ -119,8 +119,8 @@ impl Attempt<'_> {
 /// Converts the paths for the script-based copy that older agents need.
 fn for_script(lease: &Lease, places: &Places) -> Result<(script::Place, script::Place), Failure> {
     let old = |what: &str| Failure::other(format!("the agent of {} runs an earlier release: {what}", lease.worker()));
-    let place = |path: &OsStr| script::Place::new(path).ok_or_else(|| old("only names in UTF-8"));
-    let [from] = &places.from[..] else { return Err(old("copy one file or folder at a time")) };
+    let place = |path: &OsStr| script::Place::new(path).ok_or_else(|| old("file names must be valid UTF-8"));
+    let [from] = &places.from[..] else { return Err(old("copy one file or directory at a time")) };
     Ok((place(from)?, place(&places.to)?))
 }
 
@@ -144,7 +144,7 @@ fn in_thread<T: Send + 'static>(
 }
 
 async fn end_of<T>(thread: oneshot::Receiver<Done<T>>) -> Done<T> {
-    thread.await.unwrap_or_else(|_| Err(io::Error::other("the thread that copied has failed")))
+    thread.await.unwrap_or_else(|_| Err(io::Error::other("the copy thread exited unexpectedly")))
 }
 
 fn failure(error: &io::Error) -> Failure {
@@ -270,7 +270,7 @@ async fn follow(
                 }
             }
             Output::Dropped(bytes) => {
-                return Err(Failure::other(format!("{bytes} bytes were lost on the way, so nothing was copied")));
+                return Err(Failure::other(format!("{bytes} bytes were lost in transit, so nothing was copied")));
             }
             Output::Exit(exit) if !exit.failure.is_empty() => {
                 return Err(Failure::other(format!("on the worker: {}", exit.failure)));

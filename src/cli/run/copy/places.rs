@@ -71,8 +71,8 @@ impl Places {
             words.iter().all(|word| Path::new(word.typed).exists())
         };
         let wrong = || {
-            let words = "one side must be on a worker, written as WORKER:PATH, and the other here; with ./ before it a name with a \
-                         colon is one here";
+            let words = "one side must be on a worker, written as WORKER:PATH, and the other must be local; prefix a \
+                         local name that contains a colon with ./";
             Failure::usage(words)
         };
         if goes_there {

@@ -102,7 +102,7 @@ impl Files {
         let (sent, took) = (sent.ok_or_else(|| too_old(lease))?, began.elapsed());
         let is_slow = sent.changed == sent.files && took > limits::FRESH && terminal::shows_notes();
         if is_slow && keeps_nothing(client, lease).await {
-            note("remuda: all files go to each new lease, since the pool has no cache_bytes");
+            note("remuda: all files are uploaded for every lease, because the pool's cache_bytes is not set");
         }
         Ok(Some(summary(sent, took)))
     }
@@ -150,7 +150,7 @@ async fn keeps_nothing(client: &Client, lease: &Lease) -> bool {
 
 fn too_old(lease: &Lease) -> Failure {
     let message =
-        format!("the agent of {} runs an earlier release, which takes no project and has no --fetch", lease.worker());
+        format!("the agent of {} runs an earlier release, which supports neither projects nor --fetch", lease.worker());
     Error::own(reason::AGENT_TOO_OLD, tonic::Code::Unimplemented, Outcome::Absent, message).into()
 }
 
@@ -187,7 +187,7 @@ fn warn_if_large(files: &mut dyn Iterator<Item = (&[u8], u64)>) {
         let named = |(name, bytes): &(&[u8], u64)| format!("{} ({})", String::from_utf8_lossy(name), size(*bytes));
         let largest = sizes.iter().take(limits::NAMED).map(named).collect::<Vec<_>>().join(", ");
         let largest = remuda_daemon::escape::line(&largest);
-        note(format_args!("remuda: sending {}, most of it {largest}; .remudaignore leaves files out", size(total)));
+        note(format_args!("remuda: sending {}, most of it {largest}; use .remudaignore to exclude files", size(total)));
     }
 }
 

@@ -63,7 +63,7 @@ async fn fetch_all(context: &Context, args: JobArgs, busy: mpsc::Sender<()>) -> 
             if chunk.offset > offsets[0] {
                 let size = cells::size(results.stdout_bytes);
                 return Err(Failure::other(format!(
-                    "the results had {size}, more than their host keeps: 8 times job_output_bytes"
+                    "the results are {size}, which exceeds the host's limit of 8 times job_output_bytes"
                 )));
             }
             offsets[0] += chunk.data.len() as u64;
@@ -102,10 +102,10 @@ async fn results(reader: &mut Reader) -> Result<(JobCommand, SystemTime), Failur
             Some(results) => return Ok((results, began.unwrap_or(SystemTime::UNIX_EPOCH))),
             None if listed.over => {
                 let job = &reader.key.job;
-                let why = "only `run --detach --fetch` keeps files, and agents of earlier releases keep none of a stopped job";
+                let why = "files are only kept by `run --detach --fetch`, and older agents discard them if the job is stopped";
                 return Err(Failure::NotFound(format!("{job} has left no results: {why}")));
             }
-            None => line.show(&format!("waiting for the end of {}", reader.key.job)),
+            None => line.show(&format!("waiting for {} to finish", reader.key.job)),
         }
         tokio::time::sleep(LOOK).await;
     }
