@@ -28,7 +28,7 @@ impl Tabular for v1::GetPoolStatsResponse {
             ("returns open", s.returns_open.to_string()),
             ("returns failed", failed.join(", ")),
             ("made way", if made_way == 0 { String::new() } else { format!("{made_way} of {} leases", s.leases) }),
-            ("short", short(&s.shortages)),
+            ("short", describe_shortage(&s.shortages)),
             ("to spare", cells::join_limited(s.idle_hosts.iter().map(idle), HOSTS)),
         ]);
         if s.teams.iter().all(|team| team.team.is_empty()) {
@@ -51,7 +51,7 @@ fn team(team: &v1::TeamStats) -> Vec<String> {
 
 /// Describes how many more workers the pool needs, such as `12 workers (9 with arch=arm, 3 of any kind), for all jobs
 /// to begin within 5 min`.
-fn short(shortages: &[v1::Shortage]) -> String {
+fn describe_shortage(shortages: &[v1::Shortage]) -> String {
     let all = cells::count(shortages.iter().map(|short| short.workers as usize).sum(), "worker");
     let kind = |short: &v1::Shortage| match short.selector.as_str() {
         "" => format!("{} of any kind", short.workers),

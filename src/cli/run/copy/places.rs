@@ -80,7 +80,7 @@ impl Places {
             if words.iter().any(|word| word.is_there()) {
                 return Err(wrong());
             }
-            return Ok(Self { way: Way::ToWorker, worker: named(worker), from: from.to_vec(), to: there(path) });
+            return Ok(Self { way: Way::ToWorker, worker: named(worker), from: from.to_vec(), to: remote_path(path) });
         }
         if target.is_there() {
             return Err(wrong());
@@ -91,7 +91,7 @@ impl Places {
         if all.iter().any(|(other, _)| *other != worker) {
             return Err(Failure::usage("all files must be on the same worker"));
         }
-        let from = all.iter().map(|(_, path)| there(path)).collect();
+        let from = all.iter().map(|(_, path)| remote_path(path)).collect();
         Ok(Self { way: Way::FromWorker, worker: named(worker), from, to: to.to_owned() })
     }
 }
@@ -101,7 +101,7 @@ fn named(worker: &str) -> Option<String> {
 }
 
 /// Returns the path to use on the worker. An empty path means the job's working directory.
-fn there(path: &OsStr) -> OsString {
+fn remote_path(path: &OsStr) -> OsString {
     if path.is_empty() { OsString::from_vec(b".".to_vec()) } else { path.to_owned() }
 }
 
