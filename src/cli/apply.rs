@@ -47,7 +47,7 @@ pub(crate) async fn apply(context: &Context, args: ApplyArgs) -> Result<(), Fail
 }
 
 async fn apply_pool(client: &Client, wanted: DesiredPool, dry_run: bool, format: Format) -> Result<PoolChange, Failure> {
-    crate::pools::check_known(client, &wanted.spec).await?;
+    crate::pools::check_supported(client, &wanted.spec).await?;
     let pool = wanted.name.clone();
     let found = client.ask(GetPoolRequest { name: pool.clone(), read: None }).await;
     let current = match found {
@@ -76,7 +76,7 @@ async fn apply_pool(client: &Client, wanted: DesiredPool, dry_run: bool, format:
     };
     let updated = client.write(update(true)).await?.pool.unwrap_or_default();
     let changes = match (&current.spec, &updated.spec) {
-        (Some(from), Some(to)) if output::is_short(format) => spec::write::changes(from, to),
+        (Some(from), Some(to)) if output::is_interactive(format) => spec::write::changes(from, to),
         (from, to) => changes(from.as_ref(), to.as_ref()),
     };
     if changes.is_empty() {

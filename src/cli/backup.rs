@@ -28,7 +28,7 @@ use crate::args::{BackupCommand, Context, RestoreArgs};
 use crate::cells::{key_value_list, format_time};
 use crate::failure::Failure;
 use crate::output::{self, Format};
-use crate::recover::{first_replica, report_successor};
+use crate::recover::{first_replica, report_new_cluster};
 use crate::scratch::{ScratchFolder, remove_left};
 use crate::signals::Signals;
 use crate::{interruptible, streams, whole_file};
@@ -215,7 +215,7 @@ async fn restore(context: &Context, args: &RestoreArgs) -> Result<(), Failure> {
     let file = if args.file.is_dir() { folder::newest(&args.file)? } else { args.file.clone() };
     let (archive, _) = open(&file)?;
     let successor = new_cluster::restore(&first, archive).await?;
-    report_successor(context, &first, &successor)
+    report_new_cluster(context, &first, &successor)
 }
 
 /// Opens a backup and returns it with its length in bytes. Fails early if a regular file is truncated.

@@ -80,7 +80,7 @@ pub(crate) async fn acquire(context: &Context, args: AcquireArgs) -> Result<(), 
         true => format!("{worker} is yours for {minutes} minutes after each command, or until `remuda return`."),
         false => format!("{worker} is yours for {}, or until `remuda return`.", cells::format_duration(granted.remaining)),
     };
-    if output::is_short(context.output) {
+    if output::is_interactive(context.output) {
         return output::line(&message);
     }
     streams::note(format_args!("lease: {}", path.display()));

@@ -72,7 +72,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// How long to wait at exit for a replica's tasks, and then its threads, to close its databases. Each step normally
 /// takes milliseconds.
-const CLOSE: Duration = Duration::from_secs(2);
+const DATABASE_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Parses this process's command line, runs the command and returns its exit status.
 pub fn main() -> ExitCode {
@@ -88,14 +88,14 @@ pub fn main() -> ExitCode {
     if let Err(failure) = daemon::start_logging(&cli.command) {
         let status = failure.report();
         let runs = matches!(cli.command, Command::Run(_) | Command::Exec(_) | Command::Shell(_));
-        return if runs { ExitCode::from(run::OURS) } else { status };
+        return if runs { ExitCode::from(run::REMUDA_FAILED) } else { status };
     }
     if matches!(cli.command, Command::Server(_) | Command::Agent(_)) {
-        panic_hook::abort_at_panic();
+        panic_hook::abort_on_panic();
     }
-    let serves = matches!(cli.command, Command::Server(_));
+    let is_replica = matches!(cli.command, Command::Server(_));
     let mut threads = tokio::runtime::Builder::new_multi_thread();
-    if serves && std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
+    if is_replica && std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
         threads.worker_threads(serving_threads());
     }
     let runtime = match threads.enable_all().build() {
@@ -103,14 +103,14 @@ pub fn main() -> ExitCode {
         Err(error) => return Failure::other(format!("cannot start threads: {error}")).report(),
     };
     let code = runtime.block_on(run(cli));
-    if serves {
+    if is_replica {
         // RocksDB aborts the process if it exits while a task still has a database open.
-        runtime.shutdown_timeout(CLOSE);
+        runtime.shutdown_timeout(DATABASE_CLOSE_TIMEOUT);
     } else {
         // A thread may be blocked reading standard input, and must not delay the exit.
         runtime.shutdown_background();
     }
-    remuda_server::raft::state::rows::wait_until_closed(CLOSE);
+    remuda_server::raft::state::rows::wait_until_closed(DATABASE_CLOSE_TIMEOUT);
     remuda_daemon::log::flush();
     signals::end_as_expected(code)
 }
@@ -118,7 +118,7 @@ pub fn main() -> ExitCode {
 /// Returns the number of runtime threads for a replica, leaving one CPU for Raft's dedicated thread. With one thread
 /// per CPU, the threads would keep waking each other for work that is already done.
 fn serving_threads() -> usize {
-    std::thread::available_parallelism().map_or(1, |processors| processors.get().saturating_sub(1).max(1))
+    std::thread::available_parallelism().map_or(1, |cpus| cpus.get().saturating_sub(1).max(1))
 }
 
 async fn run(cli: Cli) -> ExitCode {
@@ -169,7 +169,7 @@ async fn interruptible(command: impl Future<Output = Result<(), Failure>>) -> Re
         done = command => done,
         _ = signals.next() => {
             // Give the background task time to cancel the pending request, which takes one call.
-            tokio::time::sleep(signals::GOODBYE).await;
+            tokio::time::sleep(signals::CANCEL_GRACE_PERIOD).await;
             Err(Failure::Interrupted)
         }
     }

@@ -18,78 +18,78 @@ use crate::streams::note;
 
 /// The timeout of one attempt at a membership change. It allows for a replica that has just started and for two log
 /// entries.
-const ATTEMPT: Duration = Duration::from_secs(15);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The total timeout of a membership change. Removing the leader takes a leadership transfer and a retry at its
 /// successor.
-const CHANGE: Duration = Duration::from_secs(45);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(45);
 /// How long to wait for a new replica to become reachable. It may still be starting, or its name may not be in DNS yet.
-const ANSWERS: Duration = Duration::from_secs(60);
+const REACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval at which new replicas are polled while they start or catch up.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-fn patience() -> Patience {
-    Patience { total: CHANGE, attempt: ATTEMPT, ..Patience::default() }.with_effect()
+fn change_timeouts() -> Patience {
+    Patience { total: CHANGE_TIMEOUT, attempt: ATTEMPT_TIMEOUT, ..Patience::default() }.with_effect()
 }
 
 pub(crate) async fn add(context: &Context, args: AddReplicaArgs) -> Result<(), Failure> {
     let client = context.client()?;
     let request = AddReplicaRequest { peer_endpoints: args.replicas };
     if args.no_wait {
-        return output::print(context.output, &client.ask_with(patience(), request).await?.answer);
+        return output::print(context.output, &client.ask_with(change_timeouts(), request).await?.answer);
     }
-    let added = admit(&client, request).await?;
-    wait_for_votes(&client, &added.replica_ids).await?;
+    let added = add_when_reachable(&client, request).await?;
+    wait_until_voters(&client, &added.replica_ids).await?;
     output::print(context.output, &added)
 }
 
 /// Asks the leader to add the replicas, retrying while any of them is unreachable.
-async fn admit(client: &Client, request: AddReplicaRequest) -> Result<AddReplicaResponse, Error> {
-    let (until, mut noted) = (Instant::now() + ANSWERS, false);
+async fn add_when_reachable(client: &Client, request: AddReplicaRequest) -> Result<AddReplicaResponse, Error> {
+    let (deadline, mut notified) = (Instant::now() + REACHABLE_TIMEOUT, false);
     loop {
-        match client.ask_with(patience(), request.clone()).await {
-            Err(error) if error.is(reasons::REPLICA_UNREACHABLE.name) && Instant::now() < until => {
-                if !noted {
-                    note(format_args!("{}; waiting up to {} seconds for it", error.message(), ANSWERS.as_secs()));
-                    noted = true;
+        match client.ask_with(change_timeouts(), request.clone()).await {
+            Err(error) if error.is(reasons::REPLICA_UNREACHABLE.name) && Instant::now() < deadline => {
+                if !notified {
+                    note(format_args!("{}; waiting up to {} seconds for it", error.message(), REACHABLE_TIMEOUT.as_secs()));
+                    notified = true;
                 }
             }
             answered => return answered.map(|answered| answered.answer),
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Waits until the given replicas are voters. The leader promotes them automatically.
-async fn wait_for_votes(client: &Client, ids: &[u64]) -> Result<(), Failure> {
-    let (mut noted, mut members) = (false, BTreeSet::new());
+async fn wait_until_voters(client: &Client, ids: &[u64]) -> Result<(), Failure> {
+    let (mut notified, mut members) = (false, BTreeSet::new());
     loop {
         let status = client.ask(GetClusterStatusRequest {}).await?;
-        if all_vote(&status, ids) {
+        if all_are_voters(&status, ids) {
             return Ok(());
         }
         if let Some(id) = find_removed(&status, &members) {
             return Err(Failure::other(format!("replica {id} was removed again before it became a voter")));
         }
         members.extend(status.replicas.iter().map(|replica| replica.id).filter(|id| ids.contains(id)));
-        if !noted {
+        if !notified {
             note(
                 "added; waiting until the new replicas have caught up and become voters (this continues if you interrupt the command)",
             );
-            noted = true;
+            notified = true;
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Returns one of `members` that has left the cluster. Only the leader's status is trusted, because a follower may not
 /// know about a new member yet.
 fn find_removed(status: &GetClusterStatusResponse, members: &BTreeSet<u64>) -> Option<u64> {
-    let of_leader = status.header.as_ref().is_some_and(|header| header.served_by == status.leader_id);
+    let is_from_leader = status.header.as_ref().is_some_and(|header| header.served_by == status.leader_id);
     let is_gone = |id: &&u64| status.replicas.iter().all(|replica| replica.id != **id);
-    members.iter().find(is_gone).copied().filter(|_| of_leader)
+    members.iter().find(is_gone).copied().filter(|_| is_from_leader)
 }
 
-fn all_vote(status: &GetClusterStatusResponse, ids: &[u64]) -> bool {
+fn all_are_voters(status: &GetClusterStatusResponse, ids: &[u64]) -> bool {
     let votes = |id: &u64| {
         let mut replicas = status.replicas.iter();
         replicas
@@ -104,7 +104,7 @@ pub(crate) async fn remove(context: &Context, args: RemoveReplicaArgs) -> Result
         Ok(id) => id,
         Err(_) => find(&client.ask(GetClusterStatusRequest {}).await?, &args.replica)?,
     };
-    let answered = client.ask_with(patience(), RemoveReplicaRequest { id }).await?;
+    let answered = client.ask_with(change_timeouts(), RemoveReplicaRequest { id }).await?;
     output::print(context.output, &answered.answer)
 }
 
@@ -137,12 +137,12 @@ mod tests {
 
     #[test]
     fn a_learner_has_no_vote_yet() {
-        assert!(all_vote(&status(), &[1, 1_342]));
-        assert!(!all_vote(&status(), &[1_342, 1_350]) && !all_vote(&status(), &[7]));
+        assert!(all_are_voters(&status(), &[1, 1_342]));
+        assert!(!all_are_voters(&status(), &[1_342, 1_350]) && !all_are_voters(&status(), &[7]));
     }
 
     #[test]
-    fn only_the_leader_is_believed_that_a_new_replica_was_removed_again() {
+    fn trusts_only_the_leader_about_removed_replicas() {
         let said_by = |served_by| GetClusterStatusResponse {
             leader_id: 1,
             header: Some(ResponseHeader { served_by, ..Default::default() }),

@@ -15,9 +15,9 @@ use crate::failure::Failure;
 /// The environment variable that selects the pool if `--pool` is not given.
 pub(crate) const POOL_VARIABLE: &str = "REMUDA_POOL";
 /// The maximum number of pools listed in an error message.
-const POOLS_NAMED: usize = 12;
+const MAX_POOLS_LISTED: usize = 12;
 /// The maximum number of characters of a program's name used in a generated job name.
-const PROGRAM_LETTERS: usize = 24;
+const MAX_PROGRAM_NAME_CHARS: usize = 24;
 
 /// Expands a pool name such as `p` to `pools/p`. A full name is returned unchanged.
 pub(crate) fn pool(text: &str) -> String {
@@ -34,7 +34,7 @@ pub(crate) fn source(text: &str) -> String {
 
 /// Returns the pool or worker to lease from: the `--pool` value, else `REMUDA_POOL`, else the cluster's only pool.
 pub(crate) async fn source_or_default(client: &Client, typed: Option<&str>) -> Result<String, Failure> {
-    if let Some(named) = typed.map(str::to_owned).or_else(pool_of_variable) {
+    if let Some(named) = typed.map(str::to_owned).or_else(pool_from_env) {
         return Ok(source(&named));
     }
     let mut pools = pools(client).await?;
@@ -43,20 +43,20 @@ pub(crate) async fn source_or_default(client: &Client, typed: Option<&str>) -> R
         1 => Ok(pool(&pools.pop_first().unwrap_or_default())),
         _ => Err(Failure::usage(format!(
             "name a pool with --pool or {POOL_VARIABLE}: {}",
-            cells::join_limited(pools, POOLS_NAMED)
+            cells::join_limited(pools, MAX_POOLS_LISTED)
         ))),
     }
 }
 
-fn pool_of_variable() -> Option<String> {
+fn pool_from_env() -> Option<String> {
     std::env::var(POOL_VARIABLE).ok().filter(|pool| !pool.is_empty())
 }
 
 /// Builds a hint for a pool that does not exist, saying where the name came from and which pools do exist.
-pub(crate) async fn other_pools(client: &Client, missing: &str) -> Option<String> {
-    let is_of_variable = pool_of_variable().is_some_and(|named| source(&named).starts_with(missing));
-    let origin = if is_of_variable { format!("{POOL_VARIABLE} names it; ") } else { String::new() };
-    let pools = cells::join_limited(pools(client).await.ok()?, POOLS_NAMED);
+pub(crate) async fn missing_pool_hint(client: &Client, missing: &str) -> Option<String> {
+    let is_from_env = pool_from_env().is_some_and(|named| source(&named).starts_with(missing));
+    let origin = if is_from_env { format!("{POOL_VARIABLE} names it; ") } else { String::new() };
+    let pools = cells::join_limited(pools(client).await.ok()?, MAX_POOLS_LISTED);
     Some(format!("{origin}the cluster has {}", if pools.is_empty() { "none" } else { &pools }))
 }
 
@@ -96,16 +96,16 @@ pub(crate) fn selector(host: Option<&str>, labels: &str) -> Result<String, Failu
 /// Generates a job name from the program's name and four random characters, such as `make-k3f9`. Arguments are left out
 /// because they may be secret.
 pub(crate) fn job(program: &OsStr) -> String {
-    let is_plain = |letter: &char| letter.is_ascii_alphanumeric() || "-_".contains(*letter);
+    let is_plain = |character: &char| character.is_ascii_alphanumeric() || "-_".contains(*character);
     // The user may have passed a whole shell line or `PASSWORD=..` as the program, so keep only the first word.
     let program = program.to_string_lossy();
     let program = program.split([' ', '=']).next().unwrap_or_default();
     let stem = Path::new(program).file_stem().unwrap_or_default().to_string_lossy();
-    let stem: String = stem.trim_start_matches(['-', '.']).chars().take_while(is_plain).take(PROGRAM_LETTERS).collect();
+    let stem: String = stem.trim_start_matches(['-', '.']).chars().take_while(is_plain).take(MAX_PROGRAM_NAME_CHARS).collect();
     // The alphabet has no vowels, so the suffix cannot spell a word.
-    let drawn =
+    let suffix =
         (0..4).filter_map(|_| b"bcdfghjklmnpqrstvwxz23456789".choose(&mut rand::rng()).map(|it| char::from(*it)));
-    format!("{}-{}", if stem.is_empty() { "job" } else { &stem }, drawn.collect::<String>())
+    format!("{}-{}", if stem.is_empty() { "job" } else { &stem }, suffix.collect::<String>())
 }
 
 /// Resolves a worker name. `pools/p/workers/w` and `p/w` are parsed directly, and a bare `w` is looked up in the
@@ -120,12 +120,12 @@ pub(crate) async fn worker(client: &Client, text: &str) -> Result<WorkerId, Fail
 }
 
 /// Parses `--job-label KEY=VALUE` arguments into a map.
-pub(crate) fn labels(words: &[String]) -> Result<HashMap<String, String>, Failure> {
-    let one = |word: &String| match word.split_once('=') {
+pub(crate) fn labels(pairs: &[String]) -> Result<HashMap<String, String>, Failure> {
+    let one = |pair: &String| match pair.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-        Some(_) | None => Err(Failure::usage(format!("--job-label {word}: must be KEY=VALUE"))),
+        Some(_) | None => Err(Failure::usage(format!("--job-label {pair}: must be KEY=VALUE"))),
     };
-    words.iter().map(one).collect()
+    pairs.iter().map(one).collect()
 }
 
 /// Parses a worker name that includes its pool. Returns `None` for a bare ID, which needs a lookup.
@@ -172,20 +172,20 @@ mod tests {
             ("é", "job"),
         ] {
             let name = job(program.as_ref());
-            assert_eq!(name.rsplit_once('-').map(|(stem, drawn)| (stem, drawn.len())), Some((stem, 4)));
+            assert_eq!(name.rsplit_once('-').map(|(stem, suffix)| (stem, suffix.len())), Some((stem, 4)));
         }
     }
 
     #[test]
     fn labels_are_keys_and_values() {
-        let read = |word: &str| labels(&[word.to_owned()]);
+        let read = |pair: &str| labels(&[pair.to_owned()]);
         assert_eq!(read("job-key=a=b").ok().and_then(|labels| labels.get("job-key").cloned()).as_deref(), Some("a=b"));
         assert_eq!(read("job-key").map_err(|e| e.status()).err(), Some(2));
         assert_eq!(read("=x").map_err(|e| e.status()).err(), Some(2));
     }
 
     #[test]
-    fn names_can_be_typed_short() {
+    fn expands_short_names() {
         for (typed, full) in [("ci", "pools/ci"), ("pools/ci", "pools/ci"), ("ci/w", "pools/ci/workers/w")] {
             assert_eq!(source(typed), full);
         }

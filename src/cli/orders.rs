@@ -24,13 +24,13 @@ use crate::workers::actor;
 use crate::{names, streams};
 
 /// The interval at which draining workers are polled.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The maximum number of jobs or hosts listed in one message.
-const NAMED: usize = 8;
+const MAX_LISTED: usize = 8;
 
 /// An operator action on a worker. `epoch` restricts the action to that lease, or is zero for any lease.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Order {
+pub(crate) enum WorkerAction {
     Cordon,
     Uncordon,
     Resume,
@@ -40,9 +40,9 @@ pub(crate) enum Order {
     Drain { deadline: Option<prost_types::Duration>, then: Then, epoch: u64 },
 }
 
-impl Order {
+impl WorkerAction {
     /// Returns `true` if this action is applicable to a worker that was selected by host or labels instead of by name.
-    fn concerns(self, worker: &Worker) -> bool {
+    fn applies_to(self, worker: &Worker) -> bool {
         let is_pending = worker.cordon.as_ref().is_some_and(|cordon| !cordon.then.is_empty() && cordon.then != "READY");
         match (self, worker.state()) {
             (Self::Release, state) => state == State::Lost || worker.retired_reason == "LOST",
@@ -61,12 +61,12 @@ impl Order {
     }
 
     /// Sends this action to the cluster for one worker.
-    async fn give(self, client: &Client, name: &str, args: &WorkerOperationArgs) -> Result<Answer, Error> {
+    async fn send(self, client: &Client, name: &str, args: &WorkerOperationArgs) -> Result<ActionResponse, Error> {
         macro_rules! send {
             ($request:ident { $($field:ident $(: $value:expr)?),* }) => {{
                 let (name, actor, reason) = (name.to_owned(), args.actor.clone().unwrap_or_else(actor), args.reason.clone());
                 let answer = client.write(v1::$request { name, actor, reason, $($field $(: $value)?,)* ..Default::default() }).await?;
-                Answer::new(answer.worker.clone(), answer)
+                ActionResponse::new(answer.worker.clone(), answer)
             }};
         }
         Ok(match self {
@@ -82,23 +82,23 @@ impl Order {
 }
 
 /// The cluster's response to an operator action.
-struct Answer {
+struct ActionResponse {
     worker: Worker,
     /// Prints the original response message in the given format.
     print: Box<dyn FnOnce(Format) -> Result<(), Failure>>,
 }
 
-impl Answer {
+impl ActionResponse {
     fn new(worker: Option<Worker>, message: impl Named + Tabular + 'static) -> Self {
         Self { worker: worker.unwrap_or_default(), print: Box::new(move |format| output::print(format, &message)) }
     }
 }
 
 /// Applies an action to the selected workers and prints the result.
-pub(crate) async fn order(context: &Context, args: &WorkerOperationArgs, order: Order) -> Result<(), Failure> {
+pub(crate) async fn order(context: &Context, args: &WorkerOperationArgs, action: WorkerAction) -> Result<(), Failure> {
     let client = context.client()?;
-    let (answers, failure) = give_all(&client, args, order).await?;
-    print(context.output, args, answers)?;
+    let (responses, failure) = send_to_all(&client, args, action).await?;
+    print(context.output, args, responses)?;
     failure.map_or(Ok(()), Err)
 }
 
@@ -108,19 +108,19 @@ pub(crate) async fn drain(context: &Context, args: DrainArgs) -> Result<(), Fail
     let deadline = deadline.map_err(|error| Failure::usage(format!("--deadline: {error}")))?;
     let (epoch, may_finish) = (args.lease.epoch.unwrap_or(0), deadline.is_none() && !args.now);
     let wanted = match args.then {
-        AfterDrainArg::Ready if may_finish => Order::Cordon,
-        AfterDrainArg::Maintenance if may_finish => Order::Maintenance { now: false, hold: false, epoch },
-        AfterDrainArg::Retired if may_finish => Order::Retire { now: false, epoch },
-        AfterDrainArg::Ready => Order::Drain { deadline, then: Then::Ready, epoch },
-        AfterDrainArg::Maintenance => Order::Drain { deadline, then: Then::Maintenance, epoch },
-        AfterDrainArg::Retired => Order::Drain { deadline, then: Then::Retired, epoch },
+        AfterDrainArg::Ready if may_finish => WorkerAction::Cordon,
+        AfterDrainArg::Maintenance if may_finish => WorkerAction::Maintenance { now: false, hold: false, epoch },
+        AfterDrainArg::Retired if may_finish => WorkerAction::Retire { now: false, epoch },
+        AfterDrainArg::Ready => WorkerAction::Drain { deadline, then: Then::Ready, epoch },
+        AfterDrainArg::Maintenance => WorkerAction::Drain { deadline, then: Then::Maintenance, epoch },
+        AfterDrainArg::Retired => WorkerAction::Drain { deadline, then: Then::Retired, epoch },
     };
     if args.no_wait || !args.operation.workers.is_empty() {
         return order(context, &args.operation, wanted).await;
     }
     let client = context.client()?;
-    if let (answers, Some(failure)) = give_all(&client, &args.operation, wanted).await? {
-        print(context.output, &args.operation, answers)?;
+    if let (responses, Some(failure)) = send_to_all(&client, &args.operation, wanted).await? {
+        print(context.output, &args.operation, responses)?;
         return Err(failure);
     }
     let workers = wait_until_free(&client, &args.operation).await?;
@@ -129,36 +129,36 @@ pub(crate) async fn drain(context: &Context, args: DrainArgs) -> Result<(), Fail
 
 /// Applies an action to each selected worker. Returns the responses and the first failure, and prints any later
 /// failures.
-async fn give_all(
+async fn send_to_all(
     client: &Client,
     args: &WorkerOperationArgs,
-    order: Order,
-) -> Result<(Vec<Answer>, Option<Failure>), Failure> {
-    let names = meant(client, args, order).await?;
-    let (mut answers, mut first) = (Vec::new(), None);
+    action: WorkerAction,
+) -> Result<(Vec<ActionResponse>, Option<Failure>), Failure> {
+    let names = target_workers(client, args, action).await?;
+    let (mut responses, mut first) = (Vec::new(), None);
     for name in names {
-        match order.give(client, &name, args).await {
-            Ok(answer) => answers.push(answer),
+        match action.send(client, &name, args).await {
+            Ok(answer) => responses.push(answer),
             // The cluster is unreachable, so stop instead of timing out again for every remaining worker.
-            Err(error) if !error.said_by_cluster() => return Ok((answers, Some(error.into()))),
+            Err(error) if !error.said_by_cluster() => return Ok((responses, Some(error.into()))),
             Err(error) if first.is_none() => first = Some(error.into()),
             Err(error) => streams::note(format_args!("error: {}", error.message())),
         }
     }
-    Ok((answers, first))
+    Ok((responses, first))
 }
 
 /// Returns the full names of the workers that the action should be applied to.
-async fn meant(client: &Client, args: &WorkerOperationArgs, order: Order) -> Result<BTreeSet<String>, Failure> {
-    if order.epoch() != 0 && args.workers.len() != 1 {
+async fn target_workers(client: &Client, args: &WorkerOperationArgs, action: WorkerAction) -> Result<BTreeSet<String>, Failure> {
+    if action.epoch() != 0 && args.workers.len() != 1 {
         return Err(Failure::usage("--epoch identifies a single lease: name exactly one worker"));
     }
     if args.workers.is_empty() {
         let workers = selected(client, args).await?;
         if workers.is_empty() {
-            return Err(none_selected(client, args).await);
+            return Err(no_match_error(client, args).await);
         }
-        return Ok(workers.into_iter().filter(|worker| order.concerns(worker)).map(|worker| worker.name).collect());
+        return Ok(workers.into_iter().filter(|worker| action.applies_to(worker)).map(|worker| worker.name).collect());
     }
     let mut names = BTreeSet::new();
     for name in &args.workers {
@@ -181,11 +181,11 @@ async fn selected(client: &Client, args: &WorkerOperationArgs) -> Result<Vec<Wor
     Ok(client.list(ListWorkersRequest { parent, selector, page_size: 1000, ..Default::default() }).await?.workers)
 }
 
-async fn none_selected(client: &Client, args: &WorkerOperationArgs) -> Failure {
+async fn no_match_error(client: &Client, args: &WorkerOperationArgs) -> Failure {
     let Some(host) = args.host.as_ref().filter(|_| args.selector.is_none() && args.pool.is_none()) else {
         return Failure::NotFound("no worker matches; run `remuda worker list` to see their labels".to_owned());
     };
-    let hosts = cells::join_limited(names::hosts(client).await.unwrap_or_default(), NAMED);
+    let hosts = cells::join_limited(names::hosts(client).await.unwrap_or_default(), MAX_LISTED);
     let others =
         if hosts.is_empty() { "agents of earlier releases do not set this label".to_owned() } else { format!("known hosts: {hosts}") };
     Failure::NotFound(format!("no worker has the label host={host}; {others}"))
@@ -195,43 +195,43 @@ async fn wait_until_free(client: &Client, args: &WorkerOperationArgs) -> Result<
     let mut line = StatusLine::default();
     loop {
         let workers = selected(client, args).await?;
-        let at_work = workers.iter().filter(|worker| matches!(worker.state(), State::Busy | State::Cleaning));
-        let what = |worker: &Worker| match &worker.lease {
+        let in_use = workers.iter().filter(|worker| matches!(worker.state(), State::Busy | State::Cleaning));
+        let describe = |worker: &Worker| match &worker.lease {
             Some(lease) => format!("{} on {}", lease.job_id, short_name(&worker.name)),
             None => format!("the cleaning of {}", short_name(&worker.name)),
         };
-        match cells::join_limited(at_work.map(what), NAMED) {
-            at_work if at_work.is_empty() => return Ok(workers),
-            at_work => line.show(&format!("waiting for {at_work}")),
+        match cells::join_limited(in_use.map(describe), MAX_LISTED) {
+            in_use if in_use.is_empty() => return Ok(workers),
+            in_use => line.show(&format!("waiting for {in_use}")),
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Prints the results. Machine-readable output is the raw response if one worker was named, and a worker list
 /// otherwise.
-fn print(format: Format, args: &WorkerOperationArgs, mut answers: Vec<Answer>) -> Result<(), Failure> {
-    if args.workers.len() == 1 && !output::is_short(format) {
-        return answers.pop().map_or(Ok(()), |answer| (answer.print)(format));
+fn print(format: Format, args: &WorkerOperationArgs, mut responses: Vec<ActionResponse>) -> Result<(), Failure> {
+    if args.workers.len() == 1 && !output::is_interactive(format) {
+        return responses.pop().map_or(Ok(()), |answer| (answer.print)(format));
     }
-    print_all(format, answers.into_iter().map(|answer| answer.worker).collect())
+    print_all(format, responses.into_iter().map(|answer| answer.worker).collect())
 }
 
 fn print_all(format: Format, workers: Vec<Worker>) -> Result<(), Failure> {
-    if !output::is_short(format) {
+    if !output::is_interactive(format) {
         return output::print(format, &ListWorkersResponse { workers, ..Default::default() });
     }
-    output::line(&terminal::fitted(&workers.iter().map(standing).collect::<Vec<_>>().join("\n")))
+    output::line(&terminal::fitted(&workers.iter().map(describe_status).collect::<Vec<_>>().join("\n")))
 }
 
 /// Describes a worker's status after an operator action, in one line.
-fn standing(worker: &Worker) -> String {
+fn describe_status(worker: &Worker) -> String {
     let then = worker.cordon.as_ref().map(|cordon| match cordon.then.as_str() {
         "MAINTENANCE" | "HELD" => "goes to Maintenance",
         "RETIRED" => "is retired",
         _ => "is cordoned",
     });
-    let standing = match (worker.state(), then) {
+    let describe_status = match (worker.state(), then) {
         (State::Busy, Some(then)) => format!("{then} after {}", about(worker)),
         (State::Busy, None) => format!("is in service, and has {}", about(worker)),
         (State::Cleaning, then) => format!("is being cleaned, and then {}", then.unwrap_or("offered again")),
@@ -241,5 +241,5 @@ fn standing(worker: &Worker) -> String {
         (State::Maintenance, None) => "is in Maintenance".to_owned(),
         (state, _) => format!("is {}", cells::state(state).to_lowercase()),
     };
-    remuda_daemon::escape::line(&format!("{} {standing}.", short_name(&worker.name))).into_owned()
+    remuda_daemon::escape::line(&format!("{} {describe_status}.", short_name(&worker.name))).into_owned()
 }

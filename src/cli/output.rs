@@ -84,22 +84,22 @@ pub(crate) fn json<M: Named>(message: &M) -> Value {
     let options = SerializeOptions::new();
     let serialized = dynamic.serialize_with_options(serde_json::value::Serializer, &options);
     let mut value = serialized.expect("messages are JSON");
-    add_lists(&descriptor, &mut value);
+    add_empty_lists(&descriptor, &mut value);
     value
 }
 
 /// Recursively inserts the empty lists that canonical JSON omits.
-fn add_lists(message: &MessageDescriptor, value: &mut Value) {
+fn add_empty_lists(message: &MessageDescriptor, value: &mut Value) {
     // Well-known types such as durations are serialized as strings.
     let Value::Object(fields) = value else { return };
     for field in message.fields().filter(|field| !field.is_map()) {
         if field.is_list() {
             fields.entry(field.json_name()).or_insert_with(|| Value::Array(Vec::new()));
         }
-        let Kind::Message(below) = field.kind() else { continue };
+        let Kind::Message(nested) = field.kind() else { continue };
         match fields.get_mut(field.json_name()) {
-            Some(Value::Array(items)) => items.iter_mut().for_each(|item| add_lists(&below, item)),
-            Some(one) => add_lists(&below, one),
+            Some(Value::Array(items)) => items.iter_mut().for_each(|item| add_empty_lists(&nested, item)),
+            Some(one) => add_empty_lists(&nested, one),
             None => {}
         }
     }
@@ -108,7 +108,7 @@ fn add_lists(message: &MessageDescriptor, value: &mut Value) {
 /// Prints a response in the given format.
 pub(crate) fn print<M: Named + Tabular>(format: Format, message: &M) -> Result<(), Failure> {
     match format {
-        _ if is_short(format) => line(&message.format_for_terminal()),
+        _ if is_interactive(format) => line(&message.format_for_terminal()),
         Format::Table => line(&message.table()),
         _ => value(format, &json(message), M::ITEMS),
     }
@@ -116,13 +116,13 @@ pub(crate) fn print<M: Named + Tabular>(format: Format, message: &M) -> Result<(
 
 /// Returns `true` if results go to a terminal in table format, where a brief summary is preferred. Pipes and files get
 /// the full result.
-pub(crate) fn is_short(format: Format) -> bool {
+pub(crate) fn is_interactive(format: Format) -> bool {
     format == Format::Table && crate::terminal::shows_results()
 }
 
 /// Prints `sentence` on a terminal, and the full response otherwise.
 pub(crate) fn answer<M: Named + Tabular>(format: Format, message: &M, sentence: &str) -> Result<(), Failure> {
-    if is_short(format) { line(sentence) } else { print(format, message) }
+    if is_interactive(format) { line(sentence) } else { print(format, message) }
 }
 
 /// Prints a JSON value in the given format. For `jsonl`, prints one line per element of the list named by `items`, if
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn json_is_the_canonical_one() {
+    fn json_is_canonical() {
         let value = json(&workers());
         assert_eq!(
             value,
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_are_there_when_they_are_empty() {
+    fn json_includes_empty_lists() {
         let empty = [
             json(&v1::ListPoolsResponse::default())["pools"].take(),
             json(&v1::ListWorkersResponse::default())["workers"].take(),
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn documents_say_the_same_and_have_nothing_to_obey() {
+    fn all_formats_round_trip_and_escape_control_characters() {
         let description = "a\u{9b}31m\u{202e}b\n\u{1b}c".to_owned();
         let value = json(&v1::PoolSpec { description, ..Default::default() });
         for text in [pretty(&value), yaml(&value), Ok(compact(&value))].map(|text| text.expect("text")) {
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_and_times_are_words() {
+    fn durations_and_large_numbers_are_strings() {
         let status = v1::GetClusterStatusResponse {
             leader_id: 2,
             replicas: vec![v1::Replica {
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn yaml_says_the_same() {
+    fn yaml_matches_json() {
         let text = serde_saphyr::to_string(&json(&workers())).expect("yaml");
         assert_eq!(yaml::documents(&text), [json(&workers())]);
     }

@@ -17,10 +17,10 @@ use remuda_daemon::catch_panic::is_caught;
 use remuda_daemon::log;
 
 /// How long to wait for the panic message to be logged. Logging may need a lock that the panicking thread holds.
-const PATIENCE: Duration = Duration::from_secs(1);
+const LOG_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Installs a panic hook that aborts the process on any panic outside a request handler.
-pub(crate) fn abort_at_panic() {
+pub(crate) fn abort_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
         let (text, trace) = (panic.to_string(), Backtrace::capture());
         if is_caught() {
@@ -36,7 +36,7 @@ pub(crate) fn abort_at_panic() {
             drop(written);
         });
         // Nothing is ever sent. This returns when the thread drops the sender or the timeout passes.
-        let _: Result<(), _> = waits.recv_timeout(PATIENCE);
+        let _: Result<(), _> = waits.recv_timeout(LOG_TIMEOUT);
         std::process::abort();
     }));
 }
@@ -48,18 +48,18 @@ mod tests {
 
     use remuda_daemon::catch_panic::{CallPanic, CatchPanic};
 
-    const CHILD: &str = "REMUDA_TEST_PANIC_HOOK";
+    const CHILD_ENV_VAR: &str = "REMUDA_TEST_PANIC_HOOK";
     const SIGABRT: i32 = 6;
 
     /// The child process for the test below, in which a task panics. Does nothing unless `CHILD_ENV_VAR` is set.
     #[test]
     #[ignore = "run by the test of this file, in a process of its own"]
     fn child() {
-        if std::env::var_os(CHILD).is_none() {
+        if std::env::var_os(CHILD_ENV_VAR).is_none() {
             return;
         }
         crate::daemon::init_subscriber(true, tracing_subscriber::EnvFilter::new("info"), false).unwrap();
-        super::abort_at_panic();
+        super::abort_on_panic();
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
         let call = runtime.block_on(CatchPanic::new(async { panic!("in one call") }));
         assert_eq!(call, Err::<(), _>(CallPanic));
@@ -70,7 +70,7 @@ mod tests {
     #[test]
     fn a_panic_in_any_task_is_logged_and_ends_the_process() {
         let mut process = Command::new(std::env::current_exe().unwrap());
-        process.args(["panic_hook::tests::child", "--exact", "--ignored", "--nocapture"]).env(CHILD, "1");
+        process.args(["panic_hook::tests::child", "--exact", "--ignored", "--nocapture"]).env(CHILD_ENV_VAR, "1");
         let output = process.output().unwrap();
         let log = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.signal(), Some(SIGABRT), "{:?}: {log}", output.status);

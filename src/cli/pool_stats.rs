@@ -6,7 +6,7 @@ use crate::cells::{self, key_value_list, format_rough_duration, format_table, fo
 use crate::tables::{Tabular, counts};
 
 /// The maximum number of idle hosts listed.
-const HOSTS: usize = 5;
+const MAX_HOSTS_LISTED: usize = 5;
 
 impl Tabular for v1::GetPoolStatsResponse {
     fn table(&self) -> String {
@@ -17,25 +17,25 @@ impl Tabular for v1::GetPoolStatsResponse {
         let latency = format!("p50 {}, p99 {}, max {}", format_duration(s.return_p50), format_duration(s.return_p99), format_duration(s.return_max));
         let made_way = s.teams.iter().map(|team| team.made_way).sum::<u64>();
         let idle = |host: &v1::IdleHost| format!("{} (no job for {})", host.host, format_rough_duration(host.idle_for));
-        let figures = key_value_list(vec![
+        let summary = key_value_list(vec![
             ("pool", s.pool.clone()),
             ("workers", counts(s.workers.as_ref())),
             ("waiting", s.waiting.to_string()),
-            ("return success", share(s.return_success_permille, ended, "ended returns")),
-            ("health pass", share(s.health_pass_permille, s.health_passed + s.health_failed, "checks")),
+            ("return success", format_rate(s.return_success_permille, ended, "ended returns")),
+            ("health pass", format_rate(s.health_pass_permille, s.health_passed + s.health_failed, "checks")),
             ("return latency", if ended == 0 { "none yet".to_owned() } else { latency }),
-            ("reuse", share(s.reuse_permille, s.leases, "leases")),
+            ("reuse", format_rate(s.reuse_permille, s.leases, "leases")),
             ("returns open", s.returns_open.to_string()),
             ("returns failed", failed.join(", ")),
             ("made way", if made_way == 0 { String::new() } else { format!("{made_way} of {} leases", s.leases) }),
             ("short", describe_shortage(&s.shortages)),
-            ("to spare", cells::join_limited(s.idle_hosts.iter().map(idle), HOSTS)),
+            ("to spare", cells::join_limited(s.idle_hosts.iter().map(idle), MAX_HOSTS_LISTED)),
         ]);
         if s.teams.iter().all(|team| team.team.is_empty()) {
-            return figures;
+            return summary;
         }
         let header = ["TEAM", "HAS", "WAITING", "LONGEST WAIT", "LEASES", "WORKER TIME", "MADE WAY"];
-        format!("{figures}\n\n{}", format_table(&header, s.teams.iter().map(team)))
+        format!("{summary}\n\n{}", format_table(&header, s.teams.iter().map(team)))
     }
 }
 
@@ -52,10 +52,10 @@ fn team(team: &v1::TeamStats) -> Vec<String> {
 /// Describes how many more workers the pool needs, such as `12 workers (9 with arch=arm, 3 of any kind), for all jobs
 /// to begin within 5 min`.
 fn describe_shortage(shortages: &[v1::Shortage]) -> String {
-    let all = cells::count(shortages.iter().map(|short| short.workers as usize).sum(), "worker");
-    let kind = |short: &v1::Shortage| match short.selector.as_str() {
-        "" => format!("{} of any kind", short.workers),
-        selector => format!("{} with {selector}", short.workers),
+    let all = cells::count(shortages.iter().map(|shortage| shortage.workers as usize).sum(), "worker");
+    let kind = |shortage: &v1::Shortage| match shortage.selector.as_str() {
+        "" => format!("{} of any kind", shortage.workers),
+        selector => format!("{} with {selector}", shortage.workers),
     };
     let kinds = match shortages {
         [] => return String::new(),
@@ -67,6 +67,6 @@ fn describe_shortage(shortages: &[v1::Shortage]) -> String {
 }
 
 /// Formats a rate as a percentage of `total`, or as `none yet` if `total` is zero.
-fn share(permille: u32, of: u64, what: &str) -> String {
-    if of == 0 { "none yet".to_owned() } else { format!("{}.{} % of {of} {what}", permille / 10, permille % 10) }
+fn format_rate(permille: u32, total: u64, what: &str) -> String {
+    if total == 0 { "none yet".to_owned() } else { format!("{}.{} % of {total} {what}", permille / 10, permille % 10) }
 }

@@ -18,7 +18,7 @@ pub(crate) async fn pool(context: &Context, command: PoolCommand) -> Result<(), 
         PoolCommand::Apply(args) => apply::apply(context, args).await,
         PoolCommand::Create(args) => {
             let ((spec, _), client) = (settings(&args)?, context.client()?);
-            check_known(&client, &spec).await?;
+            check_supported(&client, &spec).await?;
             let pool_id = names::pool(&args.pool).trim_start_matches("pools/").to_owned();
             let request = v1::CreatePoolRequest {
                 pool_id,
@@ -27,12 +27,12 @@ pub(crate) async fn pool(context: &Context, command: PoolCommand) -> Result<(), 
                 validate_only: args.dry_run,
                 actor: actor(),
             };
-            let made = client.write(request).await?;
+            let created = client.write(request).await?;
             let sentence = match args.dry_run {
-                true => file(made.pool.as_ref(), false, Vec::new()),
+                true => file(created.pool.as_ref(), false, Vec::new()),
                 false => format!("Created pool {}. To add workers, start an agent: see remuda agent --help", short_name(&args.pool)),
             };
-            output::answer(format, &made, &sentence)
+            output::answer(format, &created, &sentence)
         }
         PoolCommand::Update(args) => update(context, args).await,
         PoolCommand::List => {
@@ -43,8 +43,8 @@ pub(crate) async fn pool(context: &Context, command: PoolCommand) -> Result<(), 
             let request = v1::GetPoolRequest { name: names::pool(&args.pool), read: None };
             let client = context.client()?;
             let answer = client.ask(request).await?;
-            if args.toml || output::is_short(format) {
-                let hosts = crate::roots::of_hosts(&client, &answer.pool.clone().unwrap_or_default()).await;
+            if args.toml || output::is_interactive(format) {
+                let hosts = crate::roots::describe_host_roots(&client, &answer.pool.clone().unwrap_or_default()).await;
                 return output::line(&file(answer.pool.as_ref(), args.all, hosts));
             }
             output::print(format, &answer)
@@ -91,9 +91,9 @@ async fn update(context: &Context, args: PoolUpdateArgs) -> Result<(), Failure> 
         return Err(Failure::usage("nothing to update; give --set KEY=VALUE"));
     }
     let (client, name, validate_only) = (context.client()?, names::pool(&args.write.pool), args.write.dry_run);
-    check_known(&client, &spec).await?;
+    check_supported(&client, &spec).await?;
     let mut before = None;
-    if output::is_short(context.output) {
+    if output::is_interactive(context.output) {
         before =
             client.ask(v1::GetPoolRequest { name: name.clone(), read: None }).await?.pool.and_then(|pool| pool.spec);
     }
@@ -106,13 +106,13 @@ async fn update(context: &Context, args: PoolUpdateArgs) -> Result<(), Failure> 
         before.as_ref().zip(after).map(|(before, after)| spec::write::changes(before, after)).unwrap_or_default();
     let (pool, dry) = (short_name(&args.write.pool), if validate_only { " (dry run)" } else { "" });
     // Hide the cleaning changes that follow automatically from a change to the root.
-    let is_of_root = changes.iter().any(|change| change.starts_with("root."));
-    let follows = |change: &&String| {
-        is_of_root && ["cleaning.steps:", "cleaning.timeout:"].iter().any(|it| change.starts_with(it))
+    let root_changed = changes.iter().any(|change| change.starts_with("root."));
+    let is_implied = |change: &&String| {
+        root_changed && ["cleaning.steps:", "cleaning.timeout:"].iter().any(|it| change.starts_with(it))
     };
-    let news = changes.iter().filter(|change| !follows(change));
-    let mut lines: Vec<String> = news.map(|change| format!("{pool}: {change}{dry}")).collect();
-    if is_of_root && !validate_only && after.is_some_and(|after| after.root.is_some()) {
+    let explicit_changes = changes.iter().filter(|change| !is_implied(change));
+    let mut lines: Vec<String> = explicit_changes.map(|change| format!("{pool}: {change}{dry}")).collect();
+    if root_changed && !validate_only && after.is_some_and(|after| after.root.is_some()) {
         lines.push(format!("Hosts are building the new root. Run `remuda pool get {pool}` to see which have finished."));
     }
     let sentence = if lines.is_empty() { format!("{pool} already has these settings.") } else { lines.join("\n") };
@@ -123,7 +123,7 @@ async fn update(context: &Context, args: PoolUpdateArgs) -> Result<(), Failure> 
 const AVAILABILITY_LEVEL: u32 = 4;
 
 /// Fails if `spec` uses a setting that the cluster's feature level does not support.
-pub(crate) async fn check_known(client: &Client, spec: &v1::PoolSpec) -> Result<(), Failure> {
+pub(crate) async fn check_supported(client: &Client, spec: &v1::PoolSpec) -> Result<(), Failure> {
     if spec.root.as_ref().is_some_and(|root| !root.from.is_empty()) {
         cluster::require_feature_level(client, "root", CACHES_LEVEL).await?;
     }

@@ -32,7 +32,7 @@ pub(crate) use key::{key, label_value};
 const IGNORE_FILE: &str = ".remudaignore";
 /// The maximum total size in bytes of all `.remudaignore` files and git's local exclude patterns. They are sent to the
 /// worker in one message.
-const PATTERNS_MAX: usize = 1 << 20;
+const MAX_PATTERN_BYTES: usize = 1 << 20;
 
 /// The project that contains a directory given on the command line.
 #[derive(Debug, Clone)]
@@ -50,28 +50,28 @@ pub(crate) struct Project {
 
 impl Project {
     pub(crate) fn find(named: &Path) -> Result<Self, Failure> {
-        let wrong = |why: &dyn std::fmt::Display| Failure::usage(format!("{}: {why}", shown(named)));
-        let folder = files::locate(named).map_err(|why| wrong(&why))?;
+        let invalid = |why: &dyn std::fmt::Display| Failure::usage(format!("{}: {why}", shown(named)));
+        let folder = files::locate(named).map_err(|why| invalid(&why))?;
         let folder = fs::canonicalize(folder).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => wrong(&"no such directory; put the command after `--`"),
-            _ => wrong(&error),
+            io::ErrorKind::NotFound => invalid(&"no such directory; put the command after `--`"),
+            _ => invalid(&error),
         })?;
         if !folder.is_dir() {
-            return Err(wrong(&"not a directory; give the project's directory, and put the command after `--`"));
+            return Err(invalid(&"not a directory; give the project's directory, and put the command after `--`"));
         }
-        Self::refuse_home(&folder).map_err(|why| wrong(&why))?;
+        Self::refuse_home(&folder).map_err(|why| invalid(&why))?;
         let tree = git::work_tree(&folder)?;
         // Some people keep their whole home directory in git, which should not count as the project.
         let top = tree.clone().filter(|top| Self::refuse_home(top).is_ok()).unwrap_or_else(|| folder.clone());
         let within = folder.strip_prefix(&top).ok().and_then(Path::to_str);
-        let within = within.ok_or_else(|| wrong(&"the working directory's path must be valid UTF-8"))?;
+        let within = within.ok_or_else(|| invalid(&"the working directory's path must be valid UTF-8"))?;
         let remote = if tree.as_ref() == Some(&top) { git::remote(&top)? } else { None };
-        let key = remote.as_deref().and_then(key::of_remote).unwrap_or_else(|| key::of_folder(&top, &id_of(&top)));
+        let key = remote.as_deref().and_then(key::from_remote).unwrap_or_else(|| key::from_directory(&top, &directory_id(&top)));
         Ok(Self { folder: within.to_owned(), key, top, has_git: tree.is_some(), entries: None })
     }
 
     /// Creates a project from selected entries of a directory, without consulting git.
-    pub(crate) fn of_entries(top: PathBuf, entries: Vec<OsString>) -> Self {
+    pub(crate) fn from_entries(top: PathBuf, entries: Vec<OsString>) -> Self {
         Self { top, folder: String::new(), key: String::new(), has_git: false, entries: Some(entries) }
     }
 
@@ -93,11 +93,11 @@ impl Project {
             ignored.excludes = git::excludes(&self.top)?;
         }
         // Also read the ignore files between the root and the working directory, even if git ignores them.
-        let mut folders: BTreeSet<PathBuf> = Path::new(&self.folder).ancestors().map(Path::to_owned).collect();
+        let mut directories: BTreeSet<PathBuf> = Path::new(&self.folder).ancestors().map(Path::to_owned).collect();
         let listed = paths.iter().map(|path| as_path(path)).filter(|path| path.ends_with(IGNORE_FILE));
-        folders.extend(listed.filter_map(|path| Some(path.parent()?.to_owned())));
+        directories.extend(listed.filter_map(|path| Some(path.parent()?.to_owned())));
         let mut rules = Rules::default();
-        for folder in folders {
+        for folder in directories {
             self.read_rules(&folder, &mut rules, &mut ignored)?;
         }
         if !self.has_git || rules.bring_any() {
@@ -108,22 +108,22 @@ impl Project {
         paths.sort_unstable();
         paths.dedup();
         if paths.len() > FILES_MAX {
-            return Err(self.too_many());
+            return Err(self.too_many_files());
         }
         if ignored.excludes.len() + ignored.ignore_files.iter().map(|file| file.text.len()).sum::<usize>()
-            > PATTERNS_MAX
+            > MAX_PATTERN_BYTES
         {
             return Err(Failure::usage(format!(
                 "the patterns of {IGNORE_FILE} and git's excludes exceed 1 MiB"
             )));
         }
-        let cache = cache_folder();
-        let index = cache.as_ref().map(|cache| cache.join(&id_of(&self.top).to_hex()[..32]));
+        let cache = cache_directory();
+        let index = cache.as_ref().map(|cache| cache.join(&directory_id(&self.top).to_hex()[..32]));
         let key = cache.and_then(|cache| signing_key(&cache)).unwrap_or_else(rand::random);
-        Ok(Source { top: self.top.clone(), paths, id: id_of(&self.top).as_bytes().to_vec(), key, index, ignored })
+        Ok(Source { top: self.top.clone(), paths, id: directory_id(&self.top).as_bytes().to_vec(), key, index, ignored })
     }
 
-    fn too_many(&self) -> Failure {
+    fn too_many_files(&self) -> Failure {
         Failure::usage(format!("{} has more than {FILES_MAX} files: exclude some with {IGNORE_FILE}", shown(&self.top)))
     }
 
@@ -149,12 +149,12 @@ impl Project {
     /// Walks the directory tree. Without git, returns all files and empty directories that are not ignored. With git,
     /// returns only those that `.remudaignore` re-includes.
     fn walk(&self, rules: &mut Rules, ignored: &mut ProjectDone) -> Result<Vec<Vec<u8>>, Failure> {
-        let goes = |rules: &Rules, path: &Path, is_folder| {
-            rules.ignore(path, is_folder).map_or(!self.has_git, |ignored| !ignored)
+        let is_included = |rules: &Rules, path: &Path, is_dir| {
+            rules.ignore(path, is_dir).map_or(!self.has_git, |ignored| !ignored)
         };
-        let (mut found, mut open) = (Vec::new(), vec![PathBuf::new()]);
-        while let Some(folder) = open.pop() {
-            let is_wanted = folder.as_os_str().is_empty() || goes(rules, &folder, true);
+        let (mut found, mut pending) = (Vec::new(), vec![PathBuf::new()]);
+        while let Some(folder) = pending.pop() {
+            let is_wanted = folder.as_os_str().is_empty() || is_included(rules, &folder, true);
             let entries = match fs::read_dir(self.top.join(&folder)).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
                 Ok(entries) => entries,
                 Err(error) if !is_wanted || error.kind() == io::ErrorKind::NotFound => continue,
@@ -168,16 +168,16 @@ impl Project {
             }
             let only = self.entries.as_ref().filter(|_| folder.as_os_str().is_empty());
             for entry in entries.iter().filter(|entry| only.is_none_or(|only| only.contains(&entry.file_name()))) {
-                let (path, is_folder) =
+                let (path, is_dir) =
                     (folder.join(entry.file_name()), entry.file_type().is_ok_and(|kind| kind.is_dir()));
-                if is_folder && (rules.bring_any() || goes(rules, &path, true)) {
-                    open.push(path);
-                } else if !is_folder && goes(rules, &path, false) {
+                if is_dir && (rules.bring_any() || is_included(rules, &path, true)) {
+                    pending.push(path);
+                } else if !is_dir && is_included(rules, &path, false) {
                     found.push(path.into_os_string().into_vec());
                 }
             }
             if found.len() > FILES_MAX {
-                return Err(self.too_many());
+                return Err(self.too_many_files());
             }
         }
         Ok(found)
@@ -187,24 +187,24 @@ impl Project {
 /// Converts a `--fetch` path, given relative to the command's working directory, into a path relative to the project
 /// root.
 pub(crate) fn result_path(folder: &str, typed: &Path) -> Result<PathBuf, Failure> {
-    let wrong = |why: &str| Failure::usage(format!("--fetch {}: {why}", shown(typed)));
+    let invalid = |why: &str| Failure::usage(format!("--fetch {}: {why}", shown(typed)));
     let mut path = PathBuf::from(folder);
     for part in typed.components() {
         match part {
             Component::Normal(name) if name.eq_ignore_ascii_case(".git") => {
-                return Err(wrong("cannot fetch files into .git"));
+                return Err(invalid("cannot fetch files into .git"));
             }
             Component::Normal(name) if name != "~" => path.push(name),
             Component::CurDir => {}
             Component::ParentDir if path.pop() => {}
-            _ => return Err(wrong("is outside the job's working directory: have the job copy it there")),
+            _ => return Err(invalid("is outside the job's working directory: have the job copy it there")),
         }
     }
     Ok(path)
 }
 
 /// Returns a hash that uniquely identifies a directory of this user on this machine.
-fn id_of(top: &Path) -> blake3::Hash {
+fn directory_id(top: &Path) -> blake3::Hash {
     let mut hasher = blake3::Hasher::new();
     hasher.update(crate::workers::actor().as_bytes()).update(b"\0").update(top.as_os_str().as_bytes()).finalize()
 }
@@ -214,7 +214,7 @@ fn as_path(bytes: &[u8]) -> &Path {
 }
 
 /// Returns the directory that caches file hashes between runs, or `None` if it cannot be created.
-fn cache_folder() -> Option<PathBuf> {
+fn cache_directory() -> Option<PathBuf> {
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from).filter(|cache| cache.is_absolute());
     let cache = cache.or_else(|| Some(std::env::home_dir().filter(|home| home.is_absolute())?.join(".cache")))?;
     let folder = cache.join("remuda/projects");
@@ -236,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_result_is_named_as_the_command_would() {
+    fn fetch_paths_are_relative_to_the_working_directory() {
         for (folder, typed, path) in
             [("", "out/", "out"), ("", ".", ""), ("a/b", "../../target/*.so", "target/*.so"), ("a", "./x", "a/x")]
         {

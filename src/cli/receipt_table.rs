@@ -24,7 +24,7 @@ fn health(receipt: &v1::CleaningReceipt) -> String {
         let outcome = match probe.outcome() {
             v1::probe_result::Outcome::Unspecified if probe.passed => "Passed".to_owned(),
             v1::probe_result::Outcome::Unspecified => "Failed".to_owned(),
-            said => enum_label(said.as_str_name(), "OUTCOME_"),
+            outcome_code => enum_label(outcome_code.as_str_name(), "OUTCOME_"),
         };
         vec![probe.name.clone(), outcome, format_duration(probe.took), probe.detail.clone()]
     };
@@ -40,8 +40,8 @@ fn measures(m: &v1::Measures) -> String {
     let percent = |permille: u32| format!("{}.{} %", permille / 10, permille % 10);
     let pressure = |centi: Option<u32>| centi.map(|centi| format!("{}.{:02} %", centi / 100, centi % 100));
     let mebibytes = |bytes: u64| format!("{} MiB", bytes >> 20);
-    let said = |value: Option<String>| value.unwrap_or_else(|| "not measured".to_owned());
-    let number = |value: Option<u64>| said(value.map(|value| value.to_string()));
+    let or_not_measured = |value: Option<String>| value.unwrap_or_else(|| "not measured".to_owned());
+    let number = |value: Option<u64>| or_not_measured(value.map(|value| value.to_string()));
     let skew = m.clock_skew_ms.map(|least| match m.clock_skew_uncertainty_ms {
         Some(more) => format!("{least} to {} ms", least.saturating_add(more)),
         None => format!("{least} ms"),
@@ -49,9 +49,9 @@ fn measures(m: &v1::Measures) -> String {
     key_value_list(vec![
         ("disk free", format!("{}, {}", mebibytes(m.disk_free_bytes), percent(m.disk_free_permille))),
         ("inodes free", percent(m.inodes_free_permille)),
-        ("work folder", said(m.read_only.map(|it| if it { "read-only" } else { "writable" }.to_owned()))),
+        ("work folder", or_not_measured(m.read_only.map(|it| if it { "read-only" } else { "writable" }.to_owned()))),
         ("memory available", mebibytes(m.memory_available_bytes)),
-        ("swap used", said(m.swap_used_permille.map(percent))),
+        ("swap used", or_not_measured(m.swap_used_permille.map(percent))),
         (
             "OOM kills",
             format!("{} in the worker's jobs, {} on the host", number(m.oom_kills_worker), number(m.oom_kills_host)),
@@ -60,11 +60,11 @@ fn measures(m: &v1::Measures) -> String {
             "runnable per CPU",
             format!("{}.{:03}", m.runnable_per_cpu_permille / 1000, m.runnable_per_cpu_permille % 1000),
         ),
-        ("CPU pressure", said(pressure(m.cpu_pressure_centipercent))),
-        ("memory pressure", said(pressure(m.memory_pressure_centipercent))),
-        ("io pressure", said(pressure(m.io_pressure_centipercent))),
-        ("clock skew", said(skew)),
-        ("round trip", said(m.round_trip_ms.map(|millis| format!("{millis} ms")))),
+        ("CPU pressure", or_not_measured(pressure(m.cpu_pressure_centipercent))),
+        ("memory pressure", or_not_measured(pressure(m.memory_pressure_centipercent))),
+        ("io pressure", or_not_measured(pressure(m.io_pressure_centipercent))),
+        ("clock skew", or_not_measured(skew)),
+        ("round trip", or_not_measured(m.round_trip_ms.map(|millis| format!("{millis} ms")))),
     ])
 }
 
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_not_measured_is_said_and_no_zero() {
+    fn missing_measurements_are_not_shown_as_zero() {
         let receipt = v1::CleaningReceipt {
             measures: Some(v1::Measures {
                 memory_available_bytes: 3 << 20,

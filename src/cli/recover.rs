@@ -35,7 +35,7 @@ pub(crate) async fn recover(context: &Context, args: RecoverArgs) -> Result<(), 
     let cluster = survivor.summary().cluster.clone();
     let confirmed = match args.confirm {
         Some(confirmed) => confirmed,
-        None => ask(survivor.summary())?,
+        None => prompt_for_cluster_id(survivor.summary())?,
     };
     if confirmed != cluster {
         return Err(Failure::usage(format!(
@@ -44,7 +44,7 @@ pub(crate) async fn recover(context: &Context, args: RecoverArgs) -> Result<(), 
     }
     let successor = survivor.recover(&first).await?;
     note("the old data was moved to `replica.before-recover` in the data directory; remove it once the new cluster works");
-    report_successor(context, &first, &successor)
+    report_new_cluster(context, &first, &successor)
 }
 
 /// Loads the configuration of the replica from which a new cluster starts.
@@ -79,7 +79,7 @@ fn table(summary: &SurvivorSummary) -> String {
 }
 
 /// Prompts the operator to type the cluster's ID, to guard against running the command by mistake.
-fn ask(summary: &SurvivorSummary) -> Result<String, Failure> {
+fn prompt_for_cluster_id(summary: &SurvivorSummary) -> Result<String, Failure> {
     if !io::stdin().is_terminal() {
         return Err(Failure::usage("standard input is not a terminal: pass the lost cluster's ID with --confirm"));
     }
@@ -91,9 +91,9 @@ fn ask(summary: &SurvivorSummary) -> Result<String, Failure> {
 }
 
 /// Prints which changes were lost with the old cluster, and how to add replicas to the new one.
-pub(crate) fn report_successor(context: &Context, first: &FirstReplica, made: &Successor) -> Result<(), Failure> {
-    let lost = Duration::from_secs(made.made_ms.saturating_sub(made.newest_ms) / 1_000);
-    let newest = timestamp(made.newest_ms);
+pub(crate) fn report_new_cluster(context: &Context, first: &FirstReplica, successor: &Successor) -> Result<(), Failure> {
+    let lost = Duration::from_secs(successor.made_ms.saturating_sub(successor.newest_ms) / 1_000);
+    let newest = timestamp(successor.newest_ms);
     let others: Vec<_> = first.listed.iter().filter(|peer| **peer != first.peer).cloned().collect();
     if context.output == Format::Table {
         let lost = format!("all changes after {}, which is {} ago", format_time(newest), humantime::format_duration(lost));
@@ -102,10 +102,10 @@ pub(crate) fn report_successor(context: &Context, first: &FirstReplica, made: &S
             next += ". Start the others with empty data directories, then:\nremuda cluster add ";
             next += &others.join(" ");
         }
-        return output::line(&key_value_list(vec![("cluster", made.cluster.clone()), ("lost", lost), ("next", next)]));
+        return output::line(&key_value_list(vec![("cluster", successor.cluster.clone()), ("lost", lost), ("next", next)]));
     }
     let lost = format!("{}s", lost.as_secs());
     let newest = newest.map(|at| at.to_string());
-    let made = json!({"cluster": made.cluster, "lastChange": newest, "lost": lost, "peerEndpoints": others});
-    output::value(context.output, &made, None)
+    let successor = json!({"cluster": successor.cluster, "lastChange": newest, "lost": lost, "peerEndpoints": others});
+    output::value(context.output, &successor, None)
 }

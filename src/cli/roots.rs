@@ -11,12 +11,12 @@ use remuda_wire::v1::{self, step::Kind, step_result::Outcome, worker::State};
 use crate::cells::{count, join_limited};
 
 /// The number of receipts to fetch concurrently.
-const AT_ONCE: usize = 16;
+const FETCH_CONCURRENCY: usize = 16;
 /// The maximum number of hosts listed in one line.
-const NAMED: usize = 5;
+const MAX_HOSTS_LISTED: usize = 5;
 
 /// Returns the name of the cleaning step that prepares a pool's fresh root, if it has one.
-fn step_of(pool: &v1::Pool) -> Option<&str> {
+fn root_step_name(pool: &v1::Pool) -> Option<&str> {
     let steps = &pool.spec.as_ref()?.cleaning.as_ref()?.steps;
     steps.iter().find(|step| step.kind() == Kind::Root).map(|step| step.name.as_str())
 }
@@ -30,17 +30,17 @@ async fn result(client: &Client, worker: &v1::Worker, step: &str) -> Option<v1::
 
 /// Describes the fresh root that a worker's next job will get. Returns an empty string if there is none or it is
 /// unknown.
-pub(crate) async fn of_worker(client: &Client, worker: &v1::Worker) -> String {
+pub(crate) async fn describe_worker_root(client: &Client, worker: &v1::Worker) -> String {
     let name = worker.name.split("/workers/").next().unwrap_or_default().to_owned();
     let pool = client.ask(v1::GetPoolRequest { name, read: None }).await.ok().and_then(|answer| answer.pool);
-    let Some(step) = pool.as_ref().and_then(step_of) else { return String::new() };
+    let Some(step) = pool.as_ref().and_then(root_step_name) else { return String::new() };
     let result = result(client, worker, step).await.filter(|result| result.outcome() == Outcome::Done);
     result.map(|result| result.evidence).unwrap_or_default()
 }
 
 /// Describes whether each host's fresh root matches the pool's settings, with one line per distinct status.
-pub(crate) async fn of_hosts(client: &Client, pool: &v1::Pool) -> Vec<String> {
-    let Some(step) = step_of(pool) else { return Vec::new() };
+pub(crate) async fn describe_host_roots(client: &Client, pool: &v1::Pool) -> Vec<String> {
+    let Some(step) = root_step_name(pool) else { return Vec::new() };
     let request = v1::ListWorkersRequest { parent: pool.name.clone(), page_size: 1000, ..Default::default() };
     let mut workers = client.list(request).await.map(|list| list.workers).unwrap_or_default();
     workers.retain(|worker| !matches!(worker.state(), State::Retired | State::Lost));
@@ -50,18 +50,18 @@ pub(crate) async fn of_hosts(client: &Client, pool: &v1::Pool) -> Vec<String> {
         (worker.state() != State::Cleaning, run)
     });
     let hosts = BTreeMap::from_iter(workers.iter().map(|it| (it.labels.get("host").unwrap_or(&it.agent), it)));
-    let asked = stream::iter(hosts).map(async |(host, worker)| (standing(result(client, worker, step).await), host));
-    let mut ways: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for (way, host) in asked.buffered(AT_ONCE).collect::<Vec<_>>().await {
-        ways.entry(way).or_default().push(host.clone());
+    let statuses = stream::iter(hosts).map(async |(host, worker)| (describe_status(result(client, worker, step).await), host));
+    let mut hosts_by_status: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for (status, host) in statuses.buffered(FETCH_CONCURRENCY).collect::<Vec<_>>().await {
+        hosts_by_status.entry(status).or_default().push(host.clone());
     }
-    let line = |(way, hosts): (String, Vec<String>)| {
-        format!("root on {} ({}): {way}", count(hosts.len(), "host"), join_limited(hosts, NAMED))
+    let line = |(status, hosts): (String, Vec<String>)| {
+        format!("root on {} ({}): {status}", count(hosts.len(), "host"), join_limited(hosts, MAX_HOSTS_LISTED))
     };
-    ways.into_iter().map(line).collect()
+    hosts_by_status.into_iter().map(line).collect()
 }
 
-fn standing(result: Option<v1::StepResult>) -> String {
+fn describe_status(result: Option<v1::StepResult>) -> String {
     let Some(result) = result else { return "not reported yet".to_owned() };
     match (result.outcome(), result.evidence.split_once(FAILED)) {
         (Outcome::Done, Some((_, why))) => format!("outdated; building the new root failed: {why}"),

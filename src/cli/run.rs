@@ -43,7 +43,7 @@ use crate::lease_file::LeaseFileGuard;
 use crate::signals::Signals;
 use crate::workers::actor;
 use crate::{leases, names, waiting};
-use copy::{Files, tell};
+use copy::{JobFiles, tell};
 pub(crate) use copy::{copy, fetch_results, send_project};
 pub(crate) use environment::environment;
 pub(crate) use exec::exec;
@@ -77,22 +77,22 @@ mod limits {
 
     /// How long `--wait-clean` waits. This covers a pool's default number of cleaning attempts and the pauses between
     /// them.
-    pub(super) const CLEAN: Duration = Duration::from_secs(5 * 60);
+    pub(super) const WAIT_CLEAN_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 }
 
 /// The exit status when Remuda itself fails. This and the next two statuses follow the conventions of shells.
-pub(crate) const OURS: u8 = 125;
+pub(crate) const REMUDA_FAILED: u8 = 125;
 const NOT_EXECUTABLE: u8 = 126;
-const NO_COMMAND: u8 = 127;
+const COMMAND_NOT_FOUND: u8 = 127;
 
 /// The label that holds a job's key, unless the pool configures a different one.
-const JOB_KEY: &str = "job-key";
+const JOB_KEY_LABEL: &str = "job-key";
 
 /// Shell builtins that users may mistakenly pass as the program.
-const OF_SHELLS: [&str; 10] = ["cd", "export", "source", ".", "set", "unset", "ulimit", "umask", "alias", "eval"];
+const SHELL_BUILTINS: [&str; 10] = ["cd", "export", "source", ".", "set", "unset", "ulimit", "umask", "alias", "eval"];
 
 /// How a job ended, as observed by this process.
-enum End {
+enum JobEnd {
     /// The job exited.
     Exited(Exit),
     /// We stopped waiting after receiving this signal. The job may already have exited, with only its output left to
@@ -104,7 +104,7 @@ enum End {
 struct Exit {
     status: ExitStatus,
     /// Whether our reader closed the output early, in which case the exit status does not reflect the job's success.
-    unread: bool,
+    output_closed: bool,
     /// The number of output bytes that were lost.
     missing: u64,
 }
@@ -117,10 +117,10 @@ pub(crate) async fn run(context: &Context, args: RunArgs) -> ExitCode {
     let ended = run_and_return(context, args, &mut report).await;
     match (report.end(&ended), ended) {
         // Failing to write the status file only determines the exit status if the job succeeded.
-        (Err(from_stdout_error), Ok(0)) => exit(Err(from_stdout_error)),
+        (Err(write_failure), Ok(0)) => exit(Err(write_failure)),
         (written, ended) => {
-            if let Err(from_stdout_error) = written {
-                from_stdout_error.print();
+            if let Err(write_failure) = written {
+                write_failure.print();
             }
             exit(ended)
         }
@@ -133,16 +133,16 @@ fn exit(ended: Result<u8, Failure>) -> ExitCode {
         Ok(status) => ExitCode::from(status),
         Err(failure) => {
             failure.print();
-            ExitCode::from(OURS)
+            ExitCode::from(REMUDA_FAILED)
         }
     }
 }
 
 async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -> Result<u8, Failure> {
-    let place: Vec<&str> = args.wanted.pool.iter().flat_map(|pool| ["--pool", pool]).collect();
-    needs_no_terminal(&args.terminal, &place, &args.command)?;
+    let pool_args: Vec<&str> = args.wanted.pool.iter().flat_map(|pool| ["--pool", pool]).collect();
+    reject_tty_flag(&args.terminal, &pool_args, &args.command)?;
     let env = environment(&args.env)?;
-    let mut files = Files::new(args.folder.as_deref(), &args.fetch.paths)?;
+    let mut files = JobFiles::new(args.folder.as_deref(), &args.fetch.paths)?;
     files.no_cache = args.no_cache;
     let mut signals = Signals::new()?;
     let client = context.client()?.held_by(&actor());
@@ -152,7 +152,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -
     let lease = tokio::select! {
         lease = acquire(&client, &wanted, &files, times) => lease?,
         signal = signals.next() => {
-            tokio::time::sleep(crate::signals::GOODBYE).await;
+            tokio::time::sleep(crate::signals::CANCEL_GRACE_PERIOD).await;
             return Ok(signalled(signal));
         }
     };
@@ -169,23 +169,23 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -
         return detached(&lease, report).await;
     };
     let fetched = match &end {
-        Ok(End::Exited(_)) => files.fetch((&client, &lease), &mut signals).await,
-        Ok(End::Signalled(..)) | Err(_) => Ok(()),
+        Ok(JobEnd::Exited(_)) => files.fetch((&client, &lease), &mut signals).await,
+        Ok(JobEnd::Signalled(..)) | Err(_) => Ok(()),
     };
     drop(stored);
     let ended = match &end {
-        Ok(End::Exited(Exit { status: ended, .. }) | End::Signalled(_, Some(ended))) => Some(ended),
-        Ok(End::Signalled(_, None)) | Err(_) => None,
+        Ok(JobEnd::Exited(Exit { status: ended, .. }) | JobEnd::Signalled(_, Some(ended))) => Some(ended),
+        Ok(JobEnd::Signalled(_, None)) | Err(_) => None,
     };
-    let unread = matches!(&end, Ok(End::Exited(exit)) if exit.unread);
-    let well = unread || ended.is_some_and(|ended| status(ended) == 0);
-    let outcome = if well { JobOutcome::Success } else { JobOutcome::Failure };
-    let exit_code = ended.and_then(code_of);
+    let output_closed = matches!(&end, Ok(JobEnd::Exited(exit)) if exit.output_closed);
+    let succeeded = output_closed || ended.is_some_and(|ended| status(ended) == 0);
+    let outcome = if succeeded { JobOutcome::Success } else { JobOutcome::Failure };
+    let exit_code = ended.and_then(job_exit_code);
     report.job_status = exit_code;
     report.not_started = ended.map(|ended| ended.failure.clone()).filter(|failure| !failure.is_empty());
     let wait = if args.wait_clean { Wait::Clean } else { Wait::after(&files) };
     let result = start_attempted.then_some((outcome, exit_code));
-    let returned = give_back(&client, &lease, result, wait, &mut signals).await;
+    let returned = return_worker(&client, &lease, result, wait, &mut signals).await;
     if matches!(&returned, Err(Failure::Return(WorkerReturnError::Stale(_))))
         && let Some(stopped) = terms::stopped(&client, lease.key()).await
     {
@@ -194,8 +194,8 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -
     // Report the first failure. If the return failed too, print that as well.
     match (end, returned) {
         (Ok(_), Err(failure)) => terms.explain(Err(failure)).await,
-        (Ok(End::Signalled(signal, _)), Ok(_)) | (Ok(End::Exited(_)), Ok(Some(signal))) => Ok(signalled(signal)),
-        (Ok(End::Exited(exit)), Ok(None)) => exit.status_after(fetched, "job"),
+        (Ok(JobEnd::Signalled(signal, _)), Ok(_)) | (Ok(JobEnd::Exited(_)), Ok(Some(signal))) => Ok(signalled(signal)),
+        (Ok(JobEnd::Exited(exit)), Ok(None)) => exit.status_after(fetched, "job"),
         (Err(failure), returned) => {
             if let Err(second) = returned {
                 second.print();
@@ -232,28 +232,28 @@ fn program(command: &[OsString]) -> &OsStr {
 async fn acquire(
     client: &Client,
     wanted: &LeaseRequestArgs,
-    files: &Files,
+    files: &JobFiles,
     times: (Duration, Option<Duration>),
 ) -> Result<Lease, Failure> {
     let mut request = leases::request(client, wanted, OsStr::new(""), times).await?;
     if let Some(project) = files.project() {
-        request.job_labels.entry(JOB_KEY.to_owned()).or_insert_with(|| project.key.clone());
+        request.job_labels.entry(JOB_KEY_LABEL.to_owned()).or_insert_with(|| project.key.clone());
     }
-    waiting::for_workers(client, (&request, 1), async |asked| client.acquire_in_reach(asked, say_given_up).await).await
+    waiting::for_workers(client, (&request, 1), async |asked| client.acquire_in_reach(asked, report_unresponsive_agent).await).await
 }
 
 /// Rejects the `-t` flag known from `docker run`, and suggests the equivalent `remuda shell` command.
-fn needs_no_terminal(terminal: &TerminalArgs, place: &[&str], command: &[OsString]) -> Result<(), Failure> {
+fn reject_tty_flag(terminal: &TerminalArgs, pool_args: &[&str], command: &[OsString]) -> Result<(), Failure> {
     if !terminal.is_wanted {
         return Ok(());
     }
     let command = command.iter().map(|word| word.to_string_lossy());
-    let words = place.iter().copied().chain(["--"]).map(Cow::Borrowed).chain(command);
+    let words = pool_args.iter().copied().chain(["--"]).map(Cow::Borrowed).chain(command);
     let words: Vec<_> = words.filter(|word| !word.is_empty()).collect();
     Err(Failure::usage(format!("only `remuda shell` allocates a terminal: remuda shell {}", words.join(" "))))
 }
 
-fn say_given_up(worker: &WorkerId) {
+fn report_unresponsive_agent(worker: &WorkerId) {
     crate::streams::note(format_args!(
         "remuda: the agent of {worker} does not answer; nothing was started there, and the worker is returned"
     ));
@@ -265,7 +265,7 @@ fn say_given_up(worker: &WorkerId) {
 /// lease expires.
 ///
 /// `result` is the job's outcome and exit code, or `None` if we failed before anything was started.
-async fn give_back(
+async fn return_worker(
     client: &Client,
     lease: &Lease,
     result: impl Into<Option<(JobOutcome, Option<u8>)>>,
@@ -296,7 +296,7 @@ async fn give_back(
         match wait {
             Wait::No => {}
             Wait::Caches => Terms::of(client, worker).let_caches_return(&name).await,
-            Wait::Clean => return client.finish_return(&name, limits::CLEAN).await.map(drop),
+            Wait::Clean => return client.finish_return(&name, limits::WAIT_CLEAN_TIMEOUT).await.map(drop),
         }
         Ok(())
     };
@@ -320,7 +320,7 @@ enum Wait {
 }
 
 impl Wait {
-    fn after(files: &Files) -> Self {
+    fn after(files: &JobFiles) -> Self {
         if files.project().is_some() { Self::Caches } else { Self::No }
     }
 }
@@ -339,25 +339,25 @@ struct JobCommand {
 async fn execute(
     client: &Client,
     lease: Lease,
-    (job, files, detach): (JobCommand, &mut Files, bool),
+    (job, files, detach): (JobCommand, &mut JobFiles, bool),
     signals: &mut Signals,
     start_attempted: &mut bool,
-) -> Result<Option<End>, Failure> {
+) -> Result<Option<JobEnd>, Failure> {
     let sent = match files.send((client, &lease), signals).await {
-        Err(Failure::Interrupted) => return Ok(Some(End::Signalled(signals.first(), None))),
+        Err(Failure::Interrupted) => return Ok(Some(JobEnd::Signalled(signals.first(), None))),
         sent => sent?.map(|sent| format!(", {sent}")),
     };
     tell(&lease, &format!("{}{}", lease.key().job, sent.unwrap_or_default()));
     let execution = client.execution(lease.key())?.in_folder(files.folder()).without_cache(files.no_cache);
-    let execution = Arc::new(merged_if_one(execution));
+    let execution = Arc::new(merge_output_if_shared(execution));
     *start_attempted = true;
     if detach {
         let started = tokio::select! {
             started = execution.detach(job.command.clone(), job.env.clone(), files.results()) => started?,
-            signal = signals.next() => return Ok(Some(End::Signalled(signal, None))),
+            signal = signals.next() => return Ok(Some(JobEnd::Signalled(signal, None))),
         };
         if started.detached {
-            say_what_stays(&lease, files, started.keeps_output);
+            print_detach_notice(&lease, files, started.keeps_output);
             return Ok(None);
         }
         let worker = lease.worker();
@@ -380,7 +380,7 @@ async fn detached(lease: &Lease, report: &mut Report) -> Result<u8, Failure> {
 }
 
 /// Tells the user right away what a detached job will keep, so that they do not find out after waiting for it.
-fn say_what_stays(lease: &Lease, files: &Files, keeps_output: bool) {
+fn print_detach_notice(lease: &Lease, files: &JobFiles, keeps_output: bool) {
     let job = lease.job();
     match (keeps_output, files.results().is_empty()) {
         (false, _) => crate::streams::note(format_args!(
@@ -393,7 +393,7 @@ fn say_what_stays(lease: &Lease, files: &Files, keeps_output: bool) {
 }
 
 /// Merges the command's stdout and stderr if ours go to the same destination.
-fn merged_if_one(execution: Execution) -> Execution {
+fn merge_output_if_shared(execution: Execution) -> Execution {
     if screen::is_one() { execution.merging_output() } else { execution }
 }
 
@@ -403,31 +403,31 @@ async fn follow(
     (client, lease): (&Client, Lease),
     job: JobCommand,
     signals: &mut Signals,
-) -> Result<End, Failure> {
+) -> Result<JobEnd, Failure> {
     let mut relayed = RelayedSignals::listen()?;
     tokio::select! {
         started = execution.start_os(job.command, job.env, job.input) => started?,
-        signal = signals.next() => return Ok(End::Signalled(signal, None)),
+        signal = signals.next() => return Ok(JobEnd::Signalled(signal, None)),
     };
-    attend(execution, (client, lease), job.input, (Some(signals), &mut relayed)).await
+    forward_io(execution, (client, lease), job.input, (Some(signals), &mut relayed)).await
 }
 
 /// Forwards the input, output and signals of a command that is already running.
 ///
 /// Standard input is only forwarded if `input` is set. If `signals` is `None`, the caller handles termination signals.
-async fn attend(
+async fn forward_io(
     execution: &Arc<Execution>,
     (client, mut lease): (&Client, Lease),
     input: bool,
     (mut signals, relayed): (Option<&mut Signals>, &mut RelayedSignals),
-) -> Result<End, Failure> {
+) -> Result<JobEnd, Failure> {
     let input = input.then(|| Input::pass_to(Arc::clone(execution)));
     let mut attachment = execution.attach();
     let (outputs, mut errors) = screen::start();
     let mut outputs = Some(outputs);
-    let (mut received, mut patience) = (0, None);
+    let (mut received, mut grace_period) = (0, None);
     let (mut waiting, mut exited) = (None, None);
-    let (mut unread, mut missing) = (false, 0);
+    let (mut output_closed, mut missing) = (false, 0);
     loop {
         tokio::select! {
             output = attachment.next(), if waiting.is_none() && exited.is_none() => match output {
@@ -438,7 +438,7 @@ async fn attend(
                     (exited, outputs) = (Some(status), None);
                 }
                 Some(Ok(output)) => {
-                    if let Output::Dropped(bytes) = &output && !unread {
+                    if let Output::Dropped(bytes) = &output && !output_closed {
                         missing += bytes;
                     }
                     waiting = Some(output);
@@ -446,15 +446,15 @@ async fn attend(
                 Some(Err(error)) => return Err(error.into()),
                 None => return Err(Failure::other("the job's output ended without an exit status")),
             },
-            room = room(outputs.clone()), if waiting.is_some() => {
-                if let (Some(room), Some(output)) = (room, waiting.take()) {
+            reserve_output = reserve_output(outputs.clone()), if waiting.is_some() => {
+                if let (Some(reserve_output), Some(output)) = (reserve_output, waiting.take()) {
                     // `send` returns its sender, which is only a clone and can be dropped.
-                    drop(room.send(output));
+                    drop(reserve_output.send(output));
                 }
             }
             error = errors.recv() => match (error, exited.take()) {
                 (Some(OutputError::StdoutClosed(stream)), exit) => {
-                    (unread, exited) = (true, exit);
+                    (output_closed, exited) = (true, exit);
                     let execution = Arc::clone(execution);
                     let stdout = stream == Stream::Stdout;
                     tokio::spawn(async move { execution.close_output(stdout, !stdout).await });
@@ -462,15 +462,15 @@ async fn attend(
                 (Some(OutputError::Failed(error)), _) => {
                     return Err(Failure::other(format!("cannot write the job's output: {}", std::io::Error::from(error))));
                 }
-                (None, Some(status)) => return Ok(End::Exited(Exit { status, unread, missing })),
+                (None, Some(status)) => return Ok(JobEnd::Exited(Exit { status, output_closed, missing })),
                 (None, None) => return Err(Failure::other("the job's output cannot be written any more")),
             },
-            signal = next_of(&mut signals) => {
+            signal = next_signal(&mut signals) => {
                 if received != 0 {
-                    return Ok(End::Signalled(received, exited));
+                    return Ok(JobEnd::Signalled(received, exited));
                 }
                 received = signal;
-                patience = Some(Box::pin(Terms::of(client, lease.worker()).grace()));
+                grace_period = Some(Box::pin(Terms::of(client, lease.worker()).grace()));
                 let execution = Arc::clone(execution);
                 tokio::spawn(async move { execution.signal(signal).await });
             }
@@ -478,22 +478,22 @@ async fn attend(
                 let execution = Arc::clone(execution);
                 tokio::spawn(async move { execution.signal(signal).await });
             }
-            () = end_of(&mut patience) => return Ok(End::Signalled(received, exited)),
+            () = grace_period_end(&mut grace_period) => return Ok(JobEnd::Signalled(received, exited)),
             failure = lost(&mut lease), if exited.is_none() => return Err(failure),
         }
     }
 }
 
-async fn next_of(signals: &mut Option<&mut Signals>) -> i32 {
+async fn next_signal(signals: &mut Option<&mut Signals>) -> i32 {
     match signals {
         Some(signals) => signals.next().await,
         None => std::future::pending().await,
     }
 }
 
-async fn end_of(patience: &mut Option<Pin<Box<impl Future<Output = ()>>>>) {
-    match patience {
-        Some(patience) => patience.await,
+async fn grace_period_end(grace_period: &mut Option<Pin<Box<impl Future<Output = ()>>>>) {
+    match grace_period {
+        Some(grace_period) => grace_period.await,
         None => std::future::pending().await,
     }
 }
@@ -516,7 +516,7 @@ pub(crate) async fn lost(lease: &mut Lease) -> Failure {
 }
 
 /// Reserves space for one chunk in the output channel. Returns `None` if the channel is closed.
-async fn room(outputs: Option<mpsc::Sender<Output>>) -> Option<mpsc::OwnedPermit<Output>> {
+async fn reserve_output(outputs: Option<mpsc::Sender<Output>>) -> Option<mpsc::OwnedPermit<Output>> {
     outputs?.reserve_owned().await.ok()
 }
 
@@ -534,41 +534,41 @@ fn explain(exit: &ExitStatus) {
 /// file.
 fn hint(failure: &str) -> Option<&'static str> {
     let (program, _) = failure.strip_prefix("NOT_FOUND: ")?.rsplit_once(": ")?;
-    if program.contains(|sign: char| sign.is_whitespace() || ";&|<>".contains(sign)) {
+    if program.contains(|character: char| character.is_whitespace() || ";&|<>".contains(character)) {
         return Some("the whole argument was taken as a program name; to run a command line, use a shell: -- sh -c '..'");
     }
-    if OF_SHELLS.contains(&program) {
+    if SHELL_BUILTINS.contains(&program) {
         return Some("that is a shell builtin, not a program; use a shell: -- sh -c 'cd build && make'");
     }
     if program.split_once('=').is_some_and(|(name, _)| !name.is_empty() && !name.contains('/')) {
         return Some("set the command's environment variables before the `--`: --env NAME=VALUE");
     }
-    let is_here = program.contains('/') && Path::new(program).exists();
-    is_here.then_some(
+    let exists_locally = program.contains('/') && Path::new(program).exists();
+    exists_locally.then_some(
         "that file exists only on this machine: upload its directory with `remuda run . -- ..`, or copy it with `remuda cp`",
     )
 }
 
 pub(crate) fn status(exit: &ExitStatus) -> u8 {
     if exit.failure.starts_with("NOT_FOUND") {
-        return NO_COMMAND;
+        return COMMAND_NOT_FOUND;
     }
     if exit.failure.starts_with("NOT_EXECUTABLE") {
         return NOT_EXECUTABLE;
     }
     if !exit.failure.is_empty() {
-        return OURS;
+        return REMUDA_FAILED;
     }
-    if exit.signal != 0 { signalled(exit.signal) } else { u8::try_from(exit.code & 0xff).unwrap_or(OURS) }
+    if exit.signal != 0 { signalled(exit.signal) } else { u8::try_from(exit.code & 0xff).unwrap_or(REMUDA_FAILED) }
 }
 
 /// Returns the job's own exit code, or `None` if it never started.
-fn code_of(exit: &ExitStatus) -> Option<u8> {
+fn job_exit_code(exit: &ExitStatus) -> Option<u8> {
     exit.failure.is_empty().then(|| status(exit))
 }
 
 fn signalled(signal: i32) -> u8 {
-    u8::try_from(128 + (signal & 0x7f)).unwrap_or(OURS)
+    u8::try_from(128 + (signal & 0x7f)).unwrap_or(REMUDA_FAILED)
 }
 
 #[cfg(test)]
@@ -576,7 +576,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn statuses_are_those_of_shells() {
+    fn exit_statuses_follow_shell_conventions() {
         let exit =
             |code, signal, failure: &str| ExitStatus { code, signal, failure: failure.into(), ..Default::default() };
         assert_eq!(status(&exit(0, 0, "")), 0);
@@ -591,7 +591,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_that_was_not_found_may_be_a_line_or_a_file_of_this_machine() {
+    fn hints_at_shell_lines_and_local_files_when_not_found() {
         let missing = |program: &str| hint(&format!("NOT_FOUND: {program}: No such file or directory (os error 2)"));
         for line in ["make test", "ls;pwd", "cd"] {
             assert!(missing(line).is_some_and(|hint| hint.contains("sh -c")), "{line}");

@@ -17,10 +17,10 @@ use std::time::{Duration, Instant};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::failure::{Failure, INTERRUPTED};
-use crate::run::OURS;
+use crate::run::REMUDA_FAILED;
 
 /// For what an interrupted command still has to send: one call to a cluster that answers.
-pub(crate) const GOODBYE: Duration = Duration::from_millis(300);
+pub(crate) const CANCEL_GRACE_PERIOD: Duration = Duration::from_millis(300);
 /// SIGHUP.
 pub(crate) const HANG_UP: i32 = SignalKind::hangup().as_raw_value();
 
@@ -42,7 +42,7 @@ static STARTED_IN_FRONT: OnceLock<bool> = OnceLock::new();
 pub(crate) fn end_as_expected(code: ExitCode) -> ExitCode {
     let is_interrupted = if INTERRUPT_HANDLED.load(Ordering::Relaxed) {
         // Any other status is that of a job that has caught the signal, or of a daemon that has shut down in good order.
-        [INTERRUPTED, OURS].map(ExitCode::from).contains(&code)
+        [INTERRUPTED, REMUDA_FAILED].map(ExitCode::from).contains(&code)
     } else {
         INTERRUPT_RECEIVED.load(Ordering::Relaxed)
     };

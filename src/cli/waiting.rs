@@ -187,7 +187,7 @@ async fn first_workers(client: &Client, pool: &str, selector: &str, field: &str)
 /// What an acquire that has failed should know.
 async fn why_not(client: &Client, (request, count): (&Acquire, u32), error: &Error) -> Option<String> {
     if error.is(POOL_NOT_FOUND.name) {
-        return names::other_pools(client, pool_of(request)).await;
+        return names::missing_pool_hint(client, pool_of(request)).await;
     }
     if !error.is(reason::NO_AVAILABLE_WORKER) || error.fact("limit").is_some() {
         return None;

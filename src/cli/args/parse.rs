@@ -68,7 +68,7 @@ fn report(error: &clap::Error) -> ExitCode {
     };
     if error.use_stderr() {
         let other = u8::try_from(error.exit_code()).unwrap_or(failure::USAGE);
-        return ExitCode::from(if forwards_exit_status(std::env::args_os()) { run::OURS } else { other });
+        return ExitCode::from(if forwards_exit_status(std::env::args_os()) { run::REMUDA_FAILED } else { other });
     }
     printed.map_or_else(|error| Failure::from_stdout_error(&error).report(), |()| ExitCode::SUCCESS)
 }

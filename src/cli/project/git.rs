@@ -14,14 +14,14 @@ use crate::streams::note;
 
 /// The variables that git sets to tell a hook its repository. They are removed because they would also apply to
 /// submodules.
-const OF_HOOKS: [&str; 5] = ["GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE", "GIT_PREFIX", "GIT_COMMON_DIR"];
+const HOOK_ENV_VARS: [&str; 5] = ["GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE", "GIT_PREFIX", "GIT_COMMON_DIR"];
 
-fn git(folder: &Path, words: &[&str]) -> Result<Output, Failure> {
+fn git(folder: &Path, args: &[&str]) -> Result<Output, Failure> {
     let mut command = Command::new("git");
-    for name in OF_HOOKS {
+    for name in HOOK_ENV_VARS {
         command.env_remove(name);
     }
-    command.args(words).current_dir(folder).stdin(Stdio::null()).output().map_err(|error| {
+    command.args(args).current_dir(folder).stdin(Stdio::null()).output().map_err(|error| {
         Failure::other(format!(
             "{} is in a git repository, but git cannot be run to find out which files are ignored: {error}",
             shown(folder)
@@ -30,16 +30,16 @@ fn git(folder: &Path, words: &[&str]) -> Result<Output, Failure> {
 }
 
 /// Runs a git command that must succeed, and returns its stdout.
-fn ask(folder: &Path, words: &[&str]) -> Result<Vec<u8>, Failure> {
-    let said = git(folder, words)?;
-    if said.status.success() {
-        return Ok(said.stdout);
+fn git_stdout(folder: &Path, args: &[&str]) -> Result<Vec<u8>, Failure> {
+    let output = git(folder, args)?;
+    if output.status.success() {
+        return Ok(output.stdout);
     }
-    let why = String::from_utf8_lossy(&said.stderr);
+    let why = String::from_utf8_lossy(&output.stderr);
     Err(Failure::other(format!("git failed to list the files in {}:\n{why}", shown(folder))))
 }
 
-fn path_in(mut line: Vec<u8>) -> PathBuf {
+fn parse_path_line(mut line: Vec<u8>) -> PathBuf {
     line.pop_if(|end| *end == b'\n');
     OsString::from_vec(line).into()
 }
@@ -50,7 +50,7 @@ pub(super) fn work_tree(folder: &Path) -> Result<Option<PathBuf>, Failure> {
     if !folder.ancestors().any(|above| above.join(".git").exists()) {
         return Ok(None);
     }
-    let top = path_in(ask(folder, &["rev-parse", "--show-toplevel"])?);
+    let top = parse_path_line(git_stdout(folder, &["rev-parse", "--show-toplevel"])?);
     let is_ignored = top != folder && git(folder, &["check-ignore", "--quiet", "."])?.status.success();
     Ok(Some(top).filter(|_| !is_ignored))
 }
@@ -58,19 +58,19 @@ pub(super) fn work_tree(folder: &Path) -> Result<Option<PathBuf>, Failure> {
 /// Lists the tracked files and the untracked, unignored files under `top`, including those of submodules and nested
 /// repositories.
 pub(super) fn files(top: &Path) -> Result<Vec<Vec<u8>>, Failure> {
-    let (mut found, mut open) = (Vec::new(), vec![Vec::new()]);
-    while let Some(repository) = open.pop() {
-        let words = ["ls-files", "-z", "-t", "--stage", "--cached", "--others", "--exclude-standard"];
-        let listed = ask(&top.join(as_path(&repository)), &words)?;
+    let (mut found, mut pending) = (Vec::new(), vec![Vec::new()]);
+    while let Some(repository) = pending.pop() {
+        let args = ["ls-files", "-z", "-t", "--stage", "--cached", "--others", "--exclude-standard"];
+        let listed = git_stdout(&top.join(as_path(&repository)), &args)?;
         for (name, is_repository) in listed.split(|byte| *byte == 0).filter_map(entry) {
             let path = [&repository[..], name].concat();
-            let place = || top.join(as_path(&path));
+            let full_path = || top.join(as_path(&path));
             if !is_repository {
                 found.push(path);
-            } else if !place().is_symlink() && place().join(".git").exists() {
-                open.push([&path[..], b"/"].concat());
+            } else if !full_path().is_symlink() && full_path().join(".git").exists() {
+                pending.push([&path[..], b"/"].concat());
             } else {
-                if place().is_dir() {
+                if full_path().is_dir() {
                     note(format_args!(
                         "remuda: submodule {} is not checked out, so it will be empty on the worker",
                         shown(as_path(&path))
@@ -95,9 +95,9 @@ fn entry(line: &[u8]) -> Option<(&[u8], bool)> {
 
 /// Returns the URL of the `origin` remote, or else of the first remote.
 pub(super) fn remote(top: &Path) -> Result<Option<String>, Failure> {
-    let said = git(top, &["config", "--get-regexp", r"^remote\..*\.url$"])?.stdout;
-    let said = String::from_utf8_lossy(&said);
-    let mut remotes = said.lines().filter_map(|line| line.split_once(' '));
+    let output = git(top, &["config", "--get-regexp", r"^remote\..*\.url$"])?.stdout;
+    let output = String::from_utf8_lossy(&output);
+    let mut remotes = output.lines().filter_map(|line| line.split_once(' '));
     let origin = remotes.clone().find(|(name, _)| *name == "remote.origin.url");
     Ok(origin.or_else(|| remotes.next()).map(|(_, address)| address.to_owned()))
 }
@@ -106,10 +106,10 @@ pub(super) fn remote(top: &Path) -> Result<Option<String>, Failure> {
 pub(super) fn excludes(top: &Path) -> Result<String, Failure> {
     let set = git(top, &["config", "--path", "core.excludesFile"])?;
     let config = std::env::var_os("XDG_CONFIG_HOME").filter(|config| !config.is_empty()).map(PathBuf::from);
-    let usual = config.or_else(|| Some(std::env::home_dir()?.join(".config"))).map(|config| config.join("git/ignore"));
-    let own = if set.status.success() { Some(path_in(set.stdout)) } else { usual };
-    let of_clone = path_in(ask(top, &["rev-parse", "--git-path", "info/exclude"])?);
-    let texts = own.into_iter().chain([of_clone]).filter_map(|file| std::fs::read(top.join(file)).ok());
+    let default_file = config.or_else(|| Some(std::env::home_dir()?.join(".config"))).map(|config| config.join("git/ignore"));
+    let own = if set.status.success() { Some(parse_path_line(set.stdout)) } else { default_file };
+    let clone_excludes = parse_path_line(git_stdout(top, &["rev-parse", "--git-path", "info/exclude"])?);
+    let texts = own.into_iter().chain([clone_excludes]).filter_map(|file| std::fs::read(top.join(file)).ok());
     Ok(texts.map(|text| String::from_utf8_lossy(&text).into_owned()).collect::<Vec<_>>().join("\n"))
 }
 
@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_of_git_is_a_file_or_a_repository() {
+    fn parses_files_and_repositories_from_ls_files() {
         assert_eq!(entry(b"H 100644 e69de29 0\ta b\tc"), Some((&b"a b\tc"[..], false)));
         assert_eq!(entry(b"H 160000 e69de29 0\tlib"), Some((&b"lib"[..], true)));
         assert_eq!(entry(b"? new\tone"), Some((&b"new\tone"[..], false)));

@@ -9,11 +9,11 @@
 use std::path::Path;
 
 /// The maximum length of the name part of a key, so that the name and hash together fit in a label value.
-const NAME: usize = 50;
+const MAX_NAME_LEN: usize = 50;
 
 /// Derives the key from a git remote URL, regardless of protocol or credentials. Returns `None` if the remote is a
 /// local path.
-pub(super) fn of_remote(address: &str) -> Option<String> {
+pub(super) fn from_remote(address: &str) -> Option<String> {
     let (host, path) = match address.split_once("://") {
         Some((_, rest)) => rest.rsplit_once('@').map_or(rest, |(_, rest)| rest).split_once('/')?,
         // This is the scp-like form, `user@host:path`.
@@ -25,31 +25,31 @@ pub(super) fn of_remote(address: &str) -> Option<String> {
 }
 
 /// Derives the key of a project without a remote. The hash keeps apart projects with a common name such as `backend`.
-pub(super) fn of_folder(top: &Path, id: &blake3::Hash) -> String {
+pub(super) fn from_directory(top: &Path, id: &blake3::Hash) -> String {
     key(&top.file_name().unwrap_or_default().to_string_lossy(), id)
 }
 
 /// Builds a job key from a readable name and a hash that makes it unique.
 pub(crate) fn key(name: &str, hash: &blake3::Hash) -> String {
-    let name = plain(name, NAME);
+    let name = sanitize(name, MAX_NAME_LEN);
     format!("{}-{}", if name.is_empty() { "project" } else { &name }, &hash.to_hex()[..8])
 }
 
 /// Converts arbitrary text into a valid label value.
 pub(crate) fn label_value(text: &str) -> String {
-    plain(text, 63)
+    sanitize(text, 63)
 }
 
 /// Keeps the last `max_len` characters of `text`, replacing `/` with `.` and any other character that a label forbids
 /// with `-`.
-fn plain(text: &str, most: usize) -> String {
-    let plain = |letter: char| match letter {
+fn sanitize(text: &str, max_len: usize) -> String {
+    let sanitize = |character: char| match character {
         '/' => '.',
-        _ if letter.is_ascii_alphanumeric() || "-_.".contains(letter) => letter,
+        _ if character.is_ascii_alphanumeric() || "-_.".contains(character) => character,
         _ => '-',
     };
-    let text: String = text.chars().map(plain).collect();
-    text[text.len().saturating_sub(most)..].trim_matches(['-', '_', '.']).to_owned()
+    let text: String = text.chars().map(sanitize).collect();
+    text[text.len().saturating_sub(max_len)..].trim_matches(['-', '_', '.']).to_owned()
 }
 
 #[cfg(test)]
@@ -57,26 +57,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_way_to_a_repository_gives_its_key() {
-        let key = of_remote("https://git.example/web/shop").expect("a remote");
+    fn all_urls_of_a_repository_give_the_same_key() {
+        let key = from_remote("https://git.example/web/shop").expect("a remote");
         assert!(key.starts_with("web.shop-"), "{key}");
         for same in [
             "git@git.example:web/shop.git",
             "ssh://git@git.example:2222/web/shop.git/",
             "https://ci-token:s3c/r@t@GIT.example/web/shop.git",
         ] {
-            assert_eq!(of_remote(same).as_ref(), Some(&key), "{same}");
+            assert_eq!(from_remote(same).as_ref(), Some(&key), "{same}");
         }
-        assert_ne!(of_remote("https://other.example/web/shop"), Some(key));
+        assert_ne!(from_remote("https://other.example/web/shop"), Some(key));
         for local in ["/srv/shop", "../a:b", "file:///srv/shop"] {
-            assert_eq!(of_remote(local), None, "{local}");
+            assert_eq!(from_remote(local), None, "{local}");
         }
     }
 
     #[test]
-    fn any_name_gives_the_value_of_a_label() {
+    fn any_name_gives_a_valid_label_value() {
         for name in ["/a/my project", "/a/.ö", &"x".repeat(200)] {
-            let key = of_folder(Path::new(name), &blake3::hash(b""));
+            let key = from_directory(Path::new(name), &blake3::hash(b""));
             assert!(remuda_wire::selector::is_value(&key), "{key}");
         }
     }

@@ -34,7 +34,7 @@ use super::exec::{hold, new_id, tidy};
 use super::{lost, status};
 use crate::args::{Context, CopyArgs, HeldWorkerArgs};
 use crate::failure::Failure;
-use crate::signals::{GOODBYE, Signals};
+use crate::signals::{CANCEL_GRACE_PERIOD, Signals};
 
 mod pieces;
 mod places;
@@ -43,45 +43,45 @@ mod results;
 mod script;
 mod words;
 
-use pieces::{Pieces, Taker};
-use places::{Places, Way};
+use pieces::{ChunkWriter, ChunkReader};
+use places::{CopyPaths, CopyDirection};
 pub(crate) use project::send_project;
-pub(super) use project::{Files, tell};
+pub(super) use project::{JobFiles, result_sender};
 pub(crate) use results::fetch as fetch_results;
-use words::Words;
+use words::CopyErrors;
 
 /// The maximum number of chunks in flight. Pipelining overlaps reading with sending, and hides the latency to distant
 /// workers.
-const CALLS: usize = 3;
+const MAX_CHUNKS_IN_FLIGHT: usize = 3;
 /// How long an interrupted copy has to remove its partial local files.
-const REMOVAL: Duration = Duration::from_secs(10);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The signal number of SIGTERM.
 const TERMINATE: i32 = rustix::process::Signal::TERM.as_raw();
 
 pub(crate) async fn copy(context: &Context, args: CopyArgs) -> Result<(), Failure> {
-    let places = Places::new(&args.from, &args.to)?;
+    let paths = CopyPaths::new(&args.from, &args.to)?;
     let mut signals = Signals::new()?;
-    let (client, mut lease) = hold(context, &HeldWorkerArgs { worker: places.worker.clone(), file: args.file })?;
-    let mut copy = Attempt { client: &client, lease: &mut lease, signals: &mut signals, no_cache: false };
-    let copied = copy.run(async |execution, busy| match places.way {
+    let (client, mut lease) = hold(context, &HeldWorkerArgs { worker: paths.worker.clone(), file: args.file })?;
+    let mut copy = CopyContext { client: &client, lease: &mut lease, signals: &mut signals, no_cache: false };
+    let copied = copy.run(async |execution, busy| match paths.direction {
         // An upload leaves no local files to clean up.
-        Way::ToWorker => send(execution, &places).await,
-        Way::FromWorker => fetch(execution, &places, busy).await,
+        CopyDirection::ToWorker => send(execution, &paths).await,
+        CopyDirection::FromWorker => fetch(execution, &paths, busy).await,
     });
     if copied.await? {
         return Ok(());
     }
-    let (from, to) = for_script(&lease, &places)?;
-    let mut copy = Attempt { client: &client, lease: &mut lease, signals: &mut signals, no_cache: false };
-    let copied = copy.run(async |execution, _| match places.way {
-        Way::ToWorker => script::send(execution, &from, &to).await,
-        Way::FromWorker => script::fetch(execution, &from, &to).await,
+    let (from, to) = script_paths(&lease, &paths)?;
+    let mut copy = CopyContext { client: &client, lease: &mut lease, signals: &mut signals, no_cache: false };
+    let copied = copy.run(async |execution, _| match paths.direction {
+        CopyDirection::ToWorker => script::send(execution, &from, &to).await,
+        CopyDirection::FromWorker => script::fetch(execution, &from, &to).await,
     });
     copied.await
 }
 
 /// The context of one copy: the client and lease that it uses, and the signals that can interrupt it.
-struct Attempt<'a> {
+struct CopyContext<'a> {
     client: &'a Client,
     lease: &'a mut Lease,
     signals: &'a mut Signals,
@@ -89,7 +89,7 @@ struct Attempt<'a> {
     no_cache: bool,
 }
 
-impl Attempt<'_> {
+impl CopyContext<'_> {
     /// Runs a copy as its own execution under the lease. `work` receives a sender that its thread must hold while it
     /// has local files to clean up.
     async fn run<T>(
@@ -108,8 +108,8 @@ impl Attempt<'_> {
         };
         if copied.is_err() {
             // Stop the worker's side, and let both sides remove their partial files.
-            let _ = tokio::time::timeout(GOODBYE, execution.signal(TERMINATE)).await;
-            let _ = tokio::time::timeout(REMOVAL, idle.recv()).await;
+            let _ = tokio::time::timeout(CANCEL_GRACE_PERIOD, execution.signal(TERMINATE)).await;
+            let _ = tokio::time::timeout(CLEANUP_TIMEOUT, idle.recv()).await;
         }
         tidy(&execution).await;
         copied
@@ -117,33 +117,33 @@ impl Attempt<'_> {
 }
 
 /// Converts the paths for the script-based copy that older agents need.
-fn for_script(lease: &Lease, places: &Places) -> Result<(script::Place, script::Place), Failure> {
+fn script_paths(lease: &Lease, paths: &CopyPaths) -> Result<(script::Place, script::Place), Failure> {
     let old = |what: &str| Failure::other(format!("the agent of {} runs an earlier release: {what}", lease.worker()));
     let place = |path: &OsStr| script::Place::new(path).ok_or_else(|| old("file names must be valid UTF-8"));
-    let [from] = &places.from[..] else { return Err(old("copy one file or directory at a time")) };
-    Ok((place(from)?, place(&places.to)?))
+    let [from] = &paths.from[..] else { return Err(old("copy one file or directory at a time")) };
+    Ok((place(from)?, place(&paths.to)?))
 }
 
 /// The result of a copy thread, with the number of files that it could not copy.
-type Done<T> = io::Result<(T, u64)>;
+type ThreadResult<T> = io::Result<(T, u64)>;
 
 /// Runs the local side of a copy in its own thread, because file I/O may be slow and a pipe may block indefinitely.
-fn in_thread<T: Send + 'static>(
+fn spawn_copy_thread<T: Send + 'static>(
     busy: Option<mpsc::Sender<()>>,
-    words: &Words,
+    errors: &CopyErrors,
     work: impl FnOnce(&mut Report) -> io::Result<T> + Send + 'static,
-) -> oneshot::Receiver<Done<T>> {
-    let ((tell, told), words) = (oneshot::channel(), words.clone());
+) -> oneshot::Receiver<ThreadResult<T>> {
+    let ((result_sender, result_receiver), errors) = (oneshot::channel(), errors.clone());
     std::thread::spawn(move || {
-        let mut report = Report::new(move |line| words.say(line));
+        let mut report = Report::new(move |line| errors.say(line));
         let done = work(&mut report);
-        let _ = tell.send(done.map(|done| (done, report.failures())));
+        let _ = result_sender.send(done.map(|done| (done, report.failures())));
         drop(busy);
     });
-    told
+    result_receiver
 }
 
-async fn end_of<T>(thread: oneshot::Receiver<Done<T>>) -> Done<T> {
+async fn join_copy_thread<T>(thread: oneshot::Receiver<ThreadResult<T>>) -> ThreadResult<T> {
     thread.await.unwrap_or_else(|_| Err(io::Error::other("the copy thread exited unexpectedly")))
 }
 
@@ -152,15 +152,15 @@ fn failure(error: &io::Error) -> Failure {
 }
 
 /// Copies files to the worker. Returns `false` if the agent is too old to support copying.
-async fn send(execution: &Execution, places: &Places) -> Result<bool, Failure> {
-    let files = ReceivedFiles { path: places.to.clone().into_vec(), into_folder: places.from.len() > 1 };
+async fn send(execution: &Execution, paths: &CopyPaths) -> Result<bool, Failure> {
+    let files = ReceivedFiles { path: paths.to.clone().into_vec(), into_folder: paths.from.len() > 1 };
     if !execution.copy(FileCopy { direction: Some(Direction::Receive(files)) }).await? {
         return Ok(false);
     }
-    let (words, (pieces, read)) = (Words::default(), mpsc::channel(1));
-    let from = places.from.clone();
-    let reading = in_thread(None, &words, move |report| {
-        let mut sender = Sender::new(Pieces(pieces), report);
+    let (errors, (chunks, read)) = (CopyErrors::default(), mpsc::channel(1));
+    let from = paths.from.clone();
+    let reading = spawn_copy_thread(None, &errors, move |report| {
+        let mut sender = Sender::new(ChunkWriter(chunks), report);
         for path in &from {
             if path == "-" {
                 sender.stream(Path::new("standard input"), OsString::new(), io::stdin().lock())?;
@@ -170,15 +170,15 @@ async fn send(execution: &Execution, places: &Places) -> Result<bool, Failure> {
         }
         sender.finish()
     });
-    let sent = delivered(feed(execution, read, reading), follow(execution, &words, async |_| true)).await?;
-    words.end(sent.is_none_or(|((), missing)| missing > 0)).map(|()| true)
+    let sent = wait_for_upload(feed(execution, read, reading), follow(execution, &errors, async |_| true)).await?;
+    errors.end(sent.is_none_or(|((), missing)| missing > 0)).map(|()| true)
 }
 
 /// Waits for both sides of an upload. Returns the result of `fed`, or `None` if the worker's side failed.
 ///
 /// Either side may finish first. The worker exits on receiving the last chunk, and its exit status can arrive before
 /// the response to the call that carried that chunk.
-async fn delivered<T>(
+async fn wait_for_upload<T>(
     fed: impl Future<Output = Result<T, Failure>>,
     is_received: impl Future<Output = Result<bool, Failure>>,
 ) -> Result<Option<T>, Failure> {
@@ -197,33 +197,33 @@ async fn delivered<T>(
 async fn feed<T>(
     execution: &Execution,
     read: mpsc::Receiver<Vec<u8>>,
-    reading: oneshot::Receiver<Done<T>>,
+    reading: oneshot::Receiver<ThreadResult<T>>,
 ) -> Result<(T, u64), Failure> {
-    let pieces = stream::unfold((read, 0), |(mut read, offset)| async move {
-        let piece = read.recv().await?;
-        let after = offset + piece.len() as u64;
-        Some((Ok::<_, Failure>((offset, piece)), (read, after)))
+    let chunks = stream::unfold((read, 0), |(mut read, offset)| async move {
+        let chunk = read.recv().await?;
+        let after = offset + chunk.len() as u64;
+        Some((Ok::<_, Failure>((offset, chunk)), (read, after)))
     });
-    let sent = pieces
-        .map_ok(|(offset, piece)| async move { execution.write(offset, &piece, false).await.map_err(Failure::from) });
-    let end = sent.try_buffered(CALLS).try_fold(0, |_, end| future::ready(Ok(end))).await?;
-    let done = end_of(reading).await.map_err(|error| failure(&error))?;
+    let sent = chunks
+        .map_ok(|(offset, chunk)| async move { execution.write(offset, &chunk, false).await.map_err(Failure::from) });
+    let end = sent.try_buffered(MAX_CHUNKS_IN_FLIGHT).try_fold(0, |_, end| future::ready(Ok(end))).await?;
+    let done = join_copy_thread(reading).await.map_err(|error| failure(&error))?;
     execution.write(end, &[], true).await?;
     Ok(done)
 }
 
 /// Copies files from the worker. Returns `false` if the agent is too old to support copying.
-async fn fetch(execution: &Execution, places: &Places, busy: mpsc::Sender<()>) -> Result<bool, Failure> {
-    let files = SentFiles { paths: places.from.iter().cloned().map(OsString::into_vec).collect() };
+async fn fetch(execution: &Execution, paths: &CopyPaths, busy: mpsc::Sender<()>) -> Result<bool, Failure> {
+    let files = SentFiles { paths: paths.from.iter().cloned().map(OsString::into_vec).collect() };
     if !execution.copy(FileCopy { direction: Some(Direction::Send(files)) }).await? {
         return Ok(false);
     }
-    let (words, (pieces, arrived)) = (Words::default(), mpsc::channel(CALLS));
-    let (to, several) = (places.to.clone(), places.from.len() > 1);
+    let (errors, (chunks, arrived)) = (CopyErrors::default(), mpsc::channel(MAX_CHUNKS_IN_FLIGHT));
+    let (to, several) = (paths.to.clone(), paths.from.len() > 1);
     // Do not wait for the thread if the destination is a pipe. It could block forever, and has nothing to clean up.
     let is_stream = to == "-" || std::fs::metadata(&to).is_ok_and(|found| !found.is_dir() && !found.is_file());
-    let writing = in_thread(Some(busy).filter(|_| !is_stream), &words, move |report| {
-        let from = BufReader::new(Taker::new(arrived));
+    let writing = spawn_copy_thread(Some(busy).filter(|_| !is_stream), &errors, move |report| {
+        let from = BufReader::new(ChunkReader::new(arrived));
         if to == "-" || to == "/dev/stdout" {
             let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
             return receive_into(stdout, from, report);
@@ -232,16 +232,16 @@ async fn fetch(execution: &Execution, places: &Places, busy: mpsc::Sender<()>) -
         receive(&target, from, report)
     });
     // If the thread stops accepting data, it has either failed or received the whole copy.
-    let sent = follow(execution, &words, async |data| pieces.send(data).await.is_ok()).await;
-    drop(pieces);
-    let written = end_of(writing).await;
+    let sent = follow(execution, &errors, async |data| chunks.send(data).await.is_ok()).await;
+    drop(chunks);
+    let written = join_copy_thread(writing).await;
     let is_sent = sent?;
     match written {
-        Ok(((), missing)) => words.end(missing > 0 || !is_sent).map(|()| true),
+        Ok(((), missing)) => errors.end(missing > 0 || !is_sent).map(|()| true),
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(Failure::StdoutClosed),
         // The worker has normally already reported the cause.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && !is_sent => {
-            words.end(true).map_err(|said| if words.is_silent() { failure(&error) } else { said }).map(|()| true)
+            errors.end(true).map_err(|said| if errors.is_silent() { failure(&error) } else { said }).map(|()| true)
         }
         Err(error) => Err(failure(&error)),
     }
@@ -251,22 +251,22 @@ async fn fetch(execution: &Execution, places: &Places, busy: mpsc::Sender<()>) -
 /// the worker failed to copy some file.
 async fn follow(
     execution: &Execution,
-    words: &Words,
-    mut take: impl AsyncFnMut(Vec<u8>) -> bool,
+    errors: &CopyErrors,
+    mut on_data: impl AsyncFnMut(Vec<u8>) -> bool,
 ) -> Result<bool, Failure> {
-    let (mut attachment, mut said) = (execution.attach(), Vec::new());
+    let (mut attachment, mut stderr) = (execution.attach(), Vec::new());
     while let Some(output) = attachment.next().await {
         match output? {
             Output::Stdout(data) => {
-                if !take(data).await {
+                if !on_data(data).await {
                     return Ok(true);
                 }
             }
             Output::Stderr(data) => {
-                said.extend(data);
-                while let Some(end) = said.iter().position(|byte| *byte == b'\n') {
-                    let line: Vec<u8> = said.drain(..=end).collect();
-                    words.say(format!("on the worker: {}", String::from_utf8_lossy(&line[..end])));
+                stderr.extend(data);
+                while let Some(end) = stderr.iter().position(|byte| *byte == b'\n') {
+                    let line: Vec<u8> = stderr.drain(..=end).collect();
+                    errors.say(format!("on the worker: {}", String::from_utf8_lossy(&line[..end])));
                 }
             }
             Output::Dropped(bytes) => {
@@ -289,15 +289,15 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_copy_has_arrived_whichever_side_ends_first() {
+    async fn upload_succeeds_whichever_side_finishes_first() {
         async fn later<T>(value: T) -> Result<T, Failure> {
             tokio::task::yield_now().await;
             Ok(value)
         }
-        assert_eq!(delivered(later(7), future::ok(true)).await.unwrap(), Some(7));
-        assert_eq!(delivered(future::ok(7), later(true)).await.unwrap(), Some(7));
-        assert_eq!(delivered(future::ok(7), later(false)).await.unwrap(), None);
+        assert_eq!(wait_for_upload(later(7), future::ok(true)).await.unwrap(), Some(7));
+        assert_eq!(wait_for_upload(future::ok(7), later(true)).await.unwrap(), Some(7));
+        assert_eq!(wait_for_upload(future::ok(7), later(false)).await.unwrap(), None);
         // A failure is reported even if the input never ends.
-        assert_eq!(delivered::<u8>(future::pending(), later(false)).await.unwrap(), None);
+        assert_eq!(wait_for_upload::<u8>(future::pending(), later(false)).await.unwrap(), None);
     }
 }

@@ -14,7 +14,7 @@ use remuda_client::{Client, Lease};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use super::{End, Files, JobCommand, environment, exit, follow, merged_if_one, needs_no_terminal, signalled, tell};
+use super::{JobEnd, JobFiles, JobCommand, environment, exit, follow, merge_output_if_shared, reject_tty_flag, signalled, tell};
 use crate::args::{Context, ExecArgs, HeldWorkerArgs};
 use crate::failure::Failure;
 use crate::held::{self, LeaseUse};
@@ -34,16 +34,16 @@ pub(crate) async fn exec(context: &Context, args: ExecArgs) -> ExitCode {
 
 async fn run_to_end(context: &Context, args: ExecArgs) -> Result<u8, Failure> {
     let (place, folder) = args.place.split();
-    needs_no_terminal(&args.terminal, &[place.worker.as_deref().unwrap_or_default()], &args.command)?;
+    reject_tty_flag(&args.terminal, &[place.worker.as_deref().unwrap_or_default()], &args.command)?;
     let env = environment(&args.env)?;
-    let mut files = Files::new(folder.as_deref(), &args.fetch.paths)?;
+    let mut files = JobFiles::new(folder.as_deref(), &args.fetch.paths)?;
     let mut signals = Signals::new()?;
     let (client, lease) = tokio::select! {
         held = held(context, &place) => held?,
         signal = signals.next() => return Ok(signalled(signal)),
     };
     let id = args.id.clone().unwrap_or_else(|| new_id("exec"));
-    let execution = Arc::new(merged_if_one(client.execution_with_id(lease.key(), id)?).in_folder(files.folder()));
+    let execution = Arc::new(merge_output_if_shared(client.execution_with_id(lease.key(), id)?).in_folder(files.folder()));
     let began = Instant::now();
     if let Some(signal) = bring_up_to_date(&mut files, (&client, &lease), &mut signals).await? {
         return Ok(signalled(signal));
@@ -51,19 +51,19 @@ async fn run_to_end(context: &Context, args: ExecArgs) -> Result<u8, Failure> {
     let job = JobCommand { command: args.command, env, input: !args.no_input };
     let ended = follow(&execution, (&client, lease.clone()), job, &mut signals).await;
     let goes_on = match &ended {
-        Ok(End::Exited(_)) => false,
+        Ok(JobEnd::Exited(_)) => false,
         // It has had its time.
-        Ok(End::Signalled(_, exited)) => exited.is_none(),
+        Ok(JobEnd::Signalled(_, exited)) => exited.is_none(),
         // Nobody can attach again to one without a name.
         Err(_) => args.id.is_none(),
     };
     if goes_on {
         // No return follows that would end it.
-        let _ = tokio::time::timeout(crate::signals::GOODBYE, execution.signal(KILL)).await;
+        let _ = tokio::time::timeout(crate::signals::CANCEL_GRACE_PERIOD, execution.signal(KILL)).await;
     }
     let ended = match ended? {
-        End::Exited(exit) => exit.status_after(files.fetch((&client, &lease), &mut signals).await, "command")?,
-        End::Signalled(signal, _) => signalled(signal),
+        JobEnd::Exited(exit) => exit.status_after(files.fetch((&client, &lease), &mut signals).await, "command")?,
+        JobEnd::Signalled(signal, _) => signalled(signal),
     };
     let tidied = async {
         if args.id.is_none() {
@@ -76,7 +76,7 @@ async fn run_to_end(context: &Context, args: ExecArgs) -> Result<u8, Failure> {
 
 /// Sends what has changed of a project, if there is one. Gives the signal that has ended that.
 pub(super) async fn bring_up_to_date(
-    files: &mut Files,
+    files: &mut JobFiles,
     (client, lease): (&Client, &Lease),
     signals: &mut Signals,
 ) -> Result<Option<i32>, Failure> {

@@ -25,7 +25,7 @@ use tokio::process::{Child, Command};
 
 use super::relay::RelayedSignals;
 use super::terms::Terms;
-use super::{NO_COMMAND, NOT_EXECUTABLE, Wait, exit, give_back, lost, program, signalled};
+use super::{COMMAND_NOT_FOUND, NOT_EXECUTABLE, Wait, exit, return_worker, lost, program, signalled};
 use crate::args::{AcquireArgs, Context};
 use crate::failure::Failure;
 use crate::lease_file::{self, LeaseFileGuard};
@@ -65,7 +65,7 @@ async fn run_to_end(context: &Context, args: AcquireArgs) -> Result<u8, Failure>
     let held = tokio::select! {
         held = acquired => held?,
         signal = signals.next() => {
-            tokio::time::sleep(crate::signals::GOODBYE).await;
+            tokio::time::sleep(crate::signals::CANCEL_GRACE_PERIOD).await;
             return Ok(signalled(signal));
         }
     };
@@ -79,7 +79,7 @@ async fn run_to_end(context: &Context, args: AcquireArgs) -> Result<u8, Failure>
     let status = ended.as_ref().ok().copied();
     let outcome = if status == Some(0) { JobOutcome::Success } else { JobOutcome::Failure };
     if lease.standing().ended.is_none() {
-        let returned = give_back(client, &lease, spawned.then_some((outcome, status)), Wait::No, &mut signals).await;
+        let returned = return_worker(client, &lease, spawned.then_some((outcome, status)), Wait::No, &mut signals).await;
         match (&ended, returned) {
             (Ok(_), Err(failure)) => return terms.explain(Err(failure)).await,
             (Err(_), Err(second)) => second.print(),
@@ -117,7 +117,7 @@ async fn follow(
         Ok(child) => child,
         Err(error) => {
             note(format_args!("remuda: cannot run {}: {error}", program.display()));
-            return Ok(if error.kind() == ErrorKind::NotFound { NO_COMMAND } else { NOT_EXECUTABLE });
+            return Ok(if error.kind() == ErrorKind::NotFound { COMMAND_NOT_FOUND } else { NOT_EXECUTABLE });
         }
     };
     *spawned = true;
@@ -141,7 +141,7 @@ async fn follow(
                 let status = status_of(ended.map_err(|error| Failure::other(error.to_string()))?);
                 if status == signalled(INTERRUPT) && !is_signalled && is_in_front() {
                     // The same Ctrl-C is on its way to us, and must not count as one during the return.
-                    let _ = tokio::time::timeout(crate::signals::GOODBYE, signals.next()).await;
+                    let _ = tokio::time::timeout(crate::signals::CANCEL_GRACE_PERIOD, signals.next()).await;
                 }
                 return Ok(status);
             }
@@ -204,5 +204,5 @@ async fn end(child: &mut Child) {
 fn status_of(ended: ExitStatus) -> u8 {
     ended
         .signal()
-        .map_or_else(|| ended.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(super::OURS), signalled)
+        .map_or_else(|| ended.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(super::REMUDA_FAILED), signalled)
 }

@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use super::harmless::Harmless;
 use super::reader::Reader;
 use super::screen::{self, OutputError, Stream};
-use super::{OURS, explain, signalled, status};
+use super::{REMUDA_FAILED, explain, signalled, status};
 use crate::args::{Context, LogsArgs};
 use crate::failure::Failure;
 use crate::signals::Signals;
@@ -58,7 +58,7 @@ async fn show(mut reader: Reader, args: &LogsArgs, printer: &mut Printer) -> Res
         let mut listed = match reader.commands().await {
             Err(failure) if args.follow && reader.is_lost() => {
                 failure.print();
-                return Ok(OURS);
+                return Ok(REMUDA_FAILED);
             }
             listed => listed?,
         };
@@ -72,7 +72,7 @@ async fn show(mut reader: Reader, args: &LogsArgs, printer: &mut Printer) -> Res
             match print(&mut reader, command, args, printer).await {
                 Err(failure) if args.follow && reader.is_lost() => {
                     printer.note(&format!("remuda: {}", failure.message())).await?;
-                    return Ok(OURS);
+                    return Ok(REMUDA_FAILED);
                 }
                 printed => printed?,
             }
@@ -93,10 +93,10 @@ async fn show(mut reader: Reader, args: &LogsArgs, printer: &mut Printer) -> Res
     }
     Ok(match job.as_ref().map(|job| (job.state(), job.exit_code)) {
         _ if !args.follow => 0,
-        Some((State::Stopped | State::Lost | State::Expired, _)) => OURS,
-        Some((_, Some(code))) => u8::try_from(code).unwrap_or(OURS),
+        Some((State::Stopped | State::Lost | State::Expired, _)) => REMUDA_FAILED,
+        Some((_, Some(code))) => u8::try_from(code).unwrap_or(REMUDA_FAILED),
         Some((State::Succeeded, None)) => 0,
-        _ => own.map_or(OURS, status),
+        _ => own.map_or(REMUDA_FAILED, status),
     })
 }
 

@@ -15,7 +15,7 @@ use std::path::Path;
 
 use serde_json::json;
 
-use super::OURS;
+use super::REMUDA_FAILED;
 use crate::failure::{self, Failure};
 
 /// What is known of a run.
@@ -53,7 +53,7 @@ impl Report {
             ),
         };
         let text = json!({
-            "exitStatus": ended.as_ref().copied().unwrap_or(OURS),
+            "exitStatus": ended.as_ref().copied().unwrap_or(REMUDA_FAILED),
             "job": self.job,
             "worker": self.worker,
             "jobStatus": self.job_status,

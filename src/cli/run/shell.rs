@@ -28,11 +28,11 @@ use tokio::time::Instant;
 use super::exec::{bring_up_to_date, held, last_anew, new_id, tidy};
 use super::keys::RawTerminal;
 use super::relay::RelayedSignals;
-use super::{End, Files, Wait, acquire, attend, exit, explain, give_back, keys, signalled, status};
+use super::{JobEnd, JobFiles, Wait, acquire, forward_io, exit, explain, return_worker, keys, signalled, status};
 use crate::args::{Context, ShellArgs, LeaseRequestArgs};
 use crate::failure::Failure;
 use crate::lease_file::LeaseFileGuard;
-use crate::signals::{GOODBYE, HANG_UP, INTERRUPT, Signals, interrupt_foreground_group};
+use crate::signals::{CANCEL_GRACE_PERIOD, HANG_UP, INTERRUPT, Signals, interrupt_foreground_group};
 use crate::workers::actor;
 use crate::{leases, names, waiting};
 
@@ -43,7 +43,7 @@ const SHELL: &str = "exec \"$(command -v bash || command -v sh)\"";
 struct Shell<'a> {
     id: Option<String>,
     command: Vec<String>,
-    files: Files,
+    files: JobFiles,
     /// Set if the user's Ctrl-C has killed the command.
     killed_by_ctrl_c: &'a AtomicBool,
 }
@@ -68,7 +68,7 @@ async fn run_to_end(context: &Context, args: ShellArgs, killed_by_ctrl_c: &Atomi
     if wants_new && place.worker.is_some() {
         return Err(Failure::usage("name a worker that you hold, or say which one to lease: not both"));
     }
-    let shell = Shell { id, command, files: Files::new(folder.as_deref(), &[])?, killed_by_ctrl_c };
+    let shell = Shell { id, command, files: JobFiles::new(folder.as_deref(), &[])?, killed_by_ctrl_c };
     let mut signals = Signals::new()?;
     if !wants_new {
         let held = tokio::select! {
@@ -89,7 +89,7 @@ async fn run_to_end(context: &Context, args: ShellArgs, killed_by_ctrl_c: &Atomi
     let lease = tokio::select! {
         lease = acquire(&client, &wanted, &shell.files, (waiting::patience(wait, leases::DEFAULT_WAIT), None)) => lease?,
         signal = signals.next() => {
-            tokio::time::sleep(GOODBYE).await;
+            tokio::time::sleep(CANCEL_GRACE_PERIOD).await;
             return Ok(signalled(signal));
         }
     };
@@ -97,7 +97,7 @@ async fn run_to_end(context: &Context, args: ShellArgs, killed_by_ctrl_c: &Atomi
     let ended = open(&client, lease.clone(), shell, &mut signals).await;
     drop(stored);
     // What the last command in it ended with says nothing about a job.
-    let returned = give_back(&client, &lease, (JobOutcome::Success, None), Wait::No, &mut signals).await;
+    let returned = return_worker(&client, &lease, (JobOutcome::Success, None), Wait::No, &mut signals).await;
     match (ended, returned) {
         (Ok(_), Err(failure)) => Err(failure),
         (ended, _) => ended,
@@ -129,9 +129,9 @@ async fn open(client: &Client, lease: Lease, mut args: Shell<'_>, signals: &mut 
     let typing = tokio::spawn(keys::pass_on(Arc::clone(&execution), typed_ahead, leave, Arc::clone(&typed_ctrl_c)));
     let sizing = tokio::spawn(keep_size(Arc::clone(&execution)));
     let end = tokio::select! {
-        end = attend(&execution, (client, lease), false, (None, &mut relayed)) => end,
-        signal = signals.next() => Ok(End::Signalled(signal, None)),
-        Ok(()) = left => Ok(End::Signalled(HANG_UP, None)),
+        end = forward_io(&execution, (client, lease), false, (None, &mut relayed)) => end,
+        signal = signals.next() => Ok(JobEnd::Signalled(signal, None)),
+        Ok(()) = left => Ok(JobEnd::Signalled(HANG_UP, None)),
     };
     typing.abort();
     sizing.abort();
@@ -140,17 +140,17 @@ async fn open(client: &Client, lease: Lease, mut args: Shell<'_>, signals: &mut 
     drop(raw);
 
     let again = args.id.is_some();
-    if !again && !matches!(&end, Ok(End::Exited(_))) {
-        let _ = tokio::time::timeout(GOODBYE, execution.signal(HANG_UP)).await;
+    if !again && !matches!(&end, Ok(JobEnd::Exited(_))) {
+        let _ = tokio::time::timeout(CANCEL_GRACE_PERIOD, execution.signal(HANG_UP)).await;
     }
     let ended = match end {
-        Ok(End::Exited(ended)) => {
+        Ok(JobEnd::Exited(ended)) => {
             let is_killed = ended.status.signal == INTERRUPT && typed_ctrl_c.load(Ordering::Relaxed);
             args.killed_by_ctrl_c.store(is_killed, Ordering::Relaxed);
             explain(&ended.status);
             status(&ended.status)
         }
-        Ok(End::Signalled(signal, _)) => return Ok(signalled(signal)),
+        Ok(JobEnd::Signalled(signal, _)) => return Ok(signalled(signal)),
         Err(failure) => {
             if again {
                 crate::streams::note("remuda: the shell may go on; the same command attaches to it again");

@@ -74,7 +74,7 @@ impl Software {
                 )));
             }
         }
-        Ok(Some((Project::of_entries(top, entries), program)))
+        Ok(Some((Project::from_entries(top, entries), program)))
     }
 
     pub(super) async fn send(&self, client: &Client, lease: &Lease) -> Result<(), Failure> {

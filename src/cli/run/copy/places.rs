@@ -8,15 +8,15 @@ use crate::failure::Failure;
 
 /// The direction of a copy.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Way {
+pub(super) enum CopyDirection {
     ToWorker,
     FromWorker,
 }
 
 /// The sources and destination of a copy.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Places {
-    pub(super) way: Way,
+pub(super) struct CopyPaths {
+    pub(super) direction: CopyDirection,
     /// The worker as the user named it, or `None` to use the one in the lease file.
     pub(super) worker: Option<String>,
     pub(super) from: Vec<OsString>,
@@ -25,16 +25,16 @@ pub(super) struct Places {
 
 /// One `cp` argument, with its possible interpretations.
 #[derive(Debug, Clone, Copy)]
-struct Word<'a> {
+struct PathArg<'a> {
     typed: &'a OsStr,
     /// The worker and the path on it, if the argument can be read as a remote path.
-    there: Option<(&'a str, &'a OsStr)>,
+    remote: Option<(&'a str, &'a OsStr)>,
     /// Whether the argument could also be local. `POOL/WORKER:PATH` looks like a local path with a colon in its file
     /// name.
-    is_open: bool,
+    is_ambiguous: bool,
 }
 
-impl<'a> Word<'a> {
+impl<'a> PathArg<'a> {
     fn new(typed: &'a OsStr) -> Self {
         let bytes = typed.as_bytes();
         let colon = bytes.iter().position(|byte| *byte == b':');
@@ -47,56 +47,56 @@ impl<'a> Word<'a> {
         let is_worker = |worker: &str| {
             !worker.starts_with(['.', '/', '~']) && (slashes < 2 || slashes == 3 && worker.starts_with("pools/"))
         };
-        Self { typed, there: parted.filter(|(worker, _)| is_worker(worker)), is_open: slashes > 0 }
+        Self { typed, remote: parted.filter(|(worker, _)| is_worker(worker)), is_ambiguous: slashes > 0 }
     }
 
-    fn is_here(self) -> bool {
-        self.there.is_none()
+    fn is_local(self) -> bool {
+        self.remote.is_none()
     }
 
-    fn is_there(self) -> bool {
-        self.there.is_some() && !self.is_open
+    fn is_remote(self) -> bool {
+        self.remote.is_some() && !self.is_ambiguous
     }
 }
 
-impl Places {
+impl CopyPaths {
     pub(super) fn new(from: &[OsString], to: &OsStr) -> Result<Self, Failure> {
-        let (words, target): (Vec<Word<'_>>, _) = (from.iter().map(|word| Word::new(word)).collect(), Word::new(to));
+        let (sources, target): (Vec<PathArg<'_>>, _) = (from.iter().map(|word| PathArg::new(word)).collect(), PathArg::new(to));
         // If one side is clearly local or remote, an ambiguous argument on the other side must be the opposite.
-        let goes_there = if target.is_here() || words.iter().any(|word| word.is_there()) {
+        let is_upload = if target.is_local() || sources.iter().any(|word| word.is_remote()) {
             false
-        } else if target.is_there() || words.iter().any(|word| word.is_here()) {
+        } else if target.is_remote() || sources.iter().any(|word| word.is_local()) {
             true
         } else {
-            words.iter().all(|word| Path::new(word.typed).exists())
+            sources.iter().all(|word| Path::new(word.typed).exists())
         };
-        let wrong = || {
-            let words = "one side must be on a worker, written as WORKER:PATH, and the other must be local; prefix a \
+        let invalid = || {
+            let sources = "one side must be on a worker, written as WORKER:PATH, and the other must be local; prefix a \
                          local name that contains a colon with ./";
-            Failure::usage(words)
+            Failure::usage(sources)
         };
-        if goes_there {
-            let (worker, path) = target.there.ok_or_else(wrong)?;
-            if words.iter().any(|word| word.is_there()) {
-                return Err(wrong());
+        if is_upload {
+            let (worker, path) = target.remote.ok_or_else(invalid)?;
+            if sources.iter().any(|word| word.is_remote()) {
+                return Err(invalid());
             }
-            return Ok(Self { way: Way::ToWorker, worker: named(worker), from: from.to_vec(), to: remote_path(path) });
+            return Ok(Self { direction: CopyDirection::ToWorker, worker: worker_name(worker), from: from.to_vec(), to: remote_path(path) });
         }
-        if target.is_there() {
-            return Err(wrong());
+        if target.is_remote() {
+            return Err(invalid());
         }
-        let there_all: Option<Vec<_>> = words.iter().map(|word| word.there).collect();
-        let all = there_all.ok_or_else(wrong)?;
+        let remote_sources: Option<Vec<_>> = sources.iter().map(|word| word.remote).collect();
+        let all = remote_sources.ok_or_else(invalid)?;
         let worker = all.first().map_or("", |(worker, _)| worker);
         if all.iter().any(|(other, _)| *other != worker) {
             return Err(Failure::usage("all files must be on the same worker"));
         }
         let from = all.iter().map(|(_, path)| remote_path(path)).collect();
-        Ok(Self { way: Way::FromWorker, worker: named(worker), from, to: to.to_owned() })
+        Ok(Self { direction: CopyDirection::FromWorker, worker: worker_name(worker), from, to: to.to_owned() })
     }
 }
 
-fn named(worker: &str) -> Option<String> {
+fn worker_name(worker: &str) -> Option<String> {
     Some(worker.to_owned()).filter(|worker| !worker.is_empty())
 }
 
@@ -113,13 +113,13 @@ mod tests {
         let words: Vec<OsString> = words.iter().map(OsString::from).collect();
         let (to, from) = words.split_last()?;
         let text = |word: OsString| word.into_string().ok();
-        let places = Places::new(from, to).ok()?;
+        let places = CopyPaths::new(from, to).ok()?;
         let from = places.from.into_iter().map(text).collect::<Option<_>>()?;
-        Some((places.way == Way::ToWorker, places.worker, from, text(places.to)?))
+        Some((places.direction == CopyDirection::ToWorker, places.worker, from, text(places.to)?))
     }
 
     #[test]
-    fn a_word_names_a_path_here_or_on_a_worker() {
+    fn distinguishes_local_and_remote_paths() {
         for (typed, to_worker, worker, from, to) in [
             (&["src", "w-1:out"][..], true, Some("w-1"), &["src"][..], "out"),
             (&["src", "default/w-1:/tmp/"], true, Some("default/w-1"), &["src"], "/tmp/"),

@@ -20,9 +20,9 @@ use remuda_wire::agent::v1::{FileCopy, ReceivedProject, SentResults};
 use remuda_wire::v1::GetPoolRequest;
 use tokio::sync::mpsc;
 
-use super::pieces::{Pieces, Taker};
-use super::words::Words;
-use super::{Attempt, CALLS, delivered, end_of, failure, feed, follow, in_thread, new_id};
+use super::pieces::{ChunkWriter, ChunkReader};
+use super::words::CopyErrors;
+use super::{CopyContext, MAX_CHUNKS_IN_FLIGHT, wait_for_upload, join_copy_thread, failure, feed, follow, spawn_copy_thread, new_id};
 use crate::cells::{self, size};
 use crate::failure::Failure;
 use crate::project::{Project, result_path};
@@ -35,18 +35,18 @@ mod limits {
 
     /// The upload size in bytes at which the user is shown the largest directories, since such uploads are usually
     /// unintended.
-    pub(super) const LARGE: u64 = 500_000_000;
+    pub(super) const LARGE_UPLOAD_BYTES: u64 = 500_000_000;
     /// The maximum number of files or directories listed in one message.
-    pub(super) const NAMED: usize = 4;
+    pub(super) const MAX_LISTED: usize = 4;
     /// The age at which the file list is rebuilt, because the user may keep editing while the job waits for a worker.
-    pub(super) const FRESH: Duration = Duration::from_secs(1);
+    pub(super) const MAX_LISTING_AGE: Duration = Duration::from_secs(1);
     /// The interval at which upload progress is refreshed.
-    pub(super) const LOOK: Duration = Duration::from_millis(500);
+    pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 }
 
 /// The file transfers of a command: the project to upload before it, and the results to download after it.
 #[derive(Debug)]
-pub(in crate::run) struct Files {
+pub(in crate::run) struct JobFiles {
     project: Option<Project>,
     /// The project's files, and the time at which they were listed.
     listed: Option<(Source, Instant)>,
@@ -56,7 +56,7 @@ pub(in crate::run) struct Files {
     pub(in crate::run) no_cache: bool,
 }
 
-impl Files {
+impl JobFiles {
     /// Finds and lists the project and validates the `--fetch` paths, so that local errors surface before a worker is
     /// leased.
     pub(in crate::run) fn new(folder: Option<&Path>, fetch: &[PathBuf]) -> Result<Self, Failure> {
@@ -89,19 +89,19 @@ impl Files {
         signals: &mut Signals,
     ) -> Result<Option<String>, Failure> {
         let (Some(project), Some((mut source, listed))) = (&self.project, self.listed.take()) else { return Ok(None) };
-        if listed.elapsed() > limits::FRESH {
+        if listed.elapsed() > limits::MAX_LISTING_AGE {
             self.began = SystemTime::now();
             source = tokio::task::block_in_place(|| project.source())?;
         }
         let (began, progress) = (Instant::now(), Arc::new(Progress::default()));
-        let mut copy = Attempt { client, lease: &mut lease.clone(), signals, no_cache: self.no_cache };
+        let mut copy = CopyContext { client, lease: &mut lease.clone(), signals, no_cache: self.no_cache };
         let sent = tokio::select! {
             sent = copy.run(async |execution, _| send(execution, source, (Arc::clone(&progress), warn_if_large)).await) => sent?,
             never = show(lease, &progress) => match never {},
         };
-        let (sent, took) = (sent.ok_or_else(|| too_old(lease))?, began.elapsed());
-        let is_slow = sent.changed == sent.files && took > limits::FRESH && terminal::shows_notes();
-        if is_slow && keeps_nothing(client, lease).await {
+        let (sent, took) = (sent.ok_or_else(|| agent_too_old(lease))?, began.elapsed());
+        let is_slow = sent.changed == sent.files && took > limits::MAX_LISTING_AGE && terminal::shows_notes();
+        if is_slow && caching_is_disabled(client, lease).await {
             note("remuda: all files are uploaded for every lease, because the pool's cache_bytes is not set");
         }
         Ok(Some(summary(sent, took)))
@@ -117,22 +117,22 @@ impl Files {
             return Ok(());
         }
         let top = self.project.as_ref().map_or_else(|| PathBuf::from("."), |project| project.top.clone());
-        let wanted = Wanted { top, paths: self.results.clone(), since: self.began, suffix: suffix_of(lease.key()) };
-        let mut copy = Attempt { client, lease: &mut lease.clone(), signals, no_cache: false };
+        let wanted = Wanted { top, paths: self.results.clone(), since: self.began, suffix: conflict_suffix(lease.key()) };
+        let mut copy = CopyContext { client, lease: &mut lease.clone(), signals, no_cache: false };
         let fetched = copy.run(async |execution, busy| fetch(execution, wanted, busy).await).await?;
-        let fetched = fetched.ok_or_else(|| too_old(lease))?;
+        let fetched = fetched.ok_or_else(|| agent_too_old(lease))?;
         let names = fetched.iter().map(|path| shown(path.strip_prefix(self.folder()).unwrap_or(path)));
         if !fetched.is_empty() {
-            tell(lease, &format!("{} fetched", cells::join_limited(names, limits::NAMED)));
+            tell(lease, &format!("{} fetched", cells::join_limited(names, limits::MAX_LISTED)));
         }
         Ok(())
     }
 }
 
 /// Returns the file name suffix for a result that must not overwrite a local file.
-pub(super) fn suffix_of(key: &LeaseKey) -> String {
-    let is_odd = |letter: char| !letter.is_alphanumeric() && !"-_.".contains(letter);
-    format!(".{}", key.job.as_str().replace(is_odd, "-"))
+pub(super) fn conflict_suffix(key: &LeaseKey) -> String {
+    let is_unsafe = |character: char| !character.is_alphanumeric() && !"-_.".contains(character);
+    format!(".{}", key.job.as_str().replace(is_unsafe, "-"))
 }
 
 /// Prints a progress message prefixed with the worker's name, if stderr is a terminal.
@@ -142,13 +142,13 @@ pub(in crate::run) fn tell(lease: &Lease, what: &str) {
     }
 }
 
-async fn keeps_nothing(client: &Client, lease: &Lease) -> bool {
+async fn caching_is_disabled(client: &Client, lease: &Lease) -> bool {
     let request = GetPoolRequest { name: lease.worker().pool().to_owned(), read: None };
-    let pool = client.ask_with(Patience::once(limits::LOOK), request).await.ok().and_then(|said| said.answer.pool);
+    let pool = client.ask_with(Patience::once(limits::PROGRESS_INTERVAL), request).await.ok().and_then(|said| said.answer.pool);
     pool.and_then(|pool| pool.spec).is_some_and(|spec| spec.cache_bytes == 0)
 }
 
-fn too_old(lease: &Lease) -> Failure {
+fn agent_too_old(lease: &Lease) -> Failure {
     let message =
         format!("the agent of {} runs an earlier release, which supports neither projects nor --fetch", lease.worker());
     Error::own(reason::AGENT_TOO_OLD, tonic::Code::Unimplemented, Outcome::Absent, message).into()
@@ -166,7 +166,7 @@ fn summary(Sent { files, changed, removed, bytes }: Sent, took: Duration) -> Str
 async fn show(lease: &Lease, progress: &Progress) -> Infallible {
     let (mut line, worker) = (StatusLine::default(), cells::short_name(lease.worker().as_str()));
     loop {
-        tokio::time::sleep(limits::LOOK).await;
+        tokio::time::sleep(limits::PROGRESS_INTERVAL).await;
         match [&progress.sent, &progress.total].map(|bytes| bytes.load(Ordering::Relaxed)) {
             [_, 0] => line.show(&format!("{worker}: comparing files")),
             [sent, total] => line.show(&format!("{worker}: sending {} of {}", size(sent), size(total))),
@@ -181,11 +181,11 @@ fn warn_if_large(files: &mut dyn Iterator<Item = (&[u8], u64)>) {
         *sizes.entry(path.split_inclusive(|byte| *byte == b'/').next().unwrap_or(path)).or_default() += size;
     }
     let total = sizes.values().sum();
-    if total >= limits::LARGE {
+    if total >= limits::LARGE_UPLOAD_BYTES {
         let mut sizes = Vec::from_iter(sizes);
         sizes.sort_by_key(|(name, size)| (std::cmp::Reverse(*size), *name));
         let named = |(name, bytes): &(&[u8], u64)| format!("{} ({})", String::from_utf8_lossy(name), size(*bytes));
-        let largest = sizes.iter().take(limits::NAMED).map(named).collect::<Vec<_>>().join(", ");
+        let largest = sizes.iter().take(limits::MAX_LISTED).map(named).collect::<Vec<_>>().join(", ");
         let largest = remuda_daemon::escape::line(&largest);
         note(format_args!("remuda: sending {}, most of it {largest}; use .remudaignore to exclude files", size(total)));
     }
@@ -194,32 +194,32 @@ fn warn_if_large(files: &mut dyn Iterator<Item = (&[u8], u64)>) {
 /// Uploads files as a project without showing progress. The caller must handle signals and the end of the lease.
 pub(crate) async fn send_project(client: &Client, lease: &Lease, source: Source) -> Result<(), Failure> {
     let execution = client.execution_with_id(lease.key(), new_id("cp"))?;
-    send(&execution, source, (Arc::default(), |_| ())).await?.map(drop).ok_or_else(|| too_old(lease))
+    send(&execution, source, (Arc::default(), |_| ())).await?.map(drop).ok_or_else(|| agent_too_old(lease))
 }
 
 /// A callback that receives the path and size of each file about to be uploaded.
-type Planned = fn(&mut dyn Iterator<Item = (&[u8], u64)>);
+type OnPlanned = fn(&mut dyn Iterator<Item = (&[u8], u64)>);
 
 /// Uploads a project. Returns `None` if the agent is too old to support projects.
 async fn send(
     execution: &Execution,
     source: Source,
-    (progress, planned): (Arc<Progress>, Planned),
+    (progress, planned): (Arc<Progress>, OnPlanned),
 ) -> Result<Option<Sent>, Failure> {
     if !execution.copy(FileCopy { direction: Some(Direction::Project(ReceivedProject {})) }).await? {
         return Ok(None);
     }
-    let (words, (pieces, read), (answers, answered)) = (Words::default(), mpsc::channel(1), mpsc::channel(CALLS));
-    let sending = in_thread(None, &words, move |report| {
-        project::send(source, (Taker::new(answered), Pieces(pieces)), (&progress, planned), report)
+    let (errors, (chunks, read), (answers, answered)) = (CopyErrors::default(), mpsc::channel(1), mpsc::channel(MAX_CHUNKS_IN_FLIGHT));
+    let sending = spawn_copy_thread(None, &errors, move |report| {
+        project::send(source, (ChunkReader::new(answered), ChunkWriter(chunks)), (&progress, planned), report)
     });
-    let received = follow(execution, &words, async move |data| {
+    let received = follow(execution, &errors, async move |data| {
         // If the thread stops accepting data, it has either finished or failed.
         let _ = answers.send(data).await;
         true
     });
-    let sent = delivered(feed(execution, read, sending), received).await?.map(|(sent, _)| sent);
-    words.end(sent.is_none()).map(|()| sent)
+    let sent = wait_for_upload(feed(execution, read, sending), received).await?.map(|(sent, _)| sent);
+    errors.end(sent.is_none()).map(|()| sent)
 }
 
 /// Downloads the results and returns the paths written. Returns `None` if the agent is too old to support this.
@@ -228,14 +228,14 @@ async fn fetch(execution: &Execution, wanted: Wanted, busy: mpsc::Sender<()>) ->
     if !execution.copy(FileCopy { direction: Some(Direction::Results(SentResults { paths })) }).await? {
         return Ok(None);
     }
-    let (words, (pieces, arrived)) = (Words::default(), mpsc::channel(CALLS));
-    let writing = in_thread(Some(busy), &words, move |report| project::fetch(&wanted, Taker::new(arrived), report));
-    let is_sent = follow(execution, &words, async move |data| pieces.send(data).await.is_ok()).await;
-    let (written, is_sent) = (end_of(writing).await, is_sent?);
+    let (errors, (chunks, arrived)) = (CopyErrors::default(), mpsc::channel(MAX_CHUNKS_IN_FLIGHT));
+    let writing = spawn_copy_thread(Some(busy), &errors, move |report| project::fetch(&wanted, ChunkReader::new(arrived), report));
+    let is_sent = follow(execution, &errors, async move |data| chunks.send(data).await.is_ok()).await;
+    let (written, is_sent) = (join_copy_thread(writing).await, is_sent?);
     match written {
-        Ok((fetched, missing)) => words.end(missing > 0 || !is_sent).map(|()| Some(fetched)),
+        Ok((fetched, missing)) => errors.end(missing > 0 || !is_sent).map(|()| Some(fetched)),
         // The worker has already reported the cause.
-        Err(_) if !is_sent && !words.is_silent() => words.end(true).map(|()| None),
+        Err(_) if !is_sent && !errors.is_silent() => errors.end(true).map(|()| None),
         Err(error) => Err(failure(&error)),
     }
 }

@@ -14,10 +14,10 @@ use remuda_agent::transfer::shown;
 use remuda_wire::agent::v1::JobCommand;
 use tokio::sync::mpsc;
 
-use super::pieces::Taker;
-use super::project::suffix_of;
-use super::words::Words;
-use super::{CALLS, REMOVAL, end_of, failure, in_thread};
+use super::pieces::ChunkReader;
+use super::project::conflict_suffix;
+use super::words::CopyErrors;
+use super::{MAX_CHUNKS_IN_FLIGHT, CLEANUP_TIMEOUT, join_copy_thread, failure, spawn_copy_thread};
 use crate::args::{Context, JobArgs};
 use crate::cells;
 use crate::failure::Failure;
@@ -29,7 +29,7 @@ use crate::signals::Signals;
 use crate::terminal::StatusLine;
 
 /// The interval at which an unfinished job is polled.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) async fn fetch(context: &Context, args: JobArgs) -> Result<(), Failure> {
     let (mut signals, (busy, mut idle)) = (Signals::new()?, mpsc::channel(1));
@@ -38,7 +38,7 @@ pub(crate) async fn fetch(context: &Context, args: JobArgs) -> Result<(), Failur
         _ = signals.next() => Err(Failure::Interrupted),
     };
     // Wait for the copy thread to remove any partial files.
-    let _ = tokio::time::timeout(REMOVAL, idle.recv()).await;
+    let _ = tokio::time::timeout(CLEANUP_TIMEOUT, idle.recv()).await;
     fetched
 }
 
@@ -53,10 +53,10 @@ async fn fetch_all(context: &Context, args: JobArgs, busy: mpsc::Sender<()>) -> 
     // trusted.
     let paths = results.results.iter().map(|path| result_path("", Path::new(&OsString::from_vec(path.clone()))));
     let top = Project::find(Path::new(".")).map_or_else(|_| PathBuf::from("."), |project| project.top);
-    let wanted = Wanted { top, paths: paths.collect::<Result<_, _>>()?, since, suffix: suffix_of(&reader.key) };
-    let (words, (pieces, arrived)) = (Words::default(), mpsc::channel(CALLS));
-    let writing = in_thread(Some(busy), &words, move |report| project::fetch(&wanted, Taker::new(arrived), report));
-    let (mut offsets, mut said) = ([0; 2], Vec::new());
+    let wanted = Wanted { top, paths: paths.collect::<Result<_, _>>()?, since, suffix: conflict_suffix(&reader.key) };
+    let (errors, (chunks, arrived)) = (CopyErrors::default(), mpsc::channel(MAX_CHUNKS_IN_FLIGHT));
+    let writing = spawn_copy_thread(Some(busy), &errors, move |report| project::fetch(&wanted, ChunkReader::new(arrived), report));
+    let (mut offsets, mut stderr) = ([0; 2], Vec::new());
     loop {
         let answer = reader.read(&results.id, offsets, false).await?;
         if let Some(chunk) = answer.stdout {
@@ -68,27 +68,27 @@ async fn fetch_all(context: &Context, args: JobArgs, busy: mpsc::Sender<()>) -> 
             }
             offsets[0] += chunk.data.len() as u64;
             // If the thread stops accepting data, it has either finished or will report an error.
-            let _ = pieces.send(chunk.data).await;
+            let _ = chunks.send(chunk.data).await;
         }
         if let Some(chunk) = answer.stderr {
             offsets[1] = chunk.offset + chunk.data.len() as u64;
-            said.extend(chunk.data);
+            stderr.extend(chunk.data);
         }
         if answer.ended {
             break;
         }
     }
-    drop(pieces);
-    String::from_utf8_lossy(&said).lines().for_each(|line| words.say(remuda_daemon::escape::line(line).into_owned()));
+    drop(chunks);
+    String::from_utf8_lossy(&stderr).lines().for_each(|line| errors.say(remuda_daemon::escape::line(line).into_owned()));
     let was_interrupted = results.exit.as_ref().is_none_or(|exit| exit.signal != 0);
-    let (fetched, missing) = end_of(writing).await.map_err(|error| match error.kind() {
+    let (fetched, missing) = join_copy_thread(writing).await.map_err(|error| match error.kind() {
         ErrorKind::UnexpectedEof if was_interrupted => Failure::other(
             "the host was interrupted while it collected the results; the files that it had finished were fetched, \
              and larger ones are missing",
         ),
         _ => failure(&error),
     })?;
-    words.end(missing > 0 || results.exit.as_ref().is_none_or(|exit| status(exit) != 0))?;
+    errors.end(missing > 0 || results.exit.as_ref().is_none_or(|exit| status(exit) != 0))?;
     fetched.iter().try_for_each(|path| output::line(&shown(path)))
 }
 
@@ -107,6 +107,6 @@ async fn results(reader: &mut Reader) -> Result<(JobCommand, SystemTime), Failur
             }
             None => line.show(&format!("waiting for {} to finish", reader.key.job)),
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

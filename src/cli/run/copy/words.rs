@@ -11,7 +11,7 @@ use crate::streams::note;
 
 /// Clones are the same.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Words(Arc<Mutex<Said>>);
+pub(super) struct CopyErrors(Arc<Mutex<Said>>);
 
 #[derive(Debug, Default)]
 struct Said {
@@ -19,7 +19,7 @@ struct Said {
     lines: u64,
 }
 
-impl Words {
+impl CopyErrors {
     pub(super) fn say(&self, line: String) {
         let mut said = self.0.lock();
         said.lines += 1;
