@@ -37,7 +37,7 @@ pub(crate) async fn request(
     program: &OsStr,
     (wait, ttl): (Duration, Option<Duration>),
 ) -> Result<Acquire, Failure> {
-    let job = wanted.job.clone().unwrap_or_else(|| names::job(program)).parse()?;
+    let job = wanted.job.clone().unwrap_or_else(|| names::generate_job_name(program)).parse()?;
     let job_labels = names::labels(&wanted.job_label)?;
     let pool = names::source_or_default(client, wanted.pool.as_deref()).await?;
     Ok(Acquire {
@@ -213,5 +213,5 @@ pub(crate) async fn return_worker(context: &Context, args: ReturnArgs) -> Result
     };
     let took = cells::seconds(ret.took.and_then(|took| took.try_into().ok()).unwrap_or_default());
     let sentence = format!("{} is {} ({took}).", cells::short_name(&ret.worker), tables::verdict(&ret));
-    output::answer(context.output, &GetReturnResponse { header: None, ret: Some(ret) }, &sentence)
+    output::print_confirmation(context.output, &GetReturnResponse { header: None, ret: Some(ret) }, &sentence)
 }

@@ -95,7 +95,7 @@ pub(crate) fn selector(host: Option<&str>, labels: &str) -> Result<String, Failu
 
 /// Generates a job name from the program's name and four random characters, such as `make-k3f9`. Arguments are left out
 /// because they may be secret.
-pub(crate) fn job(program: &OsStr) -> String {
+pub(crate) fn generate_job_name(program: &OsStr) -> String {
     let is_plain = |character: &char| character.is_ascii_alphanumeric() || "-_".contains(*character);
     // The user may have passed a whole shell line or `PASSWORD=..` as the program, so keep only the first word.
     let program = program.to_string_lossy();
@@ -171,7 +171,7 @@ mod tests {
             ("mysql -p x/y", "mysql"),
             ("é", "job"),
         ] {
-            let name = job(program.as_ref());
+            let name = generate_job_name(program.as_ref());
             assert_eq!(name.rsplit_once('-').map(|(stem, suffix)| (stem, suffix.len())), Some((stem, 4)));
         }
     }

@@ -95,7 +95,7 @@ impl ActionResponse {
 }
 
 /// Applies an action to the selected workers and prints the result.
-pub(crate) async fn order(context: &Context, args: &WorkerOperationArgs, action: WorkerAction) -> Result<(), Failure> {
+pub(crate) async fn apply_action(context: &Context, args: &WorkerOperationArgs, action: WorkerAction) -> Result<(), Failure> {
     let client = context.client()?;
     let (responses, failure) = send_to_all(&client, args, action).await?;
     print(context.output, args, responses)?;
@@ -116,7 +116,7 @@ pub(crate) async fn drain(context: &Context, args: DrainArgs) -> Result<(), Fail
         AfterDrainArg::Retired => WorkerAction::Drain { deadline, then: Then::Retired, epoch },
     };
     if args.no_wait || !args.operation.workers.is_empty() {
-        return order(context, &args.operation, wanted).await;
+        return apply_action(context, &args.operation, wanted).await;
     }
     let client = context.client()?;
     if let (responses, Some(failure)) = send_to_all(&client, &args.operation, wanted).await? {

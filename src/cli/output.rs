@@ -121,7 +121,7 @@ pub(crate) fn is_interactive(format: Format) -> bool {
 }
 
 /// Prints `sentence` on a terminal, and the full response otherwise.
-pub(crate) fn answer<M: Named + Tabular>(format: Format, message: &M, sentence: &str) -> Result<(), Failure> {
+pub(crate) fn print_confirmation<M: Named + Tabular>(format: Format, message: &M, sentence: &str) -> Result<(), Failure> {
     if is_interactive(format) { line(sentence) } else { print(format, message) }
 }
 

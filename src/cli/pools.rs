@@ -29,10 +29,10 @@ pub(crate) async fn pool(context: &Context, command: PoolCommand) -> Result<(), 
             };
             let created = client.write(request).await?;
             let sentence = match args.dry_run {
-                true => file(created.pool.as_ref(), false, Vec::new()),
+                true => format_pool_file(created.pool.as_ref(), false, Vec::new()),
                 false => format!("Created pool {}. To add workers, start an agent: see remuda agent --help", short_name(&args.pool)),
             };
-            output::answer(format, &created, &sentence)
+            output::print_confirmation(format, &created, &sentence)
         }
         PoolCommand::Update(args) => update(context, args).await,
         PoolCommand::List => {
@@ -45,7 +45,7 @@ pub(crate) async fn pool(context: &Context, command: PoolCommand) -> Result<(), 
             let answer = client.ask(request).await?;
             if args.toml || output::is_interactive(format) {
                 let hosts = crate::roots::describe_host_roots(&client, &answer.pool.clone().unwrap_or_default()).await;
-                return output::line(&file(answer.pool.as_ref(), args.all, hosts));
+                return output::line(&format_pool_file(answer.pool.as_ref(), args.all, hosts));
             }
             output::print(format, &answer)
         }
@@ -116,7 +116,7 @@ async fn update(context: &Context, args: PoolUpdateArgs) -> Result<(), Failure> 
         lines.push(format!("Hosts are building the new root. Run `remuda pool get {pool}` to see which have finished."));
     }
     let sentence = if lines.is_empty() { format!("{pool} already has these settings.") } else { lines.join("\n") };
-    output::answer(context.output, &answer, &sentence)
+    output::print_confirmation(context.output, &answer, &sentence)
 }
 
 /// The feature level that introduced `faults.advisory_declarations` and `breaker.suspend_probes`.
@@ -141,7 +141,7 @@ pub(crate) async fn check_supported(client: &Client, spec: &v1::PoolSpec) -> Res
 }
 
 /// Formats a pool as a file for `pool apply`, with the status of the pool and its `hosts` in comments.
-fn file(pool: Option<&v1::Pool>, all: bool, hosts: Vec<String>) -> String {
+fn format_pool_file(pool: Option<&v1::Pool>, all: bool, hosts: Vec<String>) -> String {
     let Some(pool) = pool else { return String::new() };
     let mut notes = vec![format!("workers: {}; {} waiting", tables::counts(pool.workers.as_ref()), pool.waiting)];
     notes.extend(hosts);

@@ -43,7 +43,7 @@ use crate::lease_file::LeaseFileGuard;
 use crate::signals::Signals;
 use crate::workers::actor;
 use crate::{leases, names, waiting};
-use copy::{JobFiles, tell};
+use copy::{JobFiles, print_progress};
 pub(crate) use copy::{copy, fetch_results, send_project};
 pub(crate) use environment::environment;
 pub(crate) use exec::exec;
@@ -147,13 +147,13 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -
     let mut signals = Signals::new()?;
     let client = context.client()?.held_by(&actor());
     let mut wanted = args.wanted;
-    report.job = Some(wanted.job.get_or_insert_with(|| names::job(program(&args.command))).clone());
+    report.job = Some(wanted.job.get_or_insert_with(|| names::generate_job_name(program(&args.command))).clone());
     let times = (waiting::patience(args.wait, leases::DEFAULT_WAIT), args.ttl);
     let lease = tokio::select! {
         lease = acquire(&client, &wanted, &files, times) => lease?,
         signal = signals.next() => {
             tokio::time::sleep(crate::signals::CANCEL_GRACE_PERIOD).await;
-            return Ok(signalled(signal));
+            return Ok(signal_status(signal));
         }
     };
     report.worker = Some(lease.worker().to_string());
@@ -166,7 +166,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -
     let end = terms.bind(running).await;
     let Some(end) = end.transpose() else {
         drop(stored);
-        return detached(&lease, report).await;
+        return report_detached(&lease, report).await;
     };
     let fetched = match &end {
         Ok(JobEnd::Exited(_)) => files.fetch((&client, &lease), &mut signals).await,
@@ -194,7 +194,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -
     // Report the first failure. If the return failed too, print that as well.
     match (end, returned) {
         (Ok(_), Err(failure)) => terms.explain(Err(failure)).await,
-        (Ok(JobEnd::Signalled(signal, _)), Ok(_)) | (Ok(JobEnd::Exited(_)), Ok(Some(signal))) => Ok(signalled(signal)),
+        (Ok(JobEnd::Signalled(signal, _)), Ok(_)) | (Ok(JobEnd::Exited(_)), Ok(Some(signal))) => Ok(signal_status(signal)),
         (Ok(JobEnd::Exited(exit)), Ok(None)) => exit.status_after(fetched, "job"),
         (Err(failure), returned) => {
             if let Err(second) = returned {
@@ -209,7 +209,7 @@ impl Exit {
     /// Returns the exit status of a finished command. The command's own failure takes precedence over a failure to
     /// fetch results.
     fn status_after(&self, fetched: Result<(), Failure>, what: &str) -> Result<u8, Failure> {
-        explain(&self.status);
+        explain_start_failure(&self.status);
         match (status(&self.status), fetched) {
             (0, Err(failure)) => Err(failure),
             (0, Ok(())) if self.missing > 0 => {
@@ -347,7 +347,7 @@ async fn execute(
         Err(Failure::Interrupted) => return Ok(Some(JobEnd::Signalled(signals.first(), None))),
         sent => sent?.map(|sent| format!(", {sent}")),
     };
-    tell(&lease, &format!("{}{}", lease.key().job, sent.unwrap_or_default()));
+    print_progress(&lease, &format!("{}{}", lease.key().job, sent.unwrap_or_default()));
     let execution = client.execution(lease.key())?.in_folder(files.folder()).without_cache(files.no_cache);
     let execution = Arc::new(merge_output_if_shared(execution));
     *start_attempted = true;
@@ -369,12 +369,12 @@ async fn execute(
 }
 
 /// Prints the name of a detached job. Returns status 0 unless its command could not be started.
-async fn detached(lease: &Lease, report: &mut Report) -> Result<u8, Failure> {
+async fn report_detached(lease: &Lease, report: &mut Report) -> Result<u8, Failure> {
     crate::streams::line(lease.job().as_str())?;
     let commands = Logs::new(lease.key())?.commands().await.unwrap_or_default().commands;
     let exit = commands.into_iter().find(|command| command.id.is_empty()).and_then(|own| own.exit);
     let Some(exit) = exit.filter(|exit| !exit.failure.is_empty()) else { return Ok(0) };
-    explain(&exit);
+    explain_start_failure(&exit);
     report.not_started = Some(exit.failure.clone());
     Ok(status(&exit))
 }
@@ -387,8 +387,8 @@ fn print_detach_notice(lease: &Lease, files: &JobFiles, keeps_output: bool) {
             "warning: the host of {} does not keep the output or files of finished jobs; only the exit status will be available",
             lease.worker()
         )),
-        (true, true) => tell(lease, &format!("follow it with `remuda logs -f {job}`. No files are kept unless you use --fetch")),
-        (true, false) => tell(lease, &format!("follow it with `remuda logs -f {job}`, and get its files with `remuda fetch`")),
+        (true, true) => print_progress(lease, &format!("follow it with `remuda logs -f {job}`. No files are kept unless you use --fetch")),
+        (true, false) => print_progress(lease, &format!("follow it with `remuda logs -f {job}`, and get its files with `remuda fetch`")),
     }
 }
 
@@ -479,7 +479,7 @@ async fn forward_io(
                 tokio::spawn(async move { execution.signal(signal).await });
             }
             () = grace_period_end(&mut grace_period) => return Ok(JobEnd::Signalled(received, exited)),
-            failure = lost(&mut lease), if exited.is_none() => return Err(failure),
+            failure = wait_until_lost(&mut lease), if exited.is_none() => return Err(failure),
         }
     }
 }
@@ -499,7 +499,7 @@ async fn grace_period_end(grace_period: &mut Option<Pin<Box<impl Future<Output =
 }
 
 /// Waits until the lease ends or the job is known to be gone, and returns the failure to report.
-pub(crate) async fn lost(lease: &mut Lease) -> Failure {
+pub(crate) async fn wait_until_lost(lease: &mut Lease) -> Failure {
     loop {
         let standing = lease.standing();
         if let Some(ended) = standing.ended {
@@ -520,7 +520,7 @@ async fn reserve_output(outputs: Option<mpsc::Sender<Output>>) -> Option<mpsc::O
     outputs?.reserve_owned().await.ok()
 }
 
-fn explain(exit: &ExitStatus) {
+fn explain_start_failure(exit: &ExitStatus) {
     if exit.failure.is_empty() {
         return;
     }
@@ -559,7 +559,7 @@ pub(crate) fn status(exit: &ExitStatus) -> u8 {
     if !exit.failure.is_empty() {
         return REMUDA_FAILED;
     }
-    if exit.signal != 0 { signalled(exit.signal) } else { u8::try_from(exit.code & 0xff).unwrap_or(REMUDA_FAILED) }
+    if exit.signal != 0 { signal_status(exit.signal) } else { u8::try_from(exit.code & 0xff).unwrap_or(REMUDA_FAILED) }
 }
 
 /// Returns the job's own exit code, or `None` if it never started.
@@ -567,7 +567,7 @@ fn job_exit_code(exit: &ExitStatus) -> Option<u8> {
     exit.failure.is_empty().then(|| status(exit))
 }
 
-fn signalled(signal: i32) -> u8 {
+fn signal_status(signal: i32) -> u8 {
     u8::try_from(128 + (signal & 0x7f)).unwrap_or(REMUDA_FAILED)
 }
 
@@ -587,7 +587,7 @@ mod tests {
         assert_eq!(status(&exit(127, 0, "NOT_FOUND: nosuch")), 127);
         assert_eq!(status(&exit(126, 0, "NOT_EXECUTABLE: /etc/passwd")), 126);
         assert_eq!(status(&exit(0, 0, "no space left")), 125);
-        assert_eq!(signalled(2), 130);
+        assert_eq!(signal_status(2), 130);
     }
 
     #[test]

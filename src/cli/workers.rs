@@ -7,7 +7,7 @@ use remuda_wire::v1::{self, worker::State};
 
 use crate::args::{Context, MaintenanceArgs, RetireArgs, StateArg, WorkerCommand, WorkerListArgs};
 use crate::failure::Failure;
-use crate::orders::{WorkerAction, drain, order};
+use crate::orders::{WorkerAction, drain, apply_action};
 use crate::{names, output, roots, tables};
 
 pub(crate) async fn worker(context: &Context, command: WorkerCommand) -> Result<(), Failure> {
@@ -33,15 +33,15 @@ pub(crate) async fn worker(context: &Context, command: WorkerCommand) -> Result<
             let request = v1::GetWorkerHistoryRequest { name: worker.to_string(), read: None };
             output::print(format, &client.ask(request).await?)
         }
-        WorkerCommand::Cordon(args) => order(context, &args, WorkerAction::Cordon).await,
-        WorkerCommand::Uncordon(args) => order(context, &args, WorkerAction::Uncordon).await,
-        WorkerCommand::Resume(args) => order(context, &args, WorkerAction::Resume).await,
-        WorkerCommand::Release(args) => order(context, &args, WorkerAction::Release).await,
+        WorkerCommand::Cordon(args) => apply_action(context, &args, WorkerAction::Cordon).await,
+        WorkerCommand::Uncordon(args) => apply_action(context, &args, WorkerAction::Uncordon).await,
+        WorkerCommand::Resume(args) => apply_action(context, &args, WorkerAction::Resume).await,
+        WorkerCommand::Release(args) => apply_action(context, &args, WorkerAction::Release).await,
         WorkerCommand::Retire(RetireArgs { operation, now, lease }) => {
-            order(context, &operation, WorkerAction::Retire { now, epoch: lease.epoch.unwrap_or(0) }).await
+            apply_action(context, &operation, WorkerAction::Retire { now, epoch: lease.epoch.unwrap_or(0) }).await
         }
         WorkerCommand::Maintenance(MaintenanceArgs { operation, now, hold, lease }) => {
-            order(context, &operation, WorkerAction::Maintenance { now, hold, epoch: lease.epoch.unwrap_or(0) }).await
+            apply_action(context, &operation, WorkerAction::Maintenance { now, hold, epoch: lease.epoch.unwrap_or(0) }).await
         }
         WorkerCommand::Drain(args) => drain(context, args).await,
     }

@@ -31,7 +31,7 @@ use remuda_wire::agent::v1::{FileCopy, ReceivedFiles, SentFiles};
 use tokio::sync::{mpsc, oneshot};
 
 use super::exec::{hold, new_id, tidy};
-use super::{lost, status};
+use super::{wait_until_lost, status};
 use crate::args::{Context, CopyArgs, HeldWorkerArgs};
 use crate::failure::Failure;
 use crate::signals::{CANCEL_GRACE_PERIOD, Signals};
@@ -104,7 +104,7 @@ impl CopyContext<'_> {
             // failure.
             _ = self.signals.next() => Err(Failure::Interrupted),
             copied = work(&execution, busy) => copied,
-            failure = lost(self.lease) => Err(failure),
+            failure = wait_until_lost(self.lease) => Err(failure),
         };
         if copied.is_err() {
             // Stop the worker's side, and let both sides remove their partial files.

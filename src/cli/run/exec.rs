@@ -14,7 +14,7 @@ use remuda_client::{Client, Lease};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use super::{JobEnd, JobFiles, JobCommand, environment, exit, follow, merge_output_if_shared, reject_tty_flag, signalled, tell};
+use super::{JobEnd, JobFiles, JobCommand, environment, exit, follow, merge_output_if_shared, reject_tty_flag, signal_status, print_progress};
 use crate::args::{Context, ExecArgs, HeldWorkerArgs};
 use crate::failure::Failure;
 use crate::held::{self, LeaseUse};
@@ -40,13 +40,13 @@ async fn run_to_end(context: &Context, args: ExecArgs) -> Result<u8, Failure> {
     let mut signals = Signals::new()?;
     let (client, lease) = tokio::select! {
         held = held(context, &place) => held?,
-        signal = signals.next() => return Ok(signalled(signal)),
+        signal = signals.next() => return Ok(signal_status(signal)),
     };
     let id = args.id.clone().unwrap_or_else(|| new_id("exec"));
     let execution = Arc::new(merge_output_if_shared(client.execution_with_id(lease.key(), id)?).in_folder(files.folder()));
     let began = Instant::now();
     if let Some(signal) = bring_up_to_date(&mut files, (&client, &lease), &mut signals).await? {
-        return Ok(signalled(signal));
+        return Ok(signal_status(signal));
     }
     let job = JobCommand { command: args.command, env, input: !args.no_input };
     let ended = follow(&execution, (&client, lease.clone()), job, &mut signals).await;
@@ -63,7 +63,7 @@ async fn run_to_end(context: &Context, args: ExecArgs) -> Result<u8, Failure> {
     }
     let ended = match ended? {
         JobEnd::Exited(exit) => exit.status_after(files.fetch((&client, &lease), &mut signals).await, "command")?,
-        JobEnd::Signalled(signal, _) => signalled(signal),
+        JobEnd::Signalled(signal, _) => signal_status(signal),
     };
     let tidied = async {
         if args.id.is_none() {
@@ -82,7 +82,7 @@ pub(super) async fn bring_up_to_date(
 ) -> Result<Option<i32>, Failure> {
     match files.send((client, lease), signals).await {
         Err(Failure::Interrupted) => return Ok(Some(signals.first())),
-        sent => sent?.into_iter().for_each(|sent| tell(lease, &sent)),
+        sent => sent?.into_iter().for_each(|sent| print_progress(lease, &sent)),
     }
     Ok(None)
 }

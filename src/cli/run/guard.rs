@@ -25,7 +25,7 @@ use tokio::process::{Child, Command};
 
 use super::relay::RelayedSignals;
 use super::terms::Terms;
-use super::{COMMAND_NOT_FOUND, NOT_EXECUTABLE, Wait, exit, return_worker, lost, program, signalled};
+use super::{COMMAND_NOT_FOUND, NOT_EXECUTABLE, Wait, exit, return_worker, wait_until_lost, program, signal_status};
 use crate::args::{AcquireArgs, Context};
 use crate::failure::Failure;
 use crate::lease_file::{self, LeaseFileGuard};
@@ -66,7 +66,7 @@ async fn run_to_end(context: &Context, args: AcquireArgs) -> Result<u8, Failure>
         held = acquired => held?,
         signal = signals.next() => {
             tokio::time::sleep(crate::signals::CANCEL_GRACE_PERIOD).await;
-            return Ok(signalled(signal));
+            return Ok(signal_status(signal));
         }
     };
     let Some((key, _)) = held.into_iter().next() else {
@@ -139,13 +139,13 @@ async fn follow(
             }
             ended = child.wait() => {
                 let status = status_of(ended.map_err(|error| Failure::other(error.to_string()))?);
-                if status == signalled(INTERRUPT) && !is_signalled && is_in_front() {
+                if status == signal_status(INTERRUPT) && !is_signalled && is_in_front() {
                     // The same Ctrl-C is on its way to us, and must not count as one during the return.
                     let _ = tokio::time::timeout(crate::signals::CANCEL_GRACE_PERIOD, signals.next()).await;
                 }
                 return Ok(status);
             }
-            failure = lost(&mut lease), if is_held => {
+            failure = wait_until_lost(&mut lease), if is_held => {
                 if is_removed(file).await {
                     is_held = false;
                     continue;

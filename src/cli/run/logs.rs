@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use super::harmless::Harmless;
 use super::reader::Reader;
 use super::screen::{self, OutputError, Stream};
-use super::{REMUDA_FAILED, explain, signalled, status};
+use super::{REMUDA_FAILED, explain_start_failure, signal_status, status};
 use crate::args::{Context, LogsArgs};
 use crate::failure::Failure;
 use crate::signals::Signals;
@@ -44,7 +44,7 @@ pub(crate) async fn logs(context: &Context, args: LogsArgs) -> ExitCode {
                     }
                     None => return ended.unwrap_or(Err(Failure::StdoutClosed)),
                 },
-                signal = signals.next() => return Ok(signalled(signal)),
+                signal = signals.next() => return Ok(signal_status(signal)),
             }
         }
     };

@@ -28,7 +28,7 @@ use tokio::time::Instant;
 use super::exec::{bring_up_to_date, held, last_anew, new_id, tidy};
 use super::keys::RawTerminal;
 use super::relay::RelayedSignals;
-use super::{JobEnd, JobFiles, Wait, acquire, forward_io, exit, explain, return_worker, keys, signalled, status};
+use super::{JobEnd, JobFiles, Wait, acquire, forward_io, exit, explain_start_failure, return_worker, keys, signal_status, status};
 use crate::args::{Context, ShellArgs, LeaseRequestArgs};
 use crate::failure::Failure;
 use crate::lease_file::LeaseFileGuard;
@@ -73,7 +73,7 @@ async fn run_to_end(context: &Context, args: ShellArgs, killed_by_ctrl_c: &Atomi
     if !wants_new {
         let held = tokio::select! {
             held = held(context, &place) => held,
-            signal = signals.next() => return Ok(signalled(signal)),
+            signal = signals.next() => return Ok(signal_status(signal)),
         };
         // A shell with a name is one to come back to, under a lease that lasts.
         let may_lease = place.worker.is_none() && place.file.lease_file.is_none() && shell.id.is_none();
@@ -85,12 +85,12 @@ async fn run_to_end(context: &Context, args: ShellArgs, killed_by_ctrl_c: &Atomi
         }
     }
     let client = context.client()?.held_by(&actor());
-    let wanted = LeaseRequestArgs { pool, selector, job: Some(names::job("shell".as_ref())), ..LeaseRequestArgs::default() };
+    let wanted = LeaseRequestArgs { pool, selector, job: Some(names::generate_job_name("shell".as_ref())), ..LeaseRequestArgs::default() };
     let lease = tokio::select! {
         lease = acquire(&client, &wanted, &shell.files, (waiting::patience(wait, leases::DEFAULT_WAIT), None)) => lease?,
         signal = signals.next() => {
             tokio::time::sleep(CANCEL_GRACE_PERIOD).await;
-            return Ok(signalled(signal));
+            return Ok(signal_status(signal));
         }
     };
     let stored = LeaseFileGuard::new(lease.key());
@@ -107,7 +107,7 @@ async fn run_to_end(context: &Context, args: ShellArgs, killed_by_ctrl_c: &Atomi
 /// Opens a shell under a lease, until one of them ends.
 async fn open(client: &Client, lease: Lease, mut args: Shell<'_>, signals: &mut Signals) -> Result<u8, Failure> {
     if let Some(signal) = bring_up_to_date(&mut args.files, (client, &lease), signals).await? {
-        return Ok(signalled(signal));
+        return Ok(signal_status(signal));
     }
     let mut relayed = RelayedSignals::listen()?;
     let (rows, columns) = keys::size();
@@ -119,7 +119,7 @@ async fn open(client: &Client, lease: Lease, mut args: Shell<'_>, signals: &mut 
     let env = HashMap::from([("TERM".to_owned(), terminal)]);
     tokio::select! {
         started = execution.start(command, env, false) => started?,
-        signal = signals.next() => return Ok(signalled(signal)),
+        signal = signals.next() => return Ok(signal_status(signal)),
     };
 
     let (raw, typed_ahead) =
@@ -147,10 +147,10 @@ async fn open(client: &Client, lease: Lease, mut args: Shell<'_>, signals: &mut 
         Ok(JobEnd::Exited(ended)) => {
             let is_killed = ended.status.signal == INTERRUPT && typed_ctrl_c.load(Ordering::Relaxed);
             args.killed_by_ctrl_c.store(is_killed, Ordering::Relaxed);
-            explain(&ended.status);
+            explain_start_failure(&ended.status);
             status(&ended.status)
         }
-        Ok(JobEnd::Signalled(signal, _)) => return Ok(signalled(signal)),
+        Ok(JobEnd::Signalled(signal, _)) => return Ok(signal_status(signal)),
         Err(failure) => {
             if again {
                 crate::streams::note("remuda: the shell may go on; the same command attaches to it again");

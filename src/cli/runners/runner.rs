@@ -284,7 +284,7 @@ impl<S: Source> Engine<S> {
         tokio::select! {
             biased;
             () = runner.dismissed() => return Err(End::Dismissed),
-            failure = run::lost(&mut watched) => return Err(lost(failure)),
+            failure = run::wait_until_lost(&mut watched) => return Err(lost(failure)),
             sent = self.prepare(lease) => sent.map_err(not_started)?,
         }
         let launch = self.source.register(&runner.known()).await.map_err(End::NotRegistered)?;

@@ -97,7 +97,7 @@ impl JobFiles {
         let mut copy = CopyContext { client, lease: &mut lease.clone(), signals, no_cache: self.no_cache };
         let sent = tokio::select! {
             sent = copy.run(async |execution, _| send(execution, source, (Arc::clone(&progress), warn_if_large)).await) => sent?,
-            never = show(lease, &progress) => match never {},
+            never = show_progress(lease, &progress) => match never {},
         };
         let (sent, took) = (sent.ok_or_else(|| agent_too_old(lease))?, began.elapsed());
         let is_slow = sent.changed == sent.files && took > limits::MAX_LISTING_AGE && terminal::shows_notes();
@@ -123,7 +123,7 @@ impl JobFiles {
         let fetched = fetched.ok_or_else(|| agent_too_old(lease))?;
         let names = fetched.iter().map(|path| shown(path.strip_prefix(self.folder()).unwrap_or(path)));
         if !fetched.is_empty() {
-            tell(lease, &format!("{} fetched", cells::join_limited(names, limits::MAX_LISTED)));
+            print_progress(lease, &format!("{} fetched", cells::join_limited(names, limits::MAX_LISTED)));
         }
         Ok(())
     }
@@ -136,7 +136,7 @@ pub(super) fn conflict_suffix(key: &LeaseKey) -> String {
 }
 
 /// Prints a progress message prefixed with the worker's name, if stderr is a terminal.
-pub(in crate::run) fn tell(lease: &Lease, what: &str) {
+pub(in crate::run) fn print_progress(lease: &Lease, what: &str) {
     if terminal::shows_notes() {
         note(format_args!("{}: {what}", cells::short_name(lease.worker().as_str())));
     }
@@ -163,7 +163,7 @@ fn summary(Sent { files, changed, removed, bytes }: Sent, took: Duration) -> Str
     }
 }
 
-async fn show(lease: &Lease, progress: &Progress) -> Infallible {
+async fn show_progress(lease: &Lease, progress: &Progress) -> Infallible {
     let (mut line, worker) = (StatusLine::default(), cells::short_name(lease.worker().as_str()));
     loop {
         tokio::time::sleep(limits::PROGRESS_INTERVAL).await;

@@ -44,7 +44,7 @@ pub(crate) async fn fetch(context: &Context, args: JobArgs) -> Result<(), Failur
 
 async fn fetch_all(context: &Context, args: JobArgs, busy: mpsc::Sender<()>) -> Result<(), Failure> {
     let mut reader = Reader::find(context.client()?, args.job.as_deref(), true).await?;
-    let (results, since) = results(&mut reader).await?;
+    let (results, since) = wait_for_results(&mut reader).await?;
     if let Some(exit) = results.exit.as_ref().filter(|exit| !exit.failure.is_empty()) {
         let why = remuda_daemon::escape::line(exit.failure.trim_start_matches("NOT_EXECUTABLE: "));
         return Err(Failure::other(format!("the host could not collect the results of {}: {why}", reader.key.job)));
@@ -93,7 +93,7 @@ async fn fetch_all(context: &Context, args: JobArgs, busy: mpsc::Sender<()>) -> 
 }
 
 /// Waits for the job to finish. Returns the command that collected its results, and the job's start time.
-async fn results(reader: &mut Reader) -> Result<(JobCommand, SystemTime), Failure> {
+async fn wait_for_results(reader: &mut Reader) -> Result<(JobCommand, SystemTime), Failure> {
     let mut line = StatusLine::default();
     loop {
         let listed = reader.commands().await?;
