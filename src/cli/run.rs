@@ -453,7 +453,7 @@ async fn forward_io(
                 }
             }
             error = errors.recv() => match (error, exited.take()) {
-                (Some(OutputError::StdoutClosed(stream)), exit) => {
+                (Some(OutputError::Closed(stream)), exit) => {
                     (output_closed, exited) = (true, exit);
                     let execution = Arc::clone(execution);
                     let stdout = stream == Stream::Stdout;

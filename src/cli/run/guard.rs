@@ -29,7 +29,7 @@ use super::{COMMAND_NOT_FOUND, NOT_EXECUTABLE, Wait, exit, return_worker, wait_u
 use crate::args::{AcquireArgs, Context};
 use crate::failure::Failure;
 use crate::lease_file::{self, LeaseFileGuard};
-use crate::leases::{WAIT, acquire_granted, request};
+use crate::leases::{DEFAULT_WAIT, acquire_granted, request};
 use crate::signals::{HANG_UP, INTERRUPT, Signals, is_in_front};
 use crate::streams::note;
 use crate::waiting;
@@ -59,7 +59,7 @@ async fn run_to_end(context: &Context, args: AcquireArgs) -> Result<u8, Failure>
     let file = folder.path().join("lease.json");
     let mut signals = Signals::new()?;
     let acquired = async {
-        let times = (waiting::patience(args.wait, WAIT), args.ttl);
+        let times = (waiting::patience(args.wait, DEFAULT_WAIT), args.ttl);
         acquire_granted(client, &request(client, &args.wanted, program(&args.command), times).await?, 1).await
     };
     let held = tokio::select! {
@@ -204,5 +204,5 @@ async fn end(child: &mut Child) {
 fn status_of(ended: ExitStatus) -> u8 {
     ended
         .signal()
-        .map_or_else(|| ended.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(super::REMUDA_FAILED), signalled)
+        .map_or_else(|| ended.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(super::REMUDA_FAILED), signal_status)
 }

@@ -38,7 +38,7 @@ pub(crate) async fn logs(context: &Context, args: LogsArgs) -> ExitCode {
                 status = &mut shown, if ended.is_none() => ended = Some(status),
                 // The channel closes when all is written.
                 error = errors.recv() => match error {
-                    Some(OutputError::StdoutClosed(_)) => return Ok(0),
+                    Some(OutputError::Closed(_)) => return Ok(0),
                     Some(OutputError::Failed(error)) => {
                         return Err(Failure::other(format!("cannot write the job's output: {}", std::io::Error::from(error))));
                     }
@@ -86,7 +86,7 @@ async fn show(mut reader: Reader, args: &LogsArgs, printer: &mut Printer) -> Res
         }
     };
     let own = commands.iter().find(|command| command.id.is_empty()).and_then(|command| command.exit.as_ref());
-    own.into_iter().for_each(explain);
+    own.into_iter().for_each(explain_start_failure);
     let job = reader.job().await.filter(|job| job.state() != State::Running);
     if let Some(job) = job.as_ref().filter(|job| terminal::shows_notes() && job.state() != State::Succeeded) {
         printer.note(&format!("remuda: {}", jobs::describe_ending(job))).await?;

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::cells::short_name;
 use crate::failure::Failure;
-use crate::jobs::find::{self, Found};
+use crate::jobs::find::{self, JobEntry};
 use crate::jobs::{self, keys};
 use crate::terminal::StatusLine;
 use crate::waiting;
@@ -125,11 +125,11 @@ async fn leased(client: &Client, name: &str, waits: bool) -> Result<Job, Failure
     loop {
         match find::find_by_name(client, name, "").await?.swap_remove(0) {
             // Tokens grow with time: this one is an earlier job of the name.
-            Found::Leased(job, _) if job.epoch < waited_since => {
+            JobEntry::Leased(job, _) if job.epoch < waited_since => {
                 return Err(Failure::other(format!("{name} no longer waits, and got no worker")));
             }
-            Found::Leased(job, _) => return Ok(job),
-            Found::Waiting(waiter) => {
+            JobEntry::Leased(job, _) => return Ok(job),
+            JobEntry::Waiting(waiter) => {
                 let says = format!("{name} waits for a worker of {}: {}", short_name(&waiter.pool), waiting::why(&waiter));
                 if !waits {
                     return Err(Failure::other(says));

@@ -17,7 +17,7 @@ const AHEAD: usize = 4;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum OutputError {
     /// The reader has closed this stream, as `| head` does.
-    StdoutClosed(Stream),
+    Closed(Stream),
     /// Standard output takes no more, such as a full disk.
     Failed(Errno),
 }
@@ -51,7 +51,7 @@ pub(super) fn start() -> (mpsc::Sender<Output>, mpsc::Receiver<OutputError>) {
             };
             let Some(Err(error)) = to.map(|to| write(to, &data)) else { continue };
             let problem = match (error, stream) {
-                (Errno::PIPE, _) => OutputError::StdoutClosed(stream),
+                (Errno::PIPE, _) => OutputError::Closed(stream),
                 (_, Stream::Stdout) => OutputError::Failed(error),
                 // There is no place left to report it, and the job's work is not harmed.
                 (_, Stream::Stderr) => continue,

@@ -1,24 +1,24 @@
-# Says what a runner would find on its worker, a line for each thing: its name, `ok` or `no`, and what was seen.
-said() { printf '%s\t%s\t%s\n' "$1" "$2" "$(printf %s "$3" | head -n 3 | tr '\t\n' '  ' | cut -c 1-200)"; }
-within() { if command -v timeout >/dev/null; then timeout 10 "$@"; else "$@"; fi; }
-tried() {
+# Checks what a runner would find on its worker. Prints one tab-separated line per check: its name, `ok` or `no`, and details.
+report() { printf '%s\t%s\t%s\n' "$1" "$2" "$(printf %s "$3" | head -n 3 | tr '\t\n' '  ' | cut -c 1-200)"; }
+with_timeout() { if command -v timeout >/dev/null; then timeout 10 "$@"; else "$@"; fi; }
+try_command() {
   name=$1
   shift
-  if seen=$(within "$@" 2>&1 </dev/null); then said "$name" ok "${seen:-works}"; else said "$name" no "$seen"; fi
+  if seen=$(with_timeout "$@" 2>&1 </dev/null); then report "$name" ok "${seen:-works}"; else report "$name" no "$seen"; fi
 }
-has() { if command -v "$1" >/dev/null; then tried "$1" "$@"; else said "$1" no "not installed"; fi; }
+check_installed() { if command -v "$1" >/dev/null; then try_command "$1" "$@"; else report "$1" no "not installed"; fi; }
 
 if [ -n "$RUNNER_SERVER" ]; then
-  tried runner "$program" --version
-  # With what the worker has. Any answer will do: it is the way, and the certificate, that are tried.
+  try_command runner "$program" --version
+  # Use whichever tool the worker has. Any response will do, because only the connection and the certificate are tested.
   if command -v curl >/dev/null; then
-    tried network curl --silent --show-error --connect-timeout 5 --output /dev/null "$RUNNER_SERVER"
+    try_command network curl --silent --show-error --connect-timeout 5 --output /dev/null "$RUNNER_SERVER"
   elif command -v bash >/dev/null; then
-    tried network bash -c ': <"/dev/tcp/$0/$1"' "$RUNNER_HOST" "$RUNNER_PORT"
+    try_command network bash -c ': <"/dev/tcp/$0/$1"' "$RUNNER_HOST" "$RUNNER_PORT"
   fi
 else
-  said runner ok "$program"
+  report runner ok "$program"
 fi
-for needed in $RUNNER_NEEDS; do has "$needed" --version; done
-has docker version --format '{{.Server.Version}}'
-has sudo -n true
+for needed in $RUNNER_NEEDS; do check_installed "$needed" --version; done
+check_installed docker version --format '{{.Server.Version}}'
+check_installed sudo -n true

@@ -47,7 +47,7 @@ const SLOW: Duration = Duration::from_secs(30);
 /// How long a runner that worked counts as evidence that the software is fine. Running jobs are confirmed more often than this.
 const RECENT_SUCCESS: Duration = Duration::from_secs(60);
 /// At the end, for idle runners to leave, and again for the server to be told.
-const CANCEL_GRACE_PERIOD: Duration = Duration::from_secs(10);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct Engine<S> {
     pub(super) client: Client,
@@ -104,7 +104,7 @@ impl<S: Source> Engine<S> {
         }
         // Acquires that were given up are cancelled in the background.
         let (closed, ()) =
-            tokio::join!(timeout(CANCEL_GRACE_PERIOD, self.source.close(&self.store)), sleep(crate::signals::CANCEL_GRACE_PERIOD));
+            tokio::join!(timeout(SHUTDOWN_TIMEOUT, self.source.close(&self.store)), sleep(crate::signals::CANCEL_GRACE_PERIOD));
         if let Ok(Err(error)) = closed {
             self.complain(&error);
         }
@@ -141,7 +141,7 @@ impl<S: Source> Engine<S> {
 
     fn is_done(&self) -> bool {
         let Some(since) = self.stopping.get() else { return false };
-        match (self.settings.args.on_stop, since.elapsed() > CANCEL_GRACE_PERIOD) {
+        match (self.settings.args.on_stop, since.elapsed() > SHUTDOWN_TIMEOUT) {
             (OnStopArg::Leave, true) => true,
             (OnStopArg::Leave, false) => self.count(|runner| !runner.is_working()) == 0,
             // What a server that is away still has of a runner is removed by the next start.

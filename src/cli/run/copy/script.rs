@@ -194,14 +194,14 @@ impl Arrival {
     async fn unpack(&mut self, archive: &[u8]) -> Result<(), Failure> {
         let Some(input) = self.tar.as_mut().and_then(|tar| tar.stdin.as_mut()) else { return Ok(()) };
         let written = input.write_all(archive).await;
-        written.map_err(|_| self.from_stdout_error())
+        written.map_err(|_| self.write_failure())
     }
 
     /// Once all has arrived.
     async fn place(mut self) -> Result<(), Failure> {
         let Some(tar) = &mut self.tar else { return Err(Failure::other("nothing arrived from the worker")) };
         if !ends_well(tar).await {
-            return Err(self.from_stdout_error());
+            return Err(self.write_failure());
         }
         let kind = String::from_utf8_lossy(&self.kind).into_owned();
         let mut place = Command::new("sh");
@@ -209,11 +209,11 @@ impl Arrival {
         place.env("into", if self.into_directory { "yes" } else { "" });
         place.env("kind", kind).stdin(Stdio::null()).kill_on_drop(true);
         let mut place = place.spawn().map_err(|error| Failure::other(format!("cannot run sh: {error}")))?;
-        if ends_well(&mut place).await { Ok(()) } else { Err(self.from_stdout_error()) }
+        if ends_well(&mut place).await { Ok(()) } else { Err(self.write_failure()) }
     }
 
     /// The program itself has said why.
-    fn from_stdout_error(&self) -> Failure {
+    fn write_failure(&self) -> Failure {
         Failure::other(format!("{} could not be written", self.to.display()))
     }
 }
