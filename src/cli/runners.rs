@@ -1,18 +1,19 @@
-//! `runners`: the jobs of a CI system on leased workers, one job for each lease.
+//! The `remuda runners` command, which runs the jobs of a CI system on leased workers, one job per lease.
 //!
 //! ```text
-//!   CI server <──poll── engine ──plan──> a runner for each job that waits:
-//!                                        lease ─> send software ─> register ─> run ─> describe ─> return ─> unregister
+//!   CI server <──poll── engine ──plan──> one runner for each waiting job:
+//!                                        lease ─> upload software ─> register ─> run ─> describe ─> return ─> unregister
 //! ```
 //!
-//! It is a plain client of the cluster. `engine.rs` keeps as many runners as `plan.rs` wants, `runner.rs` is the life of one, and each
-//! CI system is a `Source`. All runners are futures of one task, so what they share needs no locks.
+//! The command is an ordinary client of the cluster. `engine.rs` keeps as many runners as `plan.rs` asks for,
+//! `runner.rs` handles the lifecycle of one runner, and each CI system implements `Source`. Workflows are interpreted
+//! by the CI system's own runner program. All runners are futures in a single task, so their shared state needs no
+//! locks.
 //!
-//! Invariants
-//! * A token of the CI server reaches a worker only where the system's runner cannot do without it.
-//! * No secret stands in a command line.
+//! # Invariants
 //!
-//! Never here: workflows. The system's own runner reads them.
+//! * The CI server's token only reaches a worker if that system's runner cannot work without it.
+//! * Secrets never appear on a command line.
 
 mod buildkite;
 mod check;
@@ -43,12 +44,12 @@ use crate::{daemon, names, run};
 use software::Software;
 use source::Source;
 
-/// What was typed, checked.
+/// The validated command-line options of the runner engine.
 struct Settings {
     args: RunnersArgs,
-    /// What is asked of the cluster for each runner, but for what its job adds.
+    /// The base acquire request for every runner. Each job adds its own name, labels and priority.
     acquire: Acquire,
-    /// `pools/{pool}`.
+    /// The pool's resource name, `pools/{pool}`.
     pool: String,
     env: HashMap<String, String>,
     software: Software,
@@ -86,7 +87,7 @@ async fn serve(
 ) -> Result<(), Failure> {
     let software = Software::find(args.software.as_deref(), &source.program())?;
     let (env, job_labels) = (run::environment(&args.env)?, names::labels(&args.job_label)?);
-    // Here, and not with the first job, which may come at night.
+    // Validate the options now, because the first job may not arrive until nobody is watching.
     let mut found = Violations::default();
     found.take("--selector", selector::parse(&args.selector));
     found.labels("--job-label", &job_labels);

@@ -1,9 +1,8 @@
-//! Files and folders that a command needs only while it runs, such as the copy that `backup check` unpacks.
+//! Temporary files and directories that a command needs only while it runs, such as the copy that `backup check`
+//! unpacks.
 //!
-//! Each is locked by its process. So the next command of its kind can tell what a killed one has left from what another one
-//! is using, also from another machine.
-//!
-//! Never here: what is in them.
+//! Each is locked by its process. A later command can therefore tell the leftovers of a killed command from files that
+//! are in use, even by another machine.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -13,25 +12,26 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 
-/// Tries to remove a folder in which another thread still makes files.
+/// The number of attempts to remove a directory in which another thread may still be creating files.
 const TRIES: u32 = 50;
-/// Between two of them.
+/// The delay between attempts to remove a scratch directory.
 const BETWEEN: Duration = Duration::from_millis(5);
 
-/// A folder that only this user may read. It is removed when this is dropped.
+/// A private temporary directory, which is removed on drop.
 pub(crate) struct ScratchFolder {
     folder: TempDir,
     _lock: File,
 }
 
 impl ScratchFolder {
-    /// Makes one in `parent`, with a name that begins with `prefix`, and removes those that killed commands have left there.
+    /// Creates a scratch directory in `parent` whose name starts with `prefix`, after removing any that killed commands
+    /// left there.
     pub(crate) fn begin(parent: &Path, prefix: &str) -> io::Result<Self> {
         remove_left(parent, |name| name.starts_with(prefix));
         let mut folder = tempfile::Builder::new();
         let folder = folder.prefix(prefix).permissions(Permissions::from_mode(0o700)).tempdir_in(parent)?;
         let lock = File::open(folder.path())?;
-        // Some file systems have no locks. What is left there stays.
+        // Some file systems do not support locks. Leftovers on those are never removed.
         let _ = lock.try_lock();
         Ok(Self { folder, _lock: lock })
     }
@@ -52,17 +52,17 @@ impl Drop for ScratchFolder {
     }
 }
 
-/// Removes the files and folders of `parent` that are ours by their names, and that no process uses any more.
+/// Removes the files and directories in `parent` whose names satisfy `is_ours` and that no process has locked.
 pub(crate) fn remove_left(parent: &Path, is_ours: impl Fn(&str) -> bool) {
     for item in fs::read_dir(parent).into_iter().flatten().flatten() {
         let (name, path) = (item.file_name(), item.path());
         let Some(kind) = item.file_type().ok().filter(|_| is_ours(&name.to_string_lossy())) else { continue };
-        // Others may put something else there, to be opened in vain.
+        // Skip special files, which another user could have placed here and which may block when opened.
         if !kind.is_dir() && !kind.is_file() {
             continue;
         }
         if File::open(&path).is_ok_and(|left| left.try_lock().is_ok()) {
-            // It may be somebody else's.
+            // Ignore errors, because the entry may belong to another user.
             let _ = if kind.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
         }
     }

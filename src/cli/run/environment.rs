@@ -1,9 +1,8 @@
-//! `--env`: variables that a command gets from its caller.
+//! Parses `--env`, which passes environment variables to a remote command.
 //!
-//! Invariants
-//! * A variable that is asked for arrives as it is, or it is said why not.
+//! # Invariants
 //!
-//! Never here: what every job has; its agent gives it that.
+//! * Each requested variable is either passed unchanged, or a warning explains why it is not.
 
 use std::collections::HashMap;
 use std::env::VarError;
@@ -13,7 +12,7 @@ use remuda_agent::config::is_reserved_variable;
 use crate::failure::Failure;
 use crate::streams;
 
-/// Variables given as `NAME=VALUE`, and as `NAME` for the value that it has here, if it has one.
+/// Parses `--env` values. `NAME=VALUE` sets a variable, and `NAME` alone forwards its local value if it has one.
 pub(crate) fn environment(sets: &[String]) -> Result<HashMap<String, String>, Failure> {
     let mut env = HashMap::new();
     for set in sets {

@@ -1,9 +1,8 @@
-//! `exec`: a further command under a lease that is held already, by `remuda run` or by a lease file.
+//! The `remuda exec` command, which runs another command under an existing lease, held by `remuda run` or stored in a
+//! lease file.
 //!
-//! It passes input, output and signals on as `run` does. It returns no worker: a command that does not end by a signal, or
-//! whose output cannot be written, is killed instead.
-//!
-//! Never here: taking or ending leases.
+//! It forwards input, output and signals as `run` does, but never returns the worker. A command that ignores a signal,
+//! or whose output cannot be written, is killed instead.
 
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -21,11 +20,12 @@ use crate::held::{self, LeaseUse};
 use crate::jobs::keys;
 use crate::signals::Signals;
 
-/// For what is left to do once the command has ended. It is done by the end of the lease, too.
+/// The timeout for best-effort calls after the command exits, such as deleting its output. The end of the lease cleans
+/// up anyway.
 const TIDY: Duration = Duration::from_millis(300);
-/// A lease that was renewed so long ago, at most, is as good as new.
+/// A lease that was renewed at most this long ago does not need another renewal when the command exits.
 const RECENT: Duration = Duration::from_secs(10);
-/// SIGKILL.
+/// The signal number of SIGKILL.
 const KILL: i32 = rustix::process::Signal::KILL.as_raw();
 
 pub(crate) async fn exec(context: &Context, args: ExecArgs) -> ExitCode {
@@ -52,13 +52,13 @@ async fn run_to_end(context: &Context, args: ExecArgs) -> Result<u8, Failure> {
     let ended = follow(&execution, (&client, lease.clone()), job, &mut signals).await;
     let goes_on = match &ended {
         Ok(JobEnd::Exited(_)) => false,
-        // It has had its time.
+        // The grace period is over, so kill the command unless it has exited.
         Ok(JobEnd::Signalled(_, exited)) => exited.is_none(),
-        // Nobody can attach again to one without a name.
+        // An unnamed command cannot be reattached, so kill it.
         Err(_) => args.id.is_none(),
     };
     if goes_on {
-        // No return follows that would end it.
+        // Kill the command explicitly, because no return will follow to stop it.
         let _ = tokio::time::timeout(crate::signals::CANCEL_GRACE_PERIOD, execution.signal(KILL)).await;
     }
     let ended = match ended? {
@@ -74,7 +74,7 @@ async fn run_to_end(context: &Context, args: ExecArgs) -> Result<u8, Failure> {
     Ok(ended)
 }
 
-/// Sends what has changed of a project, if there is one. Gives the signal that has ended that.
+/// Uploads the project's changes, if there is a project. Returns the signal that interrupted the upload, if any.
 pub(super) async fn bring_up_to_date(
     files: &mut JobFiles,
     (client, lease): (&Client, &Lease),
@@ -87,7 +87,8 @@ pub(super) async fn bring_up_to_date(
     Ok(None)
 }
 
-/// The lease that is meant, renewed for as long as the client lives. A name that is no worker of the caller's is that of a job.
+/// Finds the lease that the arguments refer to, and renews it for as long as the client lives. A name that is not one
+/// of the caller's workers is treated as a job name.
 pub(super) async fn held(context: &Context, held: &HeldWorkerArgs) -> Result<(Client, Lease), Failure> {
     let client = context.client()?;
     let (file, name) = (held.file.lease_file.as_deref(), held.worker.as_deref());
@@ -102,25 +103,25 @@ pub(super) async fn held(context: &Context, held: &HeldWorkerArgs) -> Result<(Cl
     Ok((client, lease))
 }
 
-/// The same for a caller that does not wait.
+/// Finds and holds a lease like [`find_and_hold`], blocking the current thread.
 pub(super) fn hold(context: &Context, held: &HeldWorkerArgs) -> Result<(Client, Lease), Failure> {
     tokio::task::block_in_place(|| Handle::current().block_on(self::held(context, held)))
 }
 
-/// Has a lease last for all of its time from now on, as far as the renewals until now do not see to that: whoever works by hand
-/// thinks between two commands.
+/// Renews the lease unless it was renewed recently, so that an interactive user has its full TTL before the next
+/// command.
 pub(super) async fn last_anew(client: &Client, lease: &Lease, began: Instant) {
     if !lease.key().secret.is_visit() && (lease.standing().held_until.is_none() || began.elapsed() > RECENT) {
         let _ = tokio::time::timeout(TIDY, client.renew(lease.key(), None)).await;
     }
 }
 
-/// An id that no other command has.
+/// Generates a unique execution ID that starts with `kind`.
 pub(super) fn new_id(kind: &str) -> String {
     format!("{kind}-{}", uuid::Uuid::new_v4().simple())
 }
 
-/// Gives back the space on the worker of output that was read.
+/// Deletes a finished command's output on the worker to free the space.
 pub(super) async fn tidy(execution: &Execution) {
     let _ = tokio::time::timeout(TIDY, execution.remove_output()).await;
 }

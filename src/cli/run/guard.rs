@@ -1,15 +1,16 @@
-//! `acquire -- CMD`: a command on this machine that holds a worker for as long as it runs.
+//! The `remuda acquire -- CMD` command, which holds a worker for as long as a local command runs.
 //!
 //! ```text
 //!   acquire ──> CMD, which finds the lease in REMUDA_LEASE ──exit──> return ──commit──> its status
-//!                 └─ the lease is renewed meanwhile; where it ends, CMD is ended
+//!                 └─ the lease is renewed meanwhile; if it ends, CMD is terminated
 //! ```
 //!
-//! Invariants
-//! * The worker is returned however CMD ends, also where it could not be started.
-//! * CMD gets each signal once: what is typed at a terminal reaches it by itself.
+//! CMD uses the worker itself, for example through `remuda exec`.
 //!
-//! Never here: running anything on the worker; CMD does that, with `remuda exec` or in its own way.
+//! # Invariants
+//!
+//! * The worker is returned however CMD ends, even if it could not be started.
+//! * CMD receives each signal once. Signals typed at a terminal reach it directly and are not forwarded.
 
 use std::ffi::OsString;
 use std::io::ErrorKind;
@@ -35,15 +36,15 @@ use crate::streams::note;
 use crate::waiting;
 use crate::workers::actor;
 
-/// All signals that reach this process and do not end it.
+/// The signals that this process catches and forwards to the command.
 const PASSED_ON: [Signal; 6] = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2];
-/// For a command whose lease has ended, between SIGTERM and SIGKILL.
+/// The time between SIGTERM and SIGKILL for a command whose lease has ended.
 const GRACE: Duration = Duration::from_secs(5);
-/// How often it is looked whether a file is gone, and the time between two looks.
+/// The number of times to check whether the lease file has been removed.
 const LOOKS: u32 = 20;
 const LOOK: Duration = Duration::from_millis(50);
 
-/// Runs a command under a lease of its own.
+/// Acquires a worker, runs a local command while holding it, and returns the worker.
 pub(crate) async fn guard(context: &Context, args: AcquireArgs) -> ExitCode {
     exit(run_to_end(context, args).await)
 }
@@ -53,7 +54,8 @@ async fn run_to_end(context: &Context, args: AcquireArgs) -> Result<u8, Failure>
     if args.count > 1 {
         return Err(Failure::usage("a command holds one worker: leave out --count, or the command"));
     }
-    // A file of its own: REMUDA_LEASE may name that of another lease. Without it the lease would be useless, so it comes first.
+    // Use a new lease file, because REMUDA_LEASE may already name another one. Create its directory first, since the
+    // lease is useless without it.
     let folder = tempfile::Builder::new().prefix("remuda-lease-").tempdir();
     let folder = folder.map_err(|error| Failure::other(format!("cannot write a lease file: {error}")))?;
     let file = folder.path().join("lease.json");
@@ -89,7 +91,7 @@ async fn run_to_end(context: &Context, args: AcquireArgs) -> Result<u8, Failure>
     ended
 }
 
-/// Runs the command while the lease is in a file. Sets `spawned` once the command has started.
+/// Writes the lease file and runs the command. Sets `spawned` once the command has started.
 async fn with_file(
     lease: &Lease,
     file: &Path,
@@ -97,7 +99,7 @@ async fn with_file(
     signals: &mut Signals,
     spawned: &mut bool,
 ) -> Result<u8, Failure> {
-    // `remuda exec` from elsewhere finds the worker by its name.
+    // Also store the lease in the default location, so that `remuda exec` in another shell can find it by name.
     let _stored = LeaseFileGuard::new(lease.key());
     lease_file::write(Some(file), lease.key())?;
     follow(command, file, lease.clone(), signals, spawned).await
@@ -125,7 +127,7 @@ async fn follow(
     loop {
         tokio::select! {
             biased;
-            // Before the end that it may have brought about.
+            // Handle a signal before the child exit that it may have caused.
             signal = signals.next() => {
                 is_signalled = true;
                 if !(matches!(signal, INTERRUPT | HANG_UP) && is_in_front()) {
@@ -140,7 +142,8 @@ async fn follow(
             ended = child.wait() => {
                 let status = status_of(ended.map_err(|error| Failure::other(error.to_string()))?);
                 if status == signal_status(INTERRUPT) && !is_signalled && is_in_front() {
-                    // The same Ctrl-C is on its way to us, and must not count as one during the return.
+                    // The same Ctrl-C is about to reach this process. Consume it so that it does not interrupt the
+                    // return.
                     let _ = tokio::time::timeout(crate::signals::CANCEL_GRACE_PERIOD, signals.next()).await;
                 }
                 return Ok(status);
@@ -158,7 +161,7 @@ async fn follow(
     }
 }
 
-/// Whether the command has returned the worker itself: `remuda return` then removes the file.
+/// Returns `true` if the lease file disappears shortly, which means that the command ran `remuda return` itself.
 async fn is_removed(file: &Path) -> bool {
     for _ in 0..LOOKS {
         if !file.exists() {
@@ -177,12 +180,12 @@ fn send(child: &Child, signal: i32) {
 
 fn kill(id: u32, signal: Signal) {
     if let Some(process) = id.try_into().ok().and_then(Pid::from_raw) {
-        // It may have ended at this moment.
+        // The process may have just exited.
         let _ = kill_process(process, signal);
     }
 }
 
-/// A process and those that it has started, such as a shell and what works for it.
+/// Returns the PID of a process and those of all its descendants.
 fn family(id: u32) -> Vec<u32> {
     let mut found = vec![id];
     let mut next = 0;

@@ -1,13 +1,13 @@
-//! A job's output for a terminal: text and colours, and nothing that moves about the screen, sets a title or the clipboard, or makes
-//! the terminal type.
+//! Sanitizes a job's output for display on a terminal.
 //!
-//! Never here: output that goes to a file or a pipe; that stays as it is.
+//! Text and colors are kept. Escape sequences that move the cursor, set the title or clipboard, or make the terminal
+//! send input are removed. Output that goes to a file or a pipe is not filtered.
 
 use std::io::Write as _;
 
 use anstyle_parse::{Params, Parser, Perform};
 
-/// Filters one stream. A sequence may be cut anywhere between two pieces.
+/// A filter that removes unsafe escape sequences from one output stream. A sequence may be split across chunks.
 #[derive(Default)]
 pub(super) struct Harmless(Parser);
 
@@ -16,7 +16,8 @@ impl Harmless {
         let mut kept = Kept(Vec::with_capacity(bytes.len()));
         for byte in bytes {
             if *byte == b'\n' {
-                // A sequence that never ends hides no more than the rest of its line.
+                // Reset the parser at each newline, so that an unterminated sequence hides at most the rest of its
+                // line.
                 self.0 = Parser::default();
             }
             self.0.advance(&mut kept, *byte);
@@ -41,7 +42,7 @@ impl Perform for Kept {
     }
 
     fn csi_dispatch(&mut self, params: &Params, intermediates: &[u8], ignore: bool, action: u8) {
-        // Colours, and the erasing of a line by which progress bars work.
+        // Keep colors, and the erase-line sequence that progress bars use.
         if matches!(action, b'm' | b'K') && intermediates.is_empty() && !ignore {
             let joined = |numbers: &[u16]| numbers.iter().map(u16::to_string).collect::<Vec<_>>().join(":");
             let params = params.iter().map(joined).collect::<Vec<_>>().join(";");

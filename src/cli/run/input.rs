@@ -1,15 +1,13 @@
-//! Our standard input on its way to the job. A file or pipe that the job does not read is left to those who share it, such as
-//! the shell's `while read` loop that this command is in.
+//! Forwards our standard input to the job. Input from a file or pipe that the job does not read is left for other
+//! readers, such as a shell's `while read` loop around this command.
 //!
 //! ```text
-//!   file       read at offsets of our own; at the end its shared offset moves past what the job has read
-//!   pipe       what is in it first is copied, and taken out only once the job has read some of it
-//!   terminal   read only in the foreground, and while no other program, such as `less`, reads single keys
+//!   file       read with pread; at the end, the shared offset is advanced past what the job read
+//!   pipe       the first data is copied without consuming it, and consumed only once the job has read some of it
+//!   terminal   read only in the foreground, and only while no other program, such as `less`, is reading single keys
 //! ```
 //!
-//! The reading thread ends with the process: a read cannot be cancelled.
-//!
-//! Never here: whether the job has an input.
+//! The reader thread lives until the process exits, because a blocking read cannot be cancelled.
 
 use std::io::Read as _;
 use std::os::fd::BorrowedFd;
@@ -27,44 +25,44 @@ use tokio::sync::mpsc;
 
 use super::screen::wait;
 
-/// Bytes read at once: what a pipe holds by default.
+/// The number of bytes read at a time, which is a pipe's default capacity.
 const PIECE: usize = 64 * 1024;
-/// Pieces that wait to be sent.
+/// The maximum number of chunks waiting to be sent.
 const AHEAD: usize = 8;
-/// Bytes that are sent together where so many wait: a call takes about as long with one piece.
+/// The maximum number of queued bytes to send in one call. A large call takes about as long as a small one.
 const TOGETHER: usize = AHEAD * PIECE;
-/// Between two looks at a terminal that is not ours to read.
+/// The interval at which to check whether the terminal may be read again.
 const LOOK: Duration = Duration::from_millis(50);
-/// The longest pause between two questions whether the job has read anything.
+/// The maximum interval between checks of whether the job has read any input.
 const ASK: Duration = Duration::from_secs(1);
-/// For taking from a pipe what the job has read. Another reader of the pipe may have been faster.
+/// The timeout for consuming from a pipe the bytes that the job read. Another reader may have taken them first.
 const TAKE: Duration = Duration::from_secs(1);
 
-/// What the thread hands over.
+/// A message from the reader thread to the task that sends input to the job.
 enum Piece {
     Data(Vec<u8>),
-    /// Notified once the job has read something.
+    /// A request to be notified once the job has read some input.
     Await(std::sync::mpsc::Sender<()>),
 }
 
-/// Input that was given to the job and is still in our standard input.
+/// Input that has been sent to the job but not yet consumed from our standard input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Lookahead {
     Nothing,
-    /// From this offset of a file on, so many bytes.
+    /// A range of a file, given as start offset and length.
     File(u64, u64),
-    /// The first bytes in a pipe.
+    /// This many bytes at the front of a pipe.
     Pipe(u64),
-    /// The job has ended: what follows is for others.
+    /// The job has ended, so no more input may be consumed.
     Over,
 }
 
-/// Standard input while the job runs.
+/// A handle to the forwarding of standard input to a running job.
 #[derive(Debug)]
 pub(super) struct Input(Arc<Mutex<Lookahead>>);
 
 impl Input {
-    /// Begins to pass it on.
+    /// Starts forwarding standard input to `execution`.
     pub(super) fn pass_to(execution: Arc<Execution>) -> Self {
         let (send, pieces) = mpsc::channel(AHEAD);
         let lookahead = Arc::new(Mutex::new(Lookahead::Nothing));
@@ -74,8 +72,8 @@ impl Input {
         Self(lookahead)
     }
 
-    /// The job has ended and had read so much; an older agent does not know. Takes that much from our standard input, and
-    /// nothing from then on.
+    /// Consumes the `read` bytes that the finished job read from our standard input, and stops reading. Older agents do
+    /// not report the count.
     pub(super) async fn leave(&self, read: Option<u64>) {
         let lookahead = Arc::clone(&self.0);
         let taking = tokio::task::spawn_blocking(move || {
@@ -83,12 +81,12 @@ impl Input {
             settle(rustix::stdio::stdin(), &mut lookahead, read);
             *lookahead = Lookahead::Over;
         });
-        // Where another program takes from the same pipe at this moment, a read may wait for ever.
+        // The read could block forever if another program is draining the same pipe.
         let _ = tokio::time::timeout(TAKE, taking).await;
     }
 }
 
-/// Also where the job is given up: what is typed then is for the next command.
+/// Stops reading even if the job was abandoned, so that later keystrokes go to the next command.
 impl Drop for Input {
     fn drop(&mut self) {
         if let Some(mut lookahead) = self.0.try_lock() {
@@ -97,7 +95,7 @@ impl Drop for Input {
     }
 }
 
-/// Passes pieces on until the input or the job ends.
+/// Sends input chunks to the job until the input or the job ends.
 async fn pass(execution: Arc<Execution>, mut pieces: mpsc::Receiver<Piece>) {
     let (mut offset, mut following) = (0, None);
     loop {
@@ -113,7 +111,7 @@ async fn pass(execution: Arc<Execution>, mut pieces: mpsc::Receiver<Piece>) {
             }
             Piece::Await(notify) => has_read(&execution).await.map(|()| notify.send(()).unwrap_or_default()),
         };
-        // The job has ended or does not read any more; its status says the rest.
+        // The job has exited or closed its input. Its exit status will report any problem.
         if passed.is_err() {
             return;
         }
@@ -121,7 +119,7 @@ async fn pass(execution: Arc<Execution>, mut pieces: mpsc::Receiver<Piece>) {
     let _ = execution.write(offset, &[], true).await;
 }
 
-/// Adds the data that waits already. Gives back what came after it and is none.
+/// Appends already queued chunks to `data`. Returns the first queued message that is not data, if it finds one.
 fn gather(data: &mut Vec<u8>, pieces: &mut mpsc::Receiver<Piece>) -> Option<Piece> {
     while data.len() + PIECE <= TOGETHER {
         match pieces.try_recv() {
@@ -142,19 +140,19 @@ async fn has_read(execution: &Execution) -> Result<(), remuda_client::Error> {
     Ok(())
 }
 
-/// Takes from a file or pipe what the job has read of the lookahead.
+/// Consumes from a file or pipe the part of the lookahead that the job has read.
 fn settle(stdin: BorrowedFd<'_>, lookahead: &mut Lookahead, read: Option<u64>) {
     match std::mem::replace(lookahead, Lookahead::Nothing) {
         Lookahead::Nothing | Lookahead::Over => {}
         Lookahead::File(begin, given) => {
             let after = begin + read.unwrap_or(given).min(given);
-            // It could be asked for, so it can be set.
+            // Seeking succeeded earlier, so it should not fail now.
             let _ = rustix::fs::seek(stdin, SeekFrom::Start(after));
         }
         Lookahead::Pipe(given) => {
             let mut left = read.unwrap_or(given).min(given);
             let mut bytes = vec![0; PIECE];
-            // Others may have taken it meanwhile; then there is nothing to wait for.
+            // Another reader may have consumed the data, so do not block.
             while left > 0 && is_ready(stdin, PollFlags::IN) {
                 let most = usize::try_from(left).unwrap_or(PIECE).min(PIECE);
                 match rustix::io::read(stdin, &mut bytes[..most]) {
@@ -172,7 +170,7 @@ fn is_ready(file: BorrowedFd<'_>, wanted: PollFlags) -> bool {
     rustix::event::poll(&mut polled, Some(&at_once)).is_ok() && polled[0].revents().intersects(wanted)
 }
 
-/// What the thread reads from.
+/// The state of the thread that reads standard input.
 struct Source {
     stdin: BorrowedFd<'static>,
     send: mpsc::Sender<Piece>,
@@ -180,7 +178,7 @@ struct Source {
 }
 
 impl Source {
-    /// Reads to the end. An error ends the input like its end.
+    /// Reads standard input to its end. An error is treated as end of input.
     fn read(self) {
         let kind = rustix::fs::fstat(self.stdin).map(|found| FileType::from_raw_mode(found.st_mode));
         let _ = match kind {
@@ -190,7 +188,7 @@ impl Source {
         };
     }
 
-    /// Notes what the job is given next. False: it has ended.
+    /// Records the input that is about to be sent to the job. Returns `false` if the job has ended.
     fn look_ahead(&self, given: Lookahead) -> bool {
         let mut lookahead = self.lookahead.lock();
         let runs = *lookahead != Lookahead::Over;
@@ -200,13 +198,13 @@ impl Source {
         runs
     }
 
-    /// False: no more pieces are taken.
+    /// Queues a chunk for sending. Returns `false` if the sending task has stopped.
     fn hand_over(&self, data: Vec<u8>) -> bool {
         self.send.blocking_send(Piece::Data(data)).is_ok()
     }
 
     fn read_file(&self) -> Result<(), Errno> {
-        // Some files of the kernel have no offsets.
+        // Some kernel-provided files are not seekable.
         let Ok(begin) = rustix::fs::seek(self.stdin, SeekFrom::Current(0)) else { return self.read_on() };
         let mut given = 0;
         loop {
@@ -228,9 +226,9 @@ impl Source {
         let first = loop {
             wait(self.stdin, PollFlags::IN)?;
             match copy(self.stdin) {
-                // Another reader was faster.
+                // Another reader consumed the data first.
                 Err(Errno::AGAIN) => {}
-                // There is no room for a copy: a user may have only so much in pipes.
+                // The copy can fail if the user's limit on pipe memory is reached, so fall back to plain reads.
                 Err(_) => return self.read_on(),
                 Ok(first) => break first,
             }
@@ -245,7 +243,7 @@ impl Source {
         if is_ready(self.stdin, PollFlags::HUP) && rustix::io::ioctl_fionread(self.stdin)? <= given {
             return Ok(());
         }
-        // There may be more to come, which has no room before this is taken out.
+        // More data may follow, and it cannot be reached until this chunk is consumed. Wait for the job to read first.
         let (notify, notified) = std::sync::mpsc::channel();
         if self.send.blocking_send(Piece::Await(notify)).is_err() || notified.recv().is_err() {
             return Ok(());
@@ -260,7 +258,7 @@ impl Source {
         self.read_on()
     }
 
-    /// Reads what is there for us alone.
+    /// Reads and consumes standard input normally, without leaving anything for other readers.
     fn read_on(&self) -> Result<(), Errno> {
         let is_terminal = rustix::termios::isatty(self.stdin);
         loop {
@@ -286,15 +284,15 @@ impl Source {
     }
 }
 
-/// Whether what is typed at a terminal is meant for us: a process in the background that reads is stopped, and where lines
-/// are not gathered, another program of ours reads keys.
+/// Returns `true` if this process may read the terminal. A background process would be stopped by reading, and
+/// non-canonical mode means that another program in our pipeline is reading keys.
 fn is_ours(terminal: BorrowedFd<'_>) -> bool {
     let own = remuda_agent::os::process::group();
     let foreground = rustix::termios::tcgetpgrp(terminal).map_or(true, |group| group.as_raw_pid() == own);
     foreground && rustix::termios::tcgetattr(terminal).map_or(true, |now| now.local_modes.contains(LocalModes::ICANON))
 }
 
-/// What is in a pipe, which keeps it; empty at its end.
+/// Returns a pipe's pending data without consuming it. The result is empty at end of input.
 fn copy(pipe: BorrowedFd<'_>) -> Result<Vec<u8>, Errno> {
     let (ours, to) = rustix::pipe::pipe_with(PipeFlags::CLOEXEC)?;
     let count = rustix::pipe::tee(pipe, &to, PIECE, SpliceFlags::NONBLOCK)?;
@@ -318,7 +316,7 @@ mod tests {
         let (reader, mut writer) = std::io::pipe().expect("a pipe");
         writer.write_all(b"next").expect("it has room");
         drop(writer);
-        // A thread reads for as long as the process lives.
+        // The reader expects a descriptor that lives as long as the process.
         let shared: &'static PipeReader = Box::leak(Box::new(reader.try_clone().expect("a descriptor")));
         let (send, _pieces) = mpsc::channel(AHEAD);
         let source = Source { stdin: shared.as_fd(), send, lookahead: Arc::new(Mutex::new(Lookahead::Over)) };

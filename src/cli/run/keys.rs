@@ -1,12 +1,11 @@
-//! Our terminal while a shell on a worker has its keys: every key goes there as it is typed, Ctrl-C included.
+//! Puts the local terminal in raw mode and sends every keystroke, including Ctrl-C, to a shell on a worker.
 //!
-//! As with `ssh`, a line that begins with `~.` leaves the shell; `~~` types one `~`. The thread that reads the keys looks for
-//! that, since a shell that does not answer is left in this way, too.
+//! As in `ssh`, typing `~.` at the start of a line disconnects, and `~~` sends a single `~`. The reader thread detects
+//! these escapes itself, so that they also work when the shell is unresponsive.
 //!
-//! Invariants
-//! * The terminal is put back when the guard is dropped.
+//! # Invariants
 //!
-//! Never here: what the keys mean to the shell.
+//! * The terminal's settings are restored when the guard is dropped.
 
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
@@ -21,21 +20,22 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::screen::wait;
 
-/// Bytes read at once: a pasted page.
+/// The number of bytes read from the terminal at a time, which is enough for a pasted page.
 const PIECE: usize = 4096;
-/// Pieces that wait to be sent: more keys than anybody types at a shell that does not answer. The rest waits in the terminal.
+/// The maximum number of reads waiting to be sent. This is more than anyone types at an unresponsive shell, and any
+/// excess stays in the terminal.
 const AHEAD: usize = 4096;
 /// The byte that Ctrl-C sends.
 const CTRL_C: u8 = 0x03;
 
-/// A terminal that hands on each key. Dropping it puts the terminal back.
+/// A guard that keeps the terminal in raw mode and restores its settings on drop.
 #[derive(Debug)]
 pub(super) struct RawTerminal {
     before: Termios,
 }
 
 impl RawTerminal {
-    /// Switches our terminal to raw mode. Also returns the lines that were typed before, which must be passed on first.
+    /// Switches our terminal to raw mode. Also returns any lines that were typed ahead, which must be sent first.
     pub(super) fn new() -> Result<(Self, Vec<u8>), Errno> {
         let stdin = rustix::stdio::stdin();
         let terminal = Self { before: rustix::termios::tcgetattr(stdin)? };
@@ -47,13 +47,13 @@ impl RawTerminal {
 
 impl Drop for RawTerminal {
     fn drop(&mut self) {
-        // A terminal that is gone needs nothing.
+        // If the terminal is gone, there is nothing to restore.
         let _ = rustix::termios::tcsetattr(rustix::stdio::stdin(), OptionalActions::Now, &self.before);
     }
 }
 
-/// Reads the complete lines that wait in a terminal in canonical mode, including each Ctrl-D that ended one. The kernel stores
-/// that key as a NUL, which is what a read in raw mode would return.
+/// Reads the complete lines that are pending in a canonical-mode terminal, including each Ctrl-D that ended one. The
+/// kernel stores that key as a NUL, which is what a read in raw mode would return.
 fn take_typed_lines(terminal: BorrowedFd<'_>, modes: &Termios) -> Result<Vec<u8>, Errno> {
     let mut typed = Vec::new();
     if !modes.local_modes.contains(LocalModes::ICANON) {
@@ -64,7 +64,7 @@ fn take_typed_lines(terminal: BorrowedFd<'_>, modes: &Termios) -> Result<Vec<u8>
     without_eof.special_codes[SpecialCodeIndex::VEOF] = 0;
     rustix::termios::tcsetattr(terminal, OptionalActions::Now, &without_eof)?;
     let mut line = [0; PIECE];
-    // The terminal holds no more than this, so every line from before the change is read.
+    // The terminal buffers no more than this, so the loop reads every line typed before the mode change.
     while typed.len() < PIECE {
         let mut polled = [PollFd::from_borrowed_fd(terminal, PollFlags::IN)];
         let ready = rustix::event::poll(&mut polled, Some(&Timespec::default()));
@@ -80,8 +80,8 @@ fn take_typed_lines(terminal: BorrowedFd<'_>, modes: &Termios) -> Result<Vec<u8>
     Ok(typed)
 }
 
-/// Has the terminal hand on each key. To be repeated when this process goes on after it was stopped: the shell that it was
-/// started from has used the terminal.
+/// Puts the terminal in raw mode. Call this again after the process is resumed, because the parent shell has reset the
+/// terminal.
 pub(super) fn make_raw() -> Result<(), Errno> {
     let stdin = rustix::stdio::stdin();
     let mut modes = rustix::termios::tcgetattr(stdin)?;
@@ -89,15 +89,15 @@ pub(super) fn make_raw() -> Result<(), Errno> {
     rustix::termios::tcsetattr(stdin, OptionalActions::Now, &modes)
 }
 
-/// Lines and columns; those of the first terminals where ours does not say.
+/// Returns the terminal's size as rows and columns, or 24 by 80 if it is unknown.
 pub(super) fn size() -> (u16, u16) {
     let size = rustix::termios::tcgetwinsize(rustix::stdio::stdin()).ok();
     let size = size.filter(|size| size.ws_row > 0 && size.ws_col > 0);
     size.map_or((24, 80), |size| (size.ws_row, size.ws_col))
 }
 
-/// Types our keys at the command's terminal until it ends, and says when the user wants to leave. Sets `typed_ctrl_c`
-/// once Ctrl-C is among them.
+/// Sends keystrokes to the command's terminal until the input ends. Signals `leave` when the user types the disconnect
+/// escape, and sets `typed_ctrl_c` once Ctrl-C is typed.
 pub(super) async fn pass_on(
     execution: Arc<Execution>,
     typed_ahead: Vec<u8>,
@@ -105,22 +105,22 @@ pub(super) async fn pass_on(
     typed_ctrl_c: Arc<AtomicBool>,
 ) {
     let (send, mut pieces) = mpsc::channel(AHEAD);
-    // It ends with the process: a read cannot be cancelled.
+    // The thread lives until the process exits, because a blocking read cannot be cancelled.
     std::thread::spawn(move || read(rustix::stdio::stdin(), typed_ahead, &send, leave));
     let mut offset = None;
     while let Some(mut typed) = pieces.recv().await {
-        // What was typed during the last call goes in one.
+        // Batch everything that was typed during the previous call.
         while let Ok(more) = pieces.try_recv() {
             typed.extend(more);
         }
         typed_ctrl_c.fetch_or(typed.contains(&CTRL_C), Ordering::Relaxed);
-        // Where that fails the command has ended, or its output says what is wrong.
+        // On failure, the command has exited or the output stream will report the problem.
         offset = type_at(&execution, offset, &typed).await.ok();
     }
 }
 
-/// Types keys at this offset of the command's input, and gives the one after them. Without one it is asked for: somebody may
-/// have typed there before.
+/// Writes keystrokes to the command's input at `offset` and returns the next offset. If `offset` is `None`, it is
+/// fetched from the agent, because an earlier session may have written input.
 async fn type_at(execution: &Execution, offset: Option<u64>, typed: &[u8]) -> Result<u64, Error> {
     let offset = match offset {
         Some(offset) => offset,
@@ -153,7 +153,7 @@ fn read(terminal: BorrowedFd<'_>, typed_ahead: Vec<u8>, send: &mpsc::Sender<Vec<
     }
 }
 
-/// Looks for `~.` at the beginning of a line.
+/// Detects the disconnect escape, `~.` at the start of a line.
 #[derive(Debug, Default)]
 struct Escape {
     place: Place,
@@ -168,7 +168,7 @@ enum Place {
 }
 
 impl Escape {
-    /// What of these keys is for the command; none when the user wants to leave.
+    /// Returns the keystrokes to send to the command, or `None` if the user typed the disconnect escape.
     fn take(&mut self, typed: &[u8]) -> Option<Vec<u8>> {
         let mut passed = Vec::with_capacity(typed.len() + 1);
         for key in typed {
@@ -178,7 +178,7 @@ impl Escape {
                     continue;
                 }
                 (Place::Tilde, b'.') => return None,
-                // The first one stands for it.
+                // `~~` sends a single tilde.
                 (Place::Tilde, b'~') => {}
                 (Place::Tilde, _) => passed.push(b'~'),
                 (Place::Begin | Place::Within, _) => {}

@@ -1,6 +1,7 @@
-//! `logs`: the output of a job that runs or has ended. It only looks: the job waits for nothing here, and Ctrl-C ends the looking.
+//! The `remuda logs` command, which prints the output of a running or finished job.
 //!
-//! Never here: how the job is found and read, see `reader.rs`.
+//! It is read-only. The job never waits for this command, and Ctrl-C only stops the printing. `reader.rs` finds the job
+//! and fetches its output.
 
 use std::collections::HashSet;
 use std::process::ExitCode;
@@ -20,9 +21,9 @@ use crate::failure::Failure;
 use crate::signals::Signals;
 use crate::{cells, jobs, terminal};
 
-/// Between two looks for a further command.
+/// The interval at which a followed job is polled for new commands.
 const LOOK: Duration = Duration::from_millis(250);
-/// Bytes at the end of each stream in which `--tail` looks for its lines.
+/// The number of bytes at the end of each stream in which `--tail` looks for lines.
 const TAIL: u64 = 8 << 20;
 
 pub(crate) async fn logs(context: &Context, args: LogsArgs) -> ExitCode {
@@ -36,7 +37,7 @@ pub(crate) async fn logs(context: &Context, args: LogsArgs) -> ExitCode {
         loop {
             tokio::select! {
                 status = &mut shown, if ended.is_none() => ended = Some(status),
-                // The channel closes when all is written.
+                // The channel closes once all output has been written.
                 error = errors.recv() => match error {
                     Some(OutputError::Closed(_)) => return Ok(0),
                     Some(OutputError::Failed(error)) => {
@@ -51,7 +52,7 @@ pub(crate) async fn logs(context: &Context, args: LogsArgs) -> ExitCode {
     shown.await.map_or_else(|failure| failure.report(), ExitCode::from)
 }
 
-/// The status to end with.
+/// Prints the output of each of the job's commands, and returns the exit status for this process.
 async fn show(mut reader: Reader, args: &LogsArgs, printer: &mut Printer) -> Result<u8, Failure> {
     let mut seen = HashSet::new();
     let commands = loop {
@@ -77,7 +78,7 @@ async fn show(mut reader: Reader, args: &LogsArgs, printer: &mut Printer) -> Res
                 printed => printed?,
             }
         }
-        // Listed once more after its output, a command has its status.
+        // List the commands once more after the last output, to get their exit statuses.
         if !args.follow || (listed.over && new.is_empty()) {
             break listed.commands;
         }
@@ -111,7 +112,7 @@ async fn print(
     }
     let ends = [command.stdout_bytes, command.stderr_bytes];
     let mut offsets = if args.tail.is_some() { ends.map(|end| end.saturating_sub(TAIL)) } else { [0; 2] };
-    // Held back until it is known which lines are the last.
+    // With `--tail`, buffer the output until it is known which lines are the last.
     let mut tail = args.tail.map(|lines| (lines, [Vec::new(), Vec::new()]));
     loop {
         let is_all = offsets[0] >= ends[0] && offsets[1] >= ends[1];
@@ -151,17 +152,18 @@ async fn print(
     }
 }
 
-/// The last so many lines. One without an end counts.
+/// Returns the last `lines` lines of `data`. A final line without a newline counts as one.
 fn last_lines(data: &[u8], lines: usize) -> &[u8] {
     let last = data.split_inclusive(|byte| *byte == b'\n').rev().take(lines);
     &data[data.len() - last.map(<[u8]>::len).sum::<usize>()..]
 }
 
-/// Output and notes in their order. A terminal gets no control characters but colours: the job may be somebody else's.
+/// Writes a job's output and our own notes in order. On a terminal, control sequences other than colors are removed,
+/// because the job may be someone else's.
 struct Printer {
     outputs: mpsc::Sender<Output>,
     filters: [Option<Harmless>; 2],
-    /// Whether the last line has its end.
+    /// Whether the last output written to the terminal ended with a newline.
     is_whole: bool,
 }
 

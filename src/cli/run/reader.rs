@@ -1,6 +1,4 @@
-//! Reading a job's commands and output by its name, through whatever happens meanwhile: a visit that ends, an agent that restarts.
-//!
-//! Never here: what becomes of the output.
+//! Reads a job's commands and output by job name, recovering from expired visits and agent restarts.
 
 use std::time::Duration;
 
@@ -19,23 +17,24 @@ use crate::terminal::StatusLine;
 use crate::waiting;
 use crate::workers::actor;
 
-/// Between two looks at a job that waits, or at a host that does not answer.
+/// The interval at which a waiting job or an unresponsive host is polled.
 const LOOK: Duration = Duration::from_millis(500);
-/// How long a host may be silent, unless somebody waits for a job that still runs there: an agent restarts in less.
+/// How long to retry an unresponsive host, which is longer than an agent restart takes. There is no limit while
+/// following a running job.
 const SILENCE: Duration = Duration::from_secs(5);
 
-/// A job, and what opens it.
+/// A reader of one job's commands and output, holding the key that grants access to them.
 pub(super) struct Reader {
     client: Client,
     pub(super) key: LeaseKey,
     logs: Option<Logs>,
-    /// Whether to wait for as long as the job lasts.
+    /// Whether to keep waiting for as long as the job runs.
     follows: bool,
     is_lost: bool,
 }
 
 impl Reader {
-    /// The job of this name, or the caller's last. With `follows` one that waits is waited for.
+    /// Opens the named job, or the caller's latest one. With `follows`, waits for a queued job to get a worker.
     pub(super) async fn find(client: Client, name: Option<&str>, follows: bool) -> Result<Self, Failure> {
         let key = match name {
             None => keys::last(&client, None).await?.ok_or_else(|| {
@@ -45,7 +44,8 @@ impl Reader {
             })?,
             Some(name) => match leased(&client, name, follows).await {
                 Ok(job) => keys::open(&client, &job, false).await?,
-                // The cluster forgets early under much load, and notes no ends before its upgrade is finished.
+                // Fall back to our own lease files. A busy cluster forgets finished jobs early, and records none until
+                // its upgrade is finished.
                 Err(unknown @ Failure::NotFound(_)) => keys::last(&client, Some(name)).await?.ok_or(unknown)?,
                 Err(failure) => return Err(failure),
             },
@@ -53,13 +53,13 @@ impl Reader {
         Ok(Self { client, key, logs: None, follows, is_lost: false })
     }
 
-    /// How the job stands, if the cluster says.
+    /// Fetches the job's current record, or returns `None` if the cluster cannot provide it.
     pub(super) async fn job(&self) -> Option<Job> {
         let request = GetJobRequest { worker: self.key.worker.to_string(), epoch: self.key.epoch, read: None };
         self.client.ask(request).await.ok()?.job
     }
 
-    /// Whether a call has failed since the job has gone with its host.
+    /// Returns `true` if a call failed because the job was lost together with its host.
     pub(super) fn is_lost(&self) -> bool {
         self.is_lost
     }
@@ -119,12 +119,13 @@ impl Reader {
     }
 }
 
-/// The job that a name means, once it has or had a worker.
+/// Resolves a name to a job that has or had a worker. If the job is still queued, waits if `waits` is set and fails
+/// otherwise.
 async fn leased(client: &Client, name: &str, waits: bool) -> Result<Job, Failure> {
     let (mut line, mut waited_since) = (StatusLine::default(), 0);
     loop {
         match find::find_by_name(client, name, "").await?.swap_remove(0) {
-            // Tokens grow with time: this one is an earlier job of the name.
+            // Tokens only increase, so this is an earlier job with the same name.
             JobEntry::Leased(job, _) if job.epoch < waited_since => {
                 return Err(Failure::other(format!("{name} no longer waits, and got no worker")));
             }

@@ -1,15 +1,15 @@
-//! Signals that are the job's alone: programs print their progress or their threads at them, or write a checkpoint.
+//! Catches the signals that are only forwarded to the job: SIGQUIT, SIGUSR1 and SIGUSR2. Programs use them to print
+//! progress, dump threads or write a checkpoint.
 //!
-//! What this command was started to ignore it goes on ignoring, and so does the job.
-//!
-//! Never here: the signals that end this command, see `signals.rs`.
+//! A signal that was ignored when this process started stays ignored and is not forwarded. `signals.rs` handles the
+//! signals that terminate this command.
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::failure::Failure;
 use crate::signals::ignores;
 
-/// A stream of them. The default action is off as long as the process lives.
+/// A stream of the signals to forward to the job. Their default actions stay disabled for the life of the process.
 pub(super) struct RelayedSignals(Vec<(i32, Signal)>);
 
 impl RelayedSignals {
@@ -24,7 +24,7 @@ impl RelayedSignals {
         streams.map(|kind| Ok((kind.as_raw_value(), signal(kind)?))).collect::<std::io::Result<_>>().map(Self)
     }
 
-    /// The number of the next one. Dropping this future loses none.
+    /// Waits for the next signal and returns its number. This method is cancel safe.
     pub(super) async fn next(&mut self) -> i32 {
         std::future::poll_fn(|context| {
             let mut ready = self

@@ -1,13 +1,13 @@
-//! What `remuda run --status-file` tells programs: how the job ended, or why it did not run. Status 125 alone does not say.
+//! Writes the file for `remuda run --status-file`, which tells programs how the job ended or why it did not run. Exit
+//! status 125 alone does not say why.
 //!
 //! ```text
 //! {"exitStatus":125,"failure":{"message":"..","reason":"NO_AVAILABLE_WORKER","status":5},"job":"build-17","jobStatus":null,..}
 //! ```
 //!
-//! Invariants
-//! * The file is empty from the beginning to the end of the run, so that nobody takes an older report for this one.
+//! # Invariants
 //!
-//! Never here: deciding the status.
+//! * The file is empty until the run ends, so that an older report cannot be mistaken for this one.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -18,22 +18,22 @@ use serde_json::json;
 use super::REMUDA_FAILED;
 use crate::failure::{self, Failure};
 
-/// What is known of a run.
+/// The facts about a run that are collected for the status file.
 #[derive(Debug, Default)]
 pub(super) struct Report {
     file: Option<File>,
-    /// The job's id.
+    /// The job's name.
     pub(super) job: Option<String>,
-    /// The worker that was leased for it.
+    /// The worker that was leased for the job.
     pub(super) worker: Option<String>,
-    /// What the job itself ended with, where that is known.
+    /// The job's own exit status, if known.
     pub(super) job_status: Option<u8>,
-    /// Why the command could not be started there.
+    /// The reason why the command could not be started on the worker.
     pub(super) not_started: Option<String>,
 }
 
 impl Report {
-    /// Opens the file, where one is wanted.
+    /// Creates or truncates the status file, if a path is given.
     pub(super) fn begin(path: Option<&Path>) -> Result<Self, Failure> {
         let open = |path: &Path| {
             File::create(path).map_err(|error| Failure::other(format!("cannot write {}: {error}", path.display())))
@@ -41,7 +41,7 @@ impl Report {
         Ok(Self { file: path.map(open).transpose()?, ..Self::default() })
     }
 
-    /// Writes what came of the run.
+    /// Writes the outcome of the run to the status file, if there is one.
     pub(super) fn end(self, ended: &Result<u8, Failure>) -> Result<(), Failure> {
         let Some(mut file) = self.file else { return Ok(()) };
         let failure = match ended {

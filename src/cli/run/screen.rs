@@ -1,7 +1,5 @@
-//! The job's output on its way to ours, by a thread of its own: a reader may stop reading, and signals and the lease are
-//! minded meanwhile.
-//!
-//! Never here: what follows from an output that cannot be written.
+//! Writes a job's output to our stdout and stderr on a dedicated thread, so that signals and the lease are still
+//! handled when a reader stops reading.
 
 use std::os::fd::BorrowedFd;
 
@@ -10,15 +8,16 @@ use rustix::event::{PollFd, PollFlags};
 use rustix::io::Errno;
 use tokio::sync::mpsc;
 
-/// Pieces of output that wait to be written; the rest waits at the agent, and then the job.
+/// The maximum number of output chunks waiting to be written. Beyond that, backpressure reaches the agent and then the
+/// job.
 const AHEAD: usize = 4;
 
-/// Why the job's output is not written any more.
+/// The reason why a job's output can no longer be written.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum OutputError {
-    /// The reader has closed this stream, as `| head` does.
+    /// The reader closed this stream, as `| head` does.
     Closed(Stream),
-    /// Standard output takes no more, such as a full disk.
+    /// Writing to standard output failed, for example because the disk is full.
     Failed(Errno),
 }
 
@@ -28,15 +27,15 @@ pub(super) enum Stream {
     Stderr,
 }
 
-/// Whether our standard output and error go to the same file, such as a terminal: then the order between them matters.
+/// Returns `true` if our stdout and stderr are the same file, such as a terminal. Their relative order then matters.
 pub(super) fn is_one() -> bool {
     let identity = |file| rustix::fs::fstat(file).map(|found| (found.st_dev, found.st_ino)).ok();
     let stdout = identity(rustix::stdio::stdout());
     stdout.is_some() && stdout == identity(rustix::stdio::stderr())
 }
 
-/// Starts the thread. It takes pieces, and sends errors; that channel closes when everything is written. The
-/// thread ends with the process where a write never returns.
+/// Starts the writer thread. Returns a sender for output and a receiver for errors, which closes once everything is
+/// written. A thread that is stuck in a write ends with the process.
 pub(super) fn start() -> (mpsc::Sender<Output>, mpsc::Receiver<OutputError>) {
     let (outputs, mut pieces) = mpsc::channel(AHEAD);
     let (send, errors) = mpsc::channel(2);
@@ -53,7 +52,7 @@ pub(super) fn start() -> (mpsc::Sender<Output>, mpsc::Receiver<OutputError>) {
             let problem = match (error, stream) {
                 (Errno::PIPE, _) => OutputError::Closed(stream),
                 (_, Stream::Stdout) => OutputError::Failed(error),
-                // There is no place left to report it, and the job's work is not harmed.
+                // There is nowhere left to report this, and it does not affect the job.
                 (_, Stream::Stderr) => continue,
             };
             *to = None;
@@ -69,7 +68,7 @@ fn note(bytes: u64) -> String {
     format!("remuda: {bytes} bytes of output were lost here\n")
 }
 
-/// Writes all of it, also where a program that shares the terminal or pipe has made it non-blocking.
+/// Writes all of `data`, even if another program has made the shared terminal or pipe non-blocking.
 fn write(to: BorrowedFd<'_>, mut data: &[u8]) -> Result<(), Errno> {
     while !data.is_empty() {
         match rustix::io::write(to, data) {
@@ -82,7 +81,7 @@ fn write(to: BorrowedFd<'_>, mut data: &[u8]) -> Result<(), Errno> {
     Ok(())
 }
 
-/// Waits until a file can be written or read.
+/// Blocks until `file` is ready for the operations in `wanted`.
 pub(super) fn wait(file: BorrowedFd<'_>, wanted: PollFlags) -> Result<(), Errno> {
     loop {
         match rustix::event::poll(&mut [PollFd::from_borrowed_fd(file, wanted)], None) {

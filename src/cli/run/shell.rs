@@ -1,17 +1,17 @@
-//! `shell`: a command at a terminal on a worker, with ours in front of it. The worker is held already, or leased for the shell.
+//! The `remuda shell` command, which connects the local terminal to a pseudo-terminal on a worker. The worker is either
+//! already held or leased for the shell.
 //!
 //! ```text
-//!   keys ──raw──> typed at the command's terminal        size of ours ──> size of that one
-//!   screen <───── its output, attached to again by offset when the way to the agent breaks
+//!   keys ──raw──> written to the remote terminal        local window size ──> remote window size
+//!   screen <───── remote output, reattached by offset if the connection to the agent breaks
 //! ```
 //!
-//! A signal that ends this command, such as the hang-up of a closed window, leaves the shell as `~.` does. One that has a name
-//! goes on; the others end, since nobody can come back to them.
+//! A signal that terminates this command, such as the hangup from a closed window, disconnects just as `~.` does. A
+//! named shell keeps running. An unnamed one is ended, because nobody could reattach to it.
 //!
-//! Invariants
-//! * Our terminal is put back before anything is printed about the end.
+//! # Invariants
 //!
-//! Never here: how the keys are read, see `keys.rs`.
+//! * The local terminal is restored before any final message is printed.
 
 use std::collections::HashMap;
 use std::process::ExitCode;
@@ -36,22 +36,22 @@ use crate::signals::{CANCEL_GRACE_PERIOD, HANG_UP, INTERRUPT, Signals, interrupt
 use crate::workers::actor;
 use crate::{leases, names, waiting};
 
-/// What runs unless the user names another command: the best shell that the worker has.
+/// The default command, which starts bash if the worker has it and sh otherwise.
 const SHELL: &str = "exec \"$(command -v bash || command -v sh)\"";
 
-/// What is to be opened.
+/// The description of a shell to open.
 struct Shell<'a> {
     id: Option<String>,
     command: Vec<String>,
     files: JobFiles,
-    /// Set if the user's Ctrl-C has killed the command.
+    /// Set to `true` if the user's Ctrl-C killed the command.
     killed_by_ctrl_c: &'a AtomicBool,
 }
 
 pub(crate) async fn shell(context: &Context, args: ShellArgs) -> ExitCode {
     let killed_by_ctrl_c = AtomicBool::new(false);
     let code = exit(run_to_end(context, args, &killed_by_ctrl_c).await);
-    // The key went only to the worker, so a script around this command has not seen it yet.
+    // The Ctrl-C went only to the worker, so a script that runs this command has not been interrupted yet.
     if killed_by_ctrl_c.into_inner() {
         interrupt_foreground_group();
     }
@@ -75,7 +75,7 @@ async fn run_to_end(context: &Context, args: ShellArgs, killed_by_ctrl_c: &Atomi
             held = held(context, &place) => held,
             signal = signals.next() => return Ok(signal_status(signal)),
         };
-        // A shell with a name is one to come back to, under a lease that lasts.
+        // A named shell is meant to be reattached, so it needs a lease that outlives this command.
         let may_lease = place.worker.is_none() && place.file.lease_file.is_none() && shell.id.is_none();
         if !may_lease || !matches!(held, Err(Failure::NotFound(_))) {
             let ((client, lease), began) = (held?, Instant::now());
@@ -96,7 +96,7 @@ async fn run_to_end(context: &Context, args: ShellArgs, killed_by_ctrl_c: &Atomi
     let stored = LeaseFileGuard::new(lease.key());
     let ended = open(&client, lease.clone(), shell, &mut signals).await;
     drop(stored);
-    // What the last command in it ended with says nothing about a job.
+    // The status of a shell's last command says nothing about the worker, so always report success.
     let returned = return_worker(&client, &lease, (JobOutcome::Success, None), Wait::No, &mut signals).await;
     match (ended, returned) {
         (Ok(_), Err(failure)) => Err(failure),
@@ -104,7 +104,7 @@ async fn run_to_end(context: &Context, args: ShellArgs, killed_by_ctrl_c: &Atomi
     }
 }
 
-/// Opens a shell under a lease, until one of them ends.
+/// Runs a shell under `lease` until the shell exits, the user disconnects or the lease ends.
 async fn open(client: &Client, lease: Lease, mut args: Shell<'_>, signals: &mut Signals) -> Result<u8, Failure> {
     if let Some(signal) = bring_up_to_date(&mut args.files, (client, &lease), signals).await? {
         return Ok(signal_status(signal));
@@ -135,7 +135,7 @@ async fn open(client: &Client, lease: Lease, mut args: Shell<'_>, signals: &mut 
     };
     typing.abort();
     sizing.abort();
-    // It sets the terminal, too.
+    // Wait for the task before restoring the terminal, because it also changes the terminal's mode.
     let _ = sizing.await;
     drop(raw);
 
@@ -162,14 +162,14 @@ async fn open(client: &Client, lease: Lease, mut args: Shell<'_>, signals: &mut 
     Ok(ended)
 }
 
-/// Gives the command's terminal the size of ours, now and whenever that changes.
+/// Keeps the remote terminal's size equal to the local one.
 async fn keep_size(execution: Arc<Execution>) {
-    // After this process was stopped, its terminal may be another.
+    // After this process is stopped and resumed, the terminal's mode and size may have changed.
     let goes_on = SignalKind::from_raw(rustix::process::Signal::CONT.as_raw());
     let (Ok(mut resized), Ok(mut goes_on)) = (signal(SignalKind::window_change()), signal(goes_on)) else { return };
     loop {
         let (rows, columns) = keys::size();
-        // Where that fails the output says so, too.
+        // If this fails, the output stream will report the problem.
         let _ = execution.resize(rows, columns).await;
         tokio::select! {
             _ = resized.recv() => {}

@@ -1,10 +1,9 @@
-//! What a pool grants its jobs, as far as their callers must know: how long a lease lasts at most, how long a job may take to end,
+//! Applies the pool settings that matter to a job's caller: the maximum lease duration, the grace period for stopping,
 //! and whether caches are kept.
 //!
-//! Invariants
-//! * The cluster is asked only where that matters: a job of a second without a project costs it no call.
+//! # Invariants
 //!
-//! Never here: ending a job or a lease.
+//! * The settings are only fetched when needed. A one-second job without a project causes no extra call.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -20,21 +19,23 @@ use crate::streams::note;
 mod limits {
     use std::time::Duration;
 
-    /// After a signal a job has this long to end by itself, or as long as its pool lets it take when a worker is cleaned.
+    /// The minimum time that a job gets to exit after a signal. The pool's `lease.stop_grace` applies if it is longer.
     pub(super) const AFTER_SIGNAL: Duration = Duration::from_secs(5);
-    /// A job that is over by then learns of no end.
+    /// The delay before the pool's `lease.max` is fetched, so that short jobs never cause that call.
     pub(super) const SHORT: Duration = Duration::from_secs(2);
-    /// Somebody is told of the end so long before it, or for short leases in their last tenth.
+    /// How long before `lease.max` the user is warned. Short leases are warned at the start of their last tenth
+    /// instead.
     pub(super) const NOTICE: Duration = Duration::from_secs(15 * 60);
-    /// How much earlier a lease can end by the cluster's clock than by ours.
+    /// The tolerance for a lease ending earlier by the cluster's clock than by ours.
     pub(super) const CLOCKS: Duration = Duration::from_secs(2);
-    /// For a worker with caches to be clean again. Without hooks that takes a tenth of it.
+    /// How long to wait for a worker with caches to be clean again. Without hooks, cleaning takes about a tenth of
+    /// this.
     pub(super) const CACHES: Duration = Duration::from_secs(1);
-    /// For one answer of the cluster.
+    /// The timeout for one request to the cluster.
     pub(super) const ASK: Duration = Duration::from_secs(5);
 }
 
-/// The terms of a lease that has just begun.
+/// The pool settings that govern a newly granted lease, fetched on demand.
 #[derive(Debug)]
 pub(super) struct Terms {
     client: Client,
@@ -47,7 +48,7 @@ impl Terms {
         Self { client: client.clone(), pool: worker.pool().to_owned(), began: Instant::now() }
     }
 
-    /// None where the cluster does not say: it is away, or the caller may not ask.
+    /// Fetches the pool's settings. Returns `None` if the cluster is unreachable or the caller may not read them.
     async fn spec(&self) -> Option<PoolSpec> {
         let request = GetPoolRequest { name: self.pool.clone(), read: None };
         timeout(limits::ASK, self.client.ask(request)).await.ok()?.ok()?.pool?.spec
@@ -57,19 +58,19 @@ impl Terms {
         self.spec().await?.lease
     }
 
-    /// Waits a moment for the end of this return, where the pool keeps caches. Else the next line of a script would find the worker
-    /// with its caches in cleaning, and get a cold one.
+    /// Waits briefly for a return to finish if the pool keeps caches. Otherwise a script's next job would find the warm
+    /// worker still cleaning and get a cold one.
     pub(super) async fn let_caches_return(self, name: &str) {
         let wait = async {
             if self.spec().await.is_some_and(|spec| spec.cache_bytes > 0) {
-                // How it ends is not this job's matter.
+                // The outcome of cleaning does not affect this job.
                 let _ = self.client.wait_return(name, limits::CACHES).await;
             }
         };
         let _ = timeout(limits::CACHES, wait).await;
     }
 
-    /// Waits for as long as a job may take to end, from now on.
+    /// Sleeps for the grace period that a job gets to exit after a signal.
     pub(super) async fn grace(self) {
         let began = Instant::now();
         let (lease, ()) = tokio::join!(self.ask(), sleep(limits::AFTER_SIGNAL));
@@ -83,7 +84,7 @@ impl Terms {
         sleep_until(began + grace).await;
     }
 
-    /// Lets a job run under these terms: says in time when it will be ended, and afterwards that this was why.
+    /// Runs `job`, warning shortly before `lease.max` is reached and explaining the failure if that limit ends the job.
     pub(super) async fn bind<T>(&self, job: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
         let ended = tokio::select! {
             ended = job => ended,
@@ -92,7 +93,8 @@ impl Terms {
         self.explain(ended).await
     }
 
-    /// Adds to a failure that these terms have ended the lease, where they have. A return may be the first to learn of that.
+    /// Adds an explanation to a failure if the lease ended because it reached `lease.max`. The return may be the first
+    /// call to notice that.
     pub(super) async fn explain<T>(&self, ended: Result<T, Failure>) -> Result<T, Failure> {
         let explained = async |error: Error| {
             let message = self.explain_end(error.message().to_owned()).await;
@@ -102,7 +104,7 @@ impl Terms {
             Err(Failure::JobLost { message, reason }) => {
                 Err(Failure::JobLost { message: self.explain_end(message).await, reason })
             }
-            // The agent may tell of the end before a renewal does.
+            // The agent may report the end of the lease before a renewal does.
             Err(Failure::Call(error)) if error.is(reasons::LEASE_ENDED.name) || error.is(reasons::STALE_LEASE.name) => {
                 Err(explained(error).await.into())
             }
@@ -113,7 +115,7 @@ impl Terms {
         }
     }
 
-    /// Says in time when the lease will end, however often it is renewed.
+    /// Prints a warning shortly before the lease reaches `lease.max`. Never returns.
     async fn warn_of_end(&self) -> Infallible {
         sleep(limits::SHORT).await;
         if let Some(max) = self.max().await {
@@ -125,7 +127,7 @@ impl Terms {
         std::future::pending().await
     }
 
-    /// What ended a lease, with the reason that the cluster gave: perhaps it had lasted for as long as one can.
+    /// Appends a note about `lease.max` to the message `why` if the lease has lasted that long.
     async fn explain_end(&self, why: String) -> String {
         match self.max().await {
             Some(max) if self.began.elapsed() + limits::CLOCKS >= max => {
@@ -148,12 +150,12 @@ fn duration(said: Option<prost_types::Duration>) -> Duration {
     said.and_then(|said| said.try_into().ok()).unwrap_or_default()
 }
 
-/// Seconds are enough for people, unless there are none.
+/// Truncates a duration to whole seconds for display, unless it is shorter than a second.
 fn whole(time: Duration) -> Duration {
     if time < Duration::from_secs(1) { time } else { Duration::from_secs(time.as_secs()) }
 }
 
-/// Why a job has lost its lease, if somebody has stopped it and the cluster says so.
+/// Returns the failure to report if the cluster says that someone stopped the job.
 pub(super) async fn stopped(client: &Client, key: &LeaseKey) -> Option<Failure> {
     let request = GetJobRequest { worker: key.worker.to_string(), epoch: key.epoch, read: None };
     let job = timeout(limits::ASK, client.ask(request)).await.ok()?.ok()?.job?;

@@ -1,12 +1,13 @@
-//! Buildkite, as a stack: it lists the jobs of a queue, and an agent acquires one by its id.
+//! The Buildkite integration, which acts as a Buildkite stack: it lists the jobs in a queue and starts an agent that
+//! acquires one job by ID.
 //!
-//! The job is known before its lease, so each pipeline has its caches. A job is reserved only once its worker is there: until then
-//! other agents of the queue may take it, and a cancelled one costs nothing.
+//! Each job is known before its worker is leased, so every pipeline gets its own caches. A job is only reserved once
+//! its worker is ready. Until then other agents of the queue may take it, and cancelling it costs nothing.
 //!
-//! If an agent does not start, its job is tried again under the same reservation. After a few attempts the job is failed with the
-//! agent's output, so that the build page shows the cause.
+//! If an agent does not start, its job is retried under the same reservation. After a few attempts the job is failed
+//! with the agent's output, so that the build page shows the cause.
 //!
-//! The agent needs the cluster's token, so that reaches the workers.
+//! The Buildkite agent needs the Buildkite cluster's token, so that token is passed to the workers.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, HashSet};
@@ -27,17 +28,18 @@ use crate::args::BuildkiteArgs;
 use crate::failure::Failure;
 use crate::names;
 
-/// Between two polls.
+/// The interval between polls of the queue.
 const POLL: Duration = Duration::from_secs(2);
-/// Pages of jobs that are read.
+/// The maximum number of pages of jobs to read in one poll.
 const PAGES_MAX: usize = 20;
-/// How long an agent has to acquire its job. Buildkite lists the job again afterwards.
+/// How long a reservation lasts. If no agent acquires the job in that time, Buildkite lists it again.
 const RESERVED: Duration = Duration::from_secs(60);
 /// How long a job's failed starts are remembered once it is neither reserved nor listed.
 const ATTEMPTS_RETENTION: Duration = Duration::from_secs(10 * 60);
 /// The number of failed starts after which a job is failed.
 const MAX_FAILED_STARTS: u32 = 3;
-/// Statuses of an agent that did not get its job: it is taken, cancelled or over; it waits for others.
+/// The exit statuses of an agent that could not acquire its job, because the job is taken, cancelled or finished, or is
+/// waiting for other jobs.
 const NOT_ACQUIRED: [u8; 2] = [27, 28];
 
 const SCRIPT: &str =
@@ -45,17 +47,17 @@ const SCRIPT: &str =
 
 pub(super) struct Buildkite {
     http: Http,
-    /// Without a slash at its end.
+    /// The URL of the agent API, without a trailing slash.
     url: String,
     token: Token,
     queue: String,
-    /// The queue among them.
+    /// The agent tags, including `queue`.
     tags: HashMap<String, String>,
-    /// The key of this stack.
+    /// The key under which this engine is registered as a Buildkite stack.
     stack: String,
     is_registered: Cell<bool>,
     next_poll: Cell<Instant>,
-    /// The jobs that this stack has recently reserved, by id.
+    /// The jobs that this stack has recently reserved, by ID.
     attempts: RefCell<HashMap<String, Attempts>>,
 }
 
@@ -64,7 +66,7 @@ struct Attempts {
     job: Job,
     failed_starts: u32,
     reserved_until: Instant,
-    /// The last agent did not start, and no other has been launched yet.
+    /// Whether the last agent failed to start and no replacement has been launched yet.
     needs_retry: bool,
 }
 
@@ -83,7 +85,7 @@ impl Buildkite {
         let token = Token::of(args.buildkite_token_file.as_deref(), "--buildkite-token-file", "BUILDKITE_AGENT_TOKEN")?;
         let mut tags = names::labels(&args.tags.iter().map(|tag| tag.trim().to_owned()).collect::<Vec<_>>())?;
         tags.insert("queue".to_owned(), args.queue.clone());
-        // Each engine is a stack of its own, and the same after a restart.
+        // Each engine is a separate stack, with a key that stays the same across restarts.
         let own =
             format!("{} {} {:?} {}", crate::workers::actor(), args.queue, args.runners.pool, args.runners.selector);
         let stack = format!("remuda-{}", &blake3::hash(own.as_bytes()).to_hex()[..12]);
@@ -130,7 +132,8 @@ impl Buildkite {
         Ok(jobs)
     }
 
-    /// An agent that acquires a job is not asked for its tags, so they are compared here.
+    /// Returns `true` if our tags satisfy a job's agent rules. Buildkite does not check them when an agent acquires a
+    /// job by ID.
     fn fits(&self, listed: &Value) -> bool {
         let has = |rule: &str| match rule.split_once('=') {
             Some(("queue", _)) => true,
@@ -190,7 +193,7 @@ impl Buildkite {
         if !self.reserve(job).await? {
             return Ok(());
         }
-        // The detail may quote an agent, which knows the token.
+        // Redact the token, because the detail may quote an agent's output.
         let detail = detail.replace(&self.token.read()?, "..");
         let body = json!({ "exit_status": -1, "detail": detail[..detail.floor_char_boundary(2_000)] });
         let request = self.of_stack(Method::POST, &format!("jobs/{}/finish", job.id));
@@ -223,7 +226,7 @@ impl Source for Buildkite {
             installed: in_folder.map(str::to_owned).into(),
             server: self.url.clone(),
             needs: &["git", "bash"],
-            // The first with `--reflect-exit-status`.
+            // This is the first version with `--reflect-exit-status`.
             min_version: [3, 103, 0],
         }
     }
@@ -242,7 +245,7 @@ impl Source for Buildkite {
         if !self.is_registered.get() {
             self.connect().await?;
         }
-        // Buildkite may have forgotten a stack that was away.
+        // If the request is refused, register again, because Buildkite may have forgotten an inactive stack.
         let mut listed = self.scheduled().await.inspect_err(|error| self.is_registered.set(!error.is_refusal))?;
         listed.retain(|job| self.fits(job));
         listed.sort_by_key(|job| std::cmp::Reverse(job["priority"].as_i64()));
@@ -279,7 +282,8 @@ impl Source for Buildkite {
         })
     }
 
-    /// The agent's status is the job's, if it has got that far.
+    /// Derives the job's result from its state at Buildkite and the agent's exit status, which equals the job's if the
+    /// job ran.
     async fn outcome(&self, runner: &Registration, status: Option<u8>) -> Result<Option<Job>, ServerError> {
         let job = runner.wanted.clone();
         let ended = |result| Ok(Some(Job { result: Some(result), ..job.clone() }));
@@ -305,7 +309,7 @@ impl Source for Buildkite {
     async fn start_failed(&self, job: &Job, why: &str, others_work: bool) -> Result<(), ServerError> {
         let failed_starts = {
             let mut all = self.attempts.borrow_mut();
-            // A job from before a restart is listed again when its reservation expires.
+            // A job reserved before a restart is unknown here. Buildkite lists it again when its reservation expires.
             let Some(attempts) = all.get_mut(&job.id) else { return Ok(()) };
             attempts.failed_starts += 1;
             if attempts.failed_starts < MAX_FAILED_STARTS || others_work {

@@ -1,6 +1,7 @@
-//! `runners check`: tries the CI server's token, leases one worker, looks at it as a runner would, and says what is missing.
+//! The `remuda runners check` command, which tests the CI server's token, leases one worker, inspects it as a runner
+//! would, and reports what is missing.
 //!
-//! Never here: registering a runner, which could take a job.
+//! It never registers a runner, because that runner could take a real job.
 
 use remuda_client::execution::Output;
 use remuda_client::{Acquire, Client, Lease};
@@ -13,13 +14,13 @@ use crate::failure::Failure;
 use crate::{cells, leases, output, run, waiting};
 
 const SCRIPT: &str = include_str!("check.sh");
-/// Bytes of its output that are read.
+/// The maximum number of bytes of the check script's output to read.
 const BYTES_MAX: usize = 64 << 10;
 
 pub(super) const LOOPBACK: &str = "jobs with a network of their own do not reach the host's loopback: name the server by an \
                                    address that other machines reach, or set the pool's root.network=host";
 
-/// Something that was looked at.
+/// The result of one check.
 struct Finding {
     name: String,
     is_there: bool,
@@ -31,12 +32,12 @@ impl Finding {
         Self { name: name.to_owned(), is_there: found.is_ok(), seen: found.unwrap_or_else(|why| why).trim().to_owned() }
     }
 
-    /// Without it no job runs; without the others some fail.
+    /// Returns `true` if no job can run when this check fails. Other failures only affect some jobs.
     fn is_vital(&self) -> bool {
         ["server", "runner", "network"].contains(&&*self.name)
     }
 
-    /// `is_here`: the CI server has a loopback address.
+    /// Returns advice for fixing a failed check. `is_loopback` says whether the CI server has a loopback address.
     fn remedy(&self, spec: &PoolSpec, pool: &str, is_here: bool) -> String {
         let has_root = spec.root.as_ref().is_some_and(|root| !root.from.is_empty());
         let install =

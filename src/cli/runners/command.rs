@@ -1,6 +1,7 @@
-//! A source without a server: it keeps a number of runners going, each of which waits for one job by itself.
+//! A job source without a CI server. It keeps a fixed number of runners alive, each of which waits for one job on its
+//! own.
 //!
-//! Never here: which job a runner has; nobody tells.
+//! The engine never learns which job such a runner has.
 
 use std::cell::Cell;
 

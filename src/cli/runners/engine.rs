@@ -1,13 +1,13 @@
-//! The control loop: it polls the CI server, starts the runners that are missing, and dismisses those that no job needs.
+//! The control loop, which polls the CI server, starts missing runners and dismisses surplus ones. `runner.rs` handles
+//! the lifecycle of each runner.
 //!
-//! Invariants
-//! * While the server does not answer, no runner is started and none is found surplus.
-//! * A runner that has a job is never stopped for the engine's sake.
-//! * Only jobs that the server has named, and that are not over, reduce its count of waiting jobs. A stuck runner therefore
+//! # Invariants
+//!
+//! * While the server is unreachable, no runner is started and none is considered surplus.
+//! * A runner that has a job is never stopped for the engine's convenience.
+//! * Only unfinished jobs that the server has identified reduce its count of waiting jobs. A stuck runner therefore
 //!   cannot keep a later job from getting a runner.
-//! * What fails for one group, such as a repository whose job key is blocked, pauses only that group.
-//!
-//! Never here: the life of one runner, see `runner.rs`.
+//! * A failure in one group, such as a repository whose job key is blocked, pauses only that group.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, HashSet};
@@ -35,18 +35,19 @@ use crate::args::OnStopArg;
 use crate::cells;
 use crate::failure::Failure;
 
-/// Between two plans where nothing happens.
+/// The interval at which the engine reconciles when nothing has changed.
 const TICK: Duration = Duration::from_millis(500);
-/// The longest pause after failures.
+/// The maximum backoff after repeated failures.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// An idle runner is replaced after this: a job that it got later would have less of `lease.max`, and older software.
+/// How long a runner may stay idle before it is replaced. An older runner would leave its job less of `lease.max`, and
+/// may have outdated software.
 const IDLE_MAX: Duration = Duration::from_secs(10 * 60);
-/// A runner that has not taken a waiting job by then is replaced. Of two that ask Gitea 1.25 for one job at once, the loser may be
-/// offered no other until a further one is queued; and GitHub's runners are known to miss jobs.
+/// How long a runner has to take a waiting job before it is replaced. When two runners ask Gitea 1.25 for the same job,
+/// the loser may not be offered another until a new job is queued. GitHub's runners are also known to miss jobs.
 const SLOW: Duration = Duration::from_secs(30);
 /// How long a runner that worked counts as evidence that the software is fine. Running jobs are confirmed more often than this.
 const RECENT_SUCCESS: Duration = Duration::from_secs(60);
-/// At the end, for idle runners to leave, and again for the server to be told.
+/// How long shutdown waits for idle runners to exit, and then again for the server to be notified.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct Engine<S> {
@@ -56,18 +57,19 @@ pub(super) struct Engine<S> {
     pub(super) store: Store,
     pub(super) metrics: Metrics,
     runners: RefCell<Vec<Rc<Runner>>>,
-    /// None while the server does not answer.
+    /// The jobs that the server reported in the last poll, or `None` while it is unreachable.
     demand: RefCell<Option<Demand>>,
-    /// By group: failures in a row, and until when no runner is started.
+    /// The backoff state of each group: its number of consecutive failures, and the time until which no runner is
+    /// started.
     paused: RefCell<HashMap<String, (u32, Instant)>>,
-    /// When a runner was last known to run a job.
+    /// The time at which a runner was last known to be running a job.
     last_success: Cell<Option<Instant>>,
     stopping: Cell<Option<Instant>>,
-    /// Has the next plan made at once.
+    /// Wakes the control loop so that it reconciles immediately.
     pub(super) changed: Notify,
 }
 
-/// The pause after so many failures in a row: a second, and twice as long after each.
+/// Returns the backoff after `failures` consecutive failures. It starts at one second and doubles up to a limit.
 pub(super) fn pause(failures: u32) -> Duration {
     Duration::from_secs(1 << failures.saturating_sub(1).min(8)).min(PAUSE_MAX)
 }
@@ -84,7 +86,7 @@ impl<S: Source> Engine<S> {
         Ok(Self { client, source, settings, store, metrics, runners, demand, paused, last_success, stopping, changed })
     }
 
-    /// Until it is stopped, or the server refuses it at the start.
+    /// Runs the control loop until `stop` is cancelled. Fails if the server rejects the engine at startup.
     pub(super) async fn run(&self, stop: &CancellationToken) -> Result<(), Failure> {
         let mut lives = FuturesUnordered::new();
         for (key, registration) in self.store.load() {
@@ -102,7 +104,7 @@ impl<S: Source> Engine<S> {
                 () = stop.cancelled(), if self.stopping.get().is_none() => self.begin_to_stop(),
             }
         }
-        // Acquires that were given up are cancelled in the background.
+        // Allow time for abandoned acquires to be cancelled in the background.
         let (closed, ()) =
             tokio::join!(timeout(SHUTDOWN_TIMEOUT, self.source.close(&self.store)), sleep(crate::signals::CANCEL_GRACE_PERIOD));
         if let Ok(Err(error)) = closed {
@@ -144,12 +146,12 @@ impl<S: Source> Engine<S> {
         match (self.settings.args.on_stop, since.elapsed() > SHUTDOWN_TIMEOUT) {
             (OnStopArg::Leave, true) => true,
             (OnStopArg::Leave, false) => self.count(|runner| !runner.is_working()) == 0,
-            // What a server that is away still has of a runner is removed by the next start.
+            // After the timeout, stop waiting for runners to be unregistered. The next start will unregister them.
             (OnStopArg::Finish, is_late) => self.count(|runner| !is_late || runner.stage() != Stage::Returned) == 0,
         }
     }
 
-    /// Dismisses what is not needed, and gives the jobs for which runners are to be started.
+    /// Dismisses the runners that are not needed, and returns the jobs that need a new runner.
     fn reconcile(&self) -> Vec<Job> {
         let (all, demand) = (self.runners.borrow(), self.demand.borrow());
         let runners: Vec<_> = all.iter().filter(|runner| runner.stage() != Stage::Returned).collect();
@@ -165,7 +167,7 @@ impl<S: Source> Engine<S> {
             runners.iter().for_each(|runner| runner.dismiss());
         }
         let Some(demand) = demand.as_ref().filter(|_| !is_stopping) else { return Vec::new() };
-        // Without a server the count is one of runners, with or without a job.
+        // Without a server, the count is the desired number of runners, whether or not they have a job.
         let running = runners.iter().filter(|one| one.has_running_job() || (!self.has_server() && one.may_have_job()));
         let unknown = demand.counted.saturating_sub(running.count());
         self.metrics.waiting(demand.waiting.len() + unknown);
@@ -176,7 +178,7 @@ impl<S: Source> Engine<S> {
         let is_paused = |group: &str| paused.get(group).is_some_and(|(_, until)| now < *until);
         let plan = plan(&waiting, &seen, self.settings.max.unwrap_or(usize::MAX), is_paused);
         let surplus: HashSet<usize> = plan.surplus.into_iter().collect();
-        // Of a source without a server nothing is known to wait.
+        // Without a server, there is no evidence that any job is waiting.
         let is_known = unknown > 0 && self.has_server();
         let needed: HashSet<&str> = demand.waiting.iter().map(|job| &*job.group).collect();
         for (place, (runner, seen)) in runners.iter().zip(&seen).enumerate() {
@@ -203,7 +205,8 @@ impl<S: Source> Engine<S> {
         }
     }
 
-    /// Starts no runner of a group for a while. Failures of runners that were started together count once.
+    /// Pauses the starting of runners for a group, and returns the remaining delay. Failures during a pause do not
+    /// extend it.
     pub(super) fn back_off(&self, group: &str, at_least: Option<Duration>) -> Duration {
         let (now, mut paused) = (Instant::now(), self.paused.borrow_mut());
         let (failures, until) = paused.entry(group.to_owned()).or_insert((0, now));
@@ -229,7 +232,7 @@ impl<S: Source> Engine<S> {
         self.last_success.get().is_some_and(|time| time.elapsed() < RECENT_SUCCESS)
     }
 
-    /// A job that the last poll may still list waits no more.
+    /// Removes a job from the waiting list, in case the last poll still included it.
     pub(super) fn forget(&self, job: &Job) {
         if let Some(demand) = self.demand.borrow_mut().as_mut().filter(|_| !job.id.is_empty()) {
             demand.waiting.retain(|other| other.id != job.id);
@@ -247,7 +250,7 @@ impl<S: Source> Engine<S> {
         !self.source.program().server.is_empty()
     }
 
-    /// Whether the server's last word on its jobs is recent.
+    /// Returns `true` if the last poll of the server succeeded.
     pub(super) fn is_answered(&self) -> bool {
         self.demand.borrow().is_some()
     }
@@ -257,7 +260,8 @@ impl<S: Source> Engine<S> {
         tracing::warn!("{}", line(&error.message));
     }
 
-    /// Ends only where the server refuses before it has ever answered: then somebody is there to mend what was typed.
+    /// Polls the server forever. Returns only if the server rejects the engine before any poll has succeeded, when the
+    /// user is still there to fix the options.
     async fn poll(&self) -> ServerError {
         let (mut failures, mut has_answered, mut workers) = (0, false, 1);
         let mut connected = None;
@@ -285,7 +289,8 @@ impl<S: Source> Engine<S> {
                     failures += 1;
                     self.complain(&error);
                     self.demand.replace(None);
-                    // A server that is back is found soon: its jobs wait meanwhile.
+                    // Keep the backoff short for an unavailable server, because its jobs will be waiting when it is
+                    // back.
                     let pause = pause(if error.is_refusal { failures } else { failures.min(4) });
                     sleep(pause.max(error.retry_after.unwrap_or_default())).await;
                 }
@@ -314,7 +319,8 @@ impl<S: Source> Engine<S> {
         self.changed.notify_one();
     }
 
-    /// The pool's workers that are or will be free for jobs; at least one, so that jobs wait where people see them.
+    /// Returns the number of the pool's workers that are in service. The result is at least one, so that jobs queue
+    /// visibly in the pool.
     async fn workers(&self) -> Option<usize> {
         let request = GetPoolStatsRequest { name: self.settings.pool.clone(), ..Default::default() };
         let counts = self.client.ask_with(Patience::once(TICK), request).await.ok()?.answer.stats?.workers?;

@@ -1,12 +1,14 @@
-//! Gitea Actions, from 1.25 on: its API lists the jobs, and an ephemeral runner does one.
+//! The Gitea Actions integration, for Gitea 1.25 and later. Jobs are listed through Gitea's API, and each runs on an
+//! ephemeral runner.
 //!
-//! A runner is registered with the repository of the job that it is started for, and can take no job of another. So its lease has that
-//! repository's caches, and counts as that repository's. Runners that wait for jobs (`--min-idle`) are for all repositories, and have no
-//! caches.
+//! A runner is registered with the repository of the job that it is started for, and cannot take jobs of other
+//! repositories. Its lease therefore gets that repository's caches and is accounted to it. Idle runners (`--min-idle`)
+//! serve all repositories and get no caches.
 //!
-//! Invariants
-//! * A worker gets only its runner's own credential, which is good for one job.
-//! * A runner is unregistered only after its end: Gitea would remove one that has a job, too, and leave the job hanging.
+//! # Invariants
+//!
+//! * A worker only receives its runner's own credential, which is valid for one job.
+//! * A runner is only unregistered after it has exited. Gitea would also remove a busy runner, leaving its job hanging.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::HashSet;
@@ -24,16 +26,17 @@ use super::source::{Asked, Demand, Dismissal, Job, JobResult, Launch, Program, R
 use crate::args::GiteaArgs;
 use crate::failure::Failure;
 
-/// Between two polls, as Gitea's own runner has it.
+/// The interval between polls, which is the same as in Gitea's own runner.
 const POLL: Duration = Duration::from_secs(2);
-/// Items of a page; the server may give fewer.
+/// The number of items requested per page. The server may return fewer.
 const PAGE: usize = 50;
-/// Pages of a list that are read.
+/// The maximum number of pages to read from one list.
 const PAGES_MAX: usize = 100;
-/// Sets of labels that no runner has, of which somebody is told.
+/// The maximum number of distinct unmatched label sets that are logged.
 const TOLD_MAX: usize = 20;
 
-/// At SIGTERM it finishes a job that it has just got. The job's files lie where no cache keeps them.
+/// The script that starts the runner. On SIGTERM the runner still finishes a job that it has just received. Job files
+/// are placed outside any cached directory.
 const SCRIPT: &str = r#"(umask 077; printf %s "$RUNNER_REGISTRATION" >.runner) || exit
 unset RUNNER_REGISTRATION
 printf '%s\n' 'runner: {timeout: 720h, shutdown_timeout: 720h}' "host: {workdir_parent: '$PWD/work'}" >config.yaml
@@ -46,7 +49,7 @@ pub(super) struct Gitea {
     http: Http,
     url: Url,
     token: Token,
-    /// As the runner takes them: each with the place where its jobs run.
+    /// The labels in the runner's format, each with a suffix that says where its jobs run.
     labels: Vec<String>,
     has_idle_runners: bool,
     place: OnceCell<Place>,
@@ -54,11 +57,11 @@ pub(super) struct Gitea {
     told: RefCell<HashSet<Vec<String>>>,
 }
 
-/// What the address means.
+/// The Gitea server and API scope that the user's URL refers to.
 struct Place {
-    /// The server's own address, without a slash at its end.
+    /// The server's base URL, without a trailing slash.
     server: String,
-    /// Whose jobs, as a path of the API: `admin`, `user`, `orgs/NAME` or `repos/OWNER/NAME`.
+    /// The API path of the scope whose jobs are run: `admin`, `user`, `orgs/NAME` or `repos/OWNER/NAME`.
     scope: String,
 }
 
@@ -90,7 +93,7 @@ struct Page<T> {
     total_count: usize,
 }
 
-/// The name of a label, which may say where its jobs run: `NAME:host`, `NAME:docker://IMAGE`.
+/// Returns a label's name, without the suffix in `NAME:host` or `NAME:docker://IMAGE`.
 fn name_of(label: &str) -> &str {
     let has_place = |(_, place): &(&str, &str)| matches!(place.split(':').next(), Some("host" | "docker"));
     label.split_once(':').filter(has_place).map_or(label, |(name, _)| name)
@@ -125,7 +128,8 @@ impl Gitea {
             .await
     }
 
-    /// Gitea may be served below a path, so only its answers tell where its own address ends.
+    /// Resolves the URL into a server and a scope. Gitea may be served under a path, so this probes to find where its
+    /// base URL ends.
     async fn place(&self) -> Result<&Place, ServerError> {
         if let Some(place) = self.place.get() {
             return Ok(place);
@@ -158,7 +162,7 @@ impl Gitea {
                 Ok("user".to_owned())
             }
             Err(error) if !error.is_refusal => Err(error),
-            // The token of an organization need not read users.
+            // A token for an organization may lack permission to read users.
             Ok(_) | Err(_) => Ok(format!("orgs/{owner}")),
         }
     }
@@ -180,7 +184,8 @@ impl Gitea {
         self.list(&format!("{}/actions/jobs?status={status}&", self.place().await?.scope)).await
     }
 
-    /// Its id is its path in the API, and its group the scope in which a runner for it is registered.
+    /// Converts a job from Gitea's API. Its ID is its API path, and its group is the scope in which its runner is
+    /// registered.
     fn job(&self, place: &Place, listed: &ListedJob) -> Job {
         let id = listed.url.rsplit_once("/api/v1/").map(|(_, path)| path.to_owned()).unwrap_or_default();
         let repository =
@@ -192,24 +197,26 @@ impl Gitea {
             "cancelled" => Some(JobResult::Cancelled),
             _ => Some(JobResult::Failed),
         };
-        // A runner for all repositories waits as that of the job's, so that these share the pool.
+        // Label the job with its repository even if its runner serves all of them, so that repositories share the pool
+        // fairly.
         let job = of_scope(place, scope).label("repository", repository).label("branch", &listed.head_branch);
         let job = job.label("owner", repository.split('/').next().unwrap_or_default());
         Job { name: listed.name.clone(), result, id: id.clone(), ..job.label("run", &listed.run_id.to_string()) }
     }
 
-    /// The job that a runner is known to have, as it stands now.
+    /// Fetches the current state of the job that a runner is known to have.
     async fn again(&self, runner: &Registration, known: &Job) -> Result<Job, ServerError> {
         let place = self.place().await?;
         let listed: Option<ListedJob> = found(self.call(Method::GET, &place.server, &known.id).await)?;
         Ok(match listed.filter(|listed| listed.runner_name == runner.name) {
             Some(listed) => self.job(place, &listed),
-            // It was deleted, or is run again.
+            // The job was deleted or is being rerun.
             None => Job { result: Some(JobResult::Cancelled), ..known.clone() },
         })
     }
 
-    /// Whether our runners can take a job. If not, a wrong `runs-on` is the most likely reason why it waits.
+    /// Returns `true` if our runners have all the labels that a job needs. Logs mismatches, because a wrong `runs-on`
+    /// is the usual reason for a stuck job.
     fn fits(&self, listed: &ListedJob) -> bool {
         let (wanted, names) = (listed.labels.clone().unwrap_or_default(), self.names());
         let fits = wanted.iter().all(|label| names.contains(&&**label));
@@ -225,10 +232,11 @@ impl Gitea {
     }
 }
 
-/// What a runner of this scope is for.
+/// Returns the placeholder job for a runner in the scope `group`, with the repository's caches if the scope is one
+/// repository.
 fn of_scope(place: &Place, group: String) -> Job {
     let job = match group.strip_prefix("repos/") {
-        // Gitea's names are the same in either case.
+        // Gitea's names are case-insensitive.
         Some(repository) => Job::default().with_caches_of(&place.server, &repository.to_lowercase()),
         None => Job::default(),
     };
@@ -242,20 +250,20 @@ impl Source for Gitea {
 
     fn program(&self) -> Program {
         let in_folder = &["gitea-runner", "act_runner"];
-        // Actions such as `checkout` are programs for Node.js, which this runner does not bring along.
+        // Actions such as `checkout` need Node.js, which this runner does not include.
         Program {
             in_folder,
             installed: in_folder.map(str::to_owned).into(),
             server: self.url.to_string(),
             needs: &["git", "node"],
-            // The first with `--once`.
+            // This is the first version with `--once`.
             min_version: [0, 2, 12],
         }
     }
 
     async fn connect(&self) -> Result<String, ServerError> {
         let Place { server, scope } = self.place().await?;
-        // It makes none where there is one, and tries the right to register.
+        // Requesting the registration token tests the permission to register. Gitea reuses an existing token.
         let token =
             self.call::<IgnoredAny>(Method::POST, server, &format!("{scope}/actions/runners/registration-token")).await;
         token.and(self.jobs("queued").await).map_err(|error| error.advising(RIGHTS))?;
@@ -269,7 +277,7 @@ impl Source for Gitea {
     async fn poll(&self, asked: Asked<'_>) -> Result<Demand, ServerError> {
         tokio::time::sleep_until(self.next_poll.get()).await;
         let (place, began) = (self.place().await?, Instant::now());
-        // In this order none is missed that begins meanwhile.
+        // List queued jobs before running ones, so that a job that starts in between is not missed.
         let mut queued = self.jobs("queued").await?;
         let running = if asked.runners.is_empty() { Vec::new() } else { self.jobs("in_progress").await? };
         let begun: HashSet<u64> = running.iter().map(|job| job.id).collect();
@@ -282,7 +290,7 @@ impl Source for Gitea {
                 taken.push((runner.name.clone(), self.again(runner, known).await?));
             }
         }
-        // A server with long lists gets time for its other work.
+        // Poll a slow server less often, to leave it time for other work.
         self.next_poll.set(began + POLL.max(4 * began.elapsed()));
         let waiting = queued.iter().map(|job| self.job(place, job)).collect();
         let any = of_scope(place, place.scope.clone());
@@ -316,7 +324,8 @@ impl Source for Gitea {
         if let Some(known) = &runner.job {
             return self.again(runner, known).await.map(Some);
         }
-        // Its job was shorter than a poll: most likely the one that it was started for, else one of the last.
+        // The job finished between two polls. It is most likely the one that the runner was started for, or else one of
+        // the latest.
         let (place, scope) = (self.place().await?, &runner.wanted.group);
         let mut listed = Vec::new();
         if !runner.wanted.id.is_empty() {
@@ -339,7 +348,8 @@ impl Source for Gitea {
         Ok(listed.iter().find(|job| job.runner_name == runner.name).map(|job| self.job(place, job)))
     }
 
-    /// By its name: the answer with its id may have been lost.
+    /// Removes the runner from Gitea. It is looked up by name, because the response that contained its ID may have been
+    /// lost.
     async fn unregister(&self, runner: &Registration) -> Result<(), ServerError> {
         let (server, path) = (&self.place().await?.server, format!("{}/actions/runners", runner.wanted.group));
         let listed = found(self.list::<ListedRunner>(&format!("{path}?")).await)?.unwrap_or_default();

@@ -1,11 +1,12 @@
-//! GitHub Actions, by a runner scale set: GitHub assigns jobs to the set, and tells of them in a long poll. Each runner gets a
-//! just-in-time configuration that is good for one job.
+//! The GitHub Actions integration, based on a runner scale set. GitHub assigns jobs to the set and reports them through
+//! a long poll. Each runner gets a just-in-time configuration that is valid for one job.
 //!
-//! GitHub chooses a runner's job. So only the runners of a repository's own scale set have caches.
+//! GitHub chooses which job a runner gets, so runners only have caches if the scale set belongs to a single repository.
 //!
-//! Invariants
-//! * The number of jobs is GitHub's own, never a count of messages: these may be lost or repeated.
-//! * A message is confirmed after its jobs were acquired.
+//! # Invariants
+//!
+//! * The number of jobs comes from GitHub's statistics, never from counting messages, which may be lost or repeated.
+//! * A message is only acknowledged after its jobs have been acquired.
 
 mod service;
 
@@ -26,14 +27,15 @@ use crate::args::GithubArgs;
 use crate::failure::Failure;
 use service::Service;
 
-/// For a poll, which GitHub holds for 50 s.
+/// The timeout for a long poll, which GitHub holds open for 50 seconds.
 const POLL: Duration = Duration::from_secs(120);
-/// The note with the path of the open session.
+/// The name of the stored note that holds the API path of the open session.
 const SESSION: &str = "github-session";
 const SETS: &str = "runtime/runnerscalesets";
 const AGENTS: &str = "distributedtask/pools/0/agents";
 
-/// The runner writes beside its `bin`, so that is copied. It is started without `run.sh`, which hides its status.
+/// The script that starts the runner. It copies `bin`, because the runner writes next to that directory, and bypasses
+/// `run.sh`, which hides the exit status.
 const SCRIPT: &str = r#"software=${program%/bin/*}
 cp -RH "$software/bin" bin && ln -s "$software/externals" externals || exit
 bin/Runner.Listener run
@@ -43,10 +45,10 @@ exit $status"#;
 
 pub(super) struct Github {
     service: Service,
-    /// The first is the set's name.
+    /// The runner labels. The first is also the scale set's name.
     labels: Vec<String>,
     group: Option<String>,
-    /// The id of the scale set; 0 until it is known.
+    /// The ID of the scale set, or 0 until it is known.
     set: Cell<u64>,
     session: RefCell<Option<Session>>,
     last_message: Cell<u64>,
@@ -72,7 +74,7 @@ struct Statistics {
 #[serde(rename_all = "camelCase")]
 struct Message {
     message_id: u64,
-    /// JSON text: a list of what has happened to jobs.
+    /// A JSON-encoded list of job events.
     body: Option<String>,
     statistics: Option<Statistics>,
 }
@@ -102,7 +104,8 @@ impl Github {
             .ok_or_else(|| ServerError::refusal(format!("there is no runner group {name}")))
     }
 
-    /// Finds or makes the scale set, with the labels that were typed. Its runners never update themselves: the next one would again.
+    /// Creates or updates the scale set with the configured labels, and returns its ID. Runner self-updates are
+    /// disabled, because every new runner would repeat them.
     async fn scale_set(&self) -> Result<u64, ServerError> {
         let (name, group) = (&self.labels[0], self.group_id().await?);
         let labels: Vec<Value> = self.labels.iter().map(|name| json!({ "name": name, "type": "System" })).collect();
@@ -116,7 +119,8 @@ impl Github {
         set["id"].as_u64().ok_or_else(|| ServerError::refusal("GitHub has given the scale set no id"))
     }
 
-    /// A scale set has one session. That of an engine which was killed would be in the way for minutes, so it is closed first.
+    /// Opens the scale set's message session. Only one can exist, so a session left by a killed engine is closed first
+    /// instead of blocking for minutes.
     async fn open(&self, store: &Store) -> Result<(), ServerError> {
         self.close(store).await?;
         self.set.set(self.scale_set().await?);
@@ -138,7 +142,7 @@ impl Github {
         Ok(())
     }
 
-    /// Calls with the session's token, and once more with a new one where that has expired.
+    /// Sends a request with the session's token. If the token has expired, refreshes it and retries once.
     async fn in_session<T: DeserializeOwned>(
         &self,
         request: impl AsyncFn(&Session) -> Result<RequestBuilder, ServerError>,
@@ -159,7 +163,7 @@ impl Github {
         }
     }
 
-    /// What the next message tells of jobs.
+    /// Waits for the next message, acquires the jobs that it offers, and returns its job events.
     async fn next(&self, capacity: usize) -> Result<Vec<Value>, ServerError> {
         let poll = async |session: &Session| {
             let request = self.service.http.request(Method::GET, &session.message_queue_url).timeout(POLL);
@@ -184,14 +188,15 @@ impl Github {
             url.set_path(&format!("{}/{}", url.path(), message.message_id));
             Ok(self.service.http.request(Method::DELETE, url.as_str()))
         };
-        // The news must not be lost over this. A message that is not confirmed comes again, which does no harm.
+        // Do not lose the events if the acknowledgement fails. The message is redelivered, which is harmless.
         if let Err(error) = self.in_session::<IgnoredAny>(confirm).await {
             tracing::warn!("{}", remuda_daemon::escape::line(&error.message));
         }
         Ok(news)
     }
 
-    /// Removes a runner by its name, since the answer with its id may have been lost. GitHub refuses while it has a job.
+    /// Removes a runner and returns `true` if it existed. It is looked up by name, because the response that contained
+    /// its ID may have been lost. GitHub refuses to remove a busy runner.
     async fn remove(&self, name: &str) -> Result<bool, ServerError> {
         let Some(runner) = self.first(AGENTS, &[("agentName", name)]).await? else { return Ok(false) };
         let removed =
@@ -200,7 +205,7 @@ impl Github {
     }
 }
 
-/// The runner's name and the job, of news that one has begun or ended.
+/// Extracts the runner's name and its job from a `JobStarted` or `JobCompleted` event.
 fn taken(news: &Value) -> Option<(String, Job)> {
     let text = |field: &str| news[field].as_str().unwrap_or_default();
     let result = match (text("messageType"), text("result").to_lowercase().as_str()) {
@@ -288,13 +293,14 @@ impl Source for Github {
         }
     }
 
-    /// GitHub deletes an ephemeral runner when its job ends. That shows even if the message about the job was lost.
+    /// Infers the job's status from whether the runner is still registered. GitHub deletes an ephemeral runner when its
+    /// job ends, so this works even if the message was lost.
     async fn job_status(&self, runner: &Registration) -> Result<JobStatus, ServerError> {
         let is_registered = self.first(AGENTS, &[("agentName", &runner.name)]).await?.is_some();
         Ok(if is_registered { JobStatus::Running } else { JobStatus::Ended })
     }
 
-    /// A poll will tell. A runner that exits with 0 has had a job.
+    /// Returns the job that polling has reported, if any. A runner that exited with 0 is known to have run a job.
     async fn outcome(&self, runner: &Registration, status: Option<u8>) -> Result<Option<Job>, ServerError> {
         Ok(runner.job.clone().or_else(|| (status == Some(0)).then(Job::default)))
     }

@@ -1,11 +1,11 @@
-//! Calls to a CI server: its address, its token, and errors in words.
+//! The HTTP client for CI servers: URL parsing, token handling and readable errors.
 //!
-//! Each call is made once. The engine tries again, and knows what may be repeated.
+//! Each request is sent once. The engine does the retrying, because it knows which requests are safe to repeat.
 //!
-//! Invariants
-//! * A token goes to another machine only by TLS, unless that was allowed. It follows no redirect, and is in no message.
+//! # Invariants
 //!
-//! Never here: the routes of any one system.
+//! * A token is only sent to another machine over TLS, unless `--insecure` is given. It never follows a redirect or
+//!   appears in a message.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -20,23 +20,24 @@ use serde_json::Value;
 
 use crate::failure::Failure;
 
-/// For a connection.
+/// The timeout for establishing a connection.
 const CONNECT: Duration = Duration::from_secs(10);
-/// For an answer, unless a call says otherwise.
+/// The default timeout for a response.
 const ANSWER: Duration = Duration::from_secs(30);
-/// Bytes of an answer.
+/// The maximum size of a response body in bytes.
 const BYTES_MAX: usize = 16 << 20;
-/// The pause at a rate limit that names none, and the longest that is heeded.
+/// The default and maximum delay in seconds after a rate limit. The default applies if the server gives no
+/// `Retry-After`.
 const LIMITED: [u64; 2] = [60, 3_600];
 
-/// Why a call has failed.
+/// A failed request to the CI server.
 #[derive(Debug, Default)]
 pub(super) struct ServerError {
     pub(super) message: String,
     pub(super) status: Option<StatusCode>,
-    /// The name that the server gives the error, if any.
+    /// The server's name for the error type, or an empty string.
     pub(super) kind: String,
-    /// Address or token are wrong: to try again does not help.
+    /// Whether the server rejected the request, for example over a wrong URL or token, so that retrying will not help.
     pub(super) is_refusal: bool,
     pub(super) retry_after: Option<Duration>,
 }
@@ -50,7 +51,7 @@ impl ServerError {
         self.status == Some(status)
     }
 
-    /// With what to do about it, if it is a refusal.
+    /// Appends `advice` to the message if the server rejected the request.
     pub(super) fn advising(mut self, advice: &str) -> Self {
         if self.is_refusal {
             self.message = format!("{}. {advice}", self.message.trim_end_matches('.'));
@@ -65,7 +66,7 @@ impl From<ServerError> for Failure {
     }
 }
 
-/// None in place of "not found".
+/// Converts a 404 error into `Ok(None)`.
 pub(super) fn found<T>(answer: Result<T, ServerError>) -> Result<Option<T>, ServerError> {
     match answer {
         Err(error) if error.is(StatusCode::NOT_FOUND) => Ok(None),
@@ -73,14 +74,14 @@ pub(super) fn found<T>(answer: Result<T, ServerError>) -> Result<Option<T>, Serv
     }
 }
 
-/// A secret of the CI server. A file is read for each use, so that it can be replaced.
+/// A secret for the CI server. A file is reread on every use, so that the secret can be rotated.
 pub(super) enum Token {
     File(PathBuf),
     Text(String),
 }
 
 impl Token {
-    /// That of the flag's file, or else of the variable.
+    /// Loads the token from the file given by `flag`, or else from the environment variable.
     pub(super) fn of(file: Option<&Path>, flag: &str, variable: &str) -> Result<Self, Failure> {
         let token = match (file, std::env::var(variable).ok().filter(|text| !text.is_empty())) {
             (Some(file), _) => Self::in_file(file, flag)?,
@@ -100,10 +101,10 @@ impl Token {
         }
     }
 
-    /// What cannot be read twice, such as a pipe, is read here.
+    /// Loads a token from a file. A source that cannot be read twice, such as a pipe, is read once and kept in memory.
     pub(super) fn in_file(file: &Path, flag: &str) -> Result<Self, Failure> {
         let file = files::locate(file).map_err(Failure::usage)?;
-        // Without its name: somebody may have typed the token there.
+        // Leave the path out of the message, because the user may have passed the token itself.
         let text = files::read(&file).map_err(|error| Failure::usage(format!("{flag}: {error}")))?;
         Ok(if file.is_file() && !files::is_stream(&file) { Self::File(file) } else { Self::Text(text) })
     }
@@ -120,14 +121,15 @@ impl Token {
     }
 }
 
-/// The way to a server.
+/// An HTTP client for one CI server.
 pub(super) struct Http {
     client: reqwest::Client,
     insecure: bool,
 }
 
 impl Http {
-    /// With the address that was typed, without what browsers and git add to it.
+    /// Creates a client for the URL that the user gave, and returns that URL without its query, fragment or `.git`
+    /// suffix.
     pub(super) fn to(typed: &str, insecure: bool) -> Result<(Self, Url), Failure> {
         let typed = typed.trim();
         let url = Url::parse(&if typed.contains("://") { typed.to_owned() } else { format!("https://{typed}") });
@@ -142,7 +144,7 @@ impl Http {
         url.set_path(&path);
         url.set_query(None);
         url.set_fragment(None);
-        // Only the first call has an effect.
+        // This fails harmlessly if a provider is already installed.
         let _ = rustls::crypto::CryptoProvider::clone(&remuda_transport::provider()).install_default();
         let mut builder = reqwest::Client::builder()
             .user_agent(concat!("remuda/", env!("CARGO_PKG_VERSION")))
@@ -153,7 +155,7 @@ impl Http {
             builder = builder.no_proxy();
         }
         if url.scheme() == "http" {
-            // A machine without CAs can do this.
+            // Do not load the system's CAs, so that plain HTTP works on a machine that has none.
             builder = builder.tls_certs_only([]);
         }
         let client = builder.build().map_err(|error| Failure::other(format!("cannot use TLS: {}", causes(&error))))?;
@@ -176,7 +178,8 @@ impl Http {
         self.client.request(method, url)
     }
 
-    /// Sends a request, with a secret behind this word in `Authorization` unless the word is empty. An empty answer is `null`.
+    /// Sends a request and parses the JSON response, treating an empty body as `null`. Adds `Authorization: SCHEME
+    /// SECRET` unless `scheme` is empty.
     pub(super) async fn send<T: DeserializeOwned>(
         &self,
         request: RequestBuilder,
@@ -205,7 +208,7 @@ impl Http {
         if !response.status().is_success() {
             return Err(failed(&call, &response, body, secret));
         }
-        // The parser's own words may quote the answer, which may have a token.
+        // Discard the parser's error, because it may quote a response that contains a token.
         let strange = |_| ServerError::refusal(format!("{call}: the answer is not one of this CI system's API"));
         serde_json::from_slice(if body.is_empty() { b"null" } else { body }).map_err(strange)
     }
@@ -218,7 +221,7 @@ fn failed(call: &str, response: &Response, body: &[u8], secret: &str) -> ServerE
     if let Some(place) = header(LOCATION.as_str()).filter(|_| status.is_redirection()) {
         said = format!("it leads to {}", place.split('?').next().unwrap_or_default());
     }
-    // Some servers repeat a token that they do not know.
+    // Redact the token, because some servers echo one that they reject.
     let said: String = said.replace(secret, "..").chars().take(300).collect();
     let is_limited = status == StatusCode::TOO_MANY_REQUESTS
         || header("x-ratelimit-remaining") == Some("0")
@@ -236,13 +239,13 @@ fn failed(call: &str, response: &Response, body: &[u8], secret: &str) -> ServerE
     }
 }
 
-/// Whether an address means the machine that calls it.
+/// Returns `true` if a URL refers to the local machine.
 pub(super) fn is_here(url: &Url) -> bool {
     let (host, port) = (url.host_str().unwrap_or_default(), url.port_or_known_default().unwrap_or_default());
     remuda_client::transport_is_private(&format!("http://{host}:{port}"))
 }
 
-/// The innermost cause, which is the one that says something.
+/// Returns the message of an error's innermost cause, which is the most informative one.
 fn causes(error: &reqwest::Error) -> String {
     let causes = std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());
     let cause = causes.last().map(ToString::to_string).unwrap_or_default();

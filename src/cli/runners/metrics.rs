@@ -1,6 +1,6 @@
-//! The engine's metrics, and the port that shows them.
+//! The runner engine's metrics and the HTTP server that exposes them.
 //!
-//! Never here: names of repositories or jobs, so that the number of series stays bounded.
+//! Labels never contain repository or job names, so the number of series stays bounded.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ pub(crate) struct Metrics {
 }
 
 impl Metrics {
-    /// All of them as they are scraped, each series from the start.
+    /// Encodes all metrics in the OpenMetrics text format, including series that are still zero.
     pub(crate) fn text(&self) -> String {
         STATES.into_iter().for_each(|state| drop(self.runners.get_or_create(&[("state", state)])));
         ["job", "no_job", "not_started"].into_iter().for_each(|how| drop(self.ended.get_or_create(&[("result", how)])));
@@ -88,7 +88,8 @@ impl Metrics {
         self.errors.get_or_create(&[("reason", if error.is_refusal { "refused" } else { "unavailable" })]).inc();
     }
 
-    /// Serves them for as long as the process lives. It is ready while the CI server answers.
+    /// Serves the metrics and health endpoints for the life of the process. `/readyz` succeeds while the CI server is
+    /// reachable.
     pub(super) async fn serve(&self, address: SocketAddr) -> Result<(), Failure> {
         let listener = tokio::net::TcpListener::bind(address).await;
         let listener =

@@ -1,55 +1,57 @@
-//! Autoscaling as a pure function: from the jobs that wait and the runners that there are, to those that are missing and surplus.
+//! The autoscaling logic, as a pure function from the waiting jobs and existing runners to the missing and surplus
+//! runners.
 //!
-//! It counts by groups, since the server and not the engine decides which job a runner gets. Nothing is counted up or down, so a lost
-//! message leaves no error behind.
-//!
-//! Never here: time, and so when a surplus runner goes.
+//! It counts per group, because the server decides which job in a group a runner gets. Each plan is computed from
+//! scratch, so a lost message causes no lasting error. The engine decides when a surplus runner is dismissed.
 
 use std::collections::{BTreeMap, HashSet};
 
 use super::source::Job;
 
-/// Acquires that wait at a time: each is a call that stays open.
+/// The maximum number of concurrent pending acquires. Each one keeps a call open.
 const LEASING_MAX: usize = 128;
 
-/// A runner, as far as planning needs it.
+/// The part of a runner's state that planning needs.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Seen<'a> {
-    /// The job that it was started for.
+    /// The job that the runner was started for.
     pub(super) wanted: &'a Job,
     pub(super) state: State<'a>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum State<'a> {
-    /// It waits for a worker.
+    /// The runner is waiting for a worker.
     Leasing,
-    /// It has one, and will take a job.
+    /// The runner has a worker and is ready to take a job.
     Idle,
-    /// It has the job with this id.
+    /// The runner is running the job with this ID.
     Busy(&'a str),
-    /// It has a worker, and will take no job.
+    /// The runner has a worker but will not take a job.
     Leaving,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Plan<'a> {
-    /// A runner is to be started for each, in this order.
+    /// The jobs that need a new runner, in the order in which to start them.
     pub(super) missing: Vec<&'a Job>,
-    /// The places of the runners that no job needs.
+    /// The indices of the runners that no job needs.
     pub(super) surplus: Vec<usize>,
 }
 
 #[derive(Default)]
 struct Group<'a> {
-    /// With their places in the server's queue.
+    /// The group's waiting jobs, each with its position in the server's queue.
     jobs: Vec<(usize, &'a Job)>,
-    /// The places of those that lease or are idle.
+    /// The indices of the group's runners that are leasing or idle.
     free: Vec<usize>,
     busy: usize,
 }
 
-/// `is_paused`: no runner is to be started for this group now. Where `max` leaves room for only some, groups with the fewest go first.
+/// Computes which runners to start and which are surplus.
+///
+/// No runner is started for a group for which `is_paused` returns `true`. If `max` does not leave room for all missing
+/// runners, groups with the fewest runners go first.
 pub(super) fn plan<'a>(
     waiting: &[&'a Job],
     runners: &[Seen<'a>],
@@ -68,7 +70,7 @@ pub(super) fn plan<'a>(
             State::Leaving => {}
         }
     }
-    // The server's list is a little old.
+    // Skip jobs that a runner has already taken, because the server's list may be slightly stale.
     for (place, job) in waiting.iter().enumerate().filter(|(_, job)| job.id.is_empty() || !taken.contains(&*job.id)) {
         groups.entry(&job.group).or_default().jobs.push((place, job));
     }
@@ -79,7 +81,7 @@ pub(super) fn plan<'a>(
         surplus.extend(free.iter().skip(jobs.len()));
         let named: HashSet<&str> = free.iter().map(|at| &*runners[*at].wanted.id).filter(|id| !id.is_empty()).collect();
         let unnamed: Vec<_> = jobs.iter().filter(|(_, job)| !named.contains(&*job.id)).collect();
-        // The runners that there are will get the first ones.
+        // The existing free runners will take the first jobs in the queue.
         let covered = unnamed.len().saturating_sub(jobs.len().saturating_sub(free.len()));
         if !is_paused(name) {
             let turns = (busy + free.len()..).zip(&unnamed[covered..]);
@@ -89,7 +91,7 @@ pub(super) fn plan<'a>(
     missing.sort_by_key(|(has, place, _)| (*has, *place));
     let leasing = runners.iter().filter(|runner| runner.state == State::Leasing).count();
     missing.truncate(max.saturating_sub(runners.len()).min(LEASING_MAX.saturating_sub(leasing)));
-    // Runners are started in the server's order, so that they stand in the pool's queue in that.
+    // Start runners in the server's order, so that they queue for workers in that order too.
     missing.sort_by_key(|(_, place, _)| *place);
     Plan { missing: missing.into_iter().map(|(.., job)| job).collect(), surplus }
 }

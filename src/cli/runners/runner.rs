@@ -1,18 +1,18 @@
-//! The life of one runner, from the acquire for it to the removal of what the CI server has of it.
+//! The lifecycle of one runner, from acquiring its worker to unregistering it from the CI server.
 //!
 //! ```text
-//!   Leasing ──grant──> Starting ──command runs──> Started ──exit, or given up──> Ending ──return──> Returned ──unregistered──> gone
+//!   Leasing ──grant──> Starting ──command runs──> Started ──exit, or abandoned──> Ending ──return──> Returned ──unregistered──> gone
 //! ```
 //!
-//! The lease comes before the registration: a lease without a runner is simply returned, while a runner without a machine has to be
-//! removed at the server. A restarted engine finds it by its file, and goes on at Started.
+//! The worker is leased before the runner is registered. An unused lease is simply returned, whereas a registration
+//! without a machine would have to be removed from the server. A restarted engine finds the runner through its state
+//! file and resumes at `Started`.
 //!
-//! Invariants
-//! * Its file is written before it is registered, and removed after it is unregistered.
-//! * No worker is returned with FAILURE. A red job is no fault of its worker, and software that cannot start fails on every
-//!   worker, so counting that would empty the pool.
+//! # Invariants
 //!
-//! Never here: how many runners there are, see `engine.rs`.
+//! * A runner's state file is written before it is registered, and removed after it is unregistered.
+//! * No worker is returned with `FAILURE`. A failed CI job is not the worker's fault, and software that cannot start
+//!   fails on every worker, so counting either against workers would empty the pool.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -35,27 +35,30 @@ use crate::failure::Failure;
 use crate::lease_file::LeaseFileGuard;
 use crate::{cells, project, run};
 
-/// How long a lease lasts without the engine, and so how long that may be away. So long a job may also do without its agent.
+/// The TTL of a runner's lease, which bounds how long the engine may be down. A job may also run this long without its
+/// agent.
 const TTL: Duration = Duration::from_secs(5 * 60);
-/// How long an acquire waits: the longest there is, since the next one begins at the end of the queue.
+/// How long an acquire waits for a worker. This is the maximum, because a new acquire would start at the back of the
+/// queue.
 const WAIT: Duration = Duration::from_secs(24 * 3_600);
-/// Where no server reports jobs, a runner that fails sooner than this did not start.
+/// If no server reports jobs, a runner that fails sooner than this counts as a failed start.
 const EARLY: Duration = Duration::from_secs(10);
-/// For the server to tell the result of a job whose runner has ended well.
+/// How long to wait for the server to report a job's result after its runner has exited successfully.
 const RESULT: Duration = Duration::from_secs(30);
-/// For a runner to exit once its job is over or it is dismissed, and for the agent of one that has no job to answer.
+/// How long a runner has to exit once its job is over or it is dismissed. An idle runner's agent may also be
+/// unresponsive this long.
 const EXIT: Duration = Duration::from_secs(60);
-/// A worker on which a runner did not start is kept for so long, so that the next try gets another one.
+/// How long to hold a worker after a failed start, so that the retry gets a different worker.
 const KEPT: Duration = Duration::from_secs(3);
-/// Between two looks at a lease, and for the first answer of its agent.
+/// The interval between checks of a runner's lease. Also the timeout for the first response from its agent.
 const LOOK: Duration = Duration::from_secs(10);
-/// Between two tries at something that a runner waits for.
+/// The delay between retries, and between checks of a runner's state.
 const AGAIN: Duration = Duration::from_secs(1);
-/// The delay before a refused removal is tried again, and before a new job is first checked against the server.
+/// The delay before a refused removal is retried, and before a new job is first checked against the server.
 const RECHECK_DELAY: Duration = Duration::from_secs(5);
-/// The longest interval between two questions to the server about a busy runner.
+/// The maximum interval between queries to the server about a busy runner.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// Bytes of a runner's output that are kept for a message.
+/// The number of bytes at the end of a runner's output that are kept for log messages.
 const TAIL: usize = 600;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -68,26 +71,26 @@ pub(super) enum Stage {
     Returned,
 }
 
-/// For how long a condition has held each time that it was looked at.
+/// Measures how long a condition has held continuously across repeated checks.
 #[derive(Debug, Default)]
 pub(super) struct Stopwatch(Cell<Option<Instant>>);
 
 impl Stopwatch {
-    /// None where it does not hold.
+    /// Records whether the condition holds now. Returns how long it has held, or `None` if it does not.
     pub(super) fn lasted(&self, holds: bool) -> Option<Duration> {
         self.0.set(holds.then(|| self.0.get().unwrap_or_else(Instant::now)));
         self.0.get().map(|since| since.elapsed())
     }
 }
 
-/// Schedules a repeated question to the server: soon after the first time, and then at the regular interval.
+/// Schedules a repeated query to the server: once after a short delay, and then at the regular interval.
 #[derive(Debug, Default)]
 struct Recheck {
     next: Option<Instant>,
 }
 
 impl Recheck {
-    /// Returns `true` if it is time to ask again. The first call only starts the timer.
+    /// Returns `true` if it is time to query again. The first call only starts the timer.
     fn is_due(&mut self) -> bool {
         let now = Instant::now();
         let is_due = now >= *self.next.get_or_insert(now + RECHECK_DELAY);
@@ -98,41 +101,41 @@ impl Recheck {
     }
 }
 
-/// A runner, as its own future and the control loop share it.
+/// The state of one runner, shared between its lifecycle future and the control loop.
 #[derive(Debug, Default)]
 pub(super) struct Runner {
     pub(super) registration: RefCell<Registration>,
-    /// The lease of one that an earlier start of the engine has left.
+    /// The lease of a runner that was taken over from an earlier run of the engine.
     adopted: Option<Lease>,
     stage: Cell<Stage>,
     is_dismissed: Cell<bool>,
-    /// The source refused to dismiss the runner because it may be busy.
+    /// Whether the source refused to dismiss the runner because it may be busy.
     is_removal_refused: Cell<bool>,
-    /// The server says that the runner's job is over, but has not reported a result.
+    /// Whether the server says that the runner's job is over, without having reported a result.
     has_job_ended: Cell<bool>,
-    /// Its agent does not answer the cluster.
+    /// Whether the worker's agent has stopped responding to the cluster.
     is_silent: Cell<bool>,
-    /// The end of its output.
+    /// The last bytes of the runner's output.
     tail: RefCell<Vec<u8>>,
-    /// It has a job or a result, or is dismissed.
+    /// Wakes the lifecycle future when the runner gets a job or a result, or is dismissed.
     news: Notify,
     pub(super) surplus: Stopwatch,
     pub(super) idle: Stopwatch,
     pub(super) needed: Stopwatch,
 }
 
-/// How a runner has ended.
+/// How a runner ended.
 #[derive(Debug)]
 enum End {
-    /// With this status, after so long.
+    /// The runner exited with this status after running for this long.
     Exited(u8, Duration),
-    /// It was not needed.
+    /// The runner was dismissed because it was not needed.
     Dismissed,
-    /// The worker would not start it.
+    /// The runner could not be started on its worker.
     NotStarted(String),
-    /// The server would not register it.
+    /// The CI server did not register the runner.
     NotRegistered(ServerError),
-    /// Its lease has ended, or it was given up.
+    /// The runner's lease ended, or the engine abandoned the runner.
     Lost(String),
 }
 
@@ -178,20 +181,20 @@ impl Runner {
             Stage::Started if self.may_have_job() => State::Busy(""),
             _ if self.is_dismissed.get() || self.is_silent.get() => State::Leaving,
             Stage::Leasing => State::Leasing,
-            // One that has just ended may have had the job that is still listed.
+            // A runner that has just exited may have run a job that is still listed as waiting, so it counts as idle.
             Stage::Starting | Stage::Started | Stage::Ending => State::Idle,
             Stage::Returned => State::Leaving,
         }
     }
 
-    /// Has it leave, unless it has a job.
+    /// Asks the runner to shut down. Does nothing if it has a job.
     pub(super) fn dismiss(&self) {
         if self.job().is_none() && !self.is_dismissed.replace(true) {
             self.news.notify_one();
         }
     }
 
-    /// Notes its job. A result stays: a poll may be older than it.
+    /// Records the runner's job. A known result is never overwritten, because a poll may return older data.
     pub(super) fn tell(&self, job: Job) {
         if self.job().is_none_or(|known| known != job && known.result.is_none()) {
             self.registration.borrow_mut().job = Some(job);
@@ -227,7 +230,7 @@ impl<S: Source> Engine<S> {
             None => self.lease(&runner).await,
         };
         if let Some(lease) = lease {
-            // Meanwhile `remuda logs` and `remuda shell` find it.
+            // Store the lease so that `remuda logs` and `remuda shell` can find it while the runner lives.
             let stored = LeaseFileGuard::new(lease.key());
             let end = match if adopted.is_some() { Ok(()) } else { self.start(&runner, &lease).await } {
                 Ok(()) => self.attend(&runner, &lease).await,
@@ -271,7 +274,7 @@ impl<S: Source> Engine<S> {
         None
     }
 
-    /// What was typed goes before what the source says.
+    /// Returns the cluster labels for a job. Labels from `--job-label` override those from the CI system.
     fn labels_of(&self, job: &Job) -> HashMap<String, String> {
         job.labels.clone().into_iter().chain(self.settings.acquire.job_labels.clone()).collect()
     }
@@ -301,7 +304,8 @@ impl<S: Source> Engine<S> {
         Ok(())
     }
 
-    /// Makes sure that the worker's agent answers, which other calls would wait a minute for, and sends the software.
+    /// Checks that the worker's agent responds, then uploads the runner software. Without the check, later calls would
+    /// take a minute to time out.
     async fn prepare(&self, lease: &Lease) -> Result<(), Failure> {
         let execution = self.client.execution(lease.key())?;
         if timeout(LOOK, execution.standing()).await.is_err() {
@@ -310,7 +314,8 @@ impl<S: Source> Engine<S> {
         self.settings.software.send(&self.client, lease).await
     }
 
-    /// How the lease stands, by a renewal of its own: the library's come only every few minutes. None where nobody answers.
+    /// Renews the lease to learn its current status, because background renewals happen only every few minutes. Returns
+    /// `None` if the cluster is unreachable.
     async fn standing(&self, lease: &Lease) -> Option<Result<RenewalResult, End>> {
         let renewed = self.client.renew(lease.key(), None).await.ok()?;
         Some(match &*renewed.refused {
@@ -320,7 +325,8 @@ impl<S: Source> Engine<S> {
         })
     }
 
-    /// Follows the runner to its end. Its output must be read all the time, or it would wait.
+    /// Supervises a started runner until it ends. Its output is read continuously, because the runner would block
+    /// otherwise.
     async fn attend(&self, runner: &Runner, lease: &Lease) -> End {
         let execution = match self.client.execution(lease.key()) {
             Ok(execution) => execution,
@@ -331,17 +337,18 @@ impl<S: Source> Engine<S> {
             end = self.look_after(runner, lease, &execution) => end,
         };
         match end {
-            // So it also ends when somebody stops its job.
+            // A runner also exits with an error when someone stops its job, so check whether the lease has ended.
             End::Exited(1.., _) => self.standing(lease).await.and_then(Result::err).unwrap_or(end),
             end => end,
         }
     }
 
-    /// Passes news on, dismisses the runner, and ends where it is to be given up.
+    /// Keeps the cluster and the state file up to date, and carries out dismissals. Returns once the runner is removed
+    /// or has to be abandoned.
     async fn look_after(&self, runner: &Runner, lease: &Lease, execution: &Execution) -> End {
         let (mut described, mut is_signalled) = (None, false);
         let [looked, silent, over] = <[Stopwatch; 3]>::default();
-        // It keeps the name under which it has waited, unless it may stay for any other job.
+        // Keep the job name that the runner queued under, unless it may stay on as an idle runner for any job.
         let expected = Some(runner.known().wanted).filter(|_| self.settings.min_idle == 0);
         let mut removal_retry = Recheck::default();
         let mut job_check = Recheck::default();
@@ -406,7 +413,7 @@ impl<S: Source> Engine<S> {
         }
     }
 
-    /// Checks a runner's job against the server. Returns the runner's end if it has to be given up at once.
+    /// Checks a runner's job against the server. Returns the runner's end if it has to be abandoned immediately.
     async fn check_job(&self, runner: &Runner) -> Option<End> {
         let status = self.source.job_status(&runner.known()).await.inspect_err(|error| self.complain(error)).ok()?;
         runner.has_job_ended.set(status == JobStatus::Ended);
@@ -417,7 +424,7 @@ impl<S: Source> Engine<S> {
             .then(|| End::NotStarted(format!("it did not take its job in time, and said: {}", runner.last_words())))
     }
 
-    /// Tells the cluster whose lease it is. False: that is to be tried again.
+    /// Updates the lease's job name and labels in the cluster. Returns `false` if this should be retried.
     async fn describe(&self, lease: &Lease, runner: &Registration, expected: Option<&Job>) -> bool {
         let name = runner
             .job
@@ -429,11 +436,11 @@ impl<S: Source> Engine<S> {
         labels.insert("runner".to_owned(), runner.name.clone());
         let result = runner.job.as_ref().and_then(|job| job.result);
         labels.extend(result.map(|result| ("job-result".to_owned(), result.word().to_owned())));
-        // A cluster of an earlier release refuses it, and lists the job as it was acquired.
+        // An older cluster rejects this call and keeps the name from the acquire, so only retry transient errors.
         !self.client.describe_job(lease.key(), &name, labels).await.is_err_and(|error| is_away(&error))
     }
 
-    /// Finds out what the runner has done, says so, and returns the worker.
+    /// Determines what the runner did, logs it, and returns its worker.
     async fn finish(&self, runner: &Runner, lease: &Lease, end: End) {
         let has_run = runner.stage.replace(Stage::Ending) == Stage::Started && !matches!(end, End::Dismissed);
         let status = if let End::Exited(status, _) = &end { Some(*status) } else { None };
@@ -448,11 +455,12 @@ impl<S: Source> Engine<S> {
             End::Exited(status, took) if known.job.is_none() && !is_dismissed && is_failed_start(status, took) => {
                 End::NotStarted(format!("it ended with status {status}, and said: {}", runner.last_words()))
             }
-            // By our signal.
+            // The runner was killed by the signal that we sent to dismiss it.
             End::Exited(129.., _) if known.job.is_none() && is_dismissed => End::Dismissed,
             end => end,
         };
-        // The pool's `faults.exit_codes` takes a status for a verdict on the worker. Only the user's own command can mean that.
+        // The pool's `faults.exit_codes` treats a status as a verdict on the worker, which only a user-supplied command
+        // can intend.
         let status = status.filter(|_| !self.has_server() && !matches!(end, End::Dismissed));
         self.report(runner, lease, &end);
         let has_left_job_waiting = has_run && known.job.is_none();
@@ -477,7 +485,7 @@ impl<S: Source> Engine<S> {
                     self.complain(&error);
                 }
             }
-            // One that exits at once, again and again, must not keep the pool busy.
+            // Throttle a runner that keeps exiting immediately, so that it cannot keep the pool busy.
             End::Exited(_, took) if known.job.is_none() && !is_dismissed => keep = AGAIN.saturating_sub(took),
             _ => {}
         }
@@ -494,7 +502,7 @@ impl<S: Source> Engine<S> {
         self.changed.notify_one();
     }
 
-    /// Logs and counts a runner's end, and has its group wait after a failure.
+    /// Logs and counts how a runner ended, and backs off its group after a failure.
     fn report(&self, runner: &Runner, lease: &Lease, end: &End) {
         let (Registration { name, wanted, job }, worker) = (runner.known(), cells::short_name(lease.worker().as_str()));
         self.metrics.ended(matches!(end, End::NotStarted(_)), job.is_some());
@@ -531,7 +539,7 @@ impl<S: Source> Engine<S> {
     }
 
     async fn learn_outcome(&self, runner: &Runner, status: Option<u8>) {
-        // Of a runner that has died the server learns only after minutes.
+        // Only wait for a result after a clean exit, because the server takes minutes to notice a crashed runner.
         let until = Instant::now() + if status == Some(0) { RESULT } else { Duration::ZERO };
         while runner.job().is_none_or(|job| job.result.is_none()) {
             match self.source.outcome(&runner.known(), status).await {
@@ -554,7 +562,8 @@ impl<S: Source> Engine<S> {
         }
     }
 
-    /// For as long as it takes: the server may be away, or take a dead runner for busy.
+    /// Unregisters the runner, retrying indefinitely. The server may be unreachable, or may still consider a dead
+    /// runner busy.
     async fn unregister(&self, runner: &Runner) {
         for failures in 1.. {
             let Err(error) = self.source.unregister(&runner.known()).await else { return };
@@ -582,7 +591,7 @@ async fn read(runner: &Runner, execution: &Execution) -> End {
                 return End::Exited(run::status(&exit), took);
             }
             Ok(Output::Dropped(_)) => {}
-            // The job goes on without its agent.
+            // The job keeps running while its agent is unreachable, so retry.
             Err(error) if is_away(&error) => sleep(AGAIN).await,
             Err(error) => return End::Lost(error.message().to_owned()),
         }
@@ -594,13 +603,13 @@ fn is_away(error: &remuda_client::Error) -> bool {
     !error.said_by_cluster() || matches!(error.code(), tonic::Code::Unavailable | tonic::Code::DeadlineExceeded)
 }
 
-/// What the id of a job in the cluster can have of its name.
+/// Converts a CI job's name into a valid job ID for the cluster, or returns `None` if nothing usable is left.
 fn name_of(job: &Job) -> Option<JobId> {
     let name = job.name.split(|letter: char| letter.is_control()).collect::<Vec<_>>().join(" ");
     name[..name.floor_char_boundary(128)].trim().parse().ok()
 }
 
-/// A job in a line of the log.
+/// Formats a job's name and origin for a log message.
 fn title(job: &Job) -> String {
     let of = crate::jobs::ci_origin(&job.labels.clone().into_iter().collect()).map(|origin| format!(" of {origin}"));
     let name = if job.name.is_empty() { "a job" } else { &job.name };

@@ -1,9 +1,8 @@
-//! A runner's software: where it is, its way to a worker, and the command that starts it there.
+//! Locates a runner's software, uploads it to a worker, and builds the command that starts it there.
 //!
-//! It travels as a project does, into the job's working folder: a worker that keeps caches gets only what has changed, or what an
-//! earlier job has touched. Runners work in `$HOME/runner`, which no cache keeps, since they write credentials beside themselves.
-//!
-//! Never here: the flags of any one runner.
+//! The software is uploaded like a project, into the job's working directory. A worker with caches therefore only
+//! receives the files that changed or that an earlier job modified. Runners work in `$HOME/runner`, which is never
+//! cached, because they write credentials into their working directory.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -19,7 +18,8 @@ use crate::failure::Failure;
 use crate::project::Project;
 use crate::run;
 
-/// Sets `$program` to the first of the script's arguments that is there, and goes to a folder of the runner's own.
+/// The start of every launch script. It sets `$program` to the first argument that exists on the worker, and changes to
+/// the runner's directory.
 const PRELUDE: &str = r#"unset RUNNER_SCRIPT
 for program; do program=$(command -v "$program") && break; done
 [ -n "$program" ] || { echo "the worker has no $1: install it there, or send it along with --software"; exit 127; }
@@ -29,21 +29,22 @@ mkdir -p "$HOME/runner" && cd "$HOME/runner" || exit
 
 #[derive(Debug)]
 pub(super) struct Software {
-    /// The file or folder that is sent.
+    /// The local file or directory to upload, or `None` if the runner is installed on the workers.
     path: Option<PathBuf>,
     in_folder: &'static [&'static str],
     installed: Vec<String>,
 }
 
 impl Software {
-    /// Finds all that can be wrong with it here.
+    /// Resolves the `--software` path and checks that it contains a usable runner.
     pub(super) fn find(named: Option<&Path>, program: &Program) -> Result<Self, Failure> {
         let path = named.map(files::locate).transpose().map_err(Failure::usage)?;
         let software = Self { path, in_folder: program.in_folder, installed: program.installed.clone() };
         software.look().map(|_| software)
     }
 
-    /// What is to be sent, and the program's path in it. It is looked for each time, so that an upgrade needs no restart.
+    /// Returns the files to upload and the program's path among them. This is resolved on every use, so that upgrading
+    /// needs no restart.
     fn look(&self) -> Result<Option<(Project, Option<PathBuf>)>, Failure> {
         let Some(named) = &self.path else { return Ok(None) };
         let wrong = |why: &dyn std::fmt::Display| Failure::usage(format!("--software {}: {why}", named.display()));
@@ -53,7 +54,7 @@ impl Software {
             _ => {
                 Project::refuse_home(&path).map_err(|why| wrong(&why))?;
                 let mut entries = names_in(&path).map_err(|error| wrong(&error))?;
-                // A runner that has worked in this folder has left its credentials and its jobs' files there.
+                // Skip the credentials and job files that a runner leaves behind if it has been used in this directory.
                 entries.retain(|name| !name.to_string_lossy().starts_with(['.', '_']));
                 let program = self.in_folder.iter().find_map(|wanted| newest(&path, Path::new(wanted)));
                 (path, entries, program)
@@ -83,7 +84,7 @@ impl Software {
         run::send_project(client, lease, listed.map_err(|error| Failure::other(error.to_string()))??).await
     }
 
-    /// The command of a launch, and its variables with those that were typed.
+    /// Builds the command line and environment for a launch, merging in the user's `--env` variables.
     pub(super) fn command(
         &self,
         launch: Launch,
@@ -94,7 +95,7 @@ impl Software {
         if !launch.command.is_empty() {
             return (launch.command, env);
         }
-        // In a variable, so that lists of jobs and processes have one short line.
+        // Pass the script in a variable, to keep the command short in job and process listings.
         env.insert("RUNNER_SCRIPT".to_owned(), format!("{PRELUDE}{}", launch.script));
         let sent = self.look().ok().flatten().and_then(|(_, program)| program).filter(|_| !self.in_folder.is_empty());
         let programs = sent.map_or_else(|| self.installed.clone(), |program| vec![format!("./{}", program.display())]);
@@ -113,7 +114,8 @@ fn is_program(file: &Path) -> bool {
     fs::metadata(file).is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o100 != 0)
 }
 
-/// The file of this name; else the newest whose name begins so, as downloads are called, and a program before its checksum.
+/// Finds the file named `wanted`, or else the newest one whose name starts with it, as versioned downloads do.
+/// Executables are preferred over files such as checksums.
 fn newest(folder: &Path, wanted: &Path) -> Option<PathBuf> {
     if folder.join(wanted).is_file() {
         return Some(wanted.to_owned());

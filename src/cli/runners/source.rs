@@ -1,6 +1,5 @@
-//! What the engine needs of a CI system, and the words in which they speak of jobs.
-//!
-//! Never here: the name of any one system.
+//! The interface between the runner engine and a CI system, and the types that they exchange. Nothing here is specific
+//! to one CI system.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -11,24 +10,25 @@ use super::store::Store;
 use crate::failure::Failure;
 use crate::project;
 
-/// A CI system that has jobs for runners which each do one.
+/// A CI system that supplies jobs to single-use runners.
 pub(super) trait Source {
-    /// What tells this source from others on the machine, such as its address. It has no secret.
+    /// Returns a string that distinguishes this source from others on the machine, such as its URL. It must not contain
+    /// secrets.
     fn identity(&self) -> String;
 
-    /// The system's runner.
+    /// Describes the CI system's runner program.
     fn program(&self) -> Program;
 
-    /// Tries address and token, and says what jobs will be taken.
+    /// Verifies the URL and token, and returns a description of the jobs that will be run.
     async fn connect(&self) -> Result<String, ServerError>;
 
-    /// Waits for a while or for news, and says how the server's jobs stand. It is never called twice at a time.
+    /// Waits for the poll interval or for an update, and returns the server's current demand. Calls never overlap.
     async fn poll(&self, asked: Asked<'_>) -> Result<Demand, ServerError>;
 
-    /// Makes a runner known to the server, and says how it is started. None: its job is not to be had any more.
+    /// Registers a runner with the server and returns how to launch it, or `None` if its job is no longer available.
     async fn register(&self, runner: &Registration) -> Result<Option<Launch>, ServerError>;
 
-    /// Has a runner that seems idle take no job from now on.
+    /// Prevents an apparently idle runner from taking any further job.
     async fn dismiss(&self, runner: &Registration) -> Result<Dismissal, ServerError>;
 
     /// Asks the server about the job that a runner is believed to have. The default suits sources whose polls report every job.
@@ -36,16 +36,16 @@ pub(super) trait Source {
         Ok(JobStatus::Unknown)
     }
 
-    /// The job of a runner that has ended with this status, or that was lost. None: it had none. One without a result may get that
-    /// later, here or by a poll.
+    /// Returns the job of a runner that exited with `status` or was lost, or `None` if it had no job. A missing result
+    /// may be filled in by a later call or poll.
     async fn outcome(&self, runner: &Registration, status: Option<u8>) -> Result<Option<Job>, ServerError>;
 
-    /// Removes what the server has of a runner, if anything.
+    /// Removes a runner's registration from the server, if it still exists.
     async fn unregister(&self, _runner: &Registration) -> Result<(), ServerError> {
         Ok(())
     }
 
-    /// Tells the server that a job will get no worker, where it has a way for that.
+    /// Tells the server that a job will not get a worker, if the server supports that.
     async fn refuse(&self, _job: &Job, _why: &str) -> Result<(), ServerError> {
         Ok(())
     }
@@ -56,60 +56,62 @@ pub(super) trait Source {
         Ok(())
     }
 
-    /// The engine ends.
+    /// Releases any server-side resources when the engine shuts down.
     async fn close(&self, _store: &Store) -> Result<(), ServerError> {
         Ok(())
     }
 }
 
-/// A system's runner.
+/// The description of a CI system's runner program.
 #[derive(Debug, Default)]
 pub(super) struct Program {
-    /// Its paths in a folder of software; a version may follow. Empty where the user names the command.
+    /// The program's possible paths within the `--software` directory, which may be followed by a version. Empty if the
+    /// user supplies the command.
     pub(super) in_folder: &'static [&'static str],
-    /// Where it may be installed on a worker.
+    /// The names or paths under which the program may be installed on a worker.
     pub(super) installed: Vec<String>,
-    /// The server that it calls.
+    /// The URL of the server that the runner connects to, or empty if there is none.
     pub(super) server: String,
-    /// Programs on the worker without which most jobs fail.
+    /// The programs that most jobs need on the worker.
     pub(super) needs: &'static [&'static str],
-    /// The oldest version that has the flags that the engine passes.
+    /// The oldest version that supports the flags that the engine passes.
     pub(super) min_version: [u32; 3],
 }
 
-/// A job of the CI system.
+/// A job in the CI system.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Job {
-    /// The server's id; empty for a job that is not known yet.
+    /// The job's ID at the server, or empty if the job is not known yet.
     pub(super) id: String,
-    /// Its name there.
+    /// The job's name at the server.
     pub(super) name: String,
-    /// A runner that was started for one job of a group can take any of them, and no other.
+    /// The job's group. A runner started for one job can take any job in the same group, but no others.
     pub(super) group: String,
-    /// Its labels in the cluster.
+    /// The labels that the job gets in the Remuda cluster.
     pub(super) labels: BTreeMap<String, String>,
-    /// Points above the engine's own priority.
+    /// The amount added to the engine's base priority for this job.
     pub(super) priority: u32,
-    /// How it has ended.
+    /// The job's result, once it has finished.
     pub(super) result: Option<JobResult>,
 }
 
 impl Job {
-    /// With a label, whose value is what a label can have of this text.
+    /// Adds a label, converting `text` into a valid label value. An empty value is skipped.
     pub(super) fn label(mut self, key: &str, text: &str) -> Self {
         let value = project::label_value(text);
         self.labels.extend((!value.is_empty()).then(|| (key.to_owned(), value)));
         self
     }
 
-    /// With the caches of a repository or pipeline. Only for a runner that can take no job of another: jobs can leave anything in them.
+    /// Gives the job the caches of a repository or pipeline. Use this only if the runner cannot take jobs from
+    /// elsewhere, because jobs can leave anything in caches.
     pub(super) fn with_caches_of(self, server: &str, name: &str) -> Self {
         self.label("job-key", &project::key(name, &blake3::hash(format!("runners {server} {name}").as_bytes())))
     }
 }
 
-/// How a job has ended, in the words of the label `job-result`.
+/// The result of a CI job, as shown in the `job-result` label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum JobResult {
     Succeeded,
@@ -127,60 +129,61 @@ impl JobResult {
     }
 }
 
-/// What a source is told of a runner. It is also what a restarted engine knows of it.
+/// The identity and job of a runner. It is passed to the source, and persisted so that a restarted engine can take the
+/// runner over.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Registration {
-    /// Its name at the server: its worker's, and eight random digits. Empty until it has a worker.
+    /// The runner's name at the server: its worker's ID plus eight random hex digits. Empty until it has a worker.
     pub(super) name: String,
-    /// The job that it was started for.
+    /// The job that the runner was started for.
     pub(super) wanted: Job,
-    /// The one that it has got.
+    /// The job that the runner actually took, if any.
     pub(super) job: Option<Job>,
 }
 
-/// What a poll may need.
+/// The engine's state that a source may need for a poll.
 pub(super) struct Asked<'a> {
-    /// How many jobs the server may assign at a time.
+    /// The maximum number of jobs that the server may assign at a time.
     pub(super) capacity: usize,
-    /// The runners that have workers.
+    /// The runners that have been started on workers.
     pub(super) runners: Vec<Registration>,
     pub(super) store: &'a Store,
 }
 
-/// How a server's jobs stand.
+/// The jobs that a CI server currently wants to run.
 #[derive(Debug, Default)]
 pub(super) struct Demand {
-    /// Those that wait for a runner of ours, the first one first.
+    /// The known jobs that are waiting for one of our runners, in queue order.
     pub(super) waiting: Vec<Job>,
-    /// So many more are known only by their number, which includes those that run.
+    /// The number of further jobs that are known only as a count. It includes running jobs.
     pub(super) counted: usize,
-    /// What a runner is started for that is for no known job.
+    /// The placeholder job for a runner that is not started for a specific job.
     pub(super) any: Job,
-    /// Jobs that have begun or ended, each with the name of its runner.
+    /// The jobs that have started or finished, each with the name of its runner.
     pub(super) taken: Vec<(String, Job)>,
 }
 
-/// How a runner is started.
+/// The instructions for starting a runner on a worker.
 #[derive(Debug, Default)]
 pub(super) struct Launch {
-    /// Lines of `sh`, which find the runner's path in `$program`.
+    /// A shell script that starts the runner, whose path is in `$program`.
     pub(super) script: &'static str,
-    /// In place of a script.
+    /// A command to run instead of the script, if not empty.
     pub(super) command: Vec<String>,
-    /// Secrets go here.
+    /// The runner's environment variables. Secrets must be passed here.
     pub(super) env: HashMap<String, String>,
-    /// The job, where the runner can take only that.
+    /// The runner's job, if it can only take that one.
     pub(super) job: Option<Job>,
 }
 
-/// What came of dismissing a runner.
+/// The result of asking a source to dismiss a runner.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Dismissal {
-    /// The server gives it no job any more.
+    /// The server removed the runner and will not give it a job.
     Removed,
-    /// At this signal it exits, after a job that it may have got meanwhile.
+    /// The runner exits on this signal, after finishing any job that it has received in the meantime.
     Signal(rustix::process::Signal),
-    /// It has a job, or may have.
+    /// The runner has a job, or may have one.
     Busy,
 }
 
@@ -196,12 +199,12 @@ pub(super) enum JobStatus {
     Requeued,
 }
 
-/// Variables of a launch.
+/// Builds the environment map for a launch from name and value pairs.
 pub(super) fn variables<const N: usize>(pairs: [(&str, &str); N]) -> HashMap<String, String> {
     pairs.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
-/// The labels of `--labels`, as people type lists.
+/// Trims the values of `--labels` and drops empty ones. Fails if none are left.
 pub(super) fn labels(typed: &[String]) -> Result<Vec<String>, Failure> {
     let labels: Vec<String> =
         typed.iter().map(|label| label.trim().to_owned()).filter(|label| !label.is_empty()).collect();

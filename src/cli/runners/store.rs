@@ -1,12 +1,10 @@
-//! The engine's state folder: a file for each runner, by which the next start takes it over.
+//! The engine's state directory, which holds one file per runner so that a restarted engine can take it over.
 //!
 //! ```text
-//!   lock            held by the one engine that has the folder
-//!   EPOCH.json      a runner: its lease, its name, its job. No credential of the CI server
-//!   NAME.note       what a source wants to find again
+//!   lock            held by the engine that is using the directory
+//!   EPOCH.json      a runner's lease, name and job; never a credential of the CI server
+//!   NAME.note       a value that a source wants to keep across restarts
 //! ```
-//!
-//! Never here: what becomes of a runner that is found.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -35,7 +33,7 @@ struct Kept {
 }
 
 impl Store {
-    /// That which was named, or else one for engines of this identity.
+    /// Opens and locks the given state directory, or the default one for engines with this identity.
     pub(super) fn open(named: Option<&Path>, identity: &str) -> Result<Self, Failure> {
         let folder = match named {
             Some(named) => named.to_owned(),
@@ -57,7 +55,7 @@ impl Store {
         }
     }
 
-    /// The runners of the last start, the oldest first: a worker's newer lease must replace its older one.
+    /// Loads the runners of the previous run, oldest first, so that a worker's newer lease replaces its older one.
     pub(super) fn load(&self) -> Vec<(LeaseKey, Registration)> {
         let read = |path: &Path| {
             let kept: Kept = serde_json::from_str(&files::read(path).ok()?).ok()?;
@@ -80,7 +78,7 @@ impl Store {
         whole_file::write(&self.file_of(key), &text.unwrap_or_default(), 0o600, Durability::Content)
     }
 
-    /// A file that stays is found by the next start, which then finds its lease ended.
+    /// Deletes a runner's file. If that fails, the next start loads it and finds that its lease has ended.
     pub(super) fn remove(&self, key: &LeaseKey) {
         let _ = fs::remove_file(self.file_of(key));
     }
@@ -89,12 +87,12 @@ impl Store {
         self.folder.join(format!("{}.json", key.epoch))
     }
 
-    /// What was noted under this name; empty if nothing.
+    /// Returns the note stored under `name`, or an empty string if there is none.
     pub(super) fn noted(&self, name: &str) -> String {
         fs::read_to_string(self.folder.join(name).with_extension("note")).unwrap_or_default()
     }
 
-    /// A note only saves time, so one that cannot be written is no error.
+    /// Stores a note under `name`. Write errors are ignored, because notes are only an optimization.
     pub(super) fn note(&self, name: &str, text: &str) {
         let _ = whole_file::write(&self.folder.join(name).with_extension("note"), text, 0o600, Durability::Nothing);
     }

@@ -1,9 +1,7 @@
-//! Copies with agents of releases that copy no files by themselves: `tar` and a script do it, on both sides.
+//! Copies files with `tar` and a shell script on both sides, for agents that are too old to copy files themselves.
 //!
-//! A copy is a line with `file` or `folder`, and an archive. The end of the stream says nothing about whether it is whole: archives may
-//! be cut where no reader notices. So the stream to a worker is ended only after its sender has ended well.
-//!
-//! Never here: what `cp` means for newer agents.
+//! The stream consists of a line that says `file` or `folder`, followed by an archive. A truncated archive may look
+//! complete to its reader, so the stream to a worker is only closed after the sending process has succeeded.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -22,35 +20,36 @@ use tokio::process::{Child, ChildStdout, Command};
 use crate::failure::Failure;
 use crate::run::status;
 
-/// For `sh` on both sides. The Python client has it, too.
+/// The shell script that runs on both sides of a copy. It is shared with the Python client.
 const SCRIPT: &str = include_str!("../../../clients/python/remuda/copy.sh");
 
 mod limits {
-    /// Bytes sent to a worker at once: what one call takes.
+    /// The maximum number of bytes sent to a worker in one call.
     pub(super) const PIECE: usize = 512 * 1024;
-    /// Pieces on their way to a worker: one is read here while others are sent, and far workers do not wait for each answer.
+    /// The maximum number of chunks in flight. Pipelining overlaps reading with sending, and hides the latency to
+    /// distant workers.
     pub(super) const PIECES: usize = 3;
-    /// What a pipe to or from `tar` holds, so that the two sides seldom wait for each other.
+    /// The buffer size of the pipes to and from `tar`, which is large so that the two sides rarely block each other.
     pub(super) const PIPE: usize = 256 * 1024;
-    /// Bytes of what a script on the worker says about its failure.
+    /// The maximum number of bytes of the remote script's error output to keep.
     pub(super) const SAID: usize = 4096;
 }
 
-/// A path on one of the two sides.
+/// A local or remote path, in the form that the copy script expects.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Place {
-    /// Begins with `/` or `./`, so that no program takes it for an option.
+    /// The path, which starts with `/` or `./` so that no program mistakes it for an option.
     path: String,
 }
 
 impl Place {
-    /// None where it is not UTF-8, as commands of these agents must be.
+    /// Wraps a path. Returns `None` if it is not UTF-8, which older agents require of commands.
     pub(super) fn new(path: &OsStr) -> Option<Self> {
         let path = path.to_str()?;
         Some(Self { path: if path.starts_with('/') { path.to_owned() } else { format!("./{path}") } })
     }
 
-    /// What the copy is called in a folder that it comes into; `.` where only the content is meant.
+    /// Returns the name that the copy gets inside a destination directory, or `.` if only the contents are copied.
     fn name(&self) -> &str {
         match self.path.trim_end_matches('/').rsplit('/').next() {
             Some("" | "." | "..") | None => ".",
@@ -59,13 +58,13 @@ impl Place {
     }
 }
 
-/// To the worker.
+/// Copies a file or directory to the worker.
 pub(super) async fn send(execution: &Execution, from: &Place, to: &Place) -> Result<(), Failure> {
     let id = uuid::Uuid::new_v4().simple().to_string();
     start(execution, &["receive", &to.path, from.name(), &id], true).await?;
     let mut received = pin!(follow(execution, async |_| Ok(())));
     tokio::select! {
-        // Before its input has ended: then it has failed.
+        // If the receiver exits before its input has ended, it has failed.
         received = &mut received => return received,
         sent = feed(execution, &from.path) => sent?,
     }
@@ -100,12 +99,12 @@ async fn next(archive: &mut ChildStdout) -> Result<Vec<u8>, Failure> {
     Ok(piece)
 }
 
-/// Has a pipe hold more. Where that is not permitted a copy is slower.
+/// Enlarges a pipe's buffer. If that is not permitted, the copy is merely slower.
 fn widen(pipe: impl AsFd) {
     let _ = rustix::pipe::fcntl_setpipe_size(pipe, limits::PIPE);
 }
 
-/// From the worker.
+/// Copies a file or directory from the worker.
 pub(super) async fn fetch(execution: &Execution, from: &Place, to: &Place) -> Result<(), Failure> {
     let mut arrival = Arrival::new(&to.path, from.name())?;
     start(execution, &["send", &from.path], false).await?;
@@ -119,7 +118,7 @@ async fn start(execution: &Execution, words: &[&str], input: bool) -> Result<(),
     Ok(())
 }
 
-/// Follows a script on the worker to its end, which must be a good one.
+/// Passes a remote script's output to `on_data` until the script exits. Fails unless it exits successfully.
 async fn follow(
     execution: &Execution,
     mut take: impl AsyncFnMut(Vec<u8>) -> Result<(), Failure>,
@@ -147,16 +146,16 @@ async fn follow(
     Err(Failure::other("the copy ended without an exit status"))
 }
 
-/// A copy that arrives here.
+/// A download in progress, which is unpacked into a staging directory.
 struct Arrival {
-    /// Before `part`, so that it ends first.
+    /// The unpacking process. It is declared before `part` so that it is killed before the directory is removed.
     tar: Option<Child>,
     part: Part,
     to: PathBuf,
     /// Whether the user named the directory that contains `to`, rather than `to` itself.
     into_directory: bool,
     name: String,
-    /// `file` or `folder`, in the beginning with what follows.
+    /// The stream's first line, `file` or `folder`. It also buffers the data until that line is complete.
     kind: Vec<u8>,
 }
 
@@ -164,7 +163,7 @@ impl Arrival {
     fn new(to: &str, name: &str) -> Result<Self, Failure> {
         let to = Path::new(to);
         let into_directory = to.is_dir();
-        // Where only the content comes into a folder, the one above it may be somebody else's.
+        // Stage inside a destination directory, because its parent may belong to someone else.
         let (beside, to) =
             if into_directory { (to, to.join(name)) } else { (to.parent().unwrap_or(to), to.to_owned()) };
         let part = Part(beside.join(format!(".remuda-{}", uuid::Uuid::new_v4().simple())));
@@ -197,7 +196,7 @@ impl Arrival {
         written.map_err(|_| self.write_failure())
     }
 
-    /// Once all has arrived.
+    /// Waits for unpacking to finish and moves the result to its destination.
     async fn place(mut self) -> Result<(), Failure> {
         let Some(tar) = &mut self.tar else { return Err(Failure::other("nothing arrived from the worker")) };
         if !ends_well(tar).await {
@@ -212,18 +211,18 @@ impl Arrival {
         if ends_well(&mut place).await { Ok(()) } else { Err(self.write_failure()) }
     }
 
-    /// The program itself has said why.
+    /// Returns a generic write failure. The script has already printed the details.
     fn write_failure(&self) -> Failure {
         Failure::other(format!("{} could not be written", self.to.display()))
     }
 }
 
-/// Waits for the end of a program, whose input ends here.
+/// Closes a child's stdin and waits for it. Returns `true` if it exited successfully.
 async fn ends_well(program: &mut Child) -> bool {
     program.wait().await.is_ok_and(|status| status.success())
 }
 
-/// A folder for what has arrived so far. What is still there at the end is removed.
+/// The staging directory of a download. It is removed on drop, with anything still in it.
 struct Part(PathBuf);
 
 impl Drop for Part {

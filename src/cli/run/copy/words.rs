@@ -1,6 +1,7 @@
-//! What is said of files that were not copied, or not as they were: a line for each.
+//! Reports the files that a copy skipped or altered, one line per file.
 //!
-//! The only line of a copy that failed is its error. So the first one is kept back until there is another.
+//! If a failed copy has only one such line, that line becomes its error message. The first line is therefore held back
+//! until a second one arrives.
 
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use parking_lot::Mutex;
 use crate::failure::Failure;
 use crate::streams::note;
 
-/// Clones are the same.
+/// Collects the per-file problems of a copy. Clones share the same state.
 #[derive(Debug, Clone, Default)]
 pub(super) struct CopyErrors(Arc<Mutex<Said>>);
 
@@ -33,12 +34,13 @@ impl CopyErrors {
         note(line);
     }
 
-    /// Whether nothing was said.
+    /// Returns `true` if no problems have been reported.
     pub(super) fn is_silent(&self) -> bool {
         self.0.lock().lines == 0
     }
 
-    /// The end of a copy. `has_failed`: some file was not copied.
+    /// Prints any held-back message when the copy finishes. Returns an error if `has_failed`, which means that some
+    /// file was not copied.
     pub(super) fn end(&self, has_failed: bool) -> Result<(), Failure> {
         let first = self.0.lock().first.take();
         match first {

@@ -1,11 +1,10 @@
-//! Signing in to GitHub's Actions service: from a personal token or an app's key to the service's address and admin token.
+//! Authenticates to GitHub's Actions service, exchanging a personal token or an app's key for the service's URL and
+//! admin token.
 //!
 //! ```text
 //!   app's key ──JWT──> installation token ─┐
-//!                      personal token ─────┴──> registration token ──> address and admin token, until that expires
+//!                      personal token ─────┴──> registration token ──> URL and admin token, cached until it expires
 //! ```
-//!
-//! Never here: scale sets.
 
 use std::cell::RefCell;
 
@@ -23,7 +22,7 @@ use crate::args::GithubArgs;
 use crate::failure::Failure;
 use crate::runners::http::{Http, ServerError, Token};
 
-/// Seconds by which the two clocks may differ.
+/// The tolerated difference between our clock and GitHub's, in seconds.
 const SKEW: i64 = 60;
 
 const RIGHTS: &str = "For a repository the token needs `repo`, or to write Administration; for an organization `admin:org`, or to \
@@ -33,10 +32,10 @@ pub(super) struct Service {
     pub(super) http: Http,
     pub(super) url: Url,
     api: String,
-    /// Whose runners, as a path of the API: `repos/OWNER/NAME`, `orgs/NAME` or `enterprises/NAME`.
+    /// The API path of the scope that owns the runners: `repos/OWNER/NAME`, `orgs/NAME` or `enterprises/NAME`.
     pub(super) scope: String,
     secret: Token,
-    /// The app's id and installation; then the secret is its key.
+    /// The GitHub App's ID and installation ID. If set, `secret` is the app's private key.
     app: Option<(String, u64)>,
     admin: RefCell<Option<Admin>>,
 }
@@ -86,7 +85,7 @@ impl Service {
         let request = self.http.request(Method::POST, &format!("{}/actions/runner-registration", self.api));
         let request = request.json(&json!({ "url": self.url.as_str(), "runner_event": "register" }));
         let admin = self.http.send::<Admin>(request, ("RemoteAuth", &issued.token)).await.map_err(|error| {
-            // A new registration token takes a moment to be known there.
+            // A new registration token takes a moment to propagate, so an authentication error is retryable.
             let is_early = error.is(StatusCode::UNAUTHORIZED) || error.is(StatusCode::FORBIDDEN);
             ServerError { is_refusal: error.is_refusal && !is_early, ..error }
         })?;
@@ -94,13 +93,13 @@ impl Service {
         Ok(admin)
     }
 
-    /// A request to a path of the service.
+    /// Builds a request to a path of the Actions service.
     pub(super) async fn request(&self, method: Method, path: &str) -> Result<RequestBuilder, ServerError> {
         let url = format!("{}/_apis/{path}", self.admin().await?.url.trim_end_matches('/'));
         Ok(self.http.request(method, &url).query(&[("api-version", "6.0-preview")]))
     }
 
-    /// Calls as the admin, and once more where the token has been withdrawn.
+    /// Sends a request with the admin token. If the token was revoked, obtains a new one and retries once.
     pub(super) async fn call<T: DeserializeOwned>(
         &self,
         method: Method,
@@ -118,7 +117,7 @@ impl Service {
     }
 }
 
-/// The API of an address, the scope that it means, and its path as GitHub wants to be told.
+/// Derives the API base URL, the API scope and the canonical web path from a GitHub URL.
 fn place(url: &Url) -> Option<(String, String, String)> {
     let host = url.host_str()?.trim_start_matches("www.");
     let api = match host == "github.com" || host.ends_with(".ghe.com") {
@@ -128,7 +127,7 @@ fn place(url: &Url) -> Option<(String, String, String)> {
     let parts: Vec<&str> = url.path().split('/').filter(|part| !part.is_empty()).collect();
     let (scope, path) = match parts[..] {
         ["enterprises", name, ..] => (format!("enterprises/{name}"), format!("enterprises/{name}")),
-        // As the pages of an organization and its settings have it.
+        // Also accept the URLs of an organization's overview and settings pages.
         [name] | ["orgs" | "organizations", name, ..] => (format!("orgs/{name}"), name.to_owned()),
         [owner, name, ..] => (format!("repos/{owner}/{name}"), format!("{owner}/{name}")),
         [] => return None,
@@ -136,7 +135,7 @@ fn place(url: &Url) -> Option<(String, String, String)> {
     Some((api, scope, path))
 }
 
-/// A JSON Web Token of an app, for some minutes.
+/// Creates a JSON Web Token for a GitHub App, valid for a few minutes.
 fn signed(app: &str, pem: &str) -> Result<String, ServerError> {
     let unfit = || ServerError::refusal("--app-key-file: must have the app's private key, the .pem file from GitHub");
     let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| unfit())?;
