@@ -32,7 +32,7 @@ pub(crate) fn environment(sets: &[String]) -> Result<HashMap<String, String>, Fa
             },
         };
         if is_reserved_variable(name) {
-            streams::note(format_args!("remuda: --env {name} has no effect: only agents set that variable of jobs"));
+            streams::note(format_args!("remuda: --env {name} has no effect: that variable is reserved for the agent"));
         }
         env.insert(name.to_owned(), value);
     }

@@ -52,7 +52,7 @@ pub(crate) async fn guard(context: &Context, args: AcquireArgs) -> ExitCode {
 async fn run_to_end(context: &Context, args: AcquireArgs) -> Result<u8, Failure> {
     let client = &context.client()?.held_by(&actor());
     if args.count > 1 {
-        return Err(Failure::usage("a command holds one worker: leave out --count, or the command"));
+        return Err(Failure::usage("a command can hold only one worker: omit either --count or the command"));
     }
     // Use a new lease file, because REMUDA_LEASE may already name another one. Create its directory first, since the
     // lease is useless without it.
@@ -72,7 +72,7 @@ async fn run_to_end(context: &Context, args: AcquireArgs) -> Result<u8, Failure>
         }
     };
     let Some((key, _)) = held.into_iter().next() else {
-        return Err(Failure::other("the cluster leased no worker, and did not say why"));
+        return Err(Failure::other("the cluster's response contains neither a lease nor an error"));
     };
     let lease = client.hold(key);
     let terms = Terms::of(client, lease.worker());
@@ -153,7 +153,7 @@ async fn follow(
                     is_held = false;
                     continue;
                 }
-                note("remuda: the command is ended, since it does not hold its worker any more");
+                note("remuda: terminating the command, because it no longer holds its worker");
                 end(&mut child).await;
                 return Err(failure);
             }

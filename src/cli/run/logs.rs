@@ -108,7 +108,7 @@ async fn print(
     printer: &mut Printer,
 ) -> Result<(), Failure> {
     if !command.readable {
-        return printer.note("remuda: its output went only to its caller").await;
+        return printer.note("remuda: this command's output was not kept; it went only to its caller").await;
     }
     let ends = [command.stdout_bytes, command.stderr_bytes];
     let mut offsets = if args.tail.is_some() { ends.map(|end| end.saturating_sub(TAIL)) } else { [0; 2] };
@@ -141,7 +141,7 @@ async fn print(
             }
             if missed > 0 {
                 printer
-                    .note(&format!("remuda: {} are left out here: the host keeps only the end", cells::size(missed)))
+                    .note(&format!("remuda: {} are left out here: the host keeps only the end of the output", cells::size(missed)))
                     .await?;
             }
             printer.print(stream, chunk.data).await?;

@@ -39,7 +39,7 @@ impl Reader {
         let key = match name {
             None => keys::last(&client, None).await?.ok_or_else(|| {
                 Failure::NotFound(
-                    "you have started no job from here lately; `remuda jobs` has the names of others".into(),
+                    "you have not started a job on this machine recently; run `remuda jobs` to find a job's name".into(),
                 )
             })?,
             Some(name) => match leased(&client, name, follows).await {
@@ -101,7 +101,7 @@ impl Reader {
             if since.elapsed() > SILENCE && (!self.follows || ended.is_some()) {
                 self.is_lost = ended.is_some_and(|job| job.state() == State::Lost);
                 let how = ended.map(|job| format!("; {}", jobs::describe_ending(job))).unwrap_or_default();
-                let message = format!("{host} has the output, and does not answer{how}");
+                let message = format!("{host} has the output but does not answer{how}");
                 return Err(Error::own(
                     reason::UNREACHABLE,
                     tonic::Code::Unavailable,
@@ -127,7 +127,7 @@ async fn leased(client: &Client, name: &str, waits: bool) -> Result<Job, Failure
         match find::find_by_name(client, name, "").await?.swap_remove(0) {
             // Tokens only increase, so this is an earlier job with the same name.
             JobEntry::Leased(job, _) if job.epoch < waited_since => {
-                return Err(Failure::other(format!("{name} no longer waits, and got no worker")));
+                return Err(Failure::other(format!("{name} stopped waiting without getting a worker")));
             }
             JobEntry::Leased(job, _) => return Ok(job),
             JobEntry::Waiting(waiter) => {

@@ -66,7 +66,7 @@ async fn run_to_end(context: &Context, args: ShellArgs, killed_by_ctrl_c: &Atomi
     let (place, folder) = place.split();
     let wants_new = pool.is_some() || !selector.is_empty() || wait.is_some();
     if wants_new && place.worker.is_some() {
-        return Err(Failure::usage("name a worker that you hold, or say which one to lease: not both"));
+        return Err(Failure::usage("either name a worker that you hold or pass options for leasing one, not both"));
     }
     let shell = Shell { id, command, files: JobFiles::new(folder.as_deref(), &[])?, killed_by_ctrl_c };
     let mut signals = Signals::new()?;
@@ -153,7 +153,7 @@ async fn open(client: &Client, lease: Lease, mut args: Shell<'_>, signals: &mut 
         Ok(JobEnd::Signalled(signal, _)) => return Ok(signal_status(signal)),
         Err(failure) => {
             if again {
-                crate::streams::note("remuda: the shell may go on; the same command attaches to it again");
+                crate::streams::note("remuda: the shell may still be running; repeat the command to reattach to it");
             }
             return Err(failure);
         }

@@ -133,7 +133,7 @@ impl Terms {
             Some(max) if self.began.elapsed() + limits::CLOCKS >= max => {
                 let max = humantime::format_duration(max);
                 format!(
-                    "{why}. A lease of {} lasts {max} at most, however often it is renewed: see lease.max of the pool",
+                    "{why}. A lease of {} lasts {max} at most, however often it is renewed: see the pool's lease.max",
                     self.pool
                 )
             }

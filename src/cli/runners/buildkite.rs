@@ -234,7 +234,7 @@ impl Source for Buildkite {
     async fn connect(&self) -> Result<String, ServerError> {
         let stack = json!({ "key": self.stack, "type": "custom", "queue_key": self.queue, "metadata": {} });
         let registered = self.send::<IgnoredAny>(self.request(Method::POST, "register").json(&stack)).await;
-        registered.map_err(|error| error.advising("It must be an agent token of the cluster that has the queue"))?;
+        registered.map_err(|error| error.advising("The token must be an agent token of the Buildkite cluster that has the queue"))?;
         self.is_registered.set(true);
         Ok(format!("jobs of Buildkite's queue {}", self.queue))
     }
@@ -303,7 +303,7 @@ impl Source for Buildkite {
     }
 
     async fn refuse(&self, job: &Job, why: &str) -> Result<(), ServerError> {
-        self.fail(job, &format!("Remuda gives this pipeline no worker: {why}")).await
+        self.fail(job, &format!("Remuda cannot give this pipeline a worker: {why}")).await
     }
 
     async fn start_failed(&self, job: &Job, why: &str, others_work: bool) -> Result<(), ServerError> {

@@ -17,8 +17,8 @@ const SCRIPT: &str = include_str!("check.sh");
 /// The maximum number of bytes of the check script's output to read.
 const BYTES_MAX: usize = 64 << 10;
 
-pub(super) const LOOPBACK: &str = "jobs with a network of their own do not reach the host's loopback: name the server by an \
-                                   address that other machines reach, or set the pool's root.network=host";
+pub(super) const LOOPBACK: &str = "jobs with their own network cannot reach the host's loopback interface: use a server \
+    address that other machines can reach, or set the pool's root.network=host";
 
 /// The result of one check.
 struct Finding {
@@ -41,13 +41,13 @@ impl Finding {
     fn remedy(&self, spec: &PoolSpec, pool: &str, is_here: bool) -> String {
         let has_root = spec.root.as_ref().is_some_and(|root| !root.from.is_empty());
         let install =
-            if has_root { "install it on the hosts, or by the pool's root.prepare" } else { "install it on the hosts" };
+            if has_root { "install it on the hosts, or with the pool's root.prepare" } else { "install it on the hosts" };
         match &*self.name {
             "server" | "runner" => String::new(),
             "fresh root" => format!("remuda pool update {pool} --set root.from=host"),
             "caches" => format!("remuda pool update {pool} --set cache_bytes=20GiB"),
             "network" if has_root && is_here => LOOPBACK.to_owned(),
-            "network" => "workers need a way to the server, its CA, and a proxy in --env if there is one".to_owned(),
+            "network" => "workers must be able to reach the server and trust its CA; pass any proxy settings with --env".to_owned(),
             "docker" | "sudo" if !has_root => "needs a fresh root".to_owned(),
             "docker" => {
                 "for `container:`, `services:` and `docker build`: start dockerd in the pool's root.start".to_owned()
@@ -72,7 +72,7 @@ pub(super) async fn check(
     let root = spec.root.as_ref().map(|root| format!("from {}", root.from)).filter(|from| from != "from ");
     findings.push(Finding::new("fresh root", root.ok_or_else(|| "jobs cannot install anything".to_owned())));
     let caches = (spec.cache_bytes > 0).then(|| format!("{} for each worker", cells::size(spec.cache_bytes)));
-    findings.push(Finding::new("caches", caches.ok_or_else(|| "each job begins cold".to_owned())));
+    findings.push(Finding::new("caches", caches.ok_or_else(|| "each job starts without caches".to_owned())));
     let wait = waiting::patience(None, leases::DEFAULT_WAIT);
     let acquire = Acquire { job: "runners-check".parse()?, wait, ..settings.acquire.clone() };
     let lease =
@@ -95,7 +95,7 @@ pub(super) async fn check(
     }
     lines.iter().try_for_each(|line| output::line(&remuda_daemon::escape::line(line.trim_end())))?;
     match findings.iter().any(|finding| finding.is_vital() && !finding.is_there) {
-        true => Err(Failure::Unhealthy("runners cannot work like this".to_owned())),
+        true => Err(Failure::Unhealthy("runners cannot work until the failed checks are fixed".to_owned())),
         false => Ok(()),
     }
 }

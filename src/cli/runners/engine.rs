@@ -112,7 +112,7 @@ impl<S: Source> Engine<S> {
         }
         if let left @ 1.. = self.count(|runner| runner.stage() != Stage::Returned) {
             tracing::info!(
-                "left running: {}; the same command takes over within 5 minutes",
+                "left running: {}; restart this command within 5 minutes to take them over",
                 cells::count(left, "runner")
             );
         }
@@ -200,7 +200,7 @@ impl<S: Source> Engine<S> {
         if runner.needed.lasted(is_idle && has_work && runner.stage() == Stage::Started).is_some_and(|time| time > SLOW)
         {
             let (name, said) = (&runner.registration.borrow().name, runner.last_words());
-            tracing::warn!("{name} has not taken the job that waits, and is replaced. It said: {said}");
+            tracing::warn!("{name} has not taken the waiting job and is being replaced. Its last output: {said}");
             runner.dismiss();
         }
     }

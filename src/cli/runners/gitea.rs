@@ -42,8 +42,8 @@ unset RUNNER_REGISTRATION
 printf '%s\n' 'runner: {timeout: 720h, shutdown_timeout: 720h}' "host: {workdir_parent: '$PWD/work'}" >config.yaml
 exec "$program" daemon --once --config config.yaml"#;
 
-const RIGHTS: &str = "The token must be of its owner, and may write `repository`; for an organization also `organization`, for a \
-                      user `user`, for the whole server `admin`. Gitea must be 1.25 or later, with Actions enabled";
+const RIGHTS: &str = "The token must belong to an owner and have write access to `repository`, plus `organization` for an \
+    organization, `user` for a user, or `admin` for the whole server. Gitea must be 1.25 or later, with Actions enabled";
 
 pub(super) struct Gitea {
     http: Http,
@@ -152,7 +152,7 @@ impl Gitea {
             };
             return Ok(self.place.get_or_init(|| Place { server, scope }));
         }
-        Err(ServerError::refusal(format!("{} is no Gitea, and no organization or repository of one", self.url)))
+        Err(ServerError::refusal(format!("{} is not a Gitea server, organization or repository", self.url)))
     }
 
     async fn scope_of(&self, server: &str, owner: &str) -> Result<String, ServerError> {

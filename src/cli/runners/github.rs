@@ -40,7 +40,7 @@ const SCRIPT: &str = r#"software=${program%/bin/*}
 cp -RH "$software/bin" bin && ln -s "$software/externals" externals || exit
 bin/Runner.Listener run
 status=$?
-[ $status != 7 ] || echo "GitHub does not take this version of its runner any more: upgrade it"
+[ $status != 7 ] || echo "GitHub no longer accepts this version of its runner: upgrade it"
 exit $status"#;
 
 pub(super) struct Github {
@@ -116,7 +116,7 @@ impl Github {
             None => (Method::POST, SETS.to_owned()),
         };
         let set: Value = self.service.call(method, &path, |request| request.json(&wanted)).await?;
-        set["id"].as_u64().ok_or_else(|| ServerError::refusal("GitHub has given the scale set no id"))
+        set["id"].as_u64().ok_or_else(|| ServerError::refusal("GitHub's response contains no scale set ID"))
     }
 
     /// Opens the scale set's message session. Only one can exist, so a session left by a killed engine is closed first
@@ -129,7 +129,7 @@ impl Github {
         let session: Session =
             self.service.call(Method::POST, &path, |request| request.json(&owner)).await.map_err(|error| {
                 let waits = if error.is(StatusCode::CONFLICT) {
-                    "; this engine waits until the other's session ends"
+                    "; waiting until the other engine's session ends"
                 } else {
                     ""
                 };

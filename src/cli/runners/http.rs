@@ -88,7 +88,7 @@ impl Token {
             (None, Some(text)) => Self::Text(unquote(&text).to_owned()),
             (None, None) => {
                 return Err(Failure::usage(format!(
-                    "give the CI server's token with {flag} or {variable}; --token-file is for an account of Remuda"
+                    "give the CI server's token with {flag} or {variable}; --token-file is for Remuda's own access token"
                 )));
             }
         };
@@ -97,7 +97,7 @@ impl Token {
         if is_one_word {
             Ok(token)
         } else {
-            Err(Failure::usage(format!("{name}: must have the token, and nothing else")))
+            Err(Failure::usage(format!("{name}: must contain only the token")))
         }
     }
 
@@ -134,11 +134,11 @@ impl Http {
         let typed = typed.trim();
         let url = Url::parse(&if typed.contains("://") { typed.to_owned() } else { format!("https://{typed}") });
         let mut url = url.ok().filter(|url| ["http", "https"].contains(&url.scheme())).ok_or_else(|| {
-            let message = "the CI server's address must be that of its pages, such as https://git.example/web";
+            let message = "the CI server's address must be the URL of its web interface, such as https://git.example/web";
             Failure::usage(with_bracket_hint(message.to_owned(), typed))
         })?;
         if !url.username().is_empty() || url.password().is_some() {
-            return Err(Failure::usage("the CI server's address must have no user and no password"));
+            return Err(Failure::usage("the CI server's address must not contain a user name or password"));
         }
         let path = url.path().trim_end_matches('/').trim_end_matches(".git").to_owned();
         url.set_path(&path);
@@ -170,7 +170,7 @@ impl Http {
         }
         let server = url.origin().ascii_serialization();
         Err(ServerError::refusal(format!(
-            "anybody on the way to {server} could read the token: use https://, or --insecure"
+            "the token would be sent to {server} unencrypted: use https://, or pass --insecure"
         )))
     }
 
@@ -189,7 +189,7 @@ impl Http {
         self.allows(request.url())?;
         if !scheme.is_empty() {
             let value = HeaderValue::try_from(format!("{scheme} {secret}"));
-            let mut value = value.map_err(|_| ServerError::refusal("the CI server's token must be one word"))?;
+            let mut value = value.map_err(|_| ServerError::refusal("the CI server's token contains invalid characters"))?;
             value.set_sensitive(true);
             request.headers_mut().insert(AUTHORIZATION, value);
         }
@@ -201,7 +201,7 @@ impl Http {
         while let Some(chunk) = response.chunk().await.map_err(|error| away(causes(&error.without_url())))? {
             body.extend(chunk);
             if body.len() > BYTES_MAX {
-                return Err(away(format!("the answer has more than {} MiB", BYTES_MAX >> 20)));
+                return Err(away(format!("the response is larger than {} MiB", BYTES_MAX >> 20)));
             }
         }
         let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&body);
@@ -209,7 +209,7 @@ impl Http {
             return Err(failed(&call, &response, body, secret));
         }
         // Discard the parser's error, because it may quote a response that contains a token.
-        let strange = |_| ServerError::refusal(format!("{call}: the answer is not one of this CI system's API"));
+        let strange = |_| ServerError::refusal(format!("{call}: the response does not match this CI system's API"));
         serde_json::from_slice(if body.is_empty() { b"null" } else { body }).map_err(strange)
     }
 }
@@ -219,7 +219,7 @@ fn failed(call: &str, response: &Response, body: &[u8], secret: &str) -> ServerE
     let header = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
     let mut said = json["message"].as_str().unwrap_or_default().to_owned();
     if let Some(place) = header(LOCATION.as_str()).filter(|_| status.is_redirection()) {
-        said = format!("it leads to {}", place.split('?').next().unwrap_or_default());
+        said = format!("redirected to {}", place.split('?').next().unwrap_or_default());
     }
     // Redact the token, because some servers echo one that they reject.
     let said: String = said.replace(secret, "..").chars().take(300).collect();
@@ -250,6 +250,6 @@ fn causes(error: &reqwest::Error) -> String {
     let causes = std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());
     let cause = causes.last().map(ToString::to_string).unwrap_or_default();
     let advice =
-        if cause.contains("UnknownIssuer") { "; add its CA to the system's, here and on the workers" } else { "" };
+        if cause.contains("UnknownIssuer") { "; add the server's CA to the system trust store, here and on the workers" } else { "" };
     format!("{cause}{advice}")
 }

@@ -38,16 +38,17 @@ impl Metrics {
         ["refused", "unavailable"].into_iter().for_each(|why| drop(self.errors.get_or_create(&[("reason", why)])));
         let mut registry = Registry::with_prefix("remuda_runners");
         let states =
-            "Runners that wait for a worker (`leasing`), wait for a job (`idle`), have one (`busy`), or are `leaving`";
+            "Number of runners that are waiting for a worker (`leasing`), waiting for a job (`idle`), running one (`busy`) or \
+             shutting down (`leaving`)";
         registry.register("current", states, self.runners.clone());
         registry.register(
             "jobs_waiting",
-            "Jobs that wait at the CI server for one of these runners",
+            "Number of jobs at the CI server that are waiting for one of these runners",
             self.waiting.clone(),
         );
-        let ended = "Runners that have ended: after a `job`, with `no_job`, or `not_started`";
+        let ended = "Runners that ended after running a job (`job`), without one (`no_job`), or by failing to start (`not_started`)";
         registry.register("ended", ended, self.ended.clone());
-        let errors = "Calls that the CI server has `refused`, or for which it was `unavailable`";
+        let errors = "Requests to the CI server that were rejected (`refused`) or failed because it was `unavailable`";
         registry.register("server_errors", errors, self.errors.clone());
         let mut text = String::new();
         // Writing to a string cannot fail.

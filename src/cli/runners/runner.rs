@@ -309,7 +309,7 @@ impl<S: Source> Engine<S> {
     async fn prepare(&self, lease: &Lease) -> Result<(), Failure> {
         let execution = self.client.execution(lease.key())?;
         if timeout(LOOK, execution.standing()).await.is_err() {
-            return Err(Failure::other("its agent does not answer this machine"));
+            return Err(Failure::other("its agent is not reachable from this machine"));
         }
         self.settings.software.send(&self.client, lease).await
     }
@@ -400,7 +400,7 @@ impl<S: Source> Engine<S> {
                 return End::Lost("its host does not answer".to_owned());
             }
             if over.lasted(is_over || (is_signalled && is_known_idle)).is_some_and(|time| time > EXIT) {
-                return End::Lost("it has nothing to do, and does not exit".to_owned());
+                return End::Lost("it has no work left but did not exit".to_owned());
             }
             let _ = timeout(AGAIN, runner.news.notified()).await;
         }
@@ -421,7 +421,7 @@ impl<S: Source> Engine<S> {
             self.note_working_runner();
         }
         (status == JobStatus::Requeued)
-            .then(|| End::NotStarted(format!("it did not take its job in time, and said: {}", runner.last_words())))
+            .then(|| End::NotStarted(format!("it did not take its job in time. Its last output: {}", runner.last_words())))
     }
 
     /// Updates the lease's job name and labels in the cluster. Returns `false` if this should be retried.
@@ -453,7 +453,7 @@ impl<S: Source> Engine<S> {
         let is_failed_start = |status, took| had_assigned_job || (status != 0 && (took < EARLY || self.has_server()));
         let end = match end {
             End::Exited(status, took) if known.job.is_none() && !is_dismissed && is_failed_start(status, took) => {
-                End::NotStarted(format!("it ended with status {status}, and said: {}", runner.last_words()))
+                End::NotStarted(format!("it ended with status {status}. Its last output: {}", runner.last_words()))
             }
             // The runner was killed by the signal that we sent to dismiss it.
             End::Exited(129.., _) if known.job.is_none() && is_dismissed => End::Dismissed,
@@ -521,7 +521,7 @@ impl<S: Source> Engine<S> {
             (End::Lost(why), job) => {
                 self.back_off(&wanted.group, None);
                 let job = job.map(|job| format!(" with {}", title(&job))).unwrap_or_default();
-                tracing::warn!("{name} on {worker} is given up{job}: {}", line(why));
+                tracing::warn!("{name} on {worker} was abandoned{job}: {}", line(why));
             }
             (End::Exited(..), Some(job)) => {
                 self.succeeded(&wanted.group);
@@ -532,9 +532,9 @@ impl<S: Source> Engine<S> {
                 if !self.has_server() {
                     self.succeeded(&wanted.group);
                 }
-                tracing::info!("{name} on {worker} has ended with status {status}, and said: {}", runner.last_words());
+                tracing::info!("{name} on {worker} has ended with status {status}. Its last output: {}", runner.last_words());
             }
-            (End::Exited(..) | End::Dismissed, _) => tracing::info!("{name} on {worker} has left"),
+            (End::Exited(..) | End::Dismissed, _) => tracing::info!("{name} on {worker} has shut down"),
         }
     }
 

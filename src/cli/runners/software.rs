@@ -22,7 +22,7 @@ use crate::run;
 /// the runner's directory.
 const PRELUDE: &str = r#"unset RUNNER_SCRIPT
 for program; do program=$(command -v "$program") && break; done
-[ -n "$program" ] || { echo "the worker has no $1: install it there, or send it along with --software"; exit 127; }
+[ -n "$program" ] || { echo "the worker has no $1: install it there, or upload it with --software"; exit 127; }
 case $program in /*) ;; *) program=$PWD/${program#./} ;; esac
 mkdir -p "$HOME/runner" && cd "$HOME/runner" || exit
 "#;
@@ -61,16 +61,16 @@ impl Software {
             }
         };
         if let Some(wanted) = self.in_folder.first() {
-            let file = top.join(program.as_ref().ok_or_else(|| wrong(&format_args!("the folder has no {wanted}")))?);
+            let file = top.join(program.as_ref().ok_or_else(|| wrong(&format_args!("the directory does not contain {wanted}")))?);
             if wanted.contains('/') && !named.is_dir() {
-                return Err(wrong(&format_args!("unpack it, and name the folder that has {wanted}")));
+                return Err(wrong(&format_args!("unpack it, and give the directory that contains {wanted}")));
             }
             if !is_program(&file) {
-                return Err(wrong(&format_args!("{} is no program: unpack it, or `chmod +x` it", file.display())));
+                return Err(wrong(&format_args!("{} is not executable: unpack it, or `chmod +x` it", file.display())));
             }
             if !fs::canonicalize(&file).is_ok_and(|file| file.starts_with(&top)) {
                 return Err(wrong(&format_args!(
-                    "{} is a link out of the folder: name what it leads to",
+                    "{} is a symlink that points outside the directory: give its target instead",
                     file.display()
                 )));
             }

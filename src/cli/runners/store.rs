@@ -48,7 +48,7 @@ impl Store {
         match lock.try_lock() {
             Ok(()) => Ok(Self { folder, _lock: LockedFile(lock) }),
             Err(fs::TryLockError::WouldBlock) => Err(Failure::other(format!(
-                "another `remuda runners` has {}: stop that, or give this one a --state-dir of its own",
+                "another `remuda runners` is using {}: stop it, or give this one its own --state-dir",
                 folder.display()
             ))),
             Err(error) => Err(unusable(&error)),
@@ -66,7 +66,7 @@ impl Store {
         for path in paths.filter(|path| path.extension().is_some_and(|end| end == "json")) {
             match read(&path) {
                 Some(runner) => found.push(runner),
-                None => tracing::warn!("{} is no file of a runner, and is left alone", path.display()),
+                None => tracing::warn!("{} is not a runner state file and is ignored", path.display()),
             }
         }
         found.sort_by_key(|(key, _)| key.epoch);

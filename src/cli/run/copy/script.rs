@@ -75,7 +75,7 @@ async fn feed(execution: &Execution, from: &str) -> Result<(), Failure> {
     let mut sender = Command::new("sh");
     sender.args(["-c", SCRIPT, "sh", "send", from]).stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
     let mut sender = sender.spawn().map_err(|error| Failure::other(format!("cannot run sh: {error}")))?;
-    let Some(archive) = sender.stdout.take() else { return Err(Failure::other("sh has no output")) };
+    let Some(archive) = sender.stdout.take() else { return Err(Failure::other("cannot read the output of sh")) };
     widen(&archive);
     let pieces = stream::try_unfold((archive, 0), |(mut archive, offset)| async move {
         let piece = next(&mut archive).await?;
@@ -86,7 +86,7 @@ async fn feed(execution: &Execution, from: &str) -> Result<(), Failure> {
         .map_ok(|(offset, piece)| async move { execution.write(offset, &piece, false).await.map_err(Failure::from) });
     let end = sent.try_buffered(limits::PIECES).try_fold(0, |_, end| future::ready(Ok(end))).await?;
     if !ends_well(&mut sender).await {
-        return Err(Failure::other(format!("{from} could not be read as a whole, so it was not copied")));
+        return Err(Failure::other(format!("{from} could not be read completely, so it was not copied")));
     }
     execution.write(end, &[], true).await?;
     Ok(())
@@ -95,7 +95,7 @@ async fn feed(execution: &Execution, from: &str) -> Result<(), Failure> {
 async fn next(archive: &mut ChildStdout) -> Result<Vec<u8>, Failure> {
     let mut piece = Vec::with_capacity(limits::PIECE);
     let read = archive.take(limits::PIECE as u64).read_to_end(&mut piece).await;
-    read.map_err(|error| Failure::other(format!("cannot read what is to be copied: {error}")))?;
+    read.map_err(|error| Failure::other(format!("cannot read the source of the copy: {error}")))?;
     Ok(piece)
 }
 
@@ -129,7 +129,7 @@ async fn follow(
             Output::Stdout(data) => take(data).await?,
             Output::Stderr(data) => said.extend(data.into_iter().take(limits::SAID.saturating_sub(said.len()))),
             Output::Dropped(bytes) => {
-                return Err(Failure::other(format!("{bytes} bytes were lost on the way, so nothing was copied")));
+                return Err(Failure::other(format!("{bytes} bytes were lost in transit, so nothing was copied")));
             }
             Output::Exit(exit) if status(&exit) == 0 => return Ok(()),
             Output::Exit(exit) if !exit.failure.is_empty() => {
@@ -168,7 +168,7 @@ impl Arrival {
             if into_directory { (to, to.join(name)) } else { (to.parent().unwrap_or(to), to.to_owned()) };
         let part = Part(beside.join(format!(".remuda-{}", uuid::Uuid::new_v4().simple())));
         let made = DirBuilder::new().mode(0o700).create(&part.0);
-        made.map_err(|error| Failure::other(format!("cannot write beside {}: {error}", to.display())))?;
+        made.map_err(|error| Failure::other(format!("cannot create a temporary directory for {}: {error}", to.display())))?;
         Ok(Self { tar: None, part, to, into_directory, name: name.to_owned(), kind: Vec::new() })
     }
 

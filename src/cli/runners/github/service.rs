@@ -25,8 +25,8 @@ use crate::runners::http::{Http, ServerError, Token};
 /// The tolerated difference between our clock and GitHub's, in seconds.
 const SKEW: i64 = 60;
 
-const RIGHTS: &str = "For a repository the token needs `repo`, or to write Administration; for an organization `admin:org`, or to \
-                      write Self-hosted runners; for an enterprise a classic one with `manage_runners:enterprise`";
+const RIGHTS: &str = "For a repository, the token needs `repo` or write access to Administration. For an organization, it needs \
+    `admin:org` or write access to Self-hosted runners. For an enterprise, it must be a classic token with `manage_runners:enterprise`";
 
 pub(super) struct Service {
     pub(super) http: Http,
@@ -56,7 +56,7 @@ impl Service {
         let (http, mut url) = Http::to(&args.url, args.server.insecure)?;
         let (api, scope, path) = place(&url).ok_or_else(|| {
             Failure::usage(format!(
-                "{url} is no repository, organization or enterprise, such as https://github.com/my-org"
+                "{url} is not the URL of a repository, organization or enterprise, such as https://github.com/my-org"
             ))
         })?;
         url.set_path(&path);
@@ -137,7 +137,7 @@ fn place(url: &Url) -> Option<(String, String, String)> {
 
 /// Creates a JSON Web Token for a GitHub App, valid for a few minutes.
 fn signed(app: &str, pem: &str) -> Result<String, ServerError> {
-    let unfit = || ServerError::refusal("--app-key-file: must have the app's private key, the .pem file from GitHub");
+    let unfit = || ServerError::refusal("--app-key-file: must contain the app's private key (the .pem file from GitHub)");
     let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| unfit())?;
     let key = rustls::crypto::ring::sign::any_supported_type(&key).map_err(|_| unfit())?;
     let signer = key.choose_scheme(&[SignatureScheme::RSA_PKCS1_SHA256]).ok_or_else(unfit)?;
