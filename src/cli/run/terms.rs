@@ -44,7 +44,7 @@ pub(super) struct Terms {
 }
 
 impl Terms {
-    pub(super) fn of(client: &Client, worker: &WorkerId) -> Self {
+    pub(super) fn new(client: &Client, worker: &WorkerId) -> Self {
         Self { client: client.clone(), pool: worker.pool().to_owned(), began: Instant::now() }
     }
 

@@ -70,7 +70,7 @@ pub(super) struct Engine<S> {
 }
 
 /// Returns the backoff after `failures` consecutive failures. It starts at one second and doubles up to a limit.
-pub(super) fn pause(failures: u32) -> Duration {
+pub(super) fn backoff_delay(failures: u32) -> Duration {
     Duration::from_secs(1 << failures.saturating_sub(1).min(8)).min(PAUSE_MAX)
 }
 
@@ -162,7 +162,7 @@ impl<S: Source> Engine<S> {
         });
         let seen: Vec<Seen> = seen.collect();
         let is_stopping = self.stopping.get().is_some();
-        self.metrics.show(&seen, demand.is_some() && !is_stopping);
+        self.metrics.update(&seen, demand.is_some() && !is_stopping);
         if is_stopping {
             runners.iter().for_each(|runner| runner.dismiss());
         }
@@ -212,7 +212,7 @@ impl<S: Source> Engine<S> {
         let (failures, until) = paused.entry(group.to_owned()).or_insert((0, now));
         if now >= *until {
             *failures += 1;
-            *until = now + pause(*failures).max(at_least.unwrap_or_default());
+            *until = now + backoff_delay(*failures).max(at_least.unwrap_or_default());
         }
         *until - now
     }
@@ -241,7 +241,7 @@ impl<S: Source> Engine<S> {
 
     pub(super) fn note_job(&self, runner: &Runner, job: Job) {
         self.forget(&job);
-        runner.tell(job);
+        runner.set_job(job);
         self.changed.notify_one();
     }
 
@@ -270,7 +270,7 @@ impl<S: Source> Engine<S> {
                 if connected.is_none() {
                     connected = Some(self.source.connect().await?);
                 }
-                workers = self.workers().await.unwrap_or(workers);
+                workers = self.count_workers().await.unwrap_or(workers);
                 let capacity = if self.stopping.get().is_some() { 0 } else { self.settings.max.unwrap_or(workers) };
                 self.source.poll(Asked { capacity, runners: self.registered(), store: &self.store }).await
             };
@@ -282,7 +282,7 @@ impl<S: Source> Engine<S> {
                         tracing::info!("ready: {} run in pool {pool}", line(jobs));
                     }
                     failures = 0;
-                    self.take(demand);
+                    self.apply_demand(demand);
                 }
                 Err(error) if error.is_refusal && !has_answered => return error,
                 Err(error) => {
@@ -291,7 +291,7 @@ impl<S: Source> Engine<S> {
                     self.demand.replace(None);
                     // Keep the backoff short for an unavailable server, because its jobs will be waiting when it is
                     // back.
-                    let pause = pause(if error.is_refusal { failures } else { failures.min(4) });
+                    let pause = backoff_delay(if error.is_refusal { failures } else { failures.min(4) });
                     sleep(pause.max(error.retry_after.unwrap_or_default())).await;
                 }
             }
@@ -304,7 +304,7 @@ impl<S: Source> Engine<S> {
         started.map(|runner| runner.registration.borrow().clone()).collect()
     }
 
-    fn take(&self, mut demand: Demand) {
+    fn apply_demand(&self, mut demand: Demand) {
         let taken = std::mem::take(&mut demand.taken);
         self.demand.replace(Some(demand));
         let by_name = |runner: &Rc<Runner>| (runner.registration.borrow().name.clone(), Rc::clone(runner));
@@ -321,7 +321,7 @@ impl<S: Source> Engine<S> {
 
     /// Returns the number of the pool's workers that are in service. The result is at least one, so that jobs queue
     /// visibly in the pool.
-    async fn workers(&self) -> Option<usize> {
+    async fn count_workers(&self) -> Option<usize> {
         let request = GetPoolStatsRequest { name: self.settings.pool.clone(), ..Default::default() };
         let counts = self.client.ask_with(Patience::once(TICK), request).await.ok()?.answer.stats?.workers?;
         usize::try_from((counts.available + counts.ready + counts.busy + counts.cleaning).max(1)).ok()

@@ -94,7 +94,7 @@ struct Page<T> {
 }
 
 /// Returns a label's name, without the suffix in `NAME:host` or `NAME:docker://IMAGE`.
-fn name_of(label: &str) -> &str {
+fn label_name(label: &str) -> &str {
     let has_place = |(_, place): &(&str, &str)| matches!(place.split(':').next(), Some("host" | "docker"));
     label.split_once(':').filter(has_place).map_or(label, |(name, _)| name)
 }
@@ -130,7 +130,7 @@ impl Gitea {
 
     /// Resolves the URL into a server and a scope. Gitea may be served under a path, so this probes to find where its
     /// base URL ends.
-    async fn place(&self) -> Result<&Place, ServerError> {
+    async fn resolve_scope(&self) -> Result<&Place, ServerError> {
         if let Some(place) = self.place.get() {
             return Ok(place);
         }

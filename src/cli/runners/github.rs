@@ -206,7 +206,7 @@ impl Github {
 }
 
 /// Extracts the runner's name and its job from a `JobStarted` or `JobCompleted` event.
-fn taken(news: &Value) -> Option<(String, Job)> {
+fn parse_job_event(news: &Value) -> Option<(String, Job)> {
     let text = |field: &str| news[field].as_str().unwrap_or_default();
     let result = match (text("messageType"), text("result").to_lowercase().as_str()) {
         ("JobStarted", _) => None,
@@ -268,7 +268,7 @@ impl Source for Github {
             waiting: Vec::new(),
             counted: self.assigned.get(),
             any,
-            taken: news.iter().filter_map(taken).collect(),
+            taken: news.iter().filter_map(parse_job_event).collect(),
         })
     }
 

@@ -82,7 +82,7 @@ pub(super) enum Token {
 
 impl Token {
     /// Loads the token from the file given by `flag`, or else from the environment variable.
-    pub(super) fn of(file: Option<&Path>, flag: &str, variable: &str) -> Result<Self, Failure> {
+    pub(super) fn load(file: Option<&Path>, flag: &str, variable: &str) -> Result<Self, Failure> {
         let token = match (file, std::env::var(variable).ok().filter(|text| !text.is_empty())) {
             (Some(file), _) => Self::in_file(file, flag)?,
             (None, Some(text)) => Self::Text(unquote(&text).to_owned()),
@@ -130,7 +130,7 @@ pub(super) struct Http {
 impl Http {
     /// Creates a client for the URL that the user gave, and returns that URL without its query, fragment or `.git`
     /// suffix.
-    pub(super) fn to(typed: &str, insecure: bool) -> Result<(Self, Url), Failure> {
+    pub(super) fn for_url(typed: &str, insecure: bool) -> Result<(Self, Url), Failure> {
         let typed = typed.trim();
         let url = Url::parse(&if typed.contains("://") { typed.to_owned() } else { format!("https://{typed}") });
         let mut url = url.ok().filter(|url| ["http", "https"].contains(&url.scheme())).ok_or_else(|| {

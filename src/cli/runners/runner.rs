@@ -27,7 +27,7 @@ use remuda_wire::v1::{JobOutcome, RenewalResult};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::engine::{Engine, pause};
+use super::engine::{Engine, backoff_delay};
 use super::http::ServerError;
 use super::plan::State;
 use super::source::{Dismissal, Job, JobResult, JobStatus, Registration, Source};
@@ -195,7 +195,7 @@ impl Runner {
     }
 
     /// Records the runner's job. A known result is never overwritten, because a poll may return older data.
-    pub(super) fn tell(&self, job: Job) {
+    pub(super) fn set_job(&self, job: Job) {
         if self.job().is_none_or(|known| known != job && known.result.is_none()) {
             self.registration.borrow_mut().job = Some(job);
             self.news.notify_one();
@@ -211,7 +211,7 @@ impl Runner {
         self.registration.borrow().job.clone()
     }
 
-    fn known(&self) -> Registration {
+    fn snapshot(&self) -> Registration {
         self.registration.borrow().clone()
     }
 
@@ -227,7 +227,7 @@ impl<S: Source> Engine<S> {
         let adopted = &runner.adopted;
         let lease = match adopted {
             Some(lease) => Some(lease.clone()),
-            None => self.lease(&runner).await,
+            None => self.acquire_worker(&runner).await,
         };
         if let Some(lease) = lease {
             // Store the lease so that `remuda logs` and `remuda shell` can find it while the runner lives.
@@ -244,7 +244,7 @@ impl<S: Source> Engine<S> {
         self.remove(&runner);
     }
 
-    async fn lease(&self, runner: &Runner) -> Option<Lease> {
+    async fn acquire_worker(&self, runner: &Runner) -> Option<Lease> {
         let wanted = runner.known().wanted;
         let mut acquire = Acquire { ttl: Some(TTL), wait: WAIT, ..self.settings.acquire.clone() };
         acquire.job = name_of(&wanted).unwrap_or(acquire.job);
@@ -316,7 +316,7 @@ impl<S: Source> Engine<S> {
 
     /// Renews the lease to learn its current status, because background renewals happen only every few minutes. Returns
     /// `None` if the cluster is unreachable.
-    async fn standing(&self, lease: &Lease) -> Option<Result<RenewalResult, End>> {
+    async fn check_lease(&self, lease: &Lease) -> Option<Result<RenewalResult, End>> {
         let renewed = self.client.renew(lease.key(), None).await.ok()?;
         Some(match &*renewed.refused {
             _ if renewed.interrupted => Err(End::Lost("its host was restarted".to_owned())),
@@ -338,7 +338,7 @@ impl<S: Source> Engine<S> {
         };
         match end {
             // A runner also exits with an error when someone stops its job, so check whether the lease has ended.
-            End::Exited(1.., _) => self.standing(lease).await.and_then(Result::err).unwrap_or(end),
+            End::Exited(1.., _) => self.check_lease(lease).await.and_then(Result::err).unwrap_or(end),
             end => end,
         }
     }
@@ -365,7 +365,7 @@ impl<S: Source> Engine<S> {
             }
             if looked.lasted(true).is_some_and(|time| time > LOOK) {
                 looked.lasted(false);
-                match self.standing(lease).await {
+                match self.check_lease(lease).await {
                     Some(Ok(standing)) => {
                         runner.is_silent.set(standing.agent_silent);
                         standing.draining.iter().for_each(|_| runner.dismiss());
@@ -570,7 +570,7 @@ impl<S: Source> Engine<S> {
             if failures == 1 {
                 self.complain(&error);
             }
-            sleep(pause(failures).max(error.retry_after.unwrap_or_default())).await;
+            sleep(backoff_delay(failures).max(error.retry_after.unwrap_or_default())).await;
         }
     }
 }
