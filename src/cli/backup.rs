@@ -29,7 +29,7 @@ use crate::cells::{key_value_list, format_time};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::recover::{first_replica, report_new_cluster};
-use crate::scratch::{ScratchFolder, remove_left};
+use crate::scratch::{ScratchDir, remove_abandoned};
 use crate::signals::Signals;
 use crate::{interruptible, streams, whole_file};
 
@@ -70,7 +70,7 @@ async fn save(context: &Context, path: &Path) -> Result<(), Failure> {
     let name = destination.file_name().ok_or_else(|| Failure::usage(format!("{} is not a file name", path.display())))?;
     let name: String = name.to_string_lossy().chars().take(MAX_TEMP_PREFIX_CHARS).collect();
     let folder = folder_of(&destination);
-    remove_left(folder, |found| is_partial(&name, found));
+    remove_abandoned(folder, |found| is_partial(&name, found));
     // The temporary file is deleted on drop unless it is persisted.
     let partial = tempfile::Builder::new().prefix(&name).suffix(PARTIAL_SUFFIX).tempfile_in(folder);
     let mut partial = partial.map_err(|error| to_failure(&error))?;
@@ -187,7 +187,7 @@ async fn examine(path: &Path) -> Result<BackupSummary, Failure> {
     let to_failure = |error: io::Error| Failure::other(format!("cannot unpack the backup: {error}"));
     let parent = if is_stream { std::env::temp_dir() } else { folder_of(path).to_owned() };
     // The backup's directory may be read-only, so fall back to the temporary directory.
-    let copy = ScratchFolder::begin(&parent, CHECK_DIR_PREFIX).or_else(|_| ScratchFolder::begin(&std::env::temp_dir(), CHECK_DIR_PREFIX));
+    let copy = ScratchDir::create(&parent, CHECK_DIR_PREFIX).or_else(|_| ScratchDir::create(&std::env::temp_dir(), CHECK_DIR_PREFIX));
     let copy = copy.map_err(to_failure)?;
     let (backup, state) = (path.to_owned(), copy.path().join("state"));
     fs::create_dir(&state).map_err(to_failure)?;

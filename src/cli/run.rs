@@ -54,7 +54,7 @@ use relay::RelayedSignals;
 use report::Report;
 use screen::{OutputError, Stream};
 pub(crate) use shell::shell;
-use terms::Terms;
+use terms::LeaseTerms;
 
 mod copy;
 mod environment;
@@ -160,10 +160,10 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -
     let job = JobCommand { command: args.command, env, input: !args.no_input && !args.detach };
     // Store the lease so that `remuda exec` and `remuda shell` can find it while the job runs.
     let stored = LeaseFileGuard::new(lease.key());
-    let terms = Terms::of(&client, lease.worker());
+    let terms = LeaseTerms::of(&client, lease.worker());
     let mut start_attempted = false;
     let running = execute(&client, lease.clone(), (job, &mut files, args.detach), &mut signals, &mut start_attempted);
-    let end = terms.bind(running).await;
+    let end = terms.watch_job(running).await;
     let Some(end) = end.transpose() else {
         drop(stored);
         return report_detached(&lease, report).await;
@@ -295,7 +295,7 @@ async fn return_worker(
     let waited = async {
         match wait {
             Wait::No => {}
-            Wait::Caches => Terms::of(client, worker).let_caches_return(&name).await,
+            Wait::Caches => LeaseTerms::of(client, worker).wait_for_caches(&name).await,
             Wait::Clean => return client.finish_return(&name, limits::WAIT_CLEAN_TIMEOUT).await.map(drop),
         }
         Ok(())
@@ -394,7 +394,7 @@ fn print_detach_notice(lease: &Lease, files: &JobFiles, keeps_output: bool) {
 
 /// Merges the command's stdout and stderr if ours go to the same destination.
 fn merge_output_if_shared(execution: Execution) -> Execution {
-    if screen::is_one() { execution.merging_output() } else { execution }
+    if screen::stdout_is_stderr() { execution.merging_output() } else { execution }
 }
 
 /// Starts a command and forwards its input, output and signals until it exits or we stop waiting.
@@ -421,7 +421,7 @@ async fn forward_io(
     input: bool,
     (mut signals, relayed): (Option<&mut Signals>, &mut RelayedSignals),
 ) -> Result<JobEnd, Failure> {
-    let input = input.then(|| Input::pass_to(Arc::clone(execution)));
+    let input = input.then(|| Input::forward_to(Arc::clone(execution)));
     let mut attachment = execution.attach();
     let (outputs, mut errors) = screen::start();
     let mut outputs = Some(outputs);
@@ -433,7 +433,7 @@ async fn forward_io(
             output = attachment.next(), if waiting.is_none() && exited.is_none() => match output {
                 Some(Ok(Output::Exit(status))) => {
                     if let Some(input) = &input {
-                        input.leave(status.stdin_bytes).await;
+                        input.finish(status.stdin_bytes).await;
                     }
                     (exited, outputs) = (Some(status), None);
                 }
@@ -470,7 +470,7 @@ async fn forward_io(
                     return Ok(JobEnd::Signalled(received, exited));
                 }
                 received = signal;
-                grace_period = Some(Box::pin(Terms::of(client, lease.worker()).grace()));
+                grace_period = Some(Box::pin(LeaseTerms::of(client, lease.worker()).grace()));
                 let execution = Arc::clone(execution);
                 tokio::spawn(async move { execution.signal(signal).await });
             }

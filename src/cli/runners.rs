@@ -62,18 +62,18 @@ pub(crate) async fn runners(context: &Context, command: RunnersCommand) -> Resul
         RunnersCommand::Serve(system) => (system, false),
         RunnersCommand::Check(system) => (system, true),
     };
-    let how = (context, only_check);
+    let mode = (context, only_check);
     match system {
-        CiSystemCommand::Gitea(args) => serve(how, gitea::Gitea::new(&args)?, args.runners, args.idle, args.server).await,
+        CiSystemCommand::Gitea(args) => serve(mode, gitea::Gitea::new(&args)?, args.runners, args.idle, args.server).await,
         CiSystemCommand::Github(args) => {
-            serve(how, github::Github::new(&args)?, args.runners, args.idle, args.server).await
+            serve(mode, github::Github::new(&args)?, args.runners, args.idle, args.server).await
         }
         CiSystemCommand::Buildkite(args) => {
-            serve(how, buildkite::Buildkite::new(&args)?, args.runners, IdleArgs::default(), args.server).await
+            serve(mode, buildkite::Buildkite::new(&args)?, args.runners, IdleArgs::default(), args.server).await
         }
         CiSystemCommand::Command(args) => {
             let server = CiServerArgs { max: Some(args.count), insecure: false };
-            serve(how, command::Command::new(&args), args.runners, IdleArgs::default(), server).await
+            serve(mode, command::Command::new(&args), args.runners, IdleArgs::default(), server).await
         }
     }
 }
@@ -88,12 +88,12 @@ async fn serve(
     let software = Software::find(args.software.as_deref(), &source.program())?;
     let (env, job_labels) = (run::environment(&args.env)?, names::labels(&args.job_label)?);
     // Validate the options now, because the first job may not arrive until nobody is watching.
-    let mut found = Violations::default();
-    found.take("--selector", selector::parse(&args.selector));
-    found.labels("--job-label", &job_labels);
-    found.require(max.is_none_or(|max| min_idle <= max), "--min-idle", "must be at most --max");
-    if let Some(wrong) = found.0.first() {
-        return Err(Failure::usage(format!("{}: {}", wrong.field, wrong.description)));
+    let mut violations = Violations::default();
+    violations.take("--selector", selector::parse(&args.selector));
+    violations.labels("--job-label", &job_labels);
+    violations.require(max.is_none_or(|max| min_idle <= max), "--min-idle", "must be at most --max");
+    if let Some(violation) = violations.0.first() {
+        return Err(Failure::usage(format!("{}: {}", violation.field, violation.description)));
     }
     let client = context.client()?.held_by(&actor());
     let from = names::source_or_default(&client, args.pool.as_deref()).await?;
@@ -105,20 +105,20 @@ async fn serve(
         ..Acquire::new(from, "runner".parse()?)
     };
     let settings = Settings { args, acquire, pool, env, software, min_idle, max };
-    let spec = spec_of(&client, &settings.pool).await?;
+    let spec = fetch_pool_spec(&client, &settings.pool).await?;
     if only_check {
         return crate::interruptible(check::check(&client, &source, &settings, &spec)).await;
     }
     let has_own_network = spec.root.is_some_and(|root| !root.from.is_empty() && root.network() != Network::Host);
-    if has_own_network && source.program().server.parse().is_ok_and(|url| http::is_here(&url)) {
-        tracing::warn!("runners will not reach the CI server: {}", check::LOOPBACK);
+    if has_own_network && source.program().server.parse().is_ok_and(|url| http::is_loopback(&url)) {
+        tracing::warn!("runners will not reach the CI server: {}", check::LOOPBACK_ADVICE);
     }
     let stop = CancellationToken::new();
     daemon::shut_down_on_signal(&stop)?;
     engine::Engine::new(client, source, settings).await?.run(&stop).await
 }
 
-async fn spec_of(client: &Client, pool: &str) -> Result<v1::PoolSpec, Failure> {
+async fn fetch_pool_spec(client: &Client, pool: &str) -> Result<v1::PoolSpec, Failure> {
     let pool = client.ask(v1::GetPoolRequest { name: pool.to_owned(), read: None }).await?.pool;
     Ok(pool.and_then(|pool| pool.spec).unwrap_or_default())
 }

@@ -13,47 +13,47 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 /// The number of attempts to remove a directory in which another thread may still be creating files.
-const TRIES: u32 = 50;
+const REMOVE_ATTEMPTS: u32 = 50;
 /// The delay between attempts to remove a scratch directory.
-const BETWEEN: Duration = Duration::from_millis(5);
+const REMOVE_RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// A private temporary directory, which is removed on drop.
-pub(crate) struct ScratchFolder {
-    folder: TempDir,
+pub(crate) struct ScratchDir {
+    directory: TempDir,
     _lock: File,
 }
 
-impl ScratchFolder {
+impl ScratchDir {
     /// Creates a scratch directory in `parent` whose name starts with `prefix`, after removing any that killed commands
     /// left there.
-    pub(crate) fn begin(parent: &Path, prefix: &str) -> io::Result<Self> {
-        remove_left(parent, |name| name.starts_with(prefix));
-        let mut folder = tempfile::Builder::new();
-        let folder = folder.prefix(prefix).permissions(Permissions::from_mode(0o700)).tempdir_in(parent)?;
-        let lock = File::open(folder.path())?;
+    pub(crate) fn create(parent: &Path, prefix: &str) -> io::Result<Self> {
+        remove_abandoned(parent, |name| name.starts_with(prefix));
+        let mut directory = tempfile::Builder::new();
+        let directory = directory.prefix(prefix).permissions(Permissions::from_mode(0o700)).tempdir_in(parent)?;
+        let lock = File::open(directory.path())?;
         // Some file systems do not support locks. Leftovers on those are never removed.
         let _ = lock.try_lock();
-        Ok(Self { folder, _lock: lock })
+        Ok(Self { directory, _lock: lock })
     }
 
     pub(crate) fn path(&self) -> &Path {
-        self.folder.path()
+        self.directory.path()
     }
 }
 
-impl Drop for ScratchFolder {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
-        for _ in 0..TRIES {
+        for _ in 0..REMOVE_ATTEMPTS {
             if fs::remove_dir_all(self.path()).is_ok() || !self.path().exists() {
                 return;
             }
-            std::thread::sleep(BETWEEN);
+            std::thread::sleep(REMOVE_RETRY_DELAY);
         }
     }
 }
 
 /// Removes the files and directories in `parent` whose names satisfy `is_ours` and that no process has locked.
-pub(crate) fn remove_left(parent: &Path, is_ours: impl Fn(&str) -> bool) {
+pub(crate) fn remove_abandoned(parent: &Path, is_ours: impl Fn(&str) -> bool) {
     for item in fs::read_dir(parent).into_iter().flatten().flatten() {
         let (name, path) = (item.file_name(), item.path());
         let Some(kind) = item.file_type().ok().filter(|_| is_ours(&name.to_string_lossy())) else { continue };
@@ -73,14 +73,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_killed_command_has_left_is_removed_and_what_another_one_uses_stays() {
+    fn removes_abandoned_directories_but_not_locked_ones() {
         let parent = tempfile::tempdir().unwrap();
         let left = parent.path().join("check-dead");
         fs::create_dir_all(left.join("state")).unwrap();
         fs::write(parent.path().join("notes"), "").unwrap();
-        let used = ScratchFolder::begin(parent.path(), "check-").unwrap();
+        let used = ScratchDir::create(parent.path(), "check-").unwrap();
         assert!(!left.exists());
-        let another = ScratchFolder::begin(parent.path(), "check-").unwrap();
+        let another = ScratchDir::create(parent.path(), "check-").unwrap();
         assert!(used.path().exists() && another.path() != used.path());
         drop((used, another));
         let names: Vec<_> = fs::read_dir(parent.path()).unwrap().map(|item| item.unwrap().file_name()).collect();

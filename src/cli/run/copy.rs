@@ -30,7 +30,7 @@ use remuda_wire::agent::v1::file_copy::Direction;
 use remuda_wire::agent::v1::{FileCopy, ReceivedFiles, SentFiles};
 use tokio::sync::{mpsc, oneshot};
 
-use super::exec::{hold, new_id, tidy};
+use super::exec::{hold, new_execution_id, remove_remote_output};
 use super::{wait_until_lost, status};
 use crate::args::{Context, CopyArgs, HeldWorkerArgs};
 use crate::failure::Failure;
@@ -96,7 +96,7 @@ impl CopyContext<'_> {
         &mut self,
         work: impl AsyncFnOnce(&Execution, mpsc::Sender<()>) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let execution = self.client.execution_with_id(self.lease.key(), new_id("cp"))?.without_cache(self.no_cache);
+        let execution = self.client.execution_with_id(self.lease.key(), new_execution_id("cp"))?.without_cache(self.no_cache);
         let (busy, mut idle) = mpsc::channel(1);
         let copied = tokio::select! {
             biased;
@@ -111,15 +111,15 @@ impl CopyContext<'_> {
             let _ = tokio::time::timeout(CANCEL_GRACE_PERIOD, execution.signal(TERMINATE)).await;
             let _ = tokio::time::timeout(CLEANUP_TIMEOUT, idle.recv()).await;
         }
-        tidy(&execution).await;
+        remove_remote_output(&execution).await;
         copied
     }
 }
 
 /// Converts the paths for the script-based copy that older agents need.
-fn script_paths(lease: &Lease, paths: &CopyPaths) -> Result<(script::Place, script::Place), Failure> {
+fn script_paths(lease: &Lease, paths: &CopyPaths) -> Result<(script::ScriptPath, script::ScriptPath), Failure> {
     let old = |what: &str| Failure::other(format!("the agent of {} runs an earlier release: {what}", lease.worker()));
-    let place = |path: &OsStr| script::Place::new(path).ok_or_else(|| old("file names must be valid UTF-8"));
+    let place = |path: &OsStr| script::ScriptPath::new(path).ok_or_else(|| old("file names must be valid UTF-8"));
     let [from] = &paths.from[..] else { return Err(old("copy one file or directory at a time")) };
     Ok((place(from)?, place(&paths.to)?))
 }
@@ -135,7 +135,7 @@ fn spawn_copy_thread<T: Send + 'static>(
 ) -> oneshot::Receiver<ThreadResult<T>> {
     let ((result_sender, result_receiver), errors) = (oneshot::channel(), errors.clone());
     std::thread::spawn(move || {
-        let mut report = Report::new(move |line| errors.say(line));
+        let mut report = Report::new(move |line| errors.report(line));
         let done = work(&mut report);
         let _ = result_sender.send(done.map(|done| (done, report.failures())));
         drop(busy);
@@ -241,7 +241,7 @@ async fn fetch(execution: &Execution, paths: &CopyPaths, busy: mpsc::Sender<()>)
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(Failure::StdoutClosed),
         // The worker has normally already reported the cause.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && !is_sent => {
-            errors.end(true).map_err(|said| if errors.is_silent() { failure(&error) } else { said }).map(|()| true)
+            errors.end(true).map_err(|said| if errors.is_empty() { failure(&error) } else { said }).map(|()| true)
         }
         Err(error) => Err(failure(&error)),
     }
@@ -266,7 +266,7 @@ async fn follow(
                 stderr.extend(data);
                 while let Some(end) = stderr.iter().position(|byte| *byte == b'\n') {
                     let line: Vec<u8> = stderr.drain(..=end).collect();
-                    errors.say(format!("on the worker: {}", String::from_utf8_lossy(&line[..end])));
+                    errors.report(format!("on the worker: {}", String::from_utf8_lossy(&line[..end])));
                 }
             }
             Output::Dropped(bytes) => {

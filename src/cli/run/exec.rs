@@ -22,9 +22,9 @@ use crate::signals::Signals;
 
 /// The timeout for best-effort calls after the command exits, such as deleting its output. The end of the lease cleans
 /// up anyway.
-const TIDY: Duration = Duration::from_millis(300);
+const CLEANUP_TIMEOUT: Duration = Duration::from_millis(300);
 /// A lease that was renewed at most this long ago does not need another renewal when the command exits.
-const RECENT: Duration = Duration::from_secs(10);
+const RECENT_RENEWAL: Duration = Duration::from_secs(10);
 /// The signal number of SIGKILL.
 const KILL: i32 = rustix::process::Signal::KILL.as_raw();
 
@@ -42,22 +42,22 @@ async fn run_to_end(context: &Context, args: ExecArgs) -> Result<u8, Failure> {
         held = held(context, &place) => held?,
         signal = signals.next() => return Ok(signal_status(signal)),
     };
-    let id = args.id.clone().unwrap_or_else(|| new_id("exec"));
+    let id = args.id.clone().unwrap_or_else(|| new_execution_id("exec"));
     let execution = Arc::new(merge_output_if_shared(client.execution_with_id(lease.key(), id)?).in_folder(files.folder()));
     let began = Instant::now();
-    if let Some(signal) = bring_up_to_date(&mut files, (&client, &lease), &mut signals).await? {
+    if let Some(signal) = sync_project(&mut files, (&client, &lease), &mut signals).await? {
         return Ok(signal_status(signal));
     }
     let job = JobCommand { command: args.command, env, input: !args.no_input };
     let ended = follow(&execution, (&client, lease.clone()), job, &mut signals).await;
-    let goes_on = match &ended {
+    let should_kill = match &ended {
         Ok(JobEnd::Exited(_)) => false,
         // The grace period is over, so kill the command unless it has exited.
         Ok(JobEnd::Signalled(_, exited)) => exited.is_none(),
         // An unnamed command cannot be reattached, so kill it.
         Err(_) => args.id.is_none(),
     };
-    if goes_on {
+    if should_kill {
         // Kill the command explicitly, because no return will follow to stop it.
         let _ = tokio::time::timeout(crate::signals::CANCEL_GRACE_PERIOD, execution.signal(KILL)).await;
     }
@@ -65,17 +65,17 @@ async fn run_to_end(context: &Context, args: ExecArgs) -> Result<u8, Failure> {
         JobEnd::Exited(exit) => exit.status_after(files.fetch((&client, &lease), &mut signals).await, "command")?,
         JobEnd::Signalled(signal, _) => signal_status(signal),
     };
-    let tidied = async {
+    let cleanup = async {
         if args.id.is_none() {
-            tidy(&execution).await;
+            remove_remote_output(&execution).await;
         }
     };
-    tokio::join!(tidied, last_anew(&client, &lease, began));
+    tokio::join!(cleanup, renew_if_stale(&client, &lease, began));
     Ok(ended)
 }
 
 /// Uploads the project's changes, if there is a project. Returns the signal that interrupted the upload, if any.
-pub(super) async fn bring_up_to_date(
+pub(super) async fn sync_project(
     files: &mut JobFiles,
     (client, lease): (&Client, &Lease),
     signals: &mut Signals,
@@ -110,18 +110,18 @@ pub(super) fn hold(context: &Context, held: &HeldWorkerArgs) -> Result<(Client, 
 
 /// Renews the lease unless it was renewed recently, so that an interactive user has its full TTL before the next
 /// command.
-pub(super) async fn last_anew(client: &Client, lease: &Lease, began: Instant) {
-    if !lease.key().secret.is_visit() && (lease.standing().held_until.is_none() || began.elapsed() > RECENT) {
-        let _ = tokio::time::timeout(TIDY, client.renew(lease.key(), None)).await;
+pub(super) async fn renew_if_stale(client: &Client, lease: &Lease, began: Instant) {
+    if !lease.key().secret.is_visit() && (lease.standing().held_until.is_none() || began.elapsed() > RECENT_RENEWAL) {
+        let _ = tokio::time::timeout(CLEANUP_TIMEOUT, client.renew(lease.key(), None)).await;
     }
 }
 
 /// Generates a unique execution ID that starts with `kind`.
-pub(super) fn new_id(kind: &str) -> String {
+pub(super) fn new_execution_id(kind: &str) -> String {
     format!("{kind}-{}", uuid::Uuid::new_v4().simple())
 }
 
 /// Deletes a finished command's output on the worker to free the space.
-pub(super) async fn tidy(execution: &Execution) {
-    let _ = tokio::time::timeout(TIDY, execution.remove_output()).await;
+pub(super) async fn remove_remote_output(execution: &Execution) {
+    let _ = tokio::time::timeout(CLEANUP_TIMEOUT, execution.remove_output()).await;
 }

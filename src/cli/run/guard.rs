@@ -25,7 +25,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 
 use super::relay::RelayedSignals;
-use super::terms::Terms;
+use super::terms::LeaseTerms;
 use super::{COMMAND_NOT_FOUND, NOT_EXECUTABLE, Wait, exit, return_worker, wait_until_lost, program, signal_status};
 use crate::args::{AcquireArgs, Context};
 use crate::failure::Failure;
@@ -37,12 +37,12 @@ use crate::waiting;
 use crate::workers::actor;
 
 /// The signals that this process catches and forwards to the command.
-const PASSED_ON: [Signal; 6] = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2];
+const FORWARDED_SIGNALS: [Signal; 6] = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2];
 /// The time between SIGTERM and SIGKILL for a command whose lease has ended.
-const GRACE: Duration = Duration::from_secs(5);
+const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// The number of times to check whether the lease file has been removed.
-const LOOKS: u32 = 20;
-const LOOK: Duration = Duration::from_millis(50);
+const REMOVAL_POLL_ATTEMPTS: u32 = 20;
+const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Acquires a worker, runs a local command while holding it, and returns the worker.
 pub(crate) async fn guard(context: &Context, args: AcquireArgs) -> ExitCode {
@@ -75,9 +75,9 @@ async fn run_to_end(context: &Context, args: AcquireArgs) -> Result<u8, Failure>
         return Err(Failure::other("the cluster's response contains neither a lease nor an error"));
     };
     let lease = client.hold(key);
-    let terms = Terms::of(client, lease.worker());
+    let terms = LeaseTerms::of(client, lease.worker());
     let mut spawned = false;
-    let ended = terms.bind(with_file(&lease, &file, &args.command, &mut signals, &mut spawned)).await;
+    let ended = terms.watch_job(run_with_lease_file(&lease, &file, &args.command, &mut signals, &mut spawned)).await;
     let status = ended.as_ref().ok().copied();
     let outcome = if status == Some(0) { JobOutcome::Success } else { JobOutcome::Failure };
     if lease.standing().ended.is_none() {
@@ -92,7 +92,7 @@ async fn run_to_end(context: &Context, args: AcquireArgs) -> Result<u8, Failure>
 }
 
 /// Writes the lease file and runs the command. Sets `spawned` once the command has started.
-async fn with_file(
+async fn run_with_lease_file(
     lease: &Lease,
     file: &Path,
     command: &[OsString],
@@ -102,10 +102,10 @@ async fn with_file(
     // Also store the lease in the default location, so that `remuda exec` in another shell can find it by name.
     let _stored = LeaseFileGuard::new(lease.key());
     lease_file::write(Some(file), lease.key())?;
-    follow(command, file, lease.clone(), signals, spawned).await
+    run_local_command(command, file, lease.clone(), signals, spawned).await
 }
 
-async fn follow(
+async fn run_local_command(
     command: &[OsString],
     file: &Path,
     mut lease: Lease,
@@ -113,8 +113,8 @@ async fn follow(
     spawned: &mut bool,
 ) -> Result<u8, Failure> {
     let mut relayed = RelayedSignals::listen()?;
-    let (program, words) = command.split_first().ok_or_else(|| Failure::usage("no command"))?;
-    let started = Command::new(program).args(words).env("REMUDA_LEASE", file).spawn();
+    let (program, args) = command.split_first().ok_or_else(|| Failure::usage("no command"))?;
+    let started = Command::new(program).args(args).env("REMUDA_LEASE", file).spawn();
     let mut child = match started {
         Ok(child) => child,
         Err(error) => {
@@ -131,12 +131,12 @@ async fn follow(
             signal = signals.next() => {
                 is_signalled = true;
                 if !(matches!(signal, INTERRUPT | HANG_UP) && is_in_front()) {
-                    send(&child, signal);
+                    forward_signal(&child, signal);
                 }
             }
             signal = relayed.next() => {
                 if !is_in_front() {
-                    send(&child, signal);
+                    forward_signal(&child, signal);
                 }
             }
             ended = child.wait() => {
@@ -154,7 +154,7 @@ async fn follow(
                     continue;
                 }
                 note("remuda: terminating the command, because it no longer holds its worker");
-                end(&mut child).await;
+                terminate(&mut child).await;
                 return Err(failure);
             }
         }
@@ -163,17 +163,17 @@ async fn follow(
 
 /// Returns `true` if the lease file disappears shortly, which means that the command ran `remuda return` itself.
 async fn is_removed(file: &Path) -> bool {
-    for _ in 0..LOOKS {
+    for _ in 0..REMOVAL_POLL_ATTEMPTS {
         if !file.exists() {
             return true;
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(REMOVAL_POLL_INTERVAL).await;
     }
     false
 }
 
-fn send(child: &Child, signal: i32) {
-    if let (Some(id), Some(signal)) = (child.id(), PASSED_ON.into_iter().find(|one| one.as_raw() == signal)) {
+fn forward_signal(child: &Child, signal: i32) {
+    if let (Some(id), Some(signal)) = (child.id(), FORWARDED_SIGNALS.into_iter().find(|one| one.as_raw() == signal)) {
         kill(id, signal);
     }
 }
@@ -186,7 +186,7 @@ fn kill(id: u32, signal: Signal) {
 }
 
 /// Returns the PID of a process and those of all its descendants.
-fn family(id: u32) -> Vec<u32> {
+fn process_tree(id: u32) -> Vec<u32> {
     let mut found = vec![id];
     let mut next = 0;
     while let Some(parent) = found.get(next).copied() {
@@ -197,9 +197,9 @@ fn family(id: u32) -> Vec<u32> {
     found
 }
 
-async fn end(child: &mut Child) {
-    child.id().into_iter().flat_map(family).for_each(|id| kill(id, Signal::TERM));
-    if tokio::time::timeout(GRACE, child.wait()).await.is_err() {
+async fn terminate(child: &mut Child) {
+    child.id().into_iter().flat_map(process_tree).for_each(|id| kill(id, Signal::TERM));
+    if tokio::time::timeout(KILL_GRACE_PERIOD, child.wait()).await.is_err() {
         let _ = child.kill().await;
     }
 }

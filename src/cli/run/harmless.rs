@@ -9,11 +9,11 @@ use anstyle_parse::{Params, Parser, Perform};
 
 /// A filter that removes unsafe escape sequences from one output stream. A sequence may be split across chunks.
 #[derive(Default)]
-pub(super) struct Harmless(Parser);
+pub(super) struct EscapeFilter(Parser);
 
-impl Harmless {
+impl EscapeFilter {
     pub(super) fn pass(&mut self, bytes: &[u8]) -> Vec<u8> {
-        let mut kept = Kept(Vec::with_capacity(bytes.len()));
+        let mut kept = FilteredOutput(Vec::with_capacity(bytes.len()));
         for byte in bytes {
             if *byte == b'\n' {
                 // Reset the parser at each newline, so that an unterminated sequence hides at most the rest of its
@@ -26,12 +26,12 @@ impl Harmless {
     }
 }
 
-struct Kept(Vec<u8>);
+struct FilteredOutput(Vec<u8>);
 
-impl Perform for Kept {
-    fn print(&mut self, letter: char) {
-        if !letter.is_control() {
-            self.0.extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes());
+impl Perform for FilteredOutput {
+    fn print(&mut self, character: char) {
+        if !character.is_control() {
+            self.0.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
         }
     }
 
@@ -56,10 +56,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn colours_stay_and_other_sequences_go_wherever_they_are_cut() {
+    fn keeps_only_colors_wherever_the_input_is_split() {
         let job = "\x1b[1;31mrö\tt\x1b[0m\x1b]0;title\x07\x1b]52;c;eA==\x1b\\\x1b[6n\x1b[2J\x1bc\u{9b}\x07\r\n\x1b]8;open\nnext";
         for cut in 0..job.len() {
-            let (mut filter, (first, second)) = (Harmless::default(), job.as_bytes().split_at(cut));
+            let (mut filter, (first, second)) = (EscapeFilter::default(), job.as_bytes().split_at(cut));
             let shown = String::from_utf8([filter.pass(first), filter.pass(second)].concat()).unwrap();
             assert_eq!(shown, "\x1b[1;31mrö\tt\x1b[0m\r\n\nnext", "{cut}");
         }

@@ -26,20 +26,20 @@ use tokio::sync::mpsc;
 use super::screen::wait;
 
 /// The number of bytes read at a time, which is a pipe's default capacity.
-const PIECE: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 /// The maximum number of chunks waiting to be sent.
-const AHEAD: usize = 8;
+const MAX_QUEUED_CHUNKS: usize = 8;
 /// The maximum number of queued bytes to send in one call. A large call takes about as long as a small one.
-const TOGETHER: usize = AHEAD * PIECE;
+const MAX_BATCH_BYTES: usize = MAX_QUEUED_CHUNKS * CHUNK_BYTES;
 /// The interval at which to check whether the terminal may be read again.
-const LOOK: Duration = Duration::from_millis(50);
+const TERMINAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The maximum interval between checks of whether the job has read any input.
-const ASK: Duration = Duration::from_secs(1);
+const MAX_READ_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout for consuming from a pipe the bytes that the job read. Another reader may have taken them first.
-const TAKE: Duration = Duration::from_secs(1);
+const CONSUME_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A message from the reader thread to the task that sends input to the job.
-enum Piece {
+enum InputMessage {
     Data(Vec<u8>),
     /// A request to be notified once the job has read some input.
     Await(std::sync::mpsc::Sender<()>),
@@ -63,26 +63,26 @@ pub(super) struct Input(Arc<Mutex<Lookahead>>);
 
 impl Input {
     /// Starts forwarding standard input to `execution`.
-    pub(super) fn pass_to(execution: Arc<Execution>) -> Self {
-        let (send, pieces) = mpsc::channel(AHEAD);
+    pub(super) fn forward_to(execution: Arc<Execution>) -> Self {
+        let (send, messages) = mpsc::channel(MAX_QUEUED_CHUNKS);
         let lookahead = Arc::new(Mutex::new(Lookahead::Nothing));
-        let source = Source { stdin: rustix::stdio::stdin(), send, lookahead: Arc::clone(&lookahead) };
+        let source = StdinReader { stdin: rustix::stdio::stdin(), send, lookahead: Arc::clone(&lookahead) };
         std::thread::spawn(move || source.read());
-        tokio::spawn(pass(execution, pieces));
+        tokio::spawn(forward_input(execution, messages));
         Self(lookahead)
     }
 
     /// Consumes the `read` bytes that the finished job read from our standard input, and stops reading. Older agents do
     /// not report the count.
-    pub(super) async fn leave(&self, read: Option<u64>) {
+    pub(super) async fn finish(&self, read: Option<u64>) {
         let lookahead = Arc::clone(&self.0);
         let taking = tokio::task::spawn_blocking(move || {
             let mut lookahead = lookahead.lock();
-            settle(rustix::stdio::stdin(), &mut lookahead, read);
+            consume_lookahead(rustix::stdio::stdin(), &mut lookahead, read);
             *lookahead = Lookahead::Over;
         });
         // The read could block forever if another program is draining the same pipe.
-        let _ = tokio::time::timeout(TAKE, taking).await;
+        let _ = tokio::time::timeout(CONSUME_TIMEOUT, taking).await;
     }
 }
 
@@ -96,20 +96,20 @@ impl Drop for Input {
 }
 
 /// Sends input chunks to the job until the input or the job ends.
-async fn pass(execution: Arc<Execution>, mut pieces: mpsc::Receiver<Piece>) {
+async fn forward_input(execution: Arc<Execution>, mut messages: mpsc::Receiver<InputMessage>) {
     let (mut offset, mut following) = (0, None);
     loop {
         let next = match following.take() {
-            None => pieces.recv().await,
+            None => messages.recv().await,
             next => next,
         };
         let Some(piece) = next else { break };
         let passed = match piece {
-            Piece::Data(mut data) => {
-                following = gather(&mut data, &mut pieces);
+            InputMessage::Data(mut data) => {
+                following = batch_queued_data(&mut data, &mut messages);
                 execution.write(offset, &data, false).await.map(|after| offset = after)
             }
-            Piece::Await(notify) => has_read(&execution).await.map(|()| notify.send(()).unwrap_or_default()),
+            InputMessage::Await(notify) => wait_until_job_reads(&execution).await.map(|()| notify.send(()).unwrap_or_default()),
         };
         // The job has exited or closed its input. Its exit status will report any problem.
         if passed.is_err() {
@@ -120,10 +120,10 @@ async fn pass(execution: Arc<Execution>, mut pieces: mpsc::Receiver<Piece>) {
 }
 
 /// Appends already queued chunks to `data`. Returns the first queued message that is not data, if it finds one.
-fn gather(data: &mut Vec<u8>, pieces: &mut mpsc::Receiver<Piece>) -> Option<Piece> {
-    while data.len() + PIECE <= TOGETHER {
-        match pieces.try_recv() {
-            Ok(Piece::Data(more)) => data.extend_from_slice(&more),
+fn batch_queued_data(data: &mut Vec<u8>, messages: &mut mpsc::Receiver<InputMessage>) -> Option<InputMessage> {
+    while data.len() + CHUNK_BYTES <= MAX_BATCH_BYTES {
+        match messages.try_recv() {
+            Ok(InputMessage::Data(more)) => data.extend_from_slice(&more),
             Ok(other) => return Some(other),
             Err(_) => break,
         }
@@ -131,17 +131,17 @@ fn gather(data: &mut Vec<u8>, pieces: &mut mpsc::Receiver<Piece>) -> Option<Piec
     None
 }
 
-async fn has_read(execution: &Execution) -> Result<(), remuda_client::Error> {
+async fn wait_until_job_reads(execution: &Execution) -> Result<(), remuda_client::Error> {
     let mut pause = Duration::from_millis(5);
     while execution.has_read_input().await? == Some(false) {
         tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(ASK);
+        pause = (pause * 2).min(MAX_READ_POLL_INTERVAL);
     }
     Ok(())
 }
 
 /// Consumes from a file or pipe the part of the lookahead that the job has read.
-fn settle(stdin: BorrowedFd<'_>, lookahead: &mut Lookahead, read: Option<u64>) {
+fn consume_lookahead(stdin: BorrowedFd<'_>, lookahead: &mut Lookahead, read: Option<u64>) {
     match std::mem::replace(lookahead, Lookahead::Nothing) {
         Lookahead::Nothing | Lookahead::Over => {}
         Lookahead::File(begin, given) => {
@@ -151,11 +151,11 @@ fn settle(stdin: BorrowedFd<'_>, lookahead: &mut Lookahead, read: Option<u64>) {
         }
         Lookahead::Pipe(given) => {
             let mut left = read.unwrap_or(given).min(given);
-            let mut bytes = vec![0; PIECE];
+            let mut bytes = vec![0; CHUNK_BYTES];
             // Another reader may have consumed the data, so do not block.
             while left > 0 && is_ready(stdin, PollFlags::IN) {
-                let most = usize::try_from(left).unwrap_or(PIECE).min(PIECE);
-                match rustix::io::read(stdin, &mut bytes[..most]) {
+                let limit = usize::try_from(left).unwrap_or(CHUNK_BYTES).min(CHUNK_BYTES);
+                match rustix::io::read(stdin, &mut bytes[..limit]) {
                     Ok(0) | Err(_) => return,
                     Ok(count) => left -= count as u64,
                 }
@@ -171,20 +171,20 @@ fn is_ready(file: BorrowedFd<'_>, wanted: PollFlags) -> bool {
 }
 
 /// The state of the thread that reads standard input.
-struct Source {
+struct StdinReader {
     stdin: BorrowedFd<'static>,
-    send: mpsc::Sender<Piece>,
+    send: mpsc::Sender<InputMessage>,
     lookahead: Arc<Mutex<Lookahead>>,
 }
 
-impl Source {
+impl StdinReader {
     /// Reads standard input to its end. An error is treated as end of input.
     fn read(self) {
         let kind = rustix::fs::fstat(self.stdin).map(|found| FileType::from_raw_mode(found.st_mode));
         let _ = match kind {
             Ok(FileType::RegularFile) => self.read_file(),
             Ok(FileType::Fifo) => self.read_pipe(),
-            Ok(_) | Err(_) => self.read_on(),
+            Ok(_) | Err(_) => self.read_consuming(),
         };
     }
 
@@ -199,16 +199,16 @@ impl Source {
     }
 
     /// Queues a chunk for sending. Returns `false` if the sending task has stopped.
-    fn hand_over(&self, data: Vec<u8>) -> bool {
-        self.send.blocking_send(Piece::Data(data)).is_ok()
+    fn queue_chunk(&self, data: Vec<u8>) -> bool {
+        self.send.blocking_send(InputMessage::Data(data)).is_ok()
     }
 
     fn read_file(&self) -> Result<(), Errno> {
         // Some kernel-provided files are not seekable.
-        let Ok(begin) = rustix::fs::seek(self.stdin, SeekFrom::Current(0)) else { return self.read_on() };
+        let Ok(begin) = rustix::fs::seek(self.stdin, SeekFrom::Current(0)) else { return self.read_consuming() };
         let mut given = 0;
         loop {
-            let mut data = vec![0; PIECE];
+            let mut data = vec![0; CHUNK_BYTES];
             match rustix::io::pread(self.stdin, &mut data[..], begin + given) {
                 Err(Errno::INTR) => continue,
                 Err(error) => return Err(error),
@@ -216,7 +216,7 @@ impl Source {
                 Ok(count) => data.truncate(count),
             }
             given += data.len() as u64;
-            if !self.look_ahead(Lookahead::File(begin, given)) || !self.hand_over(data) {
+            if !self.look_ahead(Lookahead::File(begin, given)) || !self.queue_chunk(data) {
                 return Ok(());
             }
         }
@@ -225,11 +225,11 @@ impl Source {
     fn read_pipe(&self) -> Result<(), Errno> {
         let first = loop {
             wait(self.stdin, PollFlags::IN)?;
-            match copy(self.stdin) {
+            match peek_pipe(self.stdin) {
                 // Another reader consumed the data first.
                 Err(Errno::AGAIN) => {}
                 // The copy can fail if the user's limit on pipe memory is reached, so fall back to plain reads.
-                Err(_) => return self.read_on(),
+                Err(_) => return self.read_consuming(),
                 Ok(first) => break first,
             }
         };
@@ -237,7 +237,7 @@ impl Source {
             return Ok(());
         }
         let given = first.len() as u64;
-        if !self.look_ahead(Lookahead::Pipe(given)) || !self.hand_over(first) {
+        if !self.look_ahead(Lookahead::Pipe(given)) || !self.queue_chunk(first) {
             return Ok(());
         }
         if is_ready(self.stdin, PollFlags::HUP) && rustix::io::ioctl_fionread(self.stdin)? <= given {
@@ -245,7 +245,7 @@ impl Source {
         }
         // More data may follow, and it cannot be reached until this chunk is consumed. Wait for the job to read first.
         let (notify, notified) = std::sync::mpsc::channel();
-        if self.send.blocking_send(Piece::Await(notify)).is_err() || notified.recv().is_err() {
+        if self.send.blocking_send(InputMessage::Await(notify)).is_err() || notified.recv().is_err() {
             return Ok(());
         }
         {
@@ -253,31 +253,31 @@ impl Source {
             if *lookahead == Lookahead::Over {
                 return Ok(());
             }
-            settle(self.stdin, &mut lookahead, None);
+            consume_lookahead(self.stdin, &mut lookahead, None);
         }
-        self.read_on()
+        self.read_consuming()
     }
 
     /// Reads and consumes standard input normally, without leaving anything for other readers.
-    fn read_on(&self) -> Result<(), Errno> {
+    fn read_consuming(&self) -> Result<(), Errno> {
         let is_terminal = rustix::termios::isatty(self.stdin);
         loop {
             wait(self.stdin, PollFlags::IN)?;
             if *self.lookahead.lock() == Lookahead::Over {
                 return Ok(());
             }
-            if is_terminal && !is_ours(self.stdin) {
-                std::thread::sleep(LOOK);
+            if is_terminal && !may_read_terminal(self.stdin) {
+                std::thread::sleep(TERMINAL_POLL_INTERVAL);
                 continue;
             }
-            let mut data = vec![0; PIECE];
+            let mut data = vec![0; CHUNK_BYTES];
             match rustix::io::read(self.stdin, &mut data) {
                 Err(Errno::INTR | Errno::AGAIN) => continue,
                 Err(error) => return Err(error),
                 Ok(0) => return Ok(()),
                 Ok(count) => data.truncate(count),
             }
-            if !self.hand_over(data) {
+            if !self.queue_chunk(data) {
                 return Ok(());
             }
         }
@@ -286,16 +286,16 @@ impl Source {
 
 /// Returns `true` if this process may read the terminal. A background process would be stopped by reading, and
 /// non-canonical mode means that another program in our pipeline is reading keys.
-fn is_ours(terminal: BorrowedFd<'_>) -> bool {
+fn may_read_terminal(terminal: BorrowedFd<'_>) -> bool {
     let own = remuda_agent::os::process::group();
     let foreground = rustix::termios::tcgetpgrp(terminal).map_or(true, |group| group.as_raw_pid() == own);
     foreground && rustix::termios::tcgetattr(terminal).map_or(true, |now| now.local_modes.contains(LocalModes::ICANON))
 }
 
 /// Returns a pipe's pending data without consuming it. The result is empty at end of input.
-fn copy(pipe: BorrowedFd<'_>) -> Result<Vec<u8>, Errno> {
+fn peek_pipe(pipe: BorrowedFd<'_>) -> Result<Vec<u8>, Errno> {
     let (ours, to) = rustix::pipe::pipe_with(PipeFlags::CLOEXEC)?;
-    let count = rustix::pipe::tee(pipe, &to, PIECE, SpliceFlags::NONBLOCK)?;
+    let count = rustix::pipe::tee(pipe, &to, CHUNK_BYTES, SpliceFlags::NONBLOCK)?;
     drop(to);
     let mut data = Vec::with_capacity(count);
     std::fs::File::from(ours)
@@ -312,36 +312,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_comes_after_the_jobs_end_is_left_to_others() {
+    fn input_is_not_consumed_after_the_job_ends() {
         let (reader, mut writer) = std::io::pipe().expect("a pipe");
         writer.write_all(b"next").expect("it has room");
         drop(writer);
         // The reader expects a descriptor that lives as long as the process.
         let shared: &'static PipeReader = Box::leak(Box::new(reader.try_clone().expect("a descriptor")));
-        let (send, _pieces) = mpsc::channel(AHEAD);
-        let source = Source { stdin: shared.as_fd(), send, lookahead: Arc::new(Mutex::new(Lookahead::Over)) };
-        source.read_on().expect("it ends at once");
+        let (send, _pieces) = mpsc::channel(MAX_QUEUED_CHUNKS);
+        let source = StdinReader { stdin: shared.as_fd(), send, lookahead: Arc::new(Mutex::new(Lookahead::Over)) };
+        source.read_consuming().expect("it ends at once");
         source.read();
         assert_eq!(std::io::read_to_string(reader).expect("text"), "next");
     }
 
     #[test]
-    fn what_waits_is_sent_together_up_to_a_question() {
-        let (send, mut pieces) = mpsc::channel(AHEAD);
-        let piece = |letter| Piece::Data(vec![letter; PIECE]);
-        for letter in [b'b', b'c'] {
-            send.try_send(piece(letter)).expect("there is room");
+    fn batches_queued_data_up_to_the_next_await() {
+        let (send, mut messages) = mpsc::channel(MAX_QUEUED_CHUNKS);
+        let piece = |byte| InputMessage::Data(vec![byte; CHUNK_BYTES]);
+        for byte in [b'b', b'c'] {
+            send.try_send(piece(byte)).expect("there is room");
         }
-        send.try_send(Piece::Await(std::sync::mpsc::channel().0)).expect("there is room");
+        send.try_send(InputMessage::Await(std::sync::mpsc::channel().0)).expect("there is room");
         send.try_send(piece(b'd')).expect("there is room");
-        let mut data = vec![b'a'; PIECE];
-        assert!(matches!(gather(&mut data, &mut pieces), Some(Piece::Await(_))));
-        assert!(data == [b'a', b'b', b'c'].map(|letter| vec![letter; PIECE]).concat());
-        assert!(gather(&mut data, &mut pieces).is_none());
-        assert_eq!((data.len(), data.last()), (4 * PIECE, Some(&b'd')));
-        for _ in 0..AHEAD {
+        let mut data = vec![b'a'; CHUNK_BYTES];
+        assert!(matches!(batch_queued_data(&mut data, &mut messages), Some(InputMessage::Await(_))));
+        assert!(data == [b'a', b'b', b'c'].map(|byte| vec![byte; CHUNK_BYTES]).concat());
+        assert!(batch_queued_data(&mut data, &mut messages).is_none());
+        assert_eq!((data.len(), data.last()), (4 * CHUNK_BYTES, Some(&b'd')));
+        for _ in 0..MAX_QUEUED_CHUNKS {
             send.try_send(piece(b'e')).expect("there is room");
         }
-        assert!(gather(&mut data, &mut pieces).is_none() && data.len() == TOGETHER, "the rest goes with the next call");
+        assert!(batch_queued_data(&mut data, &mut messages).is_none() && data.len() == MAX_BATCH_BYTES, "the rest goes with the next call");
     }
 }

@@ -21,10 +21,10 @@ use tokio::sync::{mpsc, oneshot};
 use super::screen::wait;
 
 /// The number of bytes read from the terminal at a time, which is enough for a pasted page.
-const PIECE: usize = 4096;
+const READ_BYTES: usize = 4096;
 /// The maximum number of reads waiting to be sent. This is more than anyone types at an unresponsive shell, and any
 /// excess stays in the terminal.
-const AHEAD: usize = 4096;
+const MAX_QUEUED_READS: usize = 4096;
 /// The byte that Ctrl-C sends.
 const CTRL_C: u8 = 0x03;
 
@@ -63,9 +63,9 @@ fn take_typed_lines(terminal: BorrowedFd<'_>, modes: &Termios) -> Result<Vec<u8>
     let mut without_eof = modes.clone();
     without_eof.special_codes[SpecialCodeIndex::VEOF] = 0;
     rustix::termios::tcsetattr(terminal, OptionalActions::Now, &without_eof)?;
-    let mut line = [0; PIECE];
+    let mut line = [0; READ_BYTES];
     // The terminal buffers no more than this, so the loop reads every line typed before the mode change.
-    while typed.len() < PIECE {
+    while typed.len() < READ_BYTES {
         let mut polled = [PollFd::from_borrowed_fd(terminal, PollFlags::IN)];
         let ready = rustix::event::poll(&mut polled, Some(&Timespec::default()));
         if ready.is_err() || polled[0].revents() != PollFlags::IN {
@@ -98,30 +98,30 @@ pub(super) fn size() -> (u16, u16) {
 
 /// Sends keystrokes to the command's terminal until the input ends. Signals `leave` when the user types the disconnect
 /// escape, and sets `typed_ctrl_c` once Ctrl-C is typed.
-pub(super) async fn pass_on(
+pub(super) async fn forward_keys(
     execution: Arc<Execution>,
     typed_ahead: Vec<u8>,
     leave: oneshot::Sender<()>,
     typed_ctrl_c: Arc<AtomicBool>,
 ) {
-    let (send, mut pieces) = mpsc::channel(AHEAD);
+    let (send, mut chunks) = mpsc::channel(MAX_QUEUED_READS);
     // The thread lives until the process exits, because a blocking read cannot be cancelled.
     std::thread::spawn(move || read(rustix::stdio::stdin(), typed_ahead, &send, leave));
     let mut offset = None;
-    while let Some(mut typed) = pieces.recv().await {
+    while let Some(mut typed) = chunks.recv().await {
         // Batch everything that was typed during the previous call.
-        while let Ok(more) = pieces.try_recv() {
+        while let Ok(more) = chunks.try_recv() {
             typed.extend(more);
         }
         typed_ctrl_c.fetch_or(typed.contains(&CTRL_C), Ordering::Relaxed);
         // On failure, the command has exited or the output stream will report the problem.
-        offset = type_at(&execution, offset, &typed).await.ok();
+        offset = write_keys(&execution, offset, &typed).await.ok();
     }
 }
 
 /// Writes keystrokes to the command's input at `offset` and returns the next offset. If `offset` is `None`, it is
 /// fetched from the agent, because an earlier session may have written input.
-async fn type_at(execution: &Execution, offset: Option<u64>, typed: &[u8]) -> Result<u64, Error> {
+async fn write_keys(execution: &Execution, offset: Option<u64>, typed: &[u8]) -> Result<u64, Error> {
     let offset = match offset {
         Some(offset) => offset,
         None => execution.written().await?,
@@ -130,8 +130,8 @@ async fn type_at(execution: &Execution, offset: Option<u64>, typed: &[u8]) -> Re
 }
 
 fn read(terminal: BorrowedFd<'_>, typed_ahead: Vec<u8>, send: &mpsc::Sender<Vec<u8>>, leave: oneshot::Sender<()>) {
-    let mut escape = Escape::default();
-    let mut buffer = [0_u8; PIECE];
+    let mut escape = EscapeDetector::default();
+    let mut buffer = [0_u8; READ_BYTES];
     let next_keys = || {
         while wait(terminal, PollFlags::IN).is_ok() && !send.is_closed() {
             match rustix::io::read(terminal, &mut buffer) {
@@ -155,36 +155,36 @@ fn read(terminal: BorrowedFd<'_>, typed_ahead: Vec<u8>, send: &mpsc::Sender<Vec<
 
 /// Detects the disconnect escape, `~.` at the start of a line.
 #[derive(Debug, Default)]
-struct Escape {
-    place: Place,
+struct EscapeDetector {
+    position: LinePosition,
 }
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum LinePosition {
     #[default]
     Begin,
     Tilde,
     Within,
 }
 
-impl Escape {
+impl EscapeDetector {
     /// Returns the keystrokes to send to the command, or `None` if the user typed the disconnect escape.
     fn take(&mut self, typed: &[u8]) -> Option<Vec<u8>> {
         let mut passed = Vec::with_capacity(typed.len() + 1);
         for key in typed {
-            match (self.place, key) {
-                (Place::Begin, b'~') => {
-                    self.place = Place::Tilde;
+            match (self.position, key) {
+                (LinePosition::Begin, b'~') => {
+                    self.position = LinePosition::Tilde;
                     continue;
                 }
-                (Place::Tilde, b'.') => return None,
+                (LinePosition::Tilde, b'.') => return None,
                 // `~~` sends a single tilde.
-                (Place::Tilde, b'~') => {}
-                (Place::Tilde, _) => passed.push(b'~'),
-                (Place::Begin | Place::Within, _) => {}
+                (LinePosition::Tilde, b'~') => {}
+                (LinePosition::Tilde, _) => passed.push(b'~'),
+                (LinePosition::Begin | LinePosition::Within, _) => {}
             }
             passed.push(*key);
-            self.place = if matches!(key, b'\r' | b'\n') { Place::Begin } else { Place::Within };
+            self.position = if matches!(key, b'\r' | b'\n') { LinePosition::Begin } else { LinePosition::Within };
         }
         Some(passed)
     }
@@ -198,22 +198,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shell_that_takes_no_keys_is_left() {
+    fn escape_disconnects_from_an_unresponsive_shell() {
         let (terminal, mut keys) = std::io::pipe().expect("a pipe");
-        let ((send, _untaken), (leave, mut left)) = (mpsc::channel(AHEAD), oneshot::channel());
+        let ((send, _untaken), (leave, mut left)) = (mpsc::channel(MAX_QUEUED_READS), oneshot::channel());
         keys.write_all(b"ls\r~.").expect("it has room");
         read(terminal.as_fd(), Vec::new(), &send, leave);
         assert_eq!(left.try_recv(), Ok(()));
     }
 
     #[test]
-    fn a_line_that_begins_with_a_tilde_and_a_dot_leaves() {
-        let typed = |pieces: &[&str]| {
-            let mut escape = Escape::default();
-            let passed = pieces.iter().map(|piece| escape.take(piece.as_bytes()));
+    fn tilde_dot_disconnects_only_at_line_start() {
+        let typed = |chunks: &[&str]| {
+            let mut escape = EscapeDetector::default();
+            let passed = chunks.iter().map(|chunk| escape.take(chunk.as_bytes()));
             passed.collect::<Option<Vec<_>>>().map(|passed| String::from_utf8(passed.concat()).expect("text"))
         };
-        for (pieces, passed) in [
+        for (chunks, passed) in [
             (&["ls ~.\r"][..], Some("ls ~.\r")),
             (&["~", "/x\r"], Some("~/x\r")),
             (&["~~.\r"], Some("~.\r")),
@@ -221,7 +221,7 @@ mod tests {
             (&["~."], None),
             (&["ls\r~", "."], None),
         ] {
-            assert_eq!(typed(pieces).as_deref(), passed, "{pieces:?}");
+            assert_eq!(typed(chunks).as_deref(), passed, "{chunks:?}");
         }
     }
 }

@@ -12,8 +12,8 @@ use remuda_wire::agent::v1::JobCommand;
 use remuda_wire::v1::job::State;
 use tokio::sync::mpsc;
 
-use super::harmless::Harmless;
-use super::reader::Reader;
+use super::harmless::EscapeFilter;
+use super::reader::JobReader;
 use super::screen::{self, OutputError, Stream};
 use super::{REMUDA_FAILED, explain_start_failure, signal_status, status};
 use crate::args::{Context, LogsArgs};
@@ -22,16 +22,16 @@ use crate::signals::Signals;
 use crate::{cells, jobs, terminal};
 
 /// The interval at which a followed job is polled for new commands.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of bytes at the end of each stream in which `--tail` looks for lines.
-const TAIL: u64 = 8 << 20;
+const TAIL_SEARCH_BYTES: u64 = 8 << 20;
 
 pub(crate) async fn logs(context: &Context, args: LogsArgs) -> ExitCode {
     let shown = async {
         let (mut signals, (outputs, mut errors)) = (Signals::new()?, screen::start());
         let shown = async move {
-            let reader = Reader::find(context.client()?, args.job.as_deref(), args.follow).await?;
-            show(reader, &args, &mut Printer::new(outputs)).await
+            let reader = JobReader::find(context.client()?, args.job.as_deref(), args.follow).await?;
+            print_job_output(reader, &args, &mut Printer::new(outputs)).await
         };
         let (mut shown, mut ended) = (std::pin::pin!(shown), None);
         loop {
@@ -53,7 +53,7 @@ pub(crate) async fn logs(context: &Context, args: LogsArgs) -> ExitCode {
 }
 
 /// Prints the output of each of the job's commands, and returns the exit status for this process.
-async fn show(mut reader: Reader, args: &LogsArgs, printer: &mut Printer) -> Result<u8, Failure> {
+async fn print_job_output(mut reader: JobReader, args: &LogsArgs, printer: &mut Printer) -> Result<u8, Failure> {
     let mut seen = HashSet::new();
     let commands = loop {
         let mut listed = match reader.commands().await {
@@ -64,10 +64,10 @@ async fn show(mut reader: Reader, args: &LogsArgs, printer: &mut Printer) -> Res
             listed => listed?,
         };
         listed.commands.retain(|command| command.results.is_empty());
-        let is_alone = matches!(&listed.commands[..], [only] if only.id.is_empty());
+        let is_only_command = matches!(&listed.commands[..], [only] if only.id.is_empty());
         let new: Vec<_> = listed.commands.iter().filter(|command| seen.insert(command.id.clone())).collect();
         for command in &new {
-            if !is_alone || terminal::shows_notes() {
+            if !is_only_command || terminal::shows_notes() {
                 printer.note(&format!("$ {}", jobs::format_command(&command.command))).await?;
             }
             match print(&mut reader, command, args, printer).await {
@@ -83,7 +83,7 @@ async fn show(mut reader: Reader, args: &LogsArgs, printer: &mut Printer) -> Res
             break listed.commands;
         }
         if new.is_empty() {
-            tokio::time::sleep(if is_alone { LOOK / 10 } else { LOOK }).await;
+            tokio::time::sleep(if is_only_command { POLL_INTERVAL / 10 } else { POLL_INTERVAL }).await;
         }
     };
     let own = commands.iter().find(|command| command.id.is_empty()).and_then(|command| command.exit.as_ref());
@@ -102,7 +102,7 @@ async fn show(mut reader: Reader, args: &LogsArgs, printer: &mut Printer) -> Res
 }
 
 async fn print(
-    reader: &mut Reader,
+    reader: &mut JobReader,
     command: &JobCommand,
     args: &LogsArgs,
     printer: &mut Printer,
@@ -111,18 +111,18 @@ async fn print(
         return printer.note("remuda: this command's output was not kept; it went only to its caller").await;
     }
     let ends = [command.stdout_bytes, command.stderr_bytes];
-    let mut offsets = if args.tail.is_some() { ends.map(|end| end.saturating_sub(TAIL)) } else { [0; 2] };
+    let mut offsets = if args.tail.is_some() { ends.map(|end| end.saturating_sub(TAIL_SEARCH_BYTES)) } else { [0; 2] };
     // With `--tail`, buffer the output until it is known which lines are the last.
     let mut tail = args.tail.map(|lines| (lines, [Vec::new(), Vec::new()]));
     loop {
-        let is_all = offsets[0] >= ends[0] && offsets[1] >= ends[1];
-        let is_enough = is_all && command.running && !args.follow;
+        let is_caught_up = offsets[0] >= ends[0] && offsets[1] >= ends[1];
+        let is_enough = is_caught_up && command.running && !args.follow;
         let answer =
-            if is_enough { None } else { Some(reader.read(&command.id, offsets, is_all && tail.is_none()).await?) };
+            if is_enough { None } else { Some(reader.read(&command.id, offsets, is_caught_up && tail.is_none()).await?) };
         let (chunks, ended) =
             answer.map_or(([None, None], true), |answer| ([answer.stdout, answer.stderr], answer.ended));
-        let is_silent = chunks == [None, None];
-        if let Some((lines, held)) = tail.take_if(|_| is_all || is_silent) {
+        let has_no_data = chunks == [None, None];
+        if let Some((lines, held)) = tail.take_if(|_| is_caught_up || has_no_data) {
             for (stream, data) in [Stream::Stdout, Stream::Stderr].into_iter().zip(held) {
                 printer.print(stream, last_lines(&data, lines).to_vec()).await?;
             }
@@ -146,7 +146,7 @@ async fn print(
             }
             printer.print(stream, chunk.data).await?;
         }
-        if ended || (is_silent && !args.follow) {
+        if ended || (has_no_data && !args.follow) {
             return Ok(());
         }
     }
@@ -162,28 +162,28 @@ fn last_lines(data: &[u8], lines: usize) -> &[u8] {
 /// because the job may be someone else's.
 struct Printer {
     outputs: mpsc::Sender<Output>,
-    filters: [Option<Harmless>; 2],
+    filters: [Option<EscapeFilter>; 2],
     /// Whether the last output written to the terminal ended with a newline.
-    is_whole: bool,
+    at_line_start: bool,
 }
 
 impl Printer {
     fn new(outputs: mpsc::Sender<Output>) -> Self {
-        let filters = [terminal::shows_results(), terminal::shows_notes()].map(|shows| shows.then(Harmless::default));
-        Self { outputs, filters, is_whole: true }
+        let filters = [terminal::shows_results(), terminal::shows_notes()].map(|shows| shows.then(EscapeFilter::default));
+        Self { outputs, filters, at_line_start: true }
     }
 
     async fn print(&mut self, stream: Stream, mut data: Vec<u8>) -> Result<(), Failure> {
         if let Some(filter) = &mut self.filters[usize::from(stream == Stream::Stderr)] {
             data = filter.pass(&data);
-            self.is_whole = data.last().map_or(self.is_whole, |last| *last == b'\n');
+            self.at_line_start = data.last().map_or(self.at_line_start, |last| *last == b'\n');
         }
         let output = if stream == Stream::Stdout { Output::Stdout(data) } else { Output::Stderr(data) };
         self.outputs.send(output).await.map_err(|_| Failure::StdoutClosed)
     }
 
     async fn note(&mut self, text: &str) -> Result<(), Failure> {
-        let begin = if std::mem::replace(&mut self.is_whole, true) { "" } else { "\n" };
+        let begin = if std::mem::replace(&mut self.at_line_start, true) { "" } else { "\n" };
         let line = format!("{begin}{}\n", remuda_daemon::escape::line(text));
         self.outputs.send(Output::Stderr(line.into_bytes())).await.map_err(|_| Failure::StdoutClosed)
     }
@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_lines_are_those_of_tail() {
+    fn last_lines_matches_tail() {
         let last = |text: &'static str, lines| std::str::from_utf8(last_lines(text.as_bytes(), lines)).unwrap();
         assert_eq!([0, 1, 2, 9].map(|lines| last("a\nb\nc", lines)), ["", "c", "b\nc", "a\nb\nc"]);
         assert_eq!([last("a\n\n", 1), last("", 1)], ["\n", ""]);

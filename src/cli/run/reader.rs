@@ -18,13 +18,13 @@ use crate::waiting;
 use crate::workers::actor;
 
 /// The interval at which a waiting job or an unresponsive host is polled.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to retry an unresponsive host, which is longer than an agent restart takes. There is no limit while
 /// following a running job.
-const SILENCE: Duration = Duration::from_secs(5);
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A reader of one job's commands and output, holding the key that grants access to them.
-pub(super) struct Reader {
+pub(super) struct JobReader {
     client: Client,
     pub(super) key: LeaseKey,
     logs: Option<Logs>,
@@ -33,7 +33,7 @@ pub(super) struct Reader {
     is_lost: bool,
 }
 
-impl Reader {
+impl JobReader {
     /// Opens the named job, or the caller's latest one. With `follows`, waits for a queued job to get a worker.
     pub(super) async fn find(client: Client, name: Option<&str>, follows: bool) -> Result<Self, Failure> {
         let key = match name {
@@ -42,7 +42,7 @@ impl Reader {
                     "you have not started a job on this machine recently; run `remuda jobs` to find a job's name".into(),
                 )
             })?,
-            Some(name) => match leased(&client, name, follows).await {
+            Some(name) => match find_leased_job(&client, name, follows).await {
                 Ok(job) => keys::open(&client, &job, false).await?,
                 // Fall back to our own lease files. A busy cluster forgets finished jobs early, and records none until
                 // its upgrade is finished.
@@ -98,7 +98,7 @@ impl Reader {
             let host = job.as_ref().map(|job| job.host.clone()).filter(|host| !host.is_empty());
             let host = host.unwrap_or_else(|| format!("the host of {}", short_name(self.key.worker.as_str())));
             let ended = job.as_ref().filter(|job| job.state() != State::Running);
-            if since.elapsed() > SILENCE && (!self.follows || ended.is_some()) {
+            if since.elapsed() > UNREACHABLE_TIMEOUT && (!self.follows || ended.is_some()) {
                 self.is_lost = ended.is_some_and(|job| job.state() == State::Lost);
                 let how = ended.map(|job| format!("; {}", jobs::describe_ending(job))).unwrap_or_default();
                 let message = format!("{host} has the output but does not answer{how}");
@@ -114,14 +114,14 @@ impl Reader {
             if let Some(job) = job {
                 self.key.execution_endpoint = job.execution_endpoint;
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
 /// Resolves a name to a job that has or had a worker. If the job is still queued, waits if `waits` is set and fails
 /// otherwise.
-async fn leased(client: &Client, name: &str, waits: bool) -> Result<Job, Failure> {
+async fn find_leased_job(client: &Client, name: &str, waits: bool) -> Result<Job, Failure> {
     let (mut line, mut waited_since) = (StatusLine::default(), 0);
     loop {
         match find::find_by_name(client, name, "").await?.swap_remove(0) {
@@ -131,14 +131,14 @@ async fn leased(client: &Client, name: &str, waits: bool) -> Result<Job, Failure
             }
             JobEntry::Leased(job, _) => return Ok(job),
             JobEntry::Waiting(waiter) => {
-                let says = format!("{name} waits for a worker of {}: {}", short_name(&waiter.pool), waiting::why(&waiter));
+                let message = format!("{name} waits for a worker of {}: {}", short_name(&waiter.pool), waiting::why(&waiter));
                 if !waits {
-                    return Err(Failure::other(says));
+                    return Err(Failure::other(message));
                 }
-                line.show(&says);
+                line.show(&message);
                 waited_since = waiter.waiter;
             }
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 
 /// The maximum number of output chunks waiting to be written. Beyond that, backpressure reaches the agent and then the
 /// job.
-const AHEAD: usize = 4;
+const MAX_QUEUED_CHUNKS: usize = 4;
 
 /// The reason why a job's output can no longer be written.
 #[derive(Debug, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub(super) enum Stream {
 }
 
 /// Returns `true` if our stdout and stderr are the same file, such as a terminal. Their relative order then matters.
-pub(super) fn is_one() -> bool {
+pub(super) fn stdout_is_stderr() -> bool {
     let identity = |file| rustix::fs::fstat(file).map(|found| (found.st_dev, found.st_ino)).ok();
     let stdout = identity(rustix::stdio::stdout());
     stdout.is_some() && stdout == identity(rustix::stdio::stderr())
@@ -37,15 +37,15 @@ pub(super) fn is_one() -> bool {
 /// Starts the writer thread. Returns a sender for output and a receiver for errors, which closes once everything is
 /// written. A thread that is stuck in a write ends with the process.
 pub(super) fn start() -> (mpsc::Sender<Output>, mpsc::Receiver<OutputError>) {
-    let (outputs, mut pieces) = mpsc::channel(AHEAD);
+    let (outputs, mut chunks) = mpsc::channel(MAX_QUEUED_CHUNKS);
     let (send, errors) = mpsc::channel(2);
     std::thread::spawn(move || {
         let (mut stdout, mut stderr) = (Some(rustix::stdio::stdout()), Some(rustix::stdio::stderr()));
-        while let Some(output) = pieces.blocking_recv() {
+        while let Some(output) = chunks.blocking_recv() {
             let (stream, to, data) = match output {
                 Output::Stdout(data) => (Stream::Stdout, &mut stdout, data),
                 Output::Stderr(data) => (Stream::Stderr, &mut stderr, data),
-                Output::Dropped(bytes) => (Stream::Stderr, &mut stderr, note(bytes).into_bytes()),
+                Output::Dropped(bytes) => (Stream::Stderr, &mut stderr, dropped_output_notice(bytes).into_bytes()),
                 Output::Exit(_) => continue,
             };
             let Some(Err(error)) = to.map(|to| write(to, &data)) else { continue };
@@ -64,7 +64,7 @@ pub(super) fn start() -> (mpsc::Sender<Output>, mpsc::Receiver<OutputError>) {
     (outputs, errors)
 }
 
-fn note(bytes: u64) -> String {
+fn dropped_output_notice(bytes: u64) -> String {
     format!("remuda: {bytes} bytes of output were lost here\n")
 }
 
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pipe_that_does_not_block_takes_everything() {
+    fn writes_everything_to_a_non_blocking_pipe() {
         let (mut reader, writer) = std::io::pipe().expect("a pipe");
         rustix::io::ioctl_fionbio(&writer, true).expect("a pipe can be non-blocking");
         let data = vec![7; 1 << 20];
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pipe_without_a_reader_and_a_full_disk_are_told_apart() {
+    fn distinguishes_closed_pipe_from_full_disk() {
         let (reader, writer) = std::io::pipe().expect("a pipe");
         drop(reader);
         assert_eq!(write(writer.as_fd(), b"x"), Err(Errno::PIPE));

@@ -25,7 +25,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::exec::{bring_up_to_date, held, last_anew, new_id, tidy};
+use super::exec::{sync_project, held, renew_if_stale, new_execution_id, remove_remote_output};
 use super::keys::RawTerminal;
 use super::relay::RelayedSignals;
 use super::{JobEnd, JobFiles, Wait, acquire, forward_io, exit, explain_start_failure, return_worker, keys, signal_status, status};
@@ -37,7 +37,7 @@ use crate::workers::actor;
 use crate::{leases, names, waiting};
 
 /// The default command, which starts bash if the worker has it and sh otherwise.
-const SHELL: &str = "exec \"$(command -v bash || command -v sh)\"";
+const DEFAULT_SHELL: &str = "exec \"$(command -v bash || command -v sh)\"";
 
 /// The description of a shell to open.
 struct Shell<'a> {
@@ -80,7 +80,7 @@ async fn run_to_end(context: &Context, args: ShellArgs, killed_by_ctrl_c: &Atomi
         if !may_lease || !matches!(held, Err(Failure::NotFound(_))) {
             let ((client, lease), began) = (held?, Instant::now());
             let ended = open(&client, lease.clone(), shell, &mut signals).await;
-            last_anew(&client, &lease, began).await;
+            renew_if_stale(&client, &lease, began).await;
             return ended;
         }
     }
@@ -106,15 +106,15 @@ async fn run_to_end(context: &Context, args: ShellArgs, killed_by_ctrl_c: &Atomi
 
 /// Runs a shell under `lease` until the shell exits, the user disconnects or the lease ends.
 async fn open(client: &Client, lease: Lease, mut args: Shell<'_>, signals: &mut Signals) -> Result<u8, Failure> {
-    if let Some(signal) = bring_up_to_date(&mut args.files, (client, &lease), signals).await? {
+    if let Some(signal) = sync_project(&mut args.files, (client, &lease), signals).await? {
         return Ok(signal_status(signal));
     }
     let mut relayed = RelayedSignals::listen()?;
     let (rows, columns) = keys::size();
-    let id = args.id.clone().unwrap_or_else(|| new_id("shell"));
+    let id = args.id.clone().unwrap_or_else(|| new_execution_id("shell"));
     let execution =
         Arc::new(client.execution_with_id(lease.key(), id)?.at_terminal(rows, columns).in_folder(args.files.folder()));
-    let command = if args.command.is_empty() { ["sh", "-c", SHELL].map(str::to_owned).to_vec() } else { args.command };
+    let command = if args.command.is_empty() { ["sh", "-c", DEFAULT_SHELL].map(str::to_owned).to_vec() } else { args.command };
     let terminal = std::env::var("TERM").unwrap_or_else(|_| "xterm".to_owned());
     let env = HashMap::from([("TERM".to_owned(), terminal)]);
     tokio::select! {
@@ -126,8 +126,8 @@ async fn open(client: &Client, lease: Lease, mut args: Shell<'_>, signals: &mut 
         RawTerminal::new().map_err(|error| Failure::other(format!("cannot use this terminal: {error}")))?;
     let (leave, left) = oneshot::channel();
     let typed_ctrl_c = Arc::new(AtomicBool::new(false));
-    let typing = tokio::spawn(keys::pass_on(Arc::clone(&execution), typed_ahead, leave, Arc::clone(&typed_ctrl_c)));
-    let sizing = tokio::spawn(keep_size(Arc::clone(&execution)));
+    let typing = tokio::spawn(keys::forward_keys(Arc::clone(&execution), typed_ahead, leave, Arc::clone(&typed_ctrl_c)));
+    let sizing = tokio::spawn(sync_terminal_size(Arc::clone(&execution)));
     let end = tokio::select! {
         end = forward_io(&execution, (client, lease), false, (None, &mut relayed)) => end,
         signal = signals.next() => Ok(JobEnd::Signalled(signal, None)),
@@ -139,8 +139,8 @@ async fn open(client: &Client, lease: Lease, mut args: Shell<'_>, signals: &mut 
     let _ = sizing.await;
     drop(raw);
 
-    let again = args.id.is_some();
-    if !again && !matches!(&end, Ok(JobEnd::Exited(_))) {
+    let is_reattachable = args.id.is_some();
+    if !is_reattachable && !matches!(&end, Ok(JobEnd::Exited(_))) {
         let _ = tokio::time::timeout(CANCEL_GRACE_PERIOD, execution.signal(HANG_UP)).await;
     }
     let ended = match end {
@@ -152,28 +152,28 @@ async fn open(client: &Client, lease: Lease, mut args: Shell<'_>, signals: &mut 
         }
         Ok(JobEnd::Signalled(signal, _)) => return Ok(signal_status(signal)),
         Err(failure) => {
-            if again {
+            if is_reattachable {
                 crate::streams::note("remuda: the shell may still be running; repeat the command to reattach to it");
             }
             return Err(failure);
         }
     };
-    tidy(&execution).await;
+    remove_remote_output(&execution).await;
     Ok(ended)
 }
 
 /// Keeps the remote terminal's size equal to the local one.
-async fn keep_size(execution: Arc<Execution>) {
+async fn sync_terminal_size(execution: Arc<Execution>) {
     // After this process is stopped and resumed, the terminal's mode and size may have changed.
-    let goes_on = SignalKind::from_raw(rustix::process::Signal::CONT.as_raw());
-    let (Ok(mut resized), Ok(mut goes_on)) = (signal(SignalKind::window_change()), signal(goes_on)) else { return };
+    let resumed = SignalKind::from_raw(rustix::process::Signal::CONT.as_raw());
+    let (Ok(mut resized), Ok(mut resumed)) = (signal(SignalKind::window_change()), signal(resumed)) else { return };
     loop {
         let (rows, columns) = keys::size();
         // If this fails, the output stream will report the problem.
         let _ = execution.resize(rows, columns).await;
         tokio::select! {
             _ = resized.recv() => {}
-            _ = goes_on.recv() => {
+            _ = resumed.recv() => {
                 let _ = keys::make_raw();
             }
         }

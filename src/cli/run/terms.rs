@@ -20,30 +20,30 @@ mod limits {
     use std::time::Duration;
 
     /// The minimum time that a job gets to exit after a signal. The pool's `lease.stop_grace` applies if it is longer.
-    pub(super) const AFTER_SIGNAL: Duration = Duration::from_secs(5);
+    pub(super) const MIN_GRACE_PERIOD: Duration = Duration::from_secs(5);
     /// The delay before the pool's `lease.max` is fetched, so that short jobs never cause that call.
-    pub(super) const SHORT: Duration = Duration::from_secs(2);
+    pub(super) const SHORT_JOB_DURATION: Duration = Duration::from_secs(2);
     /// How long before `lease.max` the user is warned. Short leases are warned at the start of their last tenth
     /// instead.
-    pub(super) const NOTICE: Duration = Duration::from_secs(15 * 60);
+    pub(super) const EXPIRY_WARNING_LEAD: Duration = Duration::from_secs(15 * 60);
     /// The tolerance for a lease ending earlier by the cluster's clock than by ours.
-    pub(super) const CLOCKS: Duration = Duration::from_secs(2);
+    pub(super) const CLOCK_TOLERANCE: Duration = Duration::from_secs(2);
     /// How long to wait for a worker with caches to be clean again. Without hooks, cleaning takes about a tenth of
     /// this.
-    pub(super) const CACHES: Duration = Duration::from_secs(1);
+    pub(super) const CACHE_RETURN_WAIT: Duration = Duration::from_secs(1);
     /// The timeout for one request to the cluster.
-    pub(super) const ASK: Duration = Duration::from_secs(5);
+    pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 }
 
 /// The pool settings that govern a newly granted lease, fetched on demand.
 #[derive(Debug)]
-pub(super) struct Terms {
+pub(super) struct LeaseTerms {
     client: Client,
     pool: String,
     began: Instant,
 }
 
-impl Terms {
+impl LeaseTerms {
     pub(super) fn new(client: &Client, worker: &WorkerId) -> Self {
         Self { client: client.clone(), pool: worker.pool().to_owned(), began: Instant::now() }
     }
@@ -51,7 +51,7 @@ impl Terms {
     /// Fetches the pool's settings. Returns `None` if the cluster is unreachable or the caller may not read them.
     async fn spec(&self) -> Option<PoolSpec> {
         let request = GetPoolRequest { name: self.pool.clone(), read: None };
-        timeout(limits::ASK, self.client.ask(request)).await.ok()?.ok()?.pool?.spec
+        timeout(limits::REQUEST_TIMEOUT, self.client.ask(request)).await.ok()?.ok()?.pool?.spec
     }
 
     async fn ask(&self) -> Option<LeaseSettings> {
@@ -60,22 +60,22 @@ impl Terms {
 
     /// Waits briefly for a return to finish if the pool keeps caches. Otherwise a script's next job would find the warm
     /// worker still cleaning and get a cold one.
-    pub(super) async fn let_caches_return(self, name: &str) {
+    pub(super) async fn wait_for_caches(self, name: &str) {
         let wait = async {
             if self.spec().await.is_some_and(|spec| spec.cache_bytes > 0) {
                 // The outcome of cleaning does not affect this job.
-                let _ = self.client.wait_return(name, limits::CACHES).await;
+                let _ = self.client.wait_return(name, limits::CACHE_RETURN_WAIT).await;
             }
         };
-        let _ = timeout(limits::CACHES, wait).await;
+        let _ = timeout(limits::CACHE_RETURN_WAIT, wait).await;
     }
 
     /// Sleeps for the grace period that a job gets to exit after a signal.
     pub(super) async fn grace(self) {
         let began = Instant::now();
-        let (lease, ()) = tokio::join!(self.ask(), sleep(limits::AFTER_SIGNAL));
+        let (lease, ()) = tokio::join!(self.ask(), sleep(limits::MIN_GRACE_PERIOD));
         let grace = duration(lease.and_then(|lease| lease.stop_grace));
-        if grace > limits::AFTER_SIGNAL {
+        if grace > limits::MIN_GRACE_PERIOD {
             let grace = humantime::format_duration(grace);
             note(format_args!(
                 "remuda: the pool's lease.stop_grace gives the job {grace} to end; a second signal ends it now"
@@ -85,7 +85,7 @@ impl Terms {
     }
 
     /// Runs `job`, warning shortly before `lease.max` is reached and explaining the failure if that limit ends the job.
-    pub(super) async fn bind<T>(&self, job: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    pub(super) async fn watch_job<T>(&self, job: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
         let ended = tokio::select! {
             ended = job => ended,
             never = self.warn_of_end() => match never {},
@@ -117,11 +117,11 @@ impl Terms {
 
     /// Prints a warning shortly before the lease reaches `lease.max`. Never returns.
     async fn warn_of_end(&self) -> Infallible {
-        sleep(limits::SHORT).await;
+        sleep(limits::SHORT_JOB_DURATION).await;
         if let Some(max) = self.max().await {
-            let notice = (max / 10).min(limits::NOTICE);
+            let notice = (max / 10).min(limits::EXPIRY_WARNING_LEAD);
             sleep_until(self.began + max.saturating_sub(notice)).await;
-            let (left, max) = (humantime::format_duration(whole(notice)), humantime::format_duration(max));
+            let (left, max) = (humantime::format_duration(truncate_to_seconds(notice)), humantime::format_duration(max));
             note(format_args!("remuda: the job will be ended in {left}: {} has lease.max = {max}", self.pool));
         }
         std::future::pending().await
@@ -130,7 +130,7 @@ impl Terms {
     /// Appends a note about `lease.max` to the message `why` if the lease has lasted that long.
     async fn explain_end(&self, why: String) -> String {
         match self.max().await {
-            Some(max) if self.began.elapsed() + limits::CLOCKS >= max => {
+            Some(max) if self.began.elapsed() + limits::CLOCK_TOLERANCE >= max => {
                 let max = humantime::format_duration(max);
                 format!(
                     "{why}. A lease of {} lasts {max} at most, however often it is renewed: see the pool's lease.max",
@@ -146,19 +146,19 @@ impl Terms {
     }
 }
 
-fn duration(said: Option<prost_types::Duration>) -> Duration {
-    said.and_then(|said| said.try_into().ok()).unwrap_or_default()
+fn duration(value: Option<prost_types::Duration>) -> Duration {
+    value.and_then(|value| value.try_into().ok()).unwrap_or_default()
 }
 
 /// Truncates a duration to whole seconds for display, unless it is shorter than a second.
-fn whole(time: Duration) -> Duration {
+fn truncate_to_seconds(time: Duration) -> Duration {
     if time < Duration::from_secs(1) { time } else { Duration::from_secs(time.as_secs()) }
 }
 
 /// Returns the failure to report if the cluster says that someone stopped the job.
 pub(super) async fn stopped(client: &Client, key: &LeaseKey) -> Option<Failure> {
     let request = GetJobRequest { worker: key.worker.to_string(), epoch: key.epoch, read: None };
-    let job = timeout(limits::ASK, client.ask(request)).await.ok()?.ok()?.job?;
+    let job = timeout(limits::REQUEST_TIMEOUT, client.ask(request)).await.ok()?.ok()?.job?;
     let message = remuda_daemon::escape::line(&crate::jobs::describe_ending(&job)).into_owned();
     (job.state() == State::Stopped).then(|| Failure::JobLost { message, reason: reasons::LEASE_ENDED.name.to_owned() })
 }

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use super::http::{Http, ServerError, Token};
 use super::source::{
-    Asked, Demand, Dismissal, Job, JobResult, JobStatus, Launch, Program, Registration, Source, variables,
+    PollRequest, Demand, Dismissal, Job, JobResult, JobStatus, Launch, Program, Registration, Source, variables,
 };
 use super::store::Store;
 use crate::args::BuildkiteArgs;
@@ -29,18 +29,18 @@ use crate::failure::Failure;
 use crate::names;
 
 /// The interval between polls of the queue.
-const POLL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The maximum number of pages of jobs to read in one poll.
-const PAGES_MAX: usize = 20;
+const MAX_PAGES: usize = 20;
 /// How long a reservation lasts. If no agent acquires the job in that time, Buildkite lists it again.
-const RESERVED: Duration = Duration::from_secs(60);
+const RESERVATION_TTL: Duration = Duration::from_secs(60);
 /// How long a job's failed starts are remembered once it is neither reserved nor listed.
 const ATTEMPTS_RETENTION: Duration = Duration::from_secs(10 * 60);
 /// The number of failed starts after which a job is failed.
 const MAX_FAILED_STARTS: u32 = 3;
 /// The exit statuses of an agent that could not acquire its job, because the job is taken, cancelled or finished, or is
 /// waiting for other jobs.
-const NOT_ACQUIRED: [u8; 2] = [27, 28];
+const NOT_ACQUIRED_STATUSES: [u8; 2] = [27, 28];
 
 const SCRIPT: &str =
     r#"exec "$program" start --reflect-exit-status --build-path "$PWD/builds" --plugins-path "$PWD/plugins""#;
@@ -107,7 +107,7 @@ impl Buildkite {
         self.http.request(method, &format!("{}/stacks/{path}", self.url)).header("accept", "application/json")
     }
 
-    fn of_stack(&self, method: Method, path: &str) -> RequestBuilder {
+    fn stack_request(&self, method: Method, path: &str) -> RequestBuilder {
         self.request(method, &format!("{}/{path}", self.stack))
     }
 
@@ -117,8 +117,8 @@ impl Buildkite {
 
     async fn scheduled(&self) -> Result<Vec<Value>, ServerError> {
         let (mut jobs, mut after) = (Vec::new(), None);
-        for _ in 0..PAGES_MAX {
-            let request = self.of_stack(Method::GET, "scheduled-jobs").query(&[("queue_key", &self.queue)]);
+        for _ in 0..MAX_PAGES {
+            let request = self.stack_request(Method::GET, "scheduled-jobs").query(&[("queue_key", &self.queue)]);
             let page: Page = self.send(request.query(&[("after", &after)])).await?;
             if page.cluster_queue["paused"] == true {
                 return Ok(Vec::new());
@@ -134,7 +134,7 @@ impl Buildkite {
 
     /// Returns `true` if our tags satisfy a job's agent rules. Buildkite does not check them when an agent acquires a
     /// job by ID.
-    fn fits(&self, listed: &Value) -> bool {
+    fn matches_tags(&self, listed: &Value) -> bool {
         let has = |rule: &str| match rule.split_once('=') {
             Some(("queue", _)) => true,
             Some((key, wanted)) => self.tags.get(key).is_some_and(|value| wanted == "*" || value == wanted),
@@ -160,7 +160,7 @@ impl Buildkite {
         let held_until = self.attempts.borrow().get(&job.id).map(|attempts| attempts.reserved_until);
         let reserved_until = match held_until {
             Some(until) if now < until && self.state_of(job).await? == "reserved" => until,
-            _ if self.request_reservation(job).await? => now + RESERVED,
+            _ if self.request_reservation(job).await? => now + RESERVATION_TTL,
             _ => {
                 self.attempts.borrow_mut().remove(&job.id);
                 return Ok(false);
@@ -196,19 +196,19 @@ impl Buildkite {
         // Redact the token, because the detail may quote an agent's output.
         let detail = detail.replace(&self.token.read()?, "..");
         let body = json!({ "exit_status": -1, "detail": detail[..detail.floor_char_boundary(2_000)] });
-        let request = self.of_stack(Method::POST, &format!("jobs/{}/finish", job.id));
+        let request = self.stack_request(Method::POST, &format!("jobs/{}/finish", job.id));
         self.send::<IgnoredAny>(request.json(&body)).await.map(drop)
     }
 
     async fn request_reservation(&self, job: &Job) -> Result<bool, ServerError> {
-        let asked = json!({ "job_uuids": [job.id], "reservation_expiry_seconds": RESERVED.as_secs() });
-        let answer: Value = self.send(self.of_stack(Method::PUT, "scheduled-jobs/batch-reserve").json(&asked)).await?;
+        let body = json!({ "job_uuids": [job.id], "reservation_expiry_seconds": RESERVATION_TTL.as_secs() });
+        let answer: Value = self.send(self.stack_request(Method::PUT, "scheduled-jobs/batch-reserve").json(&body)).await?;
         Ok(answer["reserved"][0] == *job.id)
     }
 
     /// Returns a job's state, or an empty string if Buildkite does not report one.
     async fn state_of(&self, job: &Job) -> Result<String, ServerError> {
-        let request = self.of_stack(Method::POST, "jobs/get-states").json(&json!({ "job_uuids": [job.id] }));
+        let request = self.stack_request(Method::POST, "jobs/get-states").json(&json!({ "job_uuids": [job.id] }));
         let response: Value = self.send(request).await?;
         Ok(response["states"][&job.id].as_str().unwrap_or_default().to_owned())
     }
@@ -220,10 +220,10 @@ impl Source for Buildkite {
     }
 
     fn program(&self) -> Program {
-        let in_folder = &["buildkite-agent"];
+        let relative_paths = &["buildkite-agent"];
         Program {
-            in_folder,
-            installed: in_folder.map(str::to_owned).into(),
+            relative_paths,
+            installed: relative_paths.map(str::to_owned).into(),
             server: self.url.clone(),
             needs: &["git", "bash"],
             // This is the first version with `--reflect-exit-status`.
@@ -234,20 +234,20 @@ impl Source for Buildkite {
     async fn connect(&self) -> Result<String, ServerError> {
         let stack = json!({ "key": self.stack, "type": "custom", "queue_key": self.queue, "metadata": {} });
         let registered = self.send::<IgnoredAny>(self.request(Method::POST, "register").json(&stack)).await;
-        registered.map_err(|error| error.advising("The token must be an agent token of the Buildkite cluster that has the queue"))?;
+        registered.map_err(|error| error.with_advice("The token must be an agent token of the Buildkite cluster that has the queue"))?;
         self.is_registered.set(true);
         Ok(format!("jobs of Buildkite's queue {}", self.queue))
     }
 
-    async fn poll(&self, _: Asked<'_>) -> Result<Demand, ServerError> {
+    async fn poll(&self, _: PollRequest<'_>) -> Result<Demand, ServerError> {
         tokio::time::sleep_until(self.next_poll.get()).await;
-        self.next_poll.set(Instant::now() + POLL);
+        self.next_poll.set(Instant::now() + POLL_INTERVAL);
         if !self.is_registered.get() {
             self.connect().await?;
         }
         // If the request is refused, register again, because Buildkite may have forgotten an inactive stack.
         let mut listed = self.scheduled().await.inspect_err(|error| self.is_registered.set(!error.is_refusal))?;
-        listed.retain(|job| self.fits(job));
+        listed.retain(|job| self.matches_tags(job));
         listed.sort_by_key(|job| std::cmp::Reverse(job["priority"].as_i64()));
         let waiting = self.with_retries(listed.iter().map(|job| self.job(job)).collect());
         Ok(Demand { waiting, ..Demand::default() })
@@ -295,7 +295,7 @@ impl Source for Buildkite {
             ("canceled" | "canceling", _) => ended(JobResult::Cancelled),
             ("scheduled" | "reserved", _) => Ok(None),
             (_, Some(0)) => ended(JobResult::Succeeded),
-            (state, Some(status)) if NOT_ACQUIRED.contains(&status) && state != "finished" => {
+            (state, Some(status)) if NOT_ACQUIRED_STATUSES.contains(&status) && state != "finished" => {
                 ended(JobResult::Cancelled)
             }
             _ => ended(JobResult::Failed),
@@ -325,6 +325,6 @@ impl Source for Buildkite {
     }
 
     async fn close(&self, _: &Store) -> Result<(), ServerError> {
-        self.send::<IgnoredAny>(self.of_stack(Method::POST, "deregister").json(&json!({}))).await.map(drop)
+        self.send::<IgnoredAny>(self.stack_request(Method::POST, "deregister").json(&json!({}))).await.map(drop)
     }
 }

@@ -15,30 +15,30 @@ use crate::{cells, leases, output, run, waiting};
 
 const SCRIPT: &str = include_str!("check.sh");
 /// The maximum number of bytes of the check script's output to read.
-const BYTES_MAX: usize = 64 << 10;
+const MAX_OUTPUT_BYTES: usize = 64 << 10;
 
-pub(super) const LOOPBACK: &str = "jobs with their own network cannot reach the host's loopback interface: use a server \
+pub(super) const LOOPBACK_ADVICE: &str = "jobs with their own network cannot reach the host's loopback interface: use a server \
     address that other machines can reach, or set the pool's root.network=host";
 
 /// The result of one check.
 struct Finding {
     name: String,
-    is_there: bool,
-    seen: String,
+    passed: bool,
+    detail: String,
 }
 
 impl Finding {
     fn new(name: &str, found: Result<String, String>) -> Self {
-        Self { name: name.to_owned(), is_there: found.is_ok(), seen: found.unwrap_or_else(|why| why).trim().to_owned() }
+        Self { name: name.to_owned(), passed: found.is_ok(), detail: found.unwrap_or_else(|why| why).trim().to_owned() }
     }
 
     /// Returns `true` if no job can run when this check fails. Other failures only affect some jobs.
-    fn is_vital(&self) -> bool {
+    fn is_required(&self) -> bool {
         ["server", "runner", "network"].contains(&&*self.name)
     }
 
     /// Returns advice for fixing a failed check. `is_loopback` says whether the CI server has a loopback address.
-    fn remedy(&self, spec: &PoolSpec, pool: &str, is_here: bool) -> String {
+    fn remedy(&self, spec: &PoolSpec, pool: &str, is_loopback: bool) -> String {
         let has_root = spec.root.as_ref().is_some_and(|root| !root.from.is_empty());
         let install =
             if has_root { "install it on the hosts, or with the pool's root.prepare" } else { "install it on the hosts" };
@@ -46,7 +46,7 @@ impl Finding {
             "server" | "runner" => String::new(),
             "fresh root" => format!("remuda pool update {pool} --set root.from=host"),
             "caches" => format!("remuda pool update {pool} --set cache_bytes=20GiB"),
-            "network" if has_root && is_here => LOOPBACK.to_owned(),
+            "network" if has_root && is_loopback => LOOPBACK_ADVICE.to_owned(),
             "network" => "workers must be able to reach the server and trust its CA; pass any proxy settings with --env".to_owned(),
             "docker" | "sudo" if !has_root => "needs a fresh root".to_owned(),
             "docker" => {
@@ -77,30 +77,30 @@ pub(super) async fn check(
     let acquire = Acquire { job: "runners-check".parse()?, wait, ..settings.acquire.clone() };
     let lease =
         waiting::for_workers(client, (&acquire, 1), async |asked| client.acquire_in_reach(asked, |_| ()).await).await?;
-    let on_worker = look(client, &lease, settings, &program).await;
+    let on_worker = inspect_worker(client, &lease, settings, &program).await;
     client.return_unused(lease.key()).await?;
     findings.extend(on_worker?);
-    let is_here = program.server.parse().is_ok_and(|url| super::http::is_here(&url));
+    let is_loopback = program.server.parse().is_ok_and(|url| super::http::is_loopback(&url));
     let mut lines = vec![format!("As a job on {}:", cells::short_name(lease.worker().as_str()))];
     for finding in &findings {
-        let word = match (finding.is_there, finding.is_vital()) {
+        let word = match (finding.passed, finding.is_required()) {
             (true, _) => "ok",
             (false, true) => "FAILED",
             (false, false) => "missing",
         };
-        lines.push(format!("{word:<8} {:<11} {}", finding.name, finding.seen));
+        lines.push(format!("{word:<8} {:<11} {}", finding.name, finding.detail));
         let remedy =
-            Some(finding.remedy(spec, &pool, is_here)).filter(|remedy| !finding.is_there && !remedy.is_empty());
+            Some(finding.remedy(spec, &pool, is_loopback)).filter(|remedy| !finding.passed && !remedy.is_empty());
         lines.extend(remedy.map(|remedy| format!("{:20} -> {remedy}", "")));
     }
     lines.iter().try_for_each(|line| output::line(&remuda_daemon::escape::line(line.trim_end())))?;
-    match findings.iter().any(|finding| finding.is_vital() && !finding.is_there) {
+    match findings.iter().any(|finding| finding.is_required() && !finding.passed) {
         true => Err(Failure::Unhealthy("runners cannot work until the failed checks are fixed".to_owned())),
         false => Ok(()),
     }
 }
 
-async fn look(client: &Client, lease: &Lease, settings: &Settings, program: &Program) -> Result<Vec<Finding>, Failure> {
+async fn inspect_worker(client: &Client, lease: &Lease, settings: &Settings, program: &Program) -> Result<Vec<Finding>, Failure> {
     settings.software.send(client, lease).await?;
     let url = Url::parse(&program.server).ok();
     let host = url.as_ref().and_then(Url::host_str).unwrap_or_default().trim_matches(['[', ']']);
@@ -114,25 +114,25 @@ async fn look(client: &Client, lease: &Lease, settings: &Settings, program: &Pro
     let (command, env) = settings.software.command(Launch { script: SCRIPT, env, ..Launch::default() }, &settings.env);
     let execution = client.execution(lease.key())?.merging_output();
     execution.start(command, env, false).await?;
-    let (mut attachment, mut said, mut failure) = (execution.attach(), Vec::new(), None);
+    let (mut attachment, mut script_output, mut failure) = (execution.attach(), Vec::new(), None);
     while let Some(output) = attachment.next().await {
         match output? {
-            Output::Stdout(data) | Output::Stderr(data) if said.len() < BYTES_MAX => said.extend(data),
+            Output::Stdout(data) | Output::Stderr(data) if script_output.len() < MAX_OUTPUT_BYTES => script_output.extend(data),
             Output::Exit(exit) if run::status(&exit) != 0 => failure = Some(exit.failure),
             _ => {}
         }
     }
-    let said = String::from_utf8_lossy(&said);
+    let script_output = String::from_utf8_lossy(&script_output);
     if let Some(failure) = failure {
-        return Ok(vec![Finding::new("runner", Err(format!("{said}{failure}")))]);
+        return Ok(vec![Finding::new("runner", Err(format!("{script_output}{failure}")))]);
     }
     let finding = |line: &str| match line.splitn(3, '\t').collect::<Vec<_>>()[..] {
-        ["runner", "ok", seen] => Some(Finding::new("runner", check_version(seen, program.min_version))),
-        [name, "ok", seen] => Some(Finding::new(name, Ok(seen.to_owned()))),
-        [name, _, seen] => Some(Finding::new(name, Err(seen.to_owned()))),
+        ["runner", "ok", detail] => Some(Finding::new("runner", check_version(detail, program.min_version))),
+        [name, "ok", detail] => Some(Finding::new(name, Ok(detail.to_owned()))),
+        [name, _, detail] => Some(Finding::new(name, Err(detail.to_owned()))),
         _ => None,
     };
-    Ok(said.lines().filter_map(finding).collect())
+    Ok(script_output.lines().filter_map(finding).collect())
 }
 
 /// Passes the output of `--version` through, or fails if it names a version older than `minimum`.

@@ -8,11 +8,11 @@ use std::cell::Cell;
 use rustix::process::Signal;
 
 use super::http::ServerError;
-use super::source::{Asked, Demand, Dismissal, Job, Launch, Program, Registration, Source, variables};
+use super::source::{PollRequest, Demand, Dismissal, Job, Launch, Program, Registration, Source, variables};
 use crate::args::{CommandArgs, SignalArg};
 
 pub(super) struct Command {
-    words: Vec<String>,
+    argv: Vec<String>,
     count: usize,
     stop_signal: Option<Signal>,
     was_polled: Cell<bool>,
@@ -20,31 +20,31 @@ pub(super) struct Command {
 
 impl Command {
     pub(super) fn new(args: &CommandArgs) -> Self {
-        let stop_signal = args.stop_signal.map(|word| match word {
+        let stop_signal = args.stop_signal.map(|signal| match signal {
             SignalArg::Hup => Signal::HUP,
             SignalArg::Int => Signal::INT,
             SignalArg::Quit => Signal::QUIT,
             SignalArg::Term => Signal::TERM,
             SignalArg::Usr1 => Signal::USR1,
         });
-        Self { words: args.command.clone(), count: args.count, stop_signal, was_polled: Cell::new(false) }
+        Self { argv: args.command.clone(), count: args.count, stop_signal, was_polled: Cell::new(false) }
     }
 }
 
 impl Source for Command {
     fn identity(&self) -> String {
-        format!("command {}", self.words.join("\0"))
+        format!("command {}", self.argv.join("\0"))
     }
 
     fn program(&self) -> Program {
-        Program { installed: self.words[..1].to_vec(), ..Program::default() }
+        Program { installed: self.argv[..1].to_vec(), ..Program::default() }
     }
 
     async fn connect(&self) -> Result<String, ServerError> {
-        Ok(format!("runners of {}, {} at a time,", self.words[0], self.count))
+        Ok(format!("runners of {}, {} at a time,", self.argv[0], self.count))
     }
 
-    async fn poll(&self, _: Asked<'_>) -> Result<Demand, ServerError> {
+    async fn poll(&self, _: PollRequest<'_>) -> Result<Demand, ServerError> {
         if self.was_polled.replace(true) {
             std::future::pending::<()>().await;
         }
@@ -53,7 +53,7 @@ impl Source for Command {
 
     async fn register(&self, runner: &Registration) -> Result<Option<Launch>, ServerError> {
         let env = variables([("RUNNER_NAME", &runner.name)]);
-        Ok(Some(Launch { command: self.words.clone(), env, ..Launch::default() }))
+        Ok(Some(Launch { command: self.argv.clone(), env, ..Launch::default() }))
     }
 
     async fn dismiss(&self, _: &Registration) -> Result<Dismissal, ServerError> {

@@ -27,24 +27,24 @@ use tokio_util::sync::CancellationToken;
 use super::Settings;
 use super::http::ServerError;
 use super::metrics::Metrics;
-use super::plan::{Seen, State, plan};
+use super::plan::{RunnerView, State, plan};
 use super::runner::{Runner, Stage};
-use super::source::{Asked, Demand, Job, Source};
+use super::source::{PollRequest, Demand, Job, Source};
 use super::store::Store;
 use crate::args::OnStopArg;
 use crate::cells;
 use crate::failure::Failure;
 
 /// The interval at which the engine reconciles when nothing has changed.
-const TICK: Duration = Duration::from_millis(500);
+const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 /// The maximum backoff after repeated failures.
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// How long a runner may stay idle before it is replaced. An older runner would leave its job less of `lease.max`, and
 /// may have outdated software.
-const IDLE_MAX: Duration = Duration::from_secs(10 * 60);
+const MAX_IDLE_TIME: Duration = Duration::from_secs(10 * 60);
 /// How long a runner has to take a waiting job before it is replaced. When two runners ask Gitea 1.25 for the same job,
 /// the loser may not be offered another until a new job is queued. GitHub's runners are also known to miss jobs.
-const SLOW: Duration = Duration::from_secs(30);
+const JOB_PICKUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a runner that worked counts as evidence that the software is fine. Running jobs are confirmed more often than this.
 const RECENT_SUCCESS: Duration = Duration::from_secs(60);
 /// How long shutdown waits for idle runners to exit, and then again for the server to be notified.
@@ -71,7 +71,7 @@ pub(super) struct Engine<S> {
 
 /// Returns the backoff after `failures` consecutive failures. It starts at one second and doubles up to a limit.
 pub(super) fn backoff_delay(failures: u32) -> Duration {
-    Duration::from_secs(1 << failures.saturating_sub(1).min(8)).min(PAUSE_MAX)
+    Duration::from_secs(1 << failures.saturating_sub(1).min(8)).min(MAX_BACKOFF)
 }
 
 impl<S: Source> Engine<S> {
@@ -88,27 +88,27 @@ impl<S: Source> Engine<S> {
 
     /// Runs the control loop until `stop` is cancelled. Fails if the server rejects the engine at startup.
     pub(super) async fn run(&self, stop: &CancellationToken) -> Result<(), Failure> {
-        let mut lives = FuturesUnordered::new();
+        let mut lifecycles = FuturesUnordered::new();
         for (key, registration) in self.store.load() {
             let runner = Runner::adopted(registration, self.client.hold(key));
-            lives.push(self.live(self.add(runner)));
+            lifecycles.push(self.run_runner(self.add(runner)));
         }
         let mut polling = pin!(self.poll());
         while !self.is_done() {
-            lives.extend(self.reconcile().into_iter().map(|job| self.live(self.add(Runner::new(job)))));
+            lifecycles.extend(self.reconcile().into_iter().map(|job| self.run_runner(self.add(Runner::new(job)))));
             tokio::select! {
                 refusal = &mut polling => return Err(refusal.into()),
-                Some(()) = lives.next() => {}
+                Some(()) = lifecycles.next() => {}
                 () = self.changed.notified() => {}
-                () = sleep(TICK) => {}
-                () = stop.cancelled(), if self.stopping.get().is_none() => self.begin_to_stop(),
+                () = sleep(RECONCILE_INTERVAL) => {}
+                () = stop.cancelled(), if self.stopping.get().is_none() => self.begin_shutdown(),
             }
         }
         // Allow time for abandoned acquires to be cancelled in the background.
         let (closed, ()) =
             tokio::join!(timeout(SHUTDOWN_TIMEOUT, self.source.close(&self.store)), sleep(crate::signals::CANCEL_GRACE_PERIOD));
         if let Ok(Err(error)) = closed {
-            self.complain(&error);
+            self.log_server_error(&error);
         }
         if let left @ 1.. = self.count(|runner| runner.stage() != Stage::Returned) {
             tracing::info!(
@@ -133,7 +133,7 @@ impl<S: Source> Engine<S> {
         self.runners.borrow().iter().filter(|runner| counts(runner)).count()
     }
 
-    fn begin_to_stop(&self) {
+    fn begin_shutdown(&self) {
         self.stopping.set(Some(Instant::now()));
         match (self.settings.args.on_stop, self.count(Runner::is_working)) {
             (OnStopArg::Finish, jobs @ 1..) => tracing::info!("stopping after {}", cells::count(jobs, "job")),
@@ -156,11 +156,11 @@ impl<S: Source> Engine<S> {
         let (all, demand) = (self.runners.borrow(), self.demand.borrow());
         let runners: Vec<_> = all.iter().filter(|runner| runner.stage() != Stage::Returned).collect();
         let registrations: Vec<_> = runners.iter().map(|runner| runner.registration.borrow()).collect();
-        let seen = runners.iter().zip(&registrations).map(|(runner, registration)| Seen {
+        let seen = runners.iter().zip(&registrations).map(|(runner, registration)| RunnerView {
             wanted: &registration.wanted,
             state: registration.job.as_ref().map_or_else(|| runner.state_without_job(), |job| State::Busy(&job.id)),
         });
-        let seen: Vec<Seen> = seen.collect();
+        let seen: Vec<RunnerView> = seen.collect();
         let is_stopping = self.stopping.get().is_some();
         self.metrics.update(&seen, demand.is_some() && !is_stopping);
         if is_stopping {
@@ -174,33 +174,33 @@ impl<S: Source> Engine<S> {
         let any = std::iter::repeat_n(&demand.any, unknown + self.settings.min_idle);
         let waiting: Vec<&Job> = demand.waiting.iter().chain(any).collect();
         let (now, mut paused) = (Instant::now(), self.paused.borrow_mut());
-        paused.retain(|_, (_, until)| now < *until + 5 * PAUSE_MAX);
+        paused.retain(|_, (_, until)| now < *until + 5 * MAX_BACKOFF);
         let is_paused = |group: &str| paused.get(group).is_some_and(|(_, until)| now < *until);
         let plan = plan(&waiting, &seen, self.settings.max.unwrap_or(usize::MAX), is_paused);
         let surplus: HashSet<usize> = plan.surplus.into_iter().collect();
         // Without a server, there is no evidence that any job is waiting.
         let is_known = unknown > 0 && self.has_server();
         let needed: HashSet<&str> = demand.waiting.iter().map(|job| &*job.group).collect();
-        for (place, (runner, seen)) in runners.iter().zip(&seen).enumerate() {
-            let is_surplus = surplus.contains(&place);
+        for (index, (runner, seen)) in runners.iter().zip(&seen).enumerate() {
+            let is_surplus = surplus.contains(&index);
             let has_work = !is_surplus && (is_known || needed.contains(&*seen.wanted.group));
-            self.judge(runner, seen.state, (is_surplus, has_work));
+            self.dismiss_if_unneeded(runner, seen.state, (is_surplus, has_work));
         }
         plan.missing.into_iter().cloned().collect()
     }
 
-    fn judge(&self, runner: &Runner, state: State, (is_surplus, has_work): (bool, bool)) {
+    fn dismiss_if_unneeded(&self, runner: &Runner, state: State, (is_surplus, has_work): (bool, bool)) {
         let is_idle = state == State::Idle;
-        let surplus_for = runner.surplus.lasted(is_surplus);
+        let surplus_for = runner.surplus.held_for(is_surplus);
         let is_over =
             surplus_for.is_some_and(|time| state == State::Leasing || time >= self.settings.args.idle_timeout);
-        if is_over || runner.idle.lasted(is_idle).is_some_and(|time| time > IDLE_MAX) {
+        if is_over || runner.idle.held_for(is_idle).is_some_and(|time| time > MAX_IDLE_TIME) {
             runner.dismiss();
         }
-        if runner.needed.lasted(is_idle && has_work && runner.stage() == Stage::Started).is_some_and(|time| time > SLOW)
+        if runner.needed.held_for(is_idle && has_work && runner.stage() == Stage::Started).is_some_and(|time| time > JOB_PICKUP_TIMEOUT)
         {
-            let (name, said) = (&runner.registration.borrow().name, runner.last_words());
-            tracing::warn!("{name} has not taken the waiting job and is being replaced. Its last output: {said}");
+            let (name, output) = (&runner.registration.borrow().name, runner.output_tail());
+            tracing::warn!("{name} has not taken the waiting job and is being replaced. Its last output: {output}");
             runner.dismiss();
         }
     }
@@ -239,7 +239,7 @@ impl<S: Source> Engine<S> {
         }
     }
 
-    pub(super) fn note_job(&self, runner: &Runner, job: Job) {
+    pub(super) fn record_job(&self, runner: &Runner, job: Job) {
         self.forget(&job);
         runner.set_job(job);
         self.changed.notify_one();
@@ -251,11 +251,11 @@ impl<S: Source> Engine<S> {
     }
 
     /// Returns `true` if the last poll of the server succeeded.
-    pub(super) fn is_answered(&self) -> bool {
+    pub(super) fn is_server_reachable(&self) -> bool {
         self.demand.borrow().is_some()
     }
 
-    pub(super) fn complain(&self, error: &ServerError) {
+    pub(super) fn log_server_error(&self, error: &ServerError) {
         self.metrics.server_failed(error);
         tracing::warn!("{}", line(&error.message));
     }
@@ -272,7 +272,7 @@ impl<S: Source> Engine<S> {
                 }
                 workers = self.count_workers().await.unwrap_or(workers);
                 let capacity = if self.stopping.get().is_some() { 0 } else { self.settings.max.unwrap_or(workers) };
-                self.source.poll(Asked { capacity, runners: self.registered(), store: &self.store }).await
+                self.source.poll(PollRequest { capacity, runners: self.registered(), store: &self.store }).await
             };
             match polled.await {
                 Ok(demand) => {
@@ -287,7 +287,7 @@ impl<S: Source> Engine<S> {
                 Err(error) if error.is_refusal && !has_answered => return error,
                 Err(error) => {
                     failures += 1;
-                    self.complain(&error);
+                    self.log_server_error(&error);
                     self.demand.replace(None);
                     // Keep the backoff short for an unavailable server, because its jobs will be waiting when it is
                     // back.
@@ -314,7 +314,7 @@ impl<S: Source> Engine<S> {
             if runner.registration.borrow().job.is_none() {
                 self.succeeded(&runner.registration.borrow().wanted.group);
             }
-            self.note_job(runner, job);
+            self.record_job(runner, job);
         }
         self.changed.notify_one();
     }
@@ -323,7 +323,7 @@ impl<S: Source> Engine<S> {
     /// visibly in the pool.
     async fn count_workers(&self) -> Option<usize> {
         let request = GetPoolStatsRequest { name: self.settings.pool.clone(), ..Default::default() };
-        let counts = self.client.ask_with(Patience::once(TICK), request).await.ok()?.answer.stats?.workers?;
+        let counts = self.client.ask_with(Patience::once(RECONCILE_INTERVAL), request).await.ok()?.answer.stats?.workers?;
         usize::try_from((counts.available + counts.ready + counts.busy + counts.cleaning).max(1)).ok()
     }
 }

@@ -22,18 +22,18 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::http::{Http, ServerError, Token, found};
-use super::source::{Asked, Demand, Dismissal, Job, JobResult, Launch, Program, Registration, Source, variables};
+use super::source::{PollRequest, Demand, Dismissal, Job, JobResult, Launch, Program, Registration, Source, variables};
 use crate::args::GiteaArgs;
 use crate::failure::Failure;
 
 /// The interval between polls, which is the same as in Gitea's own runner.
-const POLL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The number of items requested per page. The server may return fewer.
-const PAGE: usize = 50;
+const PAGE_SIZE: usize = 50;
 /// The maximum number of pages to read from one list.
-const PAGES_MAX: usize = 100;
+const MAX_PAGES: usize = 100;
 /// The maximum number of distinct unmatched label sets that are logged.
-const TOLD_MAX: usize = 20;
+const MAX_LOGGED_MISMATCHES: usize = 20;
 
 /// The script that starts the runner. On SIGTERM the runner still finishes a job that it has just received. Job files
 /// are placed outside any cached directory.
@@ -42,7 +42,7 @@ unset RUNNER_REGISTRATION
 printf '%s\n' 'runner: {timeout: 720h, shutdown_timeout: 720h}' "host: {workdir_parent: '$PWD/work'}" >config.yaml
 exec "$program" daemon --once --config config.yaml"#;
 
-const RIGHTS: &str = "The token must belong to an owner and have write access to `repository`, plus `organization` for an \
+const PERMISSIONS_ADVICE: &str = "The token must belong to an owner and have write access to `repository`, plus `organization` for an \
     organization, `user` for a user, or `admin` for the whole server. Gitea must be 1.25 or later, with Actions enabled";
 
 pub(super) struct Gitea {
@@ -52,13 +52,13 @@ pub(super) struct Gitea {
     /// The labels in the runner's format, each with a suffix that says where its jobs run.
     labels: Vec<String>,
     has_idle_runners: bool,
-    place: OnceCell<Place>,
+    place: OnceCell<GiteaScope>,
     next_poll: Cell<Instant>,
-    told: RefCell<HashSet<Vec<String>>>,
+    logged_mismatches: RefCell<HashSet<Vec<String>>>,
 }
 
 /// The Gitea server and API scope that the user's URL refers to.
-struct Place {
+struct GiteaScope {
     /// The server's base URL, without a trailing slash.
     server: String,
     /// The API path of the scope whose jobs are run: `admin`, `user`, `orgs/NAME` or `repos/OWNER/NAME`.
@@ -114,12 +114,12 @@ impl Gitea {
             has_idle_runners,
             place: OnceCell::new(),
             next_poll,
-            told: RefCell::default(),
+            logged_mismatches: RefCell::default(),
         })
     }
 
     fn names(&self) -> Vec<&str> {
-        self.labels.iter().map(|label| name_of(label)).collect()
+        self.labels.iter().map(|label| label_name(label)).collect()
     }
 
     async fn call<T: DeserializeOwned>(&self, method: Method, server: &str, path: &str) -> Result<T, ServerError> {
@@ -130,7 +130,7 @@ impl Gitea {
 
     /// Resolves the URL into a server and a scope. Gitea may be served under a path, so this probes to find where its
     /// base URL ends.
-    async fn resolve_scope(&self) -> Result<&Place, ServerError> {
+    async fn resolve_scope(&self) -> Result<&GiteaScope, ServerError> {
         if let Some(place) = self.place.get() {
             return Ok(place);
         }
@@ -150,7 +150,7 @@ impl Gitea {
                 [owner] => self.scope_of(&server, owner).await?,
                 _ => format!("repos/{}", parts[own..].join("/")),
             };
-            return Ok(self.place.get_or_init(|| Place { server, scope }));
+            return Ok(self.place.get_or_init(|| GiteaScope { server, scope }));
         }
         Err(ServerError::refusal(format!("{} is not a Gitea server, organization or repository", self.url)))
     }
@@ -169,8 +169,8 @@ impl Gitea {
 
     async fn list<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>, ServerError> {
         let (server, mut all) = (&self.place().await?.server, Vec::new());
-        for number in 1..=PAGES_MAX {
-            let page: Page<T> = self.call(Method::GET, server, &format!("{path}limit={PAGE}&page={number}")).await?;
+        for number in 1..=MAX_PAGES {
+            let page: Page<T> = self.call(Method::GET, server, &format!("{path}limit={PAGE_SIZE}&page={number}")).await?;
             let before = all.len();
             all.extend(page.jobs.unwrap_or_default());
             if all.len() == before || all.len() >= page.total_count {
@@ -186,7 +186,7 @@ impl Gitea {
 
     /// Converts a job from Gitea's API. Its ID is its API path, and its group is the scope in which its runner is
     /// registered.
-    fn job(&self, place: &Place, listed: &ListedJob) -> Job {
+    fn job(&self, place: &GiteaScope, listed: &ListedJob) -> Job {
         let id = listed.url.rsplit_once("/api/v1/").map(|(_, path)| path.to_owned()).unwrap_or_default();
         let repository =
             id.strip_prefix("repos/").and_then(|path| path.rsplit_once("/actions/jobs/")).unwrap_or_default().0;
@@ -199,13 +199,13 @@ impl Gitea {
         };
         // Label the job with its repository even if its runner serves all of them, so that repositories share the pool
         // fairly.
-        let job = of_scope(place, scope).label("repository", repository).label("branch", &listed.head_branch);
+        let job = job_for_scope(place, scope).label("repository", repository).label("branch", &listed.head_branch);
         let job = job.label("owner", repository.split('/').next().unwrap_or_default());
         Job { name: listed.name.clone(), result, id: id.clone(), ..job.label("run", &listed.run_id.to_string()) }
     }
 
     /// Fetches the current state of the job that a runner is known to have.
-    async fn again(&self, runner: &Registration, known: &Job) -> Result<Job, ServerError> {
+    async fn refresh_job(&self, runner: &Registration, known: &Job) -> Result<Job, ServerError> {
         let place = self.place().await?;
         let listed: Option<ListedJob> = found(self.call(Method::GET, &place.server, &known.id).await)?;
         Ok(match listed.filter(|listed| listed.runner_name == runner.name) {
@@ -217,24 +217,24 @@ impl Gitea {
 
     /// Returns `true` if our runners have all the labels that a job needs. Logs mismatches, because a wrong `runs-on`
     /// is the usual reason for a stuck job.
-    fn fits(&self, listed: &ListedJob) -> bool {
+    fn matches_labels(&self, listed: &ListedJob) -> bool {
         let (wanted, names) = (listed.labels.clone().unwrap_or_default(), self.names());
-        let fits = wanted.iter().all(|label| names.contains(&&**label));
-        let mut told = self.told.borrow_mut();
-        if !fits && told.len() < TOLD_MAX && told.insert(wanted.clone()) {
+        let matches_labels = wanted.iter().all(|label| names.contains(&&**label));
+        let mut logged_mismatches = self.logged_mismatches.borrow_mut();
+        if !matches_labels && logged_mismatches.len() < MAX_LOGGED_MISMATCHES && logged_mismatches.insert(wanted.clone()) {
             let [name, wanted, names] = [listed.name.clone(), wanted.join(", "), names.join(", ")];
             tracing::info!(
                 "{}",
                 line(&format!("{name} is left to other runners: it runs on {wanted}, and --labels has {names}"))
             );
         }
-        fits
+        matches_labels
     }
 }
 
 /// Returns the placeholder job for a runner in the scope `group`, with the repository's caches if the scope is one
 /// repository.
-fn of_scope(place: &Place, group: String) -> Job {
+fn job_for_scope(place: &GiteaScope, group: String) -> Job {
     let job = match group.strip_prefix("repos/") {
         // Gitea's names are case-insensitive.
         Some(repository) => Job::default().with_caches_of(&place.server, &repository.to_lowercase()),
@@ -249,11 +249,11 @@ impl Source for Gitea {
     }
 
     fn program(&self) -> Program {
-        let in_folder = &["gitea-runner", "act_runner"];
+        let relative_paths = &["gitea-runner", "act_runner"];
         // Actions such as `checkout` need Node.js, which this runner does not include.
         Program {
-            in_folder,
-            installed: in_folder.map(str::to_owned).into(),
+            relative_paths,
+            installed: relative_paths.map(str::to_owned).into(),
             server: self.url.to_string(),
             needs: &["git", "node"],
             // This is the first version with `--once`.
@@ -262,11 +262,11 @@ impl Source for Gitea {
     }
 
     async fn connect(&self) -> Result<String, ServerError> {
-        let Place { server, scope } = self.place().await?;
+        let GiteaScope { server, scope } = self.place().await?;
         // Requesting the registration token tests the permission to register. Gitea reuses an existing token.
         let token =
             self.call::<IgnoredAny>(Method::POST, server, &format!("{scope}/actions/runners/registration-token")).await;
-        token.and(self.jobs("queued").await).map_err(|error| error.advising(RIGHTS))?;
+        token.and(self.jobs("queued").await).map_err(|error| error.with_advice(PERMISSIONS_ADVICE))?;
         Ok(format!(
             "jobs of {} with `runs-on: {}`",
             self.url.as_str().trim_end_matches('/'),
@@ -274,42 +274,42 @@ impl Source for Gitea {
         ))
     }
 
-    async fn poll(&self, asked: Asked<'_>) -> Result<Demand, ServerError> {
+    async fn poll(&self, asked: PollRequest<'_>) -> Result<Demand, ServerError> {
         tokio::time::sleep_until(self.next_poll.get()).await;
         let (place, began) = (self.place().await?, Instant::now());
         // List queued jobs before running ones, so that a job that starts in between is not missed.
         let mut queued = self.jobs("queued").await?;
         let running = if asked.runners.is_empty() { Vec::new() } else { self.jobs("in_progress").await? };
         let begun: HashSet<u64> = running.iter().map(|job| job.id).collect();
-        queued.retain(|job| !begun.contains(&job.id) && self.fits(job));
+        queued.retain(|job| !begun.contains(&job.id) && self.matches_labels(job));
         queued.sort_by_key(|job| job.id);
         queued.dedup_by_key(|job| job.id);
         let mut taken: Vec<_> = running.iter().map(|job| (job.runner_name.clone(), self.job(place, job))).collect();
         for runner in asked.runners.iter().filter(|runner| running.iter().all(|job| job.runner_name != runner.name)) {
             if let Some(known) = runner.job.as_ref().filter(|job| job.result.is_none()) {
-                taken.push((runner.name.clone(), self.again(runner, known).await?));
+                taken.push((runner.name.clone(), self.refresh_job(runner, known).await?));
             }
         }
         // Poll a slow server less often, to leave it time for other work.
-        self.next_poll.set(began + POLL.max(4 * began.elapsed()));
+        self.next_poll.set(began + POLL_INTERVAL.max(4 * began.elapsed()));
         let waiting = queued.iter().map(|job| self.job(place, job)).collect();
-        let any = of_scope(place, place.scope.clone());
+        let any = job_for_scope(place, place.scope.clone());
         Ok(Demand { waiting, counted: 0, any, taken })
     }
 
     async fn register(&self, runner: &Registration) -> Result<Option<Launch>, ServerError> {
         let (server, path) =
             (&self.place().await?.server, format!("{}/actions/runners/registration-token", runner.wanted.group));
-        let token: Value = self.call(Method::POST, server, &path).await.map_err(|error| error.advising(RIGHTS))?;
+        let token: Value = self.call(Method::POST, server, &path).await.map_err(|error| error.with_advice(PERMISSIONS_ADVICE))?;
         let token = token["token"].as_str().unwrap_or_default();
         let asked = json!({ "name": runner.name, "token": token, "labels": self.names(), "ephemeral": true });
         let request =
             self.http.request(Method::POST, &format!("{server}/api/actions/runner.v1.RunnerService/Register"));
         let answer: Value = self.http.send(request.json(&asked), ("", token)).await?;
-        let made = &answer["runner"];
-        let id = made["id"].as_str().and_then(|id| id.parse::<u64>().ok());
+        let registered = &answer["runner"];
+        let id = registered["id"].as_str().and_then(|id| id.parse::<u64>().ok());
         let file = json!({
-            "id": id, "uuid": made["uuid"], "token": made["token"], "name": runner.name, "address": server,
+            "id": id, "uuid": registered["uuid"], "token": registered["token"], "name": runner.name, "address": server,
             "labels": self.labels, "ephemeral": true,
         });
         let env = variables([("RUNNER_REGISTRATION", &file.to_string())]);
@@ -322,7 +322,7 @@ impl Source for Gitea {
 
     async fn outcome(&self, runner: &Registration, _: Option<u8>) -> Result<Option<Job>, ServerError> {
         if let Some(known) = &runner.job {
-            return self.again(runner, known).await.map(Some);
+            return self.refresh_job(runner, known).await.map(Some);
         }
         // The job finished between two polls. It is most likely the one that the runner was started for, or else one of
         // the latest.
@@ -332,7 +332,7 @@ impl Source for Gitea {
             listed.extend(found(self.call::<ListedJob>(Method::GET, &place.server, &runner.wanted.id).await)?);
         }
         for status in ["in_progress", "completed"] {
-            let path = |page: usize| format!("{scope}/actions/jobs?status={status}&limit={PAGE}&page={page}");
+            let path = |page: usize| format!("{scope}/actions/jobs?status={status}&limit={PAGE_SIZE}&page={page}");
             if listed.iter().all(|job| job.runner_name != runner.name)
                 && let Some(first) = found(self.call::<Page<ListedJob>>(Method::GET, &place.server, &path(1)).await)?
             {
@@ -365,8 +365,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_place_is_cut_from_a_label() {
+    fn label_name_strips_only_host_and_docker_suffixes() {
         let labels = ["a", "a:host", "a:docker://node:22", "pool:7"];
-        assert_eq!(labels.map(name_of), ["a", "a", "a", "pool:7"]);
+        assert_eq!(labels.map(label_name), ["a", "a", "a", "pool:7"]);
     }
 }

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 
 use super::http::{ServerError, found};
 use super::source::{
-    Asked, Demand, Dismissal, Job, JobResult, JobStatus, Launch, Program, Registration, Source, variables,
+    PollRequest, Demand, Dismissal, Job, JobResult, JobStatus, Launch, Program, Registration, Source, variables,
 };
 use super::store::Store;
 use crate::args::GithubArgs;
@@ -28,11 +28,11 @@ use crate::failure::Failure;
 use service::Service;
 
 /// The timeout for a long poll, which GitHub holds open for 50 seconds.
-const POLL: Duration = Duration::from_secs(120);
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(120);
 /// The name of the stored note that holds the API path of the open session.
-const SESSION: &str = "github-session";
-const SETS: &str = "runtime/runnerscalesets";
-const AGENTS: &str = "distributedtask/pools/0/agents";
+const SESSION_NOTE: &str = "github-session";
+const SCALE_SETS_PATH: &str = "runtime/runnerscalesets";
+const RUNNERS_PATH: &str = "distributedtask/pools/0/agents";
 
 /// The script that starts the runner. It copies `bin`, because the runner writes next to that directory, and bypasses
 /// `run.sh`, which hides the exit status.
@@ -110,10 +110,10 @@ impl Github {
         let (name, group) = (&self.labels[0], self.group_id().await?);
         let labels: Vec<Value> = self.labels.iter().map(|name| json!({ "name": name, "type": "System" })).collect();
         let wanted = json!({ "name": name, "runnerGroupId": group, "labels": labels, "RunnerSetting": { "disableUpdate": true } });
-        let known = self.first(SETS, &[("runnerGroupId", &group.to_string()), ("name", name)]).await?;
+        let known = self.first(SCALE_SETS_PATH, &[("runnerGroupId", &group.to_string()), ("name", name)]).await?;
         let (method, path) = match known.and_then(|set| set["id"].as_u64()) {
-            Some(id) => (Method::PATCH, format!("{SETS}/{id}")),
-            None => (Method::POST, SETS.to_owned()),
+            Some(id) => (Method::PATCH, format!("{SCALE_SETS_PATH}/{id}")),
+            None => (Method::POST, SCALE_SETS_PATH.to_owned()),
         };
         let set: Value = self.service.call(method, &path, |request| request.json(&wanted)).await?;
         set["id"].as_u64().ok_or_else(|| ServerError::refusal("GitHub's response contains no scale set ID"))
@@ -125,7 +125,7 @@ impl Github {
         self.close(store).await?;
         self.set.set(self.scale_set().await?);
         let (path, owner) =
-            (format!("{SETS}/{}/sessions", self.set.get()), json!({ "ownerName": crate::workers::actor() }));
+            (format!("{SCALE_SETS_PATH}/{}/sessions", self.set.get()), json!({ "ownerName": crate::workers::actor() }));
         let session: Session =
             self.service.call(Method::POST, &path, |request| request.json(&owner)).await.map_err(|error| {
                 let waits = if error.is(StatusCode::CONFLICT) {
@@ -135,7 +135,7 @@ impl Github {
                 };
                 ServerError { message: error.message.clone() + waits, ..error }
             })?;
-        store.note(SESSION, &format!("{path}/{}", session.session_id));
+        store.write_note(SESSION_NOTE, &format!("{path}/{}", session.session_id));
         self.last_message.set(0);
         self.assigned.set(session.statistics.unwrap_or_default().total_assigned_jobs);
         self.session.replace(Some(session));
@@ -153,7 +153,7 @@ impl Github {
         let session = self.session.borrow().clone().ok_or_else(|| ServerError::refusal("the session is closed"))?;
         match once(&session).await {
             Err(error) if error.is(StatusCode::UNAUTHORIZED) => {
-                let path = format!("{SETS}/{}/sessions/{}", self.set.get(), session.session_id);
+                let path = format!("{SCALE_SETS_PATH}/{}/sessions/{}", self.set.get(), session.session_id);
                 let session: Session =
                     self.service.call(Method::PATCH, &path, |request| request.json(&json!({}))).await?;
                 self.session.replace(Some(session.clone()));
@@ -166,17 +166,17 @@ impl Github {
     /// Waits for the next message, acquires the jobs that it offers, and returns its job events.
     async fn next(&self, capacity: usize) -> Result<Vec<Value>, ServerError> {
         let poll = async |session: &Session| {
-            let request = self.service.http.request(Method::GET, &session.message_queue_url).timeout(POLL);
+            let request = self.service.http.request(Method::GET, &session.message_queue_url).timeout(LONG_POLL_TIMEOUT);
             let last = Some(self.last_message.get()).filter(|last| *last > 0);
             let request = request.query(&[("lastMessageId", last)]).header("X-ScaleSetMaxCapacity", capacity);
             Ok(request.header("accept", "application/json; api-version=6.0-preview"))
         };
         let Some(message) = self.in_session::<Option<Message>>(poll).await? else { return Ok(Vec::new()) };
-        let news: Vec<Value> = serde_json::from_str(message.body.as_deref().unwrap_or_default()).unwrap_or_default();
-        let available = news.iter().filter(|one| one["messageType"] == "JobAvailable" && capacity > 0);
+        let events: Vec<Value> = serde_json::from_str(message.body.as_deref().unwrap_or_default()).unwrap_or_default();
+        let available = events.iter().filter(|one| one["messageType"] == "JobAvailable" && capacity > 0);
         let ids: Vec<&Value> = available.map(|one| &one["runnerRequestId"]).collect();
         if !ids.is_empty() {
-            let path = format!("{SETS}/{}/acquirejobs", self.set.get());
+            let path = format!("{SCALE_SETS_PATH}/{}/acquirejobs", self.set.get());
             self.in_session::<IgnoredAny>(async |_| Ok(self.service.request(Method::POST, &path).await?.json(&ids)))
                 .await?;
         }
@@ -192,22 +192,22 @@ impl Github {
         if let Err(error) = self.in_session::<IgnoredAny>(confirm).await {
             tracing::warn!("{}", remuda_daemon::escape::line(&error.message));
         }
-        Ok(news)
+        Ok(events)
     }
 
     /// Removes a runner and returns `true` if it existed. It is looked up by name, because the response that contained
     /// its ID may have been lost. GitHub refuses to remove a busy runner.
     async fn remove(&self, name: &str) -> Result<bool, ServerError> {
-        let Some(runner) = self.first(AGENTS, &[("agentName", name)]).await? else { return Ok(false) };
+        let Some(runner) = self.first(RUNNERS_PATH, &[("agentName", name)]).await? else { return Ok(false) };
         let removed =
-            self.service.call::<IgnoredAny>(Method::DELETE, &format!("{AGENTS}/{}", runner["id"]), |as_is| as_is).await;
+            self.service.call::<IgnoredAny>(Method::DELETE, &format!("{RUNNERS_PATH}/{}", runner["id"]), |as_is| as_is).await;
         Ok(found(removed)?.is_some())
     }
 }
 
 /// Extracts the runner's name and its job from a `JobStarted` or `JobCompleted` event.
-fn parse_job_event(news: &Value) -> Option<(String, Job)> {
-    let text = |field: &str| news[field].as_str().unwrap_or_default();
+fn parse_job_event(event: &Value) -> Option<(String, Job)> {
+    let text = |field: &str| event[field].as_str().unwrap_or_default();
     let result = match (text("messageType"), text("result").to_lowercase().as_str()) {
         ("JobStarted", _) => None,
         ("JobCompleted", "succeeded" | "succeededwithissues" | "skipped") => Some(JobResult::Succeeded),
@@ -216,13 +216,13 @@ fn parse_job_event(news: &Value) -> Option<(String, Job)> {
         _ => return None,
     };
     let job = Job {
-        id: news["runnerRequestId"].to_string(),
+        id: event["runnerRequestId"].to_string(),
         name: text("jobDisplayName").to_owned(),
         result,
         ..Job::default()
     };
     let job = job.label("repository", &format!("{}/{}", text("ownerName"), text("repositoryName")));
-    let job = job.label("owner", text("ownerName")).label("run", &news["workflowRunId"].to_string());
+    let job = job.label("owner", text("ownerName")).label("run", &event["workflowRunId"].to_string());
     Some((text("runnerName").to_owned(), job))
 }
 
@@ -235,7 +235,7 @@ impl Source for Github {
         let installed =
             ["/opt/actions-runner/bin/Runner.Listener", "/home/runner/bin/Runner.Listener"].map(str::to_owned).into();
         Program {
-            in_folder: &["bin/Runner.Listener"],
+            relative_paths: &["bin/Runner.Listener"],
             installed,
             server: self.service.url.to_string(),
             needs: &["git"],
@@ -244,16 +244,16 @@ impl Source for Github {
     }
 
     async fn connect(&self) -> Result<String, ServerError> {
-        self.first(SETS, &[("runnerGroupId", &self.group_id().await?.to_string()), ("name", &self.labels[0])]).await?;
+        self.first(SCALE_SETS_PATH, &[("runnerGroupId", &self.group_id().await?.to_string()), ("name", &self.labels[0])]).await?;
         Ok(format!("jobs of {} with `runs-on: {}`", self.service.url, self.labels.join("` or `")))
     }
 
-    async fn poll(&self, asked: Asked<'_>) -> Result<Demand, ServerError> {
-        let mut news = Vec::new();
+    async fn poll(&self, asked: PollRequest<'_>) -> Result<Demand, ServerError> {
+        let mut events = Vec::new();
         if self.session.borrow().is_none() {
             self.open(asked.store).await?;
         } else {
-            news = self.next(asked.capacity).await.inspect_err(|error| {
+            events = self.next(asked.capacity).await.inspect_err(|error| {
                 // The session has timed out, or the scale set was deleted.
                 if error.is_refusal {
                     self.session.take();
@@ -268,18 +268,18 @@ impl Source for Github {
             waiting: Vec::new(),
             counted: self.assigned.get(),
             any,
-            taken: news.iter().filter_map(parse_job_event).collect(),
+            taken: events.iter().filter_map(parse_job_event).collect(),
         })
     }
 
     async fn register(&self, runner: &Registration) -> Result<Option<Launch>, ServerError> {
         let (path, asked) = (
-            format!("{SETS}/{}/generatejitconfig", self.set.get()),
+            format!("{SCALE_SETS_PATH}/{}/generatejitconfig", self.set.get()),
             json!({ "name": runner.name, "workFolder": "_work" }),
         );
-        let made: Value = self.service.call(Method::POST, &path, |request| request.json(&asked)).await?;
+        let response: Value = self.service.call(Method::POST, &path, |request| request.json(&asked)).await?;
         let env = variables([
-            ("ACTIONS_RUNNER_INPUT_JITCONFIG", made["encodedJITConfig"].as_str().unwrap_or_default()),
+            ("ACTIONS_RUNNER_INPUT_JITCONFIG", response["encodedJITConfig"].as_str().unwrap_or_default()),
             ("ACTIONS_RUNNER_RETURN_VERSION_DEPRECATED_EXIT_CODE", "1"),
             ("RUNNER_ALLOW_RUNASROOT", "1"),
         ]);
@@ -296,7 +296,7 @@ impl Source for Github {
     /// Infers the job's status from whether the runner is still registered. GitHub deletes an ephemeral runner when its
     /// job ends, so this works even if the message was lost.
     async fn job_status(&self, runner: &Registration) -> Result<JobStatus, ServerError> {
-        let is_registered = self.first(AGENTS, &[("agentName", &runner.name)]).await?.is_some();
+        let is_registered = self.first(RUNNERS_PATH, &[("agentName", &runner.name)]).await?.is_some();
         Ok(if is_registered { JobStatus::Running } else { JobStatus::Ended })
     }
 
@@ -310,11 +310,11 @@ impl Source for Github {
     }
 
     async fn close(&self, store: &Store) -> Result<(), ServerError> {
-        let path = store.noted(SESSION);
+        let path = store.read_note(SESSION_NOTE);
         if !path.is_empty() {
             match self.service.call::<IgnoredAny>(Method::DELETE, &path, |as_is| as_is).await {
                 Err(error) if !error.is_refusal => return Err(error),
-                Ok(_) | Err(_) => store.note(SESSION, ""),
+                Ok(_) | Err(_) => store.write_note(SESSION_NOTE, ""),
             }
         }
         Ok(())

@@ -21,14 +21,14 @@ use serde_json::Value;
 use crate::failure::Failure;
 
 /// The timeout for establishing a connection.
-const CONNECT: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The default timeout for a response.
-const ANSWER: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum size of a response body in bytes.
-const BYTES_MAX: usize = 16 << 20;
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
 /// The default and maximum delay in seconds after a rate limit. The default applies if the server gives no
 /// `Retry-After`.
-const LIMITED: [u64; 2] = [60, 3_600];
+const RATE_LIMIT_DELAY_SECS: [u64; 2] = [60, 3_600];
 
 /// A failed request to the CI server.
 #[derive(Debug, Default)]
@@ -52,7 +52,7 @@ impl ServerError {
     }
 
     /// Appends `advice` to the message if the server rejected the request.
-    pub(super) fn advising(mut self, advice: &str) -> Self {
+    pub(super) fn with_advice(mut self, advice: &str) -> Self {
         if self.is_refusal {
             self.message = format!("{}. {advice}", self.message.trim_end_matches('.'));
         }
@@ -84,7 +84,7 @@ impl Token {
     /// Loads the token from the file given by `flag`, or else from the environment variable.
     pub(super) fn load(file: Option<&Path>, flag: &str, variable: &str) -> Result<Self, Failure> {
         let token = match (file, std::env::var(variable).ok().filter(|text| !text.is_empty())) {
-            (Some(file), _) => Self::in_file(file, flag)?,
+            (Some(file), _) => Self::from_file(file, flag)?,
             (None, Some(text)) => Self::Text(unquote(&text).to_owned()),
             (None, None) => {
                 return Err(Failure::usage(format!(
@@ -102,7 +102,7 @@ impl Token {
     }
 
     /// Loads a token from a file. A source that cannot be read twice, such as a pipe, is read once and kept in memory.
-    pub(super) fn in_file(file: &Path, flag: &str) -> Result<Self, Failure> {
+    pub(super) fn from_file(file: &Path, flag: &str) -> Result<Self, Failure> {
         let file = files::locate(file).map_err(Failure::usage)?;
         // Leave the path out of the message, because the user may have passed the token itself.
         let text = files::read(&file).map_err(|error| Failure::usage(format!("{flag}: {error}")))?;
@@ -116,7 +116,7 @@ impl Token {
             }
             Self::Text(text) => text.clone(),
         };
-        let text = text.trim_matches(|letter: char| letter.is_whitespace() || letter == '\u{feff}');
+        let text = text.trim_matches(|character: char| character.is_whitespace() || character == '\u{feff}');
         if text.is_empty() { Err(ServerError::refusal("the CI server's token is empty")) } else { Ok(text.to_owned()) }
     }
 }
@@ -149,9 +149,9 @@ impl Http {
         let mut builder = reqwest::Client::builder()
             .user_agent(concat!("remuda/", env!("CARGO_PKG_VERSION")))
             .redirect(reqwest::redirect::Policy::none())
-            .connect_timeout(CONNECT)
-            .timeout(ANSWER);
-        if is_here(&url) {
+            .connect_timeout(CONNECT_TIMEOUT)
+            .timeout(RESPONSE_TIMEOUT);
+        if is_loopback(&url) {
             builder = builder.no_proxy();
         }
         if url.scheme() == "http" {
@@ -160,12 +160,12 @@ impl Http {
         }
         let client = builder.build().map_err(|error| Failure::other(format!("cannot use TLS: {}", causes(&error))))?;
         let http = Self { client, insecure };
-        http.allows(&url)?;
+        http.check_transport(&url)?;
         Ok((http, url))
     }
 
-    fn allows(&self, url: &Url) -> Result<(), ServerError> {
-        if url.scheme() == "https" || is_here(url) || self.insecure {
+    fn check_transport(&self, url: &Url) -> Result<(), ServerError> {
+        if url.scheme() == "https" || is_loopback(url) || self.insecure {
             return Ok(());
         }
         let server = url.origin().ascii_serialization();
@@ -186,7 +186,7 @@ impl Http {
         (scheme, secret): (&str, &str),
     ) -> Result<T, ServerError> {
         let mut request = request.build().map_err(|error| ServerError::refusal(causes(&error.without_url())))?;
-        self.allows(request.url())?;
+        self.check_transport(request.url())?;
         if !scheme.is_empty() {
             let value = HeaderValue::try_from(format!("{scheme} {secret}"));
             let mut value = value.map_err(|_| ServerError::refusal("the CI server's token contains invalid characters"))?;
@@ -195,52 +195,52 @@ impl Http {
         }
         let url = request.url();
         let call = format!("{} {}{}", request.method(), url.origin().ascii_serialization(), url.path());
-        let away = |why: String| ServerError { message: format!("{call}: {why}"), ..ServerError::default() };
-        let mut response = self.client.execute(request).await.map_err(|error| away(causes(&error.without_url())))?;
+        let unavailable = |why: String| ServerError { message: format!("{call}: {why}"), ..ServerError::default() };
+        let mut response = self.client.execute(request).await.map_err(|error| unavailable(causes(&error.without_url())))?;
         let mut body = Vec::new();
-        while let Some(chunk) = response.chunk().await.map_err(|error| away(causes(&error.without_url())))? {
+        while let Some(chunk) = response.chunk().await.map_err(|error| unavailable(causes(&error.without_url())))? {
             body.extend(chunk);
-            if body.len() > BYTES_MAX {
-                return Err(away(format!("the response is larger than {} MiB", BYTES_MAX >> 20)));
+            if body.len() > MAX_RESPONSE_BYTES {
+                return Err(unavailable(format!("the response is larger than {} MiB", MAX_RESPONSE_BYTES >> 20)));
             }
         }
         let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&body);
         if !response.status().is_success() {
-            return Err(failed(&call, &response, body, secret));
+            return Err(error_from_response(&call, &response, body, secret));
         }
         // Discard the parser's error, because it may quote a response that contains a token.
-        let strange = |_| ServerError::refusal(format!("{call}: the response does not match this CI system's API"));
-        serde_json::from_slice(if body.is_empty() { b"null" } else { body }).map_err(strange)
+        let unexpected = |_| ServerError::refusal(format!("{call}: the response does not match this CI system's API"));
+        serde_json::from_slice(if body.is_empty() { b"null" } else { body }).map_err(unexpected)
     }
 }
 
-fn failed(call: &str, response: &Response, body: &[u8], secret: &str) -> ServerError {
+fn error_from_response(call: &str, response: &Response, body: &[u8], secret: &str) -> ServerError {
     let (status, json) = (response.status(), serde_json::from_slice::<Value>(body).unwrap_or_default());
     let header = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
-    let mut said = json["message"].as_str().unwrap_or_default().to_owned();
-    if let Some(place) = header(LOCATION.as_str()).filter(|_| status.is_redirection()) {
-        said = format!("redirected to {}", place.split('?').next().unwrap_or_default());
+    let mut detail = json["message"].as_str().unwrap_or_default().to_owned();
+    if let Some(location) = header(LOCATION.as_str()).filter(|_| status.is_redirection()) {
+        detail = format!("redirected to {}", location.split('?').next().unwrap_or_default());
     }
     // Redact the token, because some servers echo one that they reject.
-    let said: String = said.replace(secret, "..").chars().take(300).collect();
+    let detail: String = detail.replace(secret, "..").chars().take(300).collect();
     let is_limited = status == StatusCode::TOO_MANY_REQUESTS
         || header("x-ratelimit-remaining") == Some("0")
-        || (status == StatusCode::FORBIDDEN && said.contains("rate limit"));
+        || (status == StatusCode::FORBIDDEN && detail.contains("rate limit"));
     let seconds = header(RETRY_AFTER.as_str()).and_then(|seconds| seconds.parse().ok());
     let retry_after =
-        seconds.or(is_limited.then_some(LIMITED[0])).map(|seconds| Duration::from_secs(seconds.min(LIMITED[1])));
-    let passes = status.is_server_error() || [StatusCode::CONFLICT, StatusCode::REQUEST_TIMEOUT].contains(&status);
+        seconds.or(is_limited.then_some(RATE_LIMIT_DELAY_SECS[0])).map(|seconds| Duration::from_secs(seconds.min(RATE_LIMIT_DELAY_SECS[1])));
+    let is_transient = status.is_server_error() || [StatusCode::CONFLICT, StatusCode::REQUEST_TIMEOUT].contains(&status);
     ServerError {
-        message: if said.is_empty() { format!("{call}: {status}") } else { format!("{call}: {status}: {said}") },
+        message: if detail.is_empty() { format!("{call}: {status}") } else { format!("{call}: {status}: {detail}") },
         status: Some(status),
         kind: json["typeName"].as_str().unwrap_or_default().to_owned(),
-        is_refusal: !passes && retry_after.is_none(),
+        is_refusal: !is_transient && retry_after.is_none(),
         retry_after,
     }
 }
 
 /// Returns `true` if a URL refers to the local machine.
-pub(super) fn is_here(url: &Url) -> bool {
+pub(super) fn is_loopback(url: &Url) -> bool {
     let (host, port) = (url.host_str().unwrap_or_default(), url.port_or_known_default().unwrap_or_default());
     remuda_client::transport_is_private(&format!("http://{host}:{port}"))
 }

@@ -14,7 +14,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
 use super::http::ServerError;
-use super::plan::{Seen, State};
+use super::plan::{RunnerView, State};
 use crate::failure::Failure;
 
 type Label = [(&'static str, &'static str); 1];
@@ -56,7 +56,7 @@ impl Metrics {
         text
     }
 
-    pub(super) fn show(&self, runners: &[Seen], is_ready: bool) {
+    pub(super) fn update(&self, runners: &[RunnerView], is_ready: bool) {
         self.is_ready.store(is_ready, Ordering::Relaxed);
         let mut counts = [0; STATES.len()];
         for runner in runners {

@@ -9,11 +9,11 @@ use std::collections::{BTreeMap, HashSet};
 use super::source::Job;
 
 /// The maximum number of concurrent pending acquires. Each one keeps a call open.
-const LEASING_MAX: usize = 128;
+const MAX_PENDING_ACQUIRES: usize = 128;
 
 /// The part of a runner's state that planning needs.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Seen<'a> {
+pub(super) struct RunnerView<'a> {
     /// The job that the runner was started for.
     pub(super) wanted: &'a Job,
     pub(super) state: State<'a>,
@@ -54,15 +54,15 @@ struct Group<'a> {
 /// runners, groups with the fewest runners go first.
 pub(super) fn plan<'a>(
     waiting: &[&'a Job],
-    runners: &[Seen<'a>],
+    runners: &[RunnerView<'a>],
     max: usize,
     is_paused: impl Fn(&str) -> bool,
 ) -> Plan<'a> {
     let (mut groups, mut taken) = (BTreeMap::<&str, Group>::new(), HashSet::new());
-    for (place, runner) in runners.iter().enumerate() {
+    for (position, runner) in runners.iter().enumerate() {
         let group = groups.entry(&runner.wanted.group).or_default();
         match runner.state {
-            State::Leasing | State::Idle => group.free.push(place),
+            State::Leasing | State::Idle => group.free.push(position),
             State::Busy(id) => {
                 group.busy += 1;
                 taken.insert(id);
@@ -71,8 +71,8 @@ pub(super) fn plan<'a>(
         }
     }
     // Skip jobs that a runner has already taken, because the server's list may be slightly stale.
-    for (place, job) in waiting.iter().enumerate().filter(|(_, job)| job.id.is_empty() || !taken.contains(&*job.id)) {
-        groups.entry(&job.group).or_default().jobs.push((place, job));
+    for (position, job) in waiting.iter().enumerate().filter(|(_, job)| job.id.is_empty() || !taken.contains(&*job.id)) {
+        groups.entry(&job.group).or_default().jobs.push((position, job));
     }
     let (mut missing, mut surplus) = (Vec::new(), Vec::new());
     for (name, Group { jobs, mut free, busy }) in groups {
@@ -85,14 +85,14 @@ pub(super) fn plan<'a>(
         let covered = unnamed.len().saturating_sub(jobs.len().saturating_sub(free.len()));
         if !is_paused(name) {
             let turns = (busy + free.len()..).zip(&unnamed[covered..]);
-            missing.extend(turns.map(|(has, (place, job))| (has, *place, *job)));
+            missing.extend(turns.map(|(runner_count, (position, job))| (runner_count, *position, *job)));
         }
     }
-    missing.sort_by_key(|(has, place, _)| (*has, *place));
+    missing.sort_by_key(|(runner_count, position, _)| (*runner_count, *position));
     let leasing = runners.iter().filter(|runner| runner.state == State::Leasing).count();
-    missing.truncate(max.saturating_sub(runners.len()).min(LEASING_MAX.saturating_sub(leasing)));
+    missing.truncate(max.saturating_sub(runners.len()).min(MAX_PENDING_ACQUIRES.saturating_sub(leasing)));
     // Start runners in the server's order, so that they queue for workers in that order too.
-    missing.sort_by_key(|(_, place, _)| *place);
+    missing.sort_by_key(|(_, position, _)| *position);
     Plan { missing: missing.into_iter().map(|(.., job)| job).collect(), surplus }
 }
 
@@ -111,25 +111,25 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_leaves_room_for_another_repository_and_a_paused_one_takes_none() {
+    fn shares_capacity_between_groups_and_skips_paused_ones() {
         let jobs: Vec<Job> = (0..500).map(|id| job(if id < 499 { "flood" } else { "small" }, id)).collect();
         let waiting: Vec<&Job> = jobs.iter().collect();
         assert_eq!(ids(&plan(&waiting, &[], 3, |_| false)), ["0", "1", "499"]);
         assert_eq!(ids(&plan(&waiting, &[], 3, |group| group == "flood")), ["499"]);
-        assert_eq!(plan(&waiting, &[], usize::MAX, |_| false).missing.len(), LEASING_MAX);
+        assert_eq!(plan(&waiting, &[], usize::MAX, |_| false).missing.len(), MAX_PENDING_ACQUIRES);
     }
 
     #[test]
-    fn an_acquire_goes_before_a_started_runner_and_that_of_a_cancelled_job_first() {
+    fn drops_pending_acquires_before_started_runners() {
         let jobs = [job("a", 0), job("a", 1), job("a", 2)];
-        let seen = |at: usize, state| Seen { wanted: &jobs[at], state };
+        let seen = |at: usize, state| RunnerView { wanted: &jobs[at], state };
         let runners = [seen(1, State::Leasing), seen(2, State::Leasing), seen(0, State::Idle)];
         assert_eq!(plan(&[&jobs[0], &jobs[2]], &runners, 9, |_| false).surplus, [0]);
         assert_eq!(plan(&[&jobs[2]], &runners, 9, |_| false).surplus, [1, 0]);
     }
 
     #[test]
-    fn after_a_plan_each_job_that_waits_has_one_runner_of_its_group() {
+    fn plan_gives_each_waiting_job_one_runner_in_its_group() {
         let mut rng = rand::rngs::StdRng::seed_from_u64(1);
         for _ in 0..2_000 {
             let mut jobs: Vec<Job> = (0..12).map(|id| job(["a", "b", "c"][rng.random_range(0..3)], id)).collect();
@@ -138,12 +138,12 @@ mod tests {
             let mut runners = Vec::new();
             for wanted in &jobs {
                 let states = [State::Leasing, State::Idle, State::Busy(&wanted.id), State::Leaving];
-                runners.extend(states.get(rng.random_range(0..9)).map(|state| Seen { wanted, state: *state }));
+                runners.extend(states.get(rng.random_range(0..9)).map(|state| RunnerView { wanted, state: *state }));
             }
             let Plan { missing, surplus } = plan(&waiting, &runners, usize::MAX, |_| false);
             assert!(surplus.iter().all(|at| matches!(runners[*at].state, State::Leasing | State::Idle)));
             surplus.iter().for_each(|at| runners[*at].state = State::Leaving);
-            runners.extend(missing.iter().map(|wanted| Seen { wanted, state: State::Leasing }));
+            runners.extend(missing.iter().map(|wanted| RunnerView { wanted, state: State::Leasing }));
             for group in ["a", "b", "c", ""] {
                 let runs =
                     |job: &Job| !job.id.is_empty() && runners.iter().any(|one| one.state == State::Busy(&job.id));

@@ -31,7 +31,7 @@ mkdir -p "$HOME/runner" && cd "$HOME/runner" || exit
 pub(super) struct Software {
     /// The local file or directory to upload, or `None` if the runner is installed on the workers.
     path: Option<PathBuf>,
-    in_folder: &'static [&'static str],
+    relative_paths: &'static [&'static str],
     installed: Vec<String>,
 }
 
@@ -39,37 +39,37 @@ impl Software {
     /// Resolves the `--software` path and checks that it contains a usable runner.
     pub(super) fn find(named: Option<&Path>, program: &Program) -> Result<Self, Failure> {
         let path = named.map(files::locate).transpose().map_err(Failure::usage)?;
-        let software = Self { path, in_folder: program.in_folder, installed: program.installed.clone() };
-        software.look().map(|_| software)
+        let software = Self { path, relative_paths: program.relative_paths, installed: program.installed.clone() };
+        software.resolve().map(|_| software)
     }
 
     /// Returns the files to upload and the program's path among them. This is resolved on every use, so that upgrading
     /// needs no restart.
-    fn look(&self) -> Result<Option<(Project, Option<PathBuf>)>, Failure> {
+    fn resolve(&self) -> Result<Option<(Project, Option<PathBuf>)>, Failure> {
         let Some(named) = &self.path else { return Ok(None) };
-        let wrong = |why: &dyn std::fmt::Display| Failure::usage(format!("--software {}: {why}", named.display()));
-        let path = fs::canonicalize(named).map_err(|error| wrong(&error))?;
+        let invalid = |why: &dyn std::fmt::Display| Failure::usage(format!("--software {}: {why}", named.display()));
+        let path = fs::canonicalize(named).map_err(|error| invalid(&error))?;
         let (top, entries, program) = match (path.is_dir(), path.parent(), path.file_name()) {
             (false, Some(top), Some(name)) => (top.to_owned(), vec![name.to_owned()], Some(PathBuf::from(name))),
             _ => {
-                Project::refuse_home(&path).map_err(|why| wrong(&why))?;
-                let mut entries = names_in(&path).map_err(|error| wrong(&error))?;
+                Project::refuse_home(&path).map_err(|why| invalid(&why))?;
+                let mut entries = names_in(&path).map_err(|error| invalid(&error))?;
                 // Skip the credentials and job files that a runner leaves behind if it has been used in this directory.
                 entries.retain(|name| !name.to_string_lossy().starts_with(['.', '_']));
-                let program = self.in_folder.iter().find_map(|wanted| newest(&path, Path::new(wanted)));
+                let program = self.relative_paths.iter().find_map(|wanted| find_program(&path, Path::new(wanted)));
                 (path, entries, program)
             }
         };
-        if let Some(wanted) = self.in_folder.first() {
-            let file = top.join(program.as_ref().ok_or_else(|| wrong(&format_args!("the directory does not contain {wanted}")))?);
+        if let Some(wanted) = self.relative_paths.first() {
+            let file = top.join(program.as_ref().ok_or_else(|| invalid(&format_args!("the directory does not contain {wanted}")))?);
             if wanted.contains('/') && !named.is_dir() {
-                return Err(wrong(&format_args!("unpack it, and give the directory that contains {wanted}")));
+                return Err(invalid(&format_args!("unpack it, and give the directory that contains {wanted}")));
             }
-            if !is_program(&file) {
-                return Err(wrong(&format_args!("{} is not executable: unpack it, or `chmod +x` it", file.display())));
+            if !is_executable(&file) {
+                return Err(invalid(&format_args!("{} is not executable: unpack it, or `chmod +x` it", file.display())));
             }
             if !fs::canonicalize(&file).is_ok_and(|file| file.starts_with(&top)) {
-                return Err(wrong(&format_args!(
+                return Err(invalid(&format_args!(
                     "{} is a symlink that points outside the directory: give its target instead",
                     file.display()
                 )));
@@ -79,7 +79,7 @@ impl Software {
     }
 
     pub(super) async fn send(&self, client: &Client, lease: &Lease) -> Result<(), Failure> {
-        let Some((project, _)) = self.look()? else { return Ok(()) };
+        let Some((project, _)) = self.resolve()? else { return Ok(()) };
         let listed = tokio::task::spawn_blocking(move || project.source()).await;
         run::send_project(client, lease, listed.map_err(|error| Failure::other(error.to_string()))??).await
     }
@@ -88,16 +88,16 @@ impl Software {
     pub(super) fn command(
         &self,
         launch: Launch,
-        typed: &HashMap<String, String>,
+        user_env: &HashMap<String, String>,
     ) -> (Vec<String>, HashMap<String, String>) {
-        let mut env = typed.clone();
+        let mut env = user_env.clone();
         env.extend(launch.env);
         if !launch.command.is_empty() {
             return (launch.command, env);
         }
         // Pass the script in a variable, to keep the command short in job and process listings.
         env.insert("RUNNER_SCRIPT".to_owned(), format!("{PRELUDE}{}", launch.script));
-        let sent = self.look().ok().flatten().and_then(|(_, program)| program).filter(|_| !self.in_folder.is_empty());
+        let sent = self.resolve().ok().flatten().and_then(|(_, program)| program).filter(|_| !self.relative_paths.is_empty());
         let programs = sent.map_or_else(|| self.installed.clone(), |program| vec![format!("./{}", program.display())]);
         (
             ["sh", "-c", r#"eval "$RUNNER_SCRIPT""#, "runner"].map(str::to_owned).into_iter().chain(programs).collect(),
@@ -110,19 +110,19 @@ fn names_in(folder: &Path) -> std::io::Result<Vec<OsString>> {
     fs::read_dir(folder)?.map(|entry| Ok(entry?.file_name())).collect()
 }
 
-fn is_program(file: &Path) -> bool {
+fn is_executable(file: &Path) -> bool {
     fs::metadata(file).is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o100 != 0)
 }
 
 /// Finds the file named `wanted`, or else the newest one whose name starts with it, as versioned downloads do.
 /// Executables are preferred over files such as checksums.
-fn newest(folder: &Path, wanted: &Path) -> Option<PathBuf> {
+fn find_program(folder: &Path, wanted: &Path) -> Option<PathBuf> {
     if folder.join(wanted).is_file() {
         return Some(wanted.to_owned());
     }
     let begins = |name: &OsString| name.to_string_lossy().starts_with(&*wanted.to_string_lossy());
     let names = names_in(folder).ok()?.into_iter().filter(begins).map(PathBuf::from);
     names.max_by_key(|name| {
-        (is_program(&folder.join(name)), fs::metadata(folder.join(name)).and_then(|found| found.modified()).ok())
+        (is_executable(&folder.join(name)), fs::metadata(folder.join(name)).and_then(|found| found.modified()).ok())
     })
 }

@@ -23,7 +23,7 @@ pub(super) trait Source {
     async fn connect(&self) -> Result<String, ServerError>;
 
     /// Waits for the poll interval or for an update, and returns the server's current demand. Calls never overlap.
-    async fn poll(&self, asked: Asked<'_>) -> Result<Demand, ServerError>;
+    async fn poll(&self, asked: PollRequest<'_>) -> Result<Demand, ServerError>;
 
     /// Registers a runner with the server and returns how to launch it, or `None` if its job is no longer available.
     async fn register(&self, runner: &Registration) -> Result<Option<Launch>, ServerError>;
@@ -67,7 +67,7 @@ pub(super) trait Source {
 pub(super) struct Program {
     /// The program's possible paths within the `--software` directory, which may be followed by a version. Empty if the
     /// user supplies the command.
-    pub(super) in_folder: &'static [&'static str],
+    pub(super) relative_paths: &'static [&'static str],
     /// The names or paths under which the program may be installed on a worker.
     pub(super) installed: Vec<String>,
     /// The URL of the server that the runner connects to, or empty if there is none.
@@ -120,7 +120,7 @@ pub(super) enum JobResult {
 }
 
 impl JobResult {
-    pub(super) fn word(self) -> &'static str {
+    pub(super) fn as_str(self) -> &'static str {
         match self {
             Self::Succeeded => "succeeded",
             Self::Failed => "failed",
@@ -142,7 +142,7 @@ pub(super) struct Registration {
 }
 
 /// The engine's state that a source may need for a poll.
-pub(super) struct Asked<'a> {
+pub(super) struct PollRequest<'a> {
     /// The maximum number of jobs that the server may assign at a time.
     pub(super) capacity: usize,
     /// The runners that have been started on workers.

@@ -22,12 +22,12 @@ use crate::whole_file;
 
 #[derive(Debug)]
 pub(super) struct Store {
-    folder: PathBuf,
+    directory: PathBuf,
     _lock: LockedFile,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Kept {
+struct RunnerFile {
     lease: Content,
     runner: Registration,
 }
@@ -35,21 +35,21 @@ struct Kept {
 impl Store {
     /// Opens and locks the given state directory, or the default one for engines with this identity.
     pub(super) fn open(named: Option<&Path>, identity: &str) -> Result<Self, Failure> {
-        let folder = match named {
+        let directory = match named {
             Some(named) => named.to_owned(),
             None => {
                 lease_file::default_directory()?.with_file_name("runners").join(&blake3::hash(identity.as_bytes()).to_hex()[..16])
             }
         };
         let unusable =
-            |error: &dyn std::fmt::Display| Failure::other(format!("cannot use {}: {error}", folder.display()));
-        let lock = files::make_private_folder(&folder).and_then(|()| File::create(folder.join("lock")));
+            |error: &dyn std::fmt::Display| Failure::other(format!("cannot use {}: {error}", directory.display()));
+        let lock = files::make_private_folder(&directory).and_then(|()| File::create(directory.join("lock")));
         let lock = lock.map_err(|error| unusable(&error))?;
         match lock.try_lock() {
-            Ok(()) => Ok(Self { folder, _lock: LockedFile(lock) }),
+            Ok(()) => Ok(Self { directory, _lock: LockedFile(lock) }),
             Err(fs::TryLockError::WouldBlock) => Err(Failure::other(format!(
                 "another `remuda runners` is using {}: stop it, or give this one its own --state-dir",
-                folder.display()
+                directory.display()
             ))),
             Err(error) => Err(unusable(&error)),
         }
@@ -58,10 +58,10 @@ impl Store {
     /// Loads the runners of the previous run, oldest first, so that a worker's newer lease replaces its older one.
     pub(super) fn load(&self) -> Vec<(LeaseKey, Registration)> {
         let read = |path: &Path| {
-            let kept: Kept = serde_json::from_str(&files::read(path).ok()?).ok()?;
+            let kept: RunnerFile = serde_json::from_str(&files::read(path).ok()?).ok()?;
             Some((kept.lease.key(path).ok()?, kept.runner))
         };
-        let paths = fs::read_dir(&self.folder).into_iter().flatten().flatten().map(|entry| entry.path());
+        let paths = fs::read_dir(&self.directory).into_iter().flatten().flatten().map(|entry| entry.path());
         let mut found = Vec::new();
         for path in paths.filter(|path| path.extension().is_some_and(|end| end == "json")) {
             match read(&path) {
@@ -74,26 +74,26 @@ impl Store {
     }
 
     pub(super) fn save(&self, key: &LeaseKey, runner: &Registration) -> Result<(), Failure> {
-        let text = serde_json::to_string_pretty(&Kept { lease: Content::from_key(key), runner: runner.clone() });
-        whole_file::write(&self.file_of(key), &text.unwrap_or_default(), 0o600, Durability::Content)
+        let text = serde_json::to_string_pretty(&RunnerFile { lease: Content::from_key(key), runner: runner.clone() });
+        whole_file::write(&self.runner_path(key), &text.unwrap_or_default(), 0o600, Durability::Content)
     }
 
     /// Deletes a runner's file. If that fails, the next start loads it and finds that its lease has ended.
     pub(super) fn remove(&self, key: &LeaseKey) {
-        let _ = fs::remove_file(self.file_of(key));
+        let _ = fs::remove_file(self.runner_path(key));
     }
 
-    fn file_of(&self, key: &LeaseKey) -> PathBuf {
-        self.folder.join(format!("{}.json", key.epoch))
+    fn runner_path(&self, key: &LeaseKey) -> PathBuf {
+        self.directory.join(format!("{}.json", key.epoch))
     }
 
     /// Returns the note stored under `name`, or an empty string if there is none.
-    pub(super) fn noted(&self, name: &str) -> String {
-        fs::read_to_string(self.folder.join(name).with_extension("note")).unwrap_or_default()
+    pub(super) fn read_note(&self, name: &str) -> String {
+        fs::read_to_string(self.directory.join(name).with_extension("note")).unwrap_or_default()
     }
 
     /// Stores a note under `name`. Write errors are ignored, because notes are only an optimization.
-    pub(super) fn note(&self, name: &str, text: &str) {
-        let _ = whole_file::write(&self.folder.join(name).with_extension("note"), text, 0o600, Durability::Nothing);
+    pub(super) fn write_note(&self, name: &str, text: &str) {
+        let _ = whole_file::write(&self.directory.join(name).with_extension("note"), text, 0o600, Durability::Nothing);
     }
 }

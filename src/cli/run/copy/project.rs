@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 
 use super::pieces::{ChunkWriter, ChunkReader};
 use super::words::CopyErrors;
-use super::{CopyContext, MAX_CHUNKS_IN_FLIGHT, wait_for_upload, join_copy_thread, failure, feed, follow, spawn_copy_thread, new_id};
+use super::{CopyContext, MAX_CHUNKS_IN_FLIGHT, wait_for_upload, join_copy_thread, failure, feed, follow, spawn_copy_thread, new_execution_id};
 use crate::cells::{self, size};
 use crate::failure::Failure;
 use crate::project::{Project, result_path};
@@ -193,7 +193,7 @@ fn warn_if_large(files: &mut dyn Iterator<Item = (&[u8], u64)>) {
 
 /// Uploads files as a project without showing progress. The caller must handle signals and the end of the lease.
 pub(crate) async fn send_project(client: &Client, lease: &Lease, source: Source) -> Result<(), Failure> {
-    let execution = client.execution_with_id(lease.key(), new_id("cp"))?;
+    let execution = client.execution_with_id(lease.key(), new_execution_id("cp"))?;
     send(&execution, source, (Arc::default(), |_| ())).await?.map(drop).ok_or_else(|| agent_too_old(lease))
 }
 
@@ -235,7 +235,7 @@ async fn fetch(execution: &Execution, wanted: Wanted, busy: mpsc::Sender<()>) ->
     match written {
         Ok((fetched, missing)) => errors.end(missing > 0 || !is_sent).map(|()| Some(fetched)),
         // The worker has already reported the cause.
-        Err(_) if !is_sent && !errors.is_silent() => errors.end(true).map(|()| None),
+        Err(_) if !is_sent && !errors.is_empty() => errors.end(true).map(|()| None),
         Err(error) => Err(failure(&error)),
     }
 }

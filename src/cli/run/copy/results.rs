@@ -23,7 +23,7 @@ use crate::cells;
 use crate::failure::Failure;
 use crate::output;
 use crate::project::{Project, result_path};
-use crate::run::reader::Reader;
+use crate::run::reader::JobReader;
 use crate::run::status;
 use crate::signals::Signals;
 use crate::terminal::StatusLine;
@@ -43,7 +43,7 @@ pub(crate) async fn fetch(context: &Context, args: JobArgs) -> Result<(), Failur
 }
 
 async fn fetch_all(context: &Context, args: JobArgs, busy: mpsc::Sender<()>) -> Result<(), Failure> {
-    let mut reader = Reader::find(context.client()?, args.job.as_deref(), true).await?;
+    let mut reader = JobReader::find(context.client()?, args.job.as_deref(), true).await?;
     let (results, since) = wait_for_results(&mut reader).await?;
     if let Some(exit) = results.exit.as_ref().filter(|exit| !exit.failure.is_empty()) {
         let why = remuda_daemon::escape::line(exit.failure.trim_start_matches("NOT_EXECUTABLE: "));
@@ -79,7 +79,7 @@ async fn fetch_all(context: &Context, args: JobArgs, busy: mpsc::Sender<()>) -> 
         }
     }
     drop(chunks);
-    String::from_utf8_lossy(&stderr).lines().for_each(|line| errors.say(remuda_daemon::escape::line(line).into_owned()));
+    String::from_utf8_lossy(&stderr).lines().for_each(|line| errors.report(remuda_daemon::escape::line(line).into_owned()));
     let was_interrupted = results.exit.as_ref().is_none_or(|exit| exit.signal != 0);
     let (fetched, missing) = join_copy_thread(writing).await.map_err(|error| match error.kind() {
         ErrorKind::UnexpectedEof if was_interrupted => Failure::other(
@@ -93,7 +93,7 @@ async fn fetch_all(context: &Context, args: JobArgs, busy: mpsc::Sender<()>) -> 
 }
 
 /// Waits for the job to finish. Returns the command that collected its results, and the job's start time.
-async fn wait_for_results(reader: &mut Reader) -> Result<(JobCommand, SystemTime), Failure> {
+async fn wait_for_results(reader: &mut JobReader) -> Result<(JobCommand, SystemTime), Failure> {
     let mut line = StatusLine::default();
     loop {
         let listed = reader.commands().await?;

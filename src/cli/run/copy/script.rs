@@ -25,24 +25,24 @@ const SCRIPT: &str = include_str!("../../../clients/python/remuda/copy.sh");
 
 mod limits {
     /// The maximum number of bytes sent to a worker in one call.
-    pub(super) const PIECE: usize = 512 * 1024;
+    pub(super) const CHUNK_BYTES: usize = 512 * 1024;
     /// The maximum number of chunks in flight. Pipelining overlaps reading with sending, and hides the latency to
     /// distant workers.
-    pub(super) const PIECES: usize = 3;
+    pub(super) const MAX_CHUNKS_IN_FLIGHT: usize = 3;
     /// The buffer size of the pipes to and from `tar`, which is large so that the two sides rarely block each other.
-    pub(super) const PIPE: usize = 256 * 1024;
+    pub(super) const PIPE_BUFFER_BYTES: usize = 256 * 1024;
     /// The maximum number of bytes of the remote script's error output to keep.
-    pub(super) const SAID: usize = 4096;
+    pub(super) const MAX_STDERR_BYTES: usize = 4096;
 }
 
 /// A local or remote path, in the form that the copy script expects.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct ScriptPath {
     /// The path, which starts with `/` or `./` so that no program mistakes it for an option.
     path: String,
 }
 
-impl Place {
+impl ScriptPath {
     /// Wraps a path. Returns `None` if it is not UTF-8, which older agents require of commands.
     pub(super) fn new(path: &OsStr) -> Option<Self> {
         let path = path.to_str()?;
@@ -59,7 +59,7 @@ impl Place {
 }
 
 /// Copies a file or directory to the worker.
-pub(super) async fn send(execution: &Execution, from: &Place, to: &Place) -> Result<(), Failure> {
+pub(super) async fn send(execution: &Execution, from: &ScriptPath, to: &ScriptPath) -> Result<(), Failure> {
     let id = uuid::Uuid::new_v4().simple().to_string();
     start(execution, &["receive", &to.path, from.name(), &id], true).await?;
     let mut received = pin!(follow(execution, async |_| Ok(())));
@@ -76,16 +76,16 @@ async fn feed(execution: &Execution, from: &str) -> Result<(), Failure> {
     sender.args(["-c", SCRIPT, "sh", "send", from]).stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
     let mut sender = sender.spawn().map_err(|error| Failure::other(format!("cannot run sh: {error}")))?;
     let Some(archive) = sender.stdout.take() else { return Err(Failure::other("cannot read the output of sh")) };
-    widen(&archive);
-    let pieces = stream::try_unfold((archive, 0), |(mut archive, offset)| async move {
-        let piece = next(&mut archive).await?;
-        let after = offset + piece.len() as u64;
-        Ok::<_, Failure>((!piece.is_empty()).then_some(((offset, piece), (archive, after))))
+    enlarge_pipe(&archive);
+    let chunks = stream::try_unfold((archive, 0), |(mut archive, offset)| async move {
+        let chunk = next(&mut archive).await?;
+        let after = offset + chunk.len() as u64;
+        Ok::<_, Failure>((!chunk.is_empty()).then_some(((offset, chunk), (archive, after))))
     });
-    let sent = pieces
-        .map_ok(|(offset, piece)| async move { execution.write(offset, &piece, false).await.map_err(Failure::from) });
-    let end = sent.try_buffered(limits::PIECES).try_fold(0, |_, end| future::ready(Ok(end))).await?;
-    if !ends_well(&mut sender).await {
+    let sent = chunks
+        .map_ok(|(offset, chunk)| async move { execution.write(offset, &chunk, false).await.map_err(Failure::from) });
+    let end = sent.try_buffered(limits::MAX_CHUNKS_IN_FLIGHT).try_fold(0, |_, end| future::ready(Ok(end))).await?;
+    if !exits_successfully(&mut sender).await {
         return Err(Failure::other(format!("{from} could not be read completely, so it was not copied")));
     }
     execution.write(end, &[], true).await?;
@@ -93,27 +93,27 @@ async fn feed(execution: &Execution, from: &str) -> Result<(), Failure> {
 }
 
 async fn next(archive: &mut ChildStdout) -> Result<Vec<u8>, Failure> {
-    let mut piece = Vec::with_capacity(limits::PIECE);
-    let read = archive.take(limits::PIECE as u64).read_to_end(&mut piece).await;
+    let mut chunk = Vec::with_capacity(limits::CHUNK_BYTES);
+    let read = archive.take(limits::CHUNK_BYTES as u64).read_to_end(&mut chunk).await;
     read.map_err(|error| Failure::other(format!("cannot read the source of the copy: {error}")))?;
-    Ok(piece)
+    Ok(chunk)
 }
 
 /// Enlarges a pipe's buffer. If that is not permitted, the copy is merely slower.
-fn widen(pipe: impl AsFd) {
-    let _ = rustix::pipe::fcntl_setpipe_size(pipe, limits::PIPE);
+fn enlarge_pipe(pipe: impl AsFd) {
+    let _ = rustix::pipe::fcntl_setpipe_size(pipe, limits::PIPE_BUFFER_BYTES);
 }
 
 /// Copies a file or directory from the worker.
-pub(super) async fn fetch(execution: &Execution, from: &Place, to: &Place) -> Result<(), Failure> {
-    let mut arrival = Arrival::new(&to.path, from.name())?;
+pub(super) async fn fetch(execution: &Execution, from: &ScriptPath, to: &ScriptPath) -> Result<(), Failure> {
+    let mut download = Download::new(&to.path, from.name())?;
     start(execution, &["send", &from.path], false).await?;
-    follow(execution, async |data| arrival.take(&data).await).await?;
-    arrival.place().await
+    follow(execution, async |data| download.take(&data).await).await?;
+    download.place().await
 }
 
-async fn start(execution: &Execution, words: &[&str], input: bool) -> Result<(), Failure> {
-    let command = [&["sh", "-c", SCRIPT, "sh"][..], words].concat().into_iter().map(str::to_owned).collect();
+async fn start(execution: &Execution, args: &[&str], input: bool) -> Result<(), Failure> {
+    let command = [&["sh", "-c", SCRIPT, "sh"][..], args].concat().into_iter().map(str::to_owned).collect();
     execution.start(command, HashMap::new(), input).await?;
     Ok(())
 }
@@ -121,13 +121,13 @@ async fn start(execution: &Execution, words: &[&str], input: bool) -> Result<(),
 /// Passes a remote script's output to `on_data` until the script exits. Fails unless it exits successfully.
 async fn follow(
     execution: &Execution,
-    mut take: impl AsyncFnMut(Vec<u8>) -> Result<(), Failure>,
+    mut on_data: impl AsyncFnMut(Vec<u8>) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let (mut attachment, mut said) = (execution.attach(), Vec::new());
+    let (mut attachment, mut stderr) = (execution.attach(), Vec::new());
     while let Some(output) = attachment.next().await {
         match output? {
-            Output::Stdout(data) => take(data).await?,
-            Output::Stderr(data) => said.extend(data.into_iter().take(limits::SAID.saturating_sub(said.len()))),
+            Output::Stdout(data) => on_data(data).await?,
+            Output::Stderr(data) => stderr.extend(data.into_iter().take(limits::MAX_STDERR_BYTES.saturating_sub(stderr.len()))),
             Output::Dropped(bytes) => {
                 return Err(Failure::other(format!("{bytes} bytes were lost in transit, so nothing was copied")));
             }
@@ -135,11 +135,11 @@ async fn follow(
             Output::Exit(exit) if !exit.failure.is_empty() => {
                 return Err(Failure::other(format!("on the worker: {}", exit.failure)));
             }
-            Output::Exit(exit) if said.is_empty() => {
+            Output::Exit(exit) if stderr.is_empty() => {
                 return Err(Failure::other(format!("on the worker: tar ended with status {}", status(&exit))));
             }
             Output::Exit(_) => {
-                return Err(Failure::other(format!("on the worker: {}", String::from_utf8_lossy(&said).trim_end())));
+                return Err(Failure::other(format!("on the worker: {}", String::from_utf8_lossy(&stderr).trim_end())));
             }
         }
     }
@@ -147,10 +147,10 @@ async fn follow(
 }
 
 /// A download in progress, which is unpacked into a staging directory.
-struct Arrival {
+struct Download {
     /// The unpacking process. It is declared before `part` so that it is killed before the directory is removed.
     tar: Option<Child>,
-    part: Part,
+    part: StagingDir,
     to: PathBuf,
     /// Whether the user named the directory that contains `to`, rather than `to` itself.
     into_directory: bool,
@@ -159,14 +159,14 @@ struct Arrival {
     kind: Vec<u8>,
 }
 
-impl Arrival {
+impl Download {
     fn new(to: &str, name: &str) -> Result<Self, Failure> {
         let to = Path::new(to);
         let into_directory = to.is_dir();
         // Stage inside a destination directory, because its parent may belong to someone else.
-        let (beside, to) =
+        let (staging_parent, to) =
             if into_directory { (to, to.join(name)) } else { (to.parent().unwrap_or(to), to.to_owned()) };
-        let part = Part(beside.join(format!(".remuda-{}", uuid::Uuid::new_v4().simple())));
+        let part = StagingDir(staging_parent.join(format!(".remuda-{}", uuid::Uuid::new_v4().simple())));
         let made = DirBuilder::new().mode(0o700).create(&part.0);
         made.map_err(|error| Failure::other(format!("cannot create a temporary directory for {}: {error}", to.display())))?;
         Ok(Self { tar: None, part, to, into_directory, name: name.to_owned(), kind: Vec::new() })
@@ -184,7 +184,7 @@ impl Arrival {
         tar.args(["-c", SCRIPT, "sh", "unpack"]).env("part", &self.part.0).stdin(Stdio::piped()).kill_on_drop(true);
         let tar = tar.spawn().map_err(|error| Failure::other(format!("cannot run sh: {error}")))?;
         if let Some(input) = &tar.stdin {
-            widen(input);
+            enlarge_pipe(input);
         }
         self.tar = Some(tar);
         self.unpack(&archive).await
@@ -199,7 +199,7 @@ impl Arrival {
     /// Waits for unpacking to finish and moves the result to its destination.
     async fn place(mut self) -> Result<(), Failure> {
         let Some(tar) = &mut self.tar else { return Err(Failure::other("nothing arrived from the worker")) };
-        if !ends_well(tar).await {
+        if !exits_successfully(tar).await {
             return Err(self.write_failure());
         }
         let kind = String::from_utf8_lossy(&self.kind).into_owned();
@@ -208,7 +208,7 @@ impl Arrival {
         place.env("into", if self.into_directory { "yes" } else { "" });
         place.env("kind", kind).stdin(Stdio::null()).kill_on_drop(true);
         let mut place = place.spawn().map_err(|error| Failure::other(format!("cannot run sh: {error}")))?;
-        if ends_well(&mut place).await { Ok(()) } else { Err(self.write_failure()) }
+        if exits_successfully(&mut place).await { Ok(()) } else { Err(self.write_failure()) }
     }
 
     /// Returns a generic write failure. The script has already printed the details.
@@ -218,14 +218,14 @@ impl Arrival {
 }
 
 /// Closes a child's stdin and waits for it. Returns `true` if it exited successfully.
-async fn ends_well(program: &mut Child) -> bool {
+async fn exits_successfully(program: &mut Child) -> bool {
     program.wait().await.is_ok_and(|status| status.success())
 }
 
 /// The staging directory of a download. It is removed on drop, with anything still in it.
-struct Part(PathBuf);
+struct StagingDir(PathBuf);
 
-impl Drop for Part {
+impl Drop for StagingDir {
     fn drop(&mut self) {
         let mut remove = std::process::Command::new("sh");
         let _ = remove.args(["-c", SCRIPT, "sh", "remove"]).env("part", &self.0).stdin(Stdio::null()).status();
@@ -248,18 +248,18 @@ mod tests {
         std::os::unix::fs::symlink("../notes", path("out/notes")).unwrap();
         let sent = Command::new("sh").args(["-c", SCRIPT, "sh", "send"]).arg(path("source/notes")).output().await;
 
-        let mut arrival = Arrival::new(path("out").to_str().unwrap(), "notes").unwrap();
-        arrival.take(&sent.unwrap().stdout).await.unwrap();
-        assert!(arrival.place().await.is_err());
+        let mut download = Download::new(path("out").to_str().unwrap(), "notes").unwrap();
+        download.take(&sent.unwrap().stdout).await.unwrap();
+        assert!(download.place().await.is_err());
         assert_eq!(std::fs::read_to_string(path("notes")).unwrap(), "mine");
     }
 
     #[test]
-    fn what_arrives_is_kept_in_the_folder_that_it_comes_into() {
+    fn stages_download_inside_the_destination_directory() {
         let folder = tempfile::tempdir().expect("a folder");
         for name in [".", "out"] {
-            let arrival = Arrival::new(folder.path().to_str().expect("text"), name).expect("one can write there");
-            assert_eq!(arrival.part.0.parent(), Some(folder.path()), "{name}");
+            let download = Download::new(folder.path().to_str().expect("text"), name).expect("one can write there");
+            assert_eq!(download.part.0.parent(), Some(folder.path()), "{name}");
         }
     }
 }

@@ -12,30 +12,30 @@ use crate::streams::note;
 
 /// Collects the per-file problems of a copy. Clones share the same state.
 #[derive(Debug, Clone, Default)]
-pub(super) struct CopyErrors(Arc<Mutex<Said>>);
+pub(super) struct CopyErrors(Arc<Mutex<Messages>>);
 
 #[derive(Debug, Default)]
-struct Said {
+struct Messages {
     first: Option<String>,
     lines: u64,
 }
 
 impl CopyErrors {
-    pub(super) fn say(&self, line: String) {
-        let mut said = self.0.lock();
-        said.lines += 1;
-        if said.lines == 1 {
-            said.first = Some(line);
+    pub(super) fn report(&self, line: String) {
+        let mut messages = self.0.lock();
+        messages.lines += 1;
+        if messages.lines == 1 {
+            messages.first = Some(line);
             return;
         }
-        if let Some(first) = said.first.take() {
+        if let Some(first) = messages.first.take() {
             note(first);
         }
         note(line);
     }
 
     /// Returns `true` if no problems have been reported.
-    pub(super) fn is_silent(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.0.lock().lines == 0
     }
 

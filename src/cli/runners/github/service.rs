@@ -23,9 +23,9 @@ use crate::failure::Failure;
 use crate::runners::http::{Http, ServerError, Token};
 
 /// The tolerated difference between our clock and GitHub's, in seconds.
-const SKEW: i64 = 60;
+const CLOCK_SKEW_SECS: i64 = 60;
 
-const RIGHTS: &str = "For a repository, the token needs `repo` or write access to Administration. For an organization, it needs \
+const PERMISSIONS_ADVICE: &str = "For a repository, the token needs `repo` or write access to Administration. For an organization, it needs \
     `admin:org` or write access to Self-hosted runners. For an enterprise, it must be a classic token with `manage_runners:enterprise`";
 
 pub(super) struct Service {
@@ -54,14 +54,14 @@ struct Issued {
 impl Service {
     pub(super) fn new(args: &GithubArgs) -> Result<Self, Failure> {
         let (http, mut url) = Http::to(&args.url, args.server.insecure)?;
-        let (api, scope, path) = place(&url).ok_or_else(|| {
+        let (api, scope, path) = parse_github_url(&url).ok_or_else(|| {
             Failure::usage(format!(
                 "{url} is not the URL of a repository, organization or enterprise, such as https://github.com/my-org"
             ))
         })?;
         url.set_path(&path);
         let secret = match &args.app_key_file {
-            Some(file) => Token::in_file(file, "--app-key-file")?,
+            Some(file) => Token::from_file(file, "--app-key-file")?,
             None => Token::of(args.github_token_file.as_deref(), "--github-token-file", "GITHUB_TOKEN")?,
         };
         let app = args.app_id.clone().zip(args.app_installation);
@@ -77,11 +77,11 @@ impl Service {
         let mut token = self.secret.read()?;
         if let Some((id, installation)) = &self.app {
             let request = post(&format!("app/installations/{installation}/access_tokens"));
-            token = self.http.send::<Issued>(request, ("Bearer", &signed(id, &token)?)).await?.token;
+            token = self.http.send::<Issued>(request, ("Bearer", &sign_app_jwt(id, &token)?)).await?.token;
         }
         let request = post(&format!("{}/actions/runners/registration-token", self.scope));
         let issued: Issued =
-            self.http.send(request, ("Bearer", &token)).await.map_err(|error| error.advising(RIGHTS))?;
+            self.http.send(request, ("Bearer", &token)).await.map_err(|error| error.with_advice(PERMISSIONS_ADVICE))?;
         let request = self.http.request(Method::POST, &format!("{}/actions/runner-registration", self.api));
         let request = request.json(&json!({ "url": self.url.as_str(), "runner_event": "register" }));
         let admin = self.http.send::<Admin>(request, ("RemoteAuth", &issued.token)).await.map_err(|error| {
@@ -118,7 +118,7 @@ impl Service {
 }
 
 /// Derives the API base URL, the API scope and the canonical web path from a GitHub URL.
-fn place(url: &Url) -> Option<(String, String, String)> {
+fn parse_github_url(url: &Url) -> Option<(String, String, String)> {
     let host = url.host_str()?.trim_start_matches("www.");
     let api = match host == "github.com" || host.ends_with(".ghe.com") {
         true => format!("https://api.{host}"),
@@ -136,22 +136,22 @@ fn place(url: &Url) -> Option<(String, String, String)> {
 }
 
 /// Creates a JSON Web Token for a GitHub App, valid for a few minutes.
-fn signed(app: &str, pem: &str) -> Result<String, ServerError> {
-    let unfit = || ServerError::refusal("--app-key-file: must contain the app's private key (the .pem file from GitHub)");
-    let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| unfit())?;
-    let key = rustls::crypto::ring::sign::any_supported_type(&key).map_err(|_| unfit())?;
-    let signer = key.choose_scheme(&[SignatureScheme::RSA_PKCS1_SHA256]).ok_or_else(unfit)?;
-    let from = jiff::Timestamp::now().as_second() - SKEW;
+fn sign_app_jwt(app: &str, pem: &str) -> Result<String, ServerError> {
+    let invalid_key = || ServerError::refusal("--app-key-file: must contain the app's private key (the .pem file from GitHub)");
+    let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| invalid_key())?;
+    let key = rustls::crypto::ring::sign::any_supported_type(&key).map_err(|_| invalid_key())?;
+    let signer = key.choose_scheme(&[SignatureScheme::RSA_PKCS1_SHA256]).ok_or_else(invalid_key)?;
+    let from = jiff::Timestamp::now().as_second() - CLOCK_SKEW_SECS;
     let parts = [json!({ "alg": "RS256", "typ": "JWT" }), json!({ "iss": app, "iat": from, "exp": from + 9 * 60 })];
     let text = parts.map(|part| BASE64_URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
-    let signature = signer.sign(text.as_bytes()).map_err(|_| unfit())?;
+    let signature = signer.sign(text.as_bytes()).map_err(|_| invalid_key())?;
     Ok(format!("{text}.{}", BASE64_URL_SAFE_NO_PAD.encode(signature)))
 }
 
 fn expires_soon(token: &str) -> bool {
     let claims = token.split('.').nth(1).and_then(|claims| BASE64_URL_SAFE_NO_PAD.decode(claims).ok());
     let claims: Value = claims.and_then(|claims| serde_json::from_slice(&claims).ok()).unwrap_or_default();
-    claims["exp"].as_i64().is_some_and(|end| end < jiff::Timestamp::now().as_second() + SKEW)
+    claims["exp"].as_i64().is_some_and(|end| end < jiff::Timestamp::now().as_second() + CLOCK_SKEW_SECS)
 }
 
 #[cfg(test)]
@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_taken_as_browsers_and_git_have_them() {
+    fn accepts_urls_copied_from_browsers_and_git() {
         for (typed, api, scope) in [
             ("https://github.com/my-org/", "https://api.github.com", "orgs/my-org"),
             ("www.github.com/me/app.git", "https://api.github.com", "repos/me/app"),
@@ -169,7 +169,7 @@ mod tests {
             ("https://git.example:8443/enterprises/firm", "https://git.example:8443/api/v3", "enterprises/firm"),
         ] {
             let (_, url) = Http::to(typed, false).unwrap_or_else(|failure| panic!("{}", failure.message()));
-            let found = place(&url).expect(typed);
+            let found = parse_github_url(&url).expect(typed);
             assert_eq!((&*found.0, &*found.1), (api, scope));
         }
     }
