@@ -131,7 +131,7 @@ async fn run(cli: Cli) -> ExitCode {
         Command::Dev(args) => return dev::dev(args).await,
         Command::Server(args) => daemon::server(args).await,
         Command::Agent(args) => daemon::agent(args).await,
-        Command::Acquire(args) if !args.command.is_empty() => return run::guard(&context, args).await,
+        Command::Acquire(args) if !args.command.is_empty() => return run::acquire_and_run(&context, args).await,
         Command::Acquire(args) => interruptible(leases::acquire(&context, args)).await,
         Command::Renew(args) => interruptible(leases::renew(&context, args)).await,
         Command::Return(args) => interruptible(leases::return_worker(&context, args)).await,

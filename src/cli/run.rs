@@ -47,7 +47,7 @@ use copy::{JobFiles, print_progress};
 pub(crate) use copy::{copy, fetch_results, send_project};
 pub(crate) use environment::environment;
 pub(crate) use exec::exec;
-pub(crate) use guard::guard;
+pub(crate) use guard::acquire_and_run;
 use input::Input;
 pub(crate) use logs::logs;
 use relay::RelayedSignals;
@@ -160,7 +160,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -
     let job = JobCommand { command: args.command, env, input: !args.no_input && !args.detach };
     // Store the lease so that `remuda exec` and `remuda shell` can find it while the job runs.
     let stored = LeaseFileGuard::new(lease.key());
-    let terms = LeaseTerms::of(&client, lease.worker());
+    let terms = LeaseTerms::new(&client, lease.worker());
     let mut start_attempted = false;
     let running = execute(&client, lease.clone(), (job, &mut files, args.detach), &mut signals, &mut start_attempted);
     let end = terms.watch_job(running).await;
@@ -187,7 +187,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -
     let result = start_attempted.then_some((outcome, exit_code));
     let returned = return_worker(&client, &lease, result, wait, &mut signals).await;
     if matches!(&returned, Err(Failure::Return(WorkerReturnError::Stale(_))))
-        && let Some(stopped) = terms::stopped(&client, lease.key()).await
+        && let Some(stopped) = terms::stopped_failure(&client, lease.key()).await
     {
         return Err(stopped);
     }
@@ -295,7 +295,7 @@ async fn return_worker(
     let waited = async {
         match wait {
             Wait::No => {}
-            Wait::Caches => LeaseTerms::of(client, worker).wait_for_caches(&name).await,
+            Wait::Caches => LeaseTerms::new(client, worker).wait_for_caches(&name).await,
             Wait::Clean => return client.finish_return(&name, limits::WAIT_CLEAN_TIMEOUT).await.map(drop),
         }
         Ok(())
@@ -470,7 +470,7 @@ async fn forward_io(
                     return Ok(JobEnd::Signalled(received, exited));
                 }
                 received = signal;
-                grace_period = Some(Box::pin(LeaseTerms::of(client, lease.worker()).grace()));
+                grace_period = Some(Box::pin(LeaseTerms::new(client, lease.worker()).grace()));
                 let execution = Arc::clone(execution);
                 tokio::spawn(async move { execution.signal(signal).await });
             }

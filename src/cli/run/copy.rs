@@ -30,7 +30,7 @@ use remuda_wire::agent::v1::file_copy::Direction;
 use remuda_wire::agent::v1::{FileCopy, ReceivedFiles, SentFiles};
 use tokio::sync::{mpsc, oneshot};
 
-use super::exec::{hold, new_execution_id, remove_remote_output};
+use super::exec::{find_and_hold_blocking, new_execution_id, remove_remote_output};
 use super::{wait_until_lost, status};
 use crate::args::{Context, CopyArgs, HeldWorkerArgs};
 use crate::failure::Failure;
@@ -61,7 +61,7 @@ const TERMINATE: i32 = rustix::process::Signal::TERM.as_raw();
 pub(crate) async fn copy(context: &Context, args: CopyArgs) -> Result<(), Failure> {
     let paths = CopyPaths::new(&args.from, &args.to)?;
     let mut signals = Signals::new()?;
-    let (client, mut lease) = hold(context, &HeldWorkerArgs { worker: paths.worker.clone(), file: args.file })?;
+    let (client, mut lease) = find_and_hold_blocking(context, &HeldWorkerArgs { worker: paths.worker.clone(), file: args.file })?;
     let mut copy = CopyContext { client: &client, lease: &mut lease, signals: &mut signals, no_cache: false };
     let copied = copy.run(async |execution, busy| match paths.direction {
         // An upload leaves no local files to clean up.

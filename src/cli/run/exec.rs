@@ -39,7 +39,7 @@ async fn run_to_end(context: &Context, args: ExecArgs) -> Result<u8, Failure> {
     let mut files = JobFiles::new(folder.as_deref(), &args.fetch.paths)?;
     let mut signals = Signals::new()?;
     let (client, lease) = tokio::select! {
-        held = held(context, &place) => held?,
+        held = find_and_hold(context, &place) => held?,
         signal = signals.next() => return Ok(signal_status(signal)),
     };
     let id = args.id.clone().unwrap_or_else(|| new_execution_id("exec"));
@@ -89,7 +89,7 @@ pub(super) async fn sync_project(
 
 /// Finds the lease that the arguments refer to, and renews it for as long as the client lives. A name that is not one
 /// of the caller's workers is treated as a job name.
-pub(super) async fn held(context: &Context, held: &HeldWorkerArgs) -> Result<(Client, Lease), Failure> {
+pub(super) async fn find_and_hold(context: &Context, held: &HeldWorkerArgs) -> Result<(Client, Lease), Failure> {
     let client = context.client()?;
     let (file, name) = (held.file.lease_file.as_deref(), held.worker.as_deref());
     let key = match (held::find(&client, file, name, LeaseUse::Work).await, name) {
@@ -104,8 +104,8 @@ pub(super) async fn held(context: &Context, held: &HeldWorkerArgs) -> Result<(Cl
 }
 
 /// Finds and holds a lease like [`find_and_hold`], blocking the current thread.
-pub(super) fn hold(context: &Context, held: &HeldWorkerArgs) -> Result<(Client, Lease), Failure> {
-    tokio::task::block_in_place(|| Handle::current().block_on(self::held(context, held)))
+pub(super) fn find_and_hold_blocking(context: &Context, held: &HeldWorkerArgs) -> Result<(Client, Lease), Failure> {
+    tokio::task::block_in_place(|| Handle::current().block_on(self::find_and_hold(context, held)))
 }
 
 /// Renews the lease unless it was renewed recently, so that an interactive user has its full TTL before the next

@@ -45,7 +45,7 @@ const REMOVAL_POLL_ATTEMPTS: u32 = 20;
 const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Acquires a worker, runs a local command while holding it, and returns the worker.
-pub(crate) async fn guard(context: &Context, args: AcquireArgs) -> ExitCode {
+pub(crate) async fn acquire_and_run(context: &Context, args: AcquireArgs) -> ExitCode {
     exit(run_to_end(context, args).await)
 }
 
@@ -75,7 +75,7 @@ async fn run_to_end(context: &Context, args: AcquireArgs) -> Result<u8, Failure>
         return Err(Failure::other("the cluster's response contains neither a lease nor an error"));
     };
     let lease = client.hold(key);
-    let terms = LeaseTerms::of(client, lease.worker());
+    let terms = LeaseTerms::new(client, lease.worker());
     let mut spawned = false;
     let ended = terms.watch_job(run_with_lease_file(&lease, &file, &args.command, &mut signals, &mut spawned)).await;
     let status = ended.as_ref().ok().copied();

@@ -25,7 +25,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::exec::{sync_project, held, renew_if_stale, new_execution_id, remove_remote_output};
+use super::exec::{sync_project, find_and_hold, renew_if_stale, new_execution_id, remove_remote_output};
 use super::keys::RawTerminal;
 use super::relay::RelayedSignals;
 use super::{JobEnd, JobFiles, Wait, acquire, forward_io, exit, explain_start_failure, return_worker, keys, signal_status, status};
@@ -72,7 +72,7 @@ async fn run_to_end(context: &Context, args: ShellArgs, killed_by_ctrl_c: &Atomi
     let mut signals = Signals::new()?;
     if !wants_new {
         let held = tokio::select! {
-            held = held(context, &place) => held,
+            held = find_and_hold(context, &place) => held,
             signal = signals.next() => return Ok(signal_status(signal)),
         };
         // A named shell is meant to be reattached, so it needs a lease that outlives this command.

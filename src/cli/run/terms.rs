@@ -156,7 +156,7 @@ fn truncate_to_seconds(time: Duration) -> Duration {
 }
 
 /// Returns the failure to report if the cluster says that someone stopped the job.
-pub(super) async fn stopped(client: &Client, key: &LeaseKey) -> Option<Failure> {
+pub(super) async fn stopped_failure(client: &Client, key: &LeaseKey) -> Option<Failure> {
     let request = GetJobRequest { worker: key.worker.to_string(), epoch: key.epoch, read: None };
     let job = timeout(limits::REQUEST_TIMEOUT, client.ask(request)).await.ok()?.ok()?.job?;
     let message = remuda_daemon::escape::line(&crate::jobs::describe_ending(&job)).into_owned();

@@ -81,8 +81,8 @@ struct Page {
 
 impl Buildkite {
     pub(super) fn new(args: &BuildkiteArgs) -> Result<Self, Failure> {
-        let (http, url) = Http::to(&args.url, args.server.insecure)?;
-        let token = Token::of(args.buildkite_token_file.as_deref(), "--buildkite-token-file", "BUILDKITE_AGENT_TOKEN")?;
+        let (http, url) = Http::for_url(&args.url, args.server.insecure)?;
+        let token = Token::load(args.buildkite_token_file.as_deref(), "--buildkite-token-file", "BUILDKITE_AGENT_TOKEN")?;
         let mut tags = names::labels(&args.tags.iter().map(|tag| tag.trim().to_owned()).collect::<Vec<_>>())?;
         tags.insert("queue".to_owned(), args.queue.clone());
         // Each engine is a separate stack, with a key that stays the same across restarts.

@@ -21,7 +21,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::http::{Http, ServerError, Token, found};
+use super::http::{Http, ServerError, Token, none_if_not_found};
 use super::source::{PollRequest, Demand, Dismissal, Job, JobResult, Launch, Program, Registration, Source, variables};
 use crate::args::GiteaArgs;
 use crate::failure::Failure;
@@ -101,8 +101,8 @@ fn label_name(label: &str) -> &str {
 
 impl Gitea {
     pub(super) fn new(args: &GiteaArgs) -> Result<Self, Failure> {
-        let (http, url) = Http::to(&args.url, args.server.insecure)?;
-        let token = Token::of(args.gitea_token_file.as_deref(), "--gitea-token-file", "GITEA_TOKEN")?;
+        let (http, url) = Http::for_url(&args.url, args.server.insecure)?;
+        let token = Token::load(args.gitea_token_file.as_deref(), "--gitea-token-file", "GITEA_TOKEN")?;
         let on_host = |label: &String| if label.contains(':') { label.clone() } else { format!("{label}:host") };
         let labels = super::source::labels(&args.labels)?.iter().map(on_host).collect();
         let (has_idle_runners, next_poll) = (args.idle.min_idle > 0, Cell::new(Instant::now()));
@@ -168,7 +168,7 @@ impl Gitea {
     }
 
     async fn list<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>, ServerError> {
-        let (server, mut all) = (&self.place().await?.server, Vec::new());
+        let (server, mut all) = (&self.resolve_scope().await?.server, Vec::new());
         for number in 1..=MAX_PAGES {
             let page: Page<T> = self.call(Method::GET, server, &format!("{path}limit={PAGE_SIZE}&page={number}")).await?;
             let before = all.len();
@@ -181,7 +181,7 @@ impl Gitea {
     }
 
     async fn jobs(&self, status: &str) -> Result<Vec<ListedJob>, ServerError> {
-        self.list(&format!("{}/actions/jobs?status={status}&", self.place().await?.scope)).await
+        self.list(&format!("{}/actions/jobs?status={status}&", self.resolve_scope().await?.scope)).await
     }
 
     /// Converts a job from Gitea's API. Its ID is its API path, and its group is the scope in which its runner is
@@ -206,8 +206,8 @@ impl Gitea {
 
     /// Fetches the current state of the job that a runner is known to have.
     async fn refresh_job(&self, runner: &Registration, known: &Job) -> Result<Job, ServerError> {
-        let place = self.place().await?;
-        let listed: Option<ListedJob> = found(self.call(Method::GET, &place.server, &known.id).await)?;
+        let place = self.resolve_scope().await?;
+        let listed: Option<ListedJob> = none_if_not_found(self.call(Method::GET, &place.server, &known.id).await)?;
         Ok(match listed.filter(|listed| listed.runner_name == runner.name) {
             Some(listed) => self.job(place, &listed),
             // The job was deleted or is being rerun.
@@ -262,7 +262,7 @@ impl Source for Gitea {
     }
 
     async fn connect(&self) -> Result<String, ServerError> {
-        let GiteaScope { server, scope } = self.place().await?;
+        let GiteaScope { server, scope } = self.resolve_scope().await?;
         // Requesting the registration token tests the permission to register. Gitea reuses an existing token.
         let token =
             self.call::<IgnoredAny>(Method::POST, server, &format!("{scope}/actions/runners/registration-token")).await;
@@ -276,7 +276,7 @@ impl Source for Gitea {
 
     async fn poll(&self, asked: PollRequest<'_>) -> Result<Demand, ServerError> {
         tokio::time::sleep_until(self.next_poll.get()).await;
-        let (place, began) = (self.place().await?, Instant::now());
+        let (place, began) = (self.resolve_scope().await?, Instant::now());
         // List queued jobs before running ones, so that a job that starts in between is not missed.
         let mut queued = self.jobs("queued").await?;
         let running = if asked.runners.is_empty() { Vec::new() } else { self.jobs("in_progress").await? };
@@ -299,7 +299,7 @@ impl Source for Gitea {
 
     async fn register(&self, runner: &Registration) -> Result<Option<Launch>, ServerError> {
         let (server, path) =
-            (&self.place().await?.server, format!("{}/actions/runners/registration-token", runner.wanted.group));
+            (&self.resolve_scope().await?.server, format!("{}/actions/runners/registration-token", runner.wanted.group));
         let token: Value = self.call(Method::POST, server, &path).await.map_err(|error| error.with_advice(PERMISSIONS_ADVICE))?;
         let token = token["token"].as_str().unwrap_or_default();
         let asked = json!({ "name": runner.name, "token": token, "labels": self.names(), "ephemeral": true });
@@ -326,15 +326,15 @@ impl Source for Gitea {
         }
         // The job finished between two polls. It is most likely the one that the runner was started for, or else one of
         // the latest.
-        let (place, scope) = (self.place().await?, &runner.wanted.group);
+        let (place, scope) = (self.resolve_scope().await?, &runner.wanted.group);
         let mut listed = Vec::new();
         if !runner.wanted.id.is_empty() {
-            listed.extend(found(self.call::<ListedJob>(Method::GET, &place.server, &runner.wanted.id).await)?);
+            listed.extend(none_if_not_found(self.call::<ListedJob>(Method::GET, &place.server, &runner.wanted.id).await)?);
         }
         for status in ["in_progress", "completed"] {
             let path = |page: usize| format!("{scope}/actions/jobs?status={status}&limit={PAGE_SIZE}&page={page}");
             if listed.iter().all(|job| job.runner_name != runner.name)
-                && let Some(first) = found(self.call::<Page<ListedJob>>(Method::GET, &place.server, &path(1)).await)?
+                && let Some(first) = none_if_not_found(self.call::<Page<ListedJob>>(Method::GET, &place.server, &path(1)).await)?
             {
                 let jobs = first.jobs.unwrap_or_default();
                 let last = first.total_count.div_ceil(jobs.len().max(1));
@@ -351,10 +351,10 @@ impl Source for Gitea {
     /// Removes the runner from Gitea. It is looked up by name, because the response that contained its ID may have been
     /// lost.
     async fn unregister(&self, runner: &Registration) -> Result<(), ServerError> {
-        let (server, path) = (&self.place().await?.server, format!("{}/actions/runners", runner.wanted.group));
-        let listed = found(self.list::<ListedRunner>(&format!("{path}?")).await)?.unwrap_or_default();
+        let (server, path) = (&self.resolve_scope().await?.server, format!("{}/actions/runners", runner.wanted.group));
+        let listed = none_if_not_found(self.list::<ListedRunner>(&format!("{path}?")).await)?.unwrap_or_default();
         for own in listed.iter().filter(|listed| listed.name == runner.name) {
-            found(self.call::<IgnoredAny>(Method::DELETE, server, &format!("{path}/{}", own.id)).await)?;
+            none_if_not_found(self.call::<IgnoredAny>(Method::DELETE, server, &format!("{path}/{}", own.id)).await)?;
         }
         Ok(())
     }

@@ -18,7 +18,7 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 
-use super::http::{ServerError, found};
+use super::http::{ServerError, none_if_not_found};
 use super::source::{
     PollRequest, Demand, Dismissal, Job, JobResult, JobStatus, Launch, Program, Registration, Source, variables,
 };
@@ -201,7 +201,7 @@ impl Github {
         let Some(runner) = self.first(RUNNERS_PATH, &[("agentName", name)]).await? else { return Ok(false) };
         let removed =
             self.service.call::<IgnoredAny>(Method::DELETE, &format!("{RUNNERS_PATH}/{}", runner["id"]), |as_is| as_is).await;
-        Ok(found(removed)?.is_some())
+        Ok(none_if_not_found(removed)?.is_some())
     }
 }
 

@@ -67,7 +67,7 @@ impl From<ServerError> for Failure {
 }
 
 /// Converts a 404 error into `Ok(None)`.
-pub(super) fn found<T>(answer: Result<T, ServerError>) -> Result<Option<T>, ServerError> {
+pub(super) fn none_if_not_found<T>(answer: Result<T, ServerError>) -> Result<Option<T>, ServerError> {
     match answer {
         Err(error) if error.is(StatusCode::NOT_FOUND) => Ok(None),
         answer => answer.map(Some),
@@ -158,7 +158,7 @@ impl Http {
             // Do not load the system's CAs, so that plain HTTP works on a machine that has none.
             builder = builder.tls_certs_only([]);
         }
-        let client = builder.build().map_err(|error| Failure::other(format!("cannot use TLS: {}", causes(&error))))?;
+        let client = builder.build().map_err(|error| Failure::other(format!("cannot use TLS: {}", root_cause(&error))))?;
         let http = Self { client, insecure };
         http.check_transport(&url)?;
         Ok((http, url))
@@ -185,7 +185,7 @@ impl Http {
         request: RequestBuilder,
         (scheme, secret): (&str, &str),
     ) -> Result<T, ServerError> {
-        let mut request = request.build().map_err(|error| ServerError::refusal(causes(&error.without_url())))?;
+        let mut request = request.build().map_err(|error| ServerError::refusal(root_cause(&error.without_url())))?;
         self.check_transport(request.url())?;
         if !scheme.is_empty() {
             let value = HeaderValue::try_from(format!("{scheme} {secret}"));
@@ -196,9 +196,9 @@ impl Http {
         let url = request.url();
         let call = format!("{} {}{}", request.method(), url.origin().ascii_serialization(), url.path());
         let unavailable = |why: String| ServerError { message: format!("{call}: {why}"), ..ServerError::default() };
-        let mut response = self.client.execute(request).await.map_err(|error| unavailable(causes(&error.without_url())))?;
+        let mut response = self.client.execute(request).await.map_err(|error| unavailable(root_cause(&error.without_url())))?;
         let mut body = Vec::new();
-        while let Some(chunk) = response.chunk().await.map_err(|error| unavailable(causes(&error.without_url())))? {
+        while let Some(chunk) = response.chunk().await.map_err(|error| unavailable(root_cause(&error.without_url())))? {
             body.extend(chunk);
             if body.len() > MAX_RESPONSE_BYTES {
                 return Err(unavailable(format!("the response is larger than {} MiB", MAX_RESPONSE_BYTES >> 20)));
@@ -246,7 +246,7 @@ pub(super) fn is_loopback(url: &Url) -> bool {
 }
 
 /// Returns the message of an error's innermost cause, which is the most informative one.
-fn causes(error: &reqwest::Error) -> String {
+fn root_cause(error: &reqwest::Error) -> String {
     let causes = std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());
     let cause = causes.last().map(ToString::to_string).unwrap_or_default();
     let advice =

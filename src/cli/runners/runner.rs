@@ -245,7 +245,7 @@ impl<S: Source> Engine<S> {
     }
 
     async fn acquire_worker(&self, runner: &Runner) -> Option<Lease> {
-        let wanted = runner.known().wanted;
+        let wanted = runner.snapshot().wanted;
         let mut acquire = Acquire { ttl: Some(LEASE_TTL), wait: ACQUIRE_TIMEOUT, ..self.settings.acquire.clone() };
         acquire.job = cluster_job_id(&wanted).unwrap_or(acquire.job);
         acquire.job_labels = self.labels_of(&wanted);
@@ -282,7 +282,7 @@ impl<S: Source> Engine<S> {
     async fn start(&self, runner: &Runner, lease: &Lease) -> Result<(), RunnerEnd> {
         let lost = |failure: Failure| RunnerEnd::Lost(failure.message());
         let not_started = |failure: Failure| RunnerEnd::NotStarted(failure.message());
-        self.store.save(lease.key(), &runner.known()).map_err(lost)?;
+        self.store.save(lease.key(), &runner.snapshot()).map_err(lost)?;
         let mut watched = lease.clone();
         tokio::select! {
             biased;
@@ -290,9 +290,9 @@ impl<S: Source> Engine<S> {
             failure = run::wait_until_lost(&mut watched) => return Err(lost(failure)),
             sent = self.prepare(lease) => sent.map_err(not_started)?,
         }
-        let launch = self.source.register(&runner.known()).await.map_err(RunnerEnd::NotRegistered)?;
+        let launch = self.source.register(&runner.snapshot()).await.map_err(RunnerEnd::NotRegistered)?;
         let Some(mut launch) = launch else {
-            self.forget(&runner.known().wanted);
+            self.forget(&runner.snapshot().wanted);
             return Err(RunnerEnd::Dismissed);
         };
         let job = launch.job.take();
@@ -349,11 +349,11 @@ impl<S: Source> Engine<S> {
         let (mut described, mut is_signalled) = (None, false);
         let [since_lease_check, silent, over] = <[Stopwatch; 3]>::default();
         // Keep the job name that the runner queued under, unless it may stay on as an idle runner for any job.
-        let expected = Some(runner.known().wanted).filter(|_| self.settings.min_idle == 0);
+        let expected = Some(runner.snapshot().wanted).filter(|_| self.settings.min_idle == 0);
         let mut removal_retry = Recheck::default();
         let mut job_check = Recheck::default();
         loop {
-            let known = runner.known();
+            let known = runner.snapshot();
             if described.as_ref() != Some(&known) && self.describe(lease, &known, expected.as_ref()).await {
                 if let Some(job) = known.job.as_ref().filter(|job| !job.name.is_empty() && job.result.is_none()) {
                     tracing::info!("{} runs on {}", job_title(job), cells::short_name(lease.worker().as_str()));
@@ -408,14 +408,14 @@ impl<S: Source> Engine<S> {
 
     fn note_refused_removal(&self, runner: &Runner) {
         if !runner.is_removal_refused.replace(true) && runner.may_have_job() && self.has_server() {
-            let name = runner.known().name;
+            let name = runner.snapshot().name;
             tracing::info!("the server reports {name} as busy without naming a job; its removal will be tried again");
         }
     }
 
     /// Checks a runner's job against the server. Returns the runner's end if it has to be abandoned immediately.
     async fn check_job(&self, runner: &Runner) -> Option<RunnerEnd> {
-        let status = self.source.job_status(&runner.known()).await.inspect_err(|error| self.log_server_error(error)).ok()?;
+        let status = self.source.job_status(&runner.snapshot()).await.inspect_err(|error| self.log_server_error(error)).ok()?;
         runner.has_job_ended.set(status == JobStatus::Ended);
         if status == JobStatus::Running {
             self.note_working_runner();
@@ -448,7 +448,7 @@ impl<S: Source> Engine<S> {
         if has_run {
             self.fetch_outcome(runner, status).await;
         }
-        let (mut known, is_dismissed) = (runner.known(), runner.is_dismissed.get());
+        let (mut known, is_dismissed) = (runner.snapshot(), runner.is_dismissed.get());
         // Even a successful exit is a failed start if the job that the runner was launched for is still waiting.
         let is_failed_start = |status, took| had_assigned_job || (status != 0 && (took < FAILED_START_WINDOW || self.has_server()));
         let end = match end {
@@ -504,7 +504,7 @@ impl<S: Source> Engine<S> {
 
     /// Logs and counts how a runner ended, and backs off its group after a failure.
     fn report(&self, runner: &Runner, lease: &Lease, end: &RunnerEnd) {
-        let (Registration { name, wanted, job }, worker) = (runner.known(), cells::short_name(lease.worker().as_str()));
+        let (Registration { name, wanted, job }, worker) = (runner.snapshot(), cells::short_name(lease.worker().as_str()));
         self.metrics.ended(matches!(end, RunnerEnd::NotStarted(_)), job.is_some());
         match (end, job) {
             (RunnerEnd::NotStarted(why), _) => {
@@ -542,7 +542,7 @@ impl<S: Source> Engine<S> {
         // Only wait for a result after a clean exit, because the server takes minutes to notice a crashed runner.
         let deadline = Instant::now() + if status == Some(0) { RESULT_TIMEOUT } else { Duration::ZERO };
         while runner.job().is_none_or(|job| job.result.is_none()) {
-            match self.source.outcome(&runner.known(), status).await {
+            match self.source.outcome(&runner.snapshot(), status).await {
                 Ok(Some(job)) => self.record_job(runner, job),
                 Ok(None) => {
                     runner.registration.borrow_mut().job = None;
@@ -566,7 +566,7 @@ impl<S: Source> Engine<S> {
     /// runner busy.
     async fn unregister(&self, runner: &Runner) {
         for failures in 1.. {
-            let Err(error) = self.source.unregister(&runner.known()).await else { return };
+            let Err(error) = self.source.unregister(&runner.snapshot()).await else { return };
             if failures == 1 {
                 self.log_server_error(&error);
             }

@@ -53,7 +53,7 @@ struct Issued {
 
 impl Service {
     pub(super) fn new(args: &GithubArgs) -> Result<Self, Failure> {
-        let (http, mut url) = Http::to(&args.url, args.server.insecure)?;
+        let (http, mut url) = Http::for_url(&args.url, args.server.insecure)?;
         let (api, scope, path) = parse_github_url(&url).ok_or_else(|| {
             Failure::usage(format!(
                 "{url} is not the URL of a repository, organization or enterprise, such as https://github.com/my-org"
@@ -62,7 +62,7 @@ impl Service {
         url.set_path(&path);
         let secret = match &args.app_key_file {
             Some(file) => Token::from_file(file, "--app-key-file")?,
-            None => Token::of(args.github_token_file.as_deref(), "--github-token-file", "GITHUB_TOKEN")?,
+            None => Token::load(args.github_token_file.as_deref(), "--github-token-file", "GITHUB_TOKEN")?,
         };
         let app = args.app_id.clone().zip(args.app_installation);
         Ok(Self { http, url, api, scope, secret, app, admin: RefCell::default() })
@@ -168,7 +168,7 @@ mod tests {
             ("https://firm.ghe.com/my-org", "https://api.firm.ghe.com", "orgs/my-org"),
             ("https://git.example:8443/enterprises/firm", "https://git.example:8443/api/v3", "enterprises/firm"),
         ] {
-            let (_, url) = Http::to(typed, false).unwrap_or_else(|failure| panic!("{}", failure.message()));
+            let (_, url) = Http::for_url(typed, false).unwrap_or_else(|failure| panic!("{}", failure.message()));
             let found = parse_github_url(&url).expect(typed);
             assert_eq!((&*found.0, &*found.1), (api, scope));
         }
