@@ -1,13 +1,14 @@
-//! The signals that end a command: interrupt, terminate, hang up.
+//! Handles the signals that terminate a command: SIGINT, SIGTERM and SIGHUP.
 //!
-//! Invariants
-//! * A hang-up that was ignored when the process began, as under `nohup`, stays ignored.
-//! * A hang-up is never the second signal: kernel and shell may both send one, and service managers add it to SIGTERM.
-//! * Nor is a SIGTERM soon after another: `timeout` sends one to the process and one to its group.
-//! * Where Ctrl-C has ended a command, it dies of SIGINT. By that shells know that the loop or script around it is to end, too.
-//!   The same holds if the command fails after Ctrl-C, or finishes without having looked at it.
+//! # Invariants
 //!
-//! Never here: what a command does about them.
+//! * If SIGHUP was ignored when the process started, as under `nohup`, it stays ignored.
+//! * SIGHUP never counts as a second signal. The kernel and the shell may both send one, and service managers send it
+//!   along with SIGTERM.
+//! * A SIGTERM shortly after another does not count either, because `timeout` sends one to the process and one to its
+//!   group.
+//! * A command that Ctrl-C interrupted dies of SIGINT, which tells the shell to stop the surrounding loop or script
+//!   too. This also applies if the command fails after Ctrl-C, or finishes without noticing it.
 
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,35 +20,35 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use crate::failure::{Failure, INTERRUPTED};
 use crate::run::REMUDA_FAILED;
 
-/// For what an interrupted command still has to send: one call to a cluster that answers.
+/// How long an interrupted command has to send a final request. This is enough for one call to a responsive cluster.
 pub(crate) const CANCEL_GRACE_PERIOD: Duration = Duration::from_millis(300);
-/// SIGHUP.
+/// The signal number of SIGHUP.
 pub(crate) const HANG_UP: i32 = SignalKind::hangup().as_raw_value();
 
-/// Between two SIGTERM that are one.
+/// The window within which a repeated SIGTERM counts as a duplicate of the first.
 const ONE: Duration = Duration::from_secs(1);
-/// SIGINT.
+/// The signal number of SIGINT.
 pub(crate) const INTERRUPT: i32 = SignalKind::interrupt().as_raw_value();
 
 /// Set by the signal handler when this process receives SIGINT.
 static INTERRUPT_RECEIVED: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
-/// Set when the command has been told of a SIGINT, and so has had the chance to act on it.
+/// Set once the command has been told about a SIGINT, and so has had the chance to act on it.
 static INTERRUPT_HANDLED: AtomicBool = AtomicBool::new(false);
-/// Whether the process was in the foreground when it began to listen. If Ctrl-C kills a wrapper such as `make` first, the shell
-/// takes the terminal back before this process ends.
+/// Whether the process was in the foreground when it started listening for signals. If Ctrl-C kills a wrapper such as
+/// `make` first, the shell takes the terminal back before this process exits.
 static STARTED_IN_FRONT: OnceLock<bool> = OnceLock::new();
 
-/// Ends this process by SIGINT where Ctrl-C has ended the command; else gives the status back. Elsewhere than at a terminal programs
-/// rely on the status: they see the two apart.
+/// Re-raises SIGINT if Ctrl-C ended the command, and otherwise returns `code`. This only happens in a terminal, because
+/// programs that call us rely on the exit status.
 pub(crate) fn end_as_expected(code: ExitCode) -> ExitCode {
     let is_interrupted = if INTERRUPT_HANDLED.load(Ordering::Relaxed) {
-        // Any other status is that of a job that has caught the signal, or of a daemon that has shut down in good order.
+        // Any other status comes from a job that caught the signal, or from a daemon that shut down gracefully.
         [INTERRUPTED, REMUDA_FAILED].map(ExitCode::from).contains(&code)
     } else {
         INTERRUPT_RECEIVED.load(Ordering::Relaxed)
     };
     if is_interrupted && (STARTED_IN_FRONT.get() == Some(&true) || is_in_front()) {
-        // It returns only where that fails.
+        // This call only returns if it fails.
         let _ = signal_hook::low_level::emulate_default_handler(INTERRUPT);
     }
     code
@@ -56,26 +57,27 @@ pub(crate) fn end_as_expected(code: ExitCode) -> ExitCode {
 /// Sends SIGINT to this process's group, as the terminal would have done for Ctrl-C if it had not been in raw mode.
 pub(crate) fn interrupt_foreground_group() {
     if is_in_front() {
-        // The handler may run on another thread, and later than `end_as_expected`.
+        // Set the flag here, because the handler may run on another thread after `reraise_interrupt` has checked it.
         INTERRUPT_RECEIVED.store(true, Ordering::Relaxed);
         let _ = rustix::process::kill_current_process_group(rustix::process::Signal::INT);
     }
 }
 
-/// Whether what is typed at a terminal, such as Ctrl-C, reaches this process and those that it has started.
+/// Returns `true` if this process is in the terminal's foreground group, so that keys such as Ctrl-C reach it and its
+/// children.
 pub(crate) fn is_in_front() -> bool {
     let own = procfs::process::Process::myself().and_then(|process| process.stat());
     own.is_ok_and(|own| own.tty_nr != 0 && own.tpgid == own.pgrp)
 }
 
-/// A stream of them. The default action is off as long as the process lives.
+/// A stream of termination signals. Their default actions stay disabled for the life of the process.
 pub(crate) struct Signals {
     interrupt: Signal,
     terminate: Signal,
-    /// None where it is ignored. SIGINT is listened for in any case: shells ignore it for commands in the background, and a
-    /// script that sends it there means it.
+    /// The SIGHUP listener, or `None` if SIGHUP is ignored. SIGINT is handled even if it was ignored, because shells
+    /// ignore it for background commands, and a script that sends it anyway means it.
     hang_up: Option<Signal>,
-    /// The first one, and when it came.
+    /// The first signal received, and when it arrived.
     first: Option<(i32, Instant)>,
 }
 
@@ -95,15 +97,15 @@ impl Signals {
         })
     }
 
-    /// The number of the first signal that has come.
+    /// Returns the number of the first signal received, or SIGINT if there was none.
     pub(crate) fn first(&self) -> i32 {
         self.first.map_or(INTERRUPT, |(signal, _)| signal)
     }
 
-    /// The number of the next signal. Dropping this future loses none.
+    /// Waits for the next signal and returns its number. This method is cancel safe.
     pub(crate) async fn next(&mut self) -> i32 {
         loop {
-            // In this order: of two that came at once the hang-up is the one that may be forgotten.
+            // Poll SIGHUP last, so that it is the one dropped when two signals arrive together.
             let signal = tokio::select! {
                 biased;
                 _ = self.interrupt.recv() => {
@@ -134,7 +136,7 @@ async fn receive(signal: &mut Option<Signal>) {
     }
 }
 
-/// Whether a process with this status, as in proc(5), ignores a signal.
+/// Returns `true` if `status`, the contents of `/proc/PID/status`, shows that the process ignores `signal`.
 pub(crate) fn ignores(status: &str, signal: i32) -> bool {
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let ignored = ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());

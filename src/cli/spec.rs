@@ -1,7 +1,7 @@
-//! Pool settings in TOML: the fields of `PoolSpec` by their names, with durations and enum values as words.
+//! Parses pool settings from TOML. Keys are the field names of `PoolSpec`, and durations and enum values are strings.
 //!
-//! The descriptors decide what a key may be, so that a setting added to the protocol is known here at once, and a key
-//! that is none is an error with its line.
+//! The valid keys come from the protobuf descriptors, so a setting added to the protocol is supported automatically. An
+//! unknown key is reported with its line number. The cluster validates the values.
 //!
 //! ```toml
 //! [[pool]]
@@ -13,8 +13,6 @@
 //! kind = "hook"
 //! command = ["/usr/local/bin/wipe", "--all"]
 //! ```
-//!
-//! Never here: which values are sensible; the cluster judges them.
 
 pub(crate) mod write;
 
@@ -32,19 +30,19 @@ use toml::de::{DeArray, DeTable, DeValue};
 use crate::output::{DESCRIPTORS, Named as _};
 use crate::values;
 
-/// Durations are texts in a file.
+/// The name of the protobuf duration type, whose values are written as strings in a pool file.
 pub(crate) const DURATION: &str = "google.protobuf.Duration";
 
-/// A pool as a file wants it.
+/// A pool as described in a pool file.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct DesiredPool {
-    /// `pools/{pool}`.
+    /// The pool's resource name, `pools/{pool}`.
     pub(crate) name: String,
-    /// Its settings.
+    /// The pool's settings.
     pub(crate) spec: PoolSpec,
 }
 
-/// Reads the text of a pools file.
+/// Parses the text of a pool file. On failure, returns every problem found.
 pub(crate) fn file(path: &Path, text: &str) -> Result<Vec<DesiredPool>, Vec<Problem>> {
     let origin = |at| Origin::File { path: path.to_owned(), line: line(text, at) };
     let mut reader = Reader { origin: &origin, problems: Vec::new() };
@@ -72,7 +70,7 @@ pub(crate) fn file(path: &Path, text: &str) -> Result<Vec<DesiredPool>, Vec<Prob
     if reader.problems.is_empty() { Ok(wanted) } else { Err(reader.problems) }
 }
 
-/// Reads `KEY=VALUE` settings. Gives the spec and the keys, which make an update mask.
+/// Parses `--set KEY=VALUE` arguments. Returns the spec and the list of keys, which serves as an update mask.
 pub(crate) fn settings(sets: &[String]) -> Result<(PoolSpec, Vec<String>), Vec<Problem>> {
     let mut message = empty_spec();
     let (mut mask, mut reader) = (Vec::new(), Reader { origin: &|_| Origin::Flag, problems: Vec::new() });
@@ -81,11 +79,12 @@ pub(crate) fn settings(sets: &[String]) -> Result<(PoolSpec, Vec<String>), Vec<P
             reader.wrong(0, set, "must be KEY=VALUE");
             continue;
         };
-        // `KEY = VALUE`, as files have it.
+        // Also accept `KEY = VALUE` with spaces, as in a file.
         let (key, value) = if key.ends_with(' ') { (key.trim(), value.trim()) } else { (key, value) };
         let quoted = format!("v = {}", toml::Value::String(value.to_owned()));
         let plain = format!("v = {value}");
-        // What is no single TOML value is a text without its quotes; where a text is wanted, so is `20261220`.
+        // Treat the value as an unquoted string if it is not a single TOML value, or if the setting is a string, as in
+        // `description=20261220`.
         let table = DeTable::parse(&plain).ok().filter(|table| table.get_ref().len() == 1);
         let table = table.filter(|table| !takes_text(&message.descriptor(), key) || is_text(table.get_ref()));
         let Some(table) = table.or_else(|| DeTable::parse(&quoted).ok()) else {
@@ -99,7 +98,7 @@ pub(crate) fn settings(sets: &[String]) -> Result<(PoolSpec, Vec<String>), Vec<P
     if reader.problems.is_empty() { Ok((spec_of(&message), mask)) } else { Err(reader.problems) }
 }
 
-/// Whether the setting at a dotted path is one text.
+/// Returns `true` if the setting at a dotted path is a single string.
 fn takes_text(message: &MessageDescriptor, path: &str) -> bool {
     let (first, rest) = path.split_once('.').map_or((path, None), |(first, rest)| (first, Some(rest)));
     let Some(field) = message.get_field_by_name(first).filter(|field| !field.is_list()) else { return false };
@@ -110,7 +109,7 @@ fn takes_text(message: &MessageDescriptor, path: &str) -> bool {
     }
 }
 
-/// Whether a setting counts bytes, and so takes `"40GiB"`.
+/// Returns `true` if a setting is a byte count, and therefore accepts values such as `"40GiB"`.
 fn is_size(name: &str) -> bool {
     name.ends_with("_bytes")
 }
@@ -129,7 +128,7 @@ fn spec_of(message: &DynamicMessage) -> PoolSpec {
 }
 
 struct Reader<'a> {
-    /// What a byte of the text is a part of.
+    /// Maps a byte offset in the input to the file line or flag that it came from.
     origin: &'a dyn Fn(usize) -> Origin,
     problems: Vec<Problem>,
 }
@@ -166,7 +165,7 @@ impl Reader<'_> {
         message
     }
 
-    /// Sets one field of `message` by its name.
+    /// Sets the field of `message` called `name`, or records a problem.
     fn field(&mut self, message: &mut DynamicMessage, name: &str, path: &str, at: usize, value: &Spanned<DeValue<'_>>) {
         let descriptor = message.descriptor();
         let Some(field) = descriptor.get_field_by_name(name) else {
@@ -178,7 +177,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Sets the field at a dotted path, making the messages above it.
+    /// Sets the field at a dotted path, creating its parent messages as needed.
     fn set(&mut self, message: &mut DynamicMessage, rest: &str, path: &str, value: &Spanned<DeValue<'_>>) {
         let Some((first, rest)) = rest.split_once('.') else {
             return self.field(message, rest, path, 0, value);
@@ -251,18 +250,18 @@ fn duration(message: &MessageDescriptor, text: &str) -> Result<Value, String> {
     Ok(Value::Message(value))
 }
 
-/// The prefix that all values of an enum have, such as `CHOICE_`.
+/// Returns the prefix that all values of an enum share, such as `CHOICE_`.
 fn prefix(words: &EnumDescriptor) -> String {
     let zero = words.default_value();
     zero.name().strip_suffix("UNSPECIFIED").unwrap_or_default().to_owned()
 }
 
-/// A value of an enum as files have it.
+/// Returns an enum value as it is spelled in a pool file.
 pub(crate) fn word_of(words: &EnumDescriptor, value: &EnumValueDescriptor) -> String {
     value.name().trim_start_matches(&prefix(words)).to_lowercase()
 }
 
-/// All values of an enum as files have them.
+/// Lists all values of an enum as they are spelled in a pool file.
 fn words_of(words: &EnumDescriptor) -> String {
     let values = words.values().filter(|value| value.number() != 0);
     values.map(|value| word_of(words, &value)).collect::<Vec<_>>().join(", ")

@@ -1,9 +1,7 @@
-//! The two streams of a command: results go to stdout, notes and errors to stderr. All that is written goes through here.
+//! Writes a command's results to stdout, and its notes and errors to stderr. All output goes through this module.
 //!
-//! A reader that goes away has what it wanted, so that the command ends quietly. What else keeps a result from being written
-//! is an error. Where stderr takes nothing, only the exit status says how it went.
-//!
-//! Never here: what is written.
+//! A closed stdout pipe ends the command quietly, because its reader has all it wanted. Any other failure to write a
+//! result is an error. If stderr cannot be written, only the exit status reports the outcome.
 
 use std::fmt::Display;
 use std::io::Write as _;
@@ -15,23 +13,24 @@ use tokio::sync::oneshot;
 
 use crate::failure::Failure;
 
-/// Writes to stdout as it is.
+/// Writes raw bytes to stdout and flushes them.
 pub(crate) fn write(bytes: &[u8]) -> Result<(), Failure> {
     let mut stdout = std::io::stdout().lock();
     stdout.write_all(bytes).and_then(|()| stdout.flush()).map_err(|error| Failure::from_stdout_error(&error))
 }
 
-/// Writes lines to stdout, for people or programs; none for an empty text. No terminal obeys what is in them.
+/// Writes `text` and a newline to stdout, escaping terminal control characters. Writes nothing if `text` is empty.
 pub(crate) fn line(text: &str) -> Result<(), Failure> {
     if text.is_empty() { Ok(()) } else { write(format!("{}\n", escape::lines(text)).as_bytes()) }
 }
 
-/// Waits until stdout has no reader any more. A command that prints rarely would learn that only from its next line.
+/// Waits until the reader of stdout closes it. A command that prints rarely would otherwise only notice at its next
+/// write.
 pub(crate) async fn unread() {
     let (tell, told) = oneshot::channel();
-    // The thread ends with the process.
+    // The thread lives until the process exits.
     std::thread::spawn(move || {
-        // Asked for nothing, it returns only where the other end is closed.
+        // With no events requested, `poll` only returns when the other end is closed.
         let mut polled = [PollFd::from_borrowed_fd(rustix::stdio::stdout(), PollFlags::empty())];
         loop {
             match rustix::event::poll(&mut polled, None) {
@@ -49,7 +48,8 @@ pub(crate) async fn unread() {
     }
 }
 
-/// Writes a note to stderr. Its further lines are indented: only its first one can look like one of ours.
+/// Writes a message to stderr. Continuation lines are indented, so that untrusted text cannot pose as a message of
+/// ours.
 pub(crate) fn note(text: impl Display) {
     let text = text.to_string();
     let lines = escape::lines(text.trim_end()).into_owned().replace('\n', "\n       ");

@@ -1,7 +1,7 @@
-//! The `remuda-supervisor` command: what the agent keeps beside each job. Not for people.
+//! The `remuda-supervisor` executable, which the agent runs alongside each job. It is not meant to be run by hand.
 //!
-//! The agent's own executable does as well, but takes the server's code along, which costs each job milliseconds to start
-//! and megabytes to keep.
+//! The main executable can act as a supervisor too, but it includes the server's code, which costs each job
+//! milliseconds of startup time and megabytes of memory.
 
 fn main() -> std::process::ExitCode {
     remuda_agent::supervisor_main()

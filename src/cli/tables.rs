@@ -1,9 +1,8 @@
-//! Responses as tables, for people. Columns may change; scripts use JSON.
+//! Formats responses as human-readable tables. Columns may change, so scripts should use JSON.
 //!
-//! Invariants
-//! * What jobs, hooks and users wrote makes no line and no column of its own: it is shown in its cell.
+//! # Invariants
 //!
-//! Never here: anything that cannot be found in the message.
+//! * Text written by jobs, hooks or users stays inside its cell. It cannot add rows or columns.
 
 use remuda_daemon::escape;
 use remuda_wire::v1;
@@ -11,23 +10,23 @@ use remuda_wire::v1;
 use crate::cells::{key_value_list, labels, format_time, format_table, short_name, since, format_duration, state, enum_label};
 use crate::terminal;
 
-/// A response that people can read.
+/// A response that can be formatted for people to read.
 pub(crate) trait Tabular {
-    /// The text to print; empty for nothing.
+    /// Returns the response as a table, or an empty string if there is nothing to print.
     fn table(&self) -> String;
 
-    /// What a terminal shows in place of it.
+    /// Returns the text to show on a terminal. Defaults to the table.
     fn format_for_terminal(&self) -> String {
         self.table()
     }
 }
 
-/// A reason after the name of the user who gave it.
+/// Formats a reason as a suffix for the name of the user who gave it.
 fn why(reason: &str) -> String {
     if reason.is_empty() { String::new() } else { format!(": {reason}") }
 }
 
-/// What a worker's state is about, in a few words.
+/// Summarizes why a worker is in its current state, such as its job or its maintenance reason.
 pub(crate) fn about(worker: &v1::Worker) -> String {
     if let Some(lease) = &worker.lease {
         let marks = [
@@ -51,7 +50,7 @@ pub(crate) fn about(worker: &v1::Worker) -> String {
     worker.cordon.as_ref().map(|c| format!("cordoned by {}{}", c.actor, why(&c.reason))).unwrap_or_default()
 }
 
-/// What follows a worker's state in a list.
+/// Returns the suffix that marks a worker's state in a list if it is cordoned or being preempted.
 fn cordoned(worker: &v1::Worker) -> &'static str {
     match &worker.cordon {
         Some(cordon) if cordon.actor == remuda_wire::MAKE_WAY_ACTOR => " (makes way)",
@@ -99,12 +98,12 @@ impl Tabular for v1::ListWorkersResponse {
     }
 }
 
-/// What a worker has before it that came back by itself.
+/// Describes how many successful leases a worker on probation still needs. Returns an empty string if none.
 fn probation(leases: u32) -> String {
     if leases == 0 { String::new() } else { format!("{leases} more successful leases needed") }
 }
 
-/// The operator who took a worker out of service, and why; empty where none did.
+/// Returns the operator who took a worker out of service and their reason, or an empty string if no operator did.
 fn ordered_by(maintenance: &v1::Maintenance) -> String {
     if maintenance.actor.is_empty() && maintenance.actor_reason.is_empty() {
         return String::new();
@@ -112,7 +111,7 @@ fn ordered_by(maintenance: &v1::Maintenance) -> String {
     format!("{}{}", maintenance.actor, why(&maintenance.actor_reason))
 }
 
-/// A worker, whose next job gets this fresh root.
+/// Formats a worker's details. `root` describes the fresh root that its next job will get.
 pub(crate) fn worker(worker: Option<&v1::Worker>, root: String) -> String {
     let Some(w) = worker else { return String::new() };
     let has = |names: &[String], name: &str| names.iter().any(|it| it == name);
@@ -298,7 +297,7 @@ fn result(ret: &v1::Return) -> String {
     if ret.reason.is_empty() { result } else { format!("{result} {}", ret.reason) }
 }
 
-/// What became of a worker that was returned, in some words.
+/// Describes the result of a return in a few words, such as `clean again`.
 pub(crate) fn verdict(ret: &v1::Return) -> String {
     match ret.result() {
         v1::r#return::Result::Unspecified => "being cleaned".to_owned(),
@@ -366,7 +365,7 @@ impl Tabular for v1::GetReturnResponse {
     }
 }
 
-/// One event in one line.
+/// Formats an event as a single line.
 pub(crate) fn event(e: &v1::Event) -> String {
     let mut parts = vec![format!("{}.{}", e.revision, e.ordinal), format_time(e.at), e.kind.clone()];
     let concerned = if e.worker.is_empty() { &e.pool } else { &e.worker };

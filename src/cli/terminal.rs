@@ -1,9 +1,8 @@
-//! What differs where a person watches: short answers, tables that fit, a line that says what a command waits for.
+//! Output features for interactive use: terminal detection, tables cut to the terminal's width, and a status line.
 //!
-//! Invariants
-//! * In pipes and files nothing of this shows, so that scripts see the same whoever starts them.
+//! # Invariants
 //!
-//! Never here: what is said.
+//! * None of this affects output to pipes or files, so scripts see the same output however they are started.
 
 use std::io::{IsTerminal as _, Write as _, stderr, stdin, stdout};
 use std::os::fd::AsFd;
@@ -14,25 +13,25 @@ use unicode_width::{UnicodeWidthChar as _, UnicodeWidthStr as _};
 
 use crate::signals::is_in_front;
 
-/// To the beginning of the line, which is erased.
+/// The control sequence that returns to the start of the line and erases it.
 const ERASE: &str = "\r\x1b[K";
-/// Columns of a terminal that does not say.
+/// The width assumed for a terminal that does not report one.
 const USUAL: usize = 80;
 
-/// A status line stands where the next note goes.
+/// Whether a status line is currently displayed, and must be erased before the next note.
 static HAS_STATUS: AtomicBool = AtomicBool::new(false);
 
-/// Whether somebody types this command, and sees its notes.
+/// Returns `true` if the command is run interactively, meaning that both stdin and stderr are terminals.
 pub(crate) fn is_typed() -> bool {
     stdin().is_terminal() && shows_notes()
 }
 
-/// Whether a person reads standard error.
+/// Returns `true` if stderr is a terminal.
 pub(crate) fn shows_notes() -> bool {
     stderr().is_terminal()
 }
 
-/// Whether a person reads standard output.
+/// Returns `true` if stdout is a terminal.
 pub(crate) fn shows_results() -> bool {
     stdout().is_terminal()
 }
@@ -42,8 +41,8 @@ fn columns(stream: impl AsFd) -> Option<usize> {
     Some(size.ws_col.into()).filter(|columns| *columns > 0)
 }
 
-/// A table whose lines are cut to the width of the terminal, if there is one. The first column stays whole, since names are typed
-/// again.
+/// Truncates a table's lines to the terminal's width, if stdout is a terminal. The first column is never cut, because
+/// users copy names from it.
 pub(crate) fn fitted(table: &str) -> String {
     let Some(columns) = columns(stdout()) else { return table.to_owned() };
     let name = |line: &str| line.split("  ").next().unwrap_or_default().width();
@@ -62,14 +61,15 @@ fn cut(line: &str, columns: usize) -> String {
     line.chars().take_while(fits).chain(['…']).collect()
 }
 
-/// A line on standard error that is renewed in place, and erased at the end.
+/// A status line on stderr that is updated in place and erased on drop.
 #[derive(Debug, Default)]
 pub(crate) struct StatusLine {
     shown: String,
 }
 
 impl StatusLine {
-    /// Shows a text in place of the last one. Not from the background, where it would overwrite what somebody types.
+    /// Replaces the status line with `text`. Does nothing in the background, where it would overwrite what the user is
+    /// typing.
     pub(crate) fn show(&mut self, text: &str) {
         let can_erase = std::env::var_os("TERM").is_none_or(|kind| kind != "dumb");
         let is_shown = self.shown == text && HAS_STATUS.load(Ordering::Relaxed);
@@ -77,7 +77,7 @@ impl StatusLine {
             return;
         }
         if can_erase {
-            // A line that fills the last column wraps on some terminals.
+            // Leave the last column empty, because filling it makes some terminals wrap.
             let line = cut(&escape::line(text), columns(stderr()).unwrap_or(USUAL) - 1);
             HAS_STATUS.store(true, Ordering::Relaxed);
             let _ = stderr().write_all(format!("{ERASE}{line}").as_bytes());
@@ -94,7 +94,7 @@ impl Drop for StatusLine {
     }
 }
 
-/// Makes room for a note.
+/// Erases the status line, if one is displayed, to make room for a note.
 pub(crate) fn erase_status() {
     if HAS_STATUS.swap(false, Ordering::Relaxed) {
         let _ = stderr().write_all(ERASE.as_bytes());

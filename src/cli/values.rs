@@ -1,7 +1,5 @@
-//! Values as people type them, in flags and in `--set`. What does not fit is refused with its limit: no value becomes
-//! another one, or none.
-//!
-//! Never here: which values are sensible; the cluster judges them.
+//! Parsers for the values of flags and `--set`. A value that is out of range is rejected with its limit, and is never
+//! clamped or dropped.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -12,7 +10,7 @@ use remuda_daemon::address::{missing_brackets, with_bracket_hint};
 use remuda_daemon::files;
 use remuda_wire::convert::limits::DURATION_DAYS_MAX;
 
-/// A duration such as `2m 30s`, no longer than the protocol carries.
+/// Parses a duration such as `2m 30s`, up to the maximum that the protocol supports.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     let days = DURATION_DAYS_MAX.unsigned_abs() - 1;
     let read = humantime::parse_duration(text).map_err(|error| match error {
@@ -25,14 +23,14 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     if read <= Duration::from_secs(days * 86_400) { Ok(read) } else { Err(format!("must be at most {days} days")) }
 }
 
-/// A number of bytes with a unit: `40GiB` and `40Gi` count by 1024, `40GB` and `40G` by 1000.
+/// Parses a byte count with a unit. `40GiB` and `40Gi` use powers of 1024, while `40GB` and `40G` use powers of 1000.
 pub(crate) fn size(text: &str) -> Result<u64, String> {
-    // The library gives its largest number for all that do not fit.
+    // `bytesize` saturates to `u64::MAX` on overflow.
     let read = text.trim().parse::<bytesize::ByteSize>().ok().map(|size| size.0).filter(|bytes| *bytes < u64::MAX);
     read.ok_or_else(|| format!("must be a size below 16 EiB, such as \"40GiB\" or \"500MB\", not {text:?}"))
 }
 
-/// A whole number within bounds.
+/// Returns a parser for an integer from `min` to `max`, inclusive.
 pub(crate) fn whole<T: TryFrom<u64>>(
     least: u64,
     most: u64,
@@ -54,7 +52,8 @@ pub(crate) fn endpoint(text: &str) -> Result<String, String> {
     missing_brackets(text).map_or_else(|| Ok(text.to_owned()), Err)
 }
 
-/// A path, in which `~` is the home folder: a shell leaves it alone in `--file=~/x`, and a variable may come from elsewhere.
+/// Returns a parser for a path that expands a leading `~`. Shells do not expand it in `--file=~/x`, and a variable may
+/// not come from a shell at all.
 pub(crate) fn path() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().try_map(|path| files::locate(&path))
 }

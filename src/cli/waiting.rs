@@ -1,9 +1,10 @@
-//! Why a job has no worker yet: the sentence of a `run` that waits, of its error, of `remuda jobs` and of `remuda pool waiting`.
+//! Explains why a job has no worker yet. The text appears in the status line and error of a waiting `run`, in `remuda
+//! jobs` and in `remuda pool waiting`.
 //!
-//! Invariants
-//! * The cluster is asked only where somebody reads the answer: at a terminal, or once after an acquire has failed.
+//! # Invariants
 //!
-//! Never here: who gets the next worker; the cluster decides that.
+//! * The cluster is only queried if someone will read the explanation: in a terminal, or once after an acquire has
+//!   failed.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -26,27 +27,28 @@ use crate::{cells, names};
 mod limits {
     use std::time::Duration;
 
-    /// For a question whose answer is only for people.
+    /// The timeout for fetching the explanation of a failed acquire.
     pub(super) const SOON: Duration = Duration::from_secs(2);
-    /// Until a wait is worth a word, and between two looks at the queue.
+    /// The delay before the status line first appears, and the interval between its updates.
     pub(super) const LOOK: Duration = Duration::from_secs(1);
-    /// Waiters or workers that are looked at for a sentence: one page.
+    /// The number of waiters or workers fetched for an explanation, which is one page.
     pub(super) const PAGE: i32 = 1000;
-    /// Labels that are named.
+    /// The maximum number of labels listed in an explanation.
     pub(super) const LABELS: usize = 12;
-    /// The longest wait that replicas of release 0.1.0 take.
+    /// The longest wait that replicas of release 0.1.0 accept.
     pub(super) const HOUR: Duration = Duration::from_secs(3600);
 }
 
-/// How long somebody waits who can press Ctrl-C: as long as the cluster lets anybody.
+/// The default wait in a terminal, where the user can press Ctrl-C. This is the longest that the cluster allows.
 const AT_TERMINAL: Duration = Duration::from_secs(24 * 3600 - 1);
 
-/// How long a command waits for a worker: as it is told, else at a terminal until Ctrl-C.
+/// Returns how long to wait for a worker: the `requested` time, else the maximum in a terminal, else `default`.
 pub(crate) fn patience(told: Option<Duration>, elsewhere: Duration) -> Duration {
     told.unwrap_or(if terminal::is_typed() { AT_TERMINAL } else { elsewhere })
 }
 
-/// Makes an acquire of so many workers. It says on a terminal what it waits for, and where it fails why.
+/// Runs an acquire for `count` workers. Shows the queue status on a terminal meanwhile, and adds an explanation to any
+/// error.
 pub(crate) async fn for_workers<T>(
     client: &Client,
     (request, count): (&Acquire, u32),
@@ -78,7 +80,7 @@ pub(crate) async fn for_workers<T>(
     Err(Error::own(error.reason(), error.code(), error.outcome(), format!("{}: {why}", error.message())).into())
 }
 
-/// Keeps a line on the terminal that says how the job stands in the queue.
+/// Keeps a status line updated with the job's position in the queue. Never returns.
 async fn show(client: &Client, request: &Acquire) -> Infallible {
     if !terminal::shows_notes() {
         return std::future::pending().await;
@@ -102,7 +104,8 @@ fn pool_of(request: &Acquire) -> &str {
     request.pool.split_once("/workers/").map_or(&request.pool, |(pool, _)| pool)
 }
 
-/// Why a job waits, such as `place 3, about 2 min. 44 in use, 2 in Maintenance`, and then what sharing has to do with it.
+/// Explains why a job is waiting, such as `place 3, about 2 min. 44 in use, 2 in Maintenance`, followed by any effect
+/// of pool sharing.
 pub(crate) fn why(waiter: &Waiter) -> String {
     let fits = waiter.fits.unwrap_or_default();
     let (all, count) = (total(&fits), waiter.count.max(1));
@@ -123,7 +126,7 @@ pub(crate) fn why(waiter: &Waiter) -> String {
     }
 }
 
-/// A wait that is expected, no more exactly than it is known. A few seconds are not worth a word.
+/// Formats an expected wait, rounded to reflect its uncertainty. Returns `None` for less than five seconds.
 fn about(seconds: i64) -> Option<String> {
     match seconds {
         ..5 => None,
@@ -133,7 +136,8 @@ fn about(seconds: i64) -> Option<String> {
     }
 }
 
-/// Sorts a list of waiters into the order in which they will be served. In a pool that is not shared they come in that order.
+/// Returns the key that sorts waiters into the order in which they will be served. Waiters in an unshared pool keep
+/// their listed order.
 pub(crate) fn order(waiter: &Waiter) -> (String, bool, u32) {
     if waiter.reason.is_empty() {
         return (waiter.pool.clone(), false, 0);
@@ -141,7 +145,7 @@ pub(crate) fn order(waiter: &Waiter) -> (String, bool, u32) {
     (waiter.pool.clone(), waiter.stuck || waiter.held_back_by.is_some(), waiter.ahead)
 }
 
-/// The same, with the labels that there are where no worker has those that the job wants.
+/// Explains why a job is waiting. If no worker matches its selector, also lists the labels that the workers do have.
 pub(crate) async fn why_with_labels(client: &Client, waiter: &Waiter) -> String {
     let why = why(waiter);
     if waiter.selector.is_empty() || total(&waiter.fits.unwrap_or_default()) > 0 {
@@ -149,7 +153,8 @@ pub(crate) async fn why_with_labels(client: &Client, waiter: &Waiter) -> String 
     }
     let workers = first_workers(client, &waiter.pool, "", "labels").await.map(|(workers, _)| workers);
     let pairs = workers.iter().flatten().flat_map(|worker| &worker.labels);
-    // What the selector asks about goes first. Each host has a name, which helps only who asks for one.
+    // List the labels that the selector mentions first. Omit `host` unless the selector uses it, because every host has
+    // a different value.
     let pairs = pairs.map(|(key, value)| (!waiter.selector.contains(key.as_str()), key, value));
     let pairs: BTreeSet<_> = pairs.filter(|(is_other, key, _)| !is_other || *key != "host").collect();
     let named = pairs.into_iter().map(|(_, key, value)| format!("{key}={value}"));
@@ -176,7 +181,8 @@ fn states(counts: &WorkerCounts) -> String {
     some.collect::<Vec<_>>().join(", ")
 }
 
-/// One field of the first workers of a pool that fit, and whether these are all.
+/// Fetches one field of the first page of workers that match a selector. Also returns whether that page is the whole
+/// list.
 async fn first_workers(client: &Client, pool: &str, selector: &str, field: &str) -> Option<(Vec<Worker>, bool)> {
     let (parent, selector, page_size) = (pool.to_owned(), selector.to_owned(), limits::PAGE);
     let read_mask = Some(FieldMask { paths: vec![field.to_owned()] });
@@ -184,7 +190,7 @@ async fn first_workers(client: &Client, pool: &str, selector: &str, field: &str)
     page.ok().map(|page| (page.workers, page.next_page_token.is_empty()))
 }
 
-/// What an acquire that has failed should know.
+/// Returns an explanation for a failed acquire, if one can be found.
 async fn why_not(client: &Client, (request, count): (&Acquire, u32), error: &Error) -> Option<String> {
     if error.is(POOL_NOT_FOUND.name) {
         return names::missing_pool_hint(client, pool_of(request)).await;
@@ -218,7 +224,7 @@ async fn why_not(client: &Client, (request, count): (&Acquire, u32), error: &Err
     if are_all { Some(why_with_labels(client, &waiter).await) } else { None }
 }
 
-/// The limit that has no room for a job, where one has none: workers may be free, and it has waited in vain.
+/// Describes the pool limit that blocks a job, if there is one. Such a job waits even when workers are free.
 async fn why_held_back(client: &Client, request: &Acquire) -> Option<String> {
     let pool = client.ask(GetPoolRequest { name: pool_of(request).to_owned(), read: None }).await.ok()?.pool?;
     let mut labels = request.job_labels.clone();
@@ -235,13 +241,13 @@ async fn why_held_back(client: &Client, request: &Acquire) -> Option<String> {
     None
 }
 
-/// What became of a worker that was asked for by its name.
+/// Explains why a worker that was requested by name could not be leased.
 fn why_not_this(worker: &Worker) -> Option<String> {
     match (worker.state(), &worker.lease) {
         (State::Busy, Some(lease)) if lease.holder.is_empty() => Some(format!("job {} has it", lease.job_id)),
         (State::Busy, Some(lease)) => Some(format!("job {} of {} has it", lease.job_id, lease.holder)),
         (State::Ready, _) if worker.cordon.is_some() => Some("it is cordoned".to_owned()),
-        // It is free by now.
+        // The worker has become free in the meantime.
         (State::Available | State::Ready, _) => None,
         (state, _) => Some(format!("it is {}", cells::state(state))),
     }

@@ -1,11 +1,10 @@
-//! Files that commands leave for later ones: tokens, leases, keys. Each is replaced whole, so that a crash leaves the old
-//! content or the new one.
+//! Atomically writes the files that commands leave for later ones, such as tokens, leases and keys. A crash leaves
+//! either the old contents or the new ones.
 //!
-//! Invariants
-//! * Others can read a file only as far as its own mode says, whatever lay there before.
-//! * No other file is touched.
+//! # Invariants
 //!
-//! Never here: what the files mean.
+//! * A file gets the requested mode, regardless of the permissions of the file that it replaces.
+//! * No other file is modified.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,10 +14,11 @@ use remuda_daemon::files;
 
 use crate::failure::Failure;
 
-/// The file that a user means by a path that is to be written: the one behind its links.
+/// Resolves a path that is to be written to the file behind any symlinks.
 ///
 /// # Errors
-/// Something is there that a file must not replace, such as `/dev/null`, `/dev/stdout` or a pipe.
+///
+/// Fails if the path is something that a regular file must not replace, such as `/dev/null`, `/dev/stdout` or a pipe.
 pub(crate) fn place_of(path: &Path) -> Result<PathBuf, Failure> {
     let name = path.display();
     let place = files::behind_links(path).map_err(|error| Failure::other(format!("cannot write {name}: {error}")))?;
@@ -32,9 +32,9 @@ pub(crate) fn place_of(path: &Path) -> Result<PathBuf, Failure> {
     }
 }
 
-/// Writes a file with these permissions, less the umask.
+/// Atomically writes a file with the given mode, minus the umask.
 pub(crate) fn write(path: &Path, text: &str, mode: u32, synced: Durability) -> Result<(), Failure> {
-    // A name of its own: another file there would be lost, and the text would be as readable as that.
+    // Use a unique temporary name. Reusing an existing file would destroy it and inherit its permissions.
     let temporary = path.with_file_name(format!(".{}", uuid::Uuid::new_v4().simple()));
     let written = AtomicFile { path, temporary: &temporary, mode, synced }.write(text.as_bytes());
     written.map_err(|error| Failure::other(format!("cannot write {}: {error}", path.display())))

@@ -1,6 +1,4 @@
-//! `worker`: looking at workers.
-//!
-//! Never here: leases, see `leases.rs`; what operators do with workers, see `orders.rs`.
+//! The `remuda worker` commands. Listing and inspecting are implemented here, and operator actions in `orders.rs`.
 
 use remuda_client::Client;
 use remuda_wire::v1::{self, worker::State};
@@ -73,7 +71,7 @@ fn state(word: StateArg) -> State {
     }
 }
 
-/// Who asks, as far as this process knows; at most what the API takes.
+/// Returns `USER@HOST` for this process, truncated to the length that the API accepts.
 pub(crate) fn actor() -> String {
     const CHARS_MAX: usize = 64;
     let user = ["USER", "LOGNAME"].iter().find_map(|name| std::env::var(name).ok().filter(|v| !v.is_empty()));

@@ -1,12 +1,11 @@
-//! What YAML says, for tests: read by another parser than the crate has that writes it.
-//!
-//! Never here: product code.
+//! A YAML reader for tests. It uses a different parser from the crate that writes our YAML, so that it checks the
+//! output independently.
 
 use serde_json::{Map, Value};
 use yaml_rust2::yaml::Hash;
 use yaml_rust2::{Yaml, YamlLoader};
 
-/// The documents of a text.
+/// Parses each YAML document in `text` into a JSON value.
 pub(crate) fn documents(text: &str) -> Vec<Value> {
     let documents = YamlLoader::load_from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"));
     documents.into_iter().map(value).collect()
@@ -25,7 +24,7 @@ fn value(yaml: Yaml) -> Value {
     }
 }
 
-/// With the entries of those that it takes in by `<<`, below its own.
+/// Converts a YAML mapping, including entries merged with `<<`. The mapping's own entries take precedence.
 fn mapping(entries: Hash) -> Map<String, Value> {
     let mut all = Map::new();
     let mut taken_in = Map::new();

@@ -1,7 +1,7 @@
-//! Bad settings of replicas and agents, key by key from their schemas: each is named with its file, line and key.
+//! Tests that every invalid replica or agent setting is reported with its file, line and key.
 //!
-//! What a key's form says is tried for every key alike; what only a key itself can say has a row below, and a key whose
-//! form leaves that open fails without one.
+//! The tests iterate over the schemas. Invalid values are derived from each key's form where possible. Keys with
+//! free-form values need explicit cases in the tables below, and a test fails if one is missing.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -10,15 +10,15 @@ use remuda_agent::config::AgentConfig;
 use remuda_daemon::settings::{ConfigError, Form, Origin, Problem, Schema, Sources, Unset};
 use remuda_server::config::ServerConfig;
 
-/// One kind of process.
+/// The schema and test cases of one kind of daemon.
 struct Daemon {
     schema: Schema,
     load: fn(&Sources) -> Result<(), ConfigError>,
-    /// A file that is right; each key that it sets stands on a line of its own.
+    /// The keys and values of a valid settings file. Each key is written on its own line.
     good: &'static [(&'static str, &'static str)],
-    /// Values that only the key can judge, as TOML.
+    /// Invalid TOML values for the keys that have their own validation rules.
     own: &'static [(&'static str, &'static [&'static str])],
-    /// Keys that do not go together: what is set, and the key to blame.
+    /// Combinations of settings that conflict, each with the key that the error should name.
     conflicts: &'static [(&'static [(&'static str, &'static str)], &'static str)],
 }
 
@@ -105,7 +105,7 @@ const AGENT: Daemon = Daemon {
     ],
 };
 
-/// A file as text, and on which line each key stands.
+/// The text of a settings file, with the line number of each key.
 #[derive(Default)]
 struct Text {
     lines: Vec<String>,
@@ -113,7 +113,7 @@ struct Text {
 }
 
 impl Text {
-    /// The good file with these keys set or, where there is no value, left out.
+    /// Builds the valid file with the given changes applied. A value of `None` removes the key.
     fn of(daemon: &Daemon, changes: &[(&str, Option<&str>)]) -> Self {
         let mut set: Vec<(String, String)> = Vec::new();
         for (key, value) in daemon.good {
@@ -124,7 +124,7 @@ impl Text {
             let new = !daemon.good.iter().any(|(good, _)| good == key);
             set.extend(value.filter(|_| new).map(|value| ((*key).to_owned(), value.to_owned())));
         }
-        // A list that is given whole has no tables of its own.
+        // If `workers` is set directly, omit its `[[workers]]` table.
         if changes.iter().any(|(key, _)| *key == "workers") {
             set.retain(|(key, _)| !key.starts_with("workers."));
         }
@@ -154,7 +154,7 @@ impl Text {
     }
 }
 
-/// What is wrong with a file.
+/// Loads a settings file and returns its path and the problems reported.
 fn problems(daemon: &Daemon, text: &Text) -> (PathBuf, Vec<Problem>) {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("settings.toml");
@@ -167,12 +167,12 @@ fn problems(daemon: &Daemon, text: &Text) -> (PathBuf, Vec<Problem>) {
     }
 }
 
-/// As errors name a key: within a list it is that of its first table.
+/// Returns a key as errors show it. A key inside a list refers to the list's first table.
 fn shown(key: &str) -> String {
     key.replace("workers.", "workers[0].")
 }
 
-/// Nothing is named but `key`, at its line.
+/// Asserts that loading the file reports problems only for `key`, at `line`.
 fn only(daemon: &Daemon, text: &Text, key: &str, line: usize) {
     let (path, found) = problems(daemon, text);
     let all = text.lines.join("\n");
@@ -184,7 +184,7 @@ fn only(daemon: &Daemon, text: &Text, key: &str, line: usize) {
     }
 }
 
-/// Values that are not of a form, as TOML.
+/// Returns TOML values that do not match `form`.
 fn not_of(form: &Form) -> Vec<String> {
     let kinds = [
         ("string", "\"\\u0000 nonsense\""),
@@ -225,7 +225,7 @@ fn refuses_what_is_not_of_a_keys_form(daemon: &Daemon) {
             let text = Text::of(daemon, &[(key.path, Some(&value))]);
             let line = text.place(key.path);
             if matches!(key.form, Form::Tables) && value.starts_with('[') {
-                // What is no table within a list is named by its place in it.
+                // A list item that is not a table is reported by its index.
                 let (path, found) = problems(daemon, &text);
                 let expected = format!("{}:{line}: {}[0]: ", path.display(), key.path);
                 assert!(found.iter().all(|problem| problem.to_string().starts_with(&expected)), "{found:?}");
@@ -265,7 +265,8 @@ fn a_key_that_must_be_set_is_missed_and_no_other() {
         assert!(found.is_empty(), "the good file is wrong: {found:?}");
         for key in daemon.schema.keys {
             let needed = key.unset == Unset::Refused;
-            // The good file names its replica, whose address `cluster` does not have.
+            // `replica_id` is optional, but the valid file needs it because `cluster` does not list this replica's
+            // address.
             let good = daemon.good.iter().any(|(path, _)| *path == key.path) && key.path != "replica_id";
             assert_eq!(good, needed, "{}", key.path);
             if needed {
@@ -287,7 +288,7 @@ fn a_misspelt_key_is_named_where_it_stands() {
                 if daemon.schema.keys.iter().any(|known| known.path == slip) || slip.ends_with('.') {
                     continue;
                 }
-                // A section in capitals is another section.
+                // Upper-casing a section's name makes it a different section, which is reported at its header.
                 let in_list = key.path.contains('.') && slip.starts_with(char::is_uppercase);
                 let text = Text::of(daemon, &[(&slip, Some("1"))]);
                 let (path, found) = problems(daemon, &text);
@@ -315,7 +316,7 @@ fn keys_that_do_not_go_together_are_blamed_on_one() {
             let reported: Vec<_> = found.iter().map(ToString::to_string).collect();
             let named = found.iter().filter(|problem| problem.key == *blamed).count();
             assert!(found.len() == 1 && named == 1, "{blamed}: {reported:?}\n{}", text.lines.join("\n"));
-            // A key that was not set is blamed where its section begins, if it does.
+            // A key that was not set is reported at the start of its section, if the file has that section.
             let place = text.places.iter().find(|(key, _)| key == blamed).map(|(_, line)| *line);
             let section = blamed.split_once('.').map(|(section, _)| format!("[{section}]"));
             let begins = || text.lines.iter().position(|line| Some(line) == section.as_ref()).map(|at| at + 1);

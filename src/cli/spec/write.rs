@@ -1,9 +1,8 @@
-//! Pool settings as they are typed: the TOML that `pool apply` takes.
+//! Formats pool settings as the TOML that `pool apply` accepts.
 //!
-//! Invariants
-//! * What is written, read again, gives the same pool.
+//! # Invariants
 //!
-//! Never here: reading, see `spec.rs`.
+//! * Parsing the output yields the same pool.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,10 +14,10 @@ use remuda_wire::v1::{CreatePoolRequest, PoolSpec};
 use super::{DURATION, empty_spec, is_size, spec_of, word_of};
 use crate::output;
 
-/// The way to a setting: fields, each with the item that is meant where it is a list.
+/// The path to a setting: a sequence of fields, each with an index if the field is a list.
 type Way = Vec<(FieldDescriptor, Option<usize>)>;
 
-/// A file with this pool. Unless `all` are wanted, it has only the settings that differ from their defaults.
+/// Formats a pool as a pool file. Unless `all` is set, only the settings that differ from their defaults are included.
 pub(crate) fn file(name: &str, spec: &PoolSpec, all: bool) -> String {
     let mut spec = spec.clone();
     if let Some(breaker) = &mut spec.breaker {
@@ -28,12 +27,12 @@ pub(crate) fn file(name: &str, spec: &PoolSpec, all: bool) -> String {
     let spec = &spec;
     let mut message = dynamic(spec);
     if all {
-        // The steps that follow from hooks are not to be given beside them.
+        // Omit the steps that are derived from hooks, because a file must not specify both.
         drop_defaults(&mut message, spec, |way| {
             way.last().is_some_and(|(field, _)| field.name() == "steps" && has_hooks(spec))
         });
     } else {
-        // An empty `breaker` table would also mean that probes are suspended, but no reader would guess that.
+        // Keep `suspend_probes`. An empty `breaker` table would imply it, but no reader would guess that.
         drop_defaults(&mut message, spec, |way| way.last().is_none_or(|(field, _)| field.name() != "suspend_probes"));
     }
     let mut tables: Vec<(String, Vec<String>)> = vec![(String::new(), vec![format!("name = {}", text(name))])];
@@ -53,7 +52,7 @@ pub(crate) fn file(name: &str, spec: &PoolSpec, all: bool) -> String {
         .join("\n\n")
 }
 
-/// The settings that differ, a line for each.
+/// Describes the settings that differ between two specs, one line each.
 pub(crate) fn changes(from: &PoolSpec, to: &PoolSpec) -> Vec<String> {
     let [from, to] = [from, to].map(|spec| BTreeMap::from_iter(settings(&dynamic(spec), "")));
     let shown = |value: Option<&String>| value.map_or_else(|| "unset".to_owned(), |value| value.replace('\n', "\n  "));
@@ -71,8 +70,8 @@ fn dynamic(spec: &PoolSpec) -> DynamicMessage {
     message
 }
 
-/// Leaves out each setting that a replica would fill in with the same value. It is tried, since some defaults follow from other
-/// settings: those of the cleaning's steps and times from its hooks.
+/// Removes each setting that a replica would fill in with the same value. Each removal is tested, because some defaults
+/// depend on other settings. For example, the cleaning steps and timeouts follow from the hooks.
 fn drop_defaults(message: &mut DynamicMessage, whole: &PoolSpec, may_go: impl Fn(&Way) -> bool) {
     let gives_whole = |message: &DynamicMessage| {
         let request = CreatePoolRequest { pool_id: "p".to_owned(), spec: Some(spec_of(message)), ..Default::default() };
@@ -93,7 +92,7 @@ fn drop_defaults(message: &mut DynamicMessage, whole: &PoolSpec, may_go: impl Fn
     }
 }
 
-/// To each field that is set, tables before what is in them.
+/// Returns the path of every field that is set, listing each table before its contents.
 fn ways(message: &DynamicMessage, above: &Way) -> Vec<Way> {
     let mut found = Vec::new();
     for (field, value) in message.fields() {
@@ -131,7 +130,7 @@ fn table_of(value: &Value) -> Option<&DynamicMessage> {
     value.as_message().filter(|message| message.descriptor().full_name() != DURATION)
 }
 
-/// Each setting by its dotted path, with its value as TOML.
+/// Lists each setting's dotted path together with its value in TOML.
 fn settings(message: &DynamicMessage, above: &str) -> Vec<(String, String)> {
     let one = |(field, value): (FieldDescriptor, &Value)| {
         let path = format!("{above}{}", field.name());
@@ -143,7 +142,7 @@ fn settings(message: &DynamicMessage, above: &str) -> Vec<(String, String)> {
     message.fields().flat_map(one).collect()
 }
 
-/// `has_room`: it may take several lines.
+/// Formats a value as TOML. If `multiline` is set, a list of tables gets one line per item.
 fn toml(field: &FieldDescriptor, value: &Value, has_room: bool) -> String {
     match value {
         Value::List(items) => {
@@ -172,7 +171,7 @@ fn toml(field: &FieldDescriptor, value: &Value, has_room: bool) -> String {
     }
 }
 
-/// In days at most: the library's months and years have odd lengths.
+/// Formats a duration with days as the largest unit, because humantime's months and years have irregular lengths.
 fn duration_text(duration: Duration) -> String {
     const DAY: u64 = 86_400;
     let (days, rest) = (duration.as_secs() / DAY, duration - Duration::from_secs(duration.as_secs() / DAY * DAY));
@@ -183,7 +182,7 @@ fn duration_text(duration: Duration) -> String {
     }
 }
 
-/// With the largest unit that leaves no rest.
+/// Formats a byte count with the largest unit that divides it exactly.
 fn size(bytes: u64) -> String {
     let units = [
         (1 << 40, "TiB"),
@@ -197,7 +196,7 @@ fn size(bytes: u64) -> String {
     unit.map_or(bytes.to_string(), |(unit, name)| text(&format!("{}{name}", bytes / unit)))
 }
 
-/// A string of JSON is one of TOML, and has nothing that a terminal obeys.
+/// Quotes a string for TOML. JSON string syntax is valid TOML, and also escapes terminal control characters.
 fn text(text: &str) -> String {
     output::compact(&text.into())
 }
@@ -206,7 +205,7 @@ fn text(text: &str) -> String {
 mod tests {
     use super::*;
 
-    /// As a replica answers it.
+    /// Parses a pool file and returns the spec as a replica would report it, with defaults filled in.
     fn made(file: &str) -> PoolSpec {
         let spec = crate::spec::file("pools.toml".as_ref(), file)
             .unwrap_or_else(|wrong| panic!("{wrong:?}\n{file}"))

@@ -1,10 +1,10 @@
-//! Histories that are well, and each with one thing wrong planted in it.
+//! Tests that the ledger accepts a valid history and detects each kind of violation planted in it.
 
 use std::time::Duration;
 
 use super::*;
 
-/// Two jobs one after the other on one worker, as holders and events show it; revisions 10 to 16.
+/// The responses and events of two consecutive jobs on one worker, covering revisions 10 to 17.
 struct History {
     began: Instant,
     held: Vec<HeldLease>,
@@ -54,7 +54,7 @@ impl History {
         ledger.check(&self.events)
     }
 
-    /// The one thing that is wrong, named.
+    /// Asserts that checking this history reports a violation of `guarantee` whose message contains `expected`.
     #[track_caller]
     fn breaks(&self, promise: &str, words: &str) {
         let broken = self.judged();
@@ -112,7 +112,7 @@ fn a_lease_without_its_event_and_an_event_without_its_lease_are_found() {
     let mut history = History::well();
     history.held.pop();
     history.breaks("exactly_once", "was not requested by this run");
-    // Unless its acquire was not answered.
+    // A lease that only appears in the events is acceptable if its acquire got no response.
     history.unknown.push("b".into());
     assert_eq!(history.judged(), [""; 0]);
 }
@@ -125,7 +125,7 @@ fn an_end_that_differs_from_its_event_is_found() {
     let mut history = History::well();
     history.events.remove(4);
     history.breaks("no_lost_worker", "its event is at None");
-    // A return that was never answered is known by its event alone.
+    // A return that got no response is acceptable if its event exists.
     let mut history = History::well();
     history.held[1].ended = None;
     assert_eq!(history.judged(), [""; 0]);
