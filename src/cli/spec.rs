@@ -188,7 +188,7 @@ impl Reader<'_> {
                     self.set(inner, rest, path, value);
                 }
             }
-            Some(_) => self.wrong(0, path, format!("{first} has no settings below it")),
+            Some(_) => self.wrong(0, path, format!("{first} has no nested settings")),
             None => self.wrong(0, path, format!("{first} is not a setting")),
         }
     }

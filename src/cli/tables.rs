@@ -435,7 +435,7 @@ impl Tabular for v1::AddReplicaResponse {
 
 impl Tabular for v1::RemoveReplicaResponse {
     fn table(&self) -> String {
-        "the replica is not a member any more: stop it, or it waits to be added again".to_owned()
+        "the replica is not a member any more: stop it, or it will wait to be added again".to_owned()
     }
 }
 

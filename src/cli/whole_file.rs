@@ -24,11 +24,11 @@ pub(crate) fn place_of(path: &Path) -> Result<PathBuf, Failure> {
     let place = files::behind_links(path).map_err(|error| Failure::other(format!("cannot write {name}: {error}")))?;
     match (place, fs::metadata(path)) {
         (_, Ok(found)) if found.is_dir() => {
-            Err(Failure::usage(format!("{name} is no ordinary file, but a folder: name a file in it")))
+            Err(Failure::usage(format!("{name} is not a regular file but a directory: give the path of a file in it")))
         }
         (Some(place), Ok(found)) if found.is_file() => Ok(place),
         (Some(place), Err(_)) => Ok(place),
-        _ => Err(Failure::usage(format!("{name} is no ordinary file; `-` is standard output"))),
+        _ => Err(Failure::usage(format!("{name} is not a regular file; use `-` for standard output"))),
     }
 }
 

@@ -20,7 +20,7 @@ fn value(yaml: Yaml) -> Value {
         Yaml::String(text) => text.into(),
         Yaml::Array(values) => values.into_iter().map(value).collect(),
         Yaml::Hash(entries) => mapping(entries).into(),
-        Yaml::Alias(_) | Yaml::BadValue => panic!("it refers to what is not there"),
+        Yaml::Alias(_) | Yaml::BadValue => panic!("the YAML contains an unresolved alias or an invalid value"),
     }
 }
 

@@ -176,7 +176,7 @@ fn shown(key: &str) -> String {
 fn only(daemon: &Daemon, text: &Text, key: &str, line: usize) {
     let (path, found) = problems(daemon, text);
     let all = text.lines.join("\n");
-    assert!(!found.is_empty(), "nothing is wrong with\n{all}");
+    assert!(!found.is_empty(), "no problem was reported for\n{all}");
     let expected = format!("{}:{line}: {}: ", path.display(), shown(key));
     for problem in &found {
         let reported = problem.to_string();
@@ -249,7 +249,7 @@ fn every_key_whose_form_leaves_it_open_has_rows_and_keeps_them() {
         for key in daemon.schema.keys {
             let open = matches!(key.form, Form::Text(_) | Form::List { .. } | Form::Table | Form::Tables);
             let rows = daemon.own.iter().find(|(path, _)| *path == key.path);
-            assert_eq!(open, rows.is_some(), "{} has no rows, or needs none", key.path);
+            assert_eq!(open, rows.is_some(), "{} lacks explicit test cases, or has unneeded ones", key.path);
             for value in rows.map_or(&[][..], |(_, values)| *values) {
                 let text = Text::of(daemon, &[(key.path, Some(value))]);
                 only(daemon, &text, key.path, text.place(key.path));

@@ -121,7 +121,7 @@ fn a_lease_without_its_event_and_an_event_without_its_lease_are_found() {
 fn an_end_that_differs_from_its_event_is_found() {
     let mut history = History::well();
     history.held[1].ended = Some(15);
-    history.breaks("no_lost_worker", "answered at Some(15), its event is at Some(16)");
+    history.breaks("no_lost_worker", "acknowledged at Some(15), its event is at Some(16)");
     let mut history = History::well();
     history.events.remove(4);
     history.breaks("no_lost_worker", "its event is at None");
