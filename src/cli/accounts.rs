@@ -94,7 +94,7 @@ async fn create_account(client: &Client, request: CreateAccountRequest, token: &
 ///
 /// If the file already contains a token for that account, the token is reused, so the command can be repeated.
 pub(crate) async fn create_with_token_file(client: &Client, request: CreateAccountRequest, path: &Path) -> Result<(), Failure> {
-    let path = &whole_file::place_of(path)?;
+    let path = &whole_file::resolve_target(path)?;
     let is_new = !path.exists();
     let token = if is_new {
         let token = AccessToken::new(request.name.as_str().into(), rand::random());

@@ -66,7 +66,7 @@ async fn save(context: &Context, path: &Path) -> Result<(), Failure> {
         return receive(context, |data| streams::write(data).map_err(closed_pipe_to_error)).await;
     }
     let to_failure = |error: &dyn Display| Failure::other(format!("cannot write {}: {error}", path.display()));
-    let destination = whole_file::place_of(path)?;
+    let destination = whole_file::resolve_target(path)?;
     let name = destination.file_name().ok_or_else(|| Failure::usage(format!("{} is not a file name", path.display())))?;
     let name: String = name.to_string_lossy().chars().take(MAX_TEMP_PREFIX_CHARS).collect();
     let folder = folder_of(&destination);

@@ -66,7 +66,7 @@ pub(crate) fn format_time(at: Option<prost_types::Timestamp>) -> String {
 
 /// Formats a start time as an age on a terminal, and as a timestamp otherwise.
 pub(crate) fn since(at: Option<prost_types::Timestamp>) -> String {
-    if crate::terminal::shows_results() { age(at) } else { format_time(at) }
+    if crate::terminal::stdout_is_terminal() { age(at) } else { format_time(at) }
 }
 
 /// Formats the time elapsed since `at`, according to this machine's clock.

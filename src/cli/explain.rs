@@ -100,11 +100,11 @@ fn list_by_subject() -> Result<(), Failure> {
         words.iter().map(|(name, meaning)| format!("\n  {name:24} {meaning}")).collect::<String>()
     };
     let groups: Vec<String> = subjects.into_iter().map(|(of, words)| format!("{of}:{}", lines(words))).collect();
-    output::line(&terminal::fitted(&groups.join("\n\n")))
+    output::line(&terminal::fit_to_width(&groups.join("\n\n")))
 }
 
 fn list() -> Result<(), Failure> {
-    if terminal::shows_results() {
+    if terminal::stdout_is_terminal() {
         return list_by_subject();
     }
     let calls = reasons::ALL.iter().map(|reason| (reason.name, reason.meaning));

@@ -290,7 +290,7 @@ fn hint(error: &Error) -> Option<&'static str> {
     if error.is(reasons::REQUEST_CANCELLED.name) {
         return Some("nothing has run; repeat the command to wait again");
     }
-    if error.is(reasons::STALE_LEASE.name) && crate::terminal::shows_notes() {
+    if error.is(reasons::STALE_LEASE.name) && crate::terminal::stderr_is_terminal() {
         return Some("the lease has ended, and the worker was cleaned. Acquire a new one, and use --ttl to keep it longer");
     }
     let own = CLIENT_REASONS.iter().find(|(name, ..)| error.is(name)).map(|(.., remedy)| *remedy);

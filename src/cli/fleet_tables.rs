@@ -43,7 +43,7 @@ impl Tabular for v1::ListWaitersResponse {
         };
         let mut waiters: Vec<_> = self.waiters.iter().collect();
         waiters.sort_by_key(|waiter| waiting::order(waiter));
-        terminal::fitted(&format_table(&["JOB", "POOL", "SINCE", "BY", "WANTS", "WHY"], waiters.into_iter().map(row)))
+        terminal::fit_to_width(&format_table(&["JOB", "POOL", "SINCE", "BY", "WANTS", "WHY"], waiters.into_iter().map(row)))
     }
 }
 

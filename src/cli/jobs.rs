@@ -48,7 +48,7 @@ pub(crate) async fn jobs(context: &Context, args: JobsArgs) -> Result<(), Failur
     if args.job.is_some() {
         return output::line(&describe_jobs(&client, &jobs).await);
     }
-    if jobs.is_empty() && terminal::shows_results() {
+    if jobs.is_empty() && terminal::stdout_is_terminal() {
         return output::line(if args.failed {
             "No job has failed."
         } else {
@@ -56,7 +56,7 @@ pub(crate) async fn jobs(context: &Context, args: JobsArgs) -> Result<(), Failur
         });
     }
     let header = ["JOB", "STATE", "WORKER", "SINCE", "TOOK", "BY", "ABOUT"];
-    output::line(&terminal::fitted(&format_table(&header, jobs.iter().map(row))))
+    output::line(&terminal::fit_to_width(&format_table(&header, jobs.iter().map(row))))
 }
 
 fn state(job: &Job) -> String {
@@ -147,7 +147,7 @@ type Description = (String, Vec<(&'static str, String)>);
 
 async fn describe_waiting(client: &Client, waiter: &Waiter) -> Description {
     let (name, pool, time) = (&waiter.job_id, short_name(&waiter.pool), cells::age(waiter.queued_at));
-    let why = waiting::why_with_labels(client, waiter).await;
+    let why = waiting::explain_wait_with_labels(client, waiter).await;
     let mut details =
         vec![("  since", cells::format_time(waiter.queued_at)), ("  gives up", cells::format_time(waiter.expires_at))];
     if let Some(limit) = &waiter.held_back_by {
@@ -210,7 +210,7 @@ async fn describe_return(client: &Client, job: &Job) -> String {
         return String::new();
     }
     let ret = client.wait_return(&job.return_name, Duration::ZERO).await;
-    ret.map(|ret| format!("the worker was {}", tables::verdict(&ret))).unwrap_or_default()
+    ret.map(|ret| format!("the worker was {}", tables::describe_return_result(&ret))).unwrap_or_default()
 }
 
 fn describe_visit(visit: &Visit) -> String {

@@ -97,7 +97,7 @@ fn default_file_name(worker: &WorkerId) -> String {
 pub(crate) fn prepare(path: Option<&Path>) -> Result<(), Failure> {
     let folder = match path {
         Some(path) if files::is_stream(path) => return Ok(()),
-        Some(path) => folder_of(&whole_file::place_of(path)?).to_owned(),
+        Some(path) => folder_of(&whole_file::resolve_target(path)?).to_owned(),
         None => default_directory()?,
     };
     let tried = create_directory(&folder).and_then(|()| tempfile::NamedTempFile::new_in(&folder).map(drop));
@@ -116,7 +116,7 @@ fn create_directory(folder: &Path) -> std::io::Result<()> {
 pub(crate) fn write(path: Option<&Path>, key: &LeaseKey) -> Result<PathBuf, Failure> {
     match path {
         Some(path) if files::is_stream(path) => streams::line(&text(key)?)?,
-        Some(path) => store(&whole_file::place_of(path)?, key, MODE_USER_HELD, Durability::Content)?,
+        Some(path) => store(&whole_file::resolve_target(path)?, key, MODE_USER_HELD, Durability::Content)?,
         None => return store_in_default_file(&default_directory()?, key, MODE_USER_HELD, Durability::Content),
     }
     Ok(path.map(Path::to_owned).unwrap_or_default())
@@ -277,7 +277,7 @@ pub(crate) fn forget(path: &Path, key: &LeaseKey) {
         return;
     }
     // Never remove a pipe or `/dev/stdin`.
-    let Ok(path) = whole_file::place_of(path) else { return };
+    let Ok(path) = whole_file::resolve_target(path) else { return };
     for path in [path.clone(), path.with_extension(format!("{}.json", unique_suffix(key)))] {
         if read(&path).is_ok_and(|found| found.secret == key.secret) && archive(&path, key).is_none() {
             remove(&path);

@@ -52,7 +52,7 @@ pub(crate) async fn request(
 
 pub(crate) async fn acquire(context: &Context, args: AcquireArgs) -> Result<(), Failure> {
     let client = context.client()?.held_by(&actor());
-    let is_interactive = args.ttl.is_none() && terminal::is_typed();
+    let is_interactive = args.ttl.is_none() && terminal::is_interactive_session();
     let times = (waiting::patience(args.wait, Duration::ZERO), if is_interactive { Some(INTERACTIVE_TTL) } else { args.ttl });
     let request = request(&client, &args.wanted, "acquire".as_ref(), times).await?;
     if args.count > 1 {
@@ -105,7 +105,7 @@ pub(crate) async fn acquire_granted(
             "remuda: the agent of {worker} does not answer: returning this worker and acquiring another"
         ));
     };
-    waiting::for_workers(client, (request, count), async |asked| {
+    waiting::acquire_with_status(client, (request, count), async |asked| {
         client.acquire_answering(asked, count, report_unresponsive).await
     })
     .await
@@ -212,6 +212,6 @@ pub(crate) async fn return_worker(context: &Context, args: ReturnArgs) -> Result
         ended => ended?,
     };
     let took = cells::seconds(ret.took.and_then(|took| took.try_into().ok()).unwrap_or_default());
-    let sentence = format!("{} is {} ({took}).", cells::short_name(&ret.worker), tables::verdict(&ret));
+    let sentence = format!("{} is {} ({took}).", cells::short_name(&ret.worker), tables::describe_return_result(&ret));
     output::print_confirmation(context.output, &GetReturnResponse { header: None, ret: Some(ret) }, &sentence)
 }

@@ -112,7 +112,7 @@ pub fn main() -> ExitCode {
     }
     remuda_server::raft::state::rows::wait_until_closed(DATABASE_CLOSE_TIMEOUT);
     remuda_daemon::log::flush();
-    signals::end_as_expected(code)
+    signals::reraise_interrupt(code)
 }
 
 /// Returns the number of runtime threads for a replica, leaving one CPU for Raft's dedicated thread. With one thread

@@ -221,7 +221,7 @@ fn print_all(format: Format, workers: Vec<Worker>) -> Result<(), Failure> {
     if !output::is_interactive(format) {
         return output::print(format, &ListWorkersResponse { workers, ..Default::default() });
     }
-    output::line(&terminal::fitted(&workers.iter().map(describe_status).collect::<Vec<_>>().join("\n")))
+    output::line(&terminal::fit_to_width(&workers.iter().map(describe_status).collect::<Vec<_>>().join("\n")))
 }
 
 /// Describes a worker's status after an operator action, in one line.

@@ -117,7 +117,7 @@ pub(crate) fn print<M: Named + Tabular>(format: Format, message: &M) -> Result<(
 /// Returns `true` if results go to a terminal in table format, where a brief summary is preferred. Pipes and files get
 /// the full result.
 pub(crate) fn is_interactive(format: Format) -> bool {
-    format == Format::Table && crate::terminal::shows_results()
+    format == Format::Table && crate::terminal::stdout_is_terminal()
 }
 
 /// Prints `sentence` on a terminal, and the full response otherwise.

@@ -239,7 +239,7 @@ async fn acquire(
     if let Some(project) = files.project() {
         request.job_labels.entry(JOB_KEY_LABEL.to_owned()).or_insert_with(|| project.key.clone());
     }
-    waiting::for_workers(client, (&request, 1), async |asked| client.acquire_in_reach(asked, report_unresponsive_agent).await).await
+    waiting::acquire_with_status(client, (&request, 1), async |asked| client.acquire_in_reach(asked, report_unresponsive_agent).await).await
 }
 
 /// Rejects the `-t` flag known from `docker run`, and suggests the equivalent `remuda shell` command.

@@ -26,7 +26,7 @@ pub(crate) const CANCEL_GRACE_PERIOD: Duration = Duration::from_millis(300);
 pub(crate) const HANG_UP: i32 = SignalKind::hangup().as_raw_value();
 
 /// The window within which a repeated SIGTERM counts as a duplicate of the first.
-const ONE: Duration = Duration::from_secs(1);
+const DUPLICATE_SIGNAL_WINDOW: Duration = Duration::from_secs(1);
 /// The signal number of SIGINT.
 pub(crate) const INTERRUPT: i32 = SignalKind::interrupt().as_raw_value();
 
@@ -36,18 +36,18 @@ static INTERRUPT_RECEIVED: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::defaul
 static INTERRUPT_HANDLED: AtomicBool = AtomicBool::new(false);
 /// Whether the process was in the foreground when it started listening for signals. If Ctrl-C kills a wrapper such as
 /// `make` first, the shell takes the terminal back before this process exits.
-static STARTED_IN_FRONT: OnceLock<bool> = OnceLock::new();
+static STARTED_IN_FOREGROUND: OnceLock<bool> = OnceLock::new();
 
 /// Re-raises SIGINT if Ctrl-C ended the command, and otherwise returns `code`. This only happens in a terminal, because
 /// programs that call us rely on the exit status.
-pub(crate) fn end_as_expected(code: ExitCode) -> ExitCode {
+pub(crate) fn reraise_interrupt(code: ExitCode) -> ExitCode {
     let is_interrupted = if INTERRUPT_HANDLED.load(Ordering::Relaxed) {
         // Any other status comes from a job that caught the signal, or from a daemon that shut down gracefully.
         [INTERRUPTED, REMUDA_FAILED].map(ExitCode::from).contains(&code)
     } else {
         INTERRUPT_RECEIVED.load(Ordering::Relaxed)
     };
-    if is_interrupted && (STARTED_IN_FRONT.get() == Some(&true) || is_in_front()) {
+    if is_interrupted && (STARTED_IN_FOREGROUND.get() == Some(&true) || is_in_foreground()) {
         // This call only returns if it fails.
         let _ = signal_hook::low_level::emulate_default_handler(INTERRUPT);
     }
@@ -56,7 +56,7 @@ pub(crate) fn end_as_expected(code: ExitCode) -> ExitCode {
 
 /// Sends SIGINT to this process's group, as the terminal would have done for Ctrl-C if it had not been in raw mode.
 pub(crate) fn interrupt_foreground_group() {
-    if is_in_front() {
+    if is_in_foreground() {
         // Set the flag here, because the handler may run on another thread after `reraise_interrupt` has checked it.
         INTERRUPT_RECEIVED.store(true, Ordering::Relaxed);
         let _ = rustix::process::kill_current_process_group(rustix::process::Signal::INT);
@@ -65,7 +65,7 @@ pub(crate) fn interrupt_foreground_group() {
 
 /// Returns `true` if this process is in the terminal's foreground group, so that keys such as Ctrl-C reach it and its
 /// children.
-pub(crate) fn is_in_front() -> bool {
+pub(crate) fn is_in_foreground() -> bool {
     let own = procfs::process::Process::myself().and_then(|process| process.stat());
     own.is_ok_and(|own| own.tty_nr != 0 && own.tpgid == own.pgrp)
 }
@@ -85,7 +85,7 @@ impl Signals {
     pub(crate) fn new() -> Result<Self, Failure> {
         let cannot_listen = |error: std::io::Error| Failure::other(format!("cannot listen for signals: {error}"));
         let listen = |kind| signal(kind).map_err(cannot_listen);
-        STARTED_IN_FRONT.get_or_init(is_in_front);
+        STARTED_IN_FOREGROUND.get_or_init(is_in_foreground);
         let interrupt = listen(SignalKind::interrupt())?;
         signal_hook::flag::register(INTERRUPT, Arc::clone(&INTERRUPT_RECEIVED)).map_err(cannot_listen)?;
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
@@ -115,12 +115,12 @@ impl Signals {
                 _ = self.terminate.recv() => SignalKind::terminate().as_raw_value(),
                 () = receive(&mut self.hang_up) => HANG_UP,
             };
-            let Some((first, came)) = self.first else {
+            let Some((first, received_at)) = self.first else {
                 self.first = Some((signal, Instant::now()));
                 return signal;
             };
-            let is_first = signal == first && signal != INTERRUPT && came.elapsed() < ONE;
-            if signal != HANG_UP && !is_first {
+            let is_duplicate = signal == first && signal != INTERRUPT && received_at.elapsed() < DUPLICATE_SIGNAL_WINDOW;
+            if signal != HANG_UP && !is_duplicate {
                 return signal;
             }
         }
@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_process_ignores_stands_in_its_status() {
+    fn reads_ignored_signals_from_proc_status() {
         let status = "SigCgt:\t0000000000000001\nSigIgn:\t0000000000001001\n";
         assert!(ignores(status, HANG_UP) && ignores(status, 13));
         assert!(!ignores(status, 2) && !ignores("", HANG_UP));

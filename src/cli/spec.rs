@@ -45,38 +45,38 @@ pub(crate) struct DesiredPool {
 /// Parses the text of a pool file. On failure, returns every problem found.
 pub(crate) fn file(path: &Path, text: &str) -> Result<Vec<DesiredPool>, Vec<Problem>> {
     let origin = |at| Origin::File { path: path.to_owned(), line: line(text, at) };
-    let mut reader = Reader { origin: &origin, problems: Vec::new() };
+    let mut parser = SpecParser { origin: &origin, problems: Vec::new() };
     let root = match DeTable::parse(text) {
         Ok(root) => root,
         Err(error) => {
-            reader.wrong(error.span().map_or(0, |span| span.start), "TOML", error.message());
-            return Err(reader.problems);
+            parser.add_problem(error.span().map_or(0, |span| span.start), "TOML", error.message());
+            return Err(parser.problems);
         }
     };
     let mut wanted = Vec::new();
     for (key, value) in root.get_ref() {
         match (key.get_ref().as_ref(), value.get_ref()) {
-            ("pool", DeValue::Array(pools)) => wanted.extend(pools.iter().filter_map(|p| reader.pool(p))),
-            ("pool", _) => reader.wrong(value.span().start, "pool", "must be [[pool]] tables"),
-            (other, _) => reader.wrong(key.span().start, other, "is not a setting; a pools file has [[pool]] tables"),
+            ("pool", DeValue::Array(pools)) => wanted.extend(pools.iter().filter_map(|p| parser.pool(p))),
+            ("pool", _) => parser.add_problem(value.span().start, "pool", "must be [[pool]] tables"),
+            (other, _) => parser.add_problem(key.span().start, other, "is not a setting; a pools file has [[pool]] tables"),
         }
     }
     for (i, pool) in wanted.iter().enumerate() {
         if wanted.iter().take(i).any(|earlier: &DesiredPool| earlier.name == pool.name) {
             let (origin, problem) = (Origin::Whole(path.to_owned()), "is defined twice".to_owned());
-            reader.problems.push(Problem { origin, key: pool.name.clone(), problem });
+            parser.problems.push(Problem { origin, key: pool.name.clone(), problem });
         }
     }
-    if reader.problems.is_empty() { Ok(wanted) } else { Err(reader.problems) }
+    if parser.problems.is_empty() { Ok(wanted) } else { Err(parser.problems) }
 }
 
 /// Parses `--set KEY=VALUE` arguments. Returns the spec and the list of keys, which serves as an update mask.
 pub(crate) fn settings(sets: &[String]) -> Result<(PoolSpec, Vec<String>), Vec<Problem>> {
     let mut message = empty_spec();
-    let (mut mask, mut reader) = (Vec::new(), Reader { origin: &|_| Origin::Flag, problems: Vec::new() });
+    let (mut mask, mut parser) = (Vec::new(), SpecParser { origin: &|_| Origin::Flag, problems: Vec::new() });
     for set in sets {
         let Some((key, value)) = set.split_once('=') else {
-            reader.wrong(0, set, "must be KEY=VALUE");
+            parser.add_problem(0, set, "must be KEY=VALUE");
             continue;
         };
         // Also accept `KEY = VALUE` with spaces, as in a file.
@@ -86,25 +86,25 @@ pub(crate) fn settings(sets: &[String]) -> Result<(PoolSpec, Vec<String>), Vec<P
         // Treat the value as an unquoted string if it is not a single TOML value, or if the setting is a string, as in
         // `description=20261220`.
         let table = DeTable::parse(&plain).ok().filter(|table| table.get_ref().len() == 1);
-        let table = table.filter(|table| !takes_text(&message.descriptor(), key) || is_text(table.get_ref()));
+        let table = table.filter(|table| !is_string_setting(&message.descriptor(), key) || is_string_value(table.get_ref()));
         let Some(table) = table.or_else(|| DeTable::parse(&quoted).ok()) else {
-            reader.wrong(0, key, "cannot be read");
+            parser.add_problem(0, key, "cannot be read");
             continue;
         };
         let Some(value) = table.get_ref().get("v") else { continue };
-        reader.set(&mut message, key, key, value);
+        parser.set(&mut message, key, key, value);
         mask.push(key.to_owned());
     }
-    if reader.problems.is_empty() { Ok((spec_of(&message), mask)) } else { Err(reader.problems) }
+    if parser.problems.is_empty() { Ok((to_spec(&message), mask)) } else { Err(parser.problems) }
 }
 
 /// Returns `true` if the setting at a dotted path is a single string.
-fn takes_text(message: &MessageDescriptor, path: &str) -> bool {
+fn is_string_setting(message: &MessageDescriptor, path: &str) -> bool {
     let (first, rest) = path.split_once('.').map_or((path, None), |(first, rest)| (first, Some(rest)));
     let Some(field) = message.get_field_by_name(first).filter(|field| !field.is_list()) else { return false };
     match (field.kind(), rest) {
         (Kind::String, None) => true,
-        (Kind::Message(below), Some(rest)) => takes_text(&below, rest),
+        (Kind::Message(nested), Some(rest)) => is_string_setting(&nested, rest),
         _ => false,
     }
 }
@@ -114,7 +114,7 @@ fn is_size(name: &str) -> bool {
     name.ends_with("_bytes")
 }
 
-fn is_text(table: &DeTable<'_>) -> bool {
+fn is_string_value(table: &DeTable<'_>) -> bool {
     matches!(table.get("v").map(Spanned::get_ref), Some(DeValue::String(_)))
 }
 
@@ -123,30 +123,30 @@ fn empty_spec() -> DynamicMessage {
     DynamicMessage::new(spec)
 }
 
-fn spec_of(message: &DynamicMessage) -> PoolSpec {
+fn to_spec(message: &DynamicMessage) -> PoolSpec {
     message.transcode_to().expect("a message of the spec's descriptor is a spec")
 }
 
-struct Reader<'a> {
+struct SpecParser<'a> {
     /// Maps a byte offset in the input to the file line or flag that it came from.
     origin: &'a dyn Fn(usize) -> Origin,
     problems: Vec<Problem>,
 }
 
-impl Reader<'_> {
-    fn wrong(&mut self, at: usize, key: &str, problem: impl Into<String>) {
+impl SpecParser<'_> {
+    fn add_problem(&mut self, at: usize, key: &str, problem: impl Into<String>) {
         self.problems.push(Problem { origin: (self.origin)(at), key: key.to_owned(), problem: problem.into() });
     }
 
     fn pool(&mut self, value: &Spanned<DeValue<'_>>) -> Option<DesiredPool> {
         let DeValue::Table(table) = value.get_ref() else {
-            self.wrong(value.span().start, "pool", "must be a table");
+            self.add_problem(value.span().start, "pool", "must be a table");
             return None;
         };
         let name = match table.get("name").map(Spanned::get_ref) {
             Some(DeValue::String(name)) => crate::names::pool(name),
             Some(_) | None => {
-                self.wrong(value.span().start, "pool.name", "must be set to the name of the pool");
+                self.add_problem(value.span().start, "pool.name", "must be set to the name of the pool");
                 return None;
             }
         };
@@ -154,7 +154,7 @@ impl Reader<'_> {
         for (key, value) in table.iter().filter(|(key, _)| key.get_ref() != "name") {
             self.field(&mut message, key.get_ref(), &format!("pool.{}", key.get_ref()), key.span().start, value);
         }
-        Some(DesiredPool { name, spec: spec_of(&message) })
+        Some(DesiredPool { name, spec: to_spec(&message) })
     }
 
     fn table(&mut self, descriptor: &MessageDescriptor, path: &str, table: &DeTable<'_>) -> DynamicMessage {
@@ -170,7 +170,7 @@ impl Reader<'_> {
         let descriptor = message.descriptor();
         let Some(field) = descriptor.get_field_by_name(name) else {
             let known: Vec<String> = descriptor.fields().map(|f| f.name().to_owned()).collect();
-            return self.wrong(at, path, format!("is not a setting; expected one of {}", known.join(", ")));
+            return self.add_problem(at, path, format!("is not a setting; expected one of {}", known.join(", ")));
         };
         if let Some(read) = self.value(&field, path, value) {
             message.set_field(&field, read);
@@ -188,8 +188,8 @@ impl Reader<'_> {
                     self.set(inner, rest, path, value);
                 }
             }
-            Some(_) => self.wrong(0, path, format!("{first} has no nested settings")),
-            None => self.wrong(0, path, format!("{first} is not a setting")),
+            Some(_) => self.add_problem(0, path, format!("{first} has no nested settings")),
+            None => self.add_problem(0, path, format!("{first} is not a setting")),
         }
     }
 
@@ -198,7 +198,7 @@ impl Reader<'_> {
             return self.single(&field.kind(), path, value);
         }
         let DeValue::Array(items) = value.get_ref() else {
-            self.wrong(value.span().start, path, "must be a list");
+            self.add_problem(value.span().start, path, "must be a list");
             return None;
         };
         Some(Value::List(self.list(&field.kind(), path, items)))
@@ -213,14 +213,14 @@ impl Reader<'_> {
         let read = match (kind, value.get_ref()) {
             (Kind::String, DeValue::String(text)) => Ok(Value::String(text.to_string())),
             (Kind::String, _) => Err("must be a string".to_owned()),
-            (Kind::Uint32, DeValue::Integer(number)) => whole(number, u32::MAX.into()).map(Value::U32),
-            (Kind::Uint64, DeValue::Integer(number)) => whole(number, u64::MAX).map(Value::U64),
+            (Kind::Uint32, DeValue::Integer(number)) => parse_integer(number, u32::MAX.into()).map(Value::U32),
+            (Kind::Uint64, DeValue::Integer(number)) => parse_integer(number, u64::MAX).map(Value::U64),
             (Kind::Uint64, DeValue::String(text)) if is_size(path) => values::size(text).map(Value::U64),
             (Kind::Uint32 | Kind::Uint64, _) => Err("must be a whole number".to_owned()),
             (Kind::Bool, DeValue::Boolean(flag)) => Ok(Value::Bool(*flag)),
             (Kind::Bool, _) => Err("must be true or false".to_owned()),
-            (Kind::Enum(words), DeValue::String(text)) => word(words, text),
-            (Kind::Enum(words), _) => Err(format!("must be one of {}", words_of(words))),
+            (Kind::Enum(descriptor), DeValue::String(text)) => parse_enum(descriptor, text),
+            (Kind::Enum(descriptor), _) => Err(format!("must be one of {}", enum_value_names(descriptor))),
             (Kind::Message(message), DeValue::String(text)) if message.full_name() == DURATION => {
                 duration(message, text)
             }
@@ -231,14 +231,14 @@ impl Reader<'_> {
             (Kind::Message(_), _) => Err("must be a table".to_owned()),
             (_, _) => Err("cannot be set in a file".to_owned()),
         };
-        read.map_err(|what| self.wrong(value.span().start, path, what)).ok()
+        read.map_err(|what| self.add_problem(value.span().start, path, what)).ok()
     }
 }
 
-fn whole<T: TryFrom<u64>>(number: &toml::de::DeInteger<'_>, most: u64) -> Result<T, String> {
+fn parse_integer<T: TryFrom<u64>>(number: &toml::de::DeInteger<'_>, max: u64) -> Result<T, String> {
     let wide = u64::from_str_radix(&number.as_str().replace('_', ""), number.radix());
     let fitting = wide.ok().and_then(|n| T::try_from(n).ok());
-    fitting.ok_or_else(|| format!("must be a whole number from 0 to {most}, not {}", number.as_str()))
+    fitting.ok_or_else(|| format!("must be a whole number from 0 to {max}, not {}", number.as_str()))
 }
 
 fn duration(message: &MessageDescriptor, text: &str) -> Result<Value, String> {
@@ -251,26 +251,26 @@ fn duration(message: &MessageDescriptor, text: &str) -> Result<Value, String> {
 }
 
 /// Returns the prefix that all values of an enum share, such as `CHOICE_`.
-fn prefix(words: &EnumDescriptor) -> String {
-    let zero = words.default_value();
+fn prefix(descriptor: &EnumDescriptor) -> String {
+    let zero = descriptor.default_value();
     zero.name().strip_suffix("UNSPECIFIED").unwrap_or_default().to_owned()
 }
 
 /// Returns an enum value as it is spelled in a pool file.
-pub(crate) fn word_of(words: &EnumDescriptor, value: &EnumValueDescriptor) -> String {
-    value.name().trim_start_matches(&prefix(words)).to_lowercase()
+pub(crate) fn enum_value_name(descriptor: &EnumDescriptor, value: &EnumValueDescriptor) -> String {
+    value.name().trim_start_matches(&prefix(descriptor)).to_lowercase()
 }
 
 /// Lists all values of an enum as they are spelled in a pool file.
-fn words_of(words: &EnumDescriptor) -> String {
-    let values = words.values().filter(|value| value.number() != 0);
-    values.map(|value| word_of(words, &value)).collect::<Vec<_>>().join(", ")
+fn enum_value_names(descriptor: &EnumDescriptor) -> String {
+    let values = descriptor.values().filter(|value| value.number() != 0);
+    values.map(|value| enum_value_name(descriptor, &value)).collect::<Vec<_>>().join(", ")
 }
 
-fn word(words: &EnumDescriptor, text: &str) -> Result<Value, String> {
-    let name = format!("{}{}", prefix(words), text.to_uppercase().replace('-', "_"));
-    let found = words.get_value_by_name(&name).or_else(|| words.get_value_by_name(text));
-    found.map(|v| Value::EnumNumber(v.number())).ok_or_else(|| format!("{text:?} must be one of {}", words_of(words)))
+fn parse_enum(descriptor: &EnumDescriptor, text: &str) -> Result<Value, String> {
+    let name = format!("{}{}", prefix(descriptor), text.to_uppercase().replace('-', "_"));
+    let found = descriptor.get_value_by_name(&name).or_else(|| descriptor.get_value_by_name(text));
+    found.map(|v| Value::EnumNumber(v.number())).ok_or_else(|| format!("{text:?} must be one of {}", enum_value_names(descriptor)))
 }
 
 #[cfg(test)]
@@ -330,7 +330,7 @@ name = "pools/gpu"
     }
 
     #[test]
-    fn everything_wrong_is_told_with_line_and_key() {
+    fn reports_every_problem_with_line_and_key() {
         let bad = "[[pool]]\nname = \"ci\"\ncolour = 1\n[pool.lease]\nttl = 45\n[pool.cleaning]\nattempts = -1\n\
                    [[pool.cleaning.steps]]\nkind = \"burn\"\n[[pools]]\n";
         let problems: Vec<String> = read(bad).expect_err("a bad file").iter().map(Problem::to_string).collect();

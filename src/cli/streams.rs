@@ -27,7 +27,7 @@ pub(crate) fn line(text: &str) -> Result<(), Failure> {
 /// Waits until the reader of stdout closes it. A command that prints rarely would otherwise only notice at its next
 /// write.
 pub(crate) async fn unread() {
-    let (tell, told) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     // The thread lives until the process exits.
     std::thread::spawn(move || {
         // With no events requested, `poll` only returns when the other end is closed.
@@ -37,13 +37,13 @@ pub(crate) async fn unread() {
                 Err(Errno::INTR) => {}
                 Err(_) => return,
                 Ok(_) => {
-                    let _ = tell.send(());
+                    let _ = sender.send(());
                     return;
                 }
             }
         }
     });
-    if told.await.is_err() {
+    if receiver.await.is_err() {
         std::future::pending::<()>().await;
     }
 }

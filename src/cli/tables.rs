@@ -51,7 +51,7 @@ pub(crate) fn about(worker: &v1::Worker) -> String {
 }
 
 /// Returns the suffix that marks a worker's state in a list if it is cordoned or being preempted.
-fn cordoned(worker: &v1::Worker) -> &'static str {
+fn cordon_suffix(worker: &v1::Worker) -> &'static str {
     match &worker.cordon {
         Some(cordon) if cordon.actor == remuda_wire::MAKE_WAY_ACTOR => " (makes way)",
         Some(_) => " (cordoned)",
@@ -64,7 +64,7 @@ impl Tabular for v1::ListWorkersResponse {
         let row = |w: &v1::Worker| {
             vec![
                 short_name(&w.name),
-                state(w.state()) + cordoned(w),
+                state(w.state()) + cordon_suffix(w),
                 format_time(w.since),
                 w.uses.to_string(),
                 about(w),
@@ -77,7 +77,7 @@ impl Tabular for v1::ListWorkersResponse {
     fn format_for_terminal(&self) -> String {
         let row = |w: &v1::Worker| {
             let about = match (&w.maintenance, &w.run) {
-                (Some(rests), _) if !rests.actor.is_empty() => ordered_by(rests),
+                (Some(in_maintenance), _) if !in_maintenance.actor.is_empty() => operator_and_reason(in_maintenance),
                 (_, Some(run)) if run.attempt <= 1 => String::new(),
                 _ => about(w),
             };
@@ -85,7 +85,7 @@ impl Tabular for v1::ListWorkersResponse {
             let others = labels(w.labels.iter().filter(|(key, _)| *key != "host"));
             vec![
                 short_name(&w.name),
-                state(w.state()) + cordoned(w),
+                state(w.state()) + cordon_suffix(w),
                 since(w.since),
                 host,
                 w.uses.to_string(),
@@ -94,7 +94,7 @@ impl Tabular for v1::ListWorkersResponse {
             ]
         };
         let header = ["WORKER", "STATE", "SINCE", "HOST", "USES", "ABOUT", "LABELS"];
-        terminal::fitted(&format_table(&header, self.workers.iter().map(row)))
+        terminal::fit_to_width(&format_table(&header, self.workers.iter().map(row)))
     }
 }
 
@@ -104,7 +104,7 @@ fn probation(leases: u32) -> String {
 }
 
 /// Returns the operator who took a worker out of service and their reason, or an empty string if no operator did.
-fn ordered_by(maintenance: &v1::Maintenance) -> String {
+fn operator_and_reason(maintenance: &v1::Maintenance) -> String {
     if maintenance.actor.is_empty() && maintenance.actor_reason.is_empty() {
         return String::new();
     }
@@ -115,7 +115,7 @@ fn ordered_by(maintenance: &v1::Maintenance) -> String {
 pub(crate) fn worker(worker: Option<&v1::Worker>, root: String) -> String {
     let Some(w) = worker else { return String::new() };
     let has = |names: &[String], name: &str| names.iter().any(|it| it == name);
-    let is_root = has(&w.capabilities, "root") && has(&w.missing_capabilities, "own-uid") && terminal::shows_results();
+    let is_root = has(&w.capabilities, "root") && has(&w.missing_capabilities, "own-uid") && terminal::stdout_is_terminal();
     let maintenance = w.maintenance.as_ref();
     key_value_list(vec![
         ("worker", w.name.clone()),
@@ -123,11 +123,11 @@ pub(crate) fn worker(worker: Option<&v1::Worker>, root: String) -> String {
         ("since", format_time(w.since)),
         ("about", about(w)),
         (
-            if terminal::shows_results() { "reported" } else { "declared" },
+            if terminal::stdout_is_terminal() { "reported" } else { "declared" },
             enum_label(w.declared().as_str_name(), "DECLARATION_"),
         ),
         ("failed jobs", w.failed_jobs.join(" ") + if w.fenced { " (quarantined)" } else { "" }),
-        ("ordered by", maintenance.map(ordered_by).unwrap_or_default()),
+        ("ordered by", maintenance.map(operator_and_reason).unwrap_or_default()),
         ("evidence", maintenance.map(|m| m.evidence.clone()).unwrap_or_default()),
         ("root", root),
         ("jobs", if is_root { "are root of the host: packages, users and files stay" } else { "" }.to_owned()),
@@ -191,7 +191,7 @@ impl Tabular for v1::ListPoolsResponse {
     }
 
     fn format_for_terminal(&self) -> String {
-        terminal::fitted(&self.table())
+        terminal::fit_to_width(&self.table())
     }
 }
 
@@ -241,7 +241,7 @@ impl Tabular for v1::ResumeProbeResponse {
 impl Tabular for v1::ListJobKeysResponse {
     fn table(&self) -> String {
         let row = |k: &v1::JobKey| {
-            let blocked = if terminal::shows_results() { "blocked" } else { "fenced" };
+            let blocked = if terminal::stdout_is_terminal() { "blocked" } else { "fenced" };
             let fenced = if k.fenced { blocked } else { "counted" };
             let name = if k.team.is_empty() { k.key.clone() } else { format!("{}/{}", k.team, k.key) };
             vec![name, fenced.to_owned(), k.workers.join(" ")]
@@ -298,7 +298,7 @@ fn result(ret: &v1::Return) -> String {
 }
 
 /// Describes the result of a return in a few words, such as `clean again`.
-pub(crate) fn verdict(ret: &v1::Return) -> String {
+pub(crate) fn describe_return_result(ret: &v1::Return) -> String {
     match ret.result() {
         v1::r#return::Result::Unspecified => "being cleaned".to_owned(),
         v1::r#return::Result::Accepted => "clean again".to_owned(),
@@ -335,10 +335,10 @@ impl Tabular for v1::ListReturnsResponse {
                 since(r.began_at),
                 format_duration(r.took),
                 r.cause.to_lowercase(),
-                verdict(r),
+                describe_return_result(r),
             ]
         };
-        terminal::fitted(&format_table(&["WORKER", "JOB", "SINCE", "TOOK", "CAUSE", "RESULT"], self.returns.iter().map(row)))
+        terminal::fit_to_width(&format_table(&["WORKER", "JOB", "SINCE", "TOOK", "CAUSE", "RESULT"], self.returns.iter().map(row)))
     }
 }
 
@@ -349,7 +349,7 @@ impl Tabular for v1::GetReturnResponse {
             ("return", r.name.clone()),
             ("job", r.job_id.clone()),
             ("cause", r.cause.clone()),
-            ("result", if terminal::shows_results() { verdict(r) } else { result(r) }),
+            ("result", if terminal::stdout_is_terminal() { describe_return_result(r) } else { result(r) }),
             ("evidence", r.evidence.clone()),
             ("began", format_time(r.began_at)),
             ("took", format_duration(r.took)),
@@ -495,11 +495,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_worker_says_why_nobody_tries_it_again() {
+    fn shows_why_a_worker_is_no_longer_retried() {
         let (reason, subject, given_up) = ("PROBE_FAILED".into(), "db".into(), "FLAPPING".into());
-        let rests = v1::Maintenance { reason, subject, given_up, ..Default::default() };
+        let in_maintenance = v1::Maintenance { reason, subject, given_up, ..Default::default() };
         let falls = vec!["ProbeFailed(db)@7".to_owned()];
-        let worker = v1::Worker { maintenance: Some(rests), probation: 2, falls, ..Default::default() };
+        let worker = v1::Worker { maintenance: Some(in_maintenance), probation: 2, falls, ..Default::default() };
         assert_eq!(about(&worker), "PROBE_FAILED db FLAPPING");
         let table = v1::GetWorkerResponse { worker: Some(worker), ..Default::default() }.table();
         assert!(table.contains("2 more successful leases needed") && table.contains("ProbeFailed(db)@7"), "{table}");
@@ -509,8 +509,8 @@ mod tests {
     fn a_worker_says_which_operator_took_it_out_of_service_and_why() {
         let table = |actor: &str, actor_reason: &str| {
             let (reason, actor, actor_reason) = ("OPERATOR".into(), actor.into(), actor_reason.into());
-            let rests = v1::Maintenance { reason, actor, actor_reason, ..Default::default() };
-            let worker = v1::Worker { maintenance: Some(rests), ..Default::default() };
+            let in_maintenance = v1::Maintenance { reason, actor, actor_reason, ..Default::default() };
+            let worker = v1::Worker { maintenance: Some(in_maintenance), ..Default::default() };
             v1::GetWorkerResponse { worker: Some(worker), ..Default::default() }.table()
         };
         assert!(table("ann", "new disk").contains("ann: new disk"), "{}", table("ann", "new disk"));
@@ -518,19 +518,19 @@ mod tests {
     }
 
     #[test]
-    fn what_others_wrote_stays_in_its_cell() {
-        let tricks = "red\u{1b}[31m\u{202e}\nworker  pools/p/workers/x".to_owned();
-        let table = key_value_list(vec![("evidence", tricks.clone()), ("uses", "1".to_owned())]);
+    fn untrusted_text_stays_in_its_cell() {
+        let hostile_text = "red\u{1b}[31m\u{202e}\nworker  pools/p/workers/x".to_owned();
+        let table = key_value_list(vec![("evidence", hostile_text.clone()), ("uses", "1".to_owned())]);
         assert_eq!(table, "evidence  red\\u{1b}[31m\\u{202e}\n          worker  pools/p/workers/x\nuses      1");
-        let table = format_table(&["A", "B"], [vec![tricks.clone(), "1".to_owned()]]);
+        let table = format_table(&["A", "B"], [vec![hostile_text.clone(), "1".to_owned()]]);
         assert_eq!(table.lines().count(), 2, "{table}");
-        let line = event(&v1::Event { detail: tricks, kind: "X".into(), ..Default::default() });
+        let line = event(&v1::Event { detail: hostile_text, kind: "X".into(), ..Default::default() });
         assert!(line.lines().count() == 1 && !line.contains('\u{1b}'), "{line}");
     }
 
     #[test]
     fn an_event_fits_on_one_line() {
-        let event_of = v1::Event {
+        let cleaned = v1::Event {
             revision: 9,
             ordinal: 1,
             kind: "WORKER_CLEANED".into(),
@@ -540,6 +540,6 @@ mod tests {
             run: 3,
             ..Default::default()
         };
-        assert_eq!(event(&event_of), "9.1  WORKER_CLEANED  p/w  Cleaning -> Ready  run=3");
+        assert_eq!(event(&cleaned), "9.1  WORKER_CLEANED  p/w  Cleaning -> Ready  run=3");
     }
 }

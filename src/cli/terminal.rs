@@ -11,28 +11,28 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use remuda_daemon::escape;
 use unicode_width::{UnicodeWidthChar as _, UnicodeWidthStr as _};
 
-use crate::signals::is_in_front;
+use crate::signals::is_in_foreground;
 
 /// The control sequence that returns to the start of the line and erases it.
-const ERASE: &str = "\r\x1b[K";
+const ERASE_LINE: &str = "\r\x1b[K";
 /// The width assumed for a terminal that does not report one.
-const USUAL: usize = 80;
+const DEFAULT_COLUMNS: usize = 80;
 
 /// Whether a status line is currently displayed, and must be erased before the next note.
 static HAS_STATUS: AtomicBool = AtomicBool::new(false);
 
 /// Returns `true` if the command is run interactively, meaning that both stdin and stderr are terminals.
-pub(crate) fn is_typed() -> bool {
-    stdin().is_terminal() && shows_notes()
+pub(crate) fn is_interactive_session() -> bool {
+    stdin().is_terminal() && stderr_is_terminal()
 }
 
 /// Returns `true` if stderr is a terminal.
-pub(crate) fn shows_notes() -> bool {
+pub(crate) fn stderr_is_terminal() -> bool {
     stderr().is_terminal()
 }
 
 /// Returns `true` if stdout is a terminal.
-pub(crate) fn shows_results() -> bool {
+pub(crate) fn stdout_is_terminal() -> bool {
     stdout().is_terminal()
 }
 
@@ -43,19 +43,19 @@ fn columns(stream: impl AsFd) -> Option<usize> {
 
 /// Truncates a table's lines to the terminal's width, if stdout is a terminal. The first column is never cut, because
 /// users copy names from it.
-pub(crate) fn fitted(table: &str) -> String {
+pub(crate) fn fit_to_width(table: &str) -> String {
     let Some(columns) = columns(stdout()) else { return table.to_owned() };
     let name = |line: &str| line.split("  ").next().unwrap_or_default().width();
-    table.lines().map(|line| cut(line, columns.max(name(line) + 2))).collect::<Vec<_>>().join("\n")
+    table.lines().map(|line| truncate(line, columns.max(name(line) + 2))).collect::<Vec<_>>().join("\n")
 }
 
-fn cut(line: &str, columns: usize) -> String {
+fn truncate(line: &str, columns: usize) -> String {
     if line.width() <= columns {
         return line.to_owned();
     }
     let mut taken = 0;
-    let fits = |letter: &char| {
-        taken += letter.width().unwrap_or(0);
+    let fits = |character: &char| {
+        taken += character.width().unwrap_or(0);
         taken < columns
     };
     line.chars().take_while(fits).chain(['…']).collect()
@@ -73,14 +73,14 @@ impl StatusLine {
     pub(crate) fn show(&mut self, text: &str) {
         let can_erase = std::env::var_os("TERM").is_none_or(|kind| kind != "dumb");
         let is_shown = self.shown == text && HAS_STATUS.load(Ordering::Relaxed);
-        if is_shown || !shows_notes() || !is_in_front() {
+        if is_shown || !stderr_is_terminal() || !is_in_foreground() {
             return;
         }
         if can_erase {
             // Leave the last column empty, because filling it makes some terminals wrap.
-            let line = cut(&escape::line(text), columns(stderr()).unwrap_or(USUAL) - 1);
+            let line = truncate(&escape::line(text), columns(stderr()).unwrap_or(DEFAULT_COLUMNS) - 1);
             HAS_STATUS.store(true, Ordering::Relaxed);
-            let _ = stderr().write_all(format!("{ERASE}{line}").as_bytes());
+            let _ = stderr().write_all(format!("{ERASE_LINE}{line}").as_bytes());
         } else if self.shown.is_empty() {
             crate::streams::note(text);
         }
@@ -97,7 +97,7 @@ impl Drop for StatusLine {
 /// Erases the status line, if one is displayed, to make room for a note.
 pub(crate) fn erase_status() {
     if HAS_STATUS.swap(false, Ordering::Relaxed) {
-        let _ = stderr().write_all(ERASE.as_bytes());
+        let _ = stderr().write_all(ERASE_LINE.as_bytes());
     }
 }
 
@@ -106,10 +106,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_cut_by_the_columns_that_they_take() {
-        assert_eq!(cut("abcd", 4), "abcd");
-        assert_eq!(cut("abcde", 4), "abc…");
-        assert_eq!(cut("日本語です", 6), "日本…");
-        assert_eq!(cut("abc", 0), "…");
+    fn truncates_by_display_width() {
+        assert_eq!(truncate("abcd", 4), "abcd");
+        assert_eq!(truncate("abcde", 4), "abc…");
+        assert_eq!(truncate("日本語です", 6), "日本…");
+        assert_eq!(truncate("abc", 0), "…");
     }
 }

@@ -32,13 +32,13 @@ pub(crate) fn size(text: &str) -> Result<u64, String> {
 
 /// Returns a parser for an integer from `min` to `max`, inclusive.
 pub(crate) fn whole<T: TryFrom<u64>>(
-    least: u64,
-    most: u64,
+    min: u64,
+    max: u64,
 ) -> impl Fn(&str) -> Result<T, String> + Clone + Send + Sync + 'static {
     move |text| {
-        let number = text.parse().ok().filter(|number| (least..=most).contains(number));
+        let number = text.parse().ok().filter(|number| (min..=max).contains(number));
         let fitting = number.and_then(|number| T::try_from(number).ok());
-        fitting.ok_or_else(|| format!("must be a whole number from {least} to {most}"))
+        fitting.ok_or_else(|| format!("must be a whole number from {min} to {max}"))
     }
 }
 
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_have_a_limit_and_no_other_value() {
+    fn rejects_malformed_and_too_long_durations() {
         assert_eq!(duration("2m 30s"), Ok(Duration::from_secs(150)));
         assert_eq!(duration("0s"), Ok(Duration::ZERO));
         assert_eq!(duration("3650days"), Ok(Duration::from_secs(3650 * 86_400)));
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_count_by_their_unit() {
+    fn parses_binary_and_decimal_size_units() {
         let sizes = ["40GiB", "40 Gi", "40GB", "1.5GiB", "40"].map(|text| size(text).ok());
         assert_eq!(sizes, [40 << 30, 40 << 30, 40_000_000_000, 3 << 29, 40].map(Some));
         for bad in ["-1GiB", "99999999999TiB", "GiB", "", "40 gallons", "1,5GiB"] {

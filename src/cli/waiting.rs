@@ -28,28 +28,28 @@ mod limits {
     use std::time::Duration;
 
     /// The timeout for fetching the explanation of a failed acquire.
-    pub(super) const SOON: Duration = Duration::from_secs(2);
+    pub(super) const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(2);
     /// The delay before the status line first appears, and the interval between its updates.
-    pub(super) const LOOK: Duration = Duration::from_secs(1);
+    pub(super) const STATUS_INTERVAL: Duration = Duration::from_secs(1);
     /// The number of waiters or workers fetched for an explanation, which is one page.
-    pub(super) const PAGE: i32 = 1000;
+    pub(super) const PAGE_SIZE: i32 = 1000;
     /// The maximum number of labels listed in an explanation.
-    pub(super) const LABELS: usize = 12;
+    pub(super) const MAX_LABELS_LISTED: usize = 12;
     /// The longest wait that replicas of release 0.1.0 accept.
-    pub(super) const HOUR: Duration = Duration::from_secs(3600);
+    pub(super) const LEGACY_MAX_WAIT: Duration = Duration::from_secs(3600);
 }
 
 /// The default wait in a terminal, where the user can press Ctrl-C. This is the longest that the cluster allows.
-const AT_TERMINAL: Duration = Duration::from_secs(24 * 3600 - 1);
+const INTERACTIVE_WAIT: Duration = Duration::from_secs(24 * 3600 - 1);
 
 /// Returns how long to wait for a worker: the `requested` time, else the maximum in a terminal, else `default`.
-pub(crate) fn patience(told: Option<Duration>, elsewhere: Duration) -> Duration {
-    told.unwrap_or(if terminal::is_typed() { AT_TERMINAL } else { elsewhere })
+pub(crate) fn patience(requested: Option<Duration>, default: Duration) -> Duration {
+    requested.unwrap_or(if terminal::is_interactive_session() { INTERACTIVE_WAIT } else { default })
 }
 
 /// Runs an acquire for `count` workers. Shows the queue status on a terminal meanwhile, and adds an explanation to any
 /// error.
-pub(crate) async fn for_workers<T>(
+pub(crate) async fn acquire_with_status<T>(
     client: &Client,
     (request, count): (&Acquire, u32),
     acquire: impl AsyncFn(&Acquire) -> Result<T, Error>,
@@ -57,8 +57,8 @@ pub(crate) async fn for_workers<T>(
     let is_too_long = |error: &Error| error.violations().iter().any(|violation| violation.field == "wait");
     let acquired = async {
         match acquire(request).await {
-            Err(error) if request.wait == AT_TERMINAL && is_too_long(&error) => {
-                acquire(&request.clone().wait(limits::HOUR)).await
+            Err(error) if request.wait == INTERACTIVE_WAIT && is_too_long(&error) => {
+                acquire(&request.clone().wait(limits::LEGACY_MAX_WAIT)).await
             }
             acquired => acquired,
         }
@@ -74,7 +74,7 @@ pub(crate) async fn for_workers<T>(
         let message = format!("{} was stopped while it waited for a worker", request.job);
         return Err(Error::own(error.reason(), error.code(), error.outcome(), message).into());
     }
-    let Ok(Some(why)) = timeout(limits::SOON, why_not(client, (request, count), &error)).await else {
+    let Ok(Some(why)) = timeout(limits::EXPLAIN_TIMEOUT, explain_failed_acquire(client, (request, count), &error)).await else {
         return Err(error.into());
     };
     Err(Error::own(error.reason(), error.code(), error.outcome(), format!("{}: {why}", error.message())).into())
@@ -82,18 +82,18 @@ pub(crate) async fn for_workers<T>(
 
 /// Keeps a status line updated with the job's position in the queue. Never returns.
 async fn show(client: &Client, request: &Acquire) -> Infallible {
-    if !terminal::shows_notes() {
+    if !terminal::stderr_is_terminal() {
         return std::future::pending().await;
     }
     let (mut line, pool) = (StatusLine::default(), pool_of(request));
     let (begin, holder) = (format!("waiting for a worker of {}", cells::short_name(pool)), crate::workers::actor());
     loop {
-        sleep(limits::LOOK).await;
+        sleep(limits::STATUS_INTERVAL).await;
         let (pool, job_id) = (pool.to_owned(), request.job.to_string());
-        let asked = ListWaitersRequest { pool, job_id, page_size: limits::PAGE, ..Default::default() };
+        let asked = ListWaitersRequest { pool, job_id, page_size: limits::PAGE_SIZE, ..Default::default() };
         let Ok(queue) = client.ask(asked).await else { continue };
         match queue.waiters.iter().find(|waiter| waiter.job_id == request.job.as_str() && waiter.holder == holder) {
-            Some(waiter) => line.show(&format!("{begin}: {}", why_with_labels(client, waiter).await)),
+            Some(waiter) => line.show(&format!("{begin}: {}", explain_wait_with_labels(client, waiter).await)),
             None if queue.next_page_token.is_empty() => {}
             None => line.show(&format!("{begin}: behind more than {} jobs", queue.waiters.len())),
         }
@@ -119,7 +119,7 @@ pub(crate) fn why(waiter: &Waiter) -> String {
         _ if waiter.place == 0 => states(&fits),
         _ if waiter.held_back_by.is_some() => waiter.reason.clone(),
         _ => {
-            let expected = waiter.expected_wait.and_then(|wait| about(wait.seconds)).map(|wait| format!(", {wait}"));
+            let expected = waiter.expected_wait.and_then(|wait| format_expected_wait(wait.seconds)).map(|wait| format!(", {wait}"));
             let reason = if waiter.reason.is_empty() { String::new() } else { format!("; {}", waiter.reason) };
             format!("place {}{}. {}{reason}", waiter.ahead + 1, expected.unwrap_or_default(), states(&fits))
         }
@@ -127,7 +127,7 @@ pub(crate) fn why(waiter: &Waiter) -> String {
 }
 
 /// Formats an expected wait, rounded to reflect its uncertainty. Returns `None` for less than five seconds.
-fn about(seconds: i64) -> Option<String> {
+fn format_expected_wait(seconds: i64) -> Option<String> {
     match seconds {
         ..5 => None,
         5..55 => Some(format!("about {} s", (seconds + 5) / 10 * 10)),
@@ -146,7 +146,7 @@ pub(crate) fn order(waiter: &Waiter) -> (String, bool, u32) {
 }
 
 /// Explains why a job is waiting. If no worker matches its selector, also lists the labels that the workers do have.
-pub(crate) async fn why_with_labels(client: &Client, waiter: &Waiter) -> String {
+pub(crate) async fn explain_wait_with_labels(client: &Client, waiter: &Waiter) -> String {
     let why = why(waiter);
     if waiter.selector.is_empty() || total(&waiter.fits.unwrap_or_default()) > 0 {
         return why;
@@ -158,7 +158,7 @@ pub(crate) async fn why_with_labels(client: &Client, waiter: &Waiter) -> String 
     let pairs = pairs.map(|(key, value)| (!waiter.selector.contains(key.as_str()), key, value));
     let pairs: BTreeSet<_> = pairs.filter(|(is_other, key, _)| !is_other || *key != "host").collect();
     let named = pairs.into_iter().map(|(_, key, value)| format!("{key}={value}"));
-    match cells::join_limited(named, limits::LABELS) {
+    match cells::join_limited(named, limits::MAX_LABELS_LISTED) {
         named if named.is_empty() => why,
         named => format!("{why}. Labels there: {named}"),
     }
@@ -184,65 +184,65 @@ fn states(counts: &WorkerCounts) -> String {
 /// Fetches one field of the first page of workers that match a selector. Also returns whether that page is the whole
 /// list.
 async fn first_workers(client: &Client, pool: &str, selector: &str, field: &str) -> Option<(Vec<Worker>, bool)> {
-    let (parent, selector, page_size) = (pool.to_owned(), selector.to_owned(), limits::PAGE);
+    let (parent, selector, page_size) = (pool.to_owned(), selector.to_owned(), limits::PAGE_SIZE);
     let read_mask = Some(FieldMask { paths: vec![field.to_owned()] });
     let page = client.ask(ListWorkersRequest { parent, selector, page_size, read_mask, ..Default::default() }).await;
     page.ok().map(|page| (page.workers, page.next_page_token.is_empty()))
 }
 
 /// Returns an explanation for a failed acquire, if one can be found.
-async fn why_not(client: &Client, (request, count): (&Acquire, u32), error: &Error) -> Option<String> {
+async fn explain_failed_acquire(client: &Client, (request, count): (&Acquire, u32), error: &Error) -> Option<String> {
     if error.is(POOL_NOT_FOUND.name) {
         return names::missing_pool_hint(client, pool_of(request)).await;
     }
     if !error.is(reason::NO_AVAILABLE_WORKER) || error.fact("limit").is_some() {
         return None;
     }
-    if let Some(why) = why_held_back(client, request).await {
+    if let Some(why) = explain_limit(client, request).await {
         return Some(why);
     }
     if request.pool.contains("/workers/") {
         return match client.ask(GetWorkerRequest { name: request.pool.clone(), ..Default::default() }).await {
-            Ok(answer) => answer.worker.as_ref().and_then(why_not_this),
+            Ok(answer) => answer.worker.as_ref().and_then(explain_unavailable_worker),
             Err(error) => (error.code() == Code::NotFound).then(|| "there is no worker of that name".to_owned()),
         };
     }
-    let (workers, are_all) = first_workers(client, &request.pool, &request.selector, "state").await?;
-    let are = |state| u32::try_from(workers.iter().filter(|worker| worker.state() == state).count()).unwrap_or(0);
+    let (workers, is_complete) = first_workers(client, &request.pool, &request.selector, "state").await?;
+    let count_in = |state| u32::try_from(workers.iter().filter(|worker| worker.state() == state).count()).unwrap_or(0);
     let fits = WorkerCounts {
-        cleaning: are(State::Cleaning),
-        ready: are(State::Ready),
-        available: are(State::Available),
-        busy: are(State::Busy),
-        maintenance: are(State::Maintenance),
-        lost: are(State::Lost),
+        cleaning: count_in(State::Cleaning),
+        ready: count_in(State::Ready),
+        available: count_in(State::Available),
+        busy: count_in(State::Busy),
+        maintenance: count_in(State::Maintenance),
+        lost: count_in(State::Lost),
         retired: 0,
     };
     let (pool, selector) = (request.pool.clone(), request.selector.clone());
     let stuck = fits.available + fits.busy + fits.cleaning < count;
     let waiter = Waiter { pool, selector, count, fits: Some(fits), stuck, ..Default::default() };
-    if are_all { Some(why_with_labels(client, &waiter).await) } else { None }
+    if is_complete { Some(explain_wait_with_labels(client, &waiter).await) } else { None }
 }
 
 /// Describes the pool limit that blocks a job, if there is one. Such a job waits even when workers are free.
-async fn why_held_back(client: &Client, request: &Acquire) -> Option<String> {
+async fn explain_limit(client: &Client, request: &Acquire) -> Option<String> {
     let pool = client.ask(GetPoolRequest { name: pool_of(request).to_owned(), read: None }).await.ok()?.pool?;
     let mut labels = request.job_labels.clone();
     if pool.spec.as_ref()?.limits.is_empty() {
         return None;
     }
     labels.extend(crate::jobs::find::team(client).await.ok()?.map(|(team, _)| ("team".to_owned(), team)));
-    for (jobs, workers, words) in remuda_wire::convert::sharing::limits_of(&pool.spec?, &labels) {
+    for (jobs, workers, description) in remuda_wire::convert::sharing::limits_of(&pool.spec?, &labels) {
         let running = crate::jobs::find::running_with(client, &pool.name, &jobs).await?;
         if running.len() >= workers as usize {
-            return Some(format!("held back by a limit: {words}"));
+            return Some(format!("held back by a limit: {description}"));
         }
     }
     None
 }
 
 /// Explains why a worker that was requested by name could not be leased.
-fn why_not_this(worker: &Worker) -> Option<String> {
+fn explain_unavailable_worker(worker: &Worker) -> Option<String> {
     match (worker.state(), &worker.lease) {
         (State::Busy, Some(lease)) if lease.holder.is_empty() => Some(format!("job {} has it", lease.job_id)),
         (State::Busy, Some(lease)) => Some(format!("job {} of {} has it", lease.job_id, lease.holder)),
@@ -258,7 +258,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_cause_of_a_wait_has_its_sentence() {
+    fn explains_each_cause_of_waiting() {
         let fits = |busy, maintenance| Some(WorkerCounts { busy, maintenance, retired: 9, ..Default::default() });
         let waiter = |fits| Waiter { place: 7, ahead: 2, fits, ..Default::default() };
         let expected = |seconds| prost_types::Duration { seconds, nanos: 0 };

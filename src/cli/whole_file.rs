@@ -19,15 +19,15 @@ use crate::failure::Failure;
 /// # Errors
 ///
 /// Fails if the path is something that a regular file must not replace, such as `/dev/null`, `/dev/stdout` or a pipe.
-pub(crate) fn place_of(path: &Path) -> Result<PathBuf, Failure> {
+pub(crate) fn resolve_target(path: &Path) -> Result<PathBuf, Failure> {
     let name = path.display();
-    let place = files::behind_links(path).map_err(|error| Failure::other(format!("cannot write {name}: {error}")))?;
-    match (place, fs::metadata(path)) {
+    let target = files::behind_links(path).map_err(|error| Failure::other(format!("cannot write {name}: {error}")))?;
+    match (target, fs::metadata(path)) {
         (_, Ok(found)) if found.is_dir() => {
             Err(Failure::usage(format!("{name} is not a regular file but a directory: give the path of a file in it")))
         }
-        (Some(place), Ok(found)) if found.is_file() => Ok(place),
-        (Some(place), Err(_)) => Ok(place),
+        (Some(target), Ok(found)) if found.is_file() => Ok(target),
+        (Some(target), Err(_)) => Ok(target),
         _ => Err(Failure::usage(format!("{name} is not a regular file; use `-` for standard output"))),
     }
 }
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_takes_the_place_of_what_others_could_read() {
+    fn replaces_world_readable_file_with_private_one() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("key");
         fs::write(&path, "a longer text that everybody may read").unwrap();

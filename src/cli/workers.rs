@@ -73,9 +73,9 @@ fn state(word: StateArg) -> State {
 
 /// Returns `USER@HOST` for this process, truncated to the length that the API accepts.
 pub(crate) fn actor() -> String {
-    const CHARS_MAX: usize = 64;
+    const MAX_CHARS: usize = 64;
     let user = ["USER", "LOGNAME"].iter().find_map(|name| std::env::var(name).ok().filter(|v| !v.is_empty()));
     let user = user.unwrap_or_else(|| format!("uid-{}", rustix::process::getuid().as_raw()));
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    format!("{user}@{host}").chars().take(CHARS_MAX).collect()
+    format!("{user}@{host}").chars().take(MAX_CHARS).collect()
 }

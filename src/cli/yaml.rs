@@ -27,15 +27,15 @@ fn value(yaml: Yaml) -> Value {
 /// Converts a YAML mapping, including entries merged with `<<`. The mapping's own entries take precedence.
 fn mapping(entries: Hash) -> Map<String, Value> {
     let mut all = Map::new();
-    let mut taken_in = Map::new();
+    let mut merged = Map::new();
     for (key, entry) in entries {
         let key = key.into_string().expect("a key is text");
         match (key.as_str(), value(entry)) {
-            ("<<", Value::Object(entries)) => taken_in = entries,
+            ("<<", Value::Object(entries)) => merged = entries,
             (_, entry) => drop(all.insert(key, entry)),
         }
     }
-    for (key, entry) in taken_in {
+    for (key, entry) in merged {
         all.entry(key).or_insert(entry);
     }
     all

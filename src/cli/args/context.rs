@@ -42,7 +42,7 @@ impl Context {
     pub(crate) fn client(&self) -> Result<Client, Failure> {
         static PROBE_STARTED: Once = Once::new();
         let client = self.quiet_client()?;
-        if terminal::shows_notes() {
+        if terminal::stderr_is_terminal() {
             PROBE_STARTED.call_once(|| drop(tokio::spawn(warn_if_unresponsive(client.clone(), self.endpoints.join(",")))));
         }
         Ok(client)

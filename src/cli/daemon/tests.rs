@@ -17,7 +17,7 @@ struct Daemon {
     /// The keys and values of a valid settings file. Each key is written on its own line.
     good: &'static [(&'static str, &'static str)],
     /// Invalid TOML values for the keys that have their own validation rules.
-    own: &'static [(&'static str, &'static [&'static str])],
+    invalid_values: &'static [(&'static str, &'static [&'static str])],
     /// Combinations of settings that conflict, each with the key that the error should name.
     conflicts: &'static [(&'static [(&'static str, &'static str)], &'static str)],
 }
@@ -30,7 +30,7 @@ const SERVER: Daemon = Daemon {
         ("data_dir", "\"/var/lib/remuda\""),
         ("cluster", "[\"1=a:7401\", \"2=b:7401,7400\", \"3=c:7401,c:7400\"]"),
     ],
-    own: &[
+    invalid_values: &[
         (
             "cluster",
             &[
@@ -80,7 +80,7 @@ const AGENT: Daemon = Daemon {
         ("workers.pool", "\"ci\""),
         ("workers.name", "\"w-1\""),
     ],
-    own: &[
+    invalid_values: &[
         ("endpoints", &["[]", "[\"\"]", "[\"a\"]", "[\"ftp://a:1\"]", "[\"http://a:1/x\"]", "[\"a:1\", \"a:99999\"]"]),
         ("advertise", &["\"\"", "\"a\"", "\"ftp://a:1\"", "\"http://a\"", "\"http://a:1/x\""]),
         ("groups", &["[\"\"]", "[\"a b\"]", "[\"a:b\"]"]),
@@ -109,12 +109,12 @@ const AGENT: Daemon = Daemon {
 #[derive(Default)]
 struct Text {
     lines: Vec<String>,
-    places: Vec<(String, usize)>,
+    key_lines: Vec<(String, usize)>,
 }
 
 impl Text {
     /// Builds the valid file with the given changes applied. A value of `None` removes the key.
-    fn of(daemon: &Daemon, changes: &[(&str, Option<&str>)]) -> Self {
+    fn with_changes(daemon: &Daemon, changes: &[(&str, Option<&str>)]) -> Self {
         let mut set: Vec<(String, String)> = Vec::new();
         for (key, value) in daemon.good {
             let change = changes.iter().find(|(changed, _)| changed == key);
@@ -146,11 +146,11 @@ impl Text {
 
     fn line(&mut self, key: &str, name: &str, value: &str) {
         self.lines.push(format!("{name} = {value}"));
-        self.places.push((key.to_owned(), self.lines.len()));
+        self.key_lines.push((key.to_owned(), self.lines.len()));
     }
 
     fn place(&self, key: &str) -> usize {
-        self.places.iter().find(|(known, _)| known == key).expect("the key was set").1
+        self.key_lines.iter().find(|(known, _)| known == key).expect("the key was set").1
     }
 }
 
@@ -168,16 +168,16 @@ fn problems(daemon: &Daemon, text: &Text) -> (PathBuf, Vec<Problem>) {
 }
 
 /// Returns a key as errors show it. A key inside a list refers to the list's first table.
-fn shown(key: &str) -> String {
+fn reported_key(key: &str) -> String {
     key.replace("workers.", "workers[0].")
 }
 
 /// Asserts that loading the file reports problems only for `key`, at `line`.
-fn only(daemon: &Daemon, text: &Text, key: &str, line: usize) {
+fn assert_only_problem(daemon: &Daemon, text: &Text, key: &str, line: usize) {
     let (path, found) = problems(daemon, text);
     let all = text.lines.join("\n");
     assert!(!found.is_empty(), "no problem was reported for\n{all}");
-    let expected = format!("{}:{line}: {}: ", path.display(), shown(key));
+    let expected = format!("{}:{line}: {}: ", path.display(), reported_key(key));
     for problem in &found {
         let reported = problem.to_string();
         assert!(reported.starts_with(&expected) && reported.len() > expected.len(), "{expected}\n{reported}\n{all}");
@@ -185,7 +185,7 @@ fn only(daemon: &Daemon, text: &Text, key: &str, line: usize) {
 }
 
 /// Returns TOML values that do not match `form`.
-fn not_of(form: &Form) -> Vec<String> {
+fn mistyped_values(form: &Form) -> Vec<String> {
     let kinds = [
         ("string", "\"\\u0000 nonsense\""),
         ("integer", "7"),
@@ -219,10 +219,10 @@ fn not_of(form: &Form) -> Vec<String> {
     values
 }
 
-fn refuses_what_is_not_of_a_keys_form(daemon: &Daemon) {
+fn assert_rejects_mistyped_values(daemon: &Daemon) {
     for key in daemon.schema.keys {
-        for value in not_of(&key.form) {
-            let text = Text::of(daemon, &[(key.path, Some(&value))]);
+        for value in mistyped_values(&key.form) {
+            let text = Text::with_changes(daemon, &[(key.path, Some(&value))]);
             let line = text.place(key.path);
             if matches!(key.form, Form::Tables) && value.starts_with('[') {
                 // A list item that is not a table is reported by its index.
@@ -231,37 +231,37 @@ fn refuses_what_is_not_of_a_keys_form(daemon: &Daemon) {
                 assert!(found.iter().all(|problem| problem.to_string().starts_with(&expected)), "{found:?}");
                 assert!(!found.is_empty(), "{}={value}", key.path);
             } else {
-                only(daemon, &text, key.path, line);
+                assert_only_problem(daemon, &text, key.path, line);
             }
         }
     }
 }
 
 #[test]
-fn no_key_takes_what_is_not_of_its_form() {
-    refuses_what_is_not_of_a_keys_form(&SERVER);
-    refuses_what_is_not_of_a_keys_form(&AGENT);
+fn every_key_rejects_mistyped_values() {
+    assert_rejects_mistyped_values(&SERVER);
+    assert_rejects_mistyped_values(&AGENT);
 }
 
 #[test]
-fn every_key_whose_form_leaves_it_open_has_rows_and_keeps_them() {
+fn free_form_keys_reject_their_invalid_values() {
     for daemon in [&SERVER, &AGENT] {
         for key in daemon.schema.keys {
             let open = matches!(key.form, Form::Text(_) | Form::List { .. } | Form::Table | Form::Tables);
-            let rows = daemon.own.iter().find(|(path, _)| *path == key.path);
+            let rows = daemon.invalid_values.iter().find(|(path, _)| *path == key.path);
             assert_eq!(open, rows.is_some(), "{} lacks explicit test cases, or has unneeded ones", key.path);
             for value in rows.map_or(&[][..], |(_, values)| *values) {
-                let text = Text::of(daemon, &[(key.path, Some(value))]);
-                only(daemon, &text, key.path, text.place(key.path));
+                let text = Text::with_changes(daemon, &[(key.path, Some(value))]);
+                assert_only_problem(daemon, &text, key.path, text.place(key.path));
             }
         }
     }
 }
 
 #[test]
-fn a_key_that_must_be_set_is_missed_and_no_other() {
+fn reports_exactly_the_missing_required_key() {
     for daemon in [&SERVER, &AGENT] {
-        let (_, found) = problems(daemon, &Text::of(daemon, &[]));
+        let (_, found) = problems(daemon, &Text::with_changes(daemon, &[]));
         assert!(found.is_empty(), "the good file is wrong: {found:?}");
         for key in daemon.schema.keys {
             let needed = key.unset == Unset::Refused;
@@ -270,9 +270,9 @@ fn a_key_that_must_be_set_is_missed_and_no_other() {
             let good = daemon.good.iter().any(|(path, _)| *path == key.path) && key.path != "replica_id";
             assert_eq!(good, needed, "{}", key.path);
             if needed {
-                let (path, found) = problems(daemon, &Text::of(daemon, &[(key.path, None)]));
+                let (path, found) = problems(daemon, &Text::with_changes(daemon, &[(key.path, None)]));
                 let reported: Vec<_> = found.iter().map(ToString::to_string).collect();
-                let named = format!(": {}: ", shown(key.path));
+                let named = format!(": {}: ", reported_key(key.path));
                 assert!(reported.len() == 1 && reported[0].contains(&named), "{} is missing: {reported:?}", key.path);
                 assert!(reported[0].starts_with(&path.display().to_string()), "{reported:?}");
             }
@@ -281,23 +281,23 @@ fn a_key_that_must_be_set_is_missed_and_no_other() {
 }
 
 #[test]
-fn a_misspelt_key_is_named_where_it_stands() {
+fn reports_misspelled_key_at_its_line() {
     for daemon in [&SERVER, &AGENT] {
         for key in daemon.schema.keys {
-            for slip in [format!("{}x", key.path), key.path[..key.path.len() - 1].to_owned(), key.path.to_uppercase()] {
-                if daemon.schema.keys.iter().any(|known| known.path == slip) || slip.ends_with('.') {
+            for typo in [format!("{}x", key.path), key.path[..key.path.len() - 1].to_owned(), key.path.to_uppercase()] {
+                if daemon.schema.keys.iter().any(|known| known.path == typo) || typo.ends_with('.') {
                     continue;
                 }
                 // Upper-casing a section's name makes it a different section, which is reported at its header.
-                let in_list = key.path.contains('.') && slip.starts_with(char::is_uppercase);
-                let text = Text::of(daemon, &[(&slip, Some("1"))]);
+                let in_list = key.path.contains('.') && typo.starts_with(char::is_uppercase);
+                let text = Text::with_changes(daemon, &[(&typo, Some("1"))]);
                 let (path, found) = problems(daemon, &text);
-                let line = if in_list { text.place(&slip) - 1 } else { text.place(&slip) };
+                let line = if in_list { text.place(&typo) - 1 } else { text.place(&typo) };
                 let expected = format!("{}:{line}: ", path.display());
                 let reported: Vec<_> = found.iter().map(ToString::to_string).collect();
                 assert!(
                     reported.len() == 1 && reported[0].starts_with(&expected),
-                    "{slip}: {reported:?}\n{}",
+                    "{typo}: {reported:?}\n{}",
                     text.lines.join("\n")
                 );
                 assert!(reported[0].contains("is not a setting"), "{reported:?}");
@@ -307,17 +307,17 @@ fn a_misspelt_key_is_named_where_it_stands() {
 }
 
 #[test]
-fn keys_that_do_not_go_together_are_blamed_on_one() {
+fn reports_conflicting_keys_once() {
     for daemon in [&SERVER, &AGENT] {
         for (set, blamed) in daemon.conflicts {
             let changes: Vec<_> = set.iter().map(|(key, value)| (*key, Some(*value))).collect();
-            let text = Text::of(daemon, &changes);
+            let text = Text::with_changes(daemon, &changes);
             let (path, found) = problems(daemon, &text);
             let reported: Vec<_> = found.iter().map(ToString::to_string).collect();
             let named = found.iter().filter(|problem| problem.key == *blamed).count();
             assert!(found.len() == 1 && named == 1, "{blamed}: {reported:?}\n{}", text.lines.join("\n"));
             // A key that was not set is reported at the start of its section, if the file has that section.
-            let place = text.places.iter().find(|(key, _)| key == blamed).map(|(_, line)| *line);
+            let place = text.key_lines.iter().find(|(key, _)| key == blamed).map(|(_, line)| *line);
             let section = blamed.split_once('.').map(|(section, _)| format!("[{section}]"));
             let begins = || text.lines.iter().position(|line| Some(line) == section.as_ref()).map(|at| at + 1);
             let expected = match place.or_else(begins) {
@@ -328,7 +328,7 @@ fn keys_that_do_not_go_together_are_blamed_on_one() {
         }
     }
     let twice = ["[[workers]]", "pool = \"ci\"", "name = \"w-1\""].map(str::to_owned);
-    let mut text = Text::of(&AGENT, &[]);
+    let mut text = Text::with_changes(&AGENT, &[]);
     text.lines.extend(twice);
     let (path, found) = problems(&AGENT, &text);
     let expected = format!("{}:{}: workers[1].name: ", path.display(), text.lines.len());
@@ -336,12 +336,12 @@ fn keys_that_do_not_go_together_are_blamed_on_one() {
 }
 
 #[test]
-fn variables_and_flags_are_named_as_files_are() {
+fn errors_name_the_variable_or_flag() {
     for daemon in [&SERVER, &AGENT] {
         for key in daemon.schema.keys {
             let folder = tempfile::tempdir().expect("a folder");
             let file = folder.path().join("settings.toml");
-            std::fs::write(&file, Text::of(daemon, &[]).lines.join("\n")).expect("a file can be written");
+            std::fs::write(&file, Text::with_changes(daemon, &[]).lines.join("\n")).expect("a file can be written");
             let variable = format!("{}{}", daemon.schema.prefix, key.path.replace('.', "__").to_uppercase());
             let bad = "\u{1} nonsense".to_owned();
             let open = matches!(key.form, Form::Path);
@@ -363,7 +363,7 @@ fn variables_and_flags_are_named_as_files_are() {
 }
 
 #[test]
-fn a_log_filter_that_means_nothing_is_refused_and_none_means_the_default() {
+fn rejects_invalid_log_filter_and_defaults_empty_one() {
     let asked = |text: &str| super::log_filter(Some(text.into()), "error").map(|filter| filter.to_string());
     assert_eq!(super::log_filter(None, "error").map(|filter| filter.to_string()).ok().as_deref(), Some("error"));
     assert_eq!(asked("").ok().as_deref(), Some("error"));

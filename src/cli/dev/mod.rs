@@ -152,11 +152,11 @@ async fn start_cluster(args: &DevArgs, ports: &Ports, folder: &Path, children: &
     }
     let endpoints: Vec<String> = (1..=args.replicas).map(|id| ports.client(id)).collect();
     // Programs read the endpoints followed by `ready`. An interactive user gets suggested commands instead.
-    let is_interactive = terminal::shows_results();
+    let is_interactive = terminal::stdout_is_terminal();
     for endpoint in endpoints.iter().filter(|_| !is_interactive) {
         say(endpoint);
     }
-    let mut variables = Vec::from_iter(endpoints_variable(&endpoints).filter(|_| is_interactive || terminal::shows_notes()));
+    let mut variables = Vec::from_iter(endpoints_variable(&endpoints).filter(|_| is_interactive || terminal::stderr_is_terminal()));
     let (mut client, deadline) = (Client::builder(&endpoints), Instant::now() + limits::STARTUP_TIMEOUT);
     if let Some(ca) = ca {
         tokens::make(folder, deadline).await?;

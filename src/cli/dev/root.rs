@@ -24,7 +24,7 @@ pub(super) fn choose(requested: Option<&str>, folder: &Path) -> Root {
         Some(HOST) => HOST.to_owned(),
         Some(path) => std::fs::canonicalize(path).map_or_else(|_| path.to_owned(), |path| path.display().to_string()),
         None if !rustix::process::geteuid().is_root() => return Err("run `sudo remuda dev` to enable it".to_owned()),
-        None if !terminal::shows_results() => return Err("use --root host to enable it".to_owned()),
+        None if !terminal::stdout_is_terminal() => return Err("use --root host to enable it".to_owned()),
         // Across file systems, the whole system would have to be copied, possibly into memory.
         None if device(folder) != device(Path::new("/usr")) => {
             return Err("use a --data-dir on the same file system as /usr to enable it".to_owned());

@@ -87,7 +87,7 @@ pub(super) fn page() -> String {
                 page.paragraph(&format!("Values of `{}`:", field.name()));
                 let row = |word: &EnumValueDescriptor| {
                     let comment = comment(choice.parent_file_descriptor_proto(), word.path());
-                    [code(&spec::word_of(&choice, word)), prose(&translate_names(&comment, &words))]
+                    [code(&spec::enum_value_name(&choice, word)), prose(&translate_names(&comment, &words))]
                 };
                 let values: Vec<_> = choice.values().filter(|word| word.number() != 0).map(|word| row(&word)).collect();
                 page.table(["Value", "Meaning"], &values);
@@ -203,7 +203,7 @@ fn collect_defaults(given: &DynamicMessage, answered: &DynamicMessage, defaults:
             (_, value) if !given.has_field(&field) => {
                 let word = |number, kind: Kind| {
                     let words = kind.as_enum()?.clone();
-                    Some(Value::String(spec::word_of(&words, &words.get_value(number)?)))
+                    Some(Value::String(spec::enum_value_name(&words, &words.get_value(number)?)))
                 };
                 let value =
                     value.as_enum_number().and_then(|number| word(number, field.kind())).unwrap_or(value.clone());
@@ -275,7 +275,7 @@ fn name_map(tables: &[Table]) -> NameMap {
         words.extend(place.map(|place| (table.message.name().to_owned(), place.clone())));
         for choice in table.message.fields().filter_map(|field| field.kind().as_enum().cloned()) {
             for value in choice.values() {
-                let word = spec::word_of(&choice, &value);
+                let word = spec::enum_value_name(&choice, &value);
                 // Comments may omit the prefix that all values of an enum share.
                 if word.contains('_') {
                     words.insert(word.to_uppercase(), word.clone());

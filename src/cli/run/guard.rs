@@ -31,7 +31,7 @@ use crate::args::{AcquireArgs, Context};
 use crate::failure::Failure;
 use crate::lease_file::{self, LeaseFileGuard};
 use crate::leases::{DEFAULT_WAIT, acquire_granted, request};
-use crate::signals::{HANG_UP, INTERRUPT, Signals, is_in_front};
+use crate::signals::{HANG_UP, INTERRUPT, Signals, is_in_foreground};
 use crate::streams::note;
 use crate::waiting;
 use crate::workers::actor;
@@ -130,18 +130,18 @@ async fn run_local_command(
             // Handle a signal before the child exit that it may have caused.
             signal = signals.next() => {
                 is_signalled = true;
-                if !(matches!(signal, INTERRUPT | HANG_UP) && is_in_front()) {
+                if !(matches!(signal, INTERRUPT | HANG_UP) && is_in_foreground()) {
                     forward_signal(&child, signal);
                 }
             }
             signal = relayed.next() => {
-                if !is_in_front() {
+                if !is_in_foreground() {
                     forward_signal(&child, signal);
                 }
             }
             ended = child.wait() => {
                 let status = status_of(ended.map_err(|error| Failure::other(error.to_string()))?);
-                if status == signal_status(INTERRUPT) && !is_signalled && is_in_front() {
+                if status == signal_status(INTERRUPT) && !is_signalled && is_in_foreground() {
                     // The same Ctrl-C is about to reach this process. Consume it so that it does not interrupt the
                     // return.
                     let _ = tokio::time::timeout(crate::signals::CANCEL_GRACE_PERIOD, signals.next()).await;

@@ -67,7 +67,7 @@ async fn print_job_output(mut reader: JobReader, args: &LogsArgs, printer: &mut 
         let is_only_command = matches!(&listed.commands[..], [only] if only.id.is_empty());
         let new: Vec<_> = listed.commands.iter().filter(|command| seen.insert(command.id.clone())).collect();
         for command in &new {
-            if !is_only_command || terminal::shows_notes() {
+            if !is_only_command || terminal::stderr_is_terminal() {
                 printer.note(&format!("$ {}", jobs::format_command(&command.command))).await?;
             }
             match print(&mut reader, command, args, printer).await {
@@ -89,7 +89,7 @@ async fn print_job_output(mut reader: JobReader, args: &LogsArgs, printer: &mut 
     let own = commands.iter().find(|command| command.id.is_empty()).and_then(|command| command.exit.as_ref());
     own.into_iter().for_each(explain_start_failure);
     let job = reader.job().await.filter(|job| job.state() != State::Running);
-    if let Some(job) = job.as_ref().filter(|job| terminal::shows_notes() && job.state() != State::Succeeded) {
+    if let Some(job) = job.as_ref().filter(|job| terminal::stderr_is_terminal() && job.state() != State::Succeeded) {
         printer.note(&format!("remuda: {}", jobs::describe_ending(job))).await?;
     }
     Ok(match job.as_ref().map(|job| (job.state(), job.exit_code)) {
@@ -169,7 +169,7 @@ struct Printer {
 
 impl Printer {
     fn new(outputs: mpsc::Sender<Output>) -> Self {
-        let filters = [terminal::shows_results(), terminal::shows_notes()].map(|shows| shows.then(EscapeFilter::default));
+        let filters = [terminal::stdout_is_terminal(), terminal::stderr_is_terminal()].map(|shows| shows.then(EscapeFilter::default));
         Self { outputs, filters, at_line_start: true }
     }
 

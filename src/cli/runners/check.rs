@@ -76,7 +76,7 @@ pub(super) async fn check(
     let wait = waiting::patience(None, leases::DEFAULT_WAIT);
     let acquire = Acquire { job: "runners-check".parse()?, wait, ..settings.acquire.clone() };
     let lease =
-        waiting::for_workers(client, (&acquire, 1), async |asked| client.acquire_in_reach(asked, |_| ()).await).await?;
+        waiting::acquire_with_status(client, (&acquire, 1), async |asked| client.acquire_in_reach(asked, |_| ()).await).await?;
     let on_worker = inspect_worker(client, &lease, settings, &program).await;
     client.return_unused(lease.key()).await?;
     findings.extend(on_worker?);

@@ -11,11 +11,11 @@ use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, ReflectMessage as _, 
 use remuda_wire::convert::pool::{create_in, spec_out};
 use remuda_wire::v1::{CreatePoolRequest, PoolSpec};
 
-use super::{DURATION, empty_spec, is_size, spec_of, word_of};
+use super::{DURATION, empty_spec, is_size, to_spec, enum_value_name};
 use crate::output;
 
 /// The path to a setting: a sequence of fields, each with an index if the field is a list.
-type Way = Vec<(FieldDescriptor, Option<usize>)>;
+type FieldPath = Vec<(FieldDescriptor, Option<usize>)>;
 
 /// Formats a pool as a pool file. Unless `all` is set, only the settings that differ from their defaults are included.
 pub(crate) fn file(name: &str, spec: &PoolSpec, all: bool) -> String {
@@ -28,12 +28,12 @@ pub(crate) fn file(name: &str, spec: &PoolSpec, all: bool) -> String {
     let mut message = dynamic(spec);
     if all {
         // Omit the steps that are derived from hooks, because a file must not specify both.
-        drop_defaults(&mut message, spec, |way| {
-            way.last().is_some_and(|(field, _)| field.name() == "steps" && has_hooks(spec))
+        drop_defaults(&mut message, spec, |field_path| {
+            field_path.last().is_some_and(|(field, _)| field.name() == "steps" && has_hooks(spec))
         });
     } else {
         // Keep `suspend_probes`. An empty `breaker` table would imply it, but no reader would guess that.
-        drop_defaults(&mut message, spec, |way| way.last().is_none_or(|(field, _)| field.name() != "suspend_probes"));
+        drop_defaults(&mut message, spec, |field_path| field_path.last().is_none_or(|(field, _)| field.name() != "suspend_probes"));
     }
     let mut tables: Vec<(String, Vec<String>)> = vec![(String::new(), vec![format!("name = {}", text(name))])];
     for (path, value) in settings(&message, "") {
@@ -72,17 +72,17 @@ fn dynamic(spec: &PoolSpec) -> DynamicMessage {
 
 /// Removes each setting that a replica would fill in with the same value. Each removal is tested, because some defaults
 /// depend on other settings. For example, the cleaning steps and timeouts follow from the hooks.
-fn drop_defaults(message: &mut DynamicMessage, whole: &PoolSpec, may_go: impl Fn(&Way) -> bool) {
-    let gives_whole = |message: &DynamicMessage| {
-        let request = CreatePoolRequest { pool_id: "p".to_owned(), spec: Some(spec_of(message)), ..Default::default() };
+fn drop_defaults(message: &mut DynamicMessage, whole: &PoolSpec, may_remove: impl Fn(&FieldPath) -> bool) {
+    let yields_same_spec = |message: &DynamicMessage| {
+        let request = CreatePoolRequest { pool_id: "p".to_owned(), spec: Some(to_spec(message)), ..Default::default() };
         create_in(&request).is_ok_and(|(_, made, _)| spec_out(&made) == *whole)
     };
     loop {
         let before = message.clone();
-        for way in ways(&before, &Way::new()).into_iter().filter(&may_go) {
+        for field_path in field_paths(&before, &FieldPath::new()).into_iter().filter(&may_remove) {
             let mut without = message.clone();
-            clear(&mut without, &way);
-            if gives_whole(&without) {
+            clear(&mut without, &field_path);
+            if yields_same_spec(&without) {
                 *message = without;
             }
         }
@@ -93,24 +93,24 @@ fn drop_defaults(message: &mut DynamicMessage, whole: &PoolSpec, may_go: impl Fn
 }
 
 /// Returns the path of every field that is set, listing each table before its contents.
-fn ways(message: &DynamicMessage, above: &Way) -> Vec<Way> {
+fn field_paths(message: &DynamicMessage, parent: &FieldPath) -> Vec<FieldPath> {
     let mut found = Vec::new();
     for (field, value) in message.fields() {
-        let way = |item| above.iter().cloned().chain([(field.clone(), item)]).collect::<Way>();
-        found.push(way(None));
+        let field_path = |item| parent.iter().cloned().chain([(field.clone(), item)]).collect::<FieldPath>();
+        found.push(field_path(None));
         let tables: Vec<_> = match value {
             Value::List(items) => items.iter().enumerate().map(|(number, item)| (Some(number), item)).collect(),
             value => vec![(None, value)],
         };
         for (item, value) in tables {
-            found.extend(table_of(value).into_iter().flat_map(|table| ways(table, &way(item))));
+            found.extend(table_of(value).into_iter().flat_map(|table| field_paths(table, &field_path(item))));
         }
     }
     found
 }
 
-fn clear(message: &mut DynamicMessage, way: &[(FieldDescriptor, Option<usize>)]) {
-    let Some(((field, item), rest)) = way.split_first().filter(|((field, _), _)| message.has_field(field)) else {
+fn clear(message: &mut DynamicMessage, field_path: &[(FieldDescriptor, Option<usize>)]) {
+    let Some(((field, item), rest)) = field_path.split_first().filter(|((field, _), _)| message.has_field(field)) else {
         return;
     };
     if rest.is_empty() {
@@ -131,9 +131,9 @@ fn table_of(value: &Value) -> Option<&DynamicMessage> {
 }
 
 /// Lists each setting's dotted path together with its value in TOML.
-fn settings(message: &DynamicMessage, above: &str) -> Vec<(String, String)> {
+fn settings(message: &DynamicMessage, parent: &str) -> Vec<(String, String)> {
     let one = |(field, value): (FieldDescriptor, &Value)| {
-        let path = format!("{above}{}", field.name());
+        let path = format!("{parent}{}", field.name());
         match table_of(value).filter(|table| table.fields().next().is_some()) {
             Some(table) => settings(table, &format!("{path}.")),
             None => vec![(path, toml(&field, value, true))],
@@ -143,10 +143,10 @@ fn settings(message: &DynamicMessage, above: &str) -> Vec<(String, String)> {
 }
 
 /// Formats a value as TOML. If `multiline` is set, a list of tables gets one line per item.
-fn toml(field: &FieldDescriptor, value: &Value, has_room: bool) -> String {
+fn toml(field: &FieldDescriptor, value: &Value, multiline: bool) -> String {
     match value {
         Value::List(items) => {
-            let has_lines = has_room && items.iter().any(|item| table_of(item).is_some());
+            let has_lines = multiline && items.iter().any(|item| table_of(item).is_some());
             let items: Vec<String> = items.iter().map(|item| toml(field, item, false)).collect();
             if has_lines { format!("[\n  {},\n]", items.join(",\n  ")) } else { format!("[{}]", items.join(", ")) }
         }
@@ -162,7 +162,7 @@ fn toml(field: &FieldDescriptor, value: &Value, has_room: bool) -> String {
             if pairs.is_empty() { "{}".to_owned() } else { format!("{{{pairs} }}") }
         }
         Value::EnumNumber(number) => match field.kind() {
-            Kind::Enum(words) => words.get_value(*number).map_or(number.to_string(), |it| text(&word_of(&words, &it))),
+            Kind::Enum(words) => words.get_value(*number).map_or(number.to_string(), |it| text(&enum_value_name(&words, &it))),
             _ => number.to_string(),
         },
         Value::U64(bytes) if is_size(field.name()) => size(*bytes),
@@ -215,7 +215,7 @@ mod tests {
         spec_out(&create_in(&request).unwrap_or_else(|wrong| panic!("{wrong:?}\n{file}")).1)
     }
 
-    const TYPED: &str = r#"[[pool]]
+    const POOL_FILE: &str = r#"[[pool]]
 name = "ci"
 description = "a \"b\" \\ \u202e"
 choice = "least_used"
@@ -237,8 +237,8 @@ probes = [
 ]"#;
 
     #[test]
-    fn a_pool_is_written_as_it_was_typed() {
-        assert_eq!(file("ci", &made(TYPED), false), TYPED);
+    fn pool_file_round_trips() {
+        assert_eq!(file("ci", &made(POOL_FILE), false), POOL_FILE);
         let plain = "[[pool]]\nname = \"ci\"";
         assert_eq!(file("ci", &made(plain), false), plain);
     }
@@ -246,7 +246,7 @@ probes = [
     #[test]
     fn all_settings_read_again_give_the_same_pool() {
         let steps = "[[pool]]\nname = \"ci\"\n[[pool.cleaning.steps]]\nname = \"a\"\nkind = \"stop\"";
-        for typed in [TYPED, steps, "[[pool]]\nname = \"ci\"", "[[pool]]\nname = \"ci\"\ncleaning.baseline = {}"] {
+        for typed in [POOL_FILE, steps, "[[pool]]\nname = \"ci\"", "[[pool]]\nname = \"ci\"\ncleaning.baseline = {}"] {
             let spec = made(typed);
             for all in [false, true] {
                 assert_eq!(made(&file("ci", &spec, all)), spec, "{typed}");
@@ -256,9 +256,9 @@ probes = [
     }
 
     #[test]
-    fn changes_have_the_names_that_are_typed() {
+    fn changes_use_pool_file_key_names() {
         let new = made("[[pool]]\nname = \"ci\"\nmax_uses = 1000\nlease.stop_grace = \"1m\"");
-        let said = changes(&made("[[pool]]\nname = \"ci\""), &new);
-        assert_eq!(said, ["lease.stop_grace: \"5s\" -> \"1m\"", "max_uses: unset -> 1000"]);
+        let lines = changes(&made("[[pool]]\nname = \"ci\""), &new);
+        assert_eq!(lines, ["lease.stop_grace: \"5s\" -> \"1m\"", "max_uses: unset -> 1000"]);
     }
 }

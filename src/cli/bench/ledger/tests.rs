@@ -19,17 +19,17 @@ fn event(revision: u64, what: EventKind, epoch: u64, job: &str) -> LeaseEvent {
 }
 
 impl History {
-    fn well() -> Self {
+    fn valid() -> Self {
         let began = Instant::now();
-        let mut made = Self { began, held: Vec::new(), unknown: Vec::new(), events: Vec::new() };
-        made.held.push(made.lease("a", 100, (10, 12), (0, 5)));
-        made.held.push(made.lease("b", 200, (14, 16), (8, 11)));
+        let mut history = Self { began, held: Vec::new(), unknown: Vec::new(), events: Vec::new() };
+        history.held.push(history.lease("a", 100, (10, 12), (0, 5)));
+        history.held.push(history.lease("b", 200, (14, 16), (8, 11)));
         let events =
             [(10, EventKind::Begun, 100, "a"), (12, EventKind::Ended, 100, "a"), (13, EventKind::Cleaned, 0, "")];
         let later =
             [(14, EventKind::Begun, 200, "b"), (16, EventKind::Ended, 200, "b"), (17, EventKind::Cleaned, 0, "")];
-        made.events.extend(events.into_iter().chain(later).map(|(at, what, epoch, job)| event(at, what, epoch, job)));
-        made
+        history.events.extend(events.into_iter().chain(later).map(|(at, what, epoch, job)| event(at, what, epoch, job)));
+        history
     }
 
     fn lease(&self, job: &str, epoch: u64, revisions: (u64, u64), millis: (u64, u64)) -> HeldLease {
@@ -45,7 +45,7 @@ impl History {
         }
     }
 
-    fn judged(&self) -> Vec<String> {
+    fn violations(&self) -> Vec<String> {
         let ledger = Ledger::default();
         for lease in &self.held {
             ledger.granted(lease.clone());
@@ -56,87 +56,87 @@ impl History {
 
     /// Asserts that checking this history reports a violation of `guarantee` whose message contains `expected`.
     #[track_caller]
-    fn breaks(&self, promise: &str, words: &str) {
-        let broken = self.judged();
-        assert!(broken.iter().any(|line| line.starts_with(promise) && line.contains(words)), "{promise}: {broken:#?}");
+    fn assert_violates(&self, guarantee: &str, expected: &str) {
+        let broken = self.violations();
+        assert!(broken.iter().any(|line| line.starts_with(guarantee) && line.contains(expected)), "{guarantee}: {broken:#?}");
     }
 }
 
 #[test]
-fn what_is_well_is_well() {
-    assert_eq!(History::well().judged(), [""; 0]);
+fn valid_history_has_no_violations() {
+    assert_eq!(History::valid().violations(), [""; 0]);
 }
 
 #[test]
-fn a_worker_given_to_two_under_one_epoch_is_found() {
-    let mut history = History::well();
+fn detects_two_leases_with_one_epoch() {
+    let mut history = History::valid();
     let (epoch, granted) = (history.held[0].epoch, history.held[0].granted);
     history.held[1].epoch = epoch;
     history.held[1].granted = granted;
-    history.breaks("single_holder", "twice under one epoch");
+    history.assert_violates("single_holder", "twice under one epoch");
 }
 
 #[test]
-fn a_grant_before_the_earlier_leases_end_is_found() {
-    let mut history = History::well();
+fn detects_grant_before_previous_lease_ended() {
+    let mut history = History::valid();
     history.held[1].granted = 11;
     history.events[3].revision = 11;
-    history.breaks("single_holder", "before its earlier lease had ended");
+    history.assert_violates("single_holder", "before its earlier lease had ended");
     history.events.swap(1, 3);
     history.events.swap(2, 3);
-    history.breaks("single_holder", "leased at revision 11 while epoch 100 was");
+    history.assert_violates("single_holder", "leased at revision 11 while epoch 100 was");
 }
 
 #[test]
-fn two_who_hold_a_worker_at_once_by_their_clocks_are_found() {
-    let mut history = History::well();
+fn detects_overlapping_holders_by_clock() {
+    let mut history = History::valid();
     history.held[1].granted_at = history.began + Duration::from_millis(4);
-    history.breaks("single_holder", "held by two at once");
+    history.assert_violates("single_holder", "held by two at once");
 }
 
 #[test]
-fn epochs_that_do_not_grow_are_found() {
-    let mut history = History::well();
+fn detects_non_increasing_epochs() {
+    let mut history = History::valid();
     history.held[1].epoch = 50;
     history.events[3].epoch = 50;
     history.events[4].epoch = 50;
-    history.breaks("single_holder", "epochs that do not grow");
-    history.breaks("single_holder", "is not new");
+    history.assert_violates("single_holder", "epochs that do not grow");
+    history.assert_violates("single_holder", "is not new");
 }
 
 #[test]
-fn a_lease_without_its_event_and_an_event_without_its_lease_are_found() {
-    let mut history = History::well();
+fn detects_unmatched_leases_and_events() {
+    let mut history = History::valid();
     history.events.drain(3..5);
-    history.breaks("acked_is_durable", "the events say None");
-    let mut history = History::well();
+    history.assert_violates("acked_is_durable", "the events say None");
+    let mut history = History::valid();
     history.held.pop();
-    history.breaks("exactly_once", "was not requested by this run");
+    history.assert_violates("exactly_once", "was not requested by this run");
     // A lease that only appears in the events is acceptable if its acquire got no response.
     history.unknown.push("b".into());
-    assert_eq!(history.judged(), [""; 0]);
+    assert_eq!(history.violations(), [""; 0]);
 }
 
 #[test]
-fn an_end_that_differs_from_its_event_is_found() {
-    let mut history = History::well();
+fn detects_return_that_differs_from_its_event() {
+    let mut history = History::valid();
     history.held[1].ended = Some(15);
-    history.breaks("no_lost_worker", "acknowledged at Some(15), its event is at Some(16)");
-    let mut history = History::well();
+    history.assert_violates("no_lost_worker", "acknowledged at Some(15), its event is at Some(16)");
+    let mut history = History::valid();
     history.events.remove(4);
-    history.breaks("no_lost_worker", "its event is at None");
+    history.assert_violates("no_lost_worker", "its event is at None");
     // A return that got no response is acceptable if its event exists.
-    let mut history = History::well();
+    let mut history = History::valid();
     history.held[1].ended = None;
-    assert_eq!(history.judged(), [""; 0]);
+    assert_eq!(history.violations(), [""; 0]);
 }
 
 #[test]
-fn a_clean_report_of_a_leased_worker_and_an_end_without_a_begin_are_found() {
-    let mut history = History::well();
+fn detects_cleaning_while_leased_and_end_without_start() {
+    let mut history = History::valid();
     history.events.swap(1, 2);
-    history.breaks("one_door", "while leased");
-    let mut history = History::well();
+    history.assert_violates("one_door", "while leased");
+    let mut history = History::valid();
     history.events.remove(0);
-    history.breaks("faithful_events", "but never began");
+    history.assert_violates("faithful_events", "but never began");
 }

@@ -100,7 +100,7 @@ impl JobFiles {
             never = show_progress(lease, &progress) => match never {},
         };
         let (sent, took) = (sent.ok_or_else(|| agent_too_old(lease))?, began.elapsed());
-        let is_slow = sent.changed == sent.files && took > limits::MAX_LISTING_AGE && terminal::shows_notes();
+        let is_slow = sent.changed == sent.files && took > limits::MAX_LISTING_AGE && terminal::stderr_is_terminal();
         if is_slow && caching_is_disabled(client, lease).await {
             note("remuda: all files are uploaded for every lease, because the pool's cache_bytes is not set");
         }
@@ -137,7 +137,7 @@ pub(super) fn conflict_suffix(key: &LeaseKey) -> String {
 
 /// Prints a progress message prefixed with the worker's name, if stderr is a terminal.
 pub(in crate::run) fn print_progress(lease: &Lease, what: &str) {
-    if terminal::shows_notes() {
+    if terminal::stderr_is_terminal() {
         note(format_args!("{}: {what}", cells::short_name(lease.worker().as_str())));
     }
 }
