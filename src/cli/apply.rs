@@ -29,7 +29,7 @@ pub(crate) async fn apply(context: &Context, args: ApplyArgs) -> Result<(), Fail
     let name = files::name(&args.file);
     let text = files::read(&args.file).map_err(|e| Failure::usage(format!("{}: {e}", name.display())))?;
     let wanted =
-        spec::file(&name, &text).map_err(|problems| Failure::usage(ConfigError::Problems(problems).to_string()))?;
+        spec::parse_file(&name, &text).map_err(|problems| Failure::usage(ConfigError::Problems(problems).to_string()))?;
     let client = context.client()?;
     let mut done = Vec::new();
     for pool in wanted {
@@ -130,8 +130,8 @@ mod tests {
 
     #[test]
     fn reports_only_changed_settings() {
-        let (old, mask) = spec::settings(&["lease.ttl=45s".into(), "max_uses=3".into()]).expect("good settings");
-        let (new, _) = spec::settings(&["lease.ttl=50s".into(), "max_uses=3".into()]).expect("good settings");
+        let (old, mask) = spec::parse_settings(&["lease.ttl=45s".into(), "max_uses=3".into()]).expect("good settings");
+        let (new, _) = spec::parse_settings(&["lease.ttl=50s".into(), "max_uses=3".into()]).expect("good settings");
         assert_eq!(mask.len(), 2);
         assert_eq!(changes(Some(&old), Some(&old)), Vec::<String>::new());
         assert_eq!(changes(Some(&old), Some(&new)), ["lease.ttl: \"45s\" -> \"50s\""]);

@@ -92,7 +92,7 @@ async fn print_events(client: &Client, format: Format, options: &WatchOptions) -
     let as_one_document = options.no_follow && matches!(format, Format::Json | Format::Yaml);
     let mut all = WatchEventsResponse::default();
     // Stop following when the reader closes the pipe, so that a script that waited for one event can continue.
-    let mut stdout_closed = pin!(async { if options.no_follow { pending().await } else { streams::unread().await } });
+    let mut stdout_closed = pin!(async { if options.no_follow { pending().await } else { streams::wait_for_stdout_close().await } });
     loop {
         let part = tokio::select! {
             part = watch.0.next() => part,

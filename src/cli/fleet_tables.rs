@@ -39,10 +39,10 @@ impl Tabular for v1::ListWaitersResponse {
             return "No jobs are waiting.".to_owned();
         }
         let row = |w: &v1::Waiter| {
-            vec![w.job_id.clone(), short_name(&w.pool), since(w.queued_at), w.holder.clone(), describe_request(w), waiting::why(w)]
+            vec![w.job_id.clone(), short_name(&w.pool), since(w.queued_at), w.holder.clone(), describe_request(w), waiting::explain_wait(w)]
         };
         let mut waiters: Vec<_> = self.waiters.iter().collect();
-        waiters.sort_by_key(|waiter| waiting::order(waiter));
+        waiters.sort_by_key(|waiter| waiting::queue_order(waiter));
         terminal::fit_to_width(&format_table(&["JOB", "POOL", "SINCE", "BY", "WANTS", "WHY"], waiters.into_iter().map(row)))
     }
 }

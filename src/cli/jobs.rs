@@ -66,7 +66,7 @@ fn state(job: &Job) -> String {
 /// Returns the text of the ABOUT column: why a job is waiting, or anything notable about its run or its end.
 fn about(job: &JobEntry) -> String {
     match job {
-        JobEntry::Waiting(waiter) => waiting::why(waiter),
+        JobEntry::Waiting(waiter) => waiting::explain_wait(waiter),
         JobEntry::Leased(job, _) if job.state() == State::Stopped => stopped(job),
         JobEntry::Leased(_, about) => about.clone(),
     }

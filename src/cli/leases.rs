@@ -53,7 +53,7 @@ pub(crate) async fn request(
 pub(crate) async fn acquire(context: &Context, args: AcquireArgs) -> Result<(), Failure> {
     let client = context.client()?.held_by(&actor());
     let is_interactive = args.ttl.is_none() && terminal::is_interactive_session();
-    let times = (waiting::patience(args.wait, Duration::ZERO), if is_interactive { Some(INTERACTIVE_TTL) } else { args.ttl });
+    let times = (waiting::wait_timeout(args.wait, Duration::ZERO), if is_interactive { Some(INTERACTIVE_TTL) } else { args.ttl });
     let request = request(&client, &args.wanted, "acquire".as_ref(), times).await?;
     if args.count > 1 {
         return acquire_all(context, &client, &request, &args).await;

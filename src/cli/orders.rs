@@ -18,7 +18,7 @@ use crate::args::{Context, DrainArgs, AfterDrainArg, WorkerOperationArgs};
 use crate::cells::{self, short_name};
 use crate::failure::Failure;
 use crate::output::{self, Format, Named};
-use crate::tables::{Tabular, about};
+use crate::tables::{Tabular, state_summary};
 use crate::terminal::{self, StatusLine};
 use crate::workers::actor;
 use crate::{names, streams};
@@ -232,8 +232,8 @@ fn describe_status(worker: &Worker) -> String {
         _ => "is cordoned",
     });
     let describe_status = match (worker.state(), then) {
-        (State::Busy, Some(then)) => format!("{then} after {}", about(worker)),
-        (State::Busy, None) => format!("is in service, and has {}", about(worker)),
+        (State::Busy, Some(then)) => format!("{then} after {}", state_summary(worker)),
+        (State::Busy, None) => format!("is in service, and has {}", state_summary(worker)),
         (State::Cleaning, then) => format!("is being cleaned, and then {}", then.unwrap_or("offered again")),
         (State::Ready, Some(_)) => "is free, and cordoned".to_owned(),
         (State::Available | State::Ready, _) => "is offered again".to_owned(),

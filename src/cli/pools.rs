@@ -148,11 +148,11 @@ fn format_pool_file(pool: Option<&v1::Pool>, all: bool, hosts: Vec<String>) -> S
     notes.extend(pool.suspended_probes.iter().map(|probe| format!("suspended: probe {}", probe.name)));
     notes.extend((!all).then(|| "All other settings have their defaults: --all shows them.".to_owned()));
     let notes: String = notes.iter().map(|note| format!("# {}\n", escape::line(note))).collect();
-    notes + &spec::write::file(&short_name(&pool.name), &pool.spec.clone().unwrap_or_default(), all)
+    notes + &spec::write::format_file(&short_name(&pool.name), &pool.spec.clone().unwrap_or_default(), all)
 }
 
 fn settings(args: &PoolWriteArgs) -> Result<(v1::PoolSpec, Vec<String>), Failure> {
-    spec::settings(&args.set).map_err(|problems| {
+    spec::parse_settings(&args.set).map_err(|problems| {
         let lines: Vec<_> = problems.iter().map(|p| format!("--set {}: {}", p.key, p.problem)).collect();
         Failure::usage(lines.join("\n"))
     })

@@ -148,7 +148,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -
     let client = context.client()?.held_by(&actor());
     let mut wanted = args.wanted;
     report.job = Some(wanted.job.get_or_insert_with(|| names::generate_job_name(program(&args.command))).clone());
-    let times = (waiting::patience(args.wait, leases::DEFAULT_WAIT), args.ttl);
+    let times = (waiting::wait_timeout(args.wait, leases::DEFAULT_WAIT), args.ttl);
     let lease = tokio::select! {
         lease = acquire(&client, &wanted, &files, times) => lease?,
         signal = signals.next() => {

@@ -43,7 +43,7 @@ pub(crate) struct DesiredPool {
 }
 
 /// Parses the text of a pool file. On failure, returns every problem found.
-pub(crate) fn file(path: &Path, text: &str) -> Result<Vec<DesiredPool>, Vec<Problem>> {
+pub(crate) fn parse_file(path: &Path, text: &str) -> Result<Vec<DesiredPool>, Vec<Problem>> {
     let origin = |at| Origin::File { path: path.to_owned(), line: line(text, at) };
     let mut parser = SpecParser { origin: &origin, problems: Vec::new() };
     let root = match DeTable::parse(text) {
@@ -71,7 +71,7 @@ pub(crate) fn file(path: &Path, text: &str) -> Result<Vec<DesiredPool>, Vec<Prob
 }
 
 /// Parses `--set KEY=VALUE` arguments. Returns the spec and the list of keys, which serves as an update mask.
-pub(crate) fn settings(sets: &[String]) -> Result<(PoolSpec, Vec<String>), Vec<Problem>> {
+pub(crate) fn parse_settings(sets: &[String]) -> Result<(PoolSpec, Vec<String>), Vec<Problem>> {
     let mut message = empty_spec();
     let (mut mask, mut parser) = (Vec::new(), SpecParser { origin: &|_| Origin::Flag, problems: Vec::new() });
     for set in sets {
@@ -306,7 +306,7 @@ name = "pools/gpu"
 "#;
 
     fn read(text: &str) -> Result<Vec<DesiredPool>, Vec<Problem>> {
-        file(Path::new("pools.toml"), text)
+        parse_file(Path::new("pools.toml"), text)
     }
 
     #[test]
@@ -351,12 +351,12 @@ name = "pools/gpu"
     #[test]
     fn settings_make_a_spec_and_its_mask() {
         let sets = ["lease.ttl=45s", "cleaning.attempts=5", "description=two words", "cleaning.folders=[\"/a\"]"];
-        let (spec, mask) = settings(&sets.map(str::to_owned)).expect("good settings");
+        let (spec, mask) = parse_settings(&sets.map(str::to_owned)).expect("good settings");
         assert_eq!(mask, ["lease.ttl", "cleaning.attempts", "description", "cleaning.folders"]);
         assert_eq!(spec.lease.and_then(|l| l.ttl).map(|d| d.seconds), Some(45));
         assert_eq!(spec.description, "two words");
         assert_eq!(spec.cleaning.map(|c| (c.attempts, c.folders)), Some((5, vec!["/a".to_owned()])));
-        let text = |set: &str| settings(&[set.to_owned()]).map(|(spec, _)| spec.description).expect("a text");
+        let text = |set: &str| parse_settings(&[set.to_owned()]).map(|(spec, _)| spec.description).expect("a text");
         for (set, description) in [
             ("description=20261220", "20261220"),
             ("description=true", "true"),
@@ -370,11 +370,11 @@ name = "pools/gpu"
         for (bad, limit) in
             [("max_uses=99999999999999999999", "18446744073709551615"), ("max_age=9999999999999999999s", "3650 days")]
         {
-            let problems = settings(&[bad.to_owned()]).expect_err("too much");
+            let problems = parse_settings(&[bad.to_owned()]).expect_err("too much");
             assert!(problems[0].problem.contains(limit), "{problems:?}");
         }
         for bad in ["lease", "lease.colour=1", "colour.x=1", "max_uses=many", "description.x=1"] {
-            assert!(settings(&[bad.to_owned()]).is_err(), "{bad}");
+            assert!(parse_settings(&[bad.to_owned()]).is_err(), "{bad}");
         }
     }
 }

@@ -26,7 +26,7 @@ pub(crate) fn line(text: &str) -> Result<(), Failure> {
 
 /// Waits until the reader of stdout closes it. A command that prints rarely would otherwise only notice at its next
 /// write.
-pub(crate) async fn unread() {
+pub(crate) async fn wait_for_stdout_close() {
     let (sender, receiver) = oneshot::channel();
     // The thread lives until the process exits.
     std::thread::spawn(move || {

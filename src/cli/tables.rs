@@ -22,12 +22,12 @@ pub(crate) trait Tabular {
 }
 
 /// Formats a reason as a suffix for the name of the user who gave it.
-fn why(reason: &str) -> String {
+fn reason_suffix(reason: &str) -> String {
     if reason.is_empty() { String::new() } else { format!(": {reason}") }
 }
 
 /// Summarizes why a worker is in its current state, such as its job or its maintenance reason.
-pub(crate) fn about(worker: &v1::Worker) -> String {
+pub(crate) fn state_summary(worker: &v1::Worker) -> String {
     if let Some(lease) = &worker.lease {
         let marks = [
             (lease.interrupted, " interrupted"),
@@ -47,7 +47,7 @@ pub(crate) fn about(worker: &v1::Worker) -> String {
     if !worker.retired_reason.is_empty() {
         return worker.retired_reason.clone();
     }
-    worker.cordon.as_ref().map(|c| format!("cordoned by {}{}", c.actor, why(&c.reason))).unwrap_or_default()
+    worker.cordon.as_ref().map(|c| format!("cordoned by {}{}", c.actor, reason_suffix(&c.reason))).unwrap_or_default()
 }
 
 /// Returns the suffix that marks a worker's state in a list if it is cordoned or being preempted.
@@ -67,7 +67,7 @@ impl Tabular for v1::ListWorkersResponse {
                 state(w.state()) + cordon_suffix(w),
                 format_time(w.since),
                 w.uses.to_string(),
-                about(w),
+                state_summary(w),
                 labels(&w.labels),
             ]
         };
@@ -79,7 +79,7 @@ impl Tabular for v1::ListWorkersResponse {
             let about = match (&w.maintenance, &w.run) {
                 (Some(in_maintenance), _) if !in_maintenance.actor.is_empty() => operator_and_reason(in_maintenance),
                 (_, Some(run)) if run.attempt <= 1 => String::new(),
-                _ => about(w),
+                _ => state_summary(w),
             };
             let host = w.labels.get("host").cloned().unwrap_or_default();
             let others = labels(w.labels.iter().filter(|(key, _)| *key != "host"));
@@ -108,7 +108,7 @@ fn operator_and_reason(maintenance: &v1::Maintenance) -> String {
     if maintenance.actor.is_empty() && maintenance.actor_reason.is_empty() {
         return String::new();
     }
-    format!("{}{}", maintenance.actor, why(&maintenance.actor_reason))
+    format!("{}{}", maintenance.actor, reason_suffix(&maintenance.actor_reason))
 }
 
 /// Formats a worker's details. `root` describes the fresh root that its next job will get.
@@ -121,7 +121,7 @@ pub(crate) fn worker(worker: Option<&v1::Worker>, root: String) -> String {
         ("worker", w.name.clone()),
         ("state", state(w.state())),
         ("since", format_time(w.since)),
-        ("about", about(w)),
+        ("about", state_summary(w)),
         (
             if terminal::stdout_is_terminal() { "reported" } else { "declared" },
             enum_label(w.declared().as_str_name(), "DECLARATION_"),
@@ -134,7 +134,7 @@ pub(crate) fn worker(worker: Option<&v1::Worker>, root: String) -> String {
         ("recovering", w.recovering.join(" ")),
         ("probation", probation(w.probation)),
         ("falls", w.falls.join(" ")),
-        ("cordon", w.cordon.as_ref().map(|c| format!("{}{}", c.actor, why(&c.reason))).unwrap_or_default()),
+        ("cordon", w.cordon.as_ref().map(|c| format!("{}{}", c.actor, reason_suffix(&c.reason))).unwrap_or_default()),
         ("then", w.cordon.as_ref().map(|c| c.then.clone()).unwrap_or_default()),
         ("epoch", w.lease.as_ref().map(|l| l.epoch.to_string()).unwrap_or_default()),
         ("held by", w.lease.as_ref().map(|l| l.holder.clone()).unwrap_or_default()),
@@ -500,7 +500,7 @@ mod tests {
         let in_maintenance = v1::Maintenance { reason, subject, given_up, ..Default::default() };
         let falls = vec!["ProbeFailed(db)@7".to_owned()];
         let worker = v1::Worker { maintenance: Some(in_maintenance), probation: 2, falls, ..Default::default() };
-        assert_eq!(about(&worker), "PROBE_FAILED db FLAPPING");
+        assert_eq!(state_summary(&worker), "PROBE_FAILED db FLAPPING");
         let table = v1::GetWorkerResponse { worker: Some(worker), ..Default::default() }.table();
         assert!(table.contains("2 more successful leases needed") && table.contains("ProbeFailed(db)@7"), "{table}");
     }

@@ -31,7 +31,7 @@ pub(crate) fn size(text: &str) -> Result<u64, String> {
 }
 
 /// Returns a parser for an integer from `min` to `max`, inclusive.
-pub(crate) fn whole<T: TryFrom<u64>>(
+pub(crate) fn integer<T: TryFrom<u64>>(
     min: u64,
     max: u64,
 ) -> impl Fn(&str) -> Result<T, String> + Clone + Send + Sync + 'static {
@@ -88,9 +88,9 @@ mod tests {
 
     #[test]
     fn numbers_have_limits() {
-        assert_eq!(whole::<u16>(1, 9)("9"), Ok(9));
+        assert_eq!(integer::<u16>(1, 9)("9"), Ok(9));
         for bad in ["0", "10", "-1", "x", "1.5", "99999999999999999999"] {
-            assert_eq!(whole::<u16>(1, 9)(bad), Err("must be a whole number from 1 to 9".to_owned()), "{bad}");
+            assert_eq!(integer::<u16>(1, 9)(bad), Err("must be a whole number from 1 to 9".to_owned()), "{bad}");
         }
     }
 }

@@ -43,7 +43,7 @@ mod limits {
 const INTERACTIVE_WAIT: Duration = Duration::from_secs(24 * 3600 - 1);
 
 /// Returns how long to wait for a worker: the `requested` time, else the maximum in a terminal, else `default`.
-pub(crate) fn patience(requested: Option<Duration>, default: Duration) -> Duration {
+pub(crate) fn wait_timeout(requested: Option<Duration>, default: Duration) -> Duration {
     requested.unwrap_or(if terminal::is_interactive_session() { INTERACTIVE_WAIT } else { default })
 }
 
@@ -68,7 +68,7 @@ pub(crate) async fn acquire_with_status<T>(
             Ok(acquired) => return Ok(acquired),
             Err(error) => error,
         },
-        never = show(client, request) => match never {},
+        never = show_queue_status(client, request) => match never {},
     };
     if error.is(remuda_wire::reasons::REQUEST_CANCELLED.name) {
         let message = format!("{} was stopped while it waited for a worker", request.job);
@@ -81,7 +81,7 @@ pub(crate) async fn acquire_with_status<T>(
 }
 
 /// Keeps a status line updated with the job's position in the queue. Never returns.
-async fn show(client: &Client, request: &Acquire) -> Infallible {
+async fn show_queue_status(client: &Client, request: &Acquire) -> Infallible {
     if !terminal::stderr_is_terminal() {
         return std::future::pending().await;
     }
@@ -106,7 +106,7 @@ fn pool_of(request: &Acquire) -> &str {
 
 /// Explains why a job is waiting, such as `place 3, about 2 min. 44 in use, 2 in Maintenance`, followed by any effect
 /// of pool sharing.
-pub(crate) fn why(waiter: &Waiter) -> String {
+pub(crate) fn explain_wait(waiter: &Waiter) -> String {
     let fits = waiter.fits.unwrap_or_default();
     let (all, count) = (total(&fits), waiter.count.max(1));
     match all {
@@ -138,7 +138,7 @@ fn format_expected_wait(seconds: i64) -> Option<String> {
 
 /// Returns the key that sorts waiters into the order in which they will be served. Waiters in an unshared pool keep
 /// their listed order.
-pub(crate) fn order(waiter: &Waiter) -> (String, bool, u32) {
+pub(crate) fn queue_order(waiter: &Waiter) -> (String, bool, u32) {
     if waiter.reason.is_empty() {
         return (waiter.pool.clone(), false, 0);
     }
@@ -147,7 +147,7 @@ pub(crate) fn order(waiter: &Waiter) -> (String, bool, u32) {
 
 /// Explains why a job is waiting. If no worker matches its selector, also lists the labels that the workers do have.
 pub(crate) async fn explain_wait_with_labels(client: &Client, waiter: &Waiter) -> String {
-    let why = why(waiter);
+    let why = explain_wait(waiter);
     if waiter.selector.is_empty() || total(&waiter.fits.unwrap_or_default()) > 0 {
         return why;
     }
@@ -272,7 +272,7 @@ mod tests {
             (Waiter { stuck: true, ..waiter(fits(0, 2)) }, "none that fits is in service: 2 in Maintenance"),
             (Waiter { count: 3, stuck: true, ..waiter(fits(1, 1)) }, "only 2 would fit, and the job wants 3 at once"),
         ] {
-            assert_eq!(why(&waiter), sentence);
+            assert_eq!(explain_wait(&waiter), sentence);
         }
     }
 }

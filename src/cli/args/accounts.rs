@@ -55,7 +55,7 @@ pub(crate) struct AccountCreateArgs {
     #[arg(long, value_name = "DURATION", value_parser = values::duration)]
     pub(crate) expires: Option<Duration>,
     /// Number of agents that may join with the token (role `join` only). Unlimited by default
-    #[arg(long, value_name = "NUMBER", value_parser = values::whole::<u32>(1, u32::MAX.into()))]
+    #[arg(long, value_name = "NUMBER", value_parser = values::integer::<u32>(1, u32::MAX.into()))]
     pub(crate) uses: Option<u32>,
     /// Write the access token to this file instead of printing it. Only you can read the file
     #[arg(long, value_name = "FILE", value_parser = values::path())]

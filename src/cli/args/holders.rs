@@ -36,7 +36,7 @@ pub(crate) struct LeaseRequestArgs {
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) selector: String,
     /// Priority while waiting for a worker. Higher values are served first, up to the pool's priority_max
-    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = values::whole::<u32>(0, MAX_PRIORITY), allow_negative_numbers = true)]
+    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = values::integer::<u32>(0, MAX_PRIORITY), allow_negative_numbers = true)]
     pub(crate) priority: u32,
     /// Label to attach to the job. Can be repeated. Jobs with the same `job-key` label (or the label named by the
     /// pool's faults.job_key) share caches, and are blocked together if they leave workers dirty. A job that uploads a
@@ -211,7 +211,7 @@ pub(crate) struct AcquireArgs {
     #[arg(long, value_name = "DURATION", value_parser = values::duration)]
     pub(crate) ttl: Option<Duration>,
     /// Number of workers to lease, up to 64. Either all are leased or none. Each lease gets its own file
-    #[arg(long, value_name = "NUMBER", default_value_t = 1, value_parser = values::whole::<u32>(1, 64))]
+    #[arg(long, value_name = "NUMBER", default_value_t = 1, value_parser = values::integer::<u32>(1, 64))]
     pub(crate) count: u32,
     #[command(flatten)]
     pub(crate) file: LeaseFileArgs,
@@ -265,7 +265,7 @@ pub(crate) struct ReturnArgs {
     #[arg(long, default_value = "success", ignore_case = true)]
     pub(crate) outcome: OutcomeArg,
     /// Exit status of the job, or 128 + N for signal N. The pool's faults.exit_codes can map it to an outcome
-    #[arg(long, value_name = "STATUS", value_parser = values::whole::<u8>(0, 255))]
+    #[arg(long, value_name = "STATUS", value_parser = values::integer::<u8>(0, 255))]
     pub(crate) exit_code: Option<u8>,
     /// Exit as soon as the lease has ended, without waiting until the worker is clean
     #[arg(long)]

@@ -41,7 +41,7 @@ pub(crate) struct JobsArgs {
     pub(crate) failed: bool,
     /// Number of finished jobs to list
     #[arg(short = 'n', long, value_name = "NUMBER", default_value_t = 20, conflicts_with = "job")]
-    #[arg(value_parser = values::whole::<usize>(0, 1_000_000))]
+    #[arg(value_parser = values::integer::<usize>(0, 1_000_000))]
     pub(crate) last: usize,
 }
 
@@ -61,7 +61,7 @@ pub(crate) struct LogsArgs {
     #[arg(short, long)]
     pub(crate) follow: bool,
     /// Start with only this many of the latest lines of standard output and of standard error
-    #[arg(short = 'n', long, value_name = "LINES", value_parser = values::whole::<usize>(0, 1_000_000))]
+    #[arg(short = 'n', long, value_name = "LINES", value_parser = values::integer::<usize>(0, 1_000_000))]
     pub(crate) tail: Option<usize>,
 }
 

@@ -304,7 +304,7 @@ pub(crate) struct RetireArgs {
 #[derive(Debug, Args)]
 pub(crate) struct LeaseArgs {
     /// Epoch of the lease to act on, as shown by `remuda worker get`. Fails if a different job holds the worker by then
-    #[arg(long, value_parser = values::whole::<u64>(1, u64::MAX))]
+    #[arg(long, value_parser = values::integer::<u64>(1, u64::MAX))]
     pub(crate) epoch: Option<u64>,
 }
 
@@ -319,7 +319,7 @@ pub(crate) struct EventsArgs {
     pub(crate) follow: bool,
     /// Print only the latest events, at least this many if available
     #[arg(long, value_name = "NUMBER", conflicts_with_all = ["since", "follow", "selector"])]
-    #[arg(value_parser = values::whole::<u16>(1, 1_000))]
+    #[arg(value_parser = values::integer::<u16>(1, 1_000))]
     pub(crate) last: Option<u16>,
     /// Print only the events of this pool
     #[arg(long, conflicts_with = "worker")]
@@ -387,7 +387,7 @@ pub(crate) struct StatusArgs {
 pub(crate) struct TransferArgs {
     /// ID of the new leader. Defaults to the most up-to-date follower
     #[arg(long, value_name = "REPLICA", default_value_t = 0, hide_default_value = true)]
-    #[arg(value_parser = values::whole::<u64>(0, u64::MAX))]
+    #[arg(value_parser = values::integer::<u64>(0, u64::MAX))]
     pub(crate) to: u64,
 }
 
@@ -412,7 +412,7 @@ pub(crate) struct RemoveReplicaArgs {
 pub(crate) struct FinishUpgradeArgs {
     /// IDs of replicas that are permanently gone and therefore cannot confirm their upgrade
     #[arg(long, value_name = "REPLICA", num_args = 1.., value_delimiter = ',')]
-    #[arg(value_parser = values::whole::<u64>(1, u64::MAX))]
+    #[arg(value_parser = values::integer::<u64>(1, u64::MAX))]
     pub(crate) without: Vec<u64>,
 }
 

@@ -122,7 +122,7 @@ pub(crate) struct BuildkiteArgs {
 #[derive(Debug, Args)]
 pub(crate) struct CommandArgs {
     /// Number of runners to keep running, whether busy or idle
-    #[arg(long, value_name = "NUMBER", default_value_t = 1, value_parser = values::whole::<usize>(1, MAX_RUNNERS))]
+    #[arg(long, value_name = "NUMBER", default_value_t = 1, value_parser = values::integer::<usize>(1, MAX_RUNNERS))]
     pub(crate) count: usize,
     /// Signal that makes the runner exit gracefully, immediately if idle or else after its job. If omitted, the runner
     /// is never asked to exit
@@ -154,7 +154,7 @@ pub(crate) enum SignalArg {
 #[derive(Debug, Default, Args)]
 pub(crate) struct IdleArgs {
     /// Number of idle runners to keep ready so that jobs start immediately. Each occupies a worker
-    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = values::whole::<usize>(0, MAX_RUNNERS))]
+    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = values::integer::<usize>(0, MAX_RUNNERS))]
     pub(crate) min_idle: usize,
 }
 
@@ -162,7 +162,7 @@ pub(crate) struct IdleArgs {
 #[derive(Debug, Default, Args)]
 pub(crate) struct CiServerArgs {
     /// Maximum number of concurrent runners. By default there is one per job, limited only by the pool's workers
-    #[arg(long, value_name = "NUMBER", value_parser = values::whole::<usize>(1, MAX_RUNNERS))]
+    #[arg(long, value_name = "NUMBER", value_parser = values::integer::<usize>(1, MAX_RUNNERS))]
     pub(crate) max: Option<usize>,
     /// Allow http:// URLs for remote machines, even though this exposes tokens to anyone on the network path
     #[arg(long)]
@@ -183,7 +183,7 @@ pub(crate) struct RunnersArgs {
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) selector: String,
     /// Priority while waiting for a worker. Higher values are served first, up to the pool's priority_max
-    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = values::whole::<u32>(0, u32::MAX.into()), allow_negative_numbers = true)]
+    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = values::integer::<u32>(0, u32::MAX.into()), allow_negative_numbers = true)]
     pub(crate) priority: u32,
     /// Label to attach to every job. Can be repeated. Setting `job-key` makes all the jobs share their caches
     #[arg(long, value_name = "KEY=VALUE")]

@@ -46,7 +46,7 @@ fn example_cluster_files_are_valid_and_consistent() {
 
     let file = repo_path("cluster/pools.toml");
     let pools =
-        spec::file(&file, &std::fs::read_to_string(&file).unwrap()).unwrap_or_else(|problems| panic!("{problems:?}"));
+        spec::parse_file(&file, &std::fs::read_to_string(&file).unwrap()).unwrap_or_else(|problems| panic!("{problems:?}"));
     for pool in &pools {
         // Apply the validation that a replica performs before submitting the request to the registry.
         let pool_id = pool.name.trim_start_matches("pools/").to_owned();

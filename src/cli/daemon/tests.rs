@@ -107,12 +107,12 @@ const AGENT: Daemon = Daemon {
 
 /// The text of a settings file, with the line number of each key.
 #[derive(Default)]
-struct Text {
+struct SettingsFile {
     lines: Vec<String>,
     key_lines: Vec<(String, usize)>,
 }
 
-impl Text {
+impl SettingsFile {
     /// Builds the valid file with the given changes applied. A value of `None` removes the key.
     fn with_changes(daemon: &Daemon, changes: &[(&str, Option<&str>)]) -> Self {
         let mut set: Vec<(String, String)> = Vec::new();
@@ -155,7 +155,7 @@ impl Text {
 }
 
 /// Loads a settings file and returns its path and the problems reported.
-fn problems(daemon: &Daemon, text: &Text) -> (PathBuf, Vec<Problem>) {
+fn problems(daemon: &Daemon, text: &SettingsFile) -> (PathBuf, Vec<Problem>) {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("settings.toml");
     std::fs::write(&path, text.lines.join("\n")).expect("a file can be written");
@@ -173,7 +173,7 @@ fn reported_key(key: &str) -> String {
 }
 
 /// Asserts that loading the file reports problems only for `key`, at `line`.
-fn assert_only_problem(daemon: &Daemon, text: &Text, key: &str, line: usize) {
+fn assert_only_problem(daemon: &Daemon, text: &SettingsFile, key: &str, line: usize) {
     let (path, found) = problems(daemon, text);
     let all = text.lines.join("\n");
     assert!(!found.is_empty(), "no problem was reported for\n{all}");
@@ -222,7 +222,7 @@ fn mistyped_values(form: &Form) -> Vec<String> {
 fn assert_rejects_mistyped_values(daemon: &Daemon) {
     for key in daemon.schema.keys {
         for value in mistyped_values(&key.form) {
-            let text = Text::with_changes(daemon, &[(key.path, Some(&value))]);
+            let text = SettingsFile::with_changes(daemon, &[(key.path, Some(&value))]);
             let line = text.place(key.path);
             if matches!(key.form, Form::Tables) && value.starts_with('[') {
                 // A list item that is not a table is reported by its index.
@@ -251,7 +251,7 @@ fn free_form_keys_reject_their_invalid_values() {
             let rows = daemon.invalid_values.iter().find(|(path, _)| *path == key.path);
             assert_eq!(open, rows.is_some(), "{} lacks explicit test cases, or has unneeded ones", key.path);
             for value in rows.map_or(&[][..], |(_, values)| *values) {
-                let text = Text::with_changes(daemon, &[(key.path, Some(value))]);
+                let text = SettingsFile::with_changes(daemon, &[(key.path, Some(value))]);
                 assert_only_problem(daemon, &text, key.path, text.place(key.path));
             }
         }
@@ -261,7 +261,7 @@ fn free_form_keys_reject_their_invalid_values() {
 #[test]
 fn reports_exactly_the_missing_required_key() {
     for daemon in [&SERVER, &AGENT] {
-        let (_, found) = problems(daemon, &Text::with_changes(daemon, &[]));
+        let (_, found) = problems(daemon, &SettingsFile::with_changes(daemon, &[]));
         assert!(found.is_empty(), "the good file is wrong: {found:?}");
         for key in daemon.schema.keys {
             let needed = key.unset == Unset::Refused;
@@ -270,7 +270,7 @@ fn reports_exactly_the_missing_required_key() {
             let good = daemon.good.iter().any(|(path, _)| *path == key.path) && key.path != "replica_id";
             assert_eq!(good, needed, "{}", key.path);
             if needed {
-                let (path, found) = problems(daemon, &Text::with_changes(daemon, &[(key.path, None)]));
+                let (path, found) = problems(daemon, &SettingsFile::with_changes(daemon, &[(key.path, None)]));
                 let reported: Vec<_> = found.iter().map(ToString::to_string).collect();
                 let named = format!(": {}: ", reported_key(key.path));
                 assert!(reported.len() == 1 && reported[0].contains(&named), "{} is missing: {reported:?}", key.path);
@@ -290,7 +290,7 @@ fn reports_misspelled_key_at_its_line() {
                 }
                 // Upper-casing a section's name makes it a different section, which is reported at its header.
                 let in_list = key.path.contains('.') && typo.starts_with(char::is_uppercase);
-                let text = Text::with_changes(daemon, &[(&typo, Some("1"))]);
+                let text = SettingsFile::with_changes(daemon, &[(&typo, Some("1"))]);
                 let (path, found) = problems(daemon, &text);
                 let line = if in_list { text.place(&typo) - 1 } else { text.place(&typo) };
                 let expected = format!("{}:{line}: ", path.display());
@@ -311,7 +311,7 @@ fn reports_conflicting_keys_once() {
     for daemon in [&SERVER, &AGENT] {
         for (set, blamed) in daemon.conflicts {
             let changes: Vec<_> = set.iter().map(|(key, value)| (*key, Some(*value))).collect();
-            let text = Text::with_changes(daemon, &changes);
+            let text = SettingsFile::with_changes(daemon, &changes);
             let (path, found) = problems(daemon, &text);
             let reported: Vec<_> = found.iter().map(ToString::to_string).collect();
             let named = found.iter().filter(|problem| problem.key == *blamed).count();
@@ -328,7 +328,7 @@ fn reports_conflicting_keys_once() {
         }
     }
     let twice = ["[[workers]]", "pool = \"ci\"", "name = \"w-1\""].map(str::to_owned);
-    let mut text = Text::with_changes(&AGENT, &[]);
+    let mut text = SettingsFile::with_changes(&AGENT, &[]);
     text.lines.extend(twice);
     let (path, found) = problems(&AGENT, &text);
     let expected = format!("{}:{}: workers[1].name: ", path.display(), text.lines.len());
@@ -341,7 +341,7 @@ fn errors_name_the_variable_or_flag() {
         for key in daemon.schema.keys {
             let folder = tempfile::tempdir().expect("a folder");
             let file = folder.path().join("settings.toml");
-            std::fs::write(&file, Text::with_changes(daemon, &[]).lines.join("\n")).expect("a file can be written");
+            std::fs::write(&file, SettingsFile::with_changes(daemon, &[]).lines.join("\n")).expect("a file can be written");
             let variable = format!("{}{}", daemon.schema.prefix, key.path.replace('.', "__").to_uppercase());
             let bad = "\u{1} nonsense".to_owned();
             let open = matches!(key.form, Form::Path);

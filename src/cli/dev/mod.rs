@@ -41,7 +41,7 @@ use crate::cells::count;
 use crate::daemon;
 use crate::failure::Failure;
 use crate::signals::Signals;
-use crate::tables::about;
+use crate::tables::state_summary;
 use crate::{output, terminal};
 use children::Children;
 use ports::Ports;
@@ -311,7 +311,7 @@ fn maintenance_notice(worker: &Worker) -> Option<String> {
     let maintenance = worker.maintenance.as_ref().filter(|_| worker.state() == State::Maintenance)?;
     let evidence = if maintenance.evidence.is_empty() { "" } else { ": " };
     let line =
-        format!("waiting for {}, in maintenance: {}{evidence}{}", worker.name, about(worker), maintenance.evidence);
+        format!("waiting for {}, in maintenance: {}{evidence}{}", worker.name, state_summary(worker), maintenance.evidence);
     Some(escape::line(&line).into_owned())
 }
 

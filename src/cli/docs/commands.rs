@@ -153,7 +153,7 @@ fn check_command_line(words: &[String]) -> Result<(), String> {
 }
 
 fn pool_settings(sets: &[String]) -> Result<(), String> {
-    spec::settings(sets).map(|_| ()).map_err(|problems| problems[0].to_string())
+    spec::parse_settings(sets).map(|_| ()).map_err(|problems| problems[0].to_string())
 }
 
 fn flags(schema: &Schema, sets: &[String]) -> Result<(), String> {

@@ -63,7 +63,7 @@ fn check_example(text: &str) -> Result<(), String> {
 
 /// Parses pools as `remuda pool apply` does, and validates them as a replica does.
 fn pools(text: &str) -> Result<(), String> {
-    let pools = spec::file(Path::new("pools.toml"), text).map_err(|problems| problems[0].to_string())?;
+    let pools = spec::parse_file(Path::new("pools.toml"), text).map_err(|problems| problems[0].to_string())?;
     pools.into_iter().try_for_each(|pool| {
         let pool_id = pool.name.trim_start_matches("pools/").to_owned();
         let request = CreatePoolRequest { pool_id, spec: Some(pool.spec), ..Default::default() };

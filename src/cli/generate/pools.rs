@@ -166,7 +166,7 @@ type Defaults = HashMap<String, Value>;
 
 fn defaults() -> Defaults {
     let mut defaults = Defaults::new();
-    for pool in spec::file(Path::new("pools.toml"), MINIMAL_POOLS).expect("the minimal pools are well-formed") {
+    for pool in spec::parse_file(Path::new("pools.toml"), MINIMAL_POOLS).expect("the minimal pools are well-formed") {
         let pool_id = pool.name.trim_start_matches("pools/").to_owned();
         let request = CreatePoolRequest { pool_id, spec: Some(pool.spec.clone()), ..Default::default() };
         let (_, made, _) = remuda_wire::convert::pool::create_in(&request).expect("the minimal pools are valid");

@@ -175,7 +175,7 @@ async fn live_in(client: &Client, pool: &str) -> Result<(Vec<JobEntry>, Vec<JobE
         }
         queue => queue?.waiters,
     };
-    waiters.sort_by_key(crate::waiting::order);
+    waiters.sort_by_key(crate::waiting::queue_order);
     Ok((waiters.into_iter().map(JobEntry::Waiting).collect(), running_in(client, pool).await?))
 }
 

@@ -61,7 +61,7 @@ async fn run_to_end(context: &Context, args: AcquireArgs) -> Result<u8, Failure>
     let file = folder.path().join("lease.json");
     let mut signals = Signals::new()?;
     let acquired = async {
-        let times = (waiting::patience(args.wait, DEFAULT_WAIT), args.ttl);
+        let times = (waiting::wait_timeout(args.wait, DEFAULT_WAIT), args.ttl);
         acquire_granted(client, &request(client, &args.wanted, program(&args.command), times).await?, 1).await
     };
     let held = tokio::select! {

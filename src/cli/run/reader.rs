@@ -131,7 +131,7 @@ async fn find_leased_job(client: &Client, name: &str, waits: bool) -> Result<Job
             }
             JobEntry::Leased(job, _) => return Ok(job),
             JobEntry::Waiting(waiter) => {
-                let message = format!("{name} waits for a worker of {}: {}", short_name(&waiter.pool), waiting::why(&waiter));
+                let message = format!("{name} waits for a worker of {}: {}", short_name(&waiter.pool), waiting::explain_wait(&waiter));
                 if !waits {
                     return Err(Failure::other(message));
                 }

@@ -87,7 +87,7 @@ async fn run_to_end(context: &Context, args: ShellArgs, killed_by_ctrl_c: &Atomi
     let client = context.client()?.held_by(&actor());
     let wanted = LeaseRequestArgs { pool, selector, job: Some(names::generate_job_name("shell".as_ref())), ..LeaseRequestArgs::default() };
     let lease = tokio::select! {
-        lease = acquire(&client, &wanted, &shell.files, (waiting::patience(wait, leases::DEFAULT_WAIT), None)) => lease?,
+        lease = acquire(&client, &wanted, &shell.files, (waiting::wait_timeout(wait, leases::DEFAULT_WAIT), None)) => lease?,
         signal = signals.next() => {
             tokio::time::sleep(CANCEL_GRACE_PERIOD).await;
             return Ok(signal_status(signal));

@@ -73,7 +73,7 @@ pub(super) async fn check(
     findings.push(Finding::new("fresh root", root.ok_or_else(|| "jobs cannot install anything".to_owned())));
     let caches = (spec.cache_bytes > 0).then(|| format!("{} for each worker", cells::size(spec.cache_bytes)));
     findings.push(Finding::new("caches", caches.ok_or_else(|| "each job starts without caches".to_owned())));
-    let wait = waiting::patience(None, leases::DEFAULT_WAIT);
+    let wait = waiting::wait_timeout(None, leases::DEFAULT_WAIT);
     let acquire = Acquire { job: "runners-check".parse()?, wait, ..settings.acquire.clone() };
     let lease =
         waiting::acquire_with_status(client, (&acquire, 1), async |asked| client.acquire_in_reach(asked, |_| ()).await).await?;

@@ -18,7 +18,7 @@ use crate::output;
 type FieldPath = Vec<(FieldDescriptor, Option<usize>)>;
 
 /// Formats a pool as a pool file. Unless `all` is set, only the settings that differ from their defaults are included.
-pub(crate) fn file(name: &str, spec: &PoolSpec, all: bool) -> String {
+pub(crate) fn format_file(name: &str, spec: &PoolSpec, all: bool) -> String {
     let mut spec = spec.clone();
     if let Some(breaker) = &mut spec.breaker {
         // Replicas of earlier releases omit this field, and always suspend probes.
@@ -35,7 +35,7 @@ pub(crate) fn file(name: &str, spec: &PoolSpec, all: bool) -> String {
         // Keep `suspend_probes`. An empty `breaker` table would imply it, but no reader would guess that.
         drop_defaults(&mut message, spec, |field_path| field_path.last().is_none_or(|(field, _)| field.name() != "suspend_probes"));
     }
-    let mut tables: Vec<(String, Vec<String>)> = vec![(String::new(), vec![format!("name = {}", text(name))])];
+    let mut tables: Vec<(String, Vec<String>)> = vec![(String::new(), vec![format!("name = {}", quote(name))])];
     for (path, value) in settings(&message, "") {
         let (table, key) = path.split_once('.').unwrap_or(("", &path));
         let line = format!("{key} = {value}");
@@ -153,7 +153,7 @@ fn toml(field: &FieldDescriptor, value: &Value, multiline: bool) -> String {
         Value::Message(message) if table_of(value).is_none() => {
             let duration = message.transcode_to::<prost_types::Duration>().ok();
             let duration = duration.and_then(|duration| Duration::try_from(duration).ok()).unwrap_or_default();
-            text(&duration_text(duration))
+            quote(&duration_text(duration))
         }
         Value::Message(table) => {
             let pairs =
@@ -162,11 +162,11 @@ fn toml(field: &FieldDescriptor, value: &Value, multiline: bool) -> String {
             if pairs.is_empty() { "{}".to_owned() } else { format!("{{{pairs} }}") }
         }
         Value::EnumNumber(number) => match field.kind() {
-            Kind::Enum(words) => words.get_value(*number).map_or(number.to_string(), |it| text(&enum_value_name(&words, &it))),
+            Kind::Enum(words) => words.get_value(*number).map_or(number.to_string(), |it| quote(&enum_value_name(&words, &it))),
             _ => number.to_string(),
         },
         Value::U64(bytes) if is_size(field.name()) => size(*bytes),
-        Value::String(string) => text(string),
+        Value::String(string) => quote(string),
         other => other.to_string(),
     }
 }
@@ -193,11 +193,11 @@ fn size(bytes: u64) -> String {
         (1_000_000, "MB"),
     ];
     let unit = units.into_iter().find(|(unit, _): &(u64, _)| bytes > 0 && bytes.is_multiple_of(*unit));
-    unit.map_or(bytes.to_string(), |(unit, name)| text(&format!("{}{name}", bytes / unit)))
+    unit.map_or(bytes.to_string(), |(unit, name)| quote(&format!("{}{name}", bytes / unit)))
 }
 
 /// Quotes a string for TOML. JSON string syntax is valid TOML, and also escapes terminal control characters.
-fn text(text: &str) -> String {
+fn quote(text: &str) -> String {
     output::compact(&text.into())
 }
 
@@ -207,7 +207,7 @@ mod tests {
 
     /// Parses a pool file and returns the spec as a replica would report it, with defaults filled in.
     fn made(file: &str) -> PoolSpec {
-        let spec = crate::spec::file("pools.toml".as_ref(), file)
+        let spec = crate::spec::parse_file("pools.toml".as_ref(), file)
             .unwrap_or_else(|wrong| panic!("{wrong:?}\n{file}"))
             .remove(0)
             .spec;
@@ -238,27 +238,27 @@ probes = [
 
     #[test]
     fn pool_file_round_trips() {
-        assert_eq!(file("ci", &made(POOL_FILE), false), POOL_FILE);
+        assert_eq!(format_file("ci", &with_defaults(POOL_FILE), false), POOL_FILE);
         let plain = "[[pool]]\nname = \"ci\"";
-        assert_eq!(file("ci", &made(plain), false), plain);
+        assert_eq!(format_file("ci", &with_defaults(plain), false), plain);
     }
 
     #[test]
     fn all_settings_read_again_give_the_same_pool() {
         let steps = "[[pool]]\nname = \"ci\"\n[[pool.cleaning.steps]]\nname = \"a\"\nkind = \"stop\"";
         for typed in [POOL_FILE, steps, "[[pool]]\nname = \"ci\"", "[[pool]]\nname = \"ci\"\ncleaning.baseline = {}"] {
-            let spec = made(typed);
+            let spec = with_defaults(typed);
             for all in [false, true] {
-                assert_eq!(made(&file("ci", &spec, all)), spec, "{typed}");
+                assert_eq!(with_defaults(&format_file("ci", &spec, all)), spec, "{typed}");
             }
-            assert!(file("ci", &spec, true).contains("stop_grace = \"5s\""));
+            assert!(format_file("ci", &spec, true).contains("stop_grace = \"5s\""));
         }
     }
 
     #[test]
     fn changes_use_pool_file_key_names() {
-        let new = made("[[pool]]\nname = \"ci\"\nmax_uses = 1000\nlease.stop_grace = \"1m\"");
-        let lines = changes(&made("[[pool]]\nname = \"ci\""), &new);
+        let new = with_defaults("[[pool]]\nname = \"ci\"\nmax_uses = 1000\nlease.stop_grace = \"1m\"");
+        let lines = changes(&with_defaults("[[pool]]\nname = \"ci\""), &new);
         assert_eq!(lines, ["lease.stop_grace: \"5s\" -> \"1m\"", "max_uses: unset -> 1000"]);
     }
 }
