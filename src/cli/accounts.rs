@@ -126,8 +126,8 @@ mod tests {
 
     #[test]
     fn token_file_is_private_and_leaves_other_files_alone() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let (path, notes) = (folder.path().join("ci.token"), folder.path().join("ci.new"));
+        let directory = tempfile::tempdir().expect("a folder");
+        let (path, notes) = (directory.path().join("ci.token"), directory.path().join("ci.new"));
         fs::write(&notes, "notes").expect("written");
         write_token(&path, &AccessToken::new("ci".into(), [7; 32])).expect("written");
         assert_eq!(fs::metadata(&path).expect("there").permissions().mode() & 0o777, 0o600);

@@ -69,10 +69,10 @@ async fn save(context: &Context, path: &Path) -> Result<(), Failure> {
     let destination = whole_file::resolve_target(path)?;
     let name = destination.file_name().ok_or_else(|| Failure::usage(format!("{} is not a file name", path.display())))?;
     let name: String = name.to_string_lossy().chars().take(MAX_TEMP_PREFIX_CHARS).collect();
-    let folder = folder_of(&destination);
-    remove_abandoned(folder, |found| is_partial(&name, found));
+    let directory = folder_of(&destination);
+    remove_abandoned(directory, |found| is_partial(&name, found));
     // The temporary file is deleted on drop unless it is persisted.
-    let partial = tempfile::Builder::new().prefix(&name).suffix(PARTIAL_SUFFIX).tempfile_in(folder);
+    let partial = tempfile::Builder::new().prefix(&name).suffix(PARTIAL_SUFFIX).tempfile_in(directory);
     let mut partial = partial.map_err(|error| to_failure(&error))?;
     // The lock marks the file as in use. Ignore errors, because some file systems do not support locks.
     let _ = partial.as_file().try_lock();
@@ -83,7 +83,7 @@ async fn save(context: &Context, path: &Path) -> Result<(), Failure> {
     let (archive, length) = open(&partial)?;
     let manifest = archive.unpack(None).map_err(|error| to_failure(&error))?;
     partial.persist(&destination).map_err(|error| to_failure(&error.error))?;
-    File::open(folder).and_then(|folder| folder.sync_all()).map_err(|error| to_failure(&error))?;
+    File::open(directory).and_then(|directory| directory.sync_all()).map_err(|error| to_failure(&error))?;
     let (cluster, revision, size) = (manifest.cluster, manifest.revision.to_string(), length.to_string());
     if context.output == Format::Table {
         let size = format!("{size} bytes");

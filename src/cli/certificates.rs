@@ -32,8 +32,8 @@ const REPLICA_VALIDITY_DAYS: u32 = 1_826;
 
 pub(crate) fn cert(context: &Context, command: &CertCommand) -> Result<(), Failure> {
     match command {
-        CertCommand::Ca(folder) => {
-            let created = create_ca(&folder.dir)?;
+        CertCommand::Ca(directory) => {
+            let created = create_ca(&directory.dir)?;
             note("keep the CA key off the cluster's hosts: anyone who has it can impersonate a replica");
             print(context.output, &created)
         }
@@ -50,8 +50,8 @@ pub(crate) struct CertFiles {
 
 impl CertFiles {
     /// Returns the paths `NAME.pem` and `NAME.key` in a directory.
-    pub(crate) fn at(folder: &Path, name: &str) -> Self {
-        Self { cert: folder.join(format!("{name}.pem")), key: folder.join(format!("{name}.key")) }
+    pub(crate) fn at(directory: &Path, name: &str) -> Self {
+        Self { cert: directory.join(format!("{name}.pem")), key: directory.join(format!("{name}.key")) }
     }
 
     fn read(&self) -> Result<Pair, Failure> {
@@ -70,13 +70,13 @@ impl CertFiles {
 }
 
 /// Creates a CA in a directory. Fails if the directory already has one.
-pub(crate) fn create_ca(folder: &Path) -> Result<CertFiles, Failure> {
-    let files = CertFiles::at(folder, "ca");
+pub(crate) fn create_ca(directory: &Path) -> Result<CertFiles, Failure> {
+    let files = CertFiles::at(directory, "ca");
     if let Some(existing) = [&files.key, &files.cert].into_iter().find(|path| path.exists()) {
         return Err(Failure::usage(format!("{} already exists: use a different directory to create another CA", existing.display())));
     }
-    let created = fs::create_dir_all(folder);
-    created.map_err(|error| Failure::other(format!("cannot create {}: {error}", folder.display())))?;
+    let created = fs::create_dir_all(directory);
+    created.map_err(|error| Failure::other(format!("cannot create {}: {error}", directory.display())))?;
     files.write(&make::ca(Validity::days(CA_VALIDITY_DAYS))?)?;
     Ok(files)
 }
@@ -84,12 +84,12 @@ pub(crate) fn create_ca(folder: &Path) -> Result<CertFiles, Failure> {
 fn replica(args: &CertReplicaArgs) -> Result<CertFiles, Failure> {
     // Strip the trailing dot that `dig` and zone files add. Clients would reject a certificate name that ends with one.
     let hosts: Vec<_> = args.hosts.iter().map(|host| host.strip_suffix('.').unwrap_or(host).to_owned()).collect();
-    let (folder, name) = (&args.folder.dir, &hosts[0]);
+    let (directory, name) = (&args.folder.dir, &hosts[0]);
     if name == "ca" {
         return Err(Failure::usage("the files for host `ca` would overwrite the CA's files: list a different host first"));
     }
-    let files = create_replica_cert(folder, name, &hosts, &args.peer_name)?;
-    let [own, ca] = [&files.cert, &CertFiles::at(folder, "ca").cert].map(|path| make::describe(path));
+    let files = create_replica_cert(directory, name, &hosts, &args.peer_name)?;
+    let [own, ca] = [&files.cert, &CertFiles::at(directory, "ca").cert].map(|path| make::describe(path));
     let [own, ca] = [own?, ca?].map(|found| found.first().map(|found| found.validity.until));
     if let Some(until) = own.filter(|_| own == ca) {
         let until = format_time(timestamp(millis(until)));
@@ -99,9 +99,9 @@ fn replica(args: &CertReplicaArgs) -> Result<CertFiles, Failure> {
 }
 
 /// Creates a replica certificate and key, signed by the CA in the same directory.
-pub(crate) fn create_replica_cert(folder: &Path, name: &str, hosts: &[String], peer_name: &str) -> Result<CertFiles, Failure> {
-    let pair = make::replica(&CertFiles::at(folder, "ca").read()?, hosts, peer_name, Validity::days(REPLICA_VALIDITY_DAYS))?;
-    let files = CertFiles::at(folder, name);
+pub(crate) fn create_replica_cert(directory: &Path, name: &str, hosts: &[String], peer_name: &str) -> Result<CertFiles, Failure> {
+    let pair = make::replica(&CertFiles::at(directory, "ca").read()?, hosts, peer_name, Validity::days(REPLICA_VALIDITY_DAYS))?;
+    let files = CertFiles::at(directory, name);
     files.write(&pair)?;
     Ok(files)
 }
@@ -149,9 +149,9 @@ fn show(format: Format, args: &CertShowArgs) -> Result<(), Failure> {
 }
 
 /// Lists the `.pem` files in a directory, sorted by name.
-fn certificates(folder: &Path) -> Result<Vec<PathBuf>, Failure> {
-    let to_failure = |error| Failure::File(format!("cannot read {}: {error}", folder.display()));
-    let found: Result<Vec<_>, _> = fs::read_dir(folder).map_err(to_failure)?.map(|item| Ok(item?.path())).collect();
+fn certificates(directory: &Path) -> Result<Vec<PathBuf>, Failure> {
+    let to_failure = |error| Failure::File(format!("cannot read {}: {error}", directory.display()));
+    let found: Result<Vec<_>, _> = fs::read_dir(directory).map_err(to_failure)?.map(|item| Ok(item?.path())).collect();
     let mut found = found.map_err(to_failure)?;
     found.retain(|path| path.extension().is_some_and(|extension| extension == "pem"));
     found.sort();
@@ -200,15 +200,15 @@ mod tests {
 
     #[test]
     fn key_is_private_even_if_it_replaces_a_file_or_symlink() {
-        let folder = tempfile::tempdir().unwrap();
-        let path_of = |name: &str| folder.path().join(name);
+        let directory = tempfile::tempdir().unwrap();
+        let path_of = |name: &str| directory.path().join(name);
         let is_private = |path: &Path| {
             let found = fs::symlink_metadata(path).unwrap();
             found.is_file() && found.permissions().mode() & 0o777 == 0o600
         };
-        assert!(is_private(&create_ca(folder.path()).unwrap().key));
+        assert!(is_private(&create_ca(directory.path()).unwrap().key));
         let make = |host: &str| {
-            let files = create_replica_cert(folder.path(), host, &[host.to_owned()], REPLICA_NAME).unwrap();
+            let files = create_replica_cert(directory.path(), host, &[host.to_owned()], REPLICA_NAME).unwrap();
             assert_eq!(files.key, path_of(&format!("{host}.key")));
             assert!(is_private(&files.key), "{host}");
         };

@@ -80,7 +80,7 @@ impl Content {
 
 /// Returns the default directory for lease files.
 pub(crate) fn default_directory() -> Result<PathBuf, Failure> {
-    let state = std::env::var_os("XDG_STATE_HOME").filter(|folder| !folder.is_empty()).map(PathBuf::from);
+    let state = std::env::var_os("XDG_STATE_HOME").filter(|directory| !directory.is_empty()).map(PathBuf::from);
     // If HOME is not set, as in a systemd unit, the home directory comes from the user database.
     let home = || std::env::home_dir().filter(|home| home.is_absolute());
     let state = state.or_else(|| home().map(|home| home.join(".local/state")));
@@ -95,21 +95,21 @@ fn default_file_name(worker: &WorkerId) -> String {
 
 /// Creates the directory for a lease file and checks that it is writable.
 pub(crate) fn prepare(path: Option<&Path>) -> Result<(), Failure> {
-    let folder = match path {
+    let directory = match path {
         Some(path) if files::is_stream(path) => return Ok(()),
         Some(path) => folder_of(&whole_file::resolve_target(path)?).to_owned(),
         None => default_directory()?,
     };
-    let tried = create_directory(&folder).and_then(|()| tempfile::NamedTempFile::new_in(&folder).map(drop));
-    tried.map_err(|e| Failure::other(format!("cannot write a lease file in {}: {e}", folder.display())))
+    let tried = create_directory(&directory).and_then(|()| tempfile::NamedTempFile::new_in(&directory).map(drop));
+    tried.map_err(|e| Failure::other(format!("cannot write a lease file in {}: {e}", directory.display())))
 }
 
 /// Creates the directory for a lease file. Only the default lease directory is made private. Any other, such as `build`
 /// or `~/.local`, has other uses, and the lease file is private anyway.
-fn create_directory(folder: &Path) -> std::io::Result<()> {
-    fs::create_dir_all(folder_of(folder))?;
-    let mode = if self::default_directory().is_ok_and(|own| own == folder) { 0o700 } else { 0o777 };
-    fs::DirBuilder::new().recursive(true).mode(mode).create(folder)
+fn create_directory(directory: &Path) -> std::io::Result<()> {
+    fs::create_dir_all(folder_of(directory))?;
+    let mode = if self::default_directory().is_ok_and(|own| own == directory) { 0o700 } else { 0o777 };
+    fs::DirBuilder::new().recursive(true).mode(mode).create(directory)
 }
 
 /// Writes a lease to `path`, or to the worker's default file if `path` is `None`. Returns the path that was written.
@@ -129,8 +129,8 @@ fn store(path: &Path, key: &LeaseKey, mode: u32, durability: Durability) -> Resu
 
 /// Writes a lease to the worker's default file. If that file holds a lease from another cluster, it is first moved to
 /// another name.
-fn store_in_default_file(folder: &Path, key: &LeaseKey, mode: u32, durability: Durability) -> Result<PathBuf, Failure> {
-    let path = folder.join(default_file_name(&key.worker));
+fn store_in_default_file(directory: &Path, key: &LeaseKey, mode: u32, durability: Durability) -> Result<PathBuf, Failure> {
+    let path = directory.join(default_file_name(&key.worker));
     if let Ok(other) = read(&path)
         && (other.worker != key.worker || !other.secret.is_beside(&key.secret))
     {
@@ -343,8 +343,8 @@ mod tests {
 
     #[test]
     fn lease_round_trips_through_a_private_file() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("deep/lease.json");
+        let directory = tempfile::tempdir().expect("a folder");
+        let path = directory.path().join("deep/lease.json");
         let key = key("a");
         assert_eq!(write(Some(&path), &key).expect("written"), path);
         assert_eq!(mode_of(&path).map(|mode| mode & 0o777), Some(0o600));
@@ -358,11 +358,11 @@ mod tests {
 
     #[test]
     fn overwrites_only_leases_of_the_same_cluster() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a folder");
         let (here, there) = (key("a"), key("b"));
         let store =
-            |key: &LeaseKey| store_in_default_file(folder.path(), key, MODE_USER_HELD, Durability::Nothing).expect("written");
-        let count = || fs::read_dir(folder.path()).expect("there").count();
+            |key: &LeaseKey| store_in_default_file(directory.path(), key, MODE_USER_HELD, Durability::Nothing).expect("written");
+        let count = || fs::read_dir(directory.path()).expect("there").count();
         let path = store(&here);
         assert_eq!(path, store(&there), "the newest has the path that scripts know");
         assert_eq!((read_for_worker(&path, None).expect("there"), count()), (there.clone(), 2));
@@ -373,8 +373,8 @@ mod tests {
 
     #[test]
     fn guard_removes_only_its_own_lease_file() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("ci.w-1.json");
+        let directory = tempfile::tempdir().expect("a folder");
+        let path = directory.path().join("ci.w-1.json");
         let own = key("a");
         for (stored, stays) in [(own.clone(), false), (key("a"), true)] {
             store(&path, &stored, MODE_COMMAND_HELD, Durability::Nothing).expect("written");
@@ -385,17 +385,17 @@ mod tests {
 
     #[test]
     fn prepare_rejects_unwritable_location() {
-        let folder = tempfile::tempdir().expect("a folder");
-        prepare(Some(&folder.path().join("deep/er/lease.json"))).expect("made");
-        let file = folder.path().join("file");
+        let directory = tempfile::tempdir().expect("a folder");
+        prepare(Some(&directory.path().join("deep/er/lease.json"))).expect("made");
+        let file = directory.path().join("file");
         fs::write(&file, "").expect("written");
         assert_eq!(prepare(Some(&file.join("lease.json"))).expect_err("no folder").status(), 1);
     }
 
     #[test]
     fn rejects_corrupt_lease_file() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("lease.json");
+        let directory = tempfile::tempdir().expect("a folder");
+        let path = directory.path().join("lease.json");
         for text in ["", "{}", "{\"worker\":1}"] {
             fs::write(&path, text).expect("written");
             assert_eq!(read_for_worker(&path, None).expect_err("damaged").status(), 1);

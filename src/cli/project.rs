@@ -51,19 +51,19 @@ pub(crate) struct Project {
 impl Project {
     pub(crate) fn find(named: &Path) -> Result<Self, Failure> {
         let invalid = |why: &dyn std::fmt::Display| Failure::usage(format!("{}: {why}", shown(named)));
-        let folder = files::locate(named).map_err(|why| invalid(&why))?;
-        let folder = fs::canonicalize(folder).map_err(|error| match error.kind() {
+        let directory = files::locate(named).map_err(|why| invalid(&why))?;
+        let directory = fs::canonicalize(directory).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => invalid(&"no such directory; put the command after `--`"),
             _ => invalid(&error),
         })?;
-        if !folder.is_dir() {
+        if !directory.is_dir() {
             return Err(invalid(&"not a directory; give the project's directory, and put the command after `--`"));
         }
-        Self::refuse_home(&folder).map_err(|why| invalid(&why))?;
-        let tree = git::work_tree(&folder)?;
+        Self::refuse_home(&directory).map_err(|why| invalid(&why))?;
+        let tree = git::work_tree(&directory)?;
         // Some people keep their whole home directory in git, which should not count as the project.
-        let top = tree.clone().filter(|top| Self::refuse_home(top).is_ok()).unwrap_or_else(|| folder.clone());
-        let within = folder.strip_prefix(&top).ok().and_then(Path::to_str);
+        let top = tree.clone().filter(|top| Self::refuse_home(top).is_ok()).unwrap_or_else(|| directory.clone());
+        let within = directory.strip_prefix(&top).ok().and_then(Path::to_str);
         let within = within.ok_or_else(|| invalid(&"the working directory's path must be valid UTF-8"))?;
         let remote = if tree.as_ref() == Some(&top) { git::remote(&top)? } else { None };
         let key = remote.as_deref().and_then(key::from_remote).unwrap_or_else(|| key::from_directory(&top, &directory_id(&top)));
@@ -77,9 +77,9 @@ impl Project {
 
     /// Fails if a directory is the file system root, the home directory or one of its ancestors, which are too large to
     /// upload.
-    pub(crate) fn refuse_home(folder: &Path) -> Result<(), &'static str> {
+    pub(crate) fn refuse_home(directory: &Path) -> Result<(), &'static str> {
         let home = std::env::home_dir().and_then(|home| fs::canonicalize(home).ok());
-        match folder.parent().is_none() || home.is_some_and(|home| home.starts_with(folder)) {
+        match directory.parent().is_none() || home.is_some_and(|home| home.starts_with(directory)) {
             true => Err("contains your home directory, so it cannot be a project: choose a subdirectory"),
             false => Ok(()),
         }
@@ -97,8 +97,8 @@ impl Project {
         let listed = paths.iter().map(|path| as_path(path)).filter(|path| path.ends_with(IGNORE_FILE));
         directories.extend(listed.filter_map(|path| Some(path.parent()?.to_owned())));
         let mut rules = Rules::default();
-        for folder in directories {
-            self.read_rules(&folder, &mut rules, &mut ignored)?;
+        for directory in directories {
+            self.read_rules(&directory, &mut rules, &mut ignored)?;
         }
         if !self.has_git || rules.bring_any() {
             paths.extend(self.walk(&mut rules, &mut ignored)?);
@@ -129,8 +129,8 @@ impl Project {
 
     /// Reads a directory's `.remudaignore`, unless it was already read. An invalid file is an error, because it may be
     /// meant to exclude secrets.
-    fn read_rules(&self, folder: &Path, rules: &mut Rules, ignored: &mut ProjectDone) -> Result<(), Failure> {
-        let (name, bytes) = (folder.join(IGNORE_FILE), folder.as_os_str().as_bytes());
+    fn read_rules(&self, directory: &Path, rules: &mut Rules, ignored: &mut ProjectDone) -> Result<(), Failure> {
+        let (name, bytes) = (directory.join(IGNORE_FILE), directory.as_os_str().as_bytes());
         let file = self.top.join(&name);
         if !file.is_file() || ignored.ignore_files.iter().any(|known| known.folder == bytes) {
             return Ok(());
@@ -139,7 +139,7 @@ impl Project {
         if text.contains('\0') {
             return Err(Failure::usage(format!("{}: must be UTF-8, but appears to be UTF-16 or binary", shown(&name))));
         }
-        if let Some((line, why)) = rules.add(folder, &text).first() {
+        if let Some((line, why)) = rules.add(directory, &text).first() {
             return Err(Failure::usage(format!("{}:{line}: {why}", shown(&name))));
         }
         ignored.ignore_files.push(IgnoreFile { folder: bytes.to_vec(), text });
@@ -153,23 +153,23 @@ impl Project {
             rules.ignore(path, is_dir).map_or(!self.has_git, |ignored| !ignored)
         };
         let (mut found, mut pending) = (Vec::new(), vec![PathBuf::new()]);
-        while let Some(folder) = pending.pop() {
-            let is_wanted = folder.as_os_str().is_empty() || is_included(rules, &folder, true);
-            let entries = match fs::read_dir(self.top.join(&folder)).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
+        while let Some(directory) = pending.pop() {
+            let is_wanted = directory.as_os_str().is_empty() || is_included(rules, &directory, true);
+            let entries = match fs::read_dir(self.top.join(&directory)).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
                 Ok(entries) => entries,
                 Err(error) if !is_wanted || error.kind() == io::ErrorKind::NotFound => continue,
-                Err(error) => return Err(Failure::other(format!("{}: {error}", shown(&self.top.join(folder))))),
+                Err(error) => return Err(Failure::other(format!("{}: {error}", shown(&self.top.join(directory))))),
             };
             if is_wanted && entries.iter().any(|entry| entry.file_name() == IGNORE_FILE) {
-                self.read_rules(&folder, rules, ignored)?;
+                self.read_rules(&directory, rules, ignored)?;
             }
-            if is_wanted && entries.is_empty() && !folder.as_os_str().is_empty() {
-                found.push(folder.as_os_str().as_bytes().to_vec());
+            if is_wanted && entries.is_empty() && !directory.as_os_str().is_empty() {
+                found.push(directory.as_os_str().as_bytes().to_vec());
             }
-            let only = self.entries.as_ref().filter(|_| folder.as_os_str().is_empty());
+            let only = self.entries.as_ref().filter(|_| directory.as_os_str().is_empty());
             for entry in entries.iter().filter(|entry| only.is_none_or(|only| only.contains(&entry.file_name()))) {
                 let (path, is_dir) =
-                    (folder.join(entry.file_name()), entry.file_type().is_ok_and(|kind| kind.is_dir()));
+                    (directory.join(entry.file_name()), entry.file_type().is_ok_and(|kind| kind.is_dir()));
                 if is_dir && (rules.bring_any() || is_included(rules, &path, true)) {
                     pending.push(path);
                 } else if !is_dir && is_included(rules, &path, false) {
@@ -186,9 +186,9 @@ impl Project {
 
 /// Converts a `--fetch` path, given relative to the command's working directory, into a path relative to the project
 /// root.
-pub(crate) fn result_path(folder: &str, typed: &Path) -> Result<PathBuf, Failure> {
+pub(crate) fn result_path(directory: &str, typed: &Path) -> Result<PathBuf, Failure> {
     let invalid = |why: &str| Failure::usage(format!("--fetch {}: {why}", shown(typed)));
-    let mut path = PathBuf::from(folder);
+    let mut path = PathBuf::from(directory);
     for part in typed.components() {
         match part {
             Component::Normal(name) if name.eq_ignore_ascii_case(".git") => {
@@ -217,8 +217,8 @@ fn as_path(bytes: &[u8]) -> &Path {
 fn cache_directory() -> Option<PathBuf> {
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from).filter(|cache| cache.is_absolute());
     let cache = cache.or_else(|| Some(std::env::home_dir().filter(|home| home.is_absolute())?.join(".cache")))?;
-    let folder = cache.join("remuda/projects");
-    fs::create_dir_all(&folder).ok().map(|()| folder)
+    let directory = cache.join("remuda/projects");
+    fs::create_dir_all(&directory).ok().map(|()| directory)
 }
 
 /// Returns this user's secret key, with which workers sign their file lists. Creates the key on first use.
@@ -237,10 +237,10 @@ mod tests {
 
     #[test]
     fn fetch_paths_are_relative_to_the_working_directory() {
-        for (folder, typed, path) in
+        for (directory, typed, path) in
             [("", "out/", "out"), ("", ".", ""), ("a/b", "../../target/*.so", "target/*.so"), ("a", "./x", "a/x")]
         {
-            assert_eq!(result_path(folder, Path::new(typed)).ok(), Some(PathBuf::from(path)));
+            assert_eq!(result_path(directory, Path::new(typed)).ok(), Some(PathBuf::from(path)));
         }
         for typed in ["/etc/passwd", "../../x", "~/x", ".git/config", "b/.GIT"] {
             assert!(result_path("a", Path::new(typed)).is_err(), "{typed}");

@@ -49,15 +49,15 @@ mod tests {
 
     #[test]
     fn replaces_world_readable_file_with_private_one() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("key");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("key");
         fs::write(&path, "a longer text that everybody may read").unwrap();
         fs::set_permissions(&path, Permissions::from_mode(0o644)).unwrap();
         write(&path, "secret", 0o600, Durability::Nothing).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(fs::read_to_string(&path).unwrap(), "secret");
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1, "nothing else is left");
-        let failure = write(&folder.path().join("none/key"), "secret", 0o600, Durability::Nothing).unwrap_err();
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1, "nothing else is left");
+        let failure = write(&directory.path().join("none/key"), "secret", 0o600, Durability::Nothing).unwrap_err();
         assert!(failure.message().contains("none/key"), "{}", failure.message());
     }
 }

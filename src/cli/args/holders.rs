@@ -69,9 +69,9 @@ impl TargetArgs {
     /// Separates the worker from the project directory. A single argument that looks like a path is taken as the
     /// directory.
     pub(crate) fn split(self) -> (HeldWorkerArgs, Option<PathBuf>) {
-        let Self { mut held, folder } = self;
-        let first = held.worker.take_if(|word| folder.is_none() && word.starts_with(['.', '/', '~']));
-        (held, folder.or(first.map(PathBuf::from)))
+        let Self { mut held, folder: directory } = self;
+        let first = held.worker.take_if(|word| directory.is_none() && word.starts_with(['.', '/', '~']));
+        (held, directory.or(first.map(PathBuf::from)))
     }
 }
 

@@ -24,10 +24,10 @@ pub(super) struct BackupFile {
 }
 
 /// Lists the backups in a directory, highest revision first. Fails if there are none.
-pub(super) fn find(folder: &Path) -> Result<Vec<BackupFile>, Failure> {
-    let unreadable = |error: io::Error| Failure::other(format!("cannot read {}: {error}", folder.display()));
+pub(super) fn find(directory: &Path) -> Result<Vec<BackupFile>, Failure> {
+    let unreadable = |error: io::Error| Failure::other(format!("cannot read {}: {error}", directory.display()));
     let mut found = Vec::new();
-    for item in fs::read_dir(folder).map_err(unreadable)? {
+    for item in fs::read_dir(directory).map_err(unreadable)? {
         let path = item.map_err(unreadable)?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         // Do not open special files, because opening a FIFO would block until it has a writer.
@@ -45,21 +45,21 @@ pub(super) fn find(folder: &Path) -> Result<Vec<BackupFile>, Failure> {
     }
     found.sort_by(|a, b| b.revision.cmp(&a.revision).then_with(|| a.path.cmp(&b.path)));
     if found.is_empty() {
-        return Err(Failure::NotFound(format!("{} contains no backups", folder.display())));
+        return Err(Failure::NotFound(format!("{} contains no backups", directory.display())));
     }
     Ok(found)
 }
 
 /// Returns the path of the newest undamaged backup. Fails if the directory holds backups of several clusters.
-pub(super) fn newest(folder: &Path) -> Result<PathBuf, Failure> {
-    let found = find(folder)?;
+pub(super) fn newest(directory: &Path) -> Result<PathBuf, Failure> {
+    let found = find(directory)?;
     let is_newest = |at: &usize| found[..*at].iter().all(|newer| newer.cluster != found[*at].cluster);
     let newest_per_cluster: Vec<_> = (0..found.len()).filter(is_newest).map(|at| &found[at]).collect();
     if newest_per_cluster.len() > 1 {
         let files = newest_per_cluster.iter().map(|found| format!("\n{}  of cluster {}", found.path.display(), found.cluster));
-        let (folder, files) = (folder.display(), files.collect::<String>());
+        let (directory, files) = (directory.display(), files.collect::<String>());
         return Err(Failure::usage(format!(
-            "{folder} contains backups of several clusters. Specify the file to restore:{files}"
+            "{directory} contains backups of several clusters. Specify the file to restore:{files}"
         )));
     }
     for BackupFile { path, .. } in found {
@@ -71,7 +71,7 @@ pub(super) fn newest(folder: &Path) -> Result<PathBuf, Failure> {
             Err(error) => note(format!("skipped: {}", super::read_failure(&path, &error).message())),
         }
     }
-    Err(Failure::File(format!("{}: all backups are damaged", folder.display())))
+    Err(Failure::File(format!("{}: all backups are damaged", directory.display())))
 }
 
 #[cfg(test)]
@@ -82,34 +82,34 @@ mod tests {
 
     use super::*;
 
-    fn save(folder: &Path, name: &str, cluster: &str, revision: u64) -> PathBuf {
+    fn save(directory: &Path, name: &str, cluster: &str, revision: u64) -> PathBuf {
         let state = tempfile::tempdir().unwrap();
         fs::write(state.path().join("CURRENT"), name).unwrap();
         let manifest = Manifest::describe(state.path(), cluster.into(), revision, 1).unwrap();
         let snapshot = SnapshotDir::new(state.path().to_owned(), manifest, AppliedRecord::default().meta(), false);
         let mut bytes = Vec::new();
         archive::write(&snapshot, &mut bytes).unwrap();
-        fs::write(folder.join(name), bytes).unwrap();
-        folder.join(name)
+        fs::write(directory.join(name), bytes).unwrap();
+        directory.join(name)
     }
 
     #[test]
     fn picks_undamaged_backup_with_highest_revision() {
-        let folder = tempfile::tempdir().unwrap();
-        assert_eq!(newest(folder.path()).unwrap_err().status(), 3);
-        let (middle, first) = (save(folder.path(), "z.tar", "a", 8), save(folder.path(), "a", "a", 9));
-        save(folder.path(), "last.tar", "a", 7);
-        save(folder.path(), "next.tar.partial", "a", 10);
-        fs::write(folder.path().join("notes"), "").unwrap();
-        assert_eq!(newest(folder.path()).unwrap(), first);
+        let directory = tempfile::tempdir().unwrap();
+        assert_eq!(newest(directory.path()).unwrap_err().status(), 3);
+        let (middle, first) = (save(directory.path(), "z.tar", "a", 8), save(directory.path(), "a", "a", 9));
+        save(directory.path(), "last.tar", "a", 7);
+        save(directory.path(), "next.tar.partial", "a", 10);
+        fs::write(directory.path().join("notes"), "").unwrap();
+        assert_eq!(newest(directory.path()).unwrap(), first);
         // Corrupt the last byte of the only file in the archive.
         let mut bytes = fs::read(&first).unwrap();
         let at = bytes.iter().rposition(|byte| *byte != 0).unwrap();
         bytes[at] ^= 1;
         fs::write(&first, bytes).unwrap();
-        assert_eq!(newest(folder.path()).unwrap(), middle, "a damaged backup is skipped");
-        let other = save(folder.path(), "other.tar", "b", 1);
-        let failure = newest(folder.path()).unwrap_err();
+        assert_eq!(newest(directory.path()).unwrap(), middle, "a damaged backup is skipped");
+        let other = save(directory.path(), "other.tar", "b", 1);
+        let failure = newest(directory.path()).unwrap_err();
         let said = failure.message();
         assert!(said.contains(other.to_str().unwrap()) && said.contains(first.to_str().unwrap()), "{said}");
     }

@@ -156,8 +156,8 @@ impl SettingsFile {
 
 /// Loads a settings file and returns its path and the problems reported.
 fn problems(daemon: &Daemon, text: &SettingsFile) -> (PathBuf, Vec<Problem>) {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("settings.toml");
+    let directory = tempfile::tempdir().expect("a folder");
+    let path = directory.path().join("settings.toml");
     std::fs::write(&path, text.lines.join("\n")).expect("a file can be written");
     let sources = Sources { file: Some(path.clone()), ..Sources::default() };
     match (daemon.load)(&sources) {
@@ -339,8 +339,8 @@ fn reports_conflicting_keys_once() {
 fn errors_name_the_variable_or_flag() {
     for daemon in [&SERVER, &AGENT] {
         for key in daemon.schema.keys {
-            let folder = tempfile::tempdir().expect("a folder");
-            let file = folder.path().join("settings.toml");
+            let directory = tempfile::tempdir().expect("a folder");
+            let file = directory.path().join("settings.toml");
             std::fs::write(&file, SettingsFile::with_changes(daemon, &[]).lines.join("\n")).expect("a file can be written");
             let variable = format!("{}{}", daemon.schema.prefix, key.path.replace('.', "__").to_uppercase());
             let bad = "\u{1} nonsense".to_owned();

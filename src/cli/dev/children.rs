@@ -65,11 +65,11 @@ struct Group {
 
 impl Children {
     /// Creates a supervisor with no children. If `restart` is set, children that exit are restarted.
-    pub(super) fn new(folder: PathBuf, restart: bool) -> Result<Self, Failure> {
+    pub(super) fn new(directory: PathBuf, restart: bool) -> Result<Self, Failure> {
         let executable =
             std::env::current_exe().map_err(|e| Failure::other(format!("cannot find this executable: {e}")))?;
         let children = Self {
-            folder,
+            folder: directory,
             executable,
             restart,
             running: Mutex::default(),
@@ -197,13 +197,13 @@ fn entry(spec: &ChildSpec, pid: u32) -> Entry {
     Entry { role: spec.role, id: spec.id.to_string(), pid, endpoints: spec.endpoints.clone() }
 }
 
-fn log_path(folder: &Path, spec: &ChildSpec) -> PathBuf {
-    folder.join("logs").join(format!("{}-{}.log", spec.role, spec.id))
+fn log_path(directory: &Path, spec: &ChildSpec) -> PathBuf {
+    directory.join("logs").join(format!("{}-{}.log", spec.role, spec.id))
 }
 
-fn open_log(folder: &Path, spec: &ChildSpec) -> std::io::Result<File> {
-    let path = log_path(folder, spec);
-    std::fs::create_dir_all(folder.join("logs"))?;
+fn open_log(directory: &Path, spec: &ChildSpec) -> std::io::Result<File> {
+    let path = log_path(directory, spec);
+    std::fs::create_dir_all(directory.join("logs"))?;
     OpenOptions::new().create(true).append(true).open(path)
 }
 

@@ -40,18 +40,18 @@ pub(super) struct Certificates {
 }
 
 /// Creates the cluster's certificates. A restarted cluster keeps its CA, so that existing clients still trust it.
-pub(super) fn certificates(folder: &Path) -> Result<Certificates, Failure> {
-    let (folder, hosts) = (folder.join("certs"), ["localhost".to_owned()]);
-    let ca = CertFiles::at(&folder, "ca").cert;
+pub(super) fn certificates(directory: &Path) -> Result<Certificates, Failure> {
+    let (directory, hosts) = (directory.join("certs"), ["localhost".to_owned()]);
+    let ca = CertFiles::at(&directory, "ca").cert;
     if !ca.exists() {
-        certificates::create_ca(&folder)?;
+        certificates::create_ca(&directory)?;
     }
-    Ok(Certificates { ca, replica: certificates::create_replica_cert(&folder, "replica", &hosts, REPLICA_NAME)? })
+    Ok(Certificates { ca, replica: certificates::create_replica_cert(&directory, "replica", &hosts, REPLICA_NAME)? })
 }
 
 /// Writes the configuration file for replica `id` of `replicas`, and returns how to start it.
 pub(super) fn replica(
-    folder: &Path,
+    directory: &Path,
     ports: &Ports,
     id: u16,
     replicas: u16,
@@ -63,7 +63,7 @@ pub(super) fn replica(
     let listen = endpoints.iter().map(|(key, address)| ((*key).to_owned(), text(address))).collect::<Table>();
     let mut table = Table::new();
     table.insert("replica_id".to_owned(), Value::Integer(i64::from(id)));
-    table.insert("data_dir".to_owned(), text(&folder.join(format!("replica-{id}")).display()));
+    table.insert("data_dir".to_owned(), text(&directory.join(format!("replica-{id}")).display()));
     table.insert("cluster".to_owned(), Value::Array(cluster.map(Value::String).collect()));
     table.insert("listen".to_owned(), Value::Table(listen));
     if let Some(Certificates { ca, replica }) = secure {
@@ -76,13 +76,13 @@ pub(super) fn replica(
     // Allow changes from the console, because nobody else's jobs run on a development cluster.
     let console = Table::from_iter([("write".to_owned(), Value::Boolean(true))]);
     table.insert("console".to_owned(), Value::Table(console));
-    let file = write(folder, &format!("replica-{id}.toml"), &table)?;
+    let file = write(directory, &format!("replica-{id}.toml"), &table)?;
     Ok(ChildSpec { role: "replica", id, endpoints, arguments: arguments("server", &file) })
 }
 
 /// Writes the configuration file for an agent with one worker, and returns how to start it.
 pub(super) fn agent(
-    folder: &Path,
+    directory: &Path,
     ports: &Ports,
     id: u16,
     replicas: &[String],
@@ -95,16 +95,16 @@ pub(super) fn agent(
     let mut table = Table::new();
     let urls = replicas.iter().map(|endpoint| text(&format!("http://{endpoint}")));
     table.insert("endpoints".to_owned(), Value::Array(urls.collect()));
-    table.insert("state_dir".to_owned(), text(&folder.join(format!("agent-{id}")).display()));
+    table.insert("state_dir".to_owned(), text(&directory.join(format!("agent-{id}")).display()));
     table.insert("listen".to_owned(), text(&ports.executions(id)));
     table.insert("workers".to_owned(), Value::Array(vec![Value::Table(served)]));
     if let Some(Certificates { ca, .. }) = secure {
         table.insert("ca".to_owned(), text(&ca.display()));
-        table.insert("join_file".to_owned(), text(&folder.join(JOIN_TOKEN_FILE).display()));
+        table.insert("join_file".to_owned(), text(&directory.join(JOIN_TOKEN_FILE).display()));
         // On loopback, TLS is only used if the advertised URL asks for it.
         table.insert("advertise".to_owned(), text(&format!("https://{}", ports.executions(id))));
     }
-    let file = write(folder, &format!("agent-{id}.toml"), &table)?;
+    let file = write(directory, &format!("agent-{id}.toml"), &table)?;
     let mut arguments = arguments("agent", &file);
     arguments.push("--drain".to_owned());
     Ok(ChildSpec { role: "agent", id, endpoints, arguments })
@@ -118,10 +118,10 @@ fn text(value: &dyn std::fmt::Display) -> Value {
     Value::String(value.to_string())
 }
 
-fn write(folder: &Path, name: &str, table: &Table) -> Result<PathBuf, Failure> {
-    let path = folder.join("config").join(name);
+fn write(directory: &Path, name: &str, table: &Table) -> Result<PathBuf, Failure> {
+    let path = directory.join("config").join(name);
     let to_failure = |e: &dyn std::fmt::Display| Failure::other(format!("cannot write {}: {e}", path.display()));
-    std::fs::create_dir_all(folder.join("config")).map_err(|e| to_failure(&e))?;
+    std::fs::create_dir_all(directory.join("config")).map_err(|e| to_failure(&e))?;
     let text = toml::to_string(table).map_err(|e| to_failure(&e))?;
     std::fs::write(&path, text).map_err(|e| to_failure(&e))?;
     Ok(path)
@@ -139,12 +139,12 @@ mod tests {
 
     #[test]
     fn generated_server_and_agent_configs_load() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a folder");
         let ports = Ports::take(7400).expect("a good base");
-        let certificates = certificates(folder.path()).expect("made");
+        let certificates = certificates(directory.path()).expect("made");
         let secure = Some(&certificates);
-        let spec = replica(folder.path(), &ports, 2, 3, secure).expect("written");
-        let file = folder.path().join("config/replica-2.toml");
+        let spec = replica(directory.path(), &ports, 2, 3, secure).expect("written");
+        let file = directory.path().join("config/replica-2.toml");
         assert_eq!(spec.arguments[..3], ["server".to_owned(), "--config".to_owned(), file.display().to_string()]);
         let config = remuda_server::config::ServerConfig::load(&sources(file)).expect("good settings");
         assert_eq!((config.replica_id, config.cluster.len()), (Some(2), 3));
@@ -153,11 +153,11 @@ mod tests {
         assert!(remuda_server::transport::Transport::open(&config).is_ok_and(|transport| transport.dialer.is_some()));
         assert!(config.console.write);
 
-        agent(folder.path(), &ports, 1, &["127.0.0.1:7400".to_owned()], secure).expect("written");
-        let file = folder.path().join("config/agent-1.toml");
+        agent(directory.path(), &ports, 1, &["127.0.0.1:7400".to_owned()], secure).expect("written");
+        let file = directory.path().join("config/agent-1.toml");
         let config = remuda_agent::config::AgentConfig::load(&sources(file)).expect("good settings");
         assert_eq!((config.workers[0].pool.as_str(), config.workers[0].name.as_str()), ("default", "w-1"));
         assert_eq!((config.listen.port(), config.ca.as_ref()), (7501, Some(&certificates.ca)));
-        assert_eq!(super::certificates(folder.path()).expect("made again").ca, certificates.ca, "clients know the CA");
+        assert_eq!(super::certificates(directory.path()).expect("made again").ca, certificates.ca, "clients know the CA");
     }
 }

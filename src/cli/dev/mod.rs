@@ -95,14 +95,14 @@ impl DataDir {
     fn path(&self) -> &Path {
         match self {
             Self::Given { path, .. } => path,
-            Self::Temporary(folder) => folder.path(),
+            Self::Temporary(directory) => directory.path(),
         }
     }
 
     fn close(self) {
-        if let Self::Temporary(folder) = self {
-            let path = folder.path().to_owned();
-            if let Err(error) = folder.close() {
+        if let Self::Temporary(directory) = self {
+            let path = directory.path().to_owned();
+            if let Err(error) = directory.close() {
                 log::say(&format!("warning: cannot remove {}: {error}", path.display()));
             }
         }
@@ -124,11 +124,11 @@ async fn serve(args: DevArgs) -> Result<(), Failure> {
         free = ports.check(args.replicas, args.workers) => free?,
         _ = signals.next() => return Ok(()),
     }
-    let folder = DataDir::make(args.data_dir.clone())?;
-    log::say(&format!("data and logs: {}", folder.path().display()));
-    let children = Arc::new(Children::new(folder.path().to_owned(), !args.no_restart)?);
+    let directory = DataDir::make(args.data_dir.clone())?;
+    log::say(&format!("data and logs: {}", directory.path().display()));
+    let children = Arc::new(Children::new(directory.path().to_owned(), !args.no_restart)?);
     let result = tokio::select! {
-        result = start_cluster(&args, &ports, folder.path(), &children) => match result {
+        result = start_cluster(&args, &ports, directory.path(), &children) => match result {
             Ok(()) => tokio::select! {
                 _ = signals.next() => Ok(()),
                 why = children.startup_failed() => Err(why),
@@ -139,16 +139,16 @@ async fn serve(args: DevArgs) -> Result<(), Failure> {
         _ = signals.next() => Ok(()),
     };
     children.stop().await;
-    folder.close();
+    directory.close();
     result
 }
 
 /// Starts the replicas and agents, and announces the cluster once every worker is Available.
-async fn start_cluster(args: &DevArgs, ports: &Ports, folder: &Path, children: &Arc<Children>) -> Result<(), Failure> {
-    let secure = args.secure.then(|| config::certificates(folder)).transpose()?;
+async fn start_cluster(args: &DevArgs, ports: &Ports, directory: &Path, children: &Arc<Children>) -> Result<(), Failure> {
+    let secure = args.secure.then(|| config::certificates(directory)).transpose()?;
     let ca = secure.as_ref().map(|certificates| certificates.ca.as_path());
     for id in 1..=args.replicas {
-        children.start(config::replica(folder, ports, id, args.replicas, secure.as_ref())?);
+        children.start(config::replica(directory, ports, id, args.replicas, secure.as_ref())?);
     }
     let endpoints: Vec<String> = (1..=args.replicas).map(|id| ports.client(id)).collect();
     // Programs read the endpoints followed by `ready`. An interactive user gets suggested commands instead.
@@ -159,8 +159,8 @@ async fn start_cluster(args: &DevArgs, ports: &Ports, folder: &Path, children: &
     let mut variables = Vec::from_iter(endpoints_variable(&endpoints).filter(|_| is_interactive || terminal::stderr_is_terminal()));
     let (mut client, deadline) = (Client::builder(&endpoints), Instant::now() + limits::STARTUP_TIMEOUT);
     if let Some(ca) = ca {
-        tokens::make(folder, deadline).await?;
-        let token = folder.join(tokens::ADMIN_TOKEN_FILE);
+        tokens::make(directory, deadline).await?;
+        let token = directory.join(tokens::ADMIN_TOKEN_FILE);
         variables.push(format!("REMUDA_CACERT='{}' REMUDA_TOKEN_FILE='{}'", ca.display(), token.display()));
         client = client.ca_file(ca).token_file(token);
     }
@@ -169,14 +169,14 @@ async fn start_cluster(args: &DevArgs, ports: &Ports, folder: &Path, children: &
     }
     let client = client.build()?;
     wait_for_replica(&client, args.replicas, deadline).await?;
-    let mut root = create_pool(&client, root::choose(args.root.as_deref(), folder), args.root.is_some(), deadline).await?;
+    let mut root = create_pool(&client, root::choose(args.root.as_deref(), directory), args.root.is_some(), deadline).await?;
     if is_interactive && root.is_ok() {
         log::say("preparing fresh roots, which takes a while the first time; use `--root off` to skip this");
     }
-    root::share_templates(folder, args.workers)
-        .map_err(|error| Failure::other(format!("{}: {error}", folder.display())))?;
+    root::share_templates(directory, args.workers)
+        .map_err(|error| Failure::other(format!("{}: {error}", directory.display())))?;
     for id in 1..=args.workers {
-        children.start(config::agent(folder, ports, id, &endpoints, secure.as_ref())?);
+        children.start(config::agent(directory, ports, id, &endpoints, secure.as_ref())?);
     }
     if let Some(reason) = wait_for_workers(&client, args.workers, deadline).await? {
         // Only fall back to running without a fresh root if the user did not ask for or customize one.
@@ -206,9 +206,9 @@ fn welcome_message(args: &DevArgs, console: &str, root: &str, variables: &[Strin
     let (replicas, workers) = (count(args.replicas.into(), "replica"), count(args.workers.into(), "worker"));
     let own = std::env::current_exe().ok();
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let found = std::env::split_paths(&path).find_map(|folder| folder.join("remuda").canonicalize().ok());
-    let folder = own.as_deref().filter(|_| found != own).and_then(Path::parent);
-    let path = folder.map(|folder| format!("PATH='{}':\"$PATH\"", folder.display()));
+    let found = std::env::split_paths(&path).find_map(|directory| directory.join("remuda").canonicalize().ok());
+    let directory = own.as_deref().filter(|_| found != own).and_then(Path::parent);
+    let path = directory.map(|directory| format!("PATH='{}':\"$PATH\"", directory.display()));
     let exports: String = path.iter().chain(variables).map(|variable| format!("  export {variable}\n")).collect();
     format!(
         "{replicas} and {workers} are ready on this machine. Press Ctrl-C to stop.\n{root}\nConsole: {console}\nIn another terminal:\n{exports}  \

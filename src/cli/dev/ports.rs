@@ -143,8 +143,8 @@ struct Lock {
 }
 
 impl Lock {
-    fn take(folder: &Path, base: u16) -> Option<Self> {
-        let path = folder.join(format!("remuda-ports-{base}.lock"));
+    fn take(directory: &Path, base: u16) -> Option<Self> {
+        let path = directory.join(format!("remuda-ports-{base}.lock"));
         let file = OpenOptions::new().create(true).truncate(false).write(true).open(&path).ok()?;
         flock(&file, FlockOperation::NonBlockingLockExclusive).ok()?;
         // The previous holder may have deleted the file after we opened it but before we locked it.
@@ -179,18 +179,18 @@ mod tests {
 
     #[test]
     fn block_stays_locked_until_dropped() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let first = Lock::take(folder.path(), 10_000).expect("free");
-        assert!(Lock::take(folder.path(), 10_000).is_none());
+        let directory = tempfile::tempdir().expect("a folder");
+        let first = Lock::take(directory.path(), 10_000).expect("free");
+        assert!(Lock::take(directory.path(), 10_000).is_none());
         drop(first);
-        assert!(Lock::take(folder.path(), 10_000).is_some());
-        assert_eq!(std::fs::read_dir(folder.path()).expect("there").count(), 0, "nothing is left behind");
+        assert!(Lock::take(directory.path(), 10_000).is_some());
+        assert_eq!(std::fs::read_dir(directory.path()).expect("there").count(), 0, "nothing is left behind");
     }
 
     #[test]
     fn free_blocks_do_not_overlap() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let taken: Vec<_> = (0..3).map(|_| Ports::free(folder.path()).expect("free")).collect();
+        let directory = tempfile::tempdir().expect("a folder");
+        let taken: Vec<_> = (0..3).map(|_| Ports::free(directory.path()).expect("free")).collect();
         let mut bases: Vec<_> = taken.iter().map(|p| p.base).collect();
         bases.sort_unstable();
         bases.dedup();

@@ -32,8 +32,8 @@ struct Content<'a> {
 }
 
 /// Atomically replaces `dev.json` with the given list of children.
-pub(super) fn write(folder: &Path, children: &[Entry]) -> Result<(), Failure> {
-    let path = folder.join("dev.json");
+pub(super) fn write(directory: &Path, children: &[Entry]) -> Result<(), Failure> {
+    let path = directory.join("dev.json");
     let text = serde_json::to_string_pretty(&Content { children });
     let text = text.map_err(|error| Failure::other(format!("cannot write {}: {error}", path.display())))?;
     whole_file::write(&path, &format!("{text}\n"), 0o600, Durability::Nothing)
@@ -45,17 +45,17 @@ mod tests {
 
     #[test]
     fn the_file_has_the_documented_shape_and_no_leftovers() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a folder");
         let endpoints = BTreeMap::from([("client", "127.0.0.1:7400".to_owned())]);
         let entry = Entry { role: "replica", id: "1".into(), pid: 7, endpoints };
-        write(folder.path(), &[]).expect("written");
-        write(folder.path(), &[entry]).expect("written again");
-        let text = std::fs::read_to_string(folder.path().join("dev.json")).expect("there");
+        write(directory.path(), &[]).expect("written");
+        write(directory.path(), &[entry]).expect("written again");
+        let text = std::fs::read_to_string(directory.path().join("dev.json")).expect("there");
         let value: serde_json::Value = serde_json::from_str(&text).expect("JSON");
         let child = serde_json::json!(
             {"role": "replica", "id": "1", "pid": 7, "endpoints": {"client": "127.0.0.1:7400"}}
         );
         assert_eq!(value, serde_json::json!({"children": [child]}));
-        assert_eq!(std::fs::read_dir(folder.path()).expect("there").count(), 1);
+        assert_eq!(std::fs::read_dir(directory.path()).expect("there").count(), 1);
     }
 }

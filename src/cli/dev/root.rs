@@ -17,7 +17,7 @@ use crate::terminal;
 const OFF: &str = "off";
 
 /// Returns the fresh root settings to try, or the reason for not using a fresh root.
-pub(super) fn choose(requested: Option<&str>, folder: &Path) -> Root {
+pub(super) fn choose(requested: Option<&str>, directory: &Path) -> Root {
     let device = |path: &Path| std::fs::metadata(path).ok().map(|found| found.dev());
     let from = match requested {
         Some(OFF) => return Err("--root off".to_owned()),
@@ -26,13 +26,13 @@ pub(super) fn choose(requested: Option<&str>, folder: &Path) -> Root {
         None if !rustix::process::geteuid().is_root() => return Err("run `sudo remuda dev` to enable it".to_owned()),
         None if !terminal::stdout_is_terminal() => return Err("use --root host to enable it".to_owned()),
         // Across file systems, the whole system would have to be copied, possibly into memory.
-        None if device(folder) != device(Path::new("/usr")) => {
+        None if device(directory) != device(Path::new("/usr")) => {
             return Err("use a --data-dir on the same file system as /usr to enable it".to_owned());
         }
         None => HOST.to_owned(),
     };
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let has_pasta = std::env::split_paths(&path).any(|folder| folder.join("pasta").is_file());
+    let has_pasta = std::env::split_paths(&path).any(|directory| directory.join("pasta").is_file());
     Ok(RootSettings {
         from,
         network: if has_pasta { Network::Own } else { Network::Host }.into(),
@@ -41,9 +41,9 @@ pub(super) fn choose(requested: Option<&str>, folder: &Path) -> Root {
 }
 
 /// Makes the agents share one template directory, so that each template is built only once.
-pub(super) fn share_templates(folder: &Path, agents: u16) -> std::io::Result<()> {
-    remuda_daemon::files::make_private_folder(&folder.join("templates"))?;
-    for state in (1..=agents).map(|id| folder.join(format!("agent-{id}"))) {
+pub(super) fn share_templates(directory: &Path, agents: u16) -> std::io::Result<()> {
+    remuda_daemon::files::make_private_folder(&directory.join("templates"))?;
+    for state in (1..=agents).map(|id| directory.join(format!("agent-{id}"))) {
         remuda_daemon::files::make_private_folder(&state)?;
         if !state.join("templates").exists() {
             symlink("../templates", state.join("templates"))?;

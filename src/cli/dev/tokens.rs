@@ -18,12 +18,12 @@ pub(super) const JOIN_TOKEN_FILE: &str = "join.token";
 
 /// Creates both accounts through the first replica's local socket, retrying until it is up. A restarted cluster keeps
 /// its existing tokens.
-pub(super) async fn make(folder: &Path, deadline: Instant) -> Result<(), Failure> {
-    let client = Client::new([format!("unix:{}", folder.join("replica-1").join(SOCKET).display())])?;
+pub(super) async fn make(directory: &Path, deadline: Instant) -> Result<(), Failure> {
+    let client = Client::new([format!("unix:{}", directory.join("replica-1").join(SOCKET).display())])?;
     for (name, role, file) in [("admin", Role::Admin, ADMIN_TOKEN_FILE), ("hosts", Role::Join, JOIN_TOKEN_FILE)] {
         let (name, pools) = (name.to_owned(), vec!["*".to_owned()]);
         let request = CreateAccountRequest { name, role: role.into(), pools, ..Default::default() };
-        while let Err(failure) = create_with_token_file(&client, request.clone(), &folder.join(file)).await {
+        while let Err(failure) = create_with_token_file(&client, request.clone(), &directory.join(file)).await {
             pause_before_retry(failure, deadline).await?;
         }
     }

@@ -98,7 +98,7 @@ fn every_variable_that_is_named_exists() {
     });
     let mut known: BTreeSet<String> = settings.collect();
     let root = root();
-    let mut sources: Vec<_> = SOURCE_DIRS.iter().flat_map(|folder| files(&root.join(folder), true, "rs")).collect();
+    let mut sources: Vec<_> = SOURCE_DIRS.iter().flat_map(|directory| files(&root.join(directory), true, "rs")).collect();
     sources.push(root.join("Makefile"));
     for source in sources.iter().filter(|path| !path.starts_with(root.join("src/cli/docs"))) {
         let text = std::fs::read_to_string(source).expect("a source can be read");

@@ -53,8 +53,8 @@ pub(super) fn root() -> PathBuf {
 pub(super) fn pages() -> Vec<Page> {
     let root = root();
     let mut paths = files(&root, false, "md");
-    for folder in PAGE_DIRS {
-        paths.extend(files(&root.join(folder), true, "md"));
+    for directory in PAGE_DIRS {
+        paths.extend(files(&root.join(directory), true, "md"));
     }
     paths.sort();
     assert!(paths.len() > 3, "only {} pages were found", paths.len());
@@ -62,9 +62,9 @@ pub(super) fn pages() -> Vec<Page> {
 }
 
 /// Lists the files in a directory that have the given extension, including subdirectories if `recursive` is set.
-pub(super) fn files(folder: &Path, recursive: bool, extension: &str) -> Vec<PathBuf> {
+pub(super) fn files(directory: &Path, recursive: bool, extension: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    for entry in std::fs::read_dir(folder).into_iter().flatten() {
+    for entry in std::fs::read_dir(directory).into_iter().flatten() {
         let path = entry.expect("a folder of the repository can be read").path();
         if path.is_dir() && recursive {
             found.extend(files(&path, recursive, extension));

@@ -32,24 +32,24 @@ pub(crate) fn reference() -> [(&'static str, String); 5] {
 
 /// Writes the reference or the man pages into a directory, creating it if necessary.
 pub(crate) fn generate(command: &GenerateCommand) -> Result<(), Failure> {
-    let (GenerateCommand::Reference { folder } | GenerateCommand::Man { folder }) = command;
+    let (GenerateCommand::Reference { folder: directory } | GenerateCommand::Man { folder: directory }) = command;
     let write = || match command {
         GenerateCommand::Reference { .. } => {
-            reference().iter().try_for_each(|(name, text)| std::fs::write(folder.join(name), text))
+            reference().iter().try_for_each(|(name, text)| std::fs::write(directory.join(name), text))
         }
         GenerateCommand::Man { .. } => {
             let mut root = Cli::command().disable_help_subcommand(true);
             root.build();
-            write_man_pages(&root, folder)
+            write_man_pages(&root, directory)
         }
     };
-    let written = std::fs::create_dir_all(folder).and_then(|()| write());
-    written.map_err(|error| Failure::other(format!("{}: {error}", folder.display())))
+    let written = std::fs::create_dir_all(directory).and_then(|()| write());
+    written.map_err(|error| Failure::other(format!("{}: {error}", directory.display())))
 }
 
 /// Writes the man pages for a command and all its visible subcommands.
-fn write_man_pages(command: &clap::Command, folder: &Path) -> io::Result<()> {
+fn write_man_pages(command: &clap::Command, directory: &Path) -> io::Result<()> {
     let source = concat!("Remuda ", env!("CARGO_PKG_VERSION"));
-    clap_mangen::Man::new(command.clone()).source(source).manual("Remuda").generate_to(folder)?;
-    command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()).try_for_each(|subcommand| write_man_pages(subcommand, folder))
+    clap_mangen::Man::new(command.clone()).source(source).manual("Remuda").generate_to(directory)?;
+    command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()).try_for_each(|subcommand| write_man_pages(subcommand, directory))
 }

@@ -16,27 +16,27 @@ use crate::streams::note;
 /// submodules.
 const HOOK_ENV_VARS: [&str; 5] = ["GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE", "GIT_PREFIX", "GIT_COMMON_DIR"];
 
-fn git(folder: &Path, args: &[&str]) -> Result<Output, Failure> {
+fn git(directory: &Path, args: &[&str]) -> Result<Output, Failure> {
     let mut command = Command::new("git");
     for name in HOOK_ENV_VARS {
         command.env_remove(name);
     }
-    command.args(args).current_dir(folder).stdin(Stdio::null()).output().map_err(|error| {
+    command.args(args).current_dir(directory).stdin(Stdio::null()).output().map_err(|error| {
         Failure::other(format!(
             "{} is in a git repository, but git cannot be run to find out which files are ignored: {error}",
-            shown(folder)
+            shown(directory)
         ))
     })
 }
 
 /// Runs a git command that must succeed, and returns its stdout.
-fn git_stdout(folder: &Path, args: &[&str]) -> Result<Vec<u8>, Failure> {
-    let output = git(folder, args)?;
+fn git_stdout(directory: &Path, args: &[&str]) -> Result<Vec<u8>, Failure> {
+    let output = git(directory, args)?;
     if output.status.success() {
         return Ok(output.stdout);
     }
     let why = String::from_utf8_lossy(&output.stderr);
-    Err(Failure::other(format!("git failed to list the files in {}:\n{why}", shown(folder))))
+    Err(Failure::other(format!("git failed to list the files in {}:\n{why}", shown(directory))))
 }
 
 fn parse_path_line(mut line: Vec<u8>) -> PathBuf {
@@ -46,12 +46,12 @@ fn parse_path_line(mut line: Vec<u8>) -> PathBuf {
 
 /// Returns the root of the work tree that contains a directory, or `None` if there is none or git ignores the
 /// directory.
-pub(super) fn work_tree(folder: &Path) -> Result<Option<PathBuf>, Failure> {
-    if !folder.ancestors().any(|above| above.join(".git").exists()) {
+pub(super) fn work_tree(directory: &Path) -> Result<Option<PathBuf>, Failure> {
+    if !directory.ancestors().any(|above| above.join(".git").exists()) {
         return Ok(None);
     }
-    let top = parse_path_line(git_stdout(folder, &["rev-parse", "--show-toplevel"])?);
-    let is_ignored = top != folder && git(folder, &["check-ignore", "--quiet", "."])?.status.success();
+    let top = parse_path_line(git_stdout(directory, &["rev-parse", "--show-toplevel"])?);
+    let is_ignored = top != directory && git(directory, &["check-ignore", "--quiet", "."])?.status.success();
     Ok(Some(top).filter(|_| !is_ignored))
 }
 

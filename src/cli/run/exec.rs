@@ -33,10 +33,10 @@ pub(crate) async fn exec(context: &Context, args: ExecArgs) -> ExitCode {
 }
 
 async fn run_to_end(context: &Context, args: ExecArgs) -> Result<u8, Failure> {
-    let (place, folder) = args.place.split();
+    let (place, directory) = args.place.split();
     reject_tty_flag(&args.terminal, &[place.worker.as_deref().unwrap_or_default()], &args.command)?;
     let env = environment(&args.env)?;
-    let mut files = JobFiles::new(folder.as_deref(), &args.fetch.paths)?;
+    let mut files = JobFiles::new(directory.as_deref(), &args.fetch.paths)?;
     let mut signals = Signals::new()?;
     let (client, lease) = tokio::select! {
         held = find_and_hold(context, &place) => held?,

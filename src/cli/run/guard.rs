@@ -56,9 +56,9 @@ async fn run_to_end(context: &Context, args: AcquireArgs) -> Result<u8, Failure>
     }
     // Use a new lease file, because REMUDA_LEASE may already name another one. Create its directory first, since the
     // lease is useless without it.
-    let folder = tempfile::Builder::new().prefix("remuda-lease-").tempdir();
-    let folder = folder.map_err(|error| Failure::other(format!("cannot write a lease file: {error}")))?;
-    let file = folder.path().join("lease.json");
+    let directory = tempfile::Builder::new().prefix("remuda-lease-").tempdir();
+    let directory = directory.map_err(|error| Failure::other(format!("cannot write a lease file: {error}")))?;
+    let file = directory.path().join("lease.json");
     let mut signals = Signals::new()?;
     let acquired = async {
         let times = (waiting::wait_timeout(args.wait, DEFAULT_WAIT), args.ttl);

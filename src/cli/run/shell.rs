@@ -63,12 +63,12 @@ async fn run_to_end(context: &Context, args: ShellArgs, killed_by_ctrl_c: &Atomi
         return Err(Failure::usage("standard input and output must be a terminal; without one use `remuda exec`"));
     }
     let ShellArgs { place, pool, selector, wait, id, command } = args;
-    let (place, folder) = place.split();
+    let (place, directory) = place.split();
     let wants_new = pool.is_some() || !selector.is_empty() || wait.is_some();
     if wants_new && place.worker.is_some() {
         return Err(Failure::usage("either name a worker that you hold or pass options for leasing one, not both"));
     }
-    let shell = Shell { id, command, files: JobFiles::new(folder.as_deref(), &[])?, killed_by_ctrl_c };
+    let shell = Shell { id, command, files: JobFiles::new(directory.as_deref(), &[])?, killed_by_ctrl_c };
     let mut signals = Signals::new()?;
     if !wants_new {
         let held = tokio::select! {

@@ -106,8 +106,8 @@ impl Software {
     }
 }
 
-fn names_in(folder: &Path) -> std::io::Result<Vec<OsString>> {
-    fs::read_dir(folder)?.map(|entry| Ok(entry?.file_name())).collect()
+fn names_in(directory: &Path) -> std::io::Result<Vec<OsString>> {
+    fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name())).collect()
 }
 
 fn is_executable(file: &Path) -> bool {
@@ -116,13 +116,13 @@ fn is_executable(file: &Path) -> bool {
 
 /// Finds the file named `wanted`, or else the newest one whose name starts with it, as versioned downloads do.
 /// Executables are preferred over files such as checksums.
-fn find_program(folder: &Path, wanted: &Path) -> Option<PathBuf> {
-    if folder.join(wanted).is_file() {
+fn find_program(directory: &Path, wanted: &Path) -> Option<PathBuf> {
+    if directory.join(wanted).is_file() {
         return Some(wanted.to_owned());
     }
     let begins = |name: &OsString| name.to_string_lossy().starts_with(&*wanted.to_string_lossy());
-    let names = names_in(folder).ok()?.into_iter().filter(begins).map(PathBuf::from);
+    let names = names_in(directory).ok()?.into_iter().filter(begins).map(PathBuf::from);
     names.max_by_key(|name| {
-        (is_executable(&folder.join(name)), fs::metadata(folder.join(name)).and_then(|found| found.modified()).ok())
+        (is_executable(&directory.join(name)), fs::metadata(directory.join(name)).and_then(|found| found.modified()).ok())
     })
 }

@@ -59,9 +59,9 @@ pub(in crate::run) struct JobFiles {
 impl JobFiles {
     /// Finds and lists the project and validates the `--fetch` paths, so that local errors surface before a worker is
     /// leased.
-    pub(in crate::run) fn new(folder: Option<&Path>, fetch: &[PathBuf]) -> Result<Self, Failure> {
+    pub(in crate::run) fn new(directory: Option<&Path>, fetch: &[PathBuf]) -> Result<Self, Failure> {
         let began = SystemTime::now();
-        let project = folder.map(Project::find).transpose()?;
+        let project = directory.map(Project::find).transpose()?;
         let within = project.as_ref().map_or("", |project| &project.folder);
         let results = fetch.iter().map(|typed| result_path(within, typed)).collect::<Result<_, _>>()?;
         let listed = project.as_ref().map(Project::source).transpose()?.map(|source| (source, Instant::now()));

@@ -256,10 +256,10 @@ mod tests {
 
     #[test]
     fn stages_download_inside_the_destination_directory() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a folder");
         for name in [".", "out"] {
-            let download = Download::new(folder.path().to_str().expect("text"), name).expect("one can write there");
-            assert_eq!(download.part.0.parent(), Some(folder.path()), "{name}");
+            let download = Download::new(directory.path().to_str().expect("text"), name).expect("one can write there");
+            assert_eq!(download.part.0.parent(), Some(directory.path()), "{name}");
         }
     }
 }
