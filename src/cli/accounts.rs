@@ -85,7 +85,11 @@ fn role(word: RoleArg) -> Role {
     }
 }
 
-async fn create_account(client: &Client, request: CreateAccountRequest, token: &AccessToken) -> Result<(), remuda_client::Error> {
+async fn create_account(
+    client: &Client,
+    request: CreateAccountRequest,
+    token: &AccessToken,
+) -> Result<(), remuda_client::Error> {
     let request = CreateAccountRequest { secret_sha256: token.hash().0.to_vec(), ..request };
     client.ask_with(Patience::default().with_effect(), request).await.map(drop)
 }
@@ -93,7 +97,11 @@ async fn create_account(client: &Client, request: CreateAccountRequest, token: &
 /// Creates an account and stores its access token in the file at `path`.
 ///
 /// If the file already contains a token for that account, the token is reused, so the command can be repeated.
-pub(crate) async fn create_with_token_file(client: &Client, request: CreateAccountRequest, path: &Path) -> Result<(), Failure> {
+pub(crate) async fn create_with_token_file(
+    client: &Client,
+    request: CreateAccountRequest,
+    path: &Path,
+) -> Result<(), Failure> {
     let path = &whole_file::resolve_target(path)?;
     let is_new = !path.exists();
     let token = if is_new {

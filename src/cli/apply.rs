@@ -28,8 +28,8 @@ struct PoolChange {
 pub(crate) async fn apply(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
     let name = files::name(&args.file);
     let text = files::read(&args.file).map_err(|e| Failure::usage(format!("{}: {e}", name.display())))?;
-    let wanted =
-        spec::parse_file(&name, &text).map_err(|problems| Failure::usage(ConfigError::Problems(problems).to_string()))?;
+    let wanted = spec::parse_file(&name, &text)
+        .map_err(|problems| Failure::usage(ConfigError::Problems(problems).to_string()))?;
     let client = context.client()?;
     let mut done = Vec::new();
     for pool in wanted {
@@ -46,7 +46,12 @@ pub(crate) async fn apply(context: &Context, args: ApplyArgs) -> Result<(), Fail
     print(context.output, &done, args.dry_run)
 }
 
-async fn apply_pool(client: &Client, wanted: DesiredPool, dry_run: bool, format: Format) -> Result<PoolChange, Failure> {
+async fn apply_pool(
+    client: &Client,
+    wanted: DesiredPool,
+    dry_run: bool,
+    format: Format,
+) -> Result<PoolChange, Failure> {
     crate::pools::check_supported(client, &wanted.spec).await?;
     let pool = wanted.name.clone();
     let found = client.ask(GetPoolRequest { name: pool.clone(), read: None }).await;
@@ -120,7 +125,12 @@ fn collect_differences(path: &str, from: &Value, to: &Value, found: &mut Vec<Str
     let keys: std::collections::BTreeSet<_> = old.keys().chain(new.keys()).collect();
     for key in keys {
         let child_path = if path.is_empty() { key.clone() } else { format!("{path}.{key}") };
-        collect_differences(&child_path, old.get(key).unwrap_or(&Value::Null), new.get(key).unwrap_or(&Value::Null), found);
+        collect_differences(
+            &child_path,
+            old.get(key).unwrap_or(&Value::Null),
+            new.get(key).unwrap_or(&Value::Null),
+            found,
+        );
     }
 }
 

@@ -31,19 +31,19 @@ pub(crate) use complete::completions;
 pub(crate) use context::Context;
 pub(crate) use daemons::{AgentArgs, DevArgs, ServerArgs};
 pub(crate) use holders::{
-    AcquireArgs, CopyArgs, ExecArgs, HeldWorkerArgs, LegacyWorkerArgs, OutcomeArg, RenewArgs, ReturnArgs, RunArgs, ShellArgs,
-    TerminalArgs, LeaseRequestArgs,
+    AcquireArgs, CopyArgs, ExecArgs, HeldWorkerArgs, LeaseRequestArgs, LegacyWorkerArgs, OutcomeArg, RenewArgs,
+    ReturnArgs, RunArgs, ShellArgs, TerminalArgs,
 };
 pub(crate) use jobs::{JobArgs, JobsArgs, LogsArgs, StopArgs};
 pub(crate) use operators::{
-    AddReplicaArgs, ApplyArgs, ClusterCommand, DrainArgs, EventsArgs, ExplainArgs, MaintenanceArgs, PoolCommand,
-    PoolUpdateArgs, PoolWriteArgs, RemoveReplicaArgs, RetireArgs, ReturnGetArgs, ReturnsCommand, StateArg, AfterDrainArg,
+    AddReplicaArgs, AfterDrainArg, ApplyArgs, ClusterCommand, DrainArgs, EventsArgs, ExplainArgs, MaintenanceArgs,
+    PoolCommand, PoolUpdateArgs, PoolWriteArgs, RemoveReplicaArgs, RetireArgs, ReturnGetArgs, ReturnsCommand, StateArg,
     WorkerCommand, WorkerListArgs, WorkerOperationArgs,
 };
 pub(crate) use parse::parse;
 pub(crate) use runners::{
-    BuildkiteArgs, CiServerArgs, CommandArgs, GiteaArgs, GithubArgs, IdleArgs, OnStopArg, RunnersArgs, RunnersCommand,
-    SignalArg, CiSystemCommand,
+    BuildkiteArgs, CiServerArgs, CiSystemCommand, CommandArgs, GiteaArgs, GithubArgs, IdleArgs, OnStopArg, RunnersArgs,
+    RunnersCommand, SignalArg,
 };
 
 /// The client endpoints on which `remuda dev` listens by default.

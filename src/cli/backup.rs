@@ -25,7 +25,7 @@ use remuda_wire::v1::cluster_service_client::ClusterServiceClient;
 use serde_json::{Value, json};
 
 use crate::args::{BackupCommand, Context, RestoreArgs};
-use crate::cells::{key_value_list, format_time};
+use crate::cells::{format_time, key_value_list};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::recover::{first_replica, report_new_cluster};
@@ -67,7 +67,8 @@ async fn save(context: &Context, path: &Path) -> Result<(), Failure> {
     }
     let to_failure = |error: &dyn Display| Failure::other(format!("cannot write {}: {error}", path.display()));
     let destination = whole_file::resolve_target(path)?;
-    let name = destination.file_name().ok_or_else(|| Failure::usage(format!("{} is not a file name", path.display())))?;
+    let name =
+        destination.file_name().ok_or_else(|| Failure::usage(format!("{} is not a file name", path.display())))?;
     let name: String = name.to_string_lossy().chars().take(MAX_TEMP_PREFIX_CHARS).collect();
     let directory = folder_of(&destination);
     remove_abandoned(directory, |found| is_partial(&name, found));
@@ -112,7 +113,9 @@ async fn receive(context: &Context, mut on_chunk: impl FnMut(&[u8]) -> Result<()
 /// Returns `true` if `found` is the name of a temporary file created by `backup save` for the backup `name`.
 fn is_partial(name: &str, found: &str) -> bool {
     let random_part = found.strip_prefix(name).and_then(|rest| rest.strip_suffix(PARTIAL_SUFFIX));
-    random_part.is_some_and(|random_part| random_part.len() == 6 && random_part.bytes().all(|byte| byte.is_ascii_alphanumeric()))
+    random_part.is_some_and(|random_part| {
+        random_part.len() == 6 && random_part.bytes().all(|byte| byte.is_ascii_alphanumeric())
+    })
 }
 
 async fn check(context: &Context, path: &Path) -> Result<(), Failure> {
@@ -187,7 +190,8 @@ async fn examine(path: &Path) -> Result<BackupSummary, Failure> {
     let to_failure = |error: io::Error| Failure::other(format!("cannot unpack the backup: {error}"));
     let parent = if is_stream { std::env::temp_dir() } else { folder_of(path).to_owned() };
     // The backup's directory may be read-only, so fall back to the temporary directory.
-    let copy = ScratchDir::create(&parent, CHECK_DIR_PREFIX).or_else(|_| ScratchDir::create(&std::env::temp_dir(), CHECK_DIR_PREFIX));
+    let copy = ScratchDir::create(&parent, CHECK_DIR_PREFIX)
+        .or_else(|_| ScratchDir::create(&std::env::temp_dir(), CHECK_DIR_PREFIX));
     let copy = copy.map_err(to_failure)?;
     let (backup, state) = (path.to_owned(), copy.path().join("state"));
     fs::create_dir(&state).map_err(to_failure)?;
@@ -232,7 +236,10 @@ fn open(path: &Path) -> Result<(Archive<Box<dyn Read>>, u64), Failure> {
     let archive = Archive::open(input).map_err(|error| read_failure(path, &error))?;
     let length = archive.length();
     match found.filter(|found| *found != length) {
-        Some(found) => Err(Failure::File(format!("{}: the file has {found} bytes, but the backup was saved with {length}", path.display()))),
+        Some(found) => Err(Failure::File(format!(
+            "{}: the file has {found} bytes, but the backup was saved with {length}",
+            path.display()
+        ))),
         None => Ok((archive, length)),
     }
 }

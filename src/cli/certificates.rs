@@ -19,7 +19,7 @@ use remuda_wire::convert::timestamp;
 use serde_json::{Value, json};
 
 use crate::args::{CertCommand, CertReplicaArgs, CertShowArgs, Context};
-use crate::cells::{key_value_list, format_time, format_table};
+use crate::cells::{format_table, format_time, key_value_list};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::streams::note;
@@ -56,8 +56,9 @@ impl CertFiles {
 
     fn read(&self) -> Result<Pair, Failure> {
         let read = |path: &Path| {
-            let to_failure =
-                |error| Failure::File(format!("cannot read {}: {error}; run `remuda cert ca` to create a CA", path.display()));
+            let to_failure = |error| {
+                Failure::File(format!("cannot read {}: {error}; run `remuda cert ca` to create a CA", path.display()))
+            };
             files::read(path).map_err(to_failure)
         };
         Ok(Pair { cert: read(&self.cert)?, key: read(&self.key)? })
@@ -73,7 +74,10 @@ impl CertFiles {
 pub(crate) fn create_ca(directory: &Path) -> Result<CertFiles, Failure> {
     let files = CertFiles::at(directory, "ca");
     if let Some(existing) = [&files.key, &files.cert].into_iter().find(|path| path.exists()) {
-        return Err(Failure::usage(format!("{} already exists: use a different directory to create another CA", existing.display())));
+        return Err(Failure::usage(format!(
+            "{} already exists: use a different directory to create another CA",
+            existing.display()
+        )));
     }
     let created = fs::create_dir_all(directory);
     created.map_err(|error| Failure::other(format!("cannot create {}: {error}", directory.display())))?;
@@ -86,7 +90,9 @@ fn replica(args: &CertReplicaArgs) -> Result<CertFiles, Failure> {
     let hosts: Vec<_> = args.hosts.iter().map(|host| host.strip_suffix('.').unwrap_or(host).to_owned()).collect();
     let (directory, name) = (&args.folder.dir, &hosts[0]);
     if name == "ca" {
-        return Err(Failure::usage("the files for host `ca` would overwrite the CA's files: list a different host first"));
+        return Err(Failure::usage(
+            "the files for host `ca` would overwrite the CA's files: list a different host first",
+        ));
     }
     let files = create_replica_cert(directory, name, &hosts, &args.peer_name)?;
     let [own, ca] = [&files.cert, &CertFiles::at(directory, "ca").cert].map(|path| make::describe(path));
@@ -99,8 +105,18 @@ fn replica(args: &CertReplicaArgs) -> Result<CertFiles, Failure> {
 }
 
 /// Creates a replica certificate and key, signed by the CA in the same directory.
-pub(crate) fn create_replica_cert(directory: &Path, name: &str, hosts: &[String], peer_name: &str) -> Result<CertFiles, Failure> {
-    let pair = make::replica(&CertFiles::at(directory, "ca").read()?, hosts, peer_name, Validity::days(REPLICA_VALIDITY_DAYS))?;
+pub(crate) fn create_replica_cert(
+    directory: &Path,
+    name: &str,
+    hosts: &[String],
+    peer_name: &str,
+) -> Result<CertFiles, Failure> {
+    let pair = make::replica(
+        &CertFiles::at(directory, "ca").read()?,
+        hosts,
+        peer_name,
+        Validity::days(REPLICA_VALIDITY_DAYS),
+    )?;
     let files = CertFiles::at(directory, name);
     files.write(&pair)?;
     Ok(files)

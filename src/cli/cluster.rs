@@ -67,7 +67,8 @@ pub(crate) async fn cluster(context: &Context, command: ClusterCommand) -> Resul
             check_health(&status, args.check)
         }
         ClusterCommand::Transfer(args) => {
-            let patience = Patience { total: TRANSFER_TIMEOUT, attempt: TRANSFER_TIMEOUT / 2, ..Patience::default() }.with_effect();
+            let patience = Patience { total: TRANSFER_TIMEOUT, attempt: TRANSFER_TIMEOUT / 2, ..Patience::default() }
+                .with_effect();
             let answered = client.ask_with(patience, TransferLeaderRequest { to: args.to }).await?;
             output::print(context.output, &answered.answer)
         }
@@ -122,7 +123,8 @@ fn check_health(status: &GetClusterStatusResponse, check: bool) -> Result<(), Fa
     if status.leader_id == 0 || failed.iter().any(|check| check.name == reasons::NO_LEADER.name) {
         return Err(Failure::Unhealthy("the cluster has no leader".to_owned()));
     }
-    let unreachable: Vec<_> = status.replicas.iter().filter(|r| r.role == "UNREACHABLE").map(|r| r.id.to_string()).collect();
+    let unreachable: Vec<_> =
+        status.replicas.iter().filter(|r| r.role == "UNREACHABLE").map(|r| r.id.to_string()).collect();
     let unreachable = (!unreachable.is_empty()).then(|| format!("not reachable: replica {}", unreachable.join(", ")));
     let failed = failed.iter().map(|check| format!("{}: {}", check.name, check.problem));
     let problems: Vec<String> = unreachable.into_iter().chain(failed).collect();

@@ -53,9 +53,8 @@ fn unreachable_message(replicas: &[Replica]) -> String {
             "the replicas serve the console on loopback only; run `ssh -L {port}:127.0.0.1:{port} REPLICA` and open \
              http://127.0.0.1:{port}/console/"
         ),
-        None => {
-            "cannot reach any replica's console from this machine; check the replicas' `listen.admin` setting".to_owned()
-        }
+        None => "cannot reach any replica's console from this machine; check the replicas' `listen.admin` setting"
+            .to_owned(),
     }
 }
 

@@ -33,9 +33,14 @@ const COMMAND_LOG_FILTER: &str = "error";
 pub(crate) fn start_logging(command: &Command) -> Result<(), Failure> {
     let has_runners = matches!(command, Command::Runners(runners) if matches!(**runners, RunnersCommand::Serve(_)));
     let daemon = has_runners || matches!(command, Command::Server(_) | Command::Agent(_));
-    let filter = log_filter(std::env::var_os("REMUDA_LOG"), if daemon { DAEMON_LOG_FILTER } else { COMMAND_LOG_FILTER })?;
+    let filter =
+        log_filter(std::env::var_os("REMUDA_LOG"), if daemon { DAEMON_LOG_FILTER } else { COMMAND_LOG_FILTER })?;
     let is_long_running = daemon || matches!(command, Command::Dev(_));
-    init_subscriber(is_long_running, filter, std::env::var("REMUDA_LOG_FORMAT").is_ok_and(|format| unquote(&format) == "json"))
+    init_subscriber(
+        is_long_running,
+        filter,
+        std::env::var("REMUDA_LOG_FORMAT").is_ok_and(|format| unquote(&format) == "json"),
+    )
 }
 
 /// Installs the global log subscriber. Logging never blocks a task, even if the log's reader is slow.

@@ -54,8 +54,12 @@ pub(crate) async fn events(context: &Context, args: EventsArgs) -> Result<(), Fa
         // Without `--since`, the user did not ask for compacted events, so restart at the oldest retained one.
         Err(Failure::Call(error)) if args.since.is_none() && error.is("REVISION_COMPACTED") => {
             let oldest = oldest(&error).ok_or(Failure::Call(error))?;
-            print_events(&client, context.output, &WatchOptions { from: remuda_client::From::Revision(oldest), ..options })
-                .await
+            print_events(
+                &client,
+                context.output,
+                &WatchOptions { from: remuda_client::From::Revision(oldest), ..options },
+            )
+            .await
         }
         done => done,
     }
@@ -92,7 +96,8 @@ async fn print_events(client: &Client, format: Format, options: &WatchOptions) -
     let as_one_document = options.no_follow && matches!(format, Format::Json | Format::Yaml);
     let mut all = WatchEventsResponse::default();
     // Stop following when the reader closes the pipe, so that a script that waited for one event can continue.
-    let mut stdout_closed = pin!(async { if options.no_follow { pending().await } else { streams::wait_for_stdout_close().await } });
+    let mut stdout_closed =
+        pin!(async { if options.no_follow { pending().await } else { streams::wait_for_stdout_close().await } });
     loop {
         let part = tokio::select! {
             part = watch.0.next() => part,

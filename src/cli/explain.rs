@@ -10,7 +10,7 @@ use remuda_server::health::cluster::KINDS;
 use remuda_wire::{reasons, state_reasons};
 
 use crate::args::ExplainArgs;
-use crate::failure::{Failure, NEW_CLUSTER_REASONS, CLIENT_REASONS, REPLICA_DUPLICATED, REPLICA_LOST, REPLICA_REMOVED};
+use crate::failure::{CLIENT_REASONS, Failure, NEW_CLUSTER_REASONS, REPLICA_DUPLICATED, REPLICA_LOST, REPLICA_REMOVED};
 use crate::{output, terminal};
 
 /// The reasons that the CLI reports for jobs and benchmarks, as name, meaning and remedy.
@@ -131,7 +131,8 @@ mod tests {
         let cluster = reasons::ALL.iter().map(|reason| reason.name).chain(state_reasons::all().map(|row| row.name));
         let known = cluster.chain(remuda_server::health::cluster::names()).chain(reason::ALL.iter().copied());
         // These reasons have no table, so extract them from the source code that reports them.
-        let jobs: Vec<_> = reason_codes_between(include_str!("../agent/supervisor/serve.rs"), "format!(\"", ": ").collect();
+        let jobs: Vec<_> =
+            reason_codes_between(include_str!("../agent/supervisor/serve.rs"), "format!(\"", ": ").collect();
         let commands: Vec<_> = reason_codes_between(include_str!("failure.rs"), "    \"", "\",").collect();
         let python: Vec<_> = [
             include_str!("../clients/python/remuda/_acquire.py"),

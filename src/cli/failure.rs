@@ -291,7 +291,9 @@ fn hint(error: &Error) -> Option<&'static str> {
         return Some("nothing has run; repeat the command to wait again");
     }
     if error.is(reasons::STALE_LEASE.name) && crate::terminal::stderr_is_terminal() {
-        return Some("the lease has ended, and the worker was cleaned. Acquire a new one, and use --ttl to keep it longer");
+        return Some(
+            "the lease has ended, and the worker was cleaned. Acquire a new one, and use --ttl to keep it longer",
+        );
     }
     let own = CLIENT_REASONS.iter().find(|(name, ..)| error.is(name)).map(|(.., remedy)| *remedy);
     // The standard remedy for a transient error is to retry, but the client has already done that.

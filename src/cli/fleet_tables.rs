@@ -5,7 +5,7 @@
 
 use remuda_wire::v1;
 
-use crate::cells::{format_time, format_table, short_name, since, format_duration, state};
+use crate::cells::{format_duration, format_table, format_time, short_name, since, state};
 use crate::tables::{Tabular, event};
 use crate::{terminal, waiting};
 
@@ -39,11 +39,21 @@ impl Tabular for v1::ListWaitersResponse {
             return "No jobs are waiting.".to_owned();
         }
         let row = |w: &v1::Waiter| {
-            vec![w.job_id.clone(), short_name(&w.pool), since(w.queued_at), w.holder.clone(), describe_request(w), waiting::explain_wait(w)]
+            vec![
+                w.job_id.clone(),
+                short_name(&w.pool),
+                since(w.queued_at),
+                w.holder.clone(),
+                describe_request(w),
+                waiting::explain_wait(w),
+            ]
         };
         let mut waiters: Vec<_> = self.waiters.iter().collect();
         waiters.sort_by_key(|waiter| waiting::queue_order(waiter));
-        terminal::fit_to_width(&format_table(&["JOB", "POOL", "SINCE", "BY", "WANTS", "WHY"], waiters.into_iter().map(row)))
+        terminal::fit_to_width(&format_table(
+            &["JOB", "POOL", "SINCE", "BY", "WANTS", "WHY"],
+            waiters.into_iter().map(row),
+        ))
     }
 }
 
@@ -57,7 +67,12 @@ fn describe_request(waiter: &v1::Waiter) -> String {
 impl Tabular for v1::ListPoolMinutesResponse {
     fn table(&self) -> String {
         let row = |m: &v1::PoolMinute| {
-            let waits = [format_duration(m.acquire_wait_p50), format_duration(m.acquire_wait_p99), format_duration(m.return_p50), format_duration(m.return_p99)];
+            let waits = [
+                format_duration(m.acquire_wait_p50),
+                format_duration(m.acquire_wait_p99),
+                format_duration(m.return_p50),
+                format_duration(m.return_p99),
+            ];
             let numbers = [m.free, m.free_least, m.waiting].map(|number| number.to_string());
             [format_time(m.at)].into_iter().chain(numbers).chain(waits).collect::<Vec<_>>()
         };

@@ -12,7 +12,7 @@ use remuda_wire::v1::{GetJobRequest, GetJobResponse, Job, Role, Visit, Waiter, j
 use serde_json::{Value, json};
 
 use crate::args::{Context, JobsArgs};
-use crate::cells::{self, key_value_list, format_table, short_name};
+use crate::cells::{self, format_table, key_value_list, short_name};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::{names, tables, terminal, waiting};
@@ -138,7 +138,10 @@ async fn describe_jobs(client: &Client, jobs: &[JobEntry]) -> String {
     }
     if !earlier.is_empty() {
         let named = |job: &JobEntry| [job.exact_name()].into_iter().chain(row(job).drain(1..5)).collect();
-        parts.push(format_table(&["EARLIER", "STATE", "WORKER", "SINCE", "TOOK"], earlier.iter().take(MAX_LISTED).map(named)));
+        parts.push(format_table(
+            &["EARLIER", "STATE", "WORKER", "SINCE", "TOOK"],
+            earlier.iter().take(MAX_LISTED).map(named),
+        ));
     }
     parts.join("\n\n")
 }
@@ -168,7 +171,9 @@ async fn describe_leased(client: &Client, job: &Job, about: &str) -> Description
     let asked = client.ask(GetJobRequest { worker: job.worker.clone(), epoch: job.epoch, read: None }).await;
     let GetJobResponse { mut visits, waited, reason, .. } = asked.unwrap_or_default();
     let waited = match waited {
-        Some(waited) if waited != Default::default() => format!("{}: {reason}", cells::format_rough_duration(Some(waited))),
+        Some(waited) if waited != Default::default() => {
+            format!("{}: {reason}", cells::format_rough_duration(Some(waited)))
+        }
         Some(_) => format!("no: {reason}"),
         None => String::new(),
     };
@@ -224,8 +229,8 @@ pub(crate) fn format_command(words: &[String]) -> String {
 }
 
 fn shell_quote(word: &str) -> String {
-    let is_plain =
-        !word.is_empty() && word.chars().all(|character| character.is_alphanumeric() || "-_./:=@%+,".contains(character));
+    let is_plain = !word.is_empty()
+        && word.chars().all(|character| character.is_alphanumeric() || "-_./:=@%+,".contains(character));
     if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
 }
 

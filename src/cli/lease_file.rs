@@ -84,7 +84,8 @@ pub(crate) fn default_directory() -> Result<PathBuf, Failure> {
     // If HOME is not set, as in a systemd unit, the home directory comes from the user database.
     let home = || std::env::home_dir().filter(|home| home.is_absolute());
     let state = state.or_else(|| home().map(|home| home.join(".local/state")));
-    let state = state.ok_or_else(|| Failure::usage("cannot find a directory for lease files: set HOME or use --lease-file"))?;
+    let state =
+        state.ok_or_else(|| Failure::usage("cannot find a directory for lease files: set HOME or use --lease-file"))?;
     Ok(state.join("remuda").join("leases"))
 }
 
@@ -129,7 +130,12 @@ fn store(path: &Path, key: &LeaseKey, mode: u32, durability: Durability) -> Resu
 
 /// Writes a lease to the worker's default file. If that file holds a lease from another cluster, it is first moved to
 /// another name.
-fn store_in_default_file(directory: &Path, key: &LeaseKey, mode: u32, durability: Durability) -> Result<PathBuf, Failure> {
+fn store_in_default_file(
+    directory: &Path,
+    key: &LeaseKey,
+    mode: u32,
+    durability: Durability,
+) -> Result<PathBuf, Failure> {
     let path = directory.join(default_file_name(&key.worker));
     if let Ok(other) = read(&path)
         && (other.worker != key.worker || !other.secret.is_beside(&key.secret))
@@ -159,7 +165,8 @@ impl LeaseFileGuard {
     /// Writes the lease file. Returns `None` if that fails, which is harmless because this process does not need the
     /// file.
     pub(crate) fn new(key: &LeaseKey) -> Option<Self> {
-        let path = store_in_default_file(&default_directory().ok()?, key, MODE_COMMAND_HELD, Durability::Nothing).ok()?;
+        let path =
+            store_in_default_file(&default_directory().ok()?, key, MODE_COMMAND_HELD, Durability::Nothing).ok()?;
         Some(Self { path, key: key.clone() })
     }
 }
@@ -171,7 +178,8 @@ impl Drop for LeaseFileGuard {
 }
 
 fn text(key: &LeaseKey) -> Result<String, Failure> {
-    serde_json::to_string_pretty(&Content::from_key(key)).map_err(|e| Failure::other(format!("cannot write the lease: {e}")))
+    serde_json::to_string_pretty(&Content::from_key(key))
+        .map_err(|e| Failure::other(format!("cannot write the lease: {e}")))
 }
 
 /// Reads the lease in `path`. Fails if `worker` is given and the lease is for a different worker.
@@ -360,8 +368,9 @@ mod tests {
     fn overwrites_only_leases_of_the_same_cluster() {
         let directory = tempfile::tempdir().expect("a folder");
         let (here, there) = (key("a"), key("b"));
-        let store =
-            |key: &LeaseKey| store_in_default_file(directory.path(), key, MODE_USER_HELD, Durability::Nothing).expect("written");
+        let store = |key: &LeaseKey| {
+            store_in_default_file(directory.path(), key, MODE_USER_HELD, Durability::Nothing).expect("written")
+        };
         let count = || fs::read_dir(directory.path()).expect("there").count();
         let path = store(&here);
         assert_eq!(path, store(&there), "the newest has the path that scripts know");

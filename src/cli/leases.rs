@@ -13,7 +13,9 @@ use remuda_wire::v1::{
 use remuda_wire::{reasons, state_reasons};
 use tonic::Code;
 
-use crate::args::{AcquireArgs, Context, HeldWorkerArgs, LegacyWorkerArgs, OutcomeArg, RenewArgs, ReturnArgs, LeaseRequestArgs};
+use crate::args::{
+    AcquireArgs, Context, HeldWorkerArgs, LeaseRequestArgs, LegacyWorkerArgs, OutcomeArg, RenewArgs, ReturnArgs,
+};
 use crate::failure::Failure;
 use crate::held::{self, LeaseUse};
 use crate::workers::actor;
@@ -53,7 +55,10 @@ pub(crate) async fn request(
 pub(crate) async fn acquire(context: &Context, args: AcquireArgs) -> Result<(), Failure> {
     let client = context.client()?.held_by(&actor());
     let is_interactive = args.ttl.is_none() && terminal::is_interactive_session();
-    let times = (waiting::wait_timeout(args.wait, Duration::ZERO), if is_interactive { Some(INTERACTIVE_TTL) } else { args.ttl });
+    let times = (
+        waiting::wait_timeout(args.wait, Duration::ZERO),
+        if is_interactive { Some(INTERACTIVE_TTL) } else { args.ttl },
+    );
     let request = request(&client, &args.wanted, "acquire".as_ref(), times).await?;
     if args.count > 1 {
         return acquire_all(context, &client, &request, &args).await;
@@ -78,7 +83,9 @@ pub(crate) async fn acquire(context: &Context, args: AcquireArgs) -> Result<(), 
     let (worker, minutes) = (cells::short_name(key.worker.as_str()), INTERACTIVE_TTL.as_secs() / 60);
     let message = match is_interactive {
         true => format!("{worker} is yours for {minutes} minutes after each command, or until `remuda return`."),
-        false => format!("{worker} is yours for {}, or until `remuda return`.", cells::format_duration(granted.remaining)),
+        false => {
+            format!("{worker} is yours for {}, or until `remuda return`.", cells::format_duration(granted.remaining))
+        }
     };
     if output::is_interactive(context.output) {
         return output::line(&message);
@@ -113,7 +120,12 @@ pub(crate) async fn acquire_granted(
 
 /// Fetches the current state of a lease for display. Falls back to the state at the grant if that fails or the deadline
 /// passes.
-async fn current_lease(client: &Client, key: &LeaseKey, granted: v1::Lease, deadline: tokio::time::Instant) -> v1::Lease {
+async fn current_lease(
+    client: &Client,
+    key: &LeaseKey,
+    granted: v1::Lease,
+    deadline: tokio::time::Instant,
+) -> v1::Lease {
     let lease = tokio::time::timeout_at(deadline, client.lease(&key.worker)).await.ok().and_then(Result::ok);
     lease.filter(|lease| lease.epoch == key.epoch).unwrap_or(granted)
 }
@@ -158,7 +170,11 @@ fn write_all(held: &[(LeaseKey, v1::Lease)]) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn find(client: &Client, held: &HeldWorkerArgs, named: &LegacyWorkerArgs) -> Result<(PathBuf, LeaseKey), Failure> {
+async fn find(
+    client: &Client,
+    held: &HeldWorkerArgs,
+    named: &LegacyWorkerArgs,
+) -> Result<(PathBuf, LeaseKey), Failure> {
     let worker = held.worker.as_deref().or(named.named.as_deref());
     held::find(client, held.file.lease_file.as_deref(), worker, LeaseUse::Holder).await
 }

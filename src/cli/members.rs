@@ -49,7 +49,11 @@ async fn add_when_reachable(client: &Client, request: AddReplicaRequest) -> Resu
         match client.ask_with(change_timeouts(), request.clone()).await {
             Err(error) if error.is(reasons::REPLICA_UNREACHABLE.name) && Instant::now() < deadline => {
                 if !notified {
-                    note(format_args!("{}; waiting up to {} seconds for it", error.message(), REACHABLE_TIMEOUT.as_secs()));
+                    note(format_args!(
+                        "{}; waiting up to {} seconds for it",
+                        error.message(),
+                        REACHABLE_TIMEOUT.as_secs()
+                    ));
                     notified = true;
                 }
             }
@@ -113,7 +117,10 @@ fn find(status: &GetClusterStatusResponse, endpoint: &str) -> Result<u64, Failur
     let found = status.replicas.iter().find(|replica| replica.peer_endpoint == endpoint);
     found.map(|replica| replica.id).ok_or_else(|| {
         let known: Vec<_> = status.replicas.iter().map(|replica| replica.peer_endpoint.as_str()).collect();
-        Failure::NotFound(format!("no replica has the peer endpoint {endpoint}; the cluster's peer endpoints are {}", known.join(", ")))
+        Failure::NotFound(format!(
+            "no replica has the peer endpoint {endpoint}; the cluster's peer endpoints are {}",
+            known.join(", ")
+        ))
     })
 }
 

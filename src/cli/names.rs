@@ -101,7 +101,8 @@ pub(crate) fn generate_job_name(program: &OsStr) -> String {
     let program = program.to_string_lossy();
     let program = program.split([' ', '=']).next().unwrap_or_default();
     let stem = Path::new(program).file_stem().unwrap_or_default().to_string_lossy();
-    let stem: String = stem.trim_start_matches(['-', '.']).chars().take_while(is_plain).take(MAX_PROGRAM_NAME_CHARS).collect();
+    let stem: String =
+        stem.trim_start_matches(['-', '.']).chars().take_while(is_plain).take(MAX_PROGRAM_NAME_CHARS).collect();
     // The alphabet has no vowels, so the suffix cannot spell a word.
     let suffix =
         (0..4).filter_map(|_| b"bcdfghjklmnpqrstvwxz23456789".choose(&mut rand::rng()).map(|it| char::from(*it)));

@@ -14,7 +14,7 @@ use remuda_client::{Client, Error};
 use remuda_wire::v1::worker::State;
 use remuda_wire::v1::{self, GetWorkerRequest, ListWorkersRequest, ListWorkersResponse, Then, Worker};
 
-use crate::args::{Context, DrainArgs, AfterDrainArg, WorkerOperationArgs};
+use crate::args::{AfterDrainArg, Context, DrainArgs, WorkerOperationArgs};
 use crate::cells::{self, short_name};
 use crate::failure::Failure;
 use crate::output::{self, Format, Named};
@@ -95,7 +95,11 @@ impl ActionResponse {
 }
 
 /// Applies an action to the selected workers and prints the result.
-pub(crate) async fn apply_action(context: &Context, args: &WorkerOperationArgs, action: WorkerAction) -> Result<(), Failure> {
+pub(crate) async fn apply_action(
+    context: &Context,
+    args: &WorkerOperationArgs,
+    action: WorkerAction,
+) -> Result<(), Failure> {
     let client = context.client()?;
     let (responses, failure) = send_to_all(&client, args, action).await?;
     print(context.output, args, responses)?;
@@ -149,7 +153,11 @@ async fn send_to_all(
 }
 
 /// Returns the full names of the workers that the action should be applied to.
-async fn target_workers(client: &Client, args: &WorkerOperationArgs, action: WorkerAction) -> Result<BTreeSet<String>, Failure> {
+async fn target_workers(
+    client: &Client,
+    args: &WorkerOperationArgs,
+    action: WorkerAction,
+) -> Result<BTreeSet<String>, Failure> {
     if action.epoch() != 0 && args.workers.len() != 1 {
         return Err(Failure::usage("--epoch identifies a single lease: name exactly one worker"));
     }
@@ -186,8 +194,11 @@ async fn no_match_error(client: &Client, args: &WorkerOperationArgs) -> Failure 
         return Failure::NotFound("no worker matches; run `remuda worker list` to see their labels".to_owned());
     };
     let hosts = cells::join_limited(names::hosts(client).await.unwrap_or_default(), MAX_LISTED);
-    let others =
-        if hosts.is_empty() { "agents of earlier releases do not set this label".to_owned() } else { format!("known hosts: {hosts}") };
+    let others = if hosts.is_empty() {
+        "agents of earlier releases do not set this label".to_owned()
+    } else {
+        format!("known hosts: {hosts}")
+    };
     Failure::NotFound(format!("no worker has the label host={host}; {others}"))
 }
 

@@ -73,7 +73,8 @@ named! {
 
 /// The protobuf descriptors of the public API.
 pub(crate) static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
-    DescriptorPool::decode(remuda_wire::FILE_DESCRIPTOR_SET).expect("the descriptors are generated together with the code")
+    DescriptorPool::decode(remuda_wire::FILE_DESCRIPTOR_SET)
+        .expect("the descriptors are generated together with the code")
 });
 
 /// Converts a message to canonical protobuf JSON, including empty lists.
@@ -121,7 +122,11 @@ pub(crate) fn is_interactive(format: Format) -> bool {
 }
 
 /// Prints `sentence` on a terminal, and the full response otherwise.
-pub(crate) fn print_confirmation<M: Named + Tabular>(format: Format, message: &M, sentence: &str) -> Result<(), Failure> {
+pub(crate) fn print_confirmation<M: Named + Tabular>(
+    format: Format,
+    message: &M,
+    sentence: &str,
+) -> Result<(), Failure> {
     if is_interactive(format) { line(sentence) } else { print(format, message) }
 }
 

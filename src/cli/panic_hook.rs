@@ -31,7 +31,10 @@ pub(crate) fn abort_on_panic() {
         // If the thread cannot be spawned, the process aborts without a message.
         let _ = std::thread::Builder::new().spawn(move || {
             let trace = (trace.status() == BacktraceStatus::Captured).then(|| trace.to_string());
-            tracing::error!(trace, "a bug in remuda caused a panic; the process will abort and must be restarted: {text}");
+            tracing::error!(
+                trace,
+                "a bug in remuda caused a panic; the process will abort and must be restarted: {text}"
+            );
             log::flush();
             drop(written);
         });

@@ -2,7 +2,7 @@
 
 use remuda_wire::v1;
 
-use crate::cells::{self, key_value_list, format_rough_duration, format_table, format_duration};
+use crate::cells::{self, format_duration, format_rough_duration, format_table, key_value_list};
 use crate::tables::{Tabular, counts};
 
 /// The maximum number of idle hosts listed.
@@ -14,7 +14,12 @@ impl Tabular for v1::GetPoolStatsResponse {
         let mut failed: Vec<_> = s.returns_failed_by_reason.iter().map(|(k, v)| format!("{v} {k}")).collect();
         failed.sort();
         let ended = s.returns_succeeded + s.returns_failed;
-        let latency = format!("p50 {}, p99 {}, max {}", format_duration(s.return_p50), format_duration(s.return_p99), format_duration(s.return_max));
+        let latency = format!(
+            "p50 {}, p99 {}, max {}",
+            format_duration(s.return_p50),
+            format_duration(s.return_p99),
+            format_duration(s.return_max)
+        );
         let made_way = s.teams.iter().map(|team| team.made_way).sum::<u64>();
         let idle = |host: &v1::IdleHost| format!("{} (no job for {})", host.host, format_rough_duration(host.idle_for));
         let summary = key_value_list(vec![
@@ -46,7 +51,15 @@ fn team(team: &v1::TeamStats) -> Vec<String> {
         yielding => format!("{} ({yielding} make way)", team.workers),
     };
     let (waiting, leases, made_way) = (team.waiting.to_string(), team.leases.to_string(), team.made_way.to_string());
-    vec![name.to_owned(), has, waiting, format_rough_duration(team.longest_wait), leases, format_rough_duration(team.worker_time), made_way]
+    vec![
+        name.to_owned(),
+        has,
+        waiting,
+        format_rough_duration(team.longest_wait),
+        leases,
+        format_rough_duration(team.worker_time),
+        made_way,
+    ]
 }
 
 /// Describes how many more workers the pool needs, such as `12 workers (9 with arch=arm, 3 of any kind), for all jobs

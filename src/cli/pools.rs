@@ -30,7 +30,10 @@ pub(crate) async fn pool(context: &Context, command: PoolCommand) -> Result<(), 
             let created = client.write(request).await?;
             let sentence = match args.dry_run {
                 true => format_pool_file(created.pool.as_ref(), false, Vec::new()),
-                false => format!("Created pool {}. To add workers, start an agent: see remuda agent --help", short_name(&args.pool)),
+                false => format!(
+                    "Created pool {}. To add workers, start an agent: see remuda agent --help",
+                    short_name(&args.pool)
+                ),
             };
             output::print_confirmation(format, &created, &sentence)
         }
@@ -113,7 +116,8 @@ async fn update(context: &Context, args: PoolUpdateArgs) -> Result<(), Failure> 
     let explicit_changes = changes.iter().filter(|change| !is_implied(change));
     let mut lines: Vec<String> = explicit_changes.map(|change| format!("{pool}: {change}{dry}")).collect();
     if root_changed && !validate_only && after.is_some_and(|after| after.root.is_some()) {
-        lines.push(format!("Hosts are building the new root. Run `remuda pool get {pool}` to see which have finished."));
+        lines
+            .push(format!("Hosts are building the new root. Run `remuda pool get {pool}` to see which have finished."));
     }
     let sentence = if lines.is_empty() { format!("{pool} already has these settings.") } else { lines.join("\n") };
     output::print_confirmation(context.output, &answer, &sentence)
@@ -137,7 +141,11 @@ pub(crate) async fn check_supported(client: &Client, spec: &v1::PoolSpec) -> Res
     if spec.breaker.is_some_and(|breaker| breaker.suspend_probes == Some(false)) {
         cluster::require_feature_level(client, "breaker.suspend_probes = false", AVAILABILITY_LEVEL).await?;
     }
-    if spec.cache_bytes == 0 { Ok(()) } else { cluster::require_feature_level(client, "cache_bytes", CACHES_LEVEL).await }
+    if spec.cache_bytes == 0 {
+        Ok(())
+    } else {
+        cluster::require_feature_level(client, "cache_bytes", CACHES_LEVEL).await
+    }
 }
 
 /// Formats a pool as a file for `pool apply`, with the status of the pool and its `hosts` in comments.

@@ -66,7 +66,10 @@ impl Project {
         let within = directory.strip_prefix(&top).ok().and_then(Path::to_str);
         let within = within.ok_or_else(|| invalid(&"the working directory's path must be valid UTF-8"))?;
         let remote = if tree.as_ref() == Some(&top) { git::remote(&top)? } else { None };
-        let key = remote.as_deref().and_then(key::from_remote).unwrap_or_else(|| key::from_directory(&top, &directory_id(&top)));
+        let key = remote
+            .as_deref()
+            .and_then(key::from_remote)
+            .unwrap_or_else(|| key::from_directory(&top, &directory_id(&top)));
         Ok(Self { folder: within.to_owned(), key, top, has_git: tree.is_some(), entries: None })
     }
 
@@ -113,14 +116,19 @@ impl Project {
         if ignored.excludes.len() + ignored.ignore_files.iter().map(|file| file.text.len()).sum::<usize>()
             > MAX_PATTERN_BYTES
         {
-            return Err(Failure::usage(format!(
-                "the patterns of {IGNORE_FILE} and git's excludes exceed 1 MiB"
-            )));
+            return Err(Failure::usage(format!("the patterns of {IGNORE_FILE} and git's excludes exceed 1 MiB")));
         }
         let cache = cache_directory();
         let index = cache.as_ref().map(|cache| cache.join(&directory_id(&self.top).to_hex()[..32]));
         let key = cache.and_then(|cache| signing_key(&cache)).unwrap_or_else(rand::random);
-        Ok(Source { top: self.top.clone(), paths, id: directory_id(&self.top).as_bytes().to_vec(), key, index, ignored })
+        Ok(Source {
+            top: self.top.clone(),
+            paths,
+            id: directory_id(&self.top).as_bytes().to_vec(),
+            key,
+            index,
+            ignored,
+        })
     }
 
     fn too_many_files(&self) -> Failure {
@@ -149,17 +157,17 @@ impl Project {
     /// Walks the directory tree. Without git, returns all files and empty directories that are not ignored. With git,
     /// returns only those that `.remudaignore` re-includes.
     fn walk(&self, rules: &mut Rules, ignored: &mut ProjectDone) -> Result<Vec<Vec<u8>>, Failure> {
-        let is_included = |rules: &Rules, path: &Path, is_dir| {
-            rules.ignore(path, is_dir).map_or(!self.has_git, |ignored| !ignored)
-        };
+        let is_included =
+            |rules: &Rules, path: &Path, is_dir| rules.ignore(path, is_dir).map_or(!self.has_git, |ignored| !ignored);
         let (mut found, mut pending) = (Vec::new(), vec![PathBuf::new()]);
         while let Some(directory) = pending.pop() {
             let is_wanted = directory.as_os_str().is_empty() || is_included(rules, &directory, true);
-            let entries = match fs::read_dir(self.top.join(&directory)).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
-                Ok(entries) => entries,
-                Err(error) if !is_wanted || error.kind() == io::ErrorKind::NotFound => continue,
-                Err(error) => return Err(Failure::other(format!("{}: {error}", shown(&self.top.join(directory))))),
-            };
+            let entries =
+                match fs::read_dir(self.top.join(&directory)).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
+                    Ok(entries) => entries,
+                    Err(error) if !is_wanted || error.kind() == io::ErrorKind::NotFound => continue,
+                    Err(error) => return Err(Failure::other(format!("{}: {error}", shown(&self.top.join(directory))))),
+                };
             if is_wanted && entries.iter().any(|entry| entry.file_name() == IGNORE_FILE) {
                 self.read_rules(&directory, rules, ignored)?;
             }

@@ -4,14 +4,21 @@
 
 use remuda_wire::v1;
 
-use crate::cells::{key_value_list, format_table, format_duration, enum_label};
+use crate::cells::{enum_label, format_duration, format_table, key_value_list};
 
 /// Formats a receipt's cleaning steps, followed by its health results.
 pub(crate) fn receipt(receipt: &v1::CleaningReceipt) -> String {
     let result = |s: &v1::StepResult| {
         let outcome = enum_label(s.outcome().as_str_name(), "OUTCOME_");
         let seen = if s.observed { "observed" } else { "not observed" };
-        vec![s.name.clone(), outcome, seen.to_owned(), format_duration(s.took), s.removed.to_string(), s.evidence.clone()]
+        vec![
+            s.name.clone(),
+            outcome,
+            seen.to_owned(),
+            format_duration(s.took),
+            s.removed.to_string(),
+            s.evidence.clone(),
+        ]
     };
     let header = ["CLEANING", "OUTCOME", "AFTERWARDS", "TOOK", "REMOVED", "EVIDENCE"];
     let cleaning = format_table(&header, receipt.steps.iter().map(result));

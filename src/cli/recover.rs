@@ -11,7 +11,7 @@ use remuda_wire::convert::timestamp;
 use serde_json::json;
 
 use crate::args::{Context, RecoverArgs, SettingsArgs};
-use crate::cells::{key_value_list, format_time};
+use crate::cells::{format_time, key_value_list};
 use crate::daemon;
 use crate::failure::Failure;
 use crate::output::{self, Format};
@@ -43,7 +43,9 @@ pub(crate) async fn recover(context: &Context, args: RecoverArgs) -> Result<(), 
         )));
     }
     let successor = survivor.recover(&first).await?;
-    note("the old data was moved to `replica.before-recover` in the data directory; remove it once the new cluster works");
+    note(
+        "the old data was moved to `replica.before-recover` in the data directory; remove it once the new cluster works",
+    );
     report_new_cluster(context, &first, &successor)
 }
 
@@ -84,25 +86,36 @@ fn prompt_for_cluster_id(summary: &SurvivorSummary) -> Result<String, Failure> {
         return Err(Failure::usage("standard input is not a terminal: pass the lost cluster's ID with --confirm"));
     }
     note(table(summary));
-    note("any later changes that the lost replicas acknowledged will be lost permanently. To continue, type the cluster's ID:");
+    note(
+        "any later changes that the lost replicas acknowledged will be lost permanently. To continue, type the cluster's ID:",
+    );
     let mut typed = String::new();
     io::stdin().read_line(&mut typed).map_err(|error| Failure::other(format!("cannot read the answer: {error}")))?;
     Ok(typed.trim().to_owned())
 }
 
 /// Prints which changes were lost with the old cluster, and how to add replicas to the new one.
-pub(crate) fn report_new_cluster(context: &Context, first: &FirstReplica, successor: &Successor) -> Result<(), Failure> {
+pub(crate) fn report_new_cluster(
+    context: &Context,
+    first: &FirstReplica,
+    successor: &Successor,
+) -> Result<(), Failure> {
     let lost = Duration::from_secs(successor.made_ms.saturating_sub(successor.newest_ms) / 1_000);
     let newest = timestamp(successor.newest_ms);
     let others: Vec<_> = first.listed.iter().filter(|peer| **peer != first.peer).cloned().collect();
     if context.output == Format::Table {
-        let lost = format!("all changes after {}, which is {} ago", format_time(newest), humantime::format_duration(lost));
+        let lost =
+            format!("all changes after {}, which is {} ago", format_time(newest), humantime::format_duration(lost));
         let mut next = "start this replica".to_owned();
         if !others.is_empty() {
             next += ". Start the others with empty data directories, then:\nremuda cluster add ";
             next += &others.join(" ");
         }
-        return output::line(&key_value_list(vec![("cluster", successor.cluster.clone()), ("lost", lost), ("next", next)]));
+        return output::line(&key_value_list(vec![
+            ("cluster", successor.cluster.clone()),
+            ("lost", lost),
+            ("next", next),
+        ]));
     }
     let lost = format!("{}s", lost.as_secs());
     let newest = newest.map(|at| at.to_string());

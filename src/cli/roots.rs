@@ -50,7 +50,8 @@ pub(crate) async fn describe_host_roots(client: &Client, pool: &v1::Pool) -> Vec
         (worker.state() != State::Cleaning, run)
     });
     let hosts = BTreeMap::from_iter(workers.iter().map(|it| (it.labels.get("host").unwrap_or(&it.agent), it)));
-    let statuses = stream::iter(hosts).map(async |(host, worker)| (describe_status(result(client, worker, step).await), host));
+    let statuses =
+        stream::iter(hosts).map(async |(host, worker)| (describe_status(result(client, worker, step).await), host));
     let mut hosts_by_status: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (status, host) in statuses.buffered(FETCH_CONCURRENCY).collect::<Vec<_>>().await {
         hosts_by_status.entry(status).or_default().push(host.clone());

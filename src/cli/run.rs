@@ -37,7 +37,7 @@ use remuda_wire::agent::v1::ExitStatus;
 use remuda_wire::v1::JobOutcome;
 use tokio::sync::mpsc;
 
-use crate::args::{Context, RunArgs, TerminalArgs, LeaseRequestArgs};
+use crate::args::{Context, LeaseRequestArgs, RunArgs, TerminalArgs};
 use crate::failure::Failure;
 use crate::lease_file::LeaseFileGuard;
 use crate::signals::Signals;
@@ -194,7 +194,9 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -
     // Report the first failure. If the return failed too, print that as well.
     match (end, returned) {
         (Ok(_), Err(failure)) => terms.explain(Err(failure)).await,
-        (Ok(JobEnd::Signalled(signal, _)), Ok(_)) | (Ok(JobEnd::Exited(_)), Ok(Some(signal))) => Ok(signal_status(signal)),
+        (Ok(JobEnd::Signalled(signal, _)), Ok(_)) | (Ok(JobEnd::Exited(_)), Ok(Some(signal))) => {
+            Ok(signal_status(signal))
+        }
         (Ok(JobEnd::Exited(exit)), Ok(None)) => exit.status_after(fetched, "job"),
         (Err(failure), returned) => {
             if let Err(second) = returned {
@@ -239,7 +241,10 @@ async fn acquire(
     if let Some(project) = files.project() {
         request.job_labels.entry(JOB_KEY_LABEL.to_owned()).or_insert_with(|| project.key.clone());
     }
-    waiting::acquire_with_status(client, (&request, 1), async |asked| client.acquire_in_reach(asked, report_unresponsive_agent).await).await
+    waiting::acquire_with_status(client, (&request, 1), async |asked| {
+        client.acquire_in_reach(asked, report_unresponsive_agent).await
+    })
+    .await
 }
 
 /// Rejects the `-t` flag known from `docker run`, and suggests the equivalent `remuda shell` command.
@@ -387,8 +392,14 @@ fn print_detach_notice(lease: &Lease, files: &JobFiles, keeps_output: bool) {
             "warning: the host of {} does not keep the output or files of finished jobs; only the exit status will be available",
             lease.worker()
         )),
-        (true, true) => print_progress(lease, &format!("follow it with `remuda logs -f {job}`. No files are kept unless you use --fetch")),
-        (true, false) => print_progress(lease, &format!("follow it with `remuda logs -f {job}`, and get its files with `remuda fetch`")),
+        (true, true) => print_progress(
+            lease,
+            &format!("follow it with `remuda logs -f {job}`. No files are kept unless you use --fetch"),
+        ),
+        (true, false) => print_progress(
+            lease,
+            &format!("follow it with `remuda logs -f {job}`, and get its files with `remuda fetch`"),
+        ),
     }
 }
 
@@ -535,7 +546,9 @@ fn explain_start_failure(exit: &ExitStatus) {
 fn hint(failure: &str) -> Option<&'static str> {
     let (program, _) = failure.strip_prefix("NOT_FOUND: ")?.rsplit_once(": ")?;
     if program.contains(|character: char| character.is_whitespace() || ";&|<>".contains(character)) {
-        return Some("the whole argument was taken as a program name; to run a command line, use a shell: -- sh -c '..'");
+        return Some(
+            "the whole argument was taken as a program name; to run a command line, use a shell: -- sh -c '..'",
+        );
     }
     if SHELL_BUILTINS.contains(&program) {
         return Some("that is a shell builtin, not a program; use a shell: -- sh -c 'cd build && make'");

@@ -37,7 +37,7 @@ use remuda_wire::v1::root_settings::Network;
 use remuda_wire::{selector, v1};
 use tokio_util::sync::CancellationToken;
 
-use crate::args::{CiServerArgs, Context, IdleArgs, RunnersArgs, RunnersCommand, CiSystemCommand};
+use crate::args::{CiServerArgs, CiSystemCommand, Context, IdleArgs, RunnersArgs, RunnersCommand};
 use crate::failure::Failure;
 use crate::workers::actor;
 use crate::{daemon, names, run};
@@ -64,7 +64,9 @@ pub(crate) async fn runners(context: &Context, command: RunnersCommand) -> Resul
     };
     let mode = (context, only_check);
     match system {
-        CiSystemCommand::Gitea(args) => serve(mode, gitea::Gitea::new(&args)?, args.runners, args.idle, args.server).await,
+        CiSystemCommand::Gitea(args) => {
+            serve(mode, gitea::Gitea::new(&args)?, args.runners, args.idle, args.server).await
+        }
         CiSystemCommand::Github(args) => {
             serve(mode, github::Github::new(&args)?, args.runners, args.idle, args.server).await
         }

@@ -119,7 +119,8 @@ impl Signals {
                 self.first = Some((signal, Instant::now()));
                 return signal;
             };
-            let is_duplicate = signal == first && signal != INTERRUPT && received_at.elapsed() < DUPLICATE_SIGNAL_WINDOW;
+            let is_duplicate =
+                signal == first && signal != INTERRUPT && received_at.elapsed() < DUPLICATE_SIGNAL_WINDOW;
             if signal != HANG_UP && !is_duplicate {
                 return signal;
             }

@@ -58,7 +58,9 @@ pub(crate) fn parse_file(path: &Path, text: &str) -> Result<Vec<DesiredPool>, Ve
         match (key.get_ref().as_ref(), value.get_ref()) {
             ("pool", DeValue::Array(pools)) => wanted.extend(pools.iter().filter_map(|p| parser.pool(p))),
             ("pool", _) => parser.add_problem(value.span().start, "pool", "must be [[pool]] tables"),
-            (other, _) => parser.add_problem(key.span().start, other, "is not a setting; a pools file has [[pool]] tables"),
+            (other, _) => {
+                parser.add_problem(key.span().start, other, "is not a setting; a pools file has [[pool]] tables")
+            }
         }
     }
     for (i, pool) in wanted.iter().enumerate() {
@@ -86,7 +88,8 @@ pub(crate) fn parse_settings(sets: &[String]) -> Result<(PoolSpec, Vec<String>),
         // Treat the value as an unquoted string if it is not a single TOML value, or if the setting is a string, as in
         // `description=20261220`.
         let table = DeTable::parse(&plain).ok().filter(|table| table.get_ref().len() == 1);
-        let table = table.filter(|table| !is_string_setting(&message.descriptor(), key) || is_string_value(table.get_ref()));
+        let table =
+            table.filter(|table| !is_string_setting(&message.descriptor(), key) || is_string_value(table.get_ref()));
         let Some(table) = table.or_else(|| DeTable::parse(&quoted).ok()) else {
             parser.add_problem(0, key, "cannot be read");
             continue;
@@ -270,7 +273,9 @@ fn enum_value_names(descriptor: &EnumDescriptor) -> String {
 fn parse_enum(descriptor: &EnumDescriptor, text: &str) -> Result<Value, String> {
     let name = format!("{}{}", prefix(descriptor), text.to_uppercase().replace('-', "_"));
     let found = descriptor.get_value_by_name(&name).or_else(|| descriptor.get_value_by_name(text));
-    found.map(|v| Value::EnumNumber(v.number())).ok_or_else(|| format!("{text:?} must be one of {}", enum_value_names(descriptor)))
+    found
+        .map(|v| Value::EnumNumber(v.number()))
+        .ok_or_else(|| format!("{text:?} must be one of {}", enum_value_names(descriptor)))
 }
 
 #[cfg(test)]

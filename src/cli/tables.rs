@@ -7,7 +7,9 @@
 use remuda_daemon::escape;
 use remuda_wire::v1;
 
-use crate::cells::{key_value_list, labels, format_time, format_table, short_name, since, format_duration, state, enum_label};
+use crate::cells::{
+    enum_label, format_duration, format_table, format_time, key_value_list, labels, short_name, since, state,
+};
 use crate::terminal;
 
 /// A response that can be formatted for people to read.
@@ -115,7 +117,8 @@ fn operator_and_reason(maintenance: &v1::Maintenance) -> String {
 pub(crate) fn worker(worker: Option<&v1::Worker>, root: String) -> String {
     let Some(w) = worker else { return String::new() };
     let has = |names: &[String], name: &str| names.iter().any(|it| it == name);
-    let is_root = has(&w.capabilities, "root") && has(&w.missing_capabilities, "own-uid") && terminal::stdout_is_terminal();
+    let is_root =
+        has(&w.capabilities, "root") && has(&w.missing_capabilities, "own-uid") && terminal::stdout_is_terminal();
     let maintenance = w.maintenance.as_ref();
     key_value_list(vec![
         ("worker", w.name.clone()),
@@ -185,7 +188,13 @@ impl Tabular for v1::ListPoolsResponse {
     fn table(&self) -> String {
         let row = |p: &v1::Pool| {
             let about = p.spec.as_ref().map(|s| s.description.clone()).unwrap_or_default();
-            vec![short_name(&p.name), counts(p.workers.as_ref()), p.waiting.to_string(), p.generation.to_string(), about]
+            vec![
+                short_name(&p.name),
+                counts(p.workers.as_ref()),
+                p.waiting.to_string(),
+                p.generation.to_string(),
+                about,
+            ]
         };
         format_table(&["POOL", "WORKERS", "WAITING", "GENERATION", "DESCRIPTION"], self.pools.iter().map(row))
     }
@@ -266,7 +275,9 @@ impl Tabular for v1::GetLeaseResponse {
 
 impl Tabular for v1::AcquireWorkerResponse {
     fn table(&self) -> String {
-        let row = |l: &v1::Lease| vec![short_name(&l.worker), l.epoch.to_string(), l.job_id.clone(), format_duration(l.remaining)];
+        let row = |l: &v1::Lease| {
+            vec![short_name(&l.worker), l.epoch.to_string(), l.job_id.clone(), format_duration(l.remaining)]
+        };
         format_table(&["WORKER", "EPOCH", "JOB", "REMAINING"], self.leases.iter().map(row))
     }
 }
@@ -338,7 +349,10 @@ impl Tabular for v1::ListReturnsResponse {
                 describe_return_result(r),
             ]
         };
-        terminal::fit_to_width(&format_table(&["WORKER", "JOB", "SINCE", "TOOK", "CAUSE", "RESULT"], self.returns.iter().map(row)))
+        terminal::fit_to_width(&format_table(
+            &["WORKER", "JOB", "SINCE", "TOOK", "CAUSE", "RESULT"],
+            self.returns.iter().map(row),
+        ))
     }
 }
 
@@ -465,7 +479,10 @@ impl Tabular for v1::ListAccountsResponse {
                 a.team.clone(),
             ]
         };
-        format_table(&["ACCOUNT", "ROLE", "POOLS", "EXPIRES", "USES", "CREATED", "BY", "TEAM"], self.accounts.iter().map(row))
+        format_table(
+            &["ACCOUNT", "ROLE", "POOLS", "EXPIRES", "USES", "CREATED", "BY", "TEAM"],
+            self.accounts.iter().map(row),
+        )
     }
 }
 

@@ -74,7 +74,9 @@ pub(crate) async fn acquire_with_status<T>(
         let message = format!("{} was stopped while it waited for a worker", request.job);
         return Err(Error::own(error.reason(), error.code(), error.outcome(), message).into());
     }
-    let Ok(Some(why)) = timeout(limits::EXPLAIN_TIMEOUT, explain_failed_acquire(client, (request, count), &error)).await else {
+    let Ok(Some(why)) =
+        timeout(limits::EXPLAIN_TIMEOUT, explain_failed_acquire(client, (request, count), &error)).await
+    else {
         return Err(error.into());
     };
     Err(Error::own(error.reason(), error.code(), error.outcome(), format!("{}: {why}", error.message())).into())
@@ -119,7 +121,10 @@ pub(crate) fn explain_wait(waiter: &Waiter) -> String {
         _ if waiter.place == 0 => states(&fits),
         _ if waiter.held_back_by.is_some() => waiter.reason.clone(),
         _ => {
-            let expected = waiter.expected_wait.and_then(|wait| format_expected_wait(wait.seconds)).map(|wait| format!(", {wait}"));
+            let expected = waiter
+                .expected_wait
+                .and_then(|wait| format_expected_wait(wait.seconds))
+                .map(|wait| format!(", {wait}"));
             let reason = if waiter.reason.is_empty() { String::new() } else { format!("; {}", waiter.reason) };
             format!("place {}{}. {}{reason}", waiter.ahead + 1, expected.unwrap_or_default(), states(&fits))
         }

@@ -5,7 +5,7 @@ use remuda_wire::v1::{self, worker::State};
 
 use crate::args::{Context, MaintenanceArgs, RetireArgs, StateArg, WorkerCommand, WorkerListArgs};
 use crate::failure::Failure;
-use crate::orders::{WorkerAction, drain, apply_action};
+use crate::orders::{WorkerAction, apply_action, drain};
 use crate::{names, output, roots, tables};
 
 pub(crate) async fn worker(context: &Context, command: WorkerCommand) -> Result<(), Failure> {
@@ -39,7 +39,8 @@ pub(crate) async fn worker(context: &Context, command: WorkerCommand) -> Result<
             apply_action(context, &operation, WorkerAction::Retire { now, epoch: lease.epoch.unwrap_or(0) }).await
         }
         WorkerCommand::Maintenance(MaintenanceArgs { operation, now, hold, lease }) => {
-            apply_action(context, &operation, WorkerAction::Maintenance { now, hold, epoch: lease.epoch.unwrap_or(0) }).await
+            apply_action(context, &operation, WorkerAction::Maintenance { now, hold, epoch: lease.epoch.unwrap_or(0) })
+                .await
         }
         WorkerCommand::Drain(args) => drain(context, args).await,
     }

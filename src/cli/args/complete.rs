@@ -30,7 +30,9 @@ const CONNECTION_FLAGS: [&str; 3] = ["--endpoints", "--ca", "--token-file"];
 /// Prints the completion script for a shell.
 pub(crate) fn completions(args: &CompletionsArgs) -> Result<(), Failure> {
     let shells = Shells::builtins();
-    let shell = shells.completer(&args.shell.to_string()).ok_or_else(|| Failure::usage("completion is not supported for that shell"))?;
+    let shell = shells
+        .completer(&args.shell.to_string())
+        .ok_or_else(|| Failure::usage("completion is not supported for that shell"))?;
     let mut script = Vec::new();
     let written = shell.write_registration(COMPLETE_ENV_VAR, "remuda", "remuda", "remuda", &mut script);
     written.map_err(|error| Failure::other(error.to_string()))?;
@@ -70,7 +72,8 @@ fn with_name_completion(command: clap::Command, parent: &str) -> clap::Command {
             _ => return arg,
         };
         // Job names are untrusted text, and shells insert completions without quoting them.
-        let is_shell_safe = |name: &String| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte));
+        let is_shell_safe =
+            |name: &String| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte));
         arg.add(ArgValueCandidates::new(move || {
             names().into_iter().filter(is_shell_safe).map(CompletionCandidate::new).collect()
         }))
@@ -108,7 +111,12 @@ fn worker_aliases(name: &str) -> [String; 2] {
 
 fn held_workers() -> Vec<String> {
     let stored = lease_file::list_stored(None).unwrap_or_default();
-    stored.iter().flat_map(|lease| worker_aliases(lease.key.worker.as_str())).collect::<BTreeSet<_>>().into_iter().collect()
+    stored
+        .iter()
+        .flat_map(|lease| worker_aliases(lease.key.worker.as_str()))
+        .collect::<BTreeSet<_>>()
+        .into_iter()
+        .collect()
 }
 
 async fn workers(client: &Client) -> Result<BTreeSet<String>, Error> {

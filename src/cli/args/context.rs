@@ -43,7 +43,8 @@ impl Context {
         static PROBE_STARTED: Once = Once::new();
         let client = self.quiet_client()?;
         if terminal::stderr_is_terminal() {
-            PROBE_STARTED.call_once(|| drop(tokio::spawn(warn_if_unresponsive(client.clone(), self.endpoints.join(",")))));
+            PROBE_STARTED
+                .call_once(|| drop(tokio::spawn(warn_if_unresponsive(client.clone(), self.endpoints.join(",")))));
         }
         Ok(client)
     }
@@ -90,7 +91,9 @@ impl Context {
             return Ok(builder);
         }
         let (name, text) = match &self.token_file {
-            Some(path) if files::is_stream(path) => ("standard input", self.stdin_text("--token-file", path)?.to_owned()),
+            Some(path) if files::is_stream(path) => {
+                ("standard input", self.stdin_text("--token-file", path)?.to_owned())
+            }
             Some(path) => return Ok(builder.token_file(path)),
             None => ("REMUDA_TOKEN", std::env::var("REMUDA_TOKEN").unwrap_or_default()),
         };

@@ -39,7 +39,8 @@ mod tests {
 
     #[test]
     fn empty_variables_are_ignored_in_every_command() {
-        let reset = |value: &'static str| ignore_empty_env_with(Cli::command(), &move |_: &OsStr| Some(OsString::from(value)));
+        let reset =
+            |value: &'static str| ignore_empty_env_with(Cli::command(), &move |_: &OsStr| Some(OsString::from(value)));
         fn with_variables(command: &clap::Command) -> Vec<String> {
             let own = command.get_arguments().filter(|arg| arg.get_env().is_some()).map(|arg| arg.get_id().to_string());
             own.chain(command.get_subcommands().flat_map(with_variables)).collect()

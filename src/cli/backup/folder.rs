@@ -56,7 +56,8 @@ pub(super) fn newest(directory: &Path) -> Result<PathBuf, Failure> {
     let is_newest = |at: &usize| found[..*at].iter().all(|newer| newer.cluster != found[*at].cluster);
     let newest_per_cluster: Vec<_> = (0..found.len()).filter(is_newest).map(|at| &found[at]).collect();
     if newest_per_cluster.len() > 1 {
-        let files = newest_per_cluster.iter().map(|found| format!("\n{}  of cluster {}", found.path.display(), found.cluster));
+        let files =
+            newest_per_cluster.iter().map(|found| format!("\n{}  of cluster {}", found.path.display(), found.cluster));
         let (directory, files) = (directory.display(), files.collect::<String>());
         return Err(Failure::usage(format!(
             "{directory} contains backups of several clusters. Specify the file to restore:{files}"

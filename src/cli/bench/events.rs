@@ -77,7 +77,8 @@ impl EventReader {
         while let Some(part) = changes.next().await {
             match part? {
                 Part::Events { events, token } => {
-                    self.last_revision = events.last().map_or(self.last_revision, |event| event.revision.max(self.last_revision));
+                    self.last_revision =
+                        events.last().map_or(self.last_revision, |event| event.revision.max(self.last_revision));
                     self.events.extend(events.iter().filter_map(lease_event));
                     self.from = From::Token(token);
                 }
@@ -138,7 +139,8 @@ mod tests {
         };
         assert_eq!(run_with_periodic_read(leg, moment, reading).await.unwrap().unwrap(), "done");
         assert_eq!(read, 13);
-        let failed = run_with_periodic_read(std::future::pending::<()>(), moment, async || Err(Failure::other("gone"))).await;
+        let failed =
+            run_with_periodic_read(std::future::pending::<()>(), moment, async || Err(Failure::other("gone"))).await;
         assert!(failed.is_err(), "what cannot be read ends the run");
     }
 

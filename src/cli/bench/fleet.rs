@@ -42,7 +42,8 @@ pub(super) mod limits {
     /// earlier agents.
     pub(super) const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
     /// The minimum and maximum heartbeat interval, regardless of what the server requests.
-    pub(super) const HEARTBEAT_INTERVAL_RANGE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
+    pub(super) const HEARTBEAT_INTERVAL_RANGE: (Duration, Duration) =
+        (Duration::from_millis(100), Duration::from_secs(10));
 }
 
 /// The set of simulated agents. Dropping it stops them.
@@ -245,7 +246,11 @@ impl Agent {
                         break;
                     }
                     Err(why) => {
-                        tracing::error!(why, agent = self.open_request.agent_id, "a simulated agent failed to reopen its session");
+                        tracing::error!(
+                            why,
+                            agent = self.open_request.agent_id,
+                            "a simulated agent failed to reopen its session"
+                        );
                         tokio::time::sleep(backoff.pause()).await;
                     }
                 }
@@ -264,7 +269,8 @@ impl Agent {
                 Err(refusal) if refusal.is(SESSION_ENDED.name) => return,
                 Err(refusal) => tracing::error!(%refusal, "a heartbeat was refused"),
             }
-            tokio::time::sleep(interval.clamp(limits::HEARTBEAT_INTERVAL_RANGE.0, limits::HEARTBEAT_INTERVAL_RANGE.1)).await;
+            tokio::time::sleep(interval.clamp(limits::HEARTBEAT_INTERVAL_RANGE.0, limits::HEARTBEAT_INTERVAL_RANGE.1))
+                .await;
         }
     }
 

@@ -176,7 +176,8 @@ fn check_events(events: &[LeaseEvent]) -> Vec<String> {
                     ));
                 }
                 if last.insert(worker, epoch).is_some_and(|before| before >= epoch) {
-                    violations.push(format!("single_holder: {worker}: epoch {epoch} at revision {revision} is not new"));
+                    violations
+                        .push(format!("single_holder: {worker}: epoch {epoch} at revision {revision} is not new"));
                 }
             }
             EventKind::Ended => {

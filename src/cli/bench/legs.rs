@@ -17,7 +17,7 @@ use super::pool;
 use super::processors::CpuMeter;
 use super::report::Leg;
 use super::watching::Watchers;
-use super::work::{SharedWorkload, LeaseQueue, record_outcome};
+use super::work::{LeaseQueue, SharedWorkload, record_outcome};
 use crate::args::Benchmark;
 use crate::failure::Failure;
 

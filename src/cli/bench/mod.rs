@@ -63,8 +63,10 @@ pub(crate) async fn bench(context: &Context, args: BenchArgs) -> Result<(), Fail
     ));
     // Read events while joining, because a million workers take longer to join than their first events are retained.
     let mut events = EventReader::from(clients[0].clone(), config.pool.clone(), created_revision);
-    let fleet =
-        events::run_with_periodic_read(Fleet::join(&config), events::JOIN_READ_INTERVAL, async || events.read_available().await).await??;
+    let fleet = events::run_with_periodic_read(Fleet::join(&config), events::JOIN_READ_INTERVAL, async || {
+        events.read_available().await
+    })
+    .await??;
     let work = Arc::new(Workload {
         pool: config.pool.clone(),
         workers: (0..config.workers).map(|number| config.worker(number)).collect(),
@@ -132,14 +134,19 @@ async fn run(work: &SharedWorkload, args: &BenchArgs, mut events: EventReader) -
     let arrival = args.rate.map_or(Arrival::Closed, Arrival::Open);
     let (mut legs, mut broken) = (Vec::new(), Vec::new());
     let joined = pool::wait_until_available(work, work.workers.len());
-    events::run_with_periodic_read(joined, events::JOIN_READ_INTERVAL, async || events.read_to(work.last_revision()).await).await??;
+    events::run_with_periodic_read(joined, events::JOIN_READ_INTERVAL, async || {
+        events.read_to(work.last_revision()).await
+    })
+    .await??;
     'legs: for operation in &args.operations {
         for clients in &args.clients {
             let callers = usize::try_from(*clients).unwrap_or(1);
             let load = Load { callers, arrival, time: args.duration, count: args.count };
             streams::note(format_args!("{} with {callers} clients", operation.name()));
             let leg = legs::leg(work, *operation, load, watchers);
-            let ended = events::run_with_periodic_read(leg, events::READ_INTERVAL, async || events.read_to(work.last_revision()).await);
+            let ended = events::run_with_periodic_read(leg, events::READ_INTERVAL, async || {
+                events.read_to(work.last_revision()).await
+            });
             let ended = ended.await?;
             work.return_unresolved_leases().await?;
             let back = pool::wait_until_available(work, work.workers.len()).await;

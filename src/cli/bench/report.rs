@@ -205,10 +205,7 @@ mod tests {
             table.contains("3 scheduled calls could not be sent in time") && table.contains("a dev build"),
             "{table}"
         );
-        assert!(
-            table.contains("cycle with 8 clients: 545 us of CPU time per call: leader 207, other"),
-            "{table}"
-        );
+        assert!(table.contains("cycle with 8 clients: 545 us of CPU time per call: leader 207, other"), "{table}");
         assert!(table.ends_with("0, 0, 0 in the events") && table.contains("every guarantee held"), "{table}");
         assert!(report(vec!["x".into()]).table().contains("1 BROKEN"));
     }

@@ -99,8 +99,11 @@ impl Workload {
             count,
             ..Default::default()
         };
-        let patience =
-            if self.wait.is_zero() { Patience::default() } else { Patience::waiting(self.wait.max(limits::MIN_WAIT_TIMEOUT)) };
+        let patience = if self.wait.is_zero() {
+            Patience::default()
+        } else {
+            Patience::waiting(self.wait.max(limits::MIN_WAIT_TIMEOUT))
+        };
         let answer = match self.client(caller).write_with(patience, request).await {
             Ok(answered) => answered.answer,
             Err(error) => {
@@ -112,7 +115,8 @@ impl Workload {
             }
         };
         let granted = if answer.leases.is_empty() { answer.lease.into_iter().collect() } else { answer.leases };
-        let taken: Vec<ClientLease> = granted.into_iter().map(|lease| self.record_grant(&job, &secret, lease)).collect();
+        let taken: Vec<ClientLease> =
+            granted.into_iter().map(|lease| self.record_grant(&job, &secret, lease)).collect();
         if taken.len() == count as usize {
             return Ok(taken);
         }
@@ -282,7 +286,12 @@ fn reason(error: Error) -> Reason {
 }
 
 /// Records a call's outcome in `tally`, with its latency measured from `due`, and passes the result through.
-pub(super) fn record_outcome<T>(tally: &Tally, name: &str, due: Instant, ended: Result<T, Reason>) -> Result<T, Reason> {
+pub(super) fn record_outcome<T>(
+    tally: &Tally,
+    name: &str,
+    due: Instant,
+    ended: Result<T, Reason>,
+) -> Result<T, Reason> {
     match &ended {
         Ok(_) => tally.succeeded(name, due.elapsed()),
         Err(why) => tally.failed(name, why),

@@ -28,7 +28,8 @@ fn file_only(path: &str) -> Sources {
 fn example_cluster_files_are_valid_and_consistent() {
     let replicas: Vec<_> = (1..=3)
         .map(|id| {
-            ServerConfig::load(&file_only(&format!("cluster/server{id}.toml"))).unwrap_or_else(|error| panic!("{error}"))
+            ServerConfig::load(&file_only(&format!("cluster/server{id}.toml")))
+                .unwrap_or_else(|error| panic!("{error}"))
         })
         .collect();
     for (id, replica) in (1..).zip(&replicas) {
@@ -45,8 +46,8 @@ fn example_cluster_files_are_valid_and_consistent() {
     assert_eq!(agent.endpoints, endpoints);
 
     let file = repo_path("cluster/pools.toml");
-    let pools =
-        spec::parse_file(&file, &std::fs::read_to_string(&file).unwrap()).unwrap_or_else(|problems| panic!("{problems:?}"));
+    let pools = spec::parse_file(&file, &std::fs::read_to_string(&file).unwrap())
+        .unwrap_or_else(|problems| panic!("{problems:?}"));
     for pool in &pools {
         // Apply the validation that a replica performs before submitting the request to the registry.
         let pool_id = pool.name.trim_start_matches("pools/").to_owned();

@@ -341,7 +341,8 @@ fn errors_name_the_variable_or_flag() {
         for key in daemon.schema.keys {
             let directory = tempfile::tempdir().expect("a folder");
             let file = directory.path().join("settings.toml");
-            std::fs::write(&file, SettingsFile::with_changes(daemon, &[]).lines.join("\n")).expect("a file can be written");
+            std::fs::write(&file, SettingsFile::with_changes(daemon, &[]).lines.join("\n"))
+                .expect("a file can be written");
             let variable = format!("{}{}", daemon.schema.prefix, key.path.replace('.', "__").to_uppercase());
             let bad = "\u{1} nonsense".to_owned();
             let open = matches!(key.form, Form::Path);

@@ -24,8 +24,8 @@ use tokio_util::task::TaskTracker;
 
 use super::config::ChildSpec;
 use super::environment;
-use super::sleep_unless_cancelled;
 use super::process_list::{self, Entry};
+use super::sleep_unless_cancelled;
 use crate::failure::Failure;
 
 /// Timeouts and limits for supervising child processes.
@@ -167,7 +167,12 @@ impl Children {
         let log = open_log(&self.folder, spec).and_then(|log| Ok((log.try_clone()?.into(), log.into())));
         let (stdout, stderr) = log.unwrap_or_else(|error| {
             let log = log_path(&self.folder, spec);
-            log::say(&format!("warning: {} {} cannot open its log file {}: {error}", spec.role, spec.id, log.display()));
+            log::say(&format!(
+                "warning: {} {} cannot open its log file {}: {error}",
+                spec.role,
+                spec.id,
+                log.display()
+            ));
             (Stdio::null(), Stdio::null())
         });
         Command::new(&self.executable)
@@ -227,7 +232,12 @@ async fn terminate(spec: &ChildSpec, child: &mut Child) {
         let _ = kill_process(pid, Signal::TERM);
     }
     if tokio::time::timeout(limits::STOP_TIMEOUT, child.wait()).await.is_err() {
-        log::say(&format!("warning: {} {} did not stop within {:?}: killing it", spec.role, spec.id, limits::STOP_TIMEOUT));
+        log::say(&format!(
+            "warning: {} {} did not stop within {:?}: killing it",
+            spec.role,
+            spec.id,
+            limits::STOP_TIMEOUT
+        ));
         let _ = child.kill().await;
     }
 }

@@ -144,7 +144,12 @@ async fn serve(args: DevArgs) -> Result<(), Failure> {
 }
 
 /// Starts the replicas and agents, and announces the cluster once every worker is Available.
-async fn start_cluster(args: &DevArgs, ports: &Ports, directory: &Path, children: &Arc<Children>) -> Result<(), Failure> {
+async fn start_cluster(
+    args: &DevArgs,
+    ports: &Ports,
+    directory: &Path,
+    children: &Arc<Children>,
+) -> Result<(), Failure> {
     let secure = args.secure.then(|| config::certificates(directory)).transpose()?;
     let ca = secure.as_ref().map(|certificates| certificates.ca.as_path());
     for id in 1..=args.replicas {
@@ -156,7 +161,8 @@ async fn start_cluster(args: &DevArgs, ports: &Ports, directory: &Path, children
     for endpoint in endpoints.iter().filter(|_| !is_interactive) {
         say(endpoint);
     }
-    let mut variables = Vec::from_iter(endpoints_variable(&endpoints).filter(|_| is_interactive || terminal::stderr_is_terminal()));
+    let mut variables =
+        Vec::from_iter(endpoints_variable(&endpoints).filter(|_| is_interactive || terminal::stderr_is_terminal()));
     let (mut client, deadline) = (Client::builder(&endpoints), Instant::now() + limits::STARTUP_TIMEOUT);
     if let Some(ca) = ca {
         tokens::make(directory, deadline).await?;
@@ -169,7 +175,8 @@ async fn start_cluster(args: &DevArgs, ports: &Ports, directory: &Path, children
     }
     let client = client.build()?;
     wait_for_replica(&client, args.replicas, deadline).await?;
-    let mut root = create_pool(&client, root::choose(args.root.as_deref(), directory), args.root.is_some(), deadline).await?;
+    let mut root =
+        create_pool(&client, root::choose(args.root.as_deref(), directory), args.root.is_some(), deadline).await?;
     if is_interactive && root.is_ok() {
         log::say("preparing fresh roots, which takes a while the first time; use `--root off` to skip this");
     }
@@ -242,7 +249,12 @@ async fn wait_for_replica(client: &Client, replicas: u16, deadline: Instant) -> 
 
 /// Creates the pool and returns its effective root settings. A pool from an earlier start keeps its settings unless
 /// `--root` was given.
-async fn create_pool(client: &Client, root: Root, root_was_requested: bool, deadline: Instant) -> Result<Root, Failure> {
+async fn create_pool(
+    client: &Client,
+    root: Root,
+    root_was_requested: bool,
+    deadline: Instant,
+) -> Result<Root, Failure> {
     loop {
         let (description, cache_bytes) = ("made by remuda dev".to_owned(), limits::CACHE_BYTES);
         let spec = PoolSpec { description, cache_bytes, root: root.clone().ok(), ..Default::default() };
@@ -297,7 +309,10 @@ async fn wait_for_workers(client: &Client, workers: u16, deadline: Instant) -> R
                 if Instant::now() > deadline {
                     let late: Vec<_> = wanted.into_iter().filter(|name| !available(name)).collect();
                     let late = late.join(", ");
-                    return Err(Failure::Unhealthy(format!("not available after {:?}: {late}", limits::STARTUP_TIMEOUT)));
+                    return Err(Failure::Unhealthy(format!(
+                        "not available after {:?}: {late}",
+                        limits::STARTUP_TIMEOUT
+                    )));
                 }
                 tokio::time::sleep(limits::POLL_INTERVAL).await;
             }
@@ -310,8 +325,12 @@ async fn wait_for_workers(client: &Client, workers: u16, deadline: Instant) -> R
 fn maintenance_notice(worker: &Worker) -> Option<String> {
     let maintenance = worker.maintenance.as_ref().filter(|_| worker.state() == State::Maintenance)?;
     let evidence = if maintenance.evidence.is_empty() { "" } else { ": " };
-    let line =
-        format!("waiting for {}, in maintenance: {}{evidence}{}", worker.name, state_summary(worker), maintenance.evidence);
+    let line = format!(
+        "waiting for {}, in maintenance: {}{evidence}{}",
+        worker.name,
+        state_summary(worker),
+        maintenance.evidence
+    );
     Some(escape::line(&line).into_owned())
 }
 

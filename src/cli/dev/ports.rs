@@ -65,7 +65,10 @@ impl Ports {
                 return Ok(Self { base, _lock: Some(lock) });
             }
         }
-        Err(Failure::other(format!("could not find {} consecutive free ports; choose a range with --base-port", limits::BLOCK_SIZE)))
+        Err(Failure::other(format!(
+            "could not find {} consecutive free ports; choose a range with --base-port",
+            limits::BLOCK_SIZE
+        )))
     }
 
     /// Fails if another program occupies a port that the replicas or agents need. They could not start, and that
@@ -95,9 +98,7 @@ impl Ports {
                 let console =
                     (port == self.base).then(|| format!(", whose console is http://{}/console/", self.admin(1)));
                 let console = console.unwrap_or_default();
-                format!(
-                    "port {port} is taken by another `remuda dev` (pid {pid}){console}. Stop it, or {free}"
-                )
+                format!("port {port} is taken by another `remuda dev` (pid {pid}){console}. Stop it, or {free}")
             }
             Some(PortOwner::Other { name, pid }) => format!("port {port} is taken by {name} (pid {pid}); {free}"),
             Some(PortOwner::Orphan) | None => format!("cannot listen on port {port}: {error}; {free}"),
@@ -195,6 +196,10 @@ mod tests {
         bases.sort_unstable();
         bases.dedup();
         assert_eq!(bases.len(), 3);
-        assert!(bases.iter().all(|b| b % limits::BLOCK_SIZE == 0 && b + limits::BLOCK_SIZE <= limits::EPHEMERAL_RANGE_START));
+        assert!(
+            bases
+                .iter()
+                .all(|b| b % limits::BLOCK_SIZE == 0 && b + limits::BLOCK_SIZE <= limits::EPHEMERAL_RANGE_START)
+        );
     }
 }

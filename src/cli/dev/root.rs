@@ -57,7 +57,8 @@ pub(super) fn describe(root: &Root) -> String {
     match root {
         Ok(root) => {
             let source = if root.from == HOST { "this machine's system" } else { &root.from };
-            let docker_hint = if root.network() == Network::Host { " To use Docker in jobs, install the passt package." } else { "" };
+            let docker_hint =
+                if root.network() == Network::Host { " To use Docker in jobs, install the passt package." } else { "" };
             format!("Each job is root in a throw-away copy of {source}.{docker_hint}")
         }
         Err(why) => format!("Jobs have no fresh root: {why}."),

@@ -145,7 +145,9 @@ fn check_command_line(words: &[String]) -> Result<(), String> {
         Command::Server(server) => flags(&remuda_server::config::SCHEMA, &server.set),
         Command::Agent(agent) => flags(&remuda_agent::config::SCHEMA, &agent.set),
         Command::Explain(explain) => match explain.reason {
-            Some(reason) if remuda_wire::reasons::find(&reason).is_none() => Err(format!("{reason} is not a known reason code")),
+            Some(reason) if remuda_wire::reasons::find(&reason).is_none() => {
+                Err(format!("{reason} is not a known reason code"))
+            }
             _ => Ok(()),
         },
         _ => Ok(()),
@@ -200,8 +202,9 @@ fn check_names_exist(line: &str) -> Result<(), String> {
 #[test]
 fn extracts_and_checks_commands_from_shell_lines() {
     let commands = |block: &str| {
-        let lines =
-            lines(block).into_iter().flat_map(|(line, words)| remuda_invocations(&words).into_iter().map(move |c| (line, c)));
+        let lines = lines(block)
+            .into_iter()
+            .flat_map(|(line, words)| remuda_invocations(&words).into_iter().map(move |c| (line, c)));
         lines.map(|(line, command)| format!("{line} {}", command.join(" "))).collect::<Vec<_>>()
     };
     assert_eq!(commands("ls\nremuda dev &   # it's a cluster\n"), ["1 remuda dev"]);

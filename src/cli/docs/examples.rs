@@ -103,7 +103,10 @@ fn accepts_valid_examples_and_rejects_invalid_ones() {
         assert_eq!(check_example(text).is_ok(), good, "{text}");
     }
     // Check that the constants above cover every required setting.
-    for (schema, required_settings) in [(remuda_server::config::SCHEMA, REQUIRED_REPLICA_SETTINGS), (remuda_agent::config::SCHEMA, REQUIRED_AGENT_SETTINGS)] {
+    for (schema, required_settings) in [
+        (remuda_server::config::SCHEMA, REQUIRED_REPLICA_SETTINGS),
+        (remuda_agent::config::SCHEMA, REQUIRED_AGENT_SETTINGS),
+    ] {
         let required = schema.keys.iter().filter(|key| key.unset == Unset::Refused && !key.path.contains('.'));
         required.for_each(|key| assert!(required_settings.contains(key.path), "{} is needed", key.path));
     }

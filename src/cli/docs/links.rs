@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 
 use super::assert_no_problems;
-use super::pages::{Page, Fragment, pages, root};
+use super::pages::{Fragment, Page, pages, root};
 
 /// Resolves a link to a path relative to the repository root and an anchor, which may be empty. Returns `None` for
 /// external links.

@@ -74,8 +74,13 @@ fn every_setting_that_is_named_exists() {
 
 /// Finds each identifier in `text` that starts with `prefix` and consists of characters accepted by `fits`, with its
 /// line number.
-fn find_identifiers<'a>(text: &'a str, prefix: &'a str, fits: fn(char) -> bool) -> impl Iterator<Item = (usize, &'a str)> {
-    let is_whole = move |at: usize| !text[..at].ends_with(|character: char| character.is_alphanumeric() || character == '_');
+fn find_identifiers<'a>(
+    text: &'a str,
+    prefix: &'a str,
+    fits: fn(char) -> bool,
+) -> impl Iterator<Item = (usize, &'a str)> {
+    let is_whole =
+        move |at: usize| !text[..at].ends_with(|character: char| character.is_alphanumeric() || character == '_');
     text.match_indices(prefix).filter(move |(at, _)| is_whole(*at)).map(move |(at, _)| {
         let rest = &text[at..];
         let end = rest.find(|character: char| !fits(character)).unwrap_or(rest.len());
@@ -98,12 +103,15 @@ fn every_variable_that_is_named_exists() {
     });
     let mut known: BTreeSet<String> = settings.collect();
     let root = root();
-    let mut sources: Vec<_> = SOURCE_DIRS.iter().flat_map(|directory| files(&root.join(directory), true, "rs")).collect();
+    let mut sources: Vec<_> =
+        SOURCE_DIRS.iter().flat_map(|directory| files(&root.join(directory), true, "rs")).collect();
     sources.push(root.join("Makefile"));
     for source in sources.iter().filter(|path| !path.starts_with(root.join("src/cli/docs"))) {
         let text = std::fs::read_to_string(source).expect("a source can be read");
         let code = text.lines().filter(|line| !line.trim_start().starts_with("//"));
-        known.extend(code.flat_map(|line| find_identifiers(line, "REMUDA_", is_variable_char)).map(|(_, name)| name.to_owned()));
+        known.extend(
+            code.flat_map(|line| find_identifiers(line, "REMUDA_", is_variable_char)).map(|(_, name)| name.to_owned()),
+        );
     }
     let mut found = Vec::new();
     for page in pages() {

@@ -7,7 +7,9 @@ use crate::generate;
 fn the_reference_is_up_to_date() {
     let directory = pages::root().join("docs/reference");
     let generated = generate::reference();
-    let outdated = generated.iter().filter(|(name, text)| std::fs::read_to_string(directory.join(name)).ok().as_ref() != Some(text));
+    let outdated = generated
+        .iter()
+        .filter(|(name, text)| std::fs::read_to_string(directory.join(name)).ok().as_ref() != Some(text));
     let outdated = outdated.map(|(name, _)| format!("docs/reference/{name} is out of date: run `make reference`"));
     let known = |path: &std::path::PathBuf| generated.iter().any(|(name, _)| path.ends_with(name));
     let unexpected = pages::files(&directory, true, "md").into_iter().filter(|path| !known(path));

@@ -51,5 +51,8 @@ pub(crate) fn generate(command: &GenerateCommand) -> Result<(), Failure> {
 fn write_man_pages(command: &clap::Command, directory: &Path) -> io::Result<()> {
     let source = concat!("Remuda ", env!("CARGO_PKG_VERSION"));
     clap_mangen::Man::new(command.clone()).source(source).manual("Remuda").generate_to(directory)?;
-    command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()).try_for_each(|subcommand| write_man_pages(subcommand, directory))
+    command
+        .get_subcommands()
+        .filter(|subcommand| !subcommand.is_hide_set())
+        .try_for_each(|subcommand| write_man_pages(subcommand, directory))
 }

@@ -118,7 +118,8 @@ fn row(table: &Table, field: &FieldDescriptor, defaults: &Defaults, words: &Name
         Some(stated) => translate_names(stated, words).replace('`', ""),
         None => filled,
     };
-    let default = if default.starts_with(|character: char| character.is_ascii_digit()) { default } else { code(&default) };
+    let default =
+        if default.starts_with(|character: char| character.is_ascii_digit()) { default } else { code(&default) };
     let meaning = if default.is_empty() { &comment } else { &meaning };
     [code(&path), value(field), default, prose(&translate_names(meaning, words))]
 }

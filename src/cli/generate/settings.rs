@@ -17,7 +17,9 @@ pub(super) fn page() -> String {
     page.section(2, "Agent");
     schema(&mut page, &remuda_agent::config::SCHEMA);
     page.section(2, "Logs");
-    page.paragraph("Replicas and agents log to standard error. Logging can only be configured through environment variables.");
+    page.paragraph(
+        "Replicas and agents log to standard error. Logging can only be configured through environment variables.",
+    );
     let row = |name: &str, value: &str, default: &str, meaning: &str| {
         [code(name), value.to_owned(), code(default), meaning.to_owned()]
     };

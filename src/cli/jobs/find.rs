@@ -225,7 +225,8 @@ pub(crate) async fn team(client: &Client) -> Result<Option<(String, Role)>, Erro
 /// has none.
 pub(crate) async fn find_by_name(client: &Client, name: &str, pool: &str) -> Result<Vec<JobEntry>, Failure> {
     let team = team(client).await?.map(|(team, _)| team);
-    let mut query = Query { pool: pool.to_owned(), name: Some(name.to_owned()), team, ended: MAX_JOBS_PER_NAME, failed: false };
+    let mut query =
+        Query { pool: pool.to_owned(), name: Some(name.to_owned()), team, ended: MAX_JOBS_PER_NAME, failed: false };
     let mut jobs = list(client, &query).await?;
     if jobs.is_empty() && query.team.take().is_some() {
         jobs = list(client, &query).await?;

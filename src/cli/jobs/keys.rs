@@ -38,7 +38,9 @@ pub(crate) async fn enter(client: &Client, name: &str) -> Result<Option<LeaseKey
             "{}, and its worker is cleaned; use `remuda logs` to see its output",
             super::describe_ending(job)
         ))),
-        JobEntry::Waiting(_) => Err(Failure::NotFound(format!("{name} has no worker yet; `remuda jobs {name}` says why"))),
+        JobEntry::Waiting(_) => {
+            Err(Failure::NotFound(format!("{name} has no worker yet; `remuda jobs {name}` says why")))
+        }
     }
 }
 

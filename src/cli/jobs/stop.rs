@@ -47,8 +47,12 @@ async fn stop_named(client: &Client, name: &str, reason: &str) -> Result<(Option
     loop {
         let job = find::resolve_one(client, name).await?;
         let sentence = match &job {
-            JobEntry::Leased(ended, _) if !job.is_live() => return Ok((None, format!("{}.", super::describe_ending(ended)))),
-            JobEntry::Leased(..) => format!("{} is stopped; {} is cleaned and offered again.", job.name(), job.location()),
+            JobEntry::Leased(ended, _) if !job.is_live() => {
+                return Ok((None, format!("{}.", super::describe_ending(ended))));
+            }
+            JobEntry::Leased(..) => {
+                format!("{} is stopped; {} is cleaned and offered again.", job.name(), job.location())
+            }
             JobEntry::Waiting(_) => format!("{} is no longer waiting.", job.name()),
         };
         tries += 1;
@@ -88,7 +92,9 @@ pub(crate) async fn handle_account_jobs(client: &Client, account: &str, should_s
     match (jobs.is_empty(), should_stop) {
         (true, _) => {}
         (false, true) => note(format_args!("remuda: stopped {names}")),
-        (false, false) => note(format_args!("warning: the account's jobs may keep running: {names}; use `remuda stop` to stop them")),
+        (false, false) => {
+            note(format_args!("warning: the account's jobs may keep running: {names}; use `remuda stop` to stop them"))
+        }
     }
     Ok(())
 }

@@ -106,7 +106,8 @@ pub(super) fn remote(top: &Path) -> Result<Option<String>, Failure> {
 pub(super) fn excludes(top: &Path) -> Result<String, Failure> {
     let set = git(top, &["config", "--path", "core.excludesFile"])?;
     let config = std::env::var_os("XDG_CONFIG_HOME").filter(|config| !config.is_empty()).map(PathBuf::from);
-    let default_file = config.or_else(|| Some(std::env::home_dir()?.join(".config"))).map(|config| config.join("git/ignore"));
+    let default_file =
+        config.or_else(|| Some(std::env::home_dir()?.join(".config"))).map(|config| config.join("git/ignore"));
     let own = if set.status.success() { Some(parse_path_line(set.stdout)) } else { default_file };
     let clone_excludes = parse_path_line(git_stdout(top, &["rev-parse", "--git-path", "info/exclude"])?);
     let texts = own.into_iter().chain([clone_excludes]).filter_map(|file| std::fs::read(top.join(file)).ok());

@@ -31,7 +31,7 @@ use remuda_wire::agent::v1::{FileCopy, ReceivedFiles, SentFiles};
 use tokio::sync::{mpsc, oneshot};
 
 use super::exec::{find_and_hold_blocking, new_execution_id, remove_remote_output};
-use super::{wait_until_lost, status};
+use super::{status, wait_until_lost};
 use crate::args::{Context, CopyArgs, HeldWorkerArgs};
 use crate::failure::Failure;
 use crate::signals::{CANCEL_GRACE_PERIOD, Signals};
@@ -43,8 +43,8 @@ mod results;
 mod script;
 mod words;
 
-use pieces::{ChunkWriter, ChunkReader};
-use places::{CopyPaths, CopyDirection};
+use pieces::{ChunkReader, ChunkWriter};
+use places::{CopyDirection, CopyPaths};
 pub(crate) use project::send_project;
 pub(super) use project::{JobFiles, result_sender};
 pub(crate) use results::fetch as fetch_results;
@@ -61,7 +61,8 @@ const TERMINATE: i32 = rustix::process::Signal::TERM.as_raw();
 pub(crate) async fn copy(context: &Context, args: CopyArgs) -> Result<(), Failure> {
     let paths = CopyPaths::new(&args.from, &args.to)?;
     let mut signals = Signals::new()?;
-    let (client, mut lease) = find_and_hold_blocking(context, &HeldWorkerArgs { worker: paths.worker.clone(), file: args.file })?;
+    let (client, mut lease) =
+        find_and_hold_blocking(context, &HeldWorkerArgs { worker: paths.worker.clone(), file: args.file })?;
     let mut copy = CopyContext { client: &client, lease: &mut lease, signals: &mut signals, no_cache: false };
     let copied = copy.run(async |execution, busy| match paths.direction {
         // An upload leaves no local files to clean up.
@@ -96,7 +97,8 @@ impl CopyContext<'_> {
         &mut self,
         work: impl AsyncFnOnce(&Execution, mpsc::Sender<()>) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let execution = self.client.execution_with_id(self.lease.key(), new_execution_id("cp"))?.without_cache(self.no_cache);
+        let execution =
+            self.client.execution_with_id(self.lease.key(), new_execution_id("cp"))?.without_cache(self.no_cache);
         let (busy, mut idle) = mpsc::channel(1);
         let copied = tokio::select! {
             biased;

@@ -13,7 +13,10 @@ use remuda_client::{Client, Lease};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use super::{JobEnd, JobFiles, JobCommand, environment, exit, follow, merge_output_if_shared, reject_tty_flag, signal_status, print_progress};
+use super::{
+    JobCommand, JobEnd, JobFiles, environment, exit, follow, merge_output_if_shared, print_progress, reject_tty_flag,
+    signal_status,
+};
 use crate::args::{Context, ExecArgs, HeldWorkerArgs};
 use crate::failure::Failure;
 use crate::held::{self, LeaseUse};
@@ -43,7 +46,8 @@ async fn run_to_end(context: &Context, args: ExecArgs) -> Result<u8, Failure> {
         signal = signals.next() => return Ok(signal_status(signal)),
     };
     let id = args.id.clone().unwrap_or_else(|| new_execution_id("exec"));
-    let execution = Arc::new(merge_output_if_shared(client.execution_with_id(lease.key(), id)?).in_folder(files.folder()));
+    let execution =
+        Arc::new(merge_output_if_shared(client.execution_with_id(lease.key(), id)?).in_folder(files.folder()));
     let began = Instant::now();
     if let Some(signal) = sync_project(&mut files, (&client, &lease), &mut signals).await? {
         return Ok(signal_status(signal));

@@ -26,7 +26,7 @@ use tokio::process::{Child, Command};
 
 use super::relay::RelayedSignals;
 use super::terms::LeaseTerms;
-use super::{COMMAND_NOT_FOUND, NOT_EXECUTABLE, Wait, exit, return_worker, wait_until_lost, program, signal_status};
+use super::{COMMAND_NOT_FOUND, NOT_EXECUTABLE, Wait, exit, program, return_worker, signal_status, wait_until_lost};
 use crate::args::{AcquireArgs, Context};
 use crate::failure::Failure;
 use crate::lease_file::{self, LeaseFileGuard};
@@ -37,7 +37,8 @@ use crate::waiting;
 use crate::workers::actor;
 
 /// The signals that this process catches and forwards to the command.
-const FORWARDED_SIGNALS: [Signal; 6] = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2];
+const FORWARDED_SIGNALS: [Signal; 6] =
+    [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2];
 /// The time between SIGTERM and SIGKILL for a command whose lease has ended.
 const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// The number of times to check whether the lease file has been removed.
@@ -81,7 +82,8 @@ async fn run_to_end(context: &Context, args: AcquireArgs) -> Result<u8, Failure>
     let status = ended.as_ref().ok().copied();
     let outcome = if status == Some(0) { JobOutcome::Success } else { JobOutcome::Failure };
     if lease.standing().ended.is_none() {
-        let returned = return_worker(client, &lease, spawned.then_some((outcome, status)), Wait::No, &mut signals).await;
+        let returned =
+            return_worker(client, &lease, spawned.then_some((outcome, status)), Wait::No, &mut signals).await;
         match (&ended, returned) {
             (Ok(_), Err(failure)) => return terms.explain(Err(failure)).await,
             (Err(_), Err(second)) => second.print(),
@@ -205,7 +207,8 @@ async fn terminate(child: &mut Child) {
 }
 
 fn status_of(ended: ExitStatus) -> u8 {
-    ended
-        .signal()
-        .map_or_else(|| ended.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(super::REMUDA_FAILED), signal_status)
+    ended.signal().map_or_else(
+        || ended.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(super::REMUDA_FAILED),
+        signal_status,
+    )
 }

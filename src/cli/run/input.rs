@@ -109,7 +109,9 @@ async fn forward_input(execution: Arc<Execution>, mut messages: mpsc::Receiver<I
                 following = batch_queued_data(&mut data, &mut messages);
                 execution.write(offset, &data, false).await.map(|after| offset = after)
             }
-            InputMessage::Await(notify) => wait_until_job_reads(&execution).await.map(|()| notify.send(()).unwrap_or_default()),
+            InputMessage::Await(notify) => {
+                wait_until_job_reads(&execution).await.map(|()| notify.send(()).unwrap_or_default())
+            }
         };
         // The job has exited or closed its input. Its exit status will report any problem.
         if passed.is_err() {
@@ -342,6 +344,9 @@ mod tests {
         for _ in 0..MAX_QUEUED_CHUNKS {
             send.try_send(piece(b'e')).expect("there is room");
         }
-        assert!(batch_queued_data(&mut data, &mut messages).is_none() && data.len() == MAX_BATCH_BYTES, "the rest goes with the next call");
+        assert!(
+            batch_queued_data(&mut data, &mut messages).is_none() && data.len() == MAX_BATCH_BYTES,
+            "the rest goes with the next call"
+        );
     }
 }

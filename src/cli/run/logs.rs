@@ -117,8 +117,11 @@ async fn print(
     loop {
         let is_caught_up = offsets[0] >= ends[0] && offsets[1] >= ends[1];
         let is_enough = is_caught_up && command.running && !args.follow;
-        let answer =
-            if is_enough { None } else { Some(reader.read(&command.id, offsets, is_caught_up && tail.is_none()).await?) };
+        let answer = if is_enough {
+            None
+        } else {
+            Some(reader.read(&command.id, offsets, is_caught_up && tail.is_none()).await?)
+        };
         let (chunks, ended) =
             answer.map_or(([None, None], true), |answer| ([answer.stdout, answer.stderr], answer.ended));
         let has_no_data = chunks == [None, None];
@@ -141,7 +144,10 @@ async fn print(
             }
             if missed > 0 {
                 printer
-                    .note(&format!("remuda: {} are left out here: the host keeps only the end of the output", cells::size(missed)))
+                    .note(&format!(
+                        "remuda: {} are left out here: the host keeps only the end of the output",
+                        cells::size(missed)
+                    ))
                     .await?;
             }
             printer.print(stream, chunk.data).await?;
@@ -169,7 +175,8 @@ struct Printer {
 
 impl Printer {
     fn new(outputs: mpsc::Sender<Output>) -> Self {
-        let filters = [terminal::stdout_is_terminal(), terminal::stderr_is_terminal()].map(|shows| shows.then(EscapeFilter::default));
+        let filters = [terminal::stdout_is_terminal(), terminal::stderr_is_terminal()]
+            .map(|shows| shows.then(EscapeFilter::default));
         Self { outputs, filters, at_line_start: true }
     }
 

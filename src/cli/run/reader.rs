@@ -39,7 +39,8 @@ impl JobReader {
         let key = match name {
             None => keys::last(&client, None).await?.ok_or_else(|| {
                 Failure::NotFound(
-                    "you have not started a job on this machine recently; run `remuda jobs` to find a job's name".into(),
+                    "you have not started a job on this machine recently; run `remuda jobs` to find a job's name"
+                        .into(),
                 )
             })?,
             Some(name) => match find_leased_job(&client, name, follows).await {
@@ -131,7 +132,11 @@ async fn find_leased_job(client: &Client, name: &str, waits: bool) -> Result<Job
             }
             JobEntry::Leased(job, _) => return Ok(job),
             JobEntry::Waiting(waiter) => {
-                let message = format!("{name} waits for a worker of {}: {}", short_name(&waiter.pool), waiting::explain_wait(&waiter));
+                let message = format!(
+                    "{name} waits for a worker of {}: {}",
+                    short_name(&waiter.pool),
+                    waiting::explain_wait(&waiter)
+                );
                 if !waits {
                     return Err(Failure::other(message));
                 }

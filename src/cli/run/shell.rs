@@ -25,11 +25,14 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::exec::{sync_project, find_and_hold, renew_if_stale, new_execution_id, remove_remote_output};
+use super::exec::{find_and_hold, new_execution_id, remove_remote_output, renew_if_stale, sync_project};
 use super::keys::RawTerminal;
 use super::relay::RelayedSignals;
-use super::{JobEnd, JobFiles, Wait, acquire, forward_io, exit, explain_start_failure, return_worker, keys, signal_status, status};
-use crate::args::{Context, ShellArgs, LeaseRequestArgs};
+use super::{
+    JobEnd, JobFiles, Wait, acquire, exit, explain_start_failure, forward_io, keys, return_worker, signal_status,
+    status,
+};
+use crate::args::{Context, LeaseRequestArgs, ShellArgs};
 use crate::failure::Failure;
 use crate::lease_file::LeaseFileGuard;
 use crate::signals::{CANCEL_GRACE_PERIOD, HANG_UP, INTERRUPT, Signals, interrupt_foreground_group};
@@ -85,7 +88,12 @@ async fn run_to_end(context: &Context, args: ShellArgs, killed_by_ctrl_c: &Atomi
         }
     }
     let client = context.client()?.held_by(&actor());
-    let wanted = LeaseRequestArgs { pool, selector, job: Some(names::generate_job_name("shell".as_ref())), ..LeaseRequestArgs::default() };
+    let wanted = LeaseRequestArgs {
+        pool,
+        selector,
+        job: Some(names::generate_job_name("shell".as_ref())),
+        ..LeaseRequestArgs::default()
+    };
     let lease = tokio::select! {
         lease = acquire(&client, &wanted, &shell.files, (waiting::wait_timeout(wait, leases::DEFAULT_WAIT), None)) => lease?,
         signal = signals.next() => {
@@ -114,7 +122,8 @@ async fn open(client: &Client, lease: Lease, mut args: Shell<'_>, signals: &mut 
     let id = args.id.clone().unwrap_or_else(|| new_execution_id("shell"));
     let execution =
         Arc::new(client.execution_with_id(lease.key(), id)?.at_terminal(rows, columns).in_folder(args.files.folder()));
-    let command = if args.command.is_empty() { ["sh", "-c", DEFAULT_SHELL].map(str::to_owned).to_vec() } else { args.command };
+    let command =
+        if args.command.is_empty() { ["sh", "-c", DEFAULT_SHELL].map(str::to_owned).to_vec() } else { args.command };
     let terminal = std::env::var("TERM").unwrap_or_else(|_| "xterm".to_owned());
     let env = HashMap::from([("TERM".to_owned(), terminal)]);
     tokio::select! {
@@ -126,7 +135,8 @@ async fn open(client: &Client, lease: Lease, mut args: Shell<'_>, signals: &mut 
         RawTerminal::new().map_err(|error| Failure::other(format!("cannot use this terminal: {error}")))?;
     let (leave, left) = oneshot::channel();
     let typed_ctrl_c = Arc::new(AtomicBool::new(false));
-    let typing = tokio::spawn(keys::forward_keys(Arc::clone(&execution), typed_ahead, leave, Arc::clone(&typed_ctrl_c)));
+    let typing =
+        tokio::spawn(keys::forward_keys(Arc::clone(&execution), typed_ahead, leave, Arc::clone(&typed_ctrl_c)));
     let sizing = tokio::spawn(sync_terminal_size(Arc::clone(&execution)));
     let end = tokio::select! {
         end = forward_io(&execution, (client, lease), false, (None, &mut relayed)) => end,

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use super::http::{Http, ServerError, Token};
 use super::source::{
-    PollRequest, Demand, Dismissal, Job, JobResult, JobStatus, Launch, Program, Registration, Source, variables,
+    Demand, Dismissal, Job, JobResult, JobStatus, Launch, PollRequest, Program, Registration, Source, variables,
 };
 use super::store::Store;
 use crate::args::BuildkiteArgs;
@@ -82,7 +82,8 @@ struct Page {
 impl Buildkite {
     pub(super) fn new(args: &BuildkiteArgs) -> Result<Self, Failure> {
         let (http, url) = Http::for_url(&args.url, args.server.insecure)?;
-        let token = Token::load(args.buildkite_token_file.as_deref(), "--buildkite-token-file", "BUILDKITE_AGENT_TOKEN")?;
+        let token =
+            Token::load(args.buildkite_token_file.as_deref(), "--buildkite-token-file", "BUILDKITE_AGENT_TOKEN")?;
         let mut tags = names::labels(&args.tags.iter().map(|tag| tag.trim().to_owned()).collect::<Vec<_>>())?;
         tags.insert("queue".to_owned(), args.queue.clone());
         // Each engine is a separate stack, with a key that stays the same across restarts.
@@ -202,7 +203,8 @@ impl Buildkite {
 
     async fn request_reservation(&self, job: &Job) -> Result<bool, ServerError> {
         let body = json!({ "job_uuids": [job.id], "reservation_expiry_seconds": RESERVATION_TTL.as_secs() });
-        let answer: Value = self.send(self.stack_request(Method::PUT, "scheduled-jobs/batch-reserve").json(&body)).await?;
+        let answer: Value =
+            self.send(self.stack_request(Method::PUT, "scheduled-jobs/batch-reserve").json(&body)).await?;
         Ok(answer["reserved"][0] == *job.id)
     }
 
@@ -234,7 +236,9 @@ impl Source for Buildkite {
     async fn connect(&self) -> Result<String, ServerError> {
         let stack = json!({ "key": self.stack, "type": "custom", "queue_key": self.queue, "metadata": {} });
         let registered = self.send::<IgnoredAny>(self.request(Method::POST, "register").json(&stack)).await;
-        registered.map_err(|error| error.with_advice("The token must be an agent token of the Buildkite cluster that has the queue"))?;
+        registered.map_err(|error| {
+            error.with_advice("The token must be an agent token of the Buildkite cluster that has the queue")
+        })?;
         self.is_registered.set(true);
         Ok(format!("jobs of Buildkite's queue {}", self.queue))
     }

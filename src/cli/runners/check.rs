@@ -40,14 +40,20 @@ impl Finding {
     /// Returns advice for fixing a failed check. `is_loopback` says whether the CI server has a loopback address.
     fn remedy(&self, spec: &PoolSpec, pool: &str, is_loopback: bool) -> String {
         let has_root = spec.root.as_ref().is_some_and(|root| !root.from.is_empty());
-        let install =
-            if has_root { "install it on the hosts, or with the pool's root.prepare" } else { "install it on the hosts" };
+        let install = if has_root {
+            "install it on the hosts, or with the pool's root.prepare"
+        } else {
+            "install it on the hosts"
+        };
         match &*self.name {
             "server" | "runner" => String::new(),
             "fresh root" => format!("remuda pool update {pool} --set root.from=host"),
             "caches" => format!("remuda pool update {pool} --set cache_bytes=20GiB"),
             "network" if has_root && is_loopback => LOOPBACK_ADVICE.to_owned(),
-            "network" => "workers must be able to reach the server and trust its CA; pass any proxy settings with --env".to_owned(),
+            "network" => {
+                "workers must be able to reach the server and trust its CA; pass any proxy settings with --env"
+                    .to_owned()
+            }
             "docker" | "sudo" if !has_root => "needs a fresh root".to_owned(),
             "docker" => {
                 "for `container:`, `services:` and `docker build`: start dockerd in the pool's root.start".to_owned()
@@ -76,7 +82,8 @@ pub(super) async fn check(
     let wait = waiting::wait_timeout(None, leases::DEFAULT_WAIT);
     let acquire = Acquire { job: "runners-check".parse()?, wait, ..settings.acquire.clone() };
     let lease =
-        waiting::acquire_with_status(client, (&acquire, 1), async |asked| client.acquire_in_reach(asked, |_| ()).await).await?;
+        waiting::acquire_with_status(client, (&acquire, 1), async |asked| client.acquire_in_reach(asked, |_| ()).await)
+            .await?;
     let on_worker = inspect_worker(client, &lease, settings, &program).await;
     client.return_unused(lease.key()).await?;
     findings.extend(on_worker?);
@@ -100,7 +107,12 @@ pub(super) async fn check(
     }
 }
 
-async fn inspect_worker(client: &Client, lease: &Lease, settings: &Settings, program: &Program) -> Result<Vec<Finding>, Failure> {
+async fn inspect_worker(
+    client: &Client,
+    lease: &Lease,
+    settings: &Settings,
+    program: &Program,
+) -> Result<Vec<Finding>, Failure> {
     settings.software.send(client, lease).await?;
     let url = Url::parse(&program.server).ok();
     let host = url.as_ref().and_then(Url::host_str).unwrap_or_default().trim_matches(['[', ']']);
@@ -117,7 +129,9 @@ async fn inspect_worker(client: &Client, lease: &Lease, settings: &Settings, pro
     let (mut attachment, mut script_output, mut failure) = (execution.attach(), Vec::new(), None);
     while let Some(output) = attachment.next().await {
         match output? {
-            Output::Stdout(data) | Output::Stderr(data) if script_output.len() < MAX_OUTPUT_BYTES => script_output.extend(data),
+            Output::Stdout(data) | Output::Stderr(data) if script_output.len() < MAX_OUTPUT_BYTES => {
+                script_output.extend(data)
+            }
             Output::Exit(exit) if run::status(&exit) != 0 => failure = Some(exit.failure),
             _ => {}
         }

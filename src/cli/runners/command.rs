@@ -8,7 +8,7 @@ use std::cell::Cell;
 use rustix::process::Signal;
 
 use super::http::ServerError;
-use super::source::{PollRequest, Demand, Dismissal, Job, Launch, Program, Registration, Source, variables};
+use super::source::{Demand, Dismissal, Job, Launch, PollRequest, Program, Registration, Source, variables};
 use crate::args::{CommandArgs, SignalArg};
 
 pub(super) struct Command {

@@ -29,7 +29,7 @@ use super::http::ServerError;
 use super::metrics::Metrics;
 use super::plan::{RunnerView, State, plan};
 use super::runner::{Runner, Stage};
-use super::source::{PollRequest, Demand, Job, Source};
+use super::source::{Demand, Job, PollRequest, Source};
 use super::store::Store;
 use crate::args::OnStopArg;
 use crate::cells;
@@ -105,8 +105,10 @@ impl<S: Source> Engine<S> {
             }
         }
         // Allow time for abandoned acquires to be cancelled in the background.
-        let (closed, ()) =
-            tokio::join!(timeout(SHUTDOWN_TIMEOUT, self.source.close(&self.store)), sleep(crate::signals::CANCEL_GRACE_PERIOD));
+        let (closed, ()) = tokio::join!(
+            timeout(SHUTDOWN_TIMEOUT, self.source.close(&self.store)),
+            sleep(crate::signals::CANCEL_GRACE_PERIOD)
+        );
         if let Ok(Err(error)) = closed {
             self.log_server_error(&error);
         }
@@ -197,7 +199,10 @@ impl<S: Source> Engine<S> {
         if is_over || runner.idle.held_for(is_idle).is_some_and(|time| time > MAX_IDLE_TIME) {
             runner.dismiss();
         }
-        if runner.needed.held_for(is_idle && has_work && runner.stage() == Stage::Started).is_some_and(|time| time > JOB_PICKUP_TIMEOUT)
+        if runner
+            .needed
+            .held_for(is_idle && has_work && runner.stage() == Stage::Started)
+            .is_some_and(|time| time > JOB_PICKUP_TIMEOUT)
         {
             let (name, output) = (&runner.registration.borrow().name, runner.output_tail());
             tracing::warn!("{name} has not taken the waiting job and is being replaced. Its last output: {output}");
@@ -323,7 +328,8 @@ impl<S: Source> Engine<S> {
     /// visibly in the pool.
     async fn count_workers(&self) -> Option<usize> {
         let request = GetPoolStatsRequest { name: self.settings.pool.clone(), ..Default::default() };
-        let counts = self.client.ask_with(Patience::once(RECONCILE_INTERVAL), request).await.ok()?.answer.stats?.workers?;
+        let counts =
+            self.client.ask_with(Patience::once(RECONCILE_INTERVAL), request).await.ok()?.answer.stats?.workers?;
         usize::try_from((counts.available + counts.ready + counts.busy + counts.cleaning).max(1)).ok()
     }
 }

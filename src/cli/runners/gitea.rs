@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::http::{Http, ServerError, Token, none_if_not_found};
-use super::source::{PollRequest, Demand, Dismissal, Job, JobResult, Launch, Program, Registration, Source, variables};
+use super::source::{Demand, Dismissal, Job, JobResult, Launch, PollRequest, Program, Registration, Source, variables};
 use crate::args::GiteaArgs;
 use crate::failure::Failure;
 
@@ -170,7 +170,8 @@ impl Gitea {
     async fn list<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>, ServerError> {
         let (server, mut all) = (&self.resolve_scope().await?.server, Vec::new());
         for number in 1..=MAX_PAGES {
-            let page: Page<T> = self.call(Method::GET, server, &format!("{path}limit={PAGE_SIZE}&page={number}")).await?;
+            let page: Page<T> =
+                self.call(Method::GET, server, &format!("{path}limit={PAGE_SIZE}&page={number}")).await?;
             let before = all.len();
             all.extend(page.jobs.unwrap_or_default());
             if all.len() == before || all.len() >= page.total_count {
@@ -221,7 +222,10 @@ impl Gitea {
         let (wanted, names) = (listed.labels.clone().unwrap_or_default(), self.names());
         let matches_labels = wanted.iter().all(|label| names.contains(&&**label));
         let mut logged_mismatches = self.logged_mismatches.borrow_mut();
-        if !matches_labels && logged_mismatches.len() < MAX_LOGGED_MISMATCHES && logged_mismatches.insert(wanted.clone()) {
+        if !matches_labels
+            && logged_mismatches.len() < MAX_LOGGED_MISMATCHES
+            && logged_mismatches.insert(wanted.clone())
+        {
             let [name, wanted, names] = [listed.name.clone(), wanted.join(", "), names.join(", ")];
             tracing::info!(
                 "{}",
@@ -298,9 +302,12 @@ impl Source for Gitea {
     }
 
     async fn register(&self, runner: &Registration) -> Result<Option<Launch>, ServerError> {
-        let (server, path) =
-            (&self.resolve_scope().await?.server, format!("{}/actions/runners/registration-token", runner.wanted.group));
-        let token: Value = self.call(Method::POST, server, &path).await.map_err(|error| error.with_advice(PERMISSIONS_ADVICE))?;
+        let (server, path) = (
+            &self.resolve_scope().await?.server,
+            format!("{}/actions/runners/registration-token", runner.wanted.group),
+        );
+        let token: Value =
+            self.call(Method::POST, server, &path).await.map_err(|error| error.with_advice(PERMISSIONS_ADVICE))?;
         let token = token["token"].as_str().unwrap_or_default();
         let asked = json!({ "name": runner.name, "token": token, "labels": self.names(), "ephemeral": true });
         let request =
@@ -329,12 +336,15 @@ impl Source for Gitea {
         let (place, scope) = (self.resolve_scope().await?, &runner.wanted.group);
         let mut listed = Vec::new();
         if !runner.wanted.id.is_empty() {
-            listed.extend(none_if_not_found(self.call::<ListedJob>(Method::GET, &place.server, &runner.wanted.id).await)?);
+            listed.extend(none_if_not_found(
+                self.call::<ListedJob>(Method::GET, &place.server, &runner.wanted.id).await,
+            )?);
         }
         for status in ["in_progress", "completed"] {
             let path = |page: usize| format!("{scope}/actions/jobs?status={status}&limit={PAGE_SIZE}&page={page}");
             if listed.iter().all(|job| job.runner_name != runner.name)
-                && let Some(first) = none_if_not_found(self.call::<Page<ListedJob>>(Method::GET, &place.server, &path(1)).await)?
+                && let Some(first) =
+                    none_if_not_found(self.call::<Page<ListedJob>>(Method::GET, &place.server, &path(1)).await)?
             {
                 let jobs = first.jobs.unwrap_or_default();
                 let last = first.total_count.div_ceil(jobs.len().max(1));

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 
 use super::http::{ServerError, none_if_not_found};
 use super::source::{
-    PollRequest, Demand, Dismissal, Job, JobResult, JobStatus, Launch, Program, Registration, Source, variables,
+    Demand, Dismissal, Job, JobResult, JobStatus, Launch, PollRequest, Program, Registration, Source, variables,
 };
 use super::store::Store;
 use crate::args::GithubArgs;
@@ -128,11 +128,8 @@ impl Github {
             (format!("{SCALE_SETS_PATH}/{}/sessions", self.set.get()), json!({ "ownerName": crate::workers::actor() }));
         let session: Session =
             self.service.call(Method::POST, &path, |request| request.json(&owner)).await.map_err(|error| {
-                let waits = if error.is(StatusCode::CONFLICT) {
-                    "; waiting until the other engine's session ends"
-                } else {
-                    ""
-                };
+                let waits =
+                    if error.is(StatusCode::CONFLICT) { "; waiting until the other engine's session ends" } else { "" };
                 ServerError { message: error.message.clone() + waits, ..error }
             })?;
         store.write_note(SESSION_NOTE, &format!("{path}/{}", session.session_id));
@@ -199,8 +196,10 @@ impl Github {
     /// its ID may have been lost. GitHub refuses to remove a busy runner.
     async fn remove(&self, name: &str) -> Result<bool, ServerError> {
         let Some(runner) = self.first(RUNNERS_PATH, &[("agentName", name)]).await? else { return Ok(false) };
-        let removed =
-            self.service.call::<IgnoredAny>(Method::DELETE, &format!("{RUNNERS_PATH}/{}", runner["id"]), |as_is| as_is).await;
+        let removed = self
+            .service
+            .call::<IgnoredAny>(Method::DELETE, &format!("{RUNNERS_PATH}/{}", runner["id"]), |as_is| as_is)
+            .await;
         Ok(none_if_not_found(removed)?.is_some())
     }
 }
@@ -244,7 +243,11 @@ impl Source for Github {
     }
 
     async fn connect(&self) -> Result<String, ServerError> {
-        self.first(SCALE_SETS_PATH, &[("runnerGroupId", &self.group_id().await?.to_string()), ("name", &self.labels[0])]).await?;
+        self.first(
+            SCALE_SETS_PATH,
+            &[("runnerGroupId", &self.group_id().await?.to_string()), ("name", &self.labels[0])],
+        )
+        .await?;
         Ok(format!("jobs of {} with `runs-on: {}`", self.service.url, self.labels.join("` or `")))
     }
 

@@ -94,11 +94,7 @@ impl Token {
         };
         let is_one_word = token.read()?.bytes().all(|byte| byte.is_ascii_graphic());
         let name = if file.is_some() { flag } else { variable };
-        if is_one_word {
-            Ok(token)
-        } else {
-            Err(Failure::usage(format!("{name}: must contain only the token")))
-        }
+        if is_one_word { Ok(token) } else { Err(Failure::usage(format!("{name}: must contain only the token"))) }
     }
 
     /// Loads a token from a file. A source that cannot be read twice, such as a pipe, is read once and kept in memory.
@@ -134,7 +130,8 @@ impl Http {
         let typed = typed.trim();
         let url = Url::parse(&if typed.contains("://") { typed.to_owned() } else { format!("https://{typed}") });
         let mut url = url.ok().filter(|url| ["http", "https"].contains(&url.scheme())).ok_or_else(|| {
-            let message = "the CI server's address must be the URL of its web interface, such as https://git.example/web";
+            let message =
+                "the CI server's address must be the URL of its web interface, such as https://git.example/web";
             Failure::usage(with_bracket_hint(message.to_owned(), typed))
         })?;
         if !url.username().is_empty() || url.password().is_some() {
@@ -158,7 +155,8 @@ impl Http {
             // Do not load the system's CAs, so that plain HTTP works on a machine that has none.
             builder = builder.tls_certs_only([]);
         }
-        let client = builder.build().map_err(|error| Failure::other(format!("cannot use TLS: {}", root_cause(&error))))?;
+        let client =
+            builder.build().map_err(|error| Failure::other(format!("cannot use TLS: {}", root_cause(&error))))?;
         let http = Self { client, insecure };
         http.check_transport(&url)?;
         Ok((http, url))
@@ -189,14 +187,16 @@ impl Http {
         self.check_transport(request.url())?;
         if !scheme.is_empty() {
             let value = HeaderValue::try_from(format!("{scheme} {secret}"));
-            let mut value = value.map_err(|_| ServerError::refusal("the CI server's token contains invalid characters"))?;
+            let mut value =
+                value.map_err(|_| ServerError::refusal("the CI server's token contains invalid characters"))?;
             value.set_sensitive(true);
             request.headers_mut().insert(AUTHORIZATION, value);
         }
         let url = request.url();
         let call = format!("{} {}{}", request.method(), url.origin().ascii_serialization(), url.path());
         let unavailable = |why: String| ServerError { message: format!("{call}: {why}"), ..ServerError::default() };
-        let mut response = self.client.execute(request).await.map_err(|error| unavailable(root_cause(&error.without_url())))?;
+        let mut response =
+            self.client.execute(request).await.map_err(|error| unavailable(root_cause(&error.without_url())))?;
         let mut body = Vec::new();
         while let Some(chunk) = response.chunk().await.map_err(|error| unavailable(root_cause(&error.without_url())))? {
             body.extend(chunk);
@@ -227,9 +227,11 @@ fn error_from_response(call: &str, response: &Response, body: &[u8], secret: &st
         || header("x-ratelimit-remaining") == Some("0")
         || (status == StatusCode::FORBIDDEN && detail.contains("rate limit"));
     let seconds = header(RETRY_AFTER.as_str()).and_then(|seconds| seconds.parse().ok());
-    let retry_after =
-        seconds.or(is_limited.then_some(RATE_LIMIT_DELAY_SECS[0])).map(|seconds| Duration::from_secs(seconds.min(RATE_LIMIT_DELAY_SECS[1])));
-    let is_transient = status.is_server_error() || [StatusCode::CONFLICT, StatusCode::REQUEST_TIMEOUT].contains(&status);
+    let retry_after = seconds
+        .or(is_limited.then_some(RATE_LIMIT_DELAY_SECS[0]))
+        .map(|seconds| Duration::from_secs(seconds.min(RATE_LIMIT_DELAY_SECS[1])));
+    let is_transient =
+        status.is_server_error() || [StatusCode::CONFLICT, StatusCode::REQUEST_TIMEOUT].contains(&status);
     ServerError {
         message: if detail.is_empty() { format!("{call}: {status}") } else { format!("{call}: {status}: {detail}") },
         status: Some(status),
@@ -249,7 +251,10 @@ pub(super) fn is_loopback(url: &Url) -> bool {
 fn root_cause(error: &reqwest::Error) -> String {
     let causes = std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());
     let cause = causes.last().map(ToString::to_string).unwrap_or_default();
-    let advice =
-        if cause.contains("UnknownIssuer") { "; add the server's CA to the system trust store, here and on the workers" } else { "" };
+    let advice = if cause.contains("UnknownIssuer") {
+        "; add the server's CA to the system trust store, here and on the workers"
+    } else {
+        ""
+    };
     format!("{cause}{advice}")
 }

@@ -37,8 +37,7 @@ impl Metrics {
         ["job", "no_job", "not_started"].into_iter().for_each(|how| drop(self.ended.get_or_create(&[("result", how)])));
         ["refused", "unavailable"].into_iter().for_each(|why| drop(self.errors.get_or_create(&[("reason", why)])));
         let mut registry = Registry::with_prefix("remuda_runners");
-        let states =
-            "Number of runners that are waiting for a worker (`leasing`), waiting for a job (`idle`), running one (`busy`) or \
+        let states = "Number of runners that are waiting for a worker (`leasing`), waiting for a job (`idle`), running one (`busy`) or \
              shutting down (`leaving`)";
         registry.register("current", states, self.runners.clone());
         registry.register(

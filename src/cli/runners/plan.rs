@@ -71,7 +71,8 @@ pub(super) fn plan<'a>(
         }
     }
     // Skip jobs that a runner has already taken, because the server's list may be slightly stale.
-    for (position, job) in waiting.iter().enumerate().filter(|(_, job)| job.id.is_empty() || !taken.contains(&*job.id)) {
+    for (position, job) in waiting.iter().enumerate().filter(|(_, job)| job.id.is_empty() || !taken.contains(&*job.id))
+    {
         groups.entry(&job.group).or_default().jobs.push((position, job));
     }
     let (mut missing, mut surplus) = (Vec::new(), Vec::new());

@@ -415,13 +415,15 @@ impl<S: Source> Engine<S> {
 
     /// Checks a runner's job against the server. Returns the runner's end if it has to be abandoned immediately.
     async fn check_job(&self, runner: &Runner) -> Option<RunnerEnd> {
-        let status = self.source.job_status(&runner.snapshot()).await.inspect_err(|error| self.log_server_error(error)).ok()?;
+        let status =
+            self.source.job_status(&runner.snapshot()).await.inspect_err(|error| self.log_server_error(error)).ok()?;
         runner.has_job_ended.set(status == JobStatus::Ended);
         if status == JobStatus::Running {
             self.note_working_runner();
         }
-        (status == JobStatus::Requeued)
-            .then(|| RunnerEnd::NotStarted(format!("it did not take its job in time. Its last output: {}", runner.output_tail())))
+        (status == JobStatus::Requeued).then(|| {
+            RunnerEnd::NotStarted(format!("it did not take its job in time. Its last output: {}", runner.output_tail()))
+        })
     }
 
     /// Updates the lease's job name and labels in the cluster. Returns `false` if this should be retried.
@@ -450,10 +452,16 @@ impl<S: Source> Engine<S> {
         }
         let (mut known, is_dismissed) = (runner.snapshot(), runner.is_dismissed.get());
         // Even a successful exit is a failed start if the job that the runner was launched for is still waiting.
-        let is_failed_start = |status, took| had_assigned_job || (status != 0 && (took < FAILED_START_WINDOW || self.has_server()));
+        let is_failed_start =
+            |status, took| had_assigned_job || (status != 0 && (took < FAILED_START_WINDOW || self.has_server()));
         let end = match end {
-            RunnerEnd::Exited(status, took) if known.job.is_none() && !is_dismissed && is_failed_start(status, took) => {
-                RunnerEnd::NotStarted(format!("it ended with status {status}. Its last output: {}", runner.output_tail()))
+            RunnerEnd::Exited(status, took)
+                if known.job.is_none() && !is_dismissed && is_failed_start(status, took) =>
+            {
+                RunnerEnd::NotStarted(format!(
+                    "it ended with status {status}. Its last output: {}",
+                    runner.output_tail()
+                ))
             }
             // The runner was killed by the signal that we sent to dismiss it.
             RunnerEnd::Exited(129.., _) if known.job.is_none() && is_dismissed => RunnerEnd::Dismissed,
@@ -486,7 +494,9 @@ impl<S: Source> Engine<S> {
                 }
             }
             // Throttle a runner that keeps exiting immediately, so that it cannot keep the pool busy.
-            RunnerEnd::Exited(_, took) if known.job.is_none() && !is_dismissed => keep = RETRY_DELAY.saturating_sub(took),
+            RunnerEnd::Exited(_, took) if known.job.is_none() && !is_dismissed => {
+                keep = RETRY_DELAY.saturating_sub(took)
+            }
             _ => {}
         }
         tokio::join!(self.describe(lease, &known, None), sleep(keep));
@@ -504,7 +514,8 @@ impl<S: Source> Engine<S> {
 
     /// Logs and counts how a runner ended, and backs off its group after a failure.
     fn report(&self, runner: &Runner, lease: &Lease, end: &RunnerEnd) {
-        let (Registration { name, wanted, job }, worker) = (runner.snapshot(), cells::short_name(lease.worker().as_str()));
+        let (Registration { name, wanted, job }, worker) =
+            (runner.snapshot(), cells::short_name(lease.worker().as_str()));
         self.metrics.ended(matches!(end, RunnerEnd::NotStarted(_)), job.is_some());
         match (end, job) {
             (RunnerEnd::NotStarted(why), _) => {
@@ -532,7 +543,10 @@ impl<S: Source> Engine<S> {
                 if !self.has_server() {
                     self.succeeded(&wanted.group);
                 }
-                tracing::info!("{name} on {worker} has ended with status {status}. Its last output: {}", runner.output_tail());
+                tracing::info!(
+                    "{name} on {worker} has ended with status {status}. Its last output: {}",
+                    runner.output_tail()
+                );
             }
             (RunnerEnd::Exited(..) | RunnerEnd::Dismissed, _) => tracing::info!("{name} on {worker} has shut down"),
         }

@@ -61,12 +61,17 @@ impl Software {
             }
         };
         if let Some(wanted) = self.relative_paths.first() {
-            let file = top.join(program.as_ref().ok_or_else(|| invalid(&format_args!("the directory does not contain {wanted}")))?);
+            let file = top.join(
+                program.as_ref().ok_or_else(|| invalid(&format_args!("the directory does not contain {wanted}")))?,
+            );
             if wanted.contains('/') && !named.is_dir() {
                 return Err(invalid(&format_args!("unpack it, and give the directory that contains {wanted}")));
             }
             if !is_executable(&file) {
-                return Err(invalid(&format_args!("{} is not executable: unpack it, or `chmod +x` it", file.display())));
+                return Err(invalid(&format_args!(
+                    "{} is not executable: unpack it, or `chmod +x` it",
+                    file.display()
+                )));
             }
             if !fs::canonicalize(&file).is_ok_and(|file| file.starts_with(&top)) {
                 return Err(invalid(&format_args!(
@@ -97,7 +102,8 @@ impl Software {
         }
         // Pass the script in a variable, to keep the command short in job and process listings.
         env.insert("RUNNER_SCRIPT".to_owned(), format!("{PRELUDE}{}", launch.script));
-        let sent = self.resolve().ok().flatten().and_then(|(_, program)| program).filter(|_| !self.relative_paths.is_empty());
+        let sent =
+            self.resolve().ok().flatten().and_then(|(_, program)| program).filter(|_| !self.relative_paths.is_empty());
         let programs = sent.map_or_else(|| self.installed.clone(), |program| vec![format!("./{}", program.display())]);
         (
             ["sh", "-c", r#"eval "$RUNNER_SCRIPT""#, "runner"].map(str::to_owned).into_iter().chain(programs).collect(),
@@ -123,6 +129,9 @@ fn find_program(directory: &Path, wanted: &Path) -> Option<PathBuf> {
     let begins = |name: &OsString| name.to_string_lossy().starts_with(&*wanted.to_string_lossy());
     let names = names_in(directory).ok()?.into_iter().filter(begins).map(PathBuf::from);
     names.max_by_key(|name| {
-        (is_executable(&directory.join(name)), fs::metadata(directory.join(name)).and_then(|found| found.modified()).ok())
+        (
+            is_executable(&directory.join(name)),
+            fs::metadata(directory.join(name)).and_then(|found| found.modified()).ok(),
+        )
     })
 }

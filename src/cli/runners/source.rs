@@ -208,5 +208,9 @@ pub(super) fn variables<const N: usize>(pairs: [(&str, &str); N]) -> HashMap<Str
 pub(super) fn labels(typed: &[String]) -> Result<Vec<String>, Failure> {
     let labels: Vec<String> =
         typed.iter().map(|label| label.trim().to_owned()).filter(|label| !label.is_empty()).collect();
-    if labels.is_empty() { Err(Failure::usage("--labels must contain at least one label for workflows to use in `runs-on`")) } else { Ok(labels) }
+    if labels.is_empty() {
+        Err(Failure::usage("--labels must contain at least one label for workflows to use in `runs-on`"))
+    } else {
+        Ok(labels)
+    }
 }

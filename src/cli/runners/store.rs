@@ -37,9 +37,9 @@ impl Store {
     pub(super) fn open(named: Option<&Path>, identity: &str) -> Result<Self, Failure> {
         let directory = match named {
             Some(named) => named.to_owned(),
-            None => {
-                lease_file::default_directory()?.with_file_name("runners").join(&blake3::hash(identity.as_bytes()).to_hex()[..16])
-            }
+            None => lease_file::default_directory()?
+                .with_file_name("runners")
+                .join(&blake3::hash(identity.as_bytes()).to_hex()[..16]),
         };
         let unusable =
             |error: &dyn std::fmt::Display| Failure::other(format!("cannot use {}: {error}", directory.display()));

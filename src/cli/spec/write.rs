@@ -11,7 +11,7 @@ use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, ReflectMessage as _, 
 use remuda_wire::convert::pool::{create_in, spec_out};
 use remuda_wire::v1::{CreatePoolRequest, PoolSpec};
 
-use super::{DURATION, empty_spec, is_size, to_spec, enum_value_name};
+use super::{DURATION, empty_spec, enum_value_name, is_size, to_spec};
 use crate::output;
 
 /// The path to a setting: a sequence of fields, each with an index if the field is a list.
@@ -33,7 +33,9 @@ pub(crate) fn format_file(name: &str, spec: &PoolSpec, all: bool) -> String {
         });
     } else {
         // Keep `suspend_probes`. An empty `breaker` table would imply it, but no reader would guess that.
-        drop_defaults(&mut message, spec, |field_path| field_path.last().is_none_or(|(field, _)| field.name() != "suspend_probes"));
+        drop_defaults(&mut message, spec, |field_path| {
+            field_path.last().is_none_or(|(field, _)| field.name() != "suspend_probes")
+        });
     }
     let mut tables: Vec<(String, Vec<String>)> = vec![(String::new(), vec![format!("name = {}", quote(name))])];
     for (path, value) in settings(&message, "") {
@@ -110,7 +112,8 @@ fn field_paths(message: &DynamicMessage, parent: &FieldPath) -> Vec<FieldPath> {
 }
 
 fn clear(message: &mut DynamicMessage, field_path: &[(FieldDescriptor, Option<usize>)]) {
-    let Some(((field, item), rest)) = field_path.split_first().filter(|((field, _), _)| message.has_field(field)) else {
+    let Some(((field, item), rest)) = field_path.split_first().filter(|((field, _), _)| message.has_field(field))
+    else {
         return;
     };
     if rest.is_empty() {
@@ -162,7 +165,9 @@ fn toml(field: &FieldDescriptor, value: &Value, multiline: bool) -> String {
             if pairs.is_empty() { "{}".to_owned() } else { format!("{{{pairs} }}") }
         }
         Value::EnumNumber(number) => match field.kind() {
-            Kind::Enum(words) => words.get_value(*number).map_or(number.to_string(), |it| quote(&enum_value_name(&words, &it))),
+            Kind::Enum(words) => {
+                words.get_value(*number).map_or(number.to_string(), |it| quote(&enum_value_name(&words, &it)))
+            }
             _ => number.to_string(),
         },
         Value::U64(bytes) if is_size(field.name()) => size(*bytes),

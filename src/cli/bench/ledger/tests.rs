@@ -28,7 +28,9 @@ impl History {
             [(10, EventKind::Begun, 100, "a"), (12, EventKind::Ended, 100, "a"), (13, EventKind::Cleaned, 0, "")];
         let later =
             [(14, EventKind::Begun, 200, "b"), (16, EventKind::Ended, 200, "b"), (17, EventKind::Cleaned, 0, "")];
-        history.events.extend(events.into_iter().chain(later).map(|(at, what, epoch, job)| event(at, what, epoch, job)));
+        history
+            .events
+            .extend(events.into_iter().chain(later).map(|(at, what, epoch, job)| event(at, what, epoch, job)));
         history
     }
 
@@ -58,7 +60,10 @@ impl History {
     #[track_caller]
     fn assert_violates(&self, guarantee: &str, expected: &str) {
         let broken = self.violations();
-        assert!(broken.iter().any(|line| line.starts_with(guarantee) && line.contains(expected)), "{guarantee}: {broken:#?}");
+        assert!(
+            broken.iter().any(|line| line.starts_with(guarantee) && line.contains(expected)),
+            "{guarantee}: {broken:#?}"
+        );
     }
 }
 

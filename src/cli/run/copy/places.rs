@@ -61,7 +61,8 @@ impl<'a> PathArg<'a> {
 
 impl CopyPaths {
     pub(super) fn new(from: &[OsString], to: &OsStr) -> Result<Self, Failure> {
-        let (sources, target): (Vec<PathArg<'_>>, _) = (from.iter().map(|word| PathArg::new(word)).collect(), PathArg::new(to));
+        let (sources, target): (Vec<PathArg<'_>>, _) =
+            (from.iter().map(|word| PathArg::new(word)).collect(), PathArg::new(to));
         // If one side is clearly local or remote, an ambiguous argument on the other side must be the opposite.
         let is_upload = if target.is_local() || sources.iter().any(|word| word.is_remote()) {
             false
@@ -80,7 +81,12 @@ impl CopyPaths {
             if sources.iter().any(|word| word.is_remote()) {
                 return Err(invalid());
             }
-            return Ok(Self { direction: CopyDirection::ToWorker, worker: worker_name(worker), from: from.to_vec(), to: remote_path(path) });
+            return Ok(Self {
+                direction: CopyDirection::ToWorker,
+                worker: worker_name(worker),
+                from: from.to_vec(),
+                to: remote_path(path),
+            });
         }
         if target.is_remote() {
             return Err(invalid());

@@ -20,9 +20,12 @@ use remuda_wire::agent::v1::{FileCopy, ReceivedProject, SentResults};
 use remuda_wire::v1::GetPoolRequest;
 use tokio::sync::mpsc;
 
-use super::pieces::{ChunkWriter, ChunkReader};
+use super::pieces::{ChunkReader, ChunkWriter};
 use super::words::CopyErrors;
-use super::{CopyContext, MAX_CHUNKS_IN_FLIGHT, wait_for_upload, join_copy_thread, failure, feed, follow, spawn_copy_thread, new_execution_id};
+use super::{
+    CopyContext, MAX_CHUNKS_IN_FLIGHT, failure, feed, follow, join_copy_thread, new_execution_id, spawn_copy_thread,
+    wait_for_upload,
+};
 use crate::cells::{self, size};
 use crate::failure::Failure;
 use crate::project::{Project, result_path};
@@ -117,7 +120,8 @@ impl JobFiles {
             return Ok(());
         }
         let top = self.project.as_ref().map_or_else(|| PathBuf::from("."), |project| project.top.clone());
-        let wanted = Wanted { top, paths: self.results.clone(), since: self.began, suffix: conflict_suffix(lease.key()) };
+        let wanted =
+            Wanted { top, paths: self.results.clone(), since: self.began, suffix: conflict_suffix(lease.key()) };
         let mut copy = CopyContext { client, lease: &mut lease.clone(), signals, no_cache: false };
         let fetched = copy.run(async |execution, busy| fetch(execution, wanted, busy).await).await?;
         let fetched = fetched.ok_or_else(|| agent_too_old(lease))?;
@@ -144,7 +148,11 @@ pub(in crate::run) fn print_progress(lease: &Lease, what: &str) {
 
 async fn caching_is_disabled(client: &Client, lease: &Lease) -> bool {
     let request = GetPoolRequest { name: lease.worker().pool().to_owned(), read: None };
-    let pool = client.ask_with(Patience::once(limits::PROGRESS_INTERVAL), request).await.ok().and_then(|said| said.answer.pool);
+    let pool = client
+        .ask_with(Patience::once(limits::PROGRESS_INTERVAL), request)
+        .await
+        .ok()
+        .and_then(|said| said.answer.pool);
     pool.and_then(|pool| pool.spec).is_some_and(|spec| spec.cache_bytes == 0)
 }
 
@@ -209,7 +217,8 @@ async fn send(
     if !execution.copy(FileCopy { direction: Some(Direction::Project(ReceivedProject {})) }).await? {
         return Ok(None);
     }
-    let (errors, (chunks, read), (answers, answered)) = (CopyErrors::default(), mpsc::channel(1), mpsc::channel(MAX_CHUNKS_IN_FLIGHT));
+    let (errors, (chunks, read), (answers, answered)) =
+        (CopyErrors::default(), mpsc::channel(1), mpsc::channel(MAX_CHUNKS_IN_FLIGHT));
     let sending = spawn_copy_thread(None, &errors, move |report| {
         project::send(source, (ChunkReader::new(answered), ChunkWriter(chunks)), (&progress, planned), report)
     });
@@ -229,7 +238,9 @@ async fn fetch(execution: &Execution, wanted: Wanted, busy: mpsc::Sender<()>) ->
         return Ok(None);
     }
     let (errors, (chunks, arrived)) = (CopyErrors::default(), mpsc::channel(MAX_CHUNKS_IN_FLIGHT));
-    let writing = spawn_copy_thread(Some(busy), &errors, move |report| project::fetch(&wanted, ChunkReader::new(arrived), report));
+    let writing = spawn_copy_thread(Some(busy), &errors, move |report| {
+        project::fetch(&wanted, ChunkReader::new(arrived), report)
+    });
     let is_sent = follow(execution, &errors, async move |data| chunks.send(data).await.is_ok()).await;
     let (written, is_sent) = (join_copy_thread(writing).await, is_sent?);
     match written {

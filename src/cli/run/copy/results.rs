@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use super::pieces::ChunkReader;
 use super::project::conflict_suffix;
 use super::words::CopyErrors;
-use super::{MAX_CHUNKS_IN_FLIGHT, CLEANUP_TIMEOUT, join_copy_thread, failure, spawn_copy_thread};
+use super::{CLEANUP_TIMEOUT, MAX_CHUNKS_IN_FLIGHT, failure, join_copy_thread, spawn_copy_thread};
 use crate::args::{Context, JobArgs};
 use crate::cells;
 use crate::failure::Failure;
@@ -55,7 +55,9 @@ async fn fetch_all(context: &Context, args: JobArgs, busy: mpsc::Sender<()>) -> 
     let top = Project::find(Path::new(".")).map_or_else(|_| PathBuf::from("."), |project| project.top);
     let wanted = Wanted { top, paths: paths.collect::<Result<_, _>>()?, since, suffix: conflict_suffix(&reader.key) };
     let (errors, (chunks, arrived)) = (CopyErrors::default(), mpsc::channel(MAX_CHUNKS_IN_FLIGHT));
-    let writing = spawn_copy_thread(Some(busy), &errors, move |report| project::fetch(&wanted, ChunkReader::new(arrived), report));
+    let writing = spawn_copy_thread(Some(busy), &errors, move |report| {
+        project::fetch(&wanted, ChunkReader::new(arrived), report)
+    });
     let (mut offsets, mut stderr) = ([0; 2], Vec::new());
     loop {
         let answer = reader.read(&results.id, offsets, false).await?;
@@ -79,7 +81,9 @@ async fn fetch_all(context: &Context, args: JobArgs, busy: mpsc::Sender<()>) -> 
         }
     }
     drop(chunks);
-    String::from_utf8_lossy(&stderr).lines().for_each(|line| errors.report(remuda_daemon::escape::line(line).into_owned()));
+    String::from_utf8_lossy(&stderr)
+        .lines()
+        .for_each(|line| errors.report(remuda_daemon::escape::line(line).into_owned()));
     let was_interrupted = results.exit.as_ref().is_none_or(|exit| exit.signal != 0);
     let (fetched, missing) = join_copy_thread(writing).await.map_err(|error| match error.kind() {
         ErrorKind::UnexpectedEof if was_interrupted => Failure::other(

@@ -127,7 +127,9 @@ async fn follow(
     while let Some(output) = attachment.next().await {
         match output? {
             Output::Stdout(data) => on_data(data).await?,
-            Output::Stderr(data) => stderr.extend(data.into_iter().take(limits::MAX_STDERR_BYTES.saturating_sub(stderr.len()))),
+            Output::Stderr(data) => {
+                stderr.extend(data.into_iter().take(limits::MAX_STDERR_BYTES.saturating_sub(stderr.len())))
+            }
             Output::Dropped(bytes) => {
                 return Err(Failure::other(format!("{bytes} bytes were lost in transit, so nothing was copied")));
             }
@@ -168,7 +170,9 @@ impl Download {
             if into_directory { (to, to.join(name)) } else { (to.parent().unwrap_or(to), to.to_owned()) };
         let part = StagingDir(staging_parent.join(format!(".remuda-{}", uuid::Uuid::new_v4().simple())));
         let made = DirBuilder::new().mode(0o700).create(&part.0);
-        made.map_err(|error| Failure::other(format!("cannot create a temporary directory for {}: {error}", to.display())))?;
+        made.map_err(|error| {
+            Failure::other(format!("cannot create a temporary directory for {}: {error}", to.display()))
+        })?;
         Ok(Self { tar: None, part, to, into_directory, name: name.to_owned(), kind: Vec::new() })
     }
 

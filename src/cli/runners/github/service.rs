@@ -137,7 +137,8 @@ fn parse_github_url(url: &Url) -> Option<(String, String, String)> {
 
 /// Creates a JSON Web Token for a GitHub App, valid for a few minutes.
 fn sign_app_jwt(app: &str, pem: &str) -> Result<String, ServerError> {
-    let invalid_key = || ServerError::refusal("--app-key-file: must contain the app's private key (the .pem file from GitHub)");
+    let invalid_key =
+        || ServerError::refusal("--app-key-file: must contain the app's private key (the .pem file from GitHub)");
     let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| invalid_key())?;
     let key = rustls::crypto::ring::sign::any_supported_type(&key).map_err(|_| invalid_key())?;
     let signer = key.choose_scheme(&[SignatureScheme::RSA_PKCS1_SHA256]).ok_or_else(invalid_key)?;
