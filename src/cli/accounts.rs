@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn token_file_is_private_and_leaves_other_files_alone() {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a directory");
         let (path, notes) = (directory.path().join("ci.token"), directory.path().join("ci.new"));
         fs::write(&notes, "notes").expect("written");
         write_token(&path, &AccessToken::new("ci".into(), [7; 32])).expect("written");

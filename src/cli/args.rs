@@ -265,12 +265,12 @@ pub(crate) enum GenerateCommand {
     /// Generate the reference pages in Markdown
     Reference {
         /// Directory to write the pages to
-        folder: PathBuf,
+        directory: PathBuf,
     },
     /// Generate a man page for each command
     Man {
         /// Directory to write the man pages to
-        folder: PathBuf,
+        directory: PathBuf,
     },
 }
 

@@ -88,7 +88,7 @@ pub(crate) fn create_ca(directory: &Path) -> Result<CertFiles, Failure> {
 fn replica(args: &CertReplicaArgs) -> Result<CertFiles, Failure> {
     // Strip the trailing dot that `dig` and zone files add. Clients would reject a certificate name that ends with one.
     let hosts: Vec<_> = args.hosts.iter().map(|host| host.strip_suffix('.').unwrap_or(host).to_owned()).collect();
-    let (directory, name) = (&args.folder.dir, &hosts[0]);
+    let (directory, name) = (&args.directory.dir, &hosts[0]);
     if name == "ca" {
         return Err(Failure::usage(
             "the files for host `ca` would overwrite the CA's files: list a different host first",
@@ -138,7 +138,7 @@ struct CertReport {
 }
 
 fn show(format: Format, args: &CertShowArgs) -> Result<(), Failure> {
-    let paths = if args.files.is_empty() { certificates(&args.folder.dir)? } else { args.files.clone() };
+    let paths = if args.files.is_empty() { certificates(&args.directory.dir)? } else { args.files.clone() };
     let mut all = Vec::new();
     for path in &paths {
         let name = files::name(path);

@@ -351,7 +351,7 @@ mod tests {
 
     #[test]
     fn lease_round_trips_through_a_private_file() {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("deep/lease.json");
         let key = key("a");
         assert_eq!(write(Some(&path), &key).expect("written"), path);
@@ -366,7 +366,7 @@ mod tests {
 
     #[test]
     fn overwrites_only_leases_of_the_same_cluster() {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a directory");
         let (here, there) = (key("a"), key("b"));
         let store = |key: &LeaseKey| {
             store_in_default_file(directory.path(), key, MODE_USER_HELD, Durability::Nothing).expect("written")
@@ -382,7 +382,7 @@ mod tests {
 
     #[test]
     fn guard_removes_only_its_own_lease_file() {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("ci.w-1.json");
         let own = key("a");
         for (stored, stays) in [(own.clone(), false), (key("a"), true)] {
@@ -394,16 +394,16 @@ mod tests {
 
     #[test]
     fn prepare_rejects_unwritable_location() {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a directory");
         prepare(Some(&directory.path().join("deep/er/lease.json"))).expect("made");
         let file = directory.path().join("file");
         fs::write(&file, "").expect("written");
-        assert_eq!(prepare(Some(&file.join("lease.json"))).expect_err("no folder").status(), 1);
+        assert_eq!(prepare(Some(&file.join("lease.json"))).expect_err("not a directory").status(), 1);
     }
 
     #[test]
     fn rejects_corrupt_lease_file() {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("lease.json");
         for text in ["", "{}", "{\"worker\":1}"] {
             fs::write(&path, text).expect("written");

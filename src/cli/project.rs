@@ -40,7 +40,7 @@ pub(crate) struct Project {
     /// The project's root directory.
     pub(crate) top: PathBuf,
     /// The directory that the user named, relative to the project root. Commands start there.
-    pub(crate) folder: String,
+    pub(crate) work_dir: String,
     /// The project's job key, under which workers cache it.
     pub(crate) key: String,
     has_git: bool,
@@ -70,12 +70,12 @@ impl Project {
             .as_deref()
             .and_then(key::from_remote)
             .unwrap_or_else(|| key::from_directory(&top, &directory_id(&top)));
-        Ok(Self { folder: within.to_owned(), key, top, has_git: tree.is_some(), entries: None })
+        Ok(Self { work_dir: within.to_owned(), key, top, has_git: tree.is_some(), entries: None })
     }
 
     /// Creates a project from selected entries of a directory, without consulting git.
     pub(crate) fn from_entries(top: PathBuf, entries: Vec<OsString>) -> Self {
-        Self { top, folder: String::new(), key: String::new(), has_git: false, entries: Some(entries) }
+        Self { top, work_dir: String::new(), key: String::new(), has_git: false, entries: Some(entries) }
     }
 
     /// Fails if a directory is the file system root, the home directory or one of its ancestors, which are too large to
@@ -96,7 +96,7 @@ impl Project {
             ignored.excludes = git::excludes(&self.top)?;
         }
         // Also read the ignore files between the root and the working directory, even if git ignores them.
-        let mut directories: BTreeSet<PathBuf> = Path::new(&self.folder).ancestors().map(Path::to_owned).collect();
+        let mut directories: BTreeSet<PathBuf> = Path::new(&self.work_dir).ancestors().map(Path::to_owned).collect();
         let listed = paths.iter().map(|path| as_path(path)).filter(|path| path.ends_with(IGNORE_FILE));
         directories.extend(listed.filter_map(|path| Some(path.parent()?.to_owned())));
         let mut rules = Rules::default();
@@ -107,7 +107,7 @@ impl Project {
             paths.extend(self.walk(&mut rules, &mut ignored)?);
         }
         paths.retain(|path| rules.ignore(as_path(path), false) != Some(true));
-        paths.extend((!self.folder.is_empty()).then(|| self.folder.clone().into_bytes()));
+        paths.extend((!self.work_dir.is_empty()).then(|| self.work_dir.clone().into_bytes()));
         paths.sort_unstable();
         paths.dedup();
         if paths.len() > FILES_MAX {

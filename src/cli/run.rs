@@ -142,7 +142,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -
     let pool_args: Vec<&str> = args.wanted.pool.iter().flat_map(|pool| ["--pool", pool]).collect();
     reject_tty_flag(&args.terminal, &pool_args, &args.command)?;
     let env = environment(&args.env)?;
-    let mut files = JobFiles::new(args.folder.as_deref(), &args.fetch.paths)?;
+    let mut files = JobFiles::new(args.directory.as_deref(), &args.fetch.paths)?;
     files.no_cache = args.no_cache;
     let mut signals = Signals::new()?;
     let client = context.client()?.held_by(&actor());
@@ -353,7 +353,7 @@ async fn execute(
         sent => sent?.map(|sent| format!(", {sent}")),
     };
     print_progress(&lease, &format!("{}{}", lease.key().job, sent.unwrap_or_default()));
-    let execution = client.execution(lease.key())?.in_folder(files.folder()).without_cache(files.no_cache);
+    let execution = client.execution(lease.key())?.in_folder(files.work_dir()).without_cache(files.no_cache);
     let execution = Arc::new(merge_output_if_shared(execution));
     *start_attempted = true;
     if detach {

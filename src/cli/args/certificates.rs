@@ -49,7 +49,7 @@ pub(crate) struct CertReplicaArgs {
     #[arg(long, value_name = "NAME", default_value = REPLICA_NAME, value_parser = peer_name)]
     pub(crate) peer_name: String,
     #[command(flatten)]
-    pub(crate) folder: CertDirArgs,
+    pub(crate) directory: CertDirArgs,
 }
 
 #[derive(Debug, Args)]
@@ -58,7 +58,7 @@ pub(crate) struct CertShowArgs {
     #[arg(value_name = "FILE", value_parser = values::path())]
     pub(crate) files: Vec<PathBuf>,
     #[command(flatten)]
-    pub(crate) folder: CertDirArgs,
+    pub(crate) directory: CertDirArgs,
 }
 
 fn peer_name(text: &str) -> Result<String, String> {

@@ -62,14 +62,14 @@ pub(crate) struct TargetArgs {
     /// Project directory to sync to the worker first, as for `remuda run`. If WORKER is omitted, the path must start
     /// with `.`, `/` or `~`
     #[arg(value_name = "DIR", value_hint = ValueHint::DirPath)]
-    folder: Option<PathBuf>,
+    directory: Option<PathBuf>,
 }
 
 impl TargetArgs {
     /// Separates the worker from the project directory. A single argument that looks like a path is taken as the
     /// directory.
     pub(crate) fn split(self) -> (HeldWorkerArgs, Option<PathBuf>) {
-        let Self { mut held, folder: directory } = self;
+        let Self { mut held, directory } = self;
         let first = held.worker.take_if(|word| directory.is_none() && word.starts_with(['.', '/', '~']));
         (held, directory.or(first.map(PathBuf::from)))
     }
@@ -82,7 +82,7 @@ pub(crate) struct RunArgs {
     /// Project directory to upload: the files that git sees in its work tree, including uncommitted changes. If
     /// omitted, the job starts in an empty directory
     #[arg(value_name = "DIR", value_hint = ValueHint::DirPath)]
-    pub(crate) folder: Option<PathBuf>,
+    pub(crate) directory: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) fetch: FetchArgs,
     #[command(flatten)]

@@ -156,7 +156,7 @@ impl SettingsFile {
 
 /// Loads a settings file and returns its path and the problems reported.
 fn problems(daemon: &Daemon, text: &SettingsFile) -> (PathBuf, Vec<Problem>) {
-    let directory = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("settings.toml");
     std::fs::write(&path, text.lines.join("\n")).expect("a file can be written");
     let sources = Sources { file: Some(path.clone()), ..Sources::default() };
@@ -339,7 +339,7 @@ fn reports_conflicting_keys_once() {
 fn errors_name_the_variable_or_flag() {
     for daemon in [&SERVER, &AGENT] {
         for key in daemon.schema.keys {
-            let directory = tempfile::tempdir().expect("a folder");
+            let directory = tempfile::tempdir().expect("a directory");
             let file = directory.path().join("settings.toml");
             std::fs::write(&file, SettingsFile::with_changes(daemon, &[]).lines.join("\n"))
                 .expect("a file can be written");

@@ -45,7 +45,7 @@ mod limits {
 /// The replica and agent processes of a development cluster.
 #[derive(Debug)]
 pub(super) struct Children {
-    folder: PathBuf,
+    directory: PathBuf,
     executable: PathBuf,
     restart: bool,
     running: Mutex<Vec<Entry>>,
@@ -69,7 +69,7 @@ impl Children {
         let executable =
             std::env::current_exe().map_err(|e| Failure::other(format!("cannot find this executable: {e}")))?;
         let children = Self {
-            folder: directory,
+            directory,
             executable,
             restart,
             running: Mutex::default(),
@@ -99,7 +99,7 @@ impl Children {
     /// Waits until children have exited too often during startup, and returns the error to report.
     pub(super) async fn startup_failed(&self) -> Failure {
         self.startup_failed.notified().await;
-        Failure::Unhealthy(format!("replicas or agents keep exiting; see {}", self.folder.join("logs").display()))
+        Failure::Unhealthy(format!("replicas or agents keep exiting; see {}", self.directory.join("logs").display()))
     }
 
     /// Stops the agents and then the replicas. Agents stop their jobs and replicas transfer leadership. Any child that
@@ -155,7 +155,7 @@ impl Children {
         self.change(|running| running.retain(|entry| entry.pid != pid));
         if let Some(status) = status {
             let exit_status = status.map_or_else(|e| e.to_string(), |s: ExitStatus| s.to_string());
-            let log = log_path(&self.folder, spec);
+            let log = log_path(&self.directory, spec);
             let last = last_log_message(&log).map(|last| format!(": {last}")).unwrap_or_default();
             let log = log.display();
             log::say(&format!("{} {} (pid {pid}) ended: {exit_status}{last}; its log: {log}", spec.role, spec.id));
@@ -164,9 +164,9 @@ impl Children {
     }
 
     fn spawn(&self, spec: &ChildSpec) -> std::io::Result<Child> {
-        let log = open_log(&self.folder, spec).and_then(|log| Ok((log.try_clone()?.into(), log.into())));
+        let log = open_log(&self.directory, spec).and_then(|log| Ok((log.try_clone()?.into(), log.into())));
         let (stdout, stderr) = log.unwrap_or_else(|error| {
-            let log = log_path(&self.folder, spec);
+            let log = log_path(&self.directory, spec);
             log::say(&format!(
                 "warning: {} {} cannot open its log file {}: {error}",
                 spec.role,
@@ -192,7 +192,7 @@ impl Children {
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         change(&mut running);
         running.sort_by(|a, b| (b.role, a.id.len(), &a.id).cmp(&(a.role, b.id.len(), &b.id)));
-        if let Err(failure) = process_list::write(&self.folder, &running) {
+        if let Err(failure) = process_list::write(&self.directory, &running) {
             log::say(&format!("warning: {}", failure.message()));
         }
     }

@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn generated_server_and_agent_configs_load() {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a directory");
         let ports = Ports::take(7400).expect("a good base");
         let certificates = certificates(directory.path()).expect("made");
         let secure = Some(&certificates);

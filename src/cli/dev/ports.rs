@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     fn block_stays_locked_until_dropped() {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a directory");
         let first = Lock::take(directory.path(), 10_000).expect("free");
         assert!(Lock::take(directory.path(), 10_000).is_none());
         drop(first);
@@ -190,7 +190,7 @@ mod tests {
 
     #[test]
     fn free_blocks_do_not_overlap() {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a directory");
         let taken: Vec<_> = (0..3).map(|_| Ports::free(directory.path()).expect("free")).collect();
         let mut bases: Vec<_> = taken.iter().map(|p| p.base).collect();
         bases.sort_unstable();

@@ -45,7 +45,7 @@ mod tests {
 
     #[test]
     fn the_file_has_the_documented_shape_and_no_leftovers() {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a directory");
         let endpoints = BTreeMap::from([("client", "127.0.0.1:7400".to_owned())]);
         let entry = Entry { role: "replica", id: "1".into(), pid: 7, endpoints };
         write(directory.path(), &[]).expect("written");

@@ -65,7 +65,7 @@ pub(super) fn pages() -> Vec<Page> {
 pub(super) fn files(directory: &Path, recursive: bool, extension: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(directory).into_iter().flatten() {
-        let path = entry.expect("a folder of the repository can be read").path();
+        let path = entry.expect("a directory of the repository can be read").path();
         if path.is_dir() && recursive {
             found.extend(files(&path, recursive, extension));
         } else if path.extension().is_some_and(|ending| ending == extension) {

@@ -32,7 +32,7 @@ pub(crate) fn reference() -> [(&'static str, String); 5] {
 
 /// Writes the reference or the man pages into a directory, creating it if necessary.
 pub(crate) fn generate(command: &GenerateCommand) -> Result<(), Failure> {
-    let (GenerateCommand::Reference { folder: directory } | GenerateCommand::Man { folder: directory }) = command;
+    let (GenerateCommand::Reference { directory } | GenerateCommand::Man { directory }) = command;
     let write = || match command {
         GenerateCommand::Reference { .. } => {
             reference().iter().try_for_each(|(name, text)| std::fs::write(directory.join(name), text))

@@ -47,7 +47,7 @@ async fn run_to_end(context: &Context, args: ExecArgs) -> Result<u8, Failure> {
     };
     let id = args.id.clone().unwrap_or_else(|| new_execution_id("exec"));
     let execution =
-        Arc::new(merge_output_if_shared(client.execution_with_id(lease.key(), id)?).in_folder(files.folder()));
+        Arc::new(merge_output_if_shared(client.execution_with_id(lease.key(), id)?).in_folder(files.work_dir()));
     let began = Instant::now();
     if let Some(signal) = sync_project(&mut files, (&client, &lease), &mut signals).await? {
         return Ok(signal_status(signal));

@@ -65,7 +65,7 @@ impl JobFiles {
     pub(in crate::run) fn new(directory: Option<&Path>, fetch: &[PathBuf]) -> Result<Self, Failure> {
         let began = SystemTime::now();
         let project = directory.map(Project::find).transpose()?;
-        let within = project.as_ref().map_or("", |project| &project.folder);
+        let within = project.as_ref().map_or("", |project| &project.work_dir);
         let results = fetch.iter().map(|typed| result_path(within, typed)).collect::<Result<_, _>>()?;
         let listed = project.as_ref().map(Project::source).transpose()?.map(|source| (source, Instant::now()));
         Ok(Self { project, listed, results, began, no_cache: false })
@@ -76,8 +76,8 @@ impl JobFiles {
     }
 
     /// Returns the directory in which the command starts, relative to the job's working directory.
-    pub(in crate::run) fn folder(&self) -> &str {
-        self.project.as_ref().map_or("", |project| &project.folder)
+    pub(in crate::run) fn work_dir(&self) -> &str {
+        self.project.as_ref().map_or("", |project| &project.work_dir)
     }
 
     /// Returns the paths to download after the command.
@@ -125,7 +125,7 @@ impl JobFiles {
         let mut copy = CopyContext { client, lease: &mut lease.clone(), signals, no_cache: false };
         let fetched = copy.run(async |execution, busy| fetch(execution, wanted, busy).await).await?;
         let fetched = fetched.ok_or_else(|| agent_too_old(lease))?;
-        let names = fetched.iter().map(|path| shown(path.strip_prefix(self.folder()).unwrap_or(path)));
+        let names = fetched.iter().map(|path| shown(path.strip_prefix(self.work_dir()).unwrap_or(path)));
         if !fetched.is_empty() {
             print_progress(lease, &format!("{} fetched", cells::join_limited(names, limits::MAX_LISTED)));
         }

@@ -260,7 +260,7 @@ mod tests {
 
     #[test]
     fn stages_download_inside_the_destination_directory() {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a directory");
         for name in [".", "out"] {
             let download = Download::new(directory.path().to_str().expect("text"), name).expect("one can write there");
             assert_eq!(download.part.0.parent(), Some(directory.path()), "{name}");
