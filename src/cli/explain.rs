@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     /// Finds the upper-case reason codes that appear in `source` between `before` and `after`.
-    fn words<'a>(source: &'a str, before: &'a str, after: &'a str) -> impl Iterator<Item = &'a str> {
+    fn reason_codes_between<'a>(source: &'a str, before: &'a str, after: &'a str) -> impl Iterator<Item = &'a str> {
         let words = source.split(before).skip(1).filter_map(move |rest| Some(rest.split_once(after)?.0));
         let is_name = |word: &str| word.bytes().all(|letter| letter.is_ascii_uppercase() || letter == b'_');
         words.filter(move |word| !word.is_empty() && is_name(word))

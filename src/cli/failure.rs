@@ -417,8 +417,8 @@ mod tests {
         let start = |kind| Failure::from(ServeError::Start(StartError::State(std::io::Error::new(kind, "why"))));
         let suggests_move =
             |failure| matches!(failure, Failure::Other(message) if message.contains("move the directory `replica`"));
-        assert!(said(start(std::io::ErrorKind::InvalidData)));
-        assert!(!said(start(std::io::ErrorKind::StorageFull)));
+        assert!(suggests_move(start(std::io::ErrorKind::InvalidData)));
+        assert!(!suggests_move(start(std::io::ErrorKind::StorageFull)));
     }
 
     #[test]

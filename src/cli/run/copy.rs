@@ -46,7 +46,7 @@ mod words;
 use pieces::{ChunkReader, ChunkWriter};
 use places::{CopyDirection, CopyPaths};
 pub(crate) use project::send_project;
-pub(super) use project::{JobFiles, result_sender};
+pub(super) use project::{JobFiles, print_progress};
 pub(crate) use results::fetch as fetch_results;
 use words::CopyErrors;
 

@@ -120,8 +120,9 @@ async fn open(client: &Client, lease: Lease, mut args: Shell<'_>, signals: &mut 
     let mut relayed = RelayedSignals::listen()?;
     let (rows, columns) = keys::size();
     let id = args.id.clone().unwrap_or_else(|| new_execution_id("shell"));
-    let execution =
-        Arc::new(client.execution_with_id(lease.key(), id)?.at_terminal(rows, columns).in_folder(args.files.work_dir()));
+    let execution = Arc::new(
+        client.execution_with_id(lease.key(), id)?.at_terminal(rows, columns).in_folder(args.files.work_dir()),
+    );
     let command =
         if args.command.is_empty() { ["sh", "-c", DEFAULT_SHELL].map(str::to_owned).to_vec() } else { args.command };
     let terminal = std::env::var("TERM").unwrap_or_else(|_| "xterm".to_owned());

@@ -211,7 +211,7 @@ mod tests {
     use super::*;
 
     /// Parses a pool file and returns the spec as a replica would report it, with defaults filled in.
-    fn made(file: &str) -> PoolSpec {
+    fn with_defaults(file: &str) -> PoolSpec {
         let spec = crate::spec::parse_file("pools.toml".as_ref(), file)
             .unwrap_or_else(|wrong| panic!("{wrong:?}\n{file}"))
             .remove(0)
