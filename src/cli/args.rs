@@ -151,7 +151,7 @@ Example:
 
 /// Remuda leases reusable workers to jobs, and cleans and checks each worker before leasing it again
 #[derive(Debug, Parser)]
-#[command(name = "remuda", version, after_help = AFTER_HELP, max_term_width = 110)]
+#[command(name = "remuda", version, after_help = AFTER_HELP, max_term_width = help::MAX_WIDTH)]
 pub(crate) struct Cli {
     /// Client endpoints of the replicas as host:port, separated by commas or spaces. One reachable replica is enough
     #[arg(long, global = true, env = "REMUDA_ENDPOINTS", value_delimiter = ',', default_value = DEFAULT_ENDPOINTS)]
