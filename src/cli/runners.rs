@@ -6,7 +6,7 @@
 //! ```
 //!
 //! The command is an ordinary client of the cluster. `engine.rs` keeps as many runners as `plan.rs` asks for,
-//! `runner.rs` handles the lifecycle of one runner, and each CI system implements `Source`. Workflows are interpreted
+//! `runner/` handles the lifecycle of one runner, and each CI system implements `Source`. Workflows are interpreted
 //! by the CI system's own runner program. All runners are futures in a single task, so their shared state needs no
 //! locks.
 //!

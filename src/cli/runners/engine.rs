@@ -1,4 +1,4 @@
-//! The control loop, which polls the CI server, starts missing runners and dismisses surplus ones. `runner.rs` handles
+//! The control loop, which polls the CI server, starts missing runners and dismisses surplus ones. `runner/` handles
 //! the lifecycle of each runner.
 //!
 //! # Invariants
