@@ -18,7 +18,7 @@ pub(crate) struct TerminalArgs {
     /// Ignored, because standard input is always forwarded
     #[arg(short = 'i', long = "interactive", hide = true)]
     pub(crate) _interactive: bool,
-    /// Accepted for compatibility. Only `remuda shell` allocates a terminal
+    /// Rejected with a hint, because only `remuda shell` allocates a terminal
     #[arg(short = 't', long = "tty", hide = true)]
     pub(crate) is_wanted: bool,
 }

@@ -139,7 +139,7 @@ impl Workload {
         ClientLease { entry, worker: lease.worker, job: job.to_owned(), epoch: lease.epoch, secret: secret.clone() }
     }
 
-    /// Returns a leased worker and waits for the commit. On failure, the lease is kept for [`return_unresolved_leases`](Self::settle).
+    /// Returns a leased worker and waits for the commit. On failure, the lease is kept for [`return_unresolved_leases`](Self::return_unresolved_leases).
     pub(super) async fn return_lease(&self, caller: usize, taken: ClientLease) -> Result<(), Reason> {
         self.ledger.returning(taken.entry, Instant::now());
         match self.client(caller).write(taken.request()).await {

@@ -187,7 +187,7 @@ pub(super) enum Dismissal {
     Busy,
 }
 
-/// What the server currently says about a runner's job.
+/// The status of a runner's job according to the CI server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum JobStatus {
     /// The server does not say, or the runner still has time to take the job.
