@@ -1,9 +1,7 @@
-//! `account`: who may use the cluster, and for what.
+//! The `remuda account` commands, which manage who may use the cluster.
 //!
-//! An access token is made here, and the cluster gets only the SHA-256 of its secret. So no log has it, and a command that was
-//! cut off can be repeated.
-//!
-//! Never here: what a role may do.
+//! The CLI generates each access token itself and sends the cluster only the SHA-256 hash of its secret. The secret
+//! therefore never appears in a log, and an interrupted command can be repeated.
 
 use std::path::Path;
 
@@ -15,9 +13,9 @@ use remuda_wire::v1::{
 };
 use serde_json::json;
 
-use crate::args::{AccountCommand, AccountCreateArgs, Context, RoleWord};
-use crate::cells::facts;
-use crate::cluster::{CACHES_LEVEL, check_level};
+use crate::args::{AccountCommand, AccountCreateArgs, Context, RoleArg};
+use crate::cells::key_value_list;
+use crate::cluster::{CACHES_LEVEL, require_feature_level};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::streams::note;
@@ -34,23 +32,23 @@ pub(crate) async fn account(context: &Context, command: AccountCommand) -> Resul
 }
 
 async fn remove(client: &Client, name: String, stop: bool) -> Result<RemoveAccountResponse, Failure> {
-    // So lists, events and logs call it.
+    // Accept the `accounts/` prefix, because listings, events and logs show names with it.
     let name = name.strip_prefix("accounts/").unwrap_or(&name).to_owned();
     let answered =
         client.ask_with(Patience::default().with_effect(), RemoveAccountRequest { name: name.clone() }).await?;
-    crate::jobs::of_account(client, &name, stop).await?;
+    crate::jobs::handle_account_jobs(client, &name, stop).await?;
     Ok(answered.answer)
 }
 
 async fn create(client: &Client, format: Format, args: AccountCreateArgs) -> Result<(), Failure> {
     if args.team.is_some() {
-        check_level(client, "--team", CACHES_LEVEL).await?;
+        require_feature_level(client, "--team", CACHES_LEVEL).await?;
     }
     let lifetime = args.expires.map(prost_types::Duration::try_from).transpose();
     let request = CreateAccountRequest {
         name: args.name,
         role: role(args.role).into(),
-        // People put a blank behind a comma.
+        // Allow a space after each comma.
         pools: args.pools.iter().map(|pool| pool.trim().to_owned()).collect(),
         lifetime: lifetime.map_err(|error| Failure::usage(format!("--expires: {error}")))?,
         uses: args.uses,
@@ -58,18 +56,18 @@ async fn create(client: &Client, format: Format, args: AccountCreateArgs) -> Res
         ..Default::default()
     };
     let name = request.name.clone();
-    // `-` is standard output, where it goes without a file.
+    // `--out -` means standard output, which is also the default.
     if let Some(path) = args.out.as_deref().filter(|path| !files::is_stream(path)) {
-        make_with_file(client, request, path).await?;
+        create_with_token_file(client, request, path).await?;
         let path = path.display().to_string();
         return if format == Format::Table {
-            output::line(&facts(vec![("account", name), ("token", path)]))
+            output::line(&key_value_list(vec![("account", name), ("token", path)]))
         } else {
             output::value(format, &json!({"name": name, "tokenFile": path}), None)
         };
     }
     let token = AccessToken::new(name.as_str().into(), rand::random());
-    make(client, request, &token).await?;
+    create_account(client, request, &token).await?;
     if format == Format::Table {
         note("keep this access token: it cannot be shown again");
         return output::line(&token.text());
@@ -77,44 +75,53 @@ async fn create(client: &Client, format: Format, args: AccountCreateArgs) -> Res
     output::value(format, &json!({"name": name, "token": token.text()}), None)
 }
 
-fn role(word: RoleWord) -> Role {
+fn role(word: RoleArg) -> Role {
     match word {
-        RoleWord::Viewer => Role::Viewer,
-        RoleWord::Client => Role::Client,
-        RoleWord::Operator => Role::Operator,
-        RoleWord::Admin => Role::Admin,
-        RoleWord::Join => Role::Join,
+        RoleArg::Viewer => Role::Viewer,
+        RoleArg::Client => Role::Client,
+        RoleArg::Operator => Role::Operator,
+        RoleArg::Admin => Role::Admin,
+        RoleArg::Join => Role::Join,
     }
 }
 
-async fn make(client: &Client, request: CreateAccountRequest, token: &AccessToken) -> Result<(), remuda_client::Error> {
+async fn create_account(
+    client: &Client,
+    request: CreateAccountRequest,
+    token: &AccessToken,
+) -> Result<(), remuda_client::Error> {
     let request = CreateAccountRequest { secret_sha256: token.hash().0.to_vec(), ..request };
     client.ask_with(Patience::default().with_effect(), request).await.map(drop)
 }
 
-/// Makes an account whose token is in a file. If the file has a token of that account already, that is the one: so the command
-/// can be repeated.
-pub(crate) async fn make_with_file(client: &Client, request: CreateAccountRequest, path: &Path) -> Result<(), Failure> {
-    let path = &whole_file::place_of(path)?;
+/// Creates an account and stores its access token in the file at `path`.
+///
+/// If the file already contains a token for that account, the token is reused, so the command can be repeated.
+pub(crate) async fn create_with_token_file(
+    client: &Client,
+    request: CreateAccountRequest,
+    path: &Path,
+) -> Result<(), Failure> {
+    let path = &whole_file::resolve_target(path)?;
     let is_new = !path.exists();
     let token = if is_new {
         let token = AccessToken::new(request.name.as_str().into(), rand::random());
-        write(path, &token)?;
+        write_token(path, &token)?;
         token
     } else {
-        let there = files::read(path).ok().and_then(|text| AccessToken::parse(&text).ok());
-        let there = there.filter(|token| token.account().as_str() == request.name);
-        there.ok_or_else(|| Failure::usage(format!("{} exists: name another file", path.display())))?
+        let existing = files::read(path).ok().and_then(|text| AccessToken::parse(&text).ok());
+        let existing = existing.filter(|token| token.account().as_str() == request.name);
+        existing.ok_or_else(|| Failure::usage(format!("{} already exists: choose another file", path.display())))?
     };
-    let made = make(client, request, &token).await;
-    if is_new && made.as_ref().is_err_and(|error| error.outcome() == Outcome::Absent) {
-        // It would only be in the way.
+    let created = create_account(client, request, &token).await;
+    if is_new && created.as_ref().is_err_and(|error| error.outcome() == Outcome::Absent) {
+        // The account was not created, so remove the useless token file.
         let _ = std::fs::remove_file(path);
     }
-    Ok(made?)
+    Ok(created?)
 }
 
-fn write(path: &Path, token: &AccessToken) -> Result<(), Failure> {
+fn write_token(path: &Path, token: &AccessToken) -> Result<(), Failure> {
     whole_file::write(path, &format!("{}\n", token.text()), 0o600, Durability::Content)
 }
 
@@ -126,11 +133,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_its_owner_can_read_a_token_whatever_else_is_there() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let (path, notes) = (folder.path().join("ci.token"), folder.path().join("ci.new"));
+    fn token_file_is_private_and_leaves_other_files_alone() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let (path, notes) = (directory.path().join("ci.token"), directory.path().join("ci.new"));
         fs::write(&notes, "notes").expect("written");
-        write(&path, &AccessToken::new("ci".into(), [7; 32])).expect("written");
+        write_token(&path, &AccessToken::new("ci".into(), [7; 32])).expect("written");
         assert_eq!(fs::metadata(&path).expect("there").permissions().mode() & 0o777, 0o600);
         assert_eq!(fs::read_to_string(notes).ok().as_deref(), Some("notes"));
     }

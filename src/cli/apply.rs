@@ -1,9 +1,8 @@
-//! `pool apply`: creates and updates pools to match a file, and prints what it changed.
+//! The `remuda pool apply` command, which creates and updates pools to match a file and prints the changes.
 //!
-//! What an update would bring is asked of the cluster itself with `validate_only`, so that defaults do not show as
-//! changes and `--dry-run` says exactly what the real thing would do.
-//!
-//! Never here: removing pools that the file does not name.
+//! The command asks the cluster for the result of each update with `validate_only`. Defaults therefore do not show up
+//! as changes, and `--dry-run` reports exactly what a real run would do. Pools that the file does not mention are left
+//! alone.
 
 use remuda_client::Client;
 use remuda_daemon::files;
@@ -17,25 +16,25 @@ use crate::output::{self, Format};
 use crate::spec::{self, DesiredPool};
 use crate::workers::actor;
 
-/// What became of one pool.
+/// The result of applying the file to one pool.
 struct PoolChange {
     pool: String,
-    /// `created`, `updated` or `unchanged`.
-    what: &'static str,
-    /// One line per setting that differs.
+    /// The action taken: `created`, `updated` or `unchanged`.
+    action: &'static str,
+    /// One line for each setting that changed.
     changes: Vec<String>,
 }
 
 pub(crate) async fn apply(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
     let name = files::name(&args.file);
     let text = files::read(&args.file).map_err(|e| Failure::usage(format!("{}: {e}", name.display())))?;
-    let wanted =
-        spec::file(&name, &text).map_err(|problems| Failure::usage(ConfigError::Problems(problems).to_string()))?;
+    let wanted = spec::parse_file(&name, &text)
+        .map_err(|problems| Failure::usage(ConfigError::Problems(problems).to_string()))?;
     let client = context.client()?;
     let mut done = Vec::new();
     for pool in wanted {
-        let applied = one(&client, pool, args.dry_run, context.output).await;
-        // Changes before a failure are printed as well.
+        let applied = apply_pool(&client, pool, args.dry_run, context.output).await;
+        // On failure, still print the changes that were already applied.
         match applied {
             Ok(applied) => done.push(applied),
             Err(failure) => {
@@ -47,8 +46,13 @@ pub(crate) async fn apply(context: &Context, args: ApplyArgs) -> Result<(), Fail
     print(context.output, &done, args.dry_run)
 }
 
-async fn one(client: &Client, wanted: DesiredPool, dry_run: bool, format: Format) -> Result<PoolChange, Failure> {
-    crate::pools::check_known(client, &wanted.spec).await?;
+async fn apply_pool(
+    client: &Client,
+    wanted: DesiredPool,
+    dry_run: bool,
+    format: Format,
+) -> Result<PoolChange, Failure> {
+    crate::pools::check_supported(client, &wanted.spec).await?;
     let pool = wanted.name.clone();
     let found = client.ask(GetPoolRequest { name: pool.clone(), read: None }).await;
     let current = match found {
@@ -63,7 +67,7 @@ async fn one(client: &Client, wanted: DesiredPool, dry_run: bool, format: Format
                 actor: actor(),
             };
             client.write(request).await?;
-            return Ok(PoolChange { pool, what: "created", changes: Vec::new() });
+            return Ok(PoolChange { pool, action: "created", changes: Vec::new() });
         }
         Err(error) => return Err(error.into()),
     };
@@ -75,42 +79,42 @@ async fn one(client: &Client, wanted: DesiredPool, dry_run: bool, format: Format
         validate_only,
         actor: actor(),
     };
-    let then = client.write(update(true)).await?.pool.unwrap_or_default();
-    let changes = match (&current.spec, &then.spec) {
-        (Some(from), Some(to)) if output::is_short(format) => spec::write::changes(from, to),
+    let updated = client.write(update(true)).await?.pool.unwrap_or_default();
+    let changes = match (&current.spec, &updated.spec) {
+        (Some(from), Some(to)) if output::is_interactive(format) => spec::write::changes(from, to),
         (from, to) => changes(from.as_ref(), to.as_ref()),
     };
     if changes.is_empty() {
-        return Ok(PoolChange { pool, what: "unchanged", changes });
+        return Ok(PoolChange { pool, action: "unchanged", changes });
     }
     if !dry_run {
         client.write(update(false)).await?;
     }
-    Ok(PoolChange { pool, what: "updated", changes })
+    Ok(PoolChange { pool, action: "updated", changes })
 }
 
 fn print(format: Format, done: &[PoolChange], dry_run: bool) -> Result<(), Failure> {
     if format == Format::Table {
         let note = if dry_run { " (dry run)" } else { "" };
         for applied in done {
-            output::line(&format!("{} {}{note}", applied.pool, applied.what))?;
+            output::line(&format!("{} {}{note}", applied.pool, applied.action))?;
             applied.changes.iter().try_for_each(|change| output::line(&format!("  {change}")))?;
         }
         return Ok(());
     }
-    let one = |a: &PoolChange| json!({"pool": a.pool, "result": a.what, "changes": a.changes, "dryRun": dry_run});
-    output::value(format, &json!({"pools": done.iter().map(one).collect::<Vec<_>>()}), Some("pools"))
+    let to_json = |a: &PoolChange| json!({"pool": a.pool, "result": a.action, "changes": a.changes, "dryRun": dry_run});
+    output::value(format, &json!({"pools": done.iter().map(to_json).collect::<Vec<_>>()}), Some("pools"))
 }
 
-/// The settings that differ, by their path in JSON.
+/// Lists the settings that differ between two pool specs, identified by their JSON paths.
 fn changes(from: Option<&PoolSpec>, to: Option<&PoolSpec>) -> Vec<String> {
     let [from, to] = [from, to].map(|spec| spec.map_or(Value::Null, output::json));
     let mut found = Vec::new();
-    differ("", &from, &to, &mut found);
+    collect_differences("", &from, &to, &mut found);
     found
 }
 
-fn differ(path: &str, from: &Value, to: &Value, found: &mut Vec<String>) {
+fn collect_differences(path: &str, from: &Value, to: &Value, found: &mut Vec<String>) {
     if from == to {
         return;
     }
@@ -120,8 +124,13 @@ fn differ(path: &str, from: &Value, to: &Value, found: &mut Vec<String>) {
     };
     let keys: std::collections::BTreeSet<_> = old.keys().chain(new.keys()).collect();
     for key in keys {
-        let below = if path.is_empty() { key.clone() } else { format!("{path}.{key}") };
-        differ(&below, old.get(key).unwrap_or(&Value::Null), new.get(key).unwrap_or(&Value::Null), found);
+        let child_path = if path.is_empty() { key.clone() } else { format!("{path}.{key}") };
+        collect_differences(
+            &child_path,
+            old.get(key).unwrap_or(&Value::Null),
+            new.get(key).unwrap_or(&Value::Null),
+            found,
+        );
     }
 }
 
@@ -130,9 +139,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_differs_is_told() {
-        let (old, mask) = spec::settings(&["lease.ttl=45s".into(), "max_uses=3".into()]).expect("good settings");
-        let (new, _) = spec::settings(&["lease.ttl=50s".into(), "max_uses=3".into()]).expect("good settings");
+    fn reports_only_changed_settings() {
+        let (old, mask) = spec::parse_settings(&["lease.ttl=45s".into(), "max_uses=3".into()]).expect("good settings");
+        let (new, _) = spec::parse_settings(&["lease.ttl=50s".into(), "max_uses=3".into()]).expect("good settings");
         assert_eq!(mask.len(), 2);
         assert_eq!(changes(Some(&old), Some(&old)), Vec::<String>::new());
         assert_eq!(changes(Some(&old), Some(&new)), ["lease.ttl: \"45s\" -> \"50s\""]);

@@ -1,6 +1,6 @@
-//! What may be typed: every word, flag and variable. Scripts rely on these words.
+//! Defines the command-line interface: every subcommand, flag and environment variable. Scripts depend on these names.
 //!
-//! Never here: what the words do.
+//! This module and its children only declare and parse arguments. Other modules implement the commands.
 
 mod accounts;
 mod backups;
@@ -23,7 +23,7 @@ use clap::{Args, Parser, Subcommand};
 
 use crate::output::Format;
 use crate::values;
-pub(crate) use accounts::{AccountCommand, AccountCreateArgs, RoleWord};
+pub(crate) use accounts::{AccountCommand, AccountCreateArgs, RoleArg};
 pub(crate) use backups::{BackupCommand, RecoverArgs, RestoreArgs, SettingsArgs};
 pub(crate) use bench::{BenchArgs, Benchmark};
 pub(crate) use certificates::{CertCommand, CertReplicaArgs, CertShowArgs};
@@ -31,60 +31,62 @@ pub(crate) use complete::completions;
 pub(crate) use context::Context;
 pub(crate) use daemons::{AgentArgs, DevArgs, ServerArgs};
 pub(crate) use holders::{
-    AcquireArgs, CopyArgs, ExecArgs, HeldArgs, NamedArgs, OutcomeWord, RenewArgs, ReturnArgs, RunArgs, ShellArgs,
-    TerminalArgs, WantedArgs,
+    AcquireArgs, CopyArgs, ExecArgs, HeldWorkerArgs, LeaseRequestArgs, LegacyWorkerArgs, OutcomeArg, RenewArgs,
+    ReturnArgs, RunArgs, ShellArgs, TerminalArgs,
 };
 pub(crate) use jobs::{JobArgs, JobsArgs, LogsArgs, StopArgs};
 pub(crate) use operators::{
-    AddReplicaArgs, ApplyArgs, ClusterCommand, DrainArgs, EventsArgs, ExplainArgs, MaintenanceArgs, PoolCommand,
-    PoolUpdateArgs, PoolWriteArgs, RemoveReplicaArgs, RetireArgs, ReturnGetArgs, ReturnsCommand, StateWord, ThenWord,
+    AddReplicaArgs, AfterDrainArg, ApplyArgs, ClusterCommand, DrainArgs, EventsArgs, ExplainArgs, MaintenanceArgs,
+    PoolCommand, PoolUpdateArgs, PoolWriteArgs, RemoveReplicaArgs, RetireArgs, ReturnGetArgs, ReturnsCommand, StateArg,
     WorkerCommand, WorkerListArgs, WorkerOperationArgs,
 };
 pub(crate) use parse::parse;
 pub(crate) use runners::{
-    BuildkiteArgs, CiServerArgs, CommandArgs, GiteaArgs, GithubArgs, IdleArgs, OnStopWord, RunnersArgs, RunnersCommand,
-    SignalWord, SystemCommand,
+    BuildkiteArgs, CiServerArgs, CiSystemCommand, CommandArgs, GiteaArgs, GithubArgs, IdleArgs, OnStopArg, RunnersArgs,
+    RunnersCommand, SignalArg,
 };
 
-/// Where `remuda dev` serves clients by default.
+/// The client endpoints on which `remuda dev` listens by default.
 pub(crate) const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7400,127.0.0.1:7410,127.0.0.1:7420";
 
-/// Where help lists the options that every command has.
-const GLOBAL: &str = "Global options";
+/// The help heading for the options that every command accepts.
+const GLOBAL_OPTIONS_HEADING: &str = "Global options";
 
-const AFTER: &str = "\
+const AFTER_HELP: &str = "\
 Exit status:
   0    success
   1    any other failure
   2    the command line, a file or a field is invalid
   3    not found
-  4    conflict: the state does not allow it, or it was changed meanwhile
+  4    conflict: the current state does not allow the operation, or it changed concurrently
   5    no worker is free, or a limit is reached
-  6    not permitted
+  6    permission denied
   7    no leader, or no replica reachable; the call had no effect
   8    timed out; the call may have had an effect
-  9    another process runs with the same data, so this replica must not (`remuda server`)
+  9    another replica is already running with the same data (`remuda server`)
   10   the cluster or a worker is unhealthy
   130  interrupted by a signal
 `remuda run`, `exec`, `shell` and `acquire -- CMD` exit with the status of the command instead; see `remuda run --help`.
 
 Durations are written as 500ms, 30s, 5m or \"1h 30m\".
 
-To try it, start a cluster with `remuda dev` and type in a second terminal:
+To try Remuda, start a cluster with `remuda dev` and run these commands in a second terminal:
   remuda run -- sh -c 'echo hello from $REMUDA_WORKER'
   remuda run . -- make test
   remuda worker list";
 
 const AFTER_RUN: &str = "\
-Exit status: that of the command, or 128 + N if signal N ended it. 125: Remuda failed, not the command. 126: the
-command could not be executed. 127: the command was not found.
+The exit status is the command's, or 128 + N if signal N killed it. Status 125 means that Remuda itself failed, 126 that the
+command could not be executed, and 127 that the command was not found.
 
-Standard input, output and error are passed on as in a pipeline. A file or pipe that the command does not read is left to
-others, so `while read` loops work; with -n nothing is read. A terminal is read in the foreground only, and the command itself
-has none. Signals are passed on. The job may then take 5 s to end, or the pool's lease.stop_grace if that is longer; a second
-Ctrl-C returns the worker at once.
+Standard input, output and error are forwarded as in a pipeline. Input from a file or pipe that the command does not read is left
+unconsumed, so `while read` loops work. With -n, no input is read. A terminal is only read while remuda is in the foreground, and
+the command does not get a terminal of its own.
 
-A job can last for the pool's lease.max, by default 24 h; some minutes before, it is said that it will be ended.
+Signals are forwarded to the job, which then has 5 seconds to exit, or the pool's lease.stop_grace if that is longer. A second
+Ctrl-C returns the worker immediately.
+
+A job can run for at most the pool's lease.max, 24 hours by default. A warning is printed a few minutes before that limit.
 
 Examples:
   remuda run . -- make test
@@ -93,10 +95,11 @@ Examples:
   remuda run --pool gpu --selector gpu=a100 -- nvidia-smi";
 
 const AFTER_EXEC: &str = "\
-The command runs in the folders of the job that holds the worker, and sees its processes. It can run while `remuda run` does, or
-after `remuda acquire`, and ends with the lease, which is renewed meanwhile. Without a name the only worker that you hold is meant.
+The command runs in the directories of the job that holds the worker, and can see that job's processes. You can use it while
+`remuda run` is running, or after `remuda acquire`. The lease is renewed while the command runs, and the command is stopped when
+the lease ends. If you hold only one worker, you can omit its name.
 
-Exit status, standard streams and signals are as those of `remuda run`. A command that does not end after Ctrl-C is killed.
+Exit status, standard streams and signals work as for `remuda run`. A command that does not exit after Ctrl-C is killed.
 
 Examples:
   remuda exec . -- make test
@@ -105,9 +108,10 @@ Examples:
   remuda exec w-1 -- sh -c 'tail -f *.log'";
 
 const AFTER_SHELL: &str = "\
-All keys go to the worker, Ctrl-C included. Type Enter, then ~. to leave a shell that does not answer.
-The shell ends with the lease, which is renewed meanwhile. When the connection breaks it goes on, and is shown again once the
-worker can be reached; after a minute the command gives up with 125.
+All keystrokes are sent to the worker, including Ctrl-C. To leave an unresponsive shell, press Enter and then type ~.
+
+The lease is renewed while the shell is open, and the shell is closed when the lease ends. If the connection breaks, the shell
+keeps running and remuda reconnects. It gives up with status 125 if the worker stays unreachable for a minute.
 
 Examples:
   remuda shell
@@ -116,159 +120,163 @@ Examples:
   remuda shell w-1 -- vim notes";
 
 const AFTER_CP: &str = "\
-One side is on the worker. Its path begins in the job's work folder; a path here that has a colon is written as ./a:b.
+Either the source or the destination must be on the worker. Paths on the worker are relative to the job's work directory. Write a
+local path that contains a colon as ./a:b.
 
-If TO is a folder, the copy comes into it under its own name; with FROM/. only the content does. Files of the same names are
-replaced, others stay. Nothing is changed before all has arrived. Modes and times are kept.
+If TO is a directory, FROM is copied into it under the same name. Use FROM/. to copy only the contents. Existing files with the
+same names are replaced, and other files are kept. The destination does not change until all data has arrived. File modes and
+modification times are preserved.
 
 Examples:
   remuda cp src w-1:
   remuda cp w-1:build/report.xml .";
 
 const AFTER_LEASE: &str = "\
-Without a name or a file, `renew` and `return` mean the only worker that you hold.
+If you hold only one worker, `renew` and `return` need neither its name nor a lease file.
 
 Examples:
   remuda acquire
   remuda exec . -- make test
   remuda return
 
-In scripts a command holds the worker for as long as it runs. Its exit status is that of `acquire`:
+In scripts, pass a command to hold the worker for as long as that command runs. `acquire` then exits with the command's status:
   remuda acquire -- ./release.sh";
 
 const AFTER_COMPLETIONS: &str = "\
-Tab then completes commands and flags, and asks the cluster for the names of pools, workers, hosts and jobs.
+Once the script is installed, Tab completes commands and flags. It also completes the names of pools, workers, hosts and jobs by
+querying the cluster.
 
 Example:
   remuda completions bash > ~/.local/share/bash-completion/completions/remuda";
 
-/// Leases reusable workers to jobs, and cleans and checks each one before it is leased again
+/// Remuda leases reusable workers to jobs, and cleans and checks each worker before leasing it again
 #[derive(Debug, Parser)]
-#[command(name = "remuda", version, after_help = AFTER, max_term_width = 110)]
+#[command(name = "remuda", version, after_help = AFTER_HELP, max_term_width = help::MAX_WIDTH)]
 pub(crate) struct Cli {
-    /// Client endpoints of the replicas as host:port, separated by commas or spaces; one reachable replica is enough
+    /// Client endpoints of the replicas as host:port, separated by commas or spaces. One reachable replica is enough
     #[arg(long, global = true, env = "REMUDA_ENDPOINTS", value_delimiter = ',', default_value = DEFAULT_ENDPOINTS)]
-    #[arg(hide_env_values = true, help_heading = GLOBAL)]
+    #[arg(hide_env_values = true, help_heading = GLOBAL_OPTIONS_HEADING)]
     pub(crate) endpoints: Vec<String>,
-    /// CAs that sign the replicas' certificates, as a PEM file; with it, all connections use TLS
+    /// PEM file with the CAs that sign the replicas' certificates. Enables TLS for all connections
     #[arg(long, global = true, env = "REMUDA_CACERT", value_name = "FILE", value_parser = values::path())]
-    #[arg(hide_env_values = true, help_heading = GLOBAL)]
+    #[arg(hide_env_values = true, help_heading = GLOBAL_OPTIONS_HEADING)]
     pub(crate) ca: Option<PathBuf>,
-    /// Access token of your account, where the cluster requires accounts; REMUDA_TOKEN can have the token itself
+    /// File with your access token, if the cluster requires accounts. Alternatively, put the token itself in
+    /// REMUDA_TOKEN
     #[arg(long, global = true, env = "REMUDA_TOKEN_FILE", value_name = "FILE", value_parser = values::path())]
-    #[arg(hide_env_values = true, help_heading = GLOBAL)]
+    #[arg(hide_env_values = true, help_heading = GLOBAL_OPTIONS_HEADING)]
     pub(crate) token_file: Option<PathBuf>,
-    /// Format of results on standard output; errors and notes go to standard error
+    /// Format of the results on standard output. Errors and progress messages go to standard error
     #[arg(short, long, global = true, env = "REMUDA_OUTPUT", default_value = "table", ignore_case = true)]
-    #[arg(hide_env_values = true, help_heading = GLOBAL)]
+    #[arg(hide_env_values = true, help_heading = GLOBAL_OPTIONS_HEADING)]
     pub(crate) output: Format,
     #[command(subcommand)]
     pub(crate) command: Command,
 }
 
-/// The words.
+/// The subcommands of `remuda`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Lease a worker, run a command on it, and return it even if the command fails
+    /// Lease a worker, run a command on it, and return the worker afterward
     #[command(after_help = AFTER_RUN)]
     Run(RunArgs),
-    /// Run a further command on a worker that you hold, or in a job that runs
+    /// Run another command in a running job or on a worker that you hold
     #[command(after_help = AFTER_EXEC)]
     Exec(ExecArgs),
-    /// Open a shell in a job that runs, on a worker that you hold, or on one that is leased for it
+    /// Open a shell in a running job, on a worker that you hold, or on a newly leased worker
     #[command(after_help = AFTER_SHELL)]
     Shell(ShellArgs),
-    /// Copy a file or folder to a job that runs or a worker that you hold, or from there
+    /// Copy files to or from a running job or a worker that you hold
     #[command(after_help = AFTER_CP)]
     Cp(CopyArgs),
-    /// Lease a worker and keep the lease in a file, for scripts that renew and return it later
+    /// Lease a worker and save the lease to a file, so that you can renew and return it later
     #[command(after_help = AFTER_LEASE)]
     Acquire(AcquireArgs),
-    /// Renew a lease once, so that it does not expire
+    /// Renew a lease once to postpone its expiry
     #[command(after_help = AFTER_LEASE)]
     Renew(RenewArgs),
     /// Return a leased worker to its pool, and wait until it has been cleaned and checked
     #[command(after_help = AFTER_LEASE)]
     Return(ReturnArgs),
-    /// List the jobs that wait, run and have ended, or say how one stands and why it waits
+    /// List waiting, running and finished jobs, or show the status of one job
     #[command(alias = "ps", after_help = jobs::AFTER_JOBS)]
     Jobs(JobsArgs),
-    /// Print the output of a job that runs or has ended
+    /// Print the output of a running or finished job
     #[command(after_help = jobs::AFTER_LOGS)]
     Logs(LogsArgs),
-    /// Stop jobs that wait or run; their workers are cleaned and offered again
+    /// Stop waiting or running jobs, and return their workers to the pool
     #[command(aliases = ["cancel", "kill"])]
     Stop(StopArgs),
-    /// Bring here the files that `remuda run --detach --fetch` has named, once the job has ended
+    /// Download the files that a finished `remuda run --detach --fetch` job collected
     Fetch(JobArgs),
-    /// Run the jobs of Gitea, GitHub, Buildkite or GitLab, each on a worker of its own
+    /// Run Gitea, GitHub, Buildkite or GitLab CI jobs, each on its own worker
     #[command(subcommand, after_help = runners::AFTER_RUNNERS)]
     Runners(Box<RunnersCommand>),
-    /// Create, change and inspect pools: groups of workers with common settings
+    /// Create, change and inspect pools, which are groups of workers with shared settings
     #[command(subcommand)]
     Pool(PoolCommand),
     /// Inspect workers, take them out of service and put them back
     #[command(subcommand)]
     Worker(WorkerCommand),
-    /// Print events: every change of state of workers and pools, one per line
+    /// Print the state changes of workers and pools, one event per line
     Events(EventsArgs),
-    /// Inspect returns: how workers were cleaned and checked after their leases
+    /// Show how workers were cleaned and checked after their leases
     #[command(subcommand)]
     Returns(ReturnsCommand),
-    /// Show the replicas and their leader, add and remove replicas, transfer leadership, or finish an upgrade
+    /// Show the cluster's status, add or remove replicas, transfer leadership, or finish an upgrade
     #[command(subcommand)]
     Cluster(ClusterCommand),
-    /// Create, list and remove accounts: who may use the cluster, and for what
+    /// Create, list and remove the accounts that may use the cluster
     #[command(subcommand)]
     Account(AccountCommand),
-    /// List what needs attention, such as jobs that can never start and silent agents; exits with 10 if there is anything
+    /// List problems that need attention, such as unresponsive agents. Exits with 10 if there are any
     Needs,
-    /// Open the console of the cluster in a browser, or print its address where there is none
+    /// Open the cluster's web console in a browser, or print its URL if no browser is available
     Console,
-    /// Save the state of the cluster, check a backup, or restore one
+    /// Back up the cluster's state, verify a backup, or restore one
     #[command(subcommand)]
     Backup(BackupCommand),
-    /// Make the replica that is left a cluster of its own, after a majority has lost its data for good
+    /// Start a new cluster from a surviving replica after a majority of replicas has lost its data
     #[command(after_help = backups::AFTER_RECOVER)]
     Recover(RecoverArgs),
-    /// Make the certificates that replicas need for TLS, and check certificates
+    /// Create and inspect the TLS certificates of replicas
     #[command(subcommand)]
     Cert(CertCommand),
-    /// Explain the reason of an error and what to do about it
+    /// Explain an error's reason code and what to do about it
     Explain(ExplainArgs),
-    /// Start a complete cluster on this machine, for development and for trying things out
+    /// Start a complete cluster on this machine for development and experiments
     Dev(DevArgs),
     /// Run one replica of the registry
     Server(ServerArgs),
     /// Run the agent that executes jobs on this host and cleans its workers
     Agent(AgentArgs),
-    /// Measure a running cluster with simulated workers, and check its guarantees under load
+    /// Benchmark a running cluster with simulated workers, and check its guarantees under load
     Bench(BenchArgs),
-    /// Print a completion script for a shell
+    /// Print a shell completion script
     #[command(after_help = AFTER_COMPLETIONS)]
     Completions(CompletionsArgs),
-    /// Write the pages that are made from this program's tables; for the build
+    /// Generate the reference documentation or man pages. Used by the build
     #[command(subcommand, hide = true)]
     Generate(GenerateCommand),
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum GenerateCommand {
-    /// The reference, in Markdown
+    /// Generate the reference pages in Markdown
     Reference {
-        /// Where to
-        folder: PathBuf,
+        /// Directory to write the pages to
+        directory: PathBuf,
     },
-    /// A man page for each command
+    /// Generate a man page for each command
     Man {
-        /// Where to
-        folder: PathBuf,
+        /// Directory to write the man pages to
+        directory: PathBuf,
     },
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct CompletionsArgs {
-    /// The shell to complete commands in
+    /// Shell to generate the completion script for
     pub(crate) shell: clap_complete::Shell,
 }
 
@@ -279,12 +287,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_words_are_well_formed() {
+    fn command_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn what_scripts_type_is_understood() {
+    fn parses_command_lines_that_scripts_use() {
         for line in [
             "remuda dev --replicas 3 --workers 4 --data-dir /x --base-port 0 --no-restart --secure",
             "remuda server --config f",
@@ -373,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn the_jobs_flags_are_the_jobs() {
+    fn flags_after_double_dash_go_to_the_job() {
         let cli = Cli::try_parse_from(["remuda", "run", "--pool", "p", "--", "ls", "-o", "json"]).expect("good words");
         let Command::Run(run) = cli.command else { panic!("run is run") };
         assert_eq!(run.command, ["ls", "-o", "json"]);
@@ -387,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_usage() {
+    fn invalid_command_lines_exit_with_usage_status() {
         for line in
             ["remuda", "remuda run --pool p", "remuda worker drain w", "remuda bench nothing", "remuda cluster add"]
         {

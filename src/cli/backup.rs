@@ -1,9 +1,12 @@
-//! `backup`: saves the state of the cluster to a file, checks such a file, and begins a new cluster with it.
+//! The `remuda backup` commands, which save the cluster's state to a file, verify such a file, and restore a new
+//! cluster from it.
 //!
-//! Invariants
-//! * A file that `backup save` has made is whole: it is written beside its place, read again, synced, and then renamed.
+//! `remuda_server::raft` defines the file format and performs the restore.
 //!
-//! Never here: the format of the file, and what becomes of the state (`remuda_server::raft`).
+//! # Invariants
+//!
+//! * A file created by `backup save` is complete. It is written under a temporary name, synced, verified and only then
+//!   renamed.
 
 use std::fmt::Display;
 use std::fs::{self, File};
@@ -22,24 +25,25 @@ use remuda_wire::v1::cluster_service_client::ClusterServiceClient;
 use serde_json::{Value, json};
 
 use crate::args::{BackupCommand, Context, RestoreArgs};
-use crate::cells::{facts, moment};
+use crate::cells::{format_time, key_value_list};
 use crate::failure::Failure;
 use crate::output::{self, Format};
-use crate::recover::{first_replica, report_successor};
-use crate::scratch::{ScratchFolder, remove_left};
+use crate::recover::{first_replica, report_new_cluster};
+use crate::scratch::{ScratchDir, remove_abandoned};
 use crate::signals::Signals;
 use crate::{interruptible, streams, whole_file};
 
 mod folder;
 
-use folder::PARTIAL;
+use folder::PARTIAL_SUFFIX;
 
-/// How the name of an unpacked copy begins.
-const COPY: &str = ".remuda-check-";
-/// Letters of a backup's name that its unfinished file has too: with what follows them they fit into a name of 255 bytes.
-const NAMED: usize = 60;
-/// For an interrupted check to end.
-const LET_GO: Duration = Duration::from_secs(1);
+/// The name prefix of the scratch directory into which a backup is unpacked for checking.
+const CHECK_DIR_PREFIX: &str = ".remuda-check-";
+/// The maximum number of characters of a backup's name to reuse in its temporary file name, which must fit in 255
+/// bytes.
+const MAX_TEMP_PREFIX_CHARS: usize = 60;
+/// How long to wait for an interrupted check to stop.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) async fn backup(context: &Context, command: BackupCommand) -> Result<(), Failure> {
     match command {
@@ -52,44 +56,45 @@ pub(crate) async fn backup(context: &Context, command: BackupCommand) -> Result<
 async fn save(context: &Context, path: &Path) -> Result<(), Failure> {
     if files::is_stream(path) {
         if io::stdout().is_terminal() {
-            return Err(Failure::usage("a backup is no text: name a file, or write it into a pipe"));
+            return Err(Failure::usage("cannot write a binary backup to a terminal: give a file name or use a pipe"));
         }
-        // Of other results a reader that goes away has what it wanted.
-        let cut_off = |failure| match failure {
-            Failure::Unread => Failure::other("the backup is cut off: its reader has ended"),
+        // Other commands treat a closed pipe as success, but a truncated backup is an error.
+        let closed_pipe_to_error = |failure| match failure {
+            Failure::StdoutClosed => Failure::other("the backup is incomplete: the output pipe was closed"),
             failure => failure,
         };
-        return receive(context, |data| streams::write(data).map_err(cut_off)).await;
+        return receive(context, |data| streams::write(data).map_err(closed_pipe_to_error)).await;
     }
-    let bad = |error: &dyn Display| Failure::other(format!("cannot write {}: {error}", path.display()));
-    let place = whole_file::place_of(path)?;
-    let name = place.file_name().ok_or_else(|| Failure::usage(format!("{} is no file", path.display())))?;
-    let name: String = name.to_string_lossy().chars().take(NAMED).collect();
-    let folder = folder_of(&place);
-    remove_left(folder, |found| is_partial(&name, found));
-    // It is removed unless it gets its name.
-    let partial = tempfile::Builder::new().prefix(&name).suffix(PARTIAL).tempfile_in(folder);
-    let mut partial = partial.map_err(|error| bad(&error))?;
-    // Says that it is in use. Some file systems have no locks.
+    let to_failure = |error: &dyn Display| Failure::other(format!("cannot write {}: {error}", path.display()));
+    let destination = whole_file::resolve_target(path)?;
+    let name =
+        destination.file_name().ok_or_else(|| Failure::usage(format!("{} is not a file name", path.display())))?;
+    let name: String = name.to_string_lossy().chars().take(MAX_TEMP_PREFIX_CHARS).collect();
+    let directory = folder_of(&destination);
+    remove_abandoned(directory, |found| is_partial(&name, found));
+    // The temporary file is deleted on drop unless it is persisted.
+    let partial = tempfile::Builder::new().prefix(&name).suffix(PARTIAL_SUFFIX).tempfile_in(directory);
+    let mut partial = partial.map_err(|error| to_failure(&error))?;
+    // The lock marks the file as in use. Ignore errors, because some file systems do not support locks.
     let _ = partial.as_file().try_lock();
-    receive(context, |data| partial.write_all(data).map_err(|error| bad(&error))).await?;
-    partial.as_file().sync_all().map_err(|error| bad(&error))?;
-    // Closed: on mounts such as those of buckets it is there only then.
+    receive(context, |data| partial.write_all(data).map_err(|error| to_failure(&error))).await?;
+    partial.as_file().sync_all().map_err(|error| to_failure(&error))?;
+    // Close the file first, because on object storage mounts it only becomes readable once closed.
     let partial = partial.into_temp_path();
     let (archive, length) = open(&partial)?;
-    let manifest = archive.unpack(None).map_err(|error| bad(&error))?;
-    partial.persist(&place).map_err(|error| bad(&error.error))?;
-    File::open(folder).and_then(|folder| folder.sync_all()).map_err(|error| bad(&error))?;
+    let manifest = archive.unpack(None).map_err(|error| to_failure(&error))?;
+    partial.persist(&destination).map_err(|error| to_failure(&error.error))?;
+    File::open(directory).and_then(|directory| directory.sync_all()).map_err(|error| to_failure(&error))?;
     let (cluster, revision, size) = (manifest.cluster, manifest.revision.to_string(), length.to_string());
     if context.output == Format::Table {
         let size = format!("{size} bytes");
-        return output::line(&facts(vec![("cluster", cluster), ("revision", revision), ("size", size)]));
+        return output::line(&key_value_list(vec![("cluster", cluster), ("revision", revision), ("size", size)]));
     }
     output::value(context.output, &json!({"cluster": cluster, "revision": revision, "bytes": size}), None)
 }
 
-/// Has a replica make a backup, and takes it part by part.
-async fn receive(context: &Context, mut take: impl FnMut(&[u8]) -> Result<(), Failure>) -> Result<(), Failure> {
+/// Asks a replica for a backup and passes each received chunk to `on_chunk`.
+async fn receive(context: &Context, mut on_chunk: impl FnMut(&[u8]) -> Result<(), Failure>) -> Result<(), Failure> {
     let client = context.client()?;
     let answered = client
         .call(&Patience::default(), |attempt| async move {
@@ -100,20 +105,22 @@ async fn receive(context: &Context, mut take: impl FnMut(&[u8]) -> Result<(), Fa
         .await?;
     let mut parts = answered.answer;
     while let Some(part) = parts.message().await.map_err(|status| Error::from_status(&status))? {
-        take(&part.data)?;
+        on_chunk(&part.data)?;
     }
     Ok(())
 }
 
-/// Whether this is the name of an unfinished file of `backup save NAME`.
+/// Returns `true` if `found` is the name of a temporary file created by `backup save` for the backup `name`.
 fn is_partial(name: &str, found: &str) -> bool {
-    let drawn = found.strip_prefix(name).and_then(|rest| rest.strip_suffix(PARTIAL));
-    drawn.is_some_and(|drawn| drawn.len() == 6 && drawn.bytes().all(|byte| byte.is_ascii_alphanumeric()))
+    let random_part = found.strip_prefix(name).and_then(|rest| rest.strip_suffix(PARTIAL_SUFFIX));
+    random_part.is_some_and(|random_part| {
+        random_part.len() == 6 && random_part.bytes().all(|byte| byte.is_ascii_alphanumeric())
+    })
 }
 
 async fn check(context: &Context, path: &Path) -> Result<(), Failure> {
     if path.is_dir() {
-        return check_folder(context, path).await;
+        return check_directory(context, path).await;
     }
     let summary = examine(path).await?;
     if context.output == Format::Table {
@@ -123,8 +130,8 @@ async fn check(context: &Context, path: &Path) -> Result<(), Failure> {
     }
 }
 
-/// Shows the newest backup of each cluster that has some there: the one with the latest changes first.
-async fn check_folder(context: &Context, path: &Path) -> Result<(), Failure> {
+/// Verifies and prints the newest backup of each cluster in a directory, most recently changed first.
+async fn check_directory(context: &Context, path: &Path) -> Result<(), Failure> {
     let (mut newest, mut damaged) = (Vec::<(PathBuf, BackupSummary)>::new(), Vec::new());
     for found in folder::find(path)? {
         if newest.iter().any(|(_, summary)| summary.cluster == found.cluster) {
@@ -153,11 +160,11 @@ async fn check_folder(context: &Context, path: &Path) -> Result<(), Failure> {
 
 fn table(file: Option<&Path>, summary: &BackupSummary) -> String {
     let BackupSummary { cluster, revision, newest_ms, pools, workers, leased } = summary;
-    facts(vec![
+    key_value_list(vec![
         ("file", file.map(|path| path.display().to_string()).unwrap_or_default()),
         ("cluster", cluster.clone()),
         ("revision", revision.to_string()),
-        ("last change", moment(timestamp(*newest_ms))),
+        ("last change", format_time(timestamp(*newest_ms))),
         ("pools", pools.to_string()),
         ("workers", format!("{workers}, of which {leased} are leased")),
     ])
@@ -171,31 +178,34 @@ fn value(summary: &BackupSummary) -> Value {
     })
 }
 
-/// Unpacks a backup, loads it, and removes the copy, also where a signal ends that.
+/// Unpacks and loads a backup to verify it. The unpacked copy is removed afterward, even if a signal interrupts the
+/// check.
 async fn examine(path: &Path) -> Result<BackupSummary, Failure> {
     let is_stream = files::is_stream(path);
     if !is_stream {
-        File::open(path).map_err(|error| unusable(path, &error))?;
+        File::open(path).map_err(|error| read_failure(path, &error))?;
     }
-    // Before there is anything that a signal could leave.
+    // Install the signal handlers before creating anything that would need cleaning up.
     let mut signals = Signals::new()?;
-    let bad = |error: io::Error| Failure::other(format!("cannot unpack the backup: {error}"));
+    let to_failure = |error: io::Error| Failure::other(format!("cannot unpack the backup: {error}"));
     let parent = if is_stream { std::env::temp_dir() } else { folder_of(path).to_owned() };
-    // Where backups lie nobody may have to write.
-    let copy = ScratchFolder::begin(&parent, COPY).or_else(|_| ScratchFolder::begin(&std::env::temp_dir(), COPY));
-    let copy = copy.map_err(bad)?;
+    // The backup's directory may be read-only, so fall back to the temporary directory.
+    let copy = ScratchDir::create(&parent, CHECK_DIR_PREFIX)
+        .or_else(|_| ScratchDir::create(&std::env::temp_dir(), CHECK_DIR_PREFIX));
+    let copy = copy.map_err(to_failure)?;
     let (backup, state) = (path.to_owned(), copy.path().join("state"));
-    fs::create_dir(&state).map_err(bad)?;
+    fs::create_dir(&state).map_err(to_failure)?;
     let mut examined = tokio::task::spawn_blocking(move || {
         let (archive, _) = open(&backup)?;
-        new_cluster::examine(archive, &state).map_err(|error| unusable(&backup, &error))
+        new_cluster::examine(archive, &state).map_err(|error| read_failure(&backup, &error))
     });
     tokio::select! {
         examined = &mut examined => examined.map_err(|error| Failure::other(error.to_string()))?,
         _ = signals.next() => {
             drop(copy);
-            // Without its files it soon ends. RocksDB may abort a process that ends while it is used.
-            let _ = tokio::time::timeout(LET_GO, examined).await;
+            // The check stops soon once its files are gone. Wait for it, because RocksDB may abort a process that exits
+            // while it is in use.
+            let _ = tokio::time::timeout(CANCEL_TIMEOUT, examined).await;
             Err(Failure::Interrupted)
         }
     }
@@ -209,36 +219,39 @@ async fn restore(context: &Context, args: &RestoreArgs) -> Result<(), Failure> {
     let file = if args.file.is_dir() { folder::newest(&args.file)? } else { args.file.clone() };
     let (archive, _) = open(&file)?;
     let successor = new_cluster::restore(&first, archive).await?;
-    report_successor(context, &first, &successor)
+    report_new_cluster(context, &first, &successor)
 }
 
-/// Opens a backup. Of a file it is known at once whether the end is missing.
+/// Opens a backup and returns it with its length in bytes. Fails early if a regular file is truncated.
 fn open(path: &Path) -> Result<(Archive<Box<dyn Read>>, u64), Failure> {
     if files::is_stream(path) {
         let input: Box<dyn Read> = Box::new(io::stdin().lock());
-        let archive = Archive::open(input).map_err(|error| unusable(path, &error))?;
+        let archive = Archive::open(input).map_err(|error| read_failure(path, &error))?;
         let length = archive.length();
         return Ok((archive, length));
     }
-    let file = File::open(path).map_err(|error| unusable(path, &error))?;
+    let file = File::open(path).map_err(|error| read_failure(path, &error))?;
     let found = fs::metadata(path).ok().filter(fs::Metadata::is_file).map(|file| file.len());
     let input: Box<dyn Read> = Box::new(file);
-    let archive = Archive::open(input).map_err(|error| unusable(path, &error))?;
+    let archive = Archive::open(input).map_err(|error| read_failure(path, &error))?;
     let length = archive.length();
     match found.filter(|found| *found != length) {
-        Some(found) => Err(Failure::File(format!("{}: it has {found} bytes, not {length} as saved", path.display()))),
+        Some(found) => Err(Failure::File(format!(
+            "{}: the file has {found} bytes, but the backup was saved with {length}",
+            path.display()
+        ))),
         None => Ok((archive, length)),
     }
 }
 
-/// Why a file cannot be used as a backup.
-fn unusable(path: &Path, error: &io::Error) -> Failure {
+/// Converts an error from reading a backup into a failure for the user.
+fn read_failure(path: &Path, error: &io::Error) -> Failure {
     let message = format!("{}: {error}", files::name(path).display());
     match error.kind() {
         ErrorKind::InvalidData => Failure::File(message),
-        // Of the user that a replica runs as, most often.
+        // This usually happens when the command runs as the replica's user, who cannot read the file.
         ErrorKind::PermissionDenied => Failure::other(format!(
-            "{message}. Root can pipe it in, with `-` for its name: `sudo cat {} |`",
+            "{message}. To read it as root, pass `-` as the file name and pipe it in: `sudo cat {} |`",
             path.display()
         )),
         _ => Failure::other(message),
@@ -250,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_unfinished_files_of_the_same_name_are_taken_for_leftovers() {
+    fn recognizes_only_partial_files_of_the_same_backup() {
         assert!(is_partial("remuda.tar", "remuda.tarX3fq0b.partial"));
         for other in
             ["remuda.tar", "remuda.tar.partial", "remuda.tar.older.partial", "remuda.tarX3fq0b", "X3fq0b.partial"]

@@ -1,12 +1,12 @@
-//! `cert`: makes the certificates of a cluster, and says what is wrong with any.
+//! The `remuda cert` commands, which create a cluster's certificates and diagnose problems with existing ones.
 //!
-//! | file | who has it |
+//! | File | Who needs it |
 //! |---|---|
 //! | `ca.pem` | replicas, agents and clients |
-//! | `ca.key` | who makes certificates; none of the hosts |
+//! | `ca.key` | only the person who issues certificates, and none of the hosts |
 //! | `HOST.pem`, `HOST.key` | the replica on that host |
 //!
-//! Never here: what makes a certificate good (`remuda_transport`).
+//! The validation rules live in `remuda_transport`.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -19,46 +19,47 @@ use remuda_wire::convert::timestamp;
 use serde_json::{Value, json};
 
 use crate::args::{CertCommand, CertReplicaArgs, CertShowArgs, Context};
-use crate::cells::{facts, moment, rows};
+use crate::cells::{format_table, format_time, key_value_list};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::streams::note;
 use crate::whole_file;
 
-/// Days that a CA is valid: ten years.
-const CA: u32 = 3_653;
-/// Days that the certificate of a replica is: five.
-const REPLICA: u32 = 1_826;
+/// The validity period of a CA in days (ten years).
+const CA_VALIDITY_DAYS: u32 = 3_653;
+/// The validity period of a replica certificate in days (five years).
+const REPLICA_VALIDITY_DAYS: u32 = 1_826;
 
 pub(crate) fn cert(context: &Context, command: &CertCommand) -> Result<(), Failure> {
     match command {
-        CertCommand::Ca(folder) => {
-            let made = ca(&folder.dir)?;
-            note("keep the key off the hosts: whoever has it can be a replica");
-            print(context.output, &made)
+        CertCommand::Ca(directory) => {
+            let created = create_ca(&directory.dir)?;
+            note("keep the CA key off the cluster's hosts: anyone who has it can impersonate a replica");
+            print(context.output, &created)
         }
         CertCommand::Replica(args) => print(context.output, &replica(args)?),
         CertCommand::Show(args) => show(context.output, args),
     }
 }
 
-/// A certificate and its key.
-pub(crate) struct Files {
+/// The paths of a certificate and its private key.
+pub(crate) struct CertFiles {
     pub(crate) cert: PathBuf,
     pub(crate) key: PathBuf,
 }
 
-impl Files {
-    /// Where they are in a folder.
-    pub(crate) fn at(folder: &Path, name: &str) -> Self {
-        Self { cert: folder.join(format!("{name}.pem")), key: folder.join(format!("{name}.key")) }
+impl CertFiles {
+    /// Returns the paths `NAME.pem` and `NAME.key` in a directory.
+    pub(crate) fn at(directory: &Path, name: &str) -> Self {
+        Self { cert: directory.join(format!("{name}.pem")), key: directory.join(format!("{name}.key")) }
     }
 
     fn read(&self) -> Result<Pair, Failure> {
         let read = |path: &Path| {
-            let bad =
-                |error| Failure::File(format!("cannot read {}: {error}; `remuda cert ca` makes a CA", path.display()));
-            files::read(path).map_err(bad)
+            let to_failure = |error| {
+                Failure::File(format!("cannot read {}: {error}; run `remuda cert ca` to create a CA", path.display()))
+            };
+            files::read(path).map_err(to_failure)
         };
         Ok(Pair { cert: read(&self.cert)?, key: read(&self.key)? })
     }
@@ -69,60 +70,75 @@ impl Files {
     }
 }
 
-/// Makes a CA in a folder that has none.
-pub(crate) fn ca(folder: &Path) -> Result<Files, Failure> {
-    let files = Files::at(folder, "ca");
-    if let Some(there) = [&files.key, &files.cert].into_iter().find(|path| path.exists()) {
-        return Err(Failure::usage(format!("{} exists: use another folder for another CA", there.display())));
+/// Creates a CA in a directory. Fails if the directory already has one.
+pub(crate) fn create_ca(directory: &Path) -> Result<CertFiles, Failure> {
+    let files = CertFiles::at(directory, "ca");
+    if let Some(existing) = [&files.key, &files.cert].into_iter().find(|path| path.exists()) {
+        return Err(Failure::usage(format!(
+            "{} already exists: use a different directory to create another CA",
+            existing.display()
+        )));
     }
-    let made = fs::create_dir_all(folder);
-    made.map_err(|error| Failure::other(format!("cannot create {}: {error}", folder.display())))?;
-    files.write(&make::ca(Validity::days(CA))?)?;
+    let created = fs::create_dir_all(directory);
+    created.map_err(|error| Failure::other(format!("cannot create {}: {error}", directory.display())))?;
+    files.write(&make::ca(Validity::days(CA_VALIDITY_DAYS))?)?;
     Ok(files)
 }
 
-fn replica(args: &CertReplicaArgs) -> Result<Files, Failure> {
-    // `dig` and zone files end a name with a dot. With it in a certificate, no client would accept that.
+fn replica(args: &CertReplicaArgs) -> Result<CertFiles, Failure> {
+    // Strip the trailing dot that `dig` and zone files add. Clients would reject a certificate name that ends with one.
     let hosts: Vec<_> = args.hosts.iter().map(|host| host.strip_suffix('.').unwrap_or(host).to_owned()).collect();
-    let (folder, name) = (&args.folder.dir, &hosts[0]);
+    let (directory, name) = (&args.directory.dir, &hosts[0]);
     if name == "ca" {
-        return Err(Failure::usage("the files of host `ca` would replace those of the CA: name another host first"));
+        return Err(Failure::usage(
+            "the files for host `ca` would overwrite the CA's files: list a different host first",
+        ));
     }
-    let files = signed(folder, name, &hosts, &args.peer_name)?;
-    let [own, ca] = [&files.cert, &Files::at(folder, "ca").cert].map(|path| make::describe(path));
+    let files = create_replica_cert(directory, name, &hosts, &args.peer_name)?;
+    let [own, ca] = [&files.cert, &CertFiles::at(directory, "ca").cert].map(|path| make::describe(path));
     let [own, ca] = [own?, ca?].map(|found| found.first().map(|found| found.validity.until));
     if let Some(until) = own.filter(|_| own == ca) {
-        let until = moment(timestamp(millis(until)));
-        note(format!("this certificate ends with its CA, at {until}: replace the CA before that"));
+        let until = format_time(timestamp(millis(until)));
+        note(format!("this certificate expires together with its CA at {until}: replace the CA before then"));
     }
     Ok(files)
 }
 
-/// Makes the certificate of a replica with the CA in the folder.
-pub(crate) fn signed(folder: &Path, name: &str, hosts: &[String], peer_name: &str) -> Result<Files, Failure> {
-    let pair = make::replica(&Files::at(folder, "ca").read()?, hosts, peer_name, Validity::days(REPLICA))?;
-    let files = Files::at(folder, name);
+/// Creates a replica certificate and key, signed by the CA in the same directory.
+pub(crate) fn create_replica_cert(
+    directory: &Path,
+    name: &str,
+    hosts: &[String],
+    peer_name: &str,
+) -> Result<CertFiles, Failure> {
+    let pair = make::replica(
+        &CertFiles::at(directory, "ca").read()?,
+        hosts,
+        peer_name,
+        Validity::days(REPLICA_VALIDITY_DAYS),
+    )?;
+    let files = CertFiles::at(directory, name);
     files.write(&pair)?;
     Ok(files)
 }
 
-fn print(format: Format, files: &Files) -> Result<(), Failure> {
+fn print(format: Format, files: &CertFiles) -> Result<(), Failure> {
     let (cert, key) = (files.cert.display().to_string(), files.key.display().to_string());
     if format == Format::Table {
-        return output::line(&facts(vec![("certificate", cert), ("key", key)]));
+        return output::line(&key_value_list(vec![("certificate", cert), ("key", key)]));
     }
     output::value(format, &json!({"certificate": cert, "key": key}), None)
 }
 
-/// A certificate of a file, and what is wrong with the file.
-struct Shown {
+/// A certificate found in a file, together with any problem that makes the file unusable.
+struct CertReport {
     file: String,
     found: Description,
     problem: Option<String>,
 }
 
 fn show(format: Format, args: &CertShowArgs) -> Result<(), Failure> {
-    let paths = if args.files.is_empty() { certificates(&args.folder.dir)? } else { args.files.clone() };
+    let paths = if args.files.is_empty() { certificates(&args.directory.dir)? } else { args.files.clone() };
     let mut all = Vec::new();
     for path in &paths {
         let name = files::name(path);
@@ -134,13 +150,13 @@ fn show(format: Format, args: &CertShowArgs) -> Result<(), Failure> {
             (make::describe(path)?, problem(path))
         };
         let file = name.display().to_string();
-        all.extend(found.into_iter().map(|found| Shown { file: file.clone(), found, problem: problem.clone() }));
+        all.extend(found.into_iter().map(|found| CertReport { file: file.clone(), found, problem: problem.clone() }));
     }
     if format == Format::Table {
         let header = ["FILE", "FOR", "VALID UNTIL", "CHECK"];
-        output::line(&rows(&header, all.iter().map(Shown::cells)))?;
+        output::line(&format_table(&header, all.iter().map(CertReport::cells)))?;
     } else {
-        let all: Vec<Value> = all.iter().map(Shown::json).collect();
+        let all: Vec<Value> = all.iter().map(CertReport::json).collect();
         output::value(format, &json!({ "certificates": all }), Some("certificates"))?;
     }
     let mut problems: Vec<&str> = all.iter().filter_map(|shown| shown.problem.as_deref()).collect();
@@ -148,30 +164,31 @@ fn show(format: Format, args: &CertShowArgs) -> Result<(), Failure> {
     if problems.is_empty() { Ok(()) } else { Err(Failure::Unhealthy(problems.join("\n"))) }
 }
 
-/// The certificates in a folder, by name.
-fn certificates(folder: &Path) -> Result<Vec<PathBuf>, Failure> {
-    let bad = |error| Failure::File(format!("cannot read {}: {error}", folder.display()));
-    let found: Result<Vec<_>, _> = fs::read_dir(folder).map_err(bad)?.map(|item| Ok(item?.path())).collect();
-    let mut found = found.map_err(bad)?;
+/// Lists the `.pem` files in a directory, sorted by name.
+fn certificates(directory: &Path) -> Result<Vec<PathBuf>, Failure> {
+    let to_failure = |error| Failure::File(format!("cannot read {}: {error}", directory.display()));
+    let found: Result<Vec<_>, _> = fs::read_dir(directory).map_err(to_failure)?.map(|item| Ok(item?.path())).collect();
+    let mut found = found.map_err(to_failure)?;
     found.retain(|path| path.extension().is_some_and(|extension| extension == "pem"));
     found.sort();
     Ok(found)
 }
 
-/// Why a certificate cannot be used: by itself, with its key beside it, or by the CA there.
+/// Checks a certificate, using the key and CA in its directory if present. Returns the problem, or `None` if it is
+/// usable.
 fn problem(path: &Path) -> Option<String> {
-    // Others may not read the key.
+    // Skip the key if this user cannot read it.
     let key = Some(path.with_extension("key")).filter(|key| File::open(key).is_ok());
     let ca = Some(path.with_file_name("ca.pem")).filter(|ca| ca.exists());
     make::check(path, key.as_deref(), ca.as_deref()).err().map(|error| error.to_string())
 }
 
-impl Shown {
+impl CertReport {
     fn cells(&self) -> Vec<String> {
         let Description { names, validity, is_ca, subject, .. } = &self.found;
         let names = if *is_ca || names.is_empty() { subject.clone() } else { names.join(" ") };
         let check = if self.problem.is_some() { "failed" } else { "ok" };
-        vec![self.file.clone(), names, moment(timestamp(millis(validity.until))), check.to_owned()]
+        vec![self.file.clone(), names, format_time(timestamp(millis(validity.until))), check.to_owned()]
     }
 
     fn json(&self) -> Value {
@@ -198,29 +215,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_its_owner_can_read_a_key_whatever_lay_in_its_way() {
-        let folder = tempfile::tempdir().unwrap();
-        let place = |name: &str| folder.path().join(name);
+    fn key_is_private_even_if_it_replaces_a_file_or_symlink() {
+        let directory = tempfile::tempdir().unwrap();
+        let path_of = |name: &str| directory.path().join(name);
         let is_private = |path: &Path| {
             let found = fs::symlink_metadata(path).unwrap();
             found.is_file() && found.permissions().mode() & 0o777 == 0o600
         };
-        assert!(is_private(&ca(folder.path()).unwrap().key));
+        assert!(is_private(&create_ca(directory.path()).unwrap().key));
         let make = |host: &str| {
-            let files = signed(folder.path(), host, &[host.to_owned()], REPLICA_NAME).unwrap();
-            assert_eq!(files.key, place(&format!("{host}.key")));
+            let files = create_replica_cert(directory.path(), host, &[host.to_owned()], REPLICA_NAME).unwrap();
+            assert_eq!(files.key, path_of(&format!("{host}.key")));
             assert!(is_private(&files.key), "{host}");
         };
-        // A key of before that everybody may read, and has open.
-        fs::write(place("r1.key"), "old").unwrap();
-        fs::set_permissions(place("r1.key"), fs::Permissions::from_mode(0o644)).unwrap();
-        fs::hard_link(place("r1.key"), place("open")).unwrap();
+        // An old world-readable key, which someone else may still have open.
+        fs::write(path_of("r1.key"), "old").unwrap();
+        fs::set_permissions(path_of("r1.key"), fs::Permissions::from_mode(0o644)).unwrap();
+        fs::hard_link(path_of("r1.key"), path_of("open")).unwrap();
         make("r1");
-        assert_eq!(fs::read_to_string(place("open")).unwrap(), "old");
-        // A link to a file of somebody else's.
-        fs::write(place("public"), "theirs").unwrap();
-        symlink(place("public"), place("r2.key")).unwrap();
+        assert_eq!(fs::read_to_string(path_of("open")).unwrap(), "old");
+        // A symlink to someone else's file.
+        fs::write(path_of("public"), "theirs").unwrap();
+        symlink(path_of("public"), path_of("r2.key")).unwrap();
         make("r2");
-        assert_eq!(fs::read_to_string(place("public")).unwrap(), "theirs");
+        assert_eq!(fs::read_to_string(path_of("public")).unwrap(), "theirs");
     }
 }

@@ -1,8 +1,7 @@
-//! `console`: opens the console in a browser.
+//! The `remuda console` command, which opens the web console in a browser.
 //!
-//! Replicas say where their admin ports are. Most listen on loopback, so the first that can be reached from here is taken.
-//!
-//! Never here: the console itself; each replica serves it.
+//! Every replica serves the console on its admin port and reports that address in the cluster status. Most listen only
+//! on loopback, so the command picks the first one that is reachable from this machine.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -15,30 +14,30 @@ use crate::args::Context;
 use crate::failure::Failure;
 use crate::{output, streams};
 
-/// For a port to answer.
-const CONNECT: Duration = Duration::from_secs(2);
-/// Set where there is a desktop.
-const DESKTOP: [&str; 2] = ["WAYLAND_DISPLAY", "DISPLAY"];
+/// The timeout for connecting to a replica's admin port.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The environment variables that indicate a graphical session.
+const DISPLAY_ENV_VARS: [&str; 2] = ["WAYLAND_DISPLAY", "DISPLAY"];
 
 pub(crate) async fn console(context: &Context) -> Result<(), Failure> {
     let status = context.client()?.ask(GetClusterStatusRequest {}).await?;
-    let Some(endpoint) = reachable(&status.replicas).await else {
-        return Err(Failure::other(unreachable(&status.replicas)));
+    let Some(endpoint) = find_reachable_endpoint(&status.replicas).await else {
+        return Err(Failure::other(unreachable_message(&status.replicas)));
     };
     let address = format!("{endpoint}/console/");
     output::line(&address)?;
-    let desktop = DESKTOP.iter().any(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()));
-    if desktop && !open(&address) {
-        streams::note("no browser could be started: open this address in one");
+    let desktop = DISPLAY_ENV_VARS.iter().any(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()));
+    if desktop && !open_in_browser(&address) {
+        streams::note("could not start a browser: open this URL yourself");
     }
     Ok(())
 }
 
-/// The first admin port that takes connections.
-async fn reachable(replicas: &[Replica]) -> Option<&str> {
+/// Returns the first admin endpoint that accepts a connection.
+async fn find_reachable_endpoint(replicas: &[Replica]) -> Option<&str> {
     for replica in replicas {
         let Some((_, address)) = replica.admin_endpoint.split_once("://") else { continue };
-        let connected = tokio::time::timeout(CONNECT, TcpStream::connect(address)).await;
+        let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
         if matches!(connected, Ok(Ok(_))) {
             return Some(&replica.admin_endpoint);
         }
@@ -46,22 +45,21 @@ async fn reachable(replicas: &[Replica]) -> Option<&str> {
     None
 }
 
-/// What to do where none can be reached from here.
-fn unreachable(replicas: &[Replica]) -> String {
+/// Returns the error message, with advice, for when no console is reachable from this machine.
+fn unreachable_message(replicas: &[Replica]) -> String {
     let known = replicas.iter().find(|replica| replica.admin_endpoint.starts_with("http://127."));
     match known.and_then(|replica| replica.admin_endpoint.rsplit_once(':')) {
         Some((_, port)) => format!(
-            "the replicas serve their consoles on their own machines only; `ssh -L {port}:127.0.0.1:{port} REPLICA` brings one \
-             here, as http://127.0.0.1:{port}/console/"
+            "the replicas serve the console on loopback only; run `ssh -L {port}:127.0.0.1:{port} REPLICA` and open \
+             http://127.0.0.1:{port}/console/"
         ),
-        None => {
-            "no replica's console can be reached from here; `listen.admin` in its settings says where it is".to_owned()
-        }
+        None => "cannot reach any replica's console from this machine; check the replicas' `listen.admin` setting"
+            .to_owned(),
     }
 }
 
-/// Has the desktop open an address. It is not waited for.
-fn open(address: &str) -> bool {
+/// Opens a URL with `xdg-open`, without waiting for it. Returns `false` if the program could not be started.
+fn open_in_browser(address: &str) -> bool {
     let mut command = Command::new("xdg-open");
     command.arg(address).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     command.spawn().is_ok()
@@ -72,16 +70,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_first_port_that_answers_is_taken() {
+    async fn picks_first_reachable_admin_port() {
         let listen = || std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
         let at = |listener: &std::net::TcpListener| format!("http://{}", listener.local_addr().expect("its address"));
         let listener = listen();
         let (address, closed) = (at(&listener), at(&listen()));
         let replica = |endpoint: &str| Replica { admin_endpoint: endpoint.to_owned(), ..Default::default() };
         let replicas = [replica(""), replica(&closed), replica(&address)];
-        assert_eq!(reachable(&replicas).await, Some(address.as_str()));
-        assert_eq!(reachable(&replicas[..2]).await, None);
-        assert!(unreachable(&replicas[..2]).contains("ssh -L "));
-        assert!(unreachable(&[]).contains("listen.admin"));
+        assert_eq!(find_reachable_endpoint(&replicas).await, Some(address.as_str()));
+        assert_eq!(find_reachable_endpoint(&replicas[..2]).await, None);
+        assert!(unreachable_message(&replicas[..2]).contains("ssh -L "));
+        assert!(unreachable_message(&[]).contains("listen.admin"));
     }
 }

@@ -1,11 +1,9 @@
-//! `server` and `agent`: the two long-running processes, their settings, logs, and end.
+//! The `remuda server` and `remuda agent` commands: loads their settings, sets up logging and handles shutdown signals.
 //!
-//! The first SIGTERM or SIGINT begins an orderly end, the second ends the process at once. SIGHUP ends it in good order with
-//! its terminal; without one it is meant to open logs or settings again, and the process goes on. So it does after SIGUSR1 and
-//! SIGUSR2, which mean the same elsewhere. A child of `remuda dev` also ends at the end of its standard input, which is a pipe
-//! that only its parent holds.
-//!
-//! Never here: what they do.
+//! The first SIGTERM or SIGINT starts a graceful shutdown, and a second one exits immediately. SIGHUP also starts a
+//! graceful shutdown if the process has a terminal. Without a terminal, SIGHUP conventionally asks a daemon to reopen
+//! its logs or reload its settings, so it is ignored, as are SIGUSR1 and SIGUSR2. A child of `remuda dev` also exits
+//! when its standard input closes, because only its parent holds the other end of that pipe.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -21,27 +19,35 @@ use crate::args::{AgentArgs, Command, RunnersCommand, ServerArgs, SettingsArgs};
 use crate::failure::{self, Failure};
 use crate::signals::{HANG_UP, Signals};
 
-/// What daemons log. openraft logs each step of an election at `info`, and the server itself logs the leader. The usual round
-/// of each worker is in the cluster's events, and would be most of the log.
-pub(crate) const DAEMONS: &str = "info,openraft=warn,remuda::routine=off";
-/// What other commands log.
-const COMMANDS: &str = "error";
+/// The default log filter for daemons. openraft is limited to warnings because it logs every election step at `info`,
+/// and the server logs leader changes itself. Routine worker transitions are off because they are already in the
+/// cluster's events and would dominate the log.
+pub(crate) const DAEMON_LOG_FILTER: &str = "info,openraft=warn,remuda::routine=off";
+/// The default log filter for commands other than daemons.
+const COMMAND_LOG_FILTER: &str = "error";
 
-/// Logs go to stderr: of a daemon from `info` on, of other commands only errors. REMUDA_LOG says otherwise, in the form of
-/// `tracing`'s filters, `info` being the most there is; REMUDA_LOG_FORMAT=json makes them one JSON document per line.
+/// Starts logging to stderr, at `info` level for daemons and `error` level for other commands.
+///
+/// `REMUDA_LOG` overrides this with a `tracing` filter, where `info` is the most verbose level available.
+/// `REMUDA_LOG_FORMAT=json` writes one JSON document per line.
 pub(crate) fn start_logging(command: &Command) -> Result<(), Failure> {
     let has_runners = matches!(command, Command::Runners(runners) if matches!(**runners, RunnersCommand::Serve(_)));
     let daemon = has_runners || matches!(command, Command::Server(_) | Command::Agent(_));
-    let filter = log_filter(std::env::var_os("REMUDA_LOG"), if daemon { DAEMONS } else { COMMANDS })?;
-    let serves = daemon || matches!(command, Command::Dev(_));
-    write_logs(serves, filter, std::env::var("REMUDA_LOG_FORMAT").is_ok_and(|format| unquote(&format) == "json"))
+    let filter =
+        log_filter(std::env::var_os("REMUDA_LOG"), if daemon { DAEMON_LOG_FILTER } else { COMMAND_LOG_FILTER })?;
+    let is_long_running = daemon || matches!(command, Command::Dev(_));
+    init_subscriber(
+        is_long_running,
+        filter,
+        std::env::var("REMUDA_LOG_FORMAT").is_ok_and(|format| unquote(&format) == "json"),
+    )
 }
 
-/// Sets up logging. A task that logs never waits for the reader of the log.
-pub(crate) fn write_logs(serves: bool, filter: EnvFilter, json: bool) -> Result<(), Failure> {
-    log::start(serves).map_err(|e| Failure::other(format!("cannot start the log: {e}")))?;
+/// Installs the global log subscriber. Logging never blocks a task, even if the log's reader is slow.
+pub(crate) fn init_subscriber(is_long_running: bool, filter: EnvFilter, json: bool) -> Result<(), Failure> {
+    log::start(is_long_running).map_err(|e| Failure::other(format!("cannot start the log: {e}")))?;
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| log::Lines).with_ansi(false);
-    // It would report them with a panic.
+    // The subscriber could panic while reporting its own errors.
     let builder = builder.log_internal_errors(false);
     if json {
         builder.json().init();
@@ -51,13 +57,13 @@ pub(crate) fn write_logs(serves: bool, filter: EnvFilter, json: bool) -> Result<
     Ok(())
 }
 
-/// The filter that was asked for, or else the default one.
-fn log_filter(asked: Option<OsString>, default: &str) -> Result<EnvFilter, Failure> {
-    let wrong = |why: String| Failure::usage(format!("REMUDA_LOG: {why}"));
-    let asked = asked.unwrap_or_default();
-    match unquote(asked.to_str().ok_or_else(|| wrong("must be UTF-8".to_owned()))?) {
+/// Parses the requested log filter, or returns `default` if none was requested.
+fn log_filter(requested: Option<OsString>, default: &str) -> Result<EnvFilter, Failure> {
+    let invalid = |why: String| Failure::usage(format!("REMUDA_LOG: {why}"));
+    let requested = requested.unwrap_or_default();
+    match unquote(requested.to_str().ok_or_else(|| invalid("must be UTF-8".to_owned()))?) {
         "" => Ok(EnvFilter::new(default)),
-        asked => EnvFilter::builder().parse(asked).map_err(|error| wrong(error.to_string())),
+        requested => EnvFilter::builder().parse(requested).map_err(|error| invalid(error.to_string())),
     }
 }
 
@@ -69,7 +75,7 @@ pub(crate) async fn server(args: ServerArgs) -> Result<(), Failure> {
     let config = ServerConfig::load(&Sources::of_process(args.config.as_deref(), flags))
         .map_err(|e| Failure::usage(e.to_string()))?;
     let shutdown = CancellationToken::new();
-    stop_at_signals(&shutdown)?;
+    shut_down_on_signal(&shutdown)?;
     if args.exit_with_parent {
         let shutdown = shutdown.clone();
         parent::at_end(move || {
@@ -80,7 +86,7 @@ pub(crate) async fn server(args: ServerArgs) -> Result<(), Failure> {
     remuda_server::run(config, shutdown).await.map_err(Failure::from)
 }
 
-/// The settings of a replica that is stopped.
+/// Loads the settings of a stopped replica for `backup restore` or `recover`.
 pub(crate) fn replica_settings(args: &SettingsArgs) -> Result<ServerConfig, Failure> {
     let sources = Sources::of_process(args.config.as_deref(), flags(&args.set)?);
     ServerConfig::load(&sources).map_err(|e| Failure::usage(e.to_string()))
@@ -93,15 +99,16 @@ pub(crate) async fn agent(args: AgentArgs) -> Result<(), Failure> {
     let config = remuda_agent::config::AgentConfig::load(&Sources::of_process(args.config.as_deref(), flags))
         .map_err(|e| Failure::usage(e.to_string()))?;
     let shutdown = CancellationToken::new();
-    stop_at_signals(&shutdown)?;
+    shut_down_on_signal(&shutdown)?;
     keep_open_files()?;
     remuda_agent::adopt_orphans();
     remuda_agent::run(config, shutdown).await.map_err(|e| Failure::other(format!("{e:#}")))
 }
 
-/// What the shell had open that this process was started from is for nothing that it starts: jobs would read it.
+/// Keeps child processes from inheriting the file descriptors that this process inherited from its shell. Jobs could
+/// otherwise read them.
 pub(crate) fn keep_open_files() -> Result<(), Failure> {
-    remuda_agent::keep_open_files().map_err(|e| Failure::other(format!("cannot see which files are open: {e}")))
+    remuda_agent::keep_open_files().map_err(|e| Failure::other(format!("cannot list open file descriptors: {e}")))
 }
 
 fn flags(sets: &[String]) -> Result<Vec<(String, String)>, Failure> {
@@ -113,23 +120,23 @@ fn flags(sets: &[String]) -> Result<Vec<(String, String)>, Failure> {
     sets.iter().map(split).collect()
 }
 
-pub(crate) fn stop_at_signals(shutdown: &CancellationToken) -> Result<(), Failure> {
+pub(crate) fn shut_down_on_signal(shutdown: &CancellationToken) -> Result<(), Failure> {
     let (mut signals, shutdown) = (Signals::new()?, shutdown.clone());
     let has_terminal = File::open("/dev/tty").is_ok();
     for other in [SignalKind::user_defined1(), SignalKind::user_defined2()] {
-        // The handler stays when its listener is dropped.
+        // The handler stays installed after its listener is dropped.
         drop(signal(other).map_err(|e| Failure::other(format!("cannot listen for signals: {e}")))?);
     }
     tokio::spawn(async move {
         while signals.next().await == HANG_UP && !has_terminal {
             tracing::info!(
-                "SIGHUP has no effect: settings are read at the start, and the log has no file to open again"
+                "SIGHUP has no effect: settings are only read at startup, and there is no log file to reopen"
             );
         }
         shutdown.cancel();
         signals.next().await;
         log::flush();
-        // Without the destructors of C++, under which RocksDB's threads would abort the process.
+        // Exit without running C++ destructors, which would make RocksDB's threads abort the process.
         signal_hook::low_level::exit(i32::from(failure::INTERRUPTED));
     });
     Ok(())

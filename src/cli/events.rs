@@ -1,9 +1,7 @@
-//! `events`: prints events from a revision or a token on.
+//! The `remuda events` command, which prints events starting at a revision or resume token.
 //!
-//! Without `--since` it prints the events that are still kept, or with `--follow` those from now on. The token to resume
-//! from is printed on stderr at the end.
-//!
-//! Never here: keeping a stream alive; the client does.
+//! Without `--since` it prints all retained events, or only new ones with `--follow`. When it exits, it prints a resume
+//! token on stderr. The client library handles reconnecting.
 
 use std::future::pending;
 use std::pin::pin;
@@ -17,11 +15,11 @@ use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::{names, streams, tables};
 
-/// Facts of REVISION_COMPACTED that name the oldest revision kept.
-const OLDEST: [&str; 3] = ["oldest_revision", "compact_revision", "oldest"];
+/// The metadata keys under which a `REVISION_COMPACTED` error may report the oldest retained revision.
+const OLDEST_REVISION_KEYS: [&str; 3] = ["oldest_revision", "compact_revision", "oldest"];
 
-/// Without `--follow` an unreachable cluster is reported as soon as by other commands.
-const GIVE_UP: Duration = Duration::from_secs(10);
+/// How long to retry an unreachable cluster without `--follow`. This matches the timeout of other commands.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) async fn events(context: &Context, args: EventsArgs) -> Result<(), Failure> {
     let client = context.client()?;
@@ -50,20 +48,25 @@ pub(crate) async fn events(context: &Context, args: EventsArgs) -> Result<(), Fa
         selector: args.selector,
         from,
         no_follow: !args.follow,
-        give_up: (!args.follow).then_some(GIVE_UP),
+        give_up: (!args.follow).then_some(UNREACHABLE_TIMEOUT),
     };
-    match show(&client, context.output, &options).await {
-        // Without `--since` the events that are gone were not asked for.
+    match print_events(&client, context.output, &options).await {
+        // Without `--since`, the user did not ask for compacted events, so restart at the oldest retained one.
         Err(Failure::Call(error)) if args.since.is_none() && error.is("REVISION_COMPACTED") => {
             let oldest = oldest(&error).ok_or(Failure::Call(error))?;
-            show(&client, context.output, &WatchOptions { from: remuda_client::From::Revision(oldest), ..options })
-                .await
+            print_events(
+                &client,
+                context.output,
+                &WatchOptions { from: remuda_client::From::Revision(oldest), ..options },
+            )
+            .await
         }
         done => done,
     }
 }
 
-/// The latest events, at least so many if there are. One answer may have fewer: where they are large, or others lie in between.
+/// Fetches the latest events, at least `wanted` of them if available. This may take several requests, because a page
+/// can be short when events are large or filtered out.
 async fn latest(
     parent: String,
     wanted: u16,
@@ -84,24 +87,25 @@ async fn latest(
 }
 
 fn oldest(error: &Error) -> Option<u64> {
-    OLDEST.iter().find_map(|key| error.fact(key)?.parse().ok())
+    OLDEST_REVISION_KEYS.iter().find_map(|key| error.fact(key)?.parse().ok())
 }
 
-async fn show(client: &Client, format: Format, options: &WatchOptions) -> Result<(), Failure> {
+async fn print_events(client: &Client, format: Format, options: &WatchOptions) -> Result<(), Failure> {
     let mut watch = Watch(client.watch(options.clone()));
-    // A document has an end; what goes on for ever is printed line by line.
-    let whole = options.no_follow && matches!(format, Format::Json | Format::Yaml);
+    // A JSON or YAML document needs an end, so an endless stream is printed one line per event.
+    let as_one_document = options.no_follow && matches!(format, Format::Json | Format::Yaml);
     let mut all = WatchEventsResponse::default();
-    // A script that waits for an event has it, and goes on.
-    let mut unread = pin!(async { if options.no_follow { pending().await } else { streams::unread().await } });
+    // Stop following when the reader closes the pipe, so that a script that waited for one event can continue.
+    let mut stdout_closed =
+        pin!(async { if options.no_follow { pending().await } else { streams::wait_for_stdout_close().await } });
     loop {
         let part = tokio::select! {
             part = watch.0.next() => part,
-            () = &mut unread => return Err(Failure::Unread),
+            () = &mut stdout_closed => return Err(Failure::StdoutClosed),
         };
         let Some(part) = part else { break };
         let Part::Events { events, token } = part? else { continue };
-        if whole {
+        if as_one_document {
             all.events.extend(events);
             all.resume_token = token;
             continue;
@@ -114,7 +118,7 @@ async fn show(client: &Client, format: Format, options: &WatchOptions) -> Result
             })?;
         }
     }
-    if whole {
+    if as_one_document {
         output::print(format, &all)?;
     }
     Ok(())
@@ -138,8 +142,8 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn no_more_is_asked_for_than_is_missing() {
-        // Each revision has an event, and an answer at most six.
+    async fn requests_only_the_missing_number_of_events() {
+        // In this fake, each revision has one event and each response holds at most six.
         let ask = async |request: ListEventsRequest| {
             let until = if request.before_revision == 0 { 101 } else { request.before_revision };
             let from = until - u64::try_from(request.page_size).expect("a number of events").min(6);

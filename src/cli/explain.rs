@@ -1,9 +1,8 @@
-//! `explain`: what a word means that a command, a worker or a return gives as its reason, and what to do about it. It needs
-//! no cluster.
+//! The `remuda explain` command, which describes a reason code and what to do about it. It works without a cluster.
 //!
-//! Never here: the words. Each stands where it is given: errors of calls in `remuda_wire::reasons`, why a worker is where it is
-//! in `remuda_wire::state_reasons`, checks of the cluster in `remuda_server::health`, this program's own below and in
-//! `failure.rs`.
+//! Each reason is defined next to the code that reports it: API errors in `remuda_wire::reasons`, worker state reasons
+//! in `remuda_wire::state_reasons`, cluster health checks in `remuda_server::health`, and the CLI's own reasons here
+//! and in `failure.rs`.
 
 use std::collections::BTreeMap;
 
@@ -11,47 +10,47 @@ use remuda_server::health::cluster::KINDS;
 use remuda_wire::{reasons, state_reasons};
 
 use crate::args::ExplainArgs;
-use crate::failure::{Failure, NEW_CLUSTER, OWN, REPLICA_DUPLICATED, REPLICA_LOST, REPLICA_REMOVED};
+use crate::failure::{CLIENT_REASONS, Failure, NEW_CLUSTER_REASONS, REPLICA_DUPLICATED, REPLICA_LOST, REPLICA_REMOVED};
 use crate::{output, terminal};
 
-/// Words of this program about jobs and measurements, as in [`OWN`].
-const JOBS: [(&str, &str, &str); 4] = [
+/// The reasons that the CLI reports for jobs and benchmarks, as name, meaning and remedy.
+const JOB_REASONS: [(&str, &str, &str); 4] = [
     (
         "NOT_FOUND",
         "The job could not be started: the worker has no such command.",
-        "Check its spelling. It is looked up on the worker, in the PATH that jobs have there.",
+        "Check the command's spelling. It is looked up on the worker, using the job's PATH.",
     ),
     (
         "NOT_EXECUTABLE",
         "The job could not be started: the file cannot be executed on the worker.",
-        "Check its permissions and its first line. A script needs an interpreter that the worker has.",
+        "Check the file's permissions and its `#!` line. A script's interpreter must be installed on the worker.",
     ),
     ("LET_GO", "The program that had leased the worker stopped renewing the lease.", "Acquire a worker again."),
     (
         "NOT_BACK_IN_TIME",
-        "In `remuda bench`: a worker was not available again in time after its return.",
-        "`remuda returns list` shows what became of it.",
+        "During `remuda bench`, a returned worker did not become available again in time.",
+        "Run `remuda returns list` to see what happened to the worker.",
     ),
 ];
 
-/// Words of the Python package, as in [`OWN`].
-const PYTHON: [(&str, &str, &str); 2] = [
+/// The reasons that the Python client reports, as name, meaning and remedy.
+const PYTHON_REASONS: [(&str, &str, &str); 2] = [
     (
         "CLIENT_CLOSED",
-        "The client was closed while the call went on, or before it began.",
+        "The client was closed before or during the call.",
         "Close a client only when nothing uses it any more.",
     ),
     (
         "OUTPUT_LOST",
-        "The command ended, but a part of its output was lost: nobody read it for long, or the worker's disk was full.",
+        "The command finished, but part of its output was lost because it went unread for too long or the worker's disk was full.",
         "Read the output while the command runs, or have the command write it into a file.",
     ),
 ];
 
-/// All that is known of one word.
+/// The explanation of one reason code.
 struct Entry {
     name: &'static str,
-    /// What it is said of.
+    /// The kind of thing that the reason applies to, shown as a heading.
     of: &'static str,
     meaning: &'static str,
     remedy: &'static str,
@@ -62,24 +61,24 @@ fn entries() -> impl Iterator<Item = Entry> {
     let entry = |of: &'static str| move |(name, meaning, remedy): Row| Entry { name, of, meaning, remedy };
     let reasons =
         state_reasons::all().map(|row| Entry { name: row.name, of: row.of, meaning: row.meaning, remedy: row.remedy });
-    let own = OWN.into_iter().map(entry("reported by the client"));
-    let of_replicas = [REPLICA_DUPLICATED, REPLICA_REMOVED, REPLICA_LOST].into_iter().chain(NEW_CLUSTER);
-    let of_replicas = of_replicas.map(entry("of a replica"));
-    let checks = KINDS.iter().map(|kind| (kind.name, kind.meaning, kind.remedy)).map(entry("a check of the cluster"));
-    let clients = JOBS.into_iter().chain(PYTHON).map(entry("reported by the client"));
-    own.chain(of_replicas).chain(clients).chain(checks).chain(reasons)
+    let own = CLIENT_REASONS.into_iter().map(entry("reported by the client"));
+    let replica_reasons = [REPLICA_DUPLICATED, REPLICA_REMOVED, REPLICA_LOST].into_iter().chain(NEW_CLUSTER_REASONS);
+    let replica_reasons = replica_reasons.map(entry("reported by a replica"));
+    let checks = KINDS.iter().map(|kind| (kind.name, kind.meaning, kind.remedy)).map(entry("cluster health check"));
+    let clients = JOB_REASONS.into_iter().chain(PYTHON_REASONS).map(entry("reported by the client"));
+    own.chain(replica_reasons).chain(clients).chain(checks).chain(reasons)
 }
 
-/// Prints what a reason means. Some words are said of several things, a full disk of a replica and of a worker.
+/// Prints the explanation of a reason. Some codes have several, such as `DISK_LOW` for both replicas and workers.
 pub(crate) fn explain(args: &ExplainArgs) -> Result<(), Failure> {
     let Some(name) = &args.reason else { return list() };
-    match explained(name) {
+    match explanation(name) {
         Some(text) => output::line(&text),
         None => Err(Failure::NotFound(format!("unknown reason {name}; `remuda explain` lists all reasons"))),
     }
 }
 
-fn explained(name: &str) -> Option<String> {
+fn explanation(name: &str) -> Option<String> {
     let name = name.trim_end_matches(':').to_uppercase();
     let call = reasons::find(&name).map(|reason| reasons::explain(reason).trim_end().to_owned());
     let others = entries().filter(|entry| entry.name == name).map(|Entry { name, of, meaning, remedy }| {
@@ -90,9 +89,9 @@ fn explained(name: &str) -> Option<String> {
     (!found.is_empty()).then(|| found.join("\n\n"))
 }
 
-/// For people by what the words are said of, and by the alphabet.
+/// Lists all reasons for a terminal, grouped by what they apply to and sorted by name.
 fn list_by_subject() -> Result<(), Failure> {
-    let calls = reasons::ALL.iter().map(|reason| ("an error of a call", reason.name, reason.meaning));
+    let calls = reasons::ALL.iter().map(|reason| ("API error", reason.name, reason.meaning));
     let mut subjects: BTreeMap<&str, BTreeMap<&str, &str>> = BTreeMap::new();
     for (of, name, meaning) in calls.chain(entries().map(|entry| (entry.of, entry.name, entry.meaning))) {
         subjects.entry(of).or_default().insert(name, meaning);
@@ -101,11 +100,11 @@ fn list_by_subject() -> Result<(), Failure> {
         words.iter().map(|(name, meaning)| format!("\n  {name:24} {meaning}")).collect::<String>()
     };
     let groups: Vec<String> = subjects.into_iter().map(|(of, words)| format!("{of}:{}", lines(words))).collect();
-    output::line(&terminal::fitted(&groups.join("\n\n")))
+    output::line(&terminal::fit_to_width(&groups.join("\n\n")))
 }
 
 fn list() -> Result<(), Failure> {
-    if terminal::shows_results() {
+    if terminal::stdout_is_terminal() {
         return list_by_subject();
     }
     let calls = reasons::ALL.iter().map(|reason| (reason.name, reason.meaning));
@@ -119,21 +118,22 @@ mod tests {
 
     use super::*;
 
-    /// Words that stand in a source between two texts.
-    fn words<'a>(source: &'a str, before: &'a str, after: &'a str) -> impl Iterator<Item = &'a str> {
+    /// Finds the upper-case reason codes that appear in `source` between `before` and `after`.
+    fn reason_codes_between<'a>(source: &'a str, before: &'a str, after: &'a str) -> impl Iterator<Item = &'a str> {
         let words = source.split(before).skip(1).filter_map(move |rest| Some(rest.split_once(after)?.0));
         let is_name = |word: &str| word.bytes().all(|letter| letter.is_ascii_uppercase() || letter == b'_');
         words.filter(move |word| !word.is_empty() && is_name(word))
     }
 
     #[test]
-    fn every_word_that_is_printed_is_known() {
-        // The types that replicas take their words from are matched in full where the rows stand.
+    fn every_reported_reason_has_an_explanation() {
+        // The reason tables are matched exhaustively against the replicas' types where they are defined.
         let cluster = reasons::ALL.iter().map(|reason| reason.name).chain(state_reasons::all().map(|row| row.name));
         let known = cluster.chain(remuda_server::health::cluster::names()).chain(reason::ALL.iter().copied());
-        // These have no table, so they are taken from where they are said.
-        let jobs: Vec<_> = words(include_str!("../agent/supervisor/serve.rs"), "format!(\"", ": ").collect();
-        let commands: Vec<_> = words(include_str!("failure.rs"), "    \"", "\",").collect();
+        // These reasons have no table, so extract them from the source code that reports them.
+        let jobs: Vec<_> =
+            reason_codes_between(include_str!("../agent/supervisor/serve.rs"), "format!(\"", ": ").collect();
+        let commands: Vec<_> = reason_codes_between(include_str!("failure.rs"), "    \"", "\",").collect();
         let python: Vec<_> = [
             include_str!("../clients/python/remuda/_acquire.py"),
             include_str!("../clients/python/remuda/_connections.py"),
@@ -142,23 +142,23 @@ mod tests {
             include_str!("../clients/python/remuda/_process.py"),
         ]
         .into_iter()
-        .flat_map(|source| words(source, "rror(\"", "\", "))
+        .flat_map(|source| reason_codes_between(source, "rror(\"", "\", "))
         .collect();
-        for (said, word) in [(&jobs, "NOT_FOUND"), (&commands, "CLUSTER_ALIVE"), (&python, "OUTPUT_LOST")] {
-            assert!(said.contains(&word), "{word} is said in another way: {said:?}");
+        for (found, word) in [(&jobs, "NOT_FOUND"), (&commands, "CLUSTER_ALIVE"), (&python, "OUTPUT_LOST")] {
+            assert!(found.contains(&word), "{word} was not found in the source: {found:?}");
         }
         for name in known.chain(jobs).chain(commands).chain(python) {
-            assert!(explained(name).is_some_and(|text| text.contains("What to do: ")), "{name}");
+            assert!(explanation(name).is_some_and(|text| text.contains("What to do: ")), "{name}");
         }
     }
 
     #[test]
-    fn words_are_taken_as_they_are_copied() {
-        assert_eq!(explained("NO_SUCH_REASON"), None);
-        assert_eq!(explained("flapping"), explained("FLAPPING"));
-        assert!(explained("REPLICA_LOST:").is_some());
-        // A full disk of a replica, as a call and as a check say it, and of a worker's host.
-        assert!(explained("DISK_LOW").is_some_and(|text| text.matches("What to do: ").count() == 3));
+    fn ignores_case_and_trailing_colon() {
+        assert_eq!(explanation("NO_SUCH_REASON"), None);
+        assert_eq!(explanation("flapping"), explanation("FLAPPING"));
+        assert!(explanation("REPLICA_LOST:").is_some());
+        // `DISK_LOW` is an API error, a health check and a worker state reason.
+        assert!(explanation("DISK_LOW").is_some_and(|text| text.matches("What to do: ").count() == 3));
         let unknown = ExplainArgs { reason: Some("NO_SUCH_REASON".into()) };
         assert_eq!(explain(&unknown).err().map(|failure| failure.status()), Some(3));
     }

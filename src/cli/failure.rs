@@ -1,4 +1,4 @@
-//! How a command fails: the words on stderr and the exit status.
+//! The CLI's error type, which determines the message on stderr and the exit status.
 //!
 //! ```text
 //! error: no worker of pools/default became free within 30s
@@ -6,10 +6,9 @@
 //! reason: NO_AVAILABLE_WORKER
 //! ```
 //!
-//! Invariants
-//! * The status follows from the reason alone, so that scripts can rely on it.
+//! # Invariants
 //!
-//! Never here: a debug print.
+//! * The exit status depends only on the reason, so that scripts can rely on it.
 
 use std::process::ExitCode;
 
@@ -24,57 +23,57 @@ use tonic::Code;
 
 use crate::streams::note;
 
-/// Anything that has no status of its own.
+/// The exit status for any failure that has no more specific status.
 pub(crate) const OTHER: u8 = 1;
-/// The command line or a file named by it is wrong.
+/// The exit status for an invalid command line or input file.
 pub(crate) const USAGE: u8 = 2;
-/// What was named does not exist.
+/// The exit status when the named resource does not exist.
 pub(crate) const NOT_FOUND: u8 = 3;
-/// It is in another state, or was changed by another.
+/// The exit status when the resource is in the wrong state or was changed concurrently.
 pub(crate) const CONFLICT: u8 = 4;
-/// No worker is free, or the cluster is full.
+/// The exit status when no worker is free or a limit has been reached.
 pub(crate) const NO_CAPACITY: u8 = 5;
-/// Not known, or not permitted.
+/// The exit status when the caller is not authenticated or not authorized.
 pub(crate) const AUTH: u8 = 6;
-/// No leader, or no answer; the call had no effect.
+/// The exit status when there is no leader or no response, and the call had no effect.
 pub(crate) const UNREACHABLE: u8 = 7;
-/// Time was over, and it may have happened.
+/// The exit status when a call timed out and may have taken effect.
 pub(crate) const UNKNOWN: u8 = 8;
-/// A replica with another one's data, which must not be started again.
+/// The exit status of a replica whose data duplicates another's. It must not be restarted automatically.
 pub(crate) const DUPLICATED: u8 = 9;
-/// It answers and is not well.
+/// The exit status when the cluster or a worker responds but is unhealthy.
 pub(crate) const UNHEALTHY: u8 = 10;
-/// Ended by a signal.
+/// The exit status when a signal interrupted the command.
 pub(crate) const INTERRUPTED: u8 = 130;
 
-/// Why a command failed.
+/// The error that a CLI command fails with.
 #[derive(Debug)]
 pub(crate) enum Failure {
-    /// The cluster, an agent or the way there.
+    /// A call to the cluster or an agent failed.
     Call(Error),
-    /// The client could not be set up from the endpoints, CA and token that were given.
+    /// The client could not be built from the given endpoints, CA and token.
     ClientSetup { error: Error, hint: String },
-    /// A return that did not end well.
+    /// Returning a worker failed, or the worker did not come back clean.
     Return(WorkerReturnError),
-    /// The caller's words.
+    /// The command line is invalid.
     Usage(String),
-    /// A file that is not what it must be.
+    /// An input file is unreadable or invalid.
     File(String),
-    /// No new cluster was made.
+    /// Restoring or recovering a cluster failed.
     NewCluster(Box<NewClusterError>),
-    /// Nothing of that name, as this command found.
+    /// The CLI could not find the resource that the user named.
     NotFound(String),
-    /// It answered, and is not well.
+    /// The cluster or a worker responded but is unhealthy.
     Unhealthy(String),
-    /// The lease ended under a job, or the job is gone. The message names the reason.
+    /// The lease ended while the job was running, or the job disappeared. The message includes the reason.
     JobLost { message: String, reason: String },
-    /// This replica must not go on with the data that it has.
-    Replica(String, &'static Word),
-    /// A signal came.
+    /// This replica must not keep running with its current data.
+    Replica(String, &'static ReasonInfo),
+    /// A signal interrupted the command.
     Interrupted,
-    /// Standard output was closed by its reader; the rest is not wanted.
-    Unread,
-    /// Anything else.
+    /// The reader closed standard output, so the remaining output is not needed.
+    StdoutClosed,
+    /// Any other failure.
     Other(String),
 }
 
@@ -87,38 +86,38 @@ impl Failure {
         Self::Usage(message.into())
     }
 
-    /// What a result that could not be written means.
-    pub(crate) fn unwritten(error: &std::io::Error) -> Self {
+    /// Converts an error from writing to stdout. A broken pipe becomes [`Self::StdoutClosed`].
+    pub(crate) fn from_stdout_error(error: &std::io::Error) -> Self {
         match error.kind() {
-            std::io::ErrorKind::BrokenPipe => Self::Unread,
+            std::io::ErrorKind::BrokenPipe => Self::StdoutClosed,
             _ => Self::other(format!("cannot write to stdout: {error}")),
         }
     }
 
-    /// The exit status.
+    /// Returns the exit status for this failure.
     pub(crate) fn status(&self) -> u8 {
         match self {
-            Self::Call(error) | Self::ClientSetup { error, .. } => of_error(error),
+            Self::Call(error) | Self::ClientSetup { error, .. } => exit_status_for_call(error),
             Self::Return(error) => match error {
                 WorkerReturnError::NotHeld { .. } | WorkerReturnError::Stale(_) => CONFLICT,
                 WorkerReturnError::Maintenance { .. } | WorkerReturnError::Lost { .. } => UNHEALTHY,
                 WorkerReturnError::Unfinished { .. } => UNKNOWN,
-                WorkerReturnError::Refused(error) => of_error(error),
+                WorkerReturnError::Refused(error) => exit_status_for_call(error),
             },
             Self::Usage(_) | Self::File(_) => USAGE,
-            Self::NewCluster(error) => of_new_cluster(error),
+            Self::NewCluster(error) => exit_status_for_new_cluster(error),
             Self::NotFound(_) => NOT_FOUND,
             Self::JobLost { .. } => CONFLICT,
             Self::Unhealthy(_) => UNHEALTHY,
-            Self::Replica(_, word) if **word == REPLICA_DUPLICATED => DUPLICATED,
+            Self::Replica(_, info) if **info == REPLICA_DUPLICATED => DUPLICATED,
             Self::Replica(..) => OTHER,
             Self::Interrupted => INTERRUPTED,
-            Self::Unread => 0,
+            Self::StdoutClosed => 0,
             Self::Other(_) => OTHER,
         }
     }
 
-    /// What `remuda explain` has more on, if anything.
+    /// Returns the reason code that `remuda explain` describes, if this failure has one.
     pub(crate) fn reason(&self) -> Option<&str> {
         match self {
             Self::Call(error)
@@ -129,13 +128,13 @@ impl Failure {
                 | WorkerReturnError::Unfinished { last: error, .. },
             ) => Some(error.reason()),
             Self::Return(WorkerReturnError::Maintenance { reason, .. }) | Self::JobLost { reason, .. } => Some(reason),
-            Self::NewCluster(error) => reason_of(error).map(|(name, _)| name),
+            Self::NewCluster(error) => new_cluster_reason(error).map(|(name, _)| name),
             Self::Replica(_, (name, ..)) => Some(name),
             _ => None,
         }
     }
 
-    /// What went wrong, in a line.
+    /// Returns the error message, without hints.
     pub(crate) fn message(&self) -> String {
         match self {
             Self::Call(error) | Self::Return(WorkerReturnError::Stale(error) | WorkerReturnError::Refused(error)) => {
@@ -152,19 +151,19 @@ impl Failure {
             | Self::Replica(message, _)
             | Self::Other(message) => message.clone(),
             Self::Interrupted => "interrupted".to_owned(),
-            Self::Unread => "standard output was closed".to_owned(),
+            Self::StdoutClosed => "standard output was closed".to_owned(),
         }
     }
 
-    /// Prints it on stderr; gives the exit status.
+    /// Prints the failure on stderr and returns its exit status.
     pub(crate) fn report(&self) -> ExitCode {
         self.print();
         ExitCode::from(self.status())
     }
 
-    /// Prints it on stderr.
+    /// Prints the failure on stderr, with its hint and reason code if it has them.
     pub(crate) fn print(&self) {
-        if matches!(self, Self::Unread) {
+        if matches!(self, Self::StdoutClosed) {
             return;
         }
         note(format_args!("error: {}", self.message()));
@@ -174,11 +173,11 @@ impl Failure {
             }
             Self::Return(WorkerReturnError::Unfinished { return_name, committed, last }) => {
                 let state = if *committed { "it continues" } else { "it may continue" };
-                note(format_args!("hint: {state}; `remuda returns get {return_name}` shows its result"));
+                note(format_args!("hint: {state}; `remuda returns get {return_name}` shows the result"));
                 note(format_args!("reason: {}", last.reason()));
             }
             Self::Return(WorkerReturnError::Maintenance { reason, .. }) => {
-                note(format_args!("hint: `remuda explain {reason}` says what to do"));
+                note(format_args!("hint: `remuda explain {reason}` explains what to do"));
                 note(format_args!("reason: {reason}"));
             }
             Self::ClientSetup { error, hint } => {
@@ -187,7 +186,7 @@ impl Failure {
             }
             Self::Usage(_) => note("hint: see `remuda --help`"),
             Self::NewCluster(error) => {
-                if let Some((name, remedy)) = reason_of(error) {
+                if let Some((name, remedy)) = new_cluster_reason(error) {
                     note(format_args!("hint: {remedy}"));
                     note(format_args!("reason: {name}"));
                 }
@@ -211,54 +210,55 @@ fn print_details(error: &Error) {
     note(format_args!("reason: {}", error.reason()));
 }
 
-/// A reason: name, meaning and remedy.
-pub(crate) type Word = (&'static str, &'static str, &'static str);
+/// A reason code's name, meaning and remedy.
+pub(crate) type ReasonInfo = (&'static str, &'static str, &'static str);
 
-/// Another process runs with the same data folder, or a copy of it.
-pub(crate) const REPLICA_DUPLICATED: Word = (
+/// The reason reported when another process runs with the same data directory or a copy of it.
+pub(crate) const REPLICA_DUPLICATED: ReasonInfo = (
     "REPLICA_DUPLICATED",
-    "Another process answers as this replica: one of the two data folders is a copy of the other. Both would vote in its name, so \
-     this one ends.",
-    "Stop the replica that is not wanted. For a replica of its own, move the folder `replica` in `data_dir` away, and start it \
-     again.",
+    "Another process is running with this replica's identity, because one data directory is a copy of the other. Both would \
+     vote as the same replica, so this one exits.",
+    "Stop the unwanted replica. To turn it into a separate replica, move the directory `replica` out of its `data_dir` and \
+     restart it.",
 );
-/// The cluster went on without the replica.
-pub(crate) const REPLICA_REMOVED: Word = (
+/// The reason reported when the cluster has removed this replica.
+pub(crate) const REPLICA_REMOVED: ReasonInfo = (
     "REPLICA_REMOVED",
-    "The replica was removed from the cluster, or its disk was put back to an earlier state. Its data must not count any more.",
-    "Start it again if systemd does not: it sets its data aside and waits, empty, until it is added. To keep it out, stop it.",
+    "The replica was removed from the cluster, or its disk was rolled back to an earlier state. Its data can no longer be used.",
+    "Restart the replica, unless systemd does. It sets its old data aside and waits to be added again. To keep it out, stop it.",
 );
-/// What replicas of release 0.1.0 end with.
-pub(crate) const REPLICA_LOST: Word = (
+/// The reason with which a replica of release 0.1.0 exits after losing its data.
+pub(crate) const REPLICA_LOST: ReasonInfo = (
     "REPLICA_LOST",
-    "A replica of release 0.1.0 found its data folder deleted or replaced, or its disk not mounted, and stays out.",
-    "Mount the disk or put the old folder back, then start the replica again. If the data is gone, upgrade all replicas: later \
-     releases replace such a replica by themselves.",
+    "A replica of release 0.1.0 did not rejoin because its data directory was deleted or replaced, or its disk is not mounted.",
+    "Mount the disk or restore the old directory, then restart the replica. If the data is gone, upgrade all replicas. Later \
+     releases replace such a replica automatically.",
 );
 
-/// Why no new cluster is made from what is left of another: name, meaning and remedy.
-pub(crate) const NEW_CLUSTER: [Word; 2] = [
+/// The reasons for refusing to restore or recover a cluster.
+pub(crate) const NEW_CLUSTER_REASONS: [ReasonInfo; 2] = [
     (
         "CLUSTER_ALIVE",
-        "A replica with data answers at an address of the cluster that is to be replaced. Clients and agents would find two \
+        "A replica of the cluster that you are replacing is still running and has data. Clients and agents would see two \
          clusters.",
-        "Start the other replicas if a majority of them still has its data: then nothing is lost. Otherwise stop the one that \
-         answers, and repeat the command.",
+        "If a majority of the replicas still have their data, start them instead, and nothing is lost. Otherwise stop the \
+         running replica and repeat the command.",
     ),
     (
         "CLOCK_BEHIND",
         "The clock of this machine is behind the last change in the data, so it is unknown how much time has passed since.",
-        "Set the clock, and repeat the command. If it is right, the cluster's was ahead: say with `--lost` how long ago the last change \
-         was at most, such as `--lost 2h`.",
+        "Correct the clock and repeat the command. If this clock is right, the cluster's clock was ahead. In that case, pass an \
+         upper bound on the time since the last change, such as `--lost 2h`.",
     ),
 ];
 
-/// What helps a replica whose data is damaged.
-const DAMAGED: &str = "If this release is as new as that of the other replicas and a majority of them runs, move the folder \
-                       `replica` in `data_dir` away and start this one again: it gets a new copy from them";
+/// The advice appended to the error of a replica whose data is corrupt.
+const CORRUPT_DATA_ADVICE: &str = "\
+    If a majority of the replicas is running and this replica's release is at least as new as theirs, move the directory \
+    `replica` out of `data_dir` and restart this replica. It will fetch a new copy from the others";
 
-/// Reasons that are given on this side of the connection: name, meaning and remedy.
-pub(crate) const OWN: [(&str, &str, &str); 4] = [
+/// The reasons that the client library generates itself, as name, meaning and remedy.
+pub(crate) const CLIENT_REASONS: [(&str, &str, &str); 4] = [
     (
         "UNREACHABLE",
         "No replica could be reached.",
@@ -267,35 +267,37 @@ pub(crate) const OWN: [(&str, &str, &str); 4] = [
     ),
     (
         "TLS_FAILED",
-        "The client and the other side do not agree on TLS: only one of them uses it, or a certificate is not accepted. The \
-         message says which.",
-        "Name the cluster's CA with --ca or REMUDA_CACERT. `remuda cert show` checks certificates.",
+        "The TLS handshake failed, because only one side uses TLS or a certificate was rejected. The error message says \
+         which.",
+        "Pass the cluster's CA with --ca or REMUDA_CACERT. Use `remuda cert show` to check certificates.",
     ),
     (
         "TRANSPORT",
-        "The answer came from a proxy or another program, not from a replica.",
+        "The response came from a proxy or another program, not from a replica.",
         "Check that --endpoints or REMUDA_ENDPOINTS names client endpoints, not peer or admin endpoints.",
     ),
-    ("BAD_ANSWER", "An answer lacked a required field.", "Compare the versions of this command and of the replicas."),
+    ("BAD_ANSWER", "A response lacked a required field.", "Compare the versions of this command and of the replicas."),
 ];
 
 fn hint(error: &Error) -> Option<&'static str> {
-    // With STALE_LEASE another job may hold the worker by now, which a drain would stop.
+    // Do not suggest this for STALE_LEASE, because draining would stop whichever job holds the worker by then.
     if error.is("WRONG_SECRET") {
         return Some("to take the worker back without its lease file, run `remuda worker drain --now`");
     }
     if error.is(reason::NO_AVAILABLE_WORKER) {
-        return Some("`remuda jobs` shows who has the workers and who waits; --wait says for how long to wait");
+        return Some("`remuda jobs` shows which jobs hold or wait for workers; use --wait to wait longer");
     }
     if error.is(reasons::REQUEST_CANCELLED.name) {
         return Some("nothing has run; repeat the command to wait again");
     }
-    if error.is(reasons::STALE_LEASE.name) && crate::terminal::shows_notes() {
-        return Some("the lease has ended, and the worker was cleaned. Lease one again; --ttl says for how long");
+    if error.is(reasons::STALE_LEASE.name) && crate::terminal::stderr_is_terminal() {
+        return Some(
+            "the lease has ended, and the worker was cleaned. Acquire a new one, and use --ttl to keep it longer",
+        );
     }
-    let own = OWN.iter().find(|(name, ..)| error.is(name)).map(|(.., remedy)| *remedy);
-    // The remedies of transient errors are for programs: the client has retried for this command already.
-    match of_error(error) {
+    let own = CLIENT_REASONS.iter().find(|(name, ..)| error.is(name)).map(|(.., remedy)| *remedy);
+    // The standard remedy for a transient error is to retry, but the client has already done that.
+    match exit_status_for_call(error) {
         UNKNOWN => Some("the command may have taken effect: check the result before you repeat it"),
         UNREACHABLE if own.is_none() => {
             Some("the command had no effect: check `remuda cluster status`, then repeat it")
@@ -304,9 +306,9 @@ fn hint(error: &Error) -> Option<&'static str> {
     }
 }
 
-fn of_error(error: &Error) -> u8 {
+fn exit_status_for_call(error: &Error) -> u8 {
     match error.code() {
-        // Its code is not the cluster's.
+        // The status code of a transport error comes from a proxy or the connection, so ignore it.
         _ if error.is(reason::TRANSPORT) && error.outcome() == Outcome::Unknown => UNKNOWN,
         Code::NotFound => NOT_FOUND,
         Code::AlreadyExists | Code::FailedPrecondition | Code::Aborted | Code::OutOfRange => CONFLICT,
@@ -321,7 +323,7 @@ fn of_error(error: &Error) -> u8 {
     }
 }
 
-fn of_new_cluster(error: &NewClusterError) -> u8 {
+fn exit_status_for_new_cluster(error: &NewClusterError) -> u8 {
     match error {
         NewClusterError::Alive { .. }
         | NewClusterError::Unknown { .. }
@@ -337,15 +339,15 @@ fn of_new_cluster(error: &NewClusterError) -> u8 {
     }
 }
 
-/// Name and remedy of the reason, where there is one.
-fn reason_of(error: &NewClusterError) -> Option<(&'static str, &'static str)> {
-    let [alive, behind] = NEW_CLUSTER;
+/// Returns the reason code and remedy for a failed restore or recovery, if it has them.
+fn new_cluster_reason(error: &NewClusterError) -> Option<(&'static str, &'static str)> {
+    let [alive, behind] = NEW_CLUSTER_REASONS;
     match error {
         NewClusterError::Alive { .. } | NewClusterError::Unknown { .. } => Some((alive.0, alive.2)),
         NewClusterError::ClockBehind(_) => Some((behind.0, behind.2)),
         NewClusterError::DiskLow { .. } => Some((
             "DISK_LOW",
-            "free disk space there, or set another `data_dir`. To do without the reserve: `--set storage.disk_reserve_bytes=0`",
+            "free up disk space, or choose another `data_dir`. To ignore the disk reserve, add `--set storage.disk_reserve_bytes=0`",
         )),
         _ => None,
     }
@@ -375,7 +377,7 @@ impl From<ServeError> for Failure {
         match error {
             ServeError::Start(StartError::Duplicated { .. }) => Self::Replica(message, &REPLICA_DUPLICATED),
             ServeError::Start(StartError::Removed(_)) => Self::Replica(message, &REPLICA_REMOVED),
-            ServeError::Start(error) if error.is_damage() => Self::Other(format!("{message}. {DAMAGED}")),
+            ServeError::Start(error) if error.is_damage() => Self::Other(format!("{message}. {CORRUPT_DATA_ADVICE}")),
             _ => Self::Other(message),
         }
     }
@@ -405,18 +407,18 @@ mod tests {
         assert_eq!(status(Code::InvalidArgument, Outcome::Absent), 2);
         assert_eq!(status(Code::Internal, Outcome::Unknown), 1);
         let broken = Error::own("TRANSPORT", Code::ResourceExhausted, Outcome::Unknown, "x");
-        assert_eq!(Failure::Call(broken).status(), 8, "a broken connection is no lack of workers");
+        assert_eq!(Failure::Call(broken).status(), 8, "a broken connection is not a capacity error");
         assert_eq!(Failure::Interrupted.status(), 130);
         assert_eq!(Failure::Unhealthy(String::new()).status(), 10);
     }
 
     #[test]
-    fn only_damage_is_a_reason_to_move_data_away() {
+    fn suggests_moving_data_only_when_it_is_corrupt() {
         let start = |kind| Failure::from(ServeError::Start(StartError::State(std::io::Error::new(kind, "why"))));
-        let said =
-            |failure| matches!(failure, Failure::Other(message) if message.contains("move the folder `replica`"));
-        assert!(said(start(std::io::ErrorKind::InvalidData)));
-        assert!(!said(start(std::io::ErrorKind::StorageFull)));
+        let suggests_move =
+            |failure| matches!(failure, Failure::Other(message) if message.contains("move the directory `replica`"));
+        assert!(suggests_move(start(std::io::ErrorKind::InvalidData)));
+        assert!(!suggests_move(start(std::io::ErrorKind::StorageFull)));
     }
 
     #[test]
@@ -429,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_has_lost_a_worker_is_not_told_to_stop_the_next_job() {
+    fn stale_lease_hint_does_not_suggest_draining() {
         let hint =
             |reason| hint(&Error::own(reason, Code::FailedPrecondition, Outcome::Absent, "x")).unwrap_or_default();
         assert!(hint("STALE_LEASE").contains("Stop the job") && !hint("STALE_LEASE").contains("drain"));
@@ -437,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn a_return_fails_by_how_it_ended() {
+    fn failed_return_status_depends_on_its_outcome() {
         let maintenance = WorkerReturnError::Maintenance {
             return_name: "r".into(),
             reason: "DISK_LOW".into(),

@@ -1,14 +1,14 @@
-//! Which lease a command means: that of the file or of the worker that it names, else the only one.
+//! Decides which lease a command refers to: the one in the given file, the one for the given worker, or else the only
+//! one held.
 //!
 //! ```text
-//!   files of leases ──fit the name──> of the cluster that is called ──one──> that one
-//!                                                                  └─more──> those that still hold ──one──> that one
+//!   lease files ──match the name──> belong to the target cluster ──one───> use it
+//!                                                                └─more──> still active ──one──> use it
 //! ```
 //!
-//! Workers of two clusters may have the same name, and `exec` goes to the agent that stands in the file. So only leases of the
-//! cluster that is called count. Any of its replicas says which cluster that is, also without a leader.
-//!
-//! Never here: the files, see `lease_file.rs`.
+//! Workers in two clusters may have the same name, and `exec` connects directly to the agent recorded in the file. Only
+//! leases of the target cluster are therefore considered. Any replica can report its cluster's ID, even without a
+//! leader. The files themselves are handled by `lease_file.rs`.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -20,78 +20,80 @@ use tonic::Code;
 
 use crate::cells;
 use crate::failure::Failure;
-use crate::lease_file::{self, Stored};
+use crate::lease_file::{self, StoredLease};
 
-/// For a cluster that is only asked whether a file that the user has named is its own: without an answer it is taken to be.
-const SOON: Duration = Duration::from_secs(1);
-/// As long as a return itself is tried.
-const RETURN: Duration = Duration::from_secs(30);
+/// The timeout for checking that an explicitly given lease file belongs to the target cluster. If the check times out,
+/// the file is used anyway.
+const EXPLICIT_FILE_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+/// The timeout for identifying the cluster before a renewal or return. It matches the timeout of the return itself.
+const HOLDER_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// For whom the only lease is sought, where none is named.
+/// The purpose for which a lease is looked up, which determines the leases that are considered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum For {
-    /// Something beside the job. The lease goes on.
+pub(crate) enum LeaseUse {
+    /// Running a command or copying files alongside the job, without ending the lease.
     Work,
-    /// Its holder. That of a command which runs elsewhere is not meant: it returns the worker by itself.
+    /// Renewing or returning the lease. A lease owned by a running command is skipped, because that command returns it.
     Holder,
 }
 
-impl For {
-    /// For the question which cluster is called. Without a return a worker stays away until its lease ends.
+impl LeaseUse {
+    /// Returns the timeout for identifying the cluster. A holder waits longer, because a failed return leaves the
+    /// worker unavailable until its lease expires.
     fn patience(self) -> Patience {
         match self {
             Self::Work => Patience::default(),
-            Self::Holder => Patience::within(RETURN),
+            Self::Holder => Patience::within(HOLDER_CHECK_TIMEOUT),
         }
     }
 }
 
-/// Finds a lease, and the file that it is in.
+/// Finds the lease that a command refers to, and returns it with the path of its file.
 pub(crate) async fn find(
     client: &Client,
     file: Option<&Path>,
     worker: Option<&str>,
-    whom: For,
+    purpose: LeaseUse,
 ) -> Result<(PathBuf, LeaseKey), Failure> {
     if let Some(path) = file {
-        let key = lease_file::named(path, worker)?;
-        return match is_of_called(client, &key, Patience::within(SOON)).await {
-            Ok(false) => Err(not_here(path, &key)),
+        let key = lease_file::read_for_worker(path, worker)?;
+        return match belongs_to_cluster(client, &key, Patience::within(EXPLICIT_FILE_CHECK_TIMEOUT)).await {
+            Ok(false) => Err(lease_not_in_cluster(path, &key)),
             Ok(true) | Err(_) => Ok((path.to_owned(), key)),
         };
     }
-    let mut stored = lease_file::stored(worker)?;
-    stored.retain(|one| worker.is_some() || whom == For::Work || !one.is_running);
-    let mut here = Vec::new();
+    let mut stored = lease_file::list_stored(worker)?;
+    stored.retain(|candidate| worker.is_some() || purpose == LeaseUse::Work || !candidate.is_running);
+    let mut candidates = Vec::new();
     let mut elsewhere = None;
-    for one in stored {
-        match is_of_called(client, &one.key, whom.patience()).await {
-            Ok(true) => here.push(one),
-            Ok(false) => elsewhere = Some(not_here(&one.path, &one.key)),
-            Err(error) => return Err(unknown(&one, &error)),
+    for candidate in stored {
+        match belongs_to_cluster(client, &candidate.key, purpose.patience()).await {
+            Ok(true) => candidates.push(candidate),
+            Ok(false) => elsewhere = Some(lease_not_in_cluster(&candidate.path, &candidate.key)),
+            Err(error) => return Err(unverified_lease(&candidate, &error)),
         }
     }
-    if here.len() > 1 {
-        here = those_that_hold(client, here).await;
+    if candidates.len() > 1 {
+        candidates = retain_active(client, candidates).await;
     }
-    match (here.len(), worker) {
-        (1, _) => Ok(here.pop().map(|one| (one.path, one.key)).expect("it has one")),
-        (0, Some(worker)) => Err(elsewhere.unwrap_or_else(|| none_of(worker))),
-        (0, None) => Err(none()),
+    match (candidates.len(), worker) {
+        (1, _) => Ok(candidates.pop().map(|candidate| (candidate.path, candidate.key)).expect("it has one")),
+        (0, Some(worker)) => Err(elsewhere.unwrap_or_else(|| no_lease_for_worker(worker))),
+        (0, None) => Err(no_lease_held()),
         (_, Some(worker)) => {
             Err(Failure::usage(format!("several pools have a worker {worker}; name it as POOL/WORKER")))
         }
-        (_, None) => Err(Failure::usage(format!("you hold several workers, so name one: {}", names(&here)))),
+        (_, None) => Err(Failure::usage(format!("you hold several workers, so name one: {}", names(&candidates)))),
     }
 }
 
-/// Whether a lease is of the cluster that is called.
-async fn is_of_called(client: &Client, key: &LeaseKey, patience: Patience) -> Result<bool, Error> {
+/// Returns `true` if a lease belongs to the cluster that `client` is connected to.
+async fn belongs_to_cluster(client: &Client, key: &LeaseKey, patience: Patience) -> Result<bool, Error> {
     let read = ReadOptions { consistency: Consistency::Stale.into(), min_revision: 0 };
     let request = GetLeaseRequest { worker: key.worker.to_string(), read: Some(read) };
     let cluster = match client.ask_with(patience.clone(), request.clone()).await {
         Ok(answered) => answered.answer.header.map(|header| header.cluster_id).unwrap_or_default(),
-        // A refusal has it, too.
+        // Error responses also carry the cluster ID.
         Err(error) => match error.fact("cluster_id") {
             Some(cluster) => cluster.to_owned(),
             None => return Err(error),
@@ -100,14 +102,15 @@ async fn is_of_called(client: &Client, key: &LeaseKey, patience: Patience) -> Re
     if key.secret.is_of(&cluster) {
         return Ok(true);
     }
-    // Made by an earlier release, or before the cluster was restored from a backup; or of another cluster, which is not to learn
-    // the secret: only one that knows such a lease is asked whether it is this one.
+    // The lease may come from an earlier release or predate a restore from backup. It may also belong to another
+    // cluster, and this cluster must then not learn its secret. So only send the secret if the cluster has a matching
+    // lease.
     match client.ask_with(patience, GetLeaseRequest { read: None, ..request }).await {
-        Ok(answered) if answered.answer.lease.as_ref().is_some_and(|lease| is_like(key, lease)) => {}
+        Ok(answered) if answered.answer.lease.as_ref().is_some_and(|lease| is_same_lease(key, lease)) => {}
         Ok(_) => return Ok(false),
         Err(error) => match error.code() {
             Code::NotFound => return Ok(false),
-            // Whoever has only the lease may not ask.
+            // A caller who has the lease but no account may not read it, so fall through to the renewal.
             Code::Unauthenticated | Code::PermissionDenied => {}
             _ => return Err(error),
         },
@@ -116,63 +119,64 @@ async fn is_of_called(client: &Client, key: &LeaseKey, patience: Patience) -> Re
     Ok(renewed.refused.is_empty() || renewed.interrupted)
 }
 
-fn is_like(key: &LeaseKey, lease: &remuda_wire::v1::Lease) -> bool {
+fn is_same_lease(key: &LeaseKey, lease: &remuda_wire::v1::Lease) -> bool {
     lease.epoch == key.epoch && lease.job_id == key.job.as_str()
 }
 
-/// Without those that have ended, as far as the cluster tells. Commands that were killed leave such files.
-async fn those_that_hold(client: &Client, leases: Vec<Stored>) -> Vec<Stored> {
+/// Filters out the leases that the cluster reports as ended, and removes their files. Killed commands leave such files
+/// behind.
+async fn retain_active(client: &Client, leases: Vec<StoredLease>) -> Vec<StoredLease> {
     let mut held = Vec::new();
-    for one in leases {
-        let ended = match client.lease(&one.key.worker).await {
-            Ok(lease) => !is_like(&one.key, &lease),
+    for candidate in leases {
+        let ended = match client.lease(&candidate.key.worker).await {
+            Ok(lease) => !is_same_lease(&candidate.key, &lease),
             Err(error) => error.is(reasons::LEASE_NOT_FOUND.name) || error.is(reasons::WORKER_NOT_FOUND.name),
         };
         if ended {
-            lease_file::forget(&one.path, &one.key);
+            lease_file::forget(&candidate.path, &candidate.key);
         } else {
-            held.push(one);
+            held.push(candidate);
         }
     }
     held
 }
 
-fn names(leases: &[Stored]) -> String {
-    leases.iter().map(|one| cells::short(one.key.worker.as_str())).collect::<Vec<_>>().join(", ")
+fn names(leases: &[StoredLease]) -> String {
+    leases.iter().map(|candidate| cells::short_name(candidate.key.worker.as_str())).collect::<Vec<_>>().join(", ")
 }
 
-/// The cluster that is called does not have this lease.
-fn not_here(path: &Path, key: &LeaseKey) -> Failure {
+/// Returns the error for a lease that the target cluster does not have.
+fn lease_not_in_cluster(path: &Path, key: &LeaseKey) -> Failure {
     let path = remuda_daemon::files::name(path).into_owned();
     let message = format!(
-        "the cluster has no such lease of {} as {}: it has ended, or is of another cluster",
+        "the cluster has no lease on {} that matches {}: it has ended or belongs to another cluster",
         key.worker,
         path.display()
     );
     Error::own(reasons::STALE_LEASE.name, reasons::STALE_LEASE.code, Outcome::Absent, message).into()
 }
 
-/// No replica has said which cluster this is.
-fn unknown(lease: &Stored, error: &Error) -> Failure {
+/// Returns the error for a lease whose cluster could not be verified.
+fn unverified_lease(lease: &StoredLease, error: &Error) -> Failure {
     let message = format!(
-        "no replica says whether {} is a lease of this cluster ({}); --lease-file with that file uses it in any case",
+        "cannot verify that the lease in {} belongs to this cluster ({}); pass the file with --lease-file to use it anyway",
         lease.path.display(),
         error.message()
     );
     Error::own(error.reason(), error.code(), Outcome::Absent, message).into()
 }
 
-fn none_of(worker: &str) -> Failure {
-    let why = why("whoever leases the worker has one, from `remuda run` or `remuda acquire`");
-    Failure::NotFound(format!("no lease file of {worker}: {why}"))
+fn no_lease_for_worker(worker: &str) -> Failure {
+    let why = missing_file_hint("only the user who leased the worker with `remuda run` or `remuda acquire` has one");
+    Failure::NotFound(format!("no lease file for {worker}: {why}"))
 }
 
-fn none() -> Failure {
-    let why = why("`remuda acquire` leases one");
-    Failure::NotFound(format!("you hold no worker of this cluster: {why}"))
+fn no_lease_held() -> Failure {
+    let why = missing_file_hint("run `remuda acquire` to lease one");
+    Failure::NotFound(format!("you hold no worker in this cluster: {why}"))
 }
 
-/// Why there is no file: none can be written, or else what makes one.
-fn why(usual: &str) -> String {
-    lease_file::why_none().unwrap_or_else(|| usual.to_owned())
+/// Explains why there is no lease file: the reason that none can be written, or else the `usual` advice.
+fn missing_file_hint(usual: &str) -> String {
+    lease_file::unwritable_reason().unwrap_or_else(|| usual.to_owned())
 }

@@ -1,20 +1,21 @@
-//! The file that keeps a lease between two commands: what proves that one holds a worker.
+//! Lease files, which store the proof of holding a worker between commands.
 //!
 //! ```text
-//!   leases/default.w-1.json            the newest lease of a worker of this name
-//!   leases/default.w-1.3fa90c1e.json   one of another cluster, which has a worker of the same name
-//!   jobs/1885601122667724807.json      for a month: a lease that has ended or was detached, by which `remuda logs` reads its job
+//!   leases/default.w-1.json            the newest lease on a worker with this name
+//!   leases/default.w-1.3fa90c1e.json   a lease from another cluster that has a worker with the same name
+//!   jobs/1885601122667724807.json      an ended or detached lease, kept for a month so that `remuda logs` can read its job
 //! ```
 //!
-//! Only its owner can read it. It is replaced atomically, so that a crash leaves the old lease or the new one. A script can keep
-//! the lease itself: the file `-` is written to stdout and read from stdin.
+//! Only its owner can read a lease file. It is replaced atomically, so a crash leaves either the old lease or the new
+//! one. A script can store the lease itself by using the file name `-`, which writes to stdout and reads from stdin.
+//! `held.rs` decides which lease a command refers to.
 //!
-//! Invariants
-//! * No lease takes away another's file, unless both are of one worker of one cluster: then the older one has ended.
-//! * Release 0.1.0 reads these files, and refuses those with any field that it does not know. So what else is to be told stands in
-//!   what there is: the cluster in the secret, and in the permissions whether a command that runs will return the worker.
+//! # Invariants
 //!
-//! Never here: which lease a command means, see `held.rs`; whether it still holds; the cluster knows.
+//! * A lease only overwrites another lease's file if both are for the same worker in the same cluster, in which case
+//!   the older one has ended.
+//! * Release 0.1.0 reads these files and rejects unknown fields, so extra information is encoded elsewhere. The secret
+//!   identifies the cluster, and the file mode shows whether a running command will return the worker.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -30,28 +31,29 @@ use serde::{Deserialize, Serialize};
 use crate::failure::Failure;
 use crate::{names, streams, whole_file};
 
-/// Permissions of a lease that somebody keeps, and will return.
-const KEPT: u32 = 0o600;
-/// Those of one that a running command returns itself.
-const RUNNING: u32 = 0o400;
-/// From the begin of a job: the longest `lease.max`, and the day for which its host keeps its output.
-const REMEMBERED: Duration = Duration::from_secs(31 * 24 * 3_600);
+/// The file mode of a lease that the user will return with a later command.
+const MODE_USER_HELD: u32 = 0o600;
+/// The file mode of a lease that a running command will return itself.
+const MODE_COMMAND_HELD: u32 = 0o400;
+/// How long a job's lease file is kept after the job starts: the largest `lease.max`, plus the day for which the host
+/// keeps the output.
+const ARCHIVE_RETENTION: Duration = Duration::from_secs(31 * 24 * 3_600);
 
-/// What stands in the file.
+/// The JSON contents of a lease file.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(crate) struct Content {
     worker: String,
     job: String,
     epoch: u64,
-    /// Hexadecimal.
+    /// The lease secret in hexadecimal.
     secret: String,
     granted_revision: u64,
     execution_endpoint: String,
 }
 
 impl Content {
-    pub(crate) fn of(key: &LeaseKey) -> Self {
+    pub(crate) fn from_key(key: &LeaseKey) -> Self {
         Self {
             worker: key.worker.to_string(),
             job: key.job.to_string(),
@@ -63,117 +65,129 @@ impl Content {
     }
 
     pub(crate) fn key(self, path: &Path) -> Result<LeaseKey, Failure> {
-        let bad =
+        let to_failure =
             || Failure::other(format!("{}: the secret is not 64 hexadecimal digits", files::name(path).display()));
         Ok(LeaseKey {
             worker: self.worker.parse()?,
             job: self.job.parse()?,
             epoch: self.epoch,
-            secret: secret(&self.secret).ok_or_else(bad)?,
+            secret: secret(&self.secret).ok_or_else(to_failure)?,
             granted_revision: self.granted_revision,
             execution_endpoint: self.execution_endpoint,
         })
     }
 }
 
-/// The folder of the leases that have no path of their own.
-pub(crate) fn folder() -> Result<PathBuf, Failure> {
-    let state = std::env::var_os("XDG_STATE_HOME").filter(|folder| !folder.is_empty()).map(PathBuf::from);
-    // Where HOME is not set, as in a unit, the list of users says where it is.
+/// Returns the default directory for lease files.
+pub(crate) fn default_directory() -> Result<PathBuf, Failure> {
+    let state = std::env::var_os("XDG_STATE_HOME").filter(|directory| !directory.is_empty()).map(PathBuf::from);
+    // If HOME is not set, as in a systemd unit, the home directory comes from the user database.
     let home = || std::env::home_dir().filter(|home| home.is_absolute());
     let state = state.or_else(|| home().map(|home| home.join(".local/state")));
-    let state = state.ok_or_else(|| Failure::usage("no folder for lease files: set HOME or use --lease-file"))?;
+    let state =
+        state.ok_or_else(|| Failure::usage("cannot find a directory for lease files: set HOME or use --lease-file"))?;
     Ok(state.join("remuda").join("leases"))
 }
 
-fn file_of(worker: &WorkerId) -> String {
+fn default_file_name(worker: &WorkerId) -> String {
     let pool = worker.pool().trim_start_matches("pools/");
     format!("{pool}.{}.json", worker.bare())
 }
 
-/// Makes the folder in which a lease is to be written, and tries whether one can write there.
+/// Creates the directory for a lease file and checks that it is writable.
 pub(crate) fn prepare(path: Option<&Path>) -> Result<(), Failure> {
-    let folder = match path {
+    let directory = match path {
         Some(path) if files::is_stream(path) => return Ok(()),
-        Some(path) => folder_of(&whole_file::place_of(path)?).to_owned(),
-        None => folder()?,
+        Some(path) => folder_of(&whole_file::resolve_target(path)?).to_owned(),
+        None => default_directory()?,
     };
-    let tried = make(&folder).and_then(|()| tempfile::NamedTempFile::new_in(&folder).map(drop));
-    tried.map_err(|e| Failure::other(format!("cannot write a lease file in {}: {e}", folder.display())))
+    let tried = create_directory(&directory).and_then(|()| tempfile::NamedTempFile::new_in(&directory).map(drop));
+    tried.map_err(|e| Failure::other(format!("cannot write a lease file in {}: {e}", directory.display())))
 }
 
-/// Makes the folder of a lease file. Only that of the leases is private: any other, such as `build` or `~/.local`, is the user's for
-/// more than leases, and the file is closed by itself.
-fn make(folder: &Path) -> std::io::Result<()> {
-    fs::create_dir_all(folder_of(folder))?;
-    let mode = if self::folder().is_ok_and(|own| own == folder) { 0o700 } else { 0o777 };
-    fs::DirBuilder::new().recursive(true).mode(mode).create(folder)
+/// Creates the directory for a lease file. Only the default lease directory is made private. Any other, such as `build`
+/// or `~/.local`, has other uses, and the lease file is private anyway.
+fn create_directory(directory: &Path) -> std::io::Result<()> {
+    fs::create_dir_all(folder_of(directory))?;
+    let mode = if self::default_directory().is_ok_and(|own| own == directory) { 0o700 } else { 0o777 };
+    fs::DirBuilder::new().recursive(true).mode(mode).create(directory)
 }
 
-/// Writes a lease to `path`, or to the worker's own file. Gives the path.
+/// Writes a lease to `path`, or to the worker's default file if `path` is `None`. Returns the path that was written.
 pub(crate) fn write(path: Option<&Path>, key: &LeaseKey) -> Result<PathBuf, Failure> {
     match path {
         Some(path) if files::is_stream(path) => streams::line(&text(key)?)?,
-        Some(path) => store(&whole_file::place_of(path)?, key, KEPT, Durability::Content)?,
-        None => return store_beside_others(&folder()?, key, KEPT, Durability::Content),
+        Some(path) => store(&whole_file::resolve_target(path)?, key, MODE_USER_HELD, Durability::Content)?,
+        None => return store_in_default_file(&default_directory()?, key, MODE_USER_HELD, Durability::Content),
     }
     Ok(path.map(Path::to_owned).unwrap_or_default())
 }
 
-fn store(path: &Path, key: &LeaseKey, mode: u32, synced: Durability) -> Result<(), Failure> {
-    make(folder_of(path)).map_err(|e| Failure::other(format!("cannot write {}: {e}", path.display())))?;
-    whole_file::write(path, &format!("{}\n", text(key)?), mode, synced)
+fn store(path: &Path, key: &LeaseKey, mode: u32, durability: Durability) -> Result<(), Failure> {
+    create_directory(folder_of(path)).map_err(|e| Failure::other(format!("cannot write {}: {e}", path.display())))?;
+    whole_file::write(path, &format!("{}\n", text(key)?), mode, durability)
 }
 
-/// Writes the worker's own file. A lease that is there, of another cluster, gets another name first.
-fn store_beside_others(folder: &Path, key: &LeaseKey, mode: u32, synced: Durability) -> Result<PathBuf, Failure> {
-    let path = folder.join(file_of(&key.worker));
+/// Writes a lease to the worker's default file. If that file holds a lease from another cluster, it is first moved to
+/// another name.
+fn store_in_default_file(
+    directory: &Path,
+    key: &LeaseKey,
+    mode: u32,
+    durability: Durability,
+) -> Result<PathBuf, Failure> {
+    let path = directory.join(default_file_name(&key.worker));
     if let Ok(other) = read(&path)
         && (other.worker != key.worker || !other.secret.is_beside(&key.secret))
     {
-        let aside = path.with_extension(format!("{}.json", name_of(&other)));
-        // Some file systems have no links. Without either it is lost, and its worker is free again when the lease runs out.
+        let aside = path.with_extension(format!("{}.json", unique_suffix(&other)));
+        // Some file systems do not support hard links. If the rename fails too, the other lease is lost and its worker
+        // is freed when it expires.
         let _ = fs::hard_link(&path, &aside).or_else(|_| fs::rename(&path, &aside));
     }
-    store(&path, key, mode, synced)?;
+    store(&path, key, mode, durability)?;
     Ok(path)
 }
 
-/// What tells a lease's file from others of workers with the same name.
-fn name_of(key: &LeaseKey) -> String {
+/// Returns the suffix that distinguishes a lease's file from those of other workers with the same name.
+fn unique_suffix(key: &LeaseKey) -> String {
     key.secret.sha256().iter().take(4).map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A lease in its worker's own file for as long as this process holds it: other commands of the same user find it there.
-pub(crate) struct StoredLease {
+/// A guard that keeps a lease in its worker's default file while this process holds it, so that the user's other
+/// commands can find it.
+pub(crate) struct LeaseFileGuard {
     path: PathBuf,
     key: LeaseKey,
 }
 
-impl StoredLease {
-    /// Stores it; none where nothing can be written, since this process does not need the file.
+impl LeaseFileGuard {
+    /// Writes the lease file. Returns `None` if that fails, which is harmless because this process does not need the
+    /// file.
     pub(crate) fn new(key: &LeaseKey) -> Option<Self> {
-        let path = store_beside_others(&folder().ok()?, key, RUNNING, Durability::Nothing).ok()?;
+        let path =
+            store_in_default_file(&default_directory().ok()?, key, MODE_COMMAND_HELD, Durability::Nothing).ok()?;
         Some(Self { path, key: key.clone() })
     }
 }
 
-impl Drop for StoredLease {
+impl Drop for LeaseFileGuard {
     fn drop(&mut self) {
         forget(&self.path, &self.key);
     }
 }
 
 fn text(key: &LeaseKey) -> Result<String, Failure> {
-    serde_json::to_string_pretty(&Content::of(key)).map_err(|e| Failure::other(format!("cannot write the lease: {e}")))
+    serde_json::to_string_pretty(&Content::from_key(key))
+        .map_err(|e| Failure::other(format!("cannot write the lease: {e}")))
 }
 
-/// Reads the lease in `path`, which must be that of `worker`, if one is named.
-pub(crate) fn named(path: &Path, worker: Option<&str>) -> Result<LeaseKey, Failure> {
+/// Reads the lease in `path`. Fails if `worker` is given and the lease is for a different worker.
+pub(crate) fn read_for_worker(path: &Path, worker: Option<&str>) -> Result<LeaseKey, Failure> {
     let key = read(path)?;
-    warn_of_readers(path);
+    warn_if_readable_by_others(path);
     match worker {
-        Some(worker) if !means(worker, &key.worker)? => Err(Failure::usage(format!(
+        Some(worker) if !refers_to(worker, &key.worker)? => Err(Failure::usage(format!(
             "{} is the lease of {}, not of {worker}",
             files::name(path).display(),
             key.worker
@@ -182,24 +196,24 @@ pub(crate) fn named(path: &Path, worker: Option<&str>) -> Result<LeaseKey, Failu
     }
 }
 
-/// Whether a name, in full or bare, is that of this worker.
-fn means(name: &str, worker: &WorkerId) -> Result<bool, Failure> {
+/// Returns `true` if `name`, which may be a full name or a bare ID, refers to `worker`.
+fn refers_to(name: &str, worker: &WorkerId) -> Result<bool, Failure> {
     Ok(name == worker.bare() || names::full_worker(name)?.as_ref() == Some(worker))
 }
 
-/// A lease in its worker's own file.
+/// A lease found in the default lease directory.
 #[derive(Debug)]
-pub(crate) struct Stored {
+pub(crate) struct StoredLease {
     pub(crate) path: PathBuf,
     pub(crate) key: LeaseKey,
-    /// A command that runs, such as `remuda run`, will return the worker itself.
+    /// Whether a running command, such as `remuda run`, will return the worker itself.
     pub(crate) is_running: bool,
 }
 
-/// All leases in files of their workers; only those of `worker`, if one is named. Some may have ended long ago.
-pub(crate) fn stored(worker: Option<&str>) -> Result<Vec<Stored>, Failure> {
-    let mut found: Vec<Stored> = Vec::new();
-    for entry in fs::read_dir(folder()?).into_iter().flatten().flatten() {
+/// Lists the leases in the default directory, optionally only those for `worker`. Some may have ended long ago.
+pub(crate) fn list_stored(worker: Option<&str>) -> Result<Vec<StoredLease>, Failure> {
+    let mut found: Vec<StoredLease> = Vec::new();
+    for entry in fs::read_dir(default_directory()?).into_iter().flatten().flatten() {
         let path = entry.path();
         if path.extension().is_none_or(|end| end != "json") {
             continue;
@@ -207,30 +221,30 @@ pub(crate) fn stored(worker: Option<&str>) -> Result<Vec<Stored>, Failure> {
         let name = entry.file_name().to_string_lossy().into_owned();
         let key = match read(&path) {
             Ok(key) => key,
-            // It is the one that is meant.
-            Err(failure) if worker.is_some_and(|worker| name.ends_with(&format!(".{}", own_name(worker)))) => {
+            // Report an unreadable file if it belongs to the requested worker.
+            Err(failure) if worker.is_some_and(|worker| name.ends_with(&format!(".{}", file_name_suffix(worker)))) => {
                 return Err(failure);
             }
             Err(_) => continue,
         };
-        // While one gets another name it has two.
-        if worker.map_or(Ok(true), |worker| means(worker, &key.worker))? && found.iter().all(|one| one.key != key) {
-            warn_of_readers(&path);
+        // Skip duplicates, because a file has two names while it is being moved aside.
+        if worker.map_or(Ok(true), |worker| refers_to(worker, &key.worker))? && found.iter().all(|one| one.key != key) {
+            warn_if_readable_by_others(&path);
             let is_running = mode_of(&path).is_some_and(|mode| mode & 0o200 == 0);
-            found.push(Stored { path, key, is_running });
+            found.push(StoredLease { path, key, is_running });
         }
     }
     found.sort_by(|one, other| one.key.worker.cmp(&other.key.worker));
     Ok(found)
 }
 
-/// What the name of a worker's file ends with.
-fn own_name(worker: &str) -> String {
+/// Returns the suffix of a worker's default lease file name.
+fn file_name_suffix(worker: &str) -> String {
     format!("{}.json", worker.rsplit('/').next().unwrap_or(worker))
 }
 
-/// Why there are no leases in files of their workers: nothing can be written there.
-pub(crate) fn why_none() -> Option<String> {
+/// Returns the error message if the default lease directory is not writable.
+pub(crate) fn unwritable_reason() -> Option<String> {
     prepare(None).err().map(|failure| failure.message())
 }
 
@@ -238,23 +252,23 @@ fn mode_of(path: &Path) -> Option<u32> {
     if files::is_stream(path) { None } else { fs::metadata(path).ok().map(|found| found.permissions().mode()) }
 }
 
-fn warn_of_readers(path: &Path) {
+fn warn_if_readable_by_others(path: &Path) {
     if let Some(mode) = mode_of(path).filter(|mode| mode & 0o077 != 0) {
         streams::note(format_args!("warning: other users can read {} (mode {:o})", path.display(), mode & 0o777));
     }
 }
 
 fn read(path: &Path) -> Result<LeaseKey, Failure> {
-    let bad = |e: &dyn std::fmt::Display| Failure::other(format!("{}: {e}", files::name(path).display()));
+    let to_failure = |e: &dyn std::fmt::Display| Failure::other(format!("{}: {e}", files::name(path).display()));
     let text = files::read(path).map_err(|e| match e.kind() {
-        // Its secret must not get into a message: that may go to a log.
+        // The user passed the lease itself as a path. Do not echo it, because the message may be logged.
         _ if path.to_string_lossy().contains("\"secret\"") => Failure::usage(
-            "a lease stands where the name of its file belongs; `--lease-file -` reads it from standard input",
+            "expected a file name but got the contents of a lease; use `--lease-file -` to read a lease from standard input",
         ),
         std::io::ErrorKind::NotFound => Failure::NotFound(format!("no lease file {}", path.display())),
-        _ => bad(&e),
+        _ => to_failure(&e),
     })?;
-    let content: Content = serde_json::from_str(&text).map_err(|e| bad(&e))?;
+    let content: Content = serde_json::from_str(&text).map_err(|e| to_failure(&e))?;
     content.key(path)
 }
 
@@ -265,31 +279,32 @@ fn secret(hex: &str) -> Option<Secret> {
     if digits.len() != 64 { None } else { Some(Secret::from_bytes(bytes.try_into().ok()?)) }
 }
 
-/// Removes the file of a lease that has ended, also where it has got another name since.
+/// Removes or archives the file of an ended lease, even if it has been moved aside since it was written.
 pub(crate) fn forget(path: &Path, key: &LeaseKey) {
     if files::is_stream(path) {
         return;
     }
-    // A pipe or `/dev/stdin` is not ours to remove.
-    let Ok(path) = whole_file::place_of(path) else { return };
-    for path in [path.clone(), path.with_extension(format!("{}.json", name_of(key)))] {
-        if read(&path).is_ok_and(|found| found.secret == key.secret) && remember(&path, key).is_none() {
+    // Never remove a pipe or `/dev/stdin`.
+    let Ok(path) = whole_file::resolve_target(path) else { return };
+    for path in [path.clone(), path.with_extension(format!("{}.json", unique_suffix(key)))] {
+        if read(&path).is_ok_and(|found| found.secret == key.secret) && archive(&path, key).is_none() {
             remove(&path);
         }
     }
 }
 
-fn of_jobs() -> Option<PathBuf> {
-    Some(folder().ok()?.with_file_name("jobs"))
+fn archive_directory() -> Option<PathBuf> {
+    Some(default_directory().ok()?.with_file_name("jobs"))
 }
 
-/// Moves a file from the folder of the leases to that of the jobs. Where the user has chosen its place, no copy stays elsewhere.
-fn remember(path: &Path, key: &LeaseKey) -> Option<()> {
-    let jobs = of_jobs().filter(|_| folder().is_ok_and(|own| own == folder_of(path)))?;
+/// Moves a lease file from the default lease directory to the job archive. Returns `None` for a file at a user-chosen
+/// path, which is not archived.
+fn archive(path: &Path, key: &LeaseKey) -> Option<()> {
+    let jobs = archive_directory().filter(|_| default_directory().is_ok_and(|own| own == folder_of(path)))?;
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&jobs).ok()?;
-    // Now and then: a machine that starts many jobs has many files.
-    if key.secret.bytes()[31] < 4 || fs::metadata(&jobs).is_ok_and(|found| age(&found) > REMEMBERED / 31) {
-        let old = |entry: &fs::DirEntry| entry.metadata().is_ok_and(|found| age(&found) > REMEMBERED);
+    // Prune old files only occasionally, because a machine that starts many jobs has many of them.
+    if key.secret.bytes()[31] < 4 || fs::metadata(&jobs).is_ok_and(|found| age(&found) > ARCHIVE_RETENTION / 31) {
+        let old = |entry: &fs::DirEntry| entry.metadata().is_ok_and(|found| age(&found) > ARCHIVE_RETENTION);
         fs::read_dir(&jobs).ok()?.flatten().filter(old).for_each(|entry| drop(fs::remove_file(entry.path())));
     }
     fs::rename(path, jobs.join(format!("{}.json", key.epoch))).ok()
@@ -299,16 +314,16 @@ fn age(found: &fs::Metadata) -> Duration {
     found.modified().ok().and_then(|at| at.elapsed().ok()).unwrap_or_default()
 }
 
-/// The lease with this epoch, if it has ended here lately or was detached.
-pub(crate) fn remembered(epoch: u64) -> Option<LeaseKey> {
-    read(&of_jobs()?.join(format!("{epoch}.json"))).ok()
+/// Returns the archived lease with this epoch, if it ended recently or was detached on this machine.
+pub(crate) fn archived(epoch: u64) -> Option<LeaseKey> {
+    read(&archive_directory()?.join(format!("{epoch}.json"))).ok()
 }
 
-/// All of them, the newest first.
-pub(crate) fn all_remembered() -> impl Iterator<Item = LeaseKey> {
-    let entries = of_jobs().and_then(|jobs| fs::read_dir(jobs).ok()).into_iter().flatten().flatten();
+/// Returns all archived leases, newest first.
+pub(crate) fn all_archived() -> impl Iterator<Item = LeaseKey> {
+    let entries = archive_directory().and_then(|jobs| fs::read_dir(jobs).ok()).into_iter().flatten().flatten();
     let epochs = entries.filter_map(|entry| entry.file_name().to_str()?.strip_suffix(".json")?.parse().ok());
-    BTreeSet::<u64>::from_iter(epochs).into_iter().rev().filter_map(remembered)
+    BTreeSet::<u64>::from_iter(epochs).into_iter().rev().filter_map(archived)
 }
 
 fn remove(path: &Path) {
@@ -335,63 +350,64 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_comes_back_as_it_was_and_only_its_owner_can_read_it() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("deep/lease.json");
+    fn lease_round_trips_through_a_private_file() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("deep/lease.json");
         let key = key("a");
         assert_eq!(write(Some(&path), &key).expect("written"), path);
         assert_eq!(mode_of(&path).map(|mode| mode & 0o777), Some(0o600));
         for worker in [None, Some("w-1"), Some("ci/w-1"), Some("pools/ci/workers/w-1")] {
-            assert_eq!(named(&path, worker).expect("found"), key);
+            assert_eq!(read_for_worker(&path, worker).expect("found"), key);
         }
-        assert_eq!(named(&path, Some("w-2")).expect_err("another worker").status(), 2);
+        assert_eq!(read_for_worker(&path, Some("w-2")).expect_err("another worker").status(), 2);
         forget(&path, &key);
-        assert_eq!(named(&path, None).expect_err("gone").status(), 3);
+        assert_eq!(read_for_worker(&path, None).expect_err("gone").status(), 3);
     }
 
     #[test]
-    fn leases_of_two_clusters_lie_side_by_side_and_an_older_one_of_the_same_makes_way() {
-        let folder = tempfile::tempdir().expect("a folder");
+    fn overwrites_only_leases_of_the_same_cluster() {
+        let directory = tempfile::tempdir().expect("a directory");
         let (here, there) = (key("a"), key("b"));
-        let store =
-            |key: &LeaseKey| store_beside_others(folder.path(), key, KEPT, Durability::Nothing).expect("written");
-        let count = || fs::read_dir(folder.path()).expect("there").count();
+        let store = |key: &LeaseKey| {
+            store_in_default_file(directory.path(), key, MODE_USER_HELD, Durability::Nothing).expect("written")
+        };
+        let count = || fs::read_dir(directory.path()).expect("there").count();
         let path = store(&here);
         assert_eq!(path, store(&there), "the newest has the path that scripts know");
-        assert_eq!((named(&path, None).expect("there"), count()), (there.clone(), 2));
+        assert_eq!((read_for_worker(&path, None).expect("there"), count()), (there.clone(), 2));
         forget(&path, &here);
-        assert_eq!((named(&path, None).expect("still there"), count()), (there, 1));
+        assert_eq!((read_for_worker(&path, None).expect("still there"), count()), (there, 1));
         assert_eq!((store(&key("b")), count()), (path, 1));
     }
 
     #[test]
-    fn a_stored_lease_takes_only_its_own_file_away() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("ci.w-1.json");
+    fn guard_removes_only_its_own_lease_file() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("ci.w-1.json");
         let own = key("a");
         for (stored, stays) in [(own.clone(), false), (key("a"), true)] {
-            store(&path, &stored, RUNNING, Durability::Nothing).expect("written");
-            drop(StoredLease { path: path.clone(), key: own.clone() });
+            store(&path, &stored, MODE_COMMAND_HELD, Durability::Nothing).expect("written");
+            drop(LeaseFileGuard { path: path.clone(), key: own.clone() });
             assert_eq!(path.exists(), stays);
         }
     }
 
     #[test]
-    fn a_place_where_nothing_can_be_kept_is_told_before_it_is_needed() {
-        let folder = tempfile::tempdir().expect("a folder");
-        prepare(Some(&folder.path().join("deep/er/lease.json"))).expect("made");
-        let file = folder.path().join("file");
+    fn prepare_rejects_unwritable_location() {
+        let directory = tempfile::tempdir().expect("a directory");
+        prepare(Some(&directory.path().join("deep/er/lease.json"))).expect("made");
+        let file = directory.path().join("file");
         fs::write(&file, "").expect("written");
-        assert_eq!(prepare(Some(&file.join("lease.json"))).expect_err("no folder").status(), 1);
+        assert_eq!(prepare(Some(&file.join("lease.json"))).expect_err("not a directory").status(), 1);
     }
 
     #[test]
-    fn a_damaged_file_is_said_to_be() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("lease.json");
+    fn rejects_corrupt_lease_file() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("lease.json");
         for text in ["", "{}", "{\"worker\":1}"] {
             fs::write(&path, text).expect("written");
-            assert_eq!(named(&path, None).expect_err("damaged").status(), 1);
+            assert_eq!(read_for_worker(&path, None).expect_err("damaged").status(), 1);
         }
         assert!(secret("zz").is_none() && secret(&"0".repeat(63)).is_none() && secret(&"f".repeat(64)).is_some());
     }

@@ -1,6 +1,4 @@
-//! `acquire`, `renew` and `return`: a lease across several commands, kept in a file.
-//!
-//! Never here: running anything, see `run/`.
+//! The `remuda acquire`, `renew` and `return` commands, which manage a lease that is stored in a file between commands.
 
 use std::ffi::OsStr;
 use std::path::PathBuf;
@@ -15,30 +13,33 @@ use remuda_wire::v1::{
 use remuda_wire::{reasons, state_reasons};
 use tonic::Code;
 
-use crate::args::{AcquireArgs, Context, HeldArgs, NamedArgs, OutcomeWord, RenewArgs, ReturnArgs, WantedArgs};
+use crate::args::{
+    AcquireArgs, Context, HeldWorkerArgs, LeaseRequestArgs, LegacyWorkerArgs, OutcomeArg, RenewArgs, ReturnArgs,
+};
 use crate::failure::Failure;
-use crate::held::{self, For};
+use crate::held::{self, LeaseUse};
 use crate::workers::actor;
 use crate::{cells, lease_file, names, output, streams, tables, terminal, waiting};
 
-/// How long `return` waits for the receipt; `--no-wait` and `returns get --wait` are for other needs.
-const RECEIPT: Duration = Duration::from_secs(5 * 60);
-/// How long `acquire` waits for the current state of its leases.
-const SHOWN: Duration = Duration::from_secs(2);
+/// How long `return` waits for cleaning to finish. For other timeouts, use `--no-wait` and `returns get --wait`.
+const CLEANING_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+/// How long `acquire` waits for the current state of its leases before printing them.
+const LEASE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a lease lasts that is taken at a terminal: somebody thinks between two commands, each of which starts that time anew.
-const AT_TERMINAL: Duration = Duration::from_secs(15 * 60);
-/// How long a command that holds a worker waits for one, unless it is said or somebody watches.
-pub(crate) const WAIT: Duration = Duration::from_secs(30);
+/// The default TTL of a lease acquired in a terminal. It leaves the user time to think between commands, each of which
+/// renews the lease.
+const INTERACTIVE_TTL: Duration = Duration::from_secs(15 * 60);
+/// How long a non-interactive command waits for a worker if `--wait` is not given.
+pub(crate) const DEFAULT_WAIT: Duration = Duration::from_secs(30);
 
-/// What is asked of the cluster. `program` gives the job its name, unless it has one.
+/// Builds the acquire request from the command-line options. The job is named after `program` unless `--job` is given.
 pub(crate) async fn request(
     client: &Client,
-    wanted: &WantedArgs,
+    wanted: &LeaseRequestArgs,
     program: &OsStr,
     (wait, ttl): (Duration, Option<Duration>),
 ) -> Result<Acquire, Failure> {
-    let job = wanted.job.clone().unwrap_or_else(|| names::job(program)).parse()?;
+    let job = wanted.job.clone().unwrap_or_else(|| names::generate_job_name(program)).parse()?;
     let job_labels = names::labels(&wanted.job_label)?;
     let pool = names::source_or_default(client, wanted.pool.as_deref()).await?;
     Ok(Acquire {
@@ -53,17 +54,20 @@ pub(crate) async fn request(
 
 pub(crate) async fn acquire(context: &Context, args: AcquireArgs) -> Result<(), Failure> {
     let client = context.client()?.held_by(&actor());
-    let by_hand = args.ttl.is_none() && terminal::is_typed();
-    let times = (waiting::patience(args.wait, Duration::ZERO), if by_hand { Some(AT_TERMINAL) } else { args.ttl });
+    let is_interactive = args.ttl.is_none() && terminal::is_interactive_session();
+    let times = (
+        waiting::wait_timeout(args.wait, Duration::ZERO),
+        if is_interactive { Some(INTERACTIVE_TTL) } else { args.ttl },
+    );
     let request = request(&client, &args.wanted, "acquire".as_ref(), times).await?;
     if args.count > 1 {
         return acquire_all(context, &client, &request, &args).await;
     }
-    // A lease without its file is useless, so it is tried first whether the file can be written.
+    // A lease is useless without its file, so check that the file can be written before acquiring.
     lease_file::prepare(args.file.lease_file.as_deref())?;
     let held = acquire_granted(&client, &request, 1).await?;
     let Some((key, granted)) = held.into_iter().next() else {
-        return Err(Failure::other("the cluster leased no worker, and did not say why"));
+        return Err(Failure::other("the cluster's response contains neither a lease nor an error"));
     };
     let path = match lease_file::write(args.file.lease_file.as_deref(), &key) {
         Ok(path) => path,
@@ -73,71 +77,79 @@ pub(crate) async fn acquire(context: &Context, args: AcquireArgs) -> Result<(), 
         }
     };
     if files::is_stream(&path) {
-        // The lease itself is the result.
+        // The lease has already been printed to stdout, and is the only output.
         return Ok(());
     }
-    let (worker, minutes) = (cells::short(key.worker.as_str()), AT_TERMINAL.as_secs() / 60);
-    let yours = match by_hand {
+    let (worker, minutes) = (cells::short_name(key.worker.as_str()), INTERACTIVE_TTL.as_secs() / 60);
+    let message = match is_interactive {
         true => format!("{worker} is yours for {minutes} minutes after each command, or until `remuda return`."),
-        false => format!("{worker} is yours for {}, or until `remuda return`.", cells::span(granted.remaining)),
+        false => {
+            format!("{worker} is yours for {}, or until `remuda return`.", cells::format_duration(granted.remaining))
+        }
     };
-    if output::is_short(context.output) {
-        return output::line(&yours);
+    if output::is_interactive(context.output) {
+        return output::line(&message);
     }
     streams::note(format_args!("lease: {}", path.display()));
-    if by_hand {
-        streams::note(yours);
+    if is_interactive {
+        streams::note(message);
     }
-    let until = tokio::time::Instant::now() + SHOWN;
+    let deadline = tokio::time::Instant::now() + LEASE_LOOKUP_TIMEOUT;
     output::print(
         context.output,
-        &GetLeaseResponse { header: None, lease: Some(shown(&client, &key, granted, until).await) },
+        &GetLeaseResponse { header: None, lease: Some(current_lease(&client, &key, granted, deadline).await) },
     )
 }
 
-/// Leases workers whose agents answer, as far as there are any. Nobody renews the leases yet.
+/// Acquires `count` workers, preferring those whose agents respond. The leases are not renewed in the background.
 pub(crate) async fn acquire_granted(
     client: &Client,
     request: &Acquire,
     count: u32,
 ) -> Result<Vec<(LeaseKey, v1::Lease)>, Failure> {
-    let say_silent = |worker: &WorkerId| {
+    let report_unresponsive = |worker: &WorkerId| {
         streams::note(format_args!(
-            "remuda: the agent of {worker} does not answer: another worker is taken, and this one is returned"
+            "remuda: the agent of {worker} does not answer: returning this worker and acquiring another"
         ));
     };
-    waiting::for_workers(client, (request, count), async |asked| {
-        client.acquire_answering(asked, count, say_silent).await
+    waiting::acquire_with_status(client, (request, count), async |asked| {
+        client.acquire_answering(asked, count, report_unresponsive).await
     })
     .await
 }
 
-/// How a lease stands now. It is held and its file is there, so this is only for people: soon the grant has to do.
-async fn shown(client: &Client, key: &LeaseKey, granted: v1::Lease, until: tokio::time::Instant) -> v1::Lease {
-    let lease = tokio::time::timeout_at(until, client.lease(&key.worker)).await.ok().and_then(Result::ok);
+/// Fetches the current state of a lease for display. Falls back to the state at the grant if that fails or the deadline
+/// passes.
+async fn current_lease(
+    client: &Client,
+    key: &LeaseKey,
+    granted: v1::Lease,
+    deadline: tokio::time::Instant,
+) -> v1::Lease {
+    let lease = tokio::time::timeout_at(deadline, client.lease(&key.worker)).await.ok().and_then(Result::ok);
     lease.filter(|lease| lease.epoch == key.epoch).unwrap_or(granted)
 }
 
-/// Several leases, each in its worker's own file.
+/// Acquires several workers at once and writes each lease to its worker's default file.
 async fn acquire_all(context: &Context, client: &Client, request: &Acquire, args: &AcquireArgs) -> Result<(), Failure> {
     if args.file.lease_file.is_some() {
-        let why = "one lease file cannot keep several leases: leave out --lease-file and REMUDA_LEASE";
+        let why = "one lease file cannot hold several leases: omit --lease-file and unset REMUDA_LEASE";
         return Err(Failure::usage(why));
     }
     lease_file::prepare(None)?;
     let held = acquire_granted(client, request, args.count).await?;
-    // Before anything else that takes time: a signal would leave workers that nobody can return.
+    // Write the files immediately, because a signal before that would leave leases that nobody can return.
     if let Err(failure) = write_all(&held) {
         for (key, _) in &held {
-            // One that fails becomes free when its lease runs out.
+            // If a return fails, the worker is freed when its lease expires.
             let _ = client.return_unused(key).await;
         }
         return Err(failure);
     }
     let mut answer = AcquireWorkerResponse::default();
-    let until = tokio::time::Instant::now() + SHOWN;
+    let deadline = tokio::time::Instant::now() + LEASE_LOOKUP_TIMEOUT;
     for (key, granted) in held {
-        answer.leases.push(shown(client, &key, granted, until).await);
+        answer.leases.push(current_lease(client, &key, granted, deadline).await);
     }
     output::print(context.output, &answer)
 }
@@ -158,9 +170,13 @@ fn write_all(held: &[(LeaseKey, v1::Lease)]) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn find(client: &Client, held: &HeldArgs, named: &NamedArgs) -> Result<(PathBuf, LeaseKey), Failure> {
+async fn find(
+    client: &Client,
+    held: &HeldWorkerArgs,
+    named: &LegacyWorkerArgs,
+) -> Result<(PathBuf, LeaseKey), Failure> {
     let worker = held.worker.as_deref().or(named.named.as_deref());
-    held::find(client, held.file.lease_file.as_deref(), worker, For::Holder).await
+    held::find(client, held.file.lease_file.as_deref(), worker, LeaseUse::Holder).await
 }
 
 pub(crate) async fn renew(context: &Context, args: RenewArgs) -> Result<(), Failure> {
@@ -168,7 +184,7 @@ pub(crate) async fn renew(context: &Context, args: RenewArgs) -> Result<(), Fail
     let (path, key) = find(&client, &args.held, &args.named).await?;
     let result = client.renew(&key, args.ttl).await?;
     if !result.refused.is_empty() {
-        // Interrupted, the lease is not renewed, but the worker can and should be returned.
+        // An interrupted lease cannot be renewed, but keep its file so that the worker can still be returned.
         if !result.interrupted {
             lease_file::forget(&path, &key);
         }
@@ -179,17 +195,17 @@ pub(crate) async fn renew(context: &Context, args: RenewArgs) -> Result<(), Fail
     output::print(context.output, &RenewLeasesResponse { header: None, results: vec![result] })
 }
 
-pub(crate) async fn give_back(context: &Context, args: ReturnArgs) -> Result<(), Failure> {
+pub(crate) async fn return_worker(context: &Context, args: ReturnArgs) -> Result<(), Failure> {
     let client = context.client()?;
     let (path, key) = find(&client, &args.held, &args.named).await?;
     if args.job.as_ref().is_some_and(|job| job != key.job.as_str()) {
         return Err(Failure::usage(format!("{} is the lease of job {}", files::name(&path).display(), key.job)));
     }
     let outcome = match args.outcome {
-        OutcomeWord::Success => JobOutcome::Success,
-        OutcomeWord::Failure => JobOutcome::Failure,
-        OutcomeWord::Broken => JobOutcome::Broken,
-        OutcomeWord::DoNotReuse => JobOutcome::DoNotReuse,
+        OutcomeArg::Success => JobOutcome::Success,
+        OutcomeArg::Failure => JobOutcome::Failure,
+        OutcomeArg::Broken => JobOutcome::Broken,
+        OutcomeArg::DoNotReuse => JobOutcome::DoNotReuse,
     };
     let begun = client.begin_return_of(&key, outcome, args.exit_code).await;
     if begun.is_ok() || matches!(begun, Err(WorkerReturnError::Stale(_))) {
@@ -199,19 +215,19 @@ pub(crate) async fn give_back(context: &Context, args: ReturnArgs) -> Result<(),
     if args.no_wait {
         return output::print(context.output, &ReturnWorkerResponse { header: None, return_name });
     }
-    let ret = match client.finish_return(&return_name, RECEIPT).await {
-        // That is where a worker declared broken is meant to go.
+    let ret = match client.finish_return(&return_name, CLEANING_TIMEOUT).await {
+        // Maintenance is the expected result for a worker that was declared broken.
         Err(WorkerReturnError::Maintenance { reason, .. }) if reason == "DECLARED_BROKEN" => {
-            client.wait_return(&return_name, RECEIPT).await?
+            client.wait_return(&return_name, CLEANING_TIMEOUT).await?
         }
-        // The lease proves who may return the worker. A job needs no account for that, and sees no more.
+        // The lease alone authorizes the return, but reading the result requires an account.
         Err(WorkerReturnError::Unfinished { last, .. }) if last.is(reasons::TOKEN_NEEDED.name) => {
-            streams::note("returned; whether the worker is clean is shown only with an access token");
+            streams::note("returned; an access token is needed to see whether the worker is clean");
             return output::print(context.output, &ReturnWorkerResponse { header: None, return_name });
         }
         ended => ended?,
     };
     let took = cells::seconds(ret.took.and_then(|took| took.try_into().ok()).unwrap_or_default());
-    let sentence = format!("{} is {} ({took}).", cells::short(&ret.worker), tables::verdict(&ret));
-    output::answer(context.output, &GetReturnResponse { header: None, ret: Some(ret) }, &sentence)
+    let sentence = format!("{} is {} ({took}).", cells::short_name(&ret.worker), tables::describe_return_result(&ret));
+    output::print_confirmation(context.output, &GetReturnResponse { header: None, ret: Some(ret) }, &sentence)
 }

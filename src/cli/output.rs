@@ -1,10 +1,8 @@
-//! How results are printed: a table for people, or the response as canonical protobuf JSON for programs.
+//! Prints results, either as a table for people or as canonical protobuf JSON for programs.
 //!
-//! JSON is made from the message's bytes and the descriptors that the wire crate carries, so that it is what any other
-//! client of the protocol would print: camel case, enums by name, 64-bit numbers as strings, defaults left out. Only lists
-//! are there also when they are empty, so that a program can go through them without a look first.
-//!
-//! Never here: errors, which go to stderr.
+//! The JSON is produced from the encoded message and the wire crate's descriptors, so it matches what any other client
+//! of the protocol would print: camel case names, enums by name, 64-bit numbers as strings, and defaults omitted. The
+//! one exception is that empty lists are included, so that programs can iterate over them without checking first.
 
 use std::sync::LazyLock;
 
@@ -19,24 +17,24 @@ use crate::failure::Failure;
 pub(crate) use crate::streams::line;
 use crate::tables::Tabular;
 
-/// A form of results.
+/// The output format of a command's results.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
-    /// Columns for people; not stable
+    /// Human-readable columns, which may change between releases
     Table,
     /// One JSON document
     Json,
-    /// One JSON document per line: of a list, one per item
+    /// One JSON document per line, with one line for each item of a list
     Jsonl,
-    /// The same as json, in YAML
+    /// The same data as json, in YAML
     Yaml,
 }
 
-/// A message with the name that its descriptor has.
+/// A protobuf message that can be looked up in the descriptors by name.
 pub(crate) trait Named: Message {
-    /// Its full name.
+    /// The message's fully qualified protobuf name.
     const NAME: &'static str;
-    /// The JSON name of the field that holds the items, where it is a list.
+    /// The JSON name of the field that holds the items, if the message is a list response.
     const ITEMS: Option<&'static str> = None;
 }
 
@@ -73,12 +71,13 @@ named! {
     ListAccountsResponse = "accounts",
 }
 
-/// The descriptors of the public protocol.
+/// The protobuf descriptors of the public API.
 pub(crate) static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
-    DescriptorPool::decode(remuda_wire::FILE_DESCRIPTOR_SET).expect("the descriptors were made with the code")
+    DescriptorPool::decode(remuda_wire::FILE_DESCRIPTOR_SET)
+        .expect("the descriptors are generated together with the code")
 });
 
-/// A message as canonical JSON, with all lists.
+/// Converts a message to canonical protobuf JSON, including empty lists.
 pub(crate) fn json<M: Named>(message: &M) -> Value {
     let descriptor = DESCRIPTORS.get_message_by_name(M::NAME).expect("each named message is in the descriptors");
     let dynamic = DynamicMessage::decode(descriptor.clone(), message.encode_to_vec().as_slice())
@@ -86,47 +85,53 @@ pub(crate) fn json<M: Named>(message: &M) -> Value {
     let options = SerializeOptions::new();
     let serialized = dynamic.serialize_with_options(serde_json::value::Serializer, &options);
     let mut value = serialized.expect("messages are JSON");
-    add_lists(&descriptor, &mut value);
+    add_empty_lists(&descriptor, &mut value);
     value
 }
 
-/// Adds the lists that are empty, at every depth.
-fn add_lists(message: &MessageDescriptor, value: &mut Value) {
-    // Durations and the like are texts.
+/// Recursively inserts the empty lists that canonical JSON omits.
+fn add_empty_lists(message: &MessageDescriptor, value: &mut Value) {
+    // Well-known types such as durations are serialized as strings.
     let Value::Object(fields) = value else { return };
     for field in message.fields().filter(|field| !field.is_map()) {
         if field.is_list() {
             fields.entry(field.json_name()).or_insert_with(|| Value::Array(Vec::new()));
         }
-        let Kind::Message(below) = field.kind() else { continue };
+        let Kind::Message(nested) = field.kind() else { continue };
         match fields.get_mut(field.json_name()) {
-            Some(Value::Array(items)) => items.iter_mut().for_each(|item| add_lists(&below, item)),
-            Some(one) => add_lists(&below, one),
+            Some(Value::Array(items)) => items.iter_mut().for_each(|item| add_empty_lists(&nested, item)),
+            Some(one) => add_empty_lists(&nested, one),
             None => {}
         }
     }
 }
 
-/// Prints a response.
+/// Prints a response in the given format.
 pub(crate) fn print<M: Named + Tabular>(format: Format, message: &M) -> Result<(), Failure> {
     match format {
-        _ if is_short(format) => line(&message.for_eyes()),
+        _ if is_interactive(format) => line(&message.format_for_terminal()),
         Format::Table => line(&message.table()),
         _ => value(format, &json(message), M::ITEMS),
     }
 }
 
-/// Whether a person reads the result, who wants no more than a line of what went well. Pipes and files get all of it.
-pub(crate) fn is_short(format: Format) -> bool {
-    format == Format::Table && crate::terminal::shows_results()
+/// Returns `true` if results go to a terminal in table format, where a brief summary is preferred. Pipes and files get
+/// the full result.
+pub(crate) fn is_interactive(format: Format) -> bool {
+    format == Format::Table && crate::terminal::stdout_is_terminal()
 }
 
-/// Prints the response to a change: for a person a sentence.
-pub(crate) fn answer<M: Named + Tabular>(format: Format, message: &M, sentence: &str) -> Result<(), Failure> {
-    if is_short(format) { line(sentence) } else { print(format, message) }
+/// Prints `sentence` on a terminal, and the full response otherwise.
+pub(crate) fn print_confirmation<M: Named + Tabular>(
+    format: Format,
+    message: &M,
+    sentence: &str,
+) -> Result<(), Failure> {
+    if is_interactive(format) { line(sentence) } else { print(format, message) }
 }
 
-/// Prints a document; as lines, one per item of its list `items`, if it has one.
+/// Prints a JSON value in the given format. For `jsonl`, prints one line per element of the list named by `items`, if
+/// given.
 pub(crate) fn value(format: Format, value: &Value, items: Option<&str>) -> Result<(), Failure> {
     match format {
         Format::Table | Format::Json => line(&pretty(value)?),
@@ -137,7 +142,8 @@ pub(crate) fn value(format: Format, value: &Value, items: Option<&str>) -> Resul
 
 fn yaml(value: &Value) -> Result<String, Failure> {
     let text = serde_saphyr::to_string(value).map_err(|e| Failure::other(e.to_string()))?;
-    // Characters that turn the direction of writing would stand there as they are. JSON is YAML, and gives their number.
+    // The YAML serializer does not escape bidirectional control characters. Fall back to JSON, which is valid YAML and
+    // escapes them.
     if escape::lines(&text) == text { Ok(text.trim_end().to_owned()) } else { pretty(value) }
 }
 
@@ -147,7 +153,7 @@ fn lines(value: &Value, items: Option<&str>) -> Result<(), Failure> {
     items.iter().try_for_each(|item| line(&compact(item)))
 }
 
-/// A document on one line.
+/// Serializes a JSON value on one line, with control characters escaped.
 pub(crate) fn compact(value: &Value) -> String {
     escape::json(&value.to_string()).into_owned()
 }
@@ -169,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn json_is_the_canonical_one() {
+    fn json_is_canonical() {
         let value = json(&workers());
         assert_eq!(
             value,
@@ -181,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_are_there_when_they_are_empty() {
+    fn json_includes_empty_lists() {
         let empty = [
             json(&v1::ListPoolsResponse::default())["pools"].take(),
             json(&v1::ListWorkersResponse::default())["workers"].take(),
@@ -196,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn documents_say_the_same_and_have_nothing_to_obey() {
+    fn all_formats_round_trip_and_escape_control_characters() {
         let description = "a\u{9b}31m\u{202e}b\n\u{1b}c".to_owned();
         let value = json(&v1::PoolSpec { description, ..Default::default() });
         for text in [pretty(&value), yaml(&value), Ok(compact(&value))].map(|text| text.expect("text")) {
@@ -206,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_and_times_are_words() {
+    fn durations_and_large_numbers_are_strings() {
         let status = v1::GetClusterStatusResponse {
             leader_id: 2,
             replicas: vec![v1::Replica {
@@ -229,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn yaml_says_the_same() {
+    fn yaml_matches_json() {
         let text = serde_saphyr::to_string(&json(&workers())).expect("yaml");
         assert_eq!(yaml::documents(&text), [json(&workers())]);
     }

@@ -1,6 +1,4 @@
-//! `pool`: creating, changing and looking at pools.
-//!
-//! Never here: reading files of pools, see `apply.rs`.
+//! The `remuda pool` commands, which create, change and inspect pools. `pool apply` is in `apply.rs`.
 
 use prost_types::FieldMask;
 use remuda_client::Client;
@@ -8,7 +6,7 @@ use remuda_daemon::escape;
 use remuda_wire::v1;
 
 use crate::args::{Context, PoolCommand, PoolUpdateArgs, PoolWriteArgs};
-use crate::cells::short;
+use crate::cells::short_name;
 use crate::cluster::{self, CACHES_LEVEL};
 use crate::failure::Failure;
 use crate::workers::actor;
@@ -20,7 +18,7 @@ pub(crate) async fn pool(context: &Context, command: PoolCommand) -> Result<(), 
         PoolCommand::Apply(args) => apply::apply(context, args).await,
         PoolCommand::Create(args) => {
             let ((spec, _), client) = (settings(&args)?, context.client()?);
-            check_known(&client, &spec).await?;
+            check_supported(&client, &spec).await?;
             let pool_id = names::pool(&args.pool).trim_start_matches("pools/").to_owned();
             let request = v1::CreatePoolRequest {
                 pool_id,
@@ -29,12 +27,15 @@ pub(crate) async fn pool(context: &Context, command: PoolCommand) -> Result<(), 
                 validate_only: args.dry_run,
                 actor: actor(),
             };
-            let made = client.write(request).await?;
+            let created = client.write(request).await?;
             let sentence = match args.dry_run {
-                true => file(made.pool.as_ref(), false, Vec::new()),
-                false => format!("{} is there. It needs an agent: remuda agent --help", short(&args.pool)),
+                true => format_pool_file(created.pool.as_ref(), false, Vec::new()),
+                false => format!(
+                    "Created pool {}. To add workers, start an agent: see remuda agent --help",
+                    short_name(&args.pool)
+                ),
             };
-            output::answer(format, &made, &sentence)
+            output::print_confirmation(format, &created, &sentence)
         }
         PoolCommand::Update(args) => update(context, args).await,
         PoolCommand::List => {
@@ -45,9 +46,9 @@ pub(crate) async fn pool(context: &Context, command: PoolCommand) -> Result<(), 
             let request = v1::GetPoolRequest { name: names::pool(&args.pool), read: None };
             let client = context.client()?;
             let answer = client.ask(request).await?;
-            if args.toml || output::is_short(format) {
-                let hosts = crate::roots::of_hosts(&client, &answer.pool.clone().unwrap_or_default()).await;
-                return output::line(&file(answer.pool.as_ref(), args.all, hosts));
+            if args.toml || output::is_interactive(format) {
+                let hosts = crate::roots::describe_host_roots(&client, &answer.pool.clone().unwrap_or_default()).await;
+                return output::line(&format_pool_file(answer.pool.as_ref(), args.all, hosts));
             }
             output::print(format, &answer)
         }
@@ -93,9 +94,9 @@ async fn update(context: &Context, args: PoolUpdateArgs) -> Result<(), Failure> 
         return Err(Failure::usage("nothing to update; give --set KEY=VALUE"));
     }
     let (client, name, validate_only) = (context.client()?, names::pool(&args.write.pool), args.write.dry_run);
-    check_known(&client, &spec).await?;
+    check_supported(&client, &spec).await?;
     let mut before = None;
-    if output::is_short(context.output) {
+    if output::is_interactive(context.output) {
         before =
             client.ask(v1::GetPoolRequest { name: name.clone(), read: None }).await?.pool.and_then(|pool| pool.spec);
     }
@@ -106,55 +107,60 @@ async fn update(context: &Context, args: PoolUpdateArgs) -> Result<(), Failure> 
     let after = answer.pool.as_ref().and_then(|pool| pool.spec.as_ref());
     let changes =
         before.as_ref().zip(after).map(|(before, after)| spec::write::changes(before, after)).unwrap_or_default();
-    let (pool, dry) = (short(&args.write.pool), if validate_only { " (dry run)" } else { "" });
-    // What only follows from a root is no news.
-    let is_of_root = changes.iter().any(|change| change.starts_with("root."));
-    let follows = |change: &&String| {
-        is_of_root && ["cleaning.steps:", "cleaning.timeout:"].iter().any(|it| change.starts_with(it))
+    let (pool, dry) = (short_name(&args.write.pool), if validate_only { " (dry run)" } else { "" });
+    // Hide the cleaning changes that follow automatically from a change to the root.
+    let root_changed = changes.iter().any(|change| change.starts_with("root."));
+    let is_implied = |change: &&String| {
+        root_changed && ["cleaning.steps:", "cleaning.timeout:"].iter().any(|it| change.starts_with(it))
     };
-    let news = changes.iter().filter(|change| !follows(change));
-    let mut lines: Vec<String> = news.map(|change| format!("{pool}: {change}{dry}")).collect();
-    if is_of_root && !validate_only && after.is_some_and(|after| after.root.is_some()) {
-        lines.push(format!("Hosts make the new root; `remuda pool get {pool}` shows which have it."));
+    let explicit_changes = changes.iter().filter(|change| !is_implied(change));
+    let mut lines: Vec<String> = explicit_changes.map(|change| format!("{pool}: {change}{dry}")).collect();
+    if root_changed && !validate_only && after.is_some_and(|after| after.root.is_some()) {
+        lines
+            .push(format!("Hosts are building the new root. Run `remuda pool get {pool}` to see which have finished."));
     }
-    let sentence = if lines.is_empty() { format!("{pool} has these settings already.") } else { lines.join("\n") };
-    output::answer(context.output, &answer, &sentence)
+    let sentence = if lines.is_empty() { format!("{pool} already has these settings.") } else { lines.join("\n") };
+    output::print_confirmation(context.output, &answer, &sentence)
 }
 
 /// The feature level that introduced `faults.advisory_declarations` and `breaker.suspend_probes`.
 const AVAILABILITY_LEVEL: u32 = 4;
 
-/// Refuses settings that the cluster does not have.
-pub(crate) async fn check_known(client: &Client, spec: &v1::PoolSpec) -> Result<(), Failure> {
+/// Fails if `spec` uses a setting that the cluster's feature level does not support.
+pub(crate) async fn check_supported(client: &Client, spec: &v1::PoolSpec) -> Result<(), Failure> {
     if spec.root.as_ref().is_some_and(|root| !root.from.is_empty()) {
-        cluster::check_level(client, "root", CACHES_LEVEL).await?;
+        cluster::require_feature_level(client, "root", CACHES_LEVEL).await?;
     }
     let sharing = [("share_by", spec.share_by.len()), ("make_way", spec.make_way.len()), ("limits", spec.limits.len())];
     if let Some((setting, _)) = sharing.iter().find(|(_, length)| *length > 0) {
-        cluster::check_level(client, setting, CACHES_LEVEL).await?;
+        cluster::require_feature_level(client, setting, CACHES_LEVEL).await?;
     }
     if spec.faults.as_ref().is_some_and(|faults| faults.advisory_declarations) {
-        cluster::check_level(client, "faults.advisory_declarations", AVAILABILITY_LEVEL).await?;
+        cluster::require_feature_level(client, "faults.advisory_declarations", AVAILABILITY_LEVEL).await?;
     }
     if spec.breaker.is_some_and(|breaker| breaker.suspend_probes == Some(false)) {
-        cluster::check_level(client, "breaker.suspend_probes = false", AVAILABILITY_LEVEL).await?;
+        cluster::require_feature_level(client, "breaker.suspend_probes = false", AVAILABILITY_LEVEL).await?;
     }
-    if spec.cache_bytes == 0 { Ok(()) } else { cluster::check_level(client, "cache_bytes", CACHES_LEVEL).await }
+    if spec.cache_bytes == 0 {
+        Ok(())
+    } else {
+        cluster::require_feature_level(client, "cache_bytes", CACHES_LEVEL).await
+    }
 }
 
-/// A pool as a file for `pool apply`, with how it and its `hosts` stand in comments.
-fn file(pool: Option<&v1::Pool>, all: bool, hosts: Vec<String>) -> String {
+/// Formats a pool as a file for `pool apply`, with the status of the pool and its `hosts` in comments.
+fn format_pool_file(pool: Option<&v1::Pool>, all: bool, hosts: Vec<String>) -> String {
     let Some(pool) = pool else { return String::new() };
     let mut notes = vec![format!("workers: {}; {} waiting", tables::counts(pool.workers.as_ref()), pool.waiting)];
     notes.extend(hosts);
     notes.extend(pool.suspended_probes.iter().map(|probe| format!("suspended: probe {}", probe.name)));
     notes.extend((!all).then(|| "All other settings have their defaults: --all shows them.".to_owned()));
     let notes: String = notes.iter().map(|note| format!("# {}\n", escape::line(note))).collect();
-    notes + &spec::write::file(&short(&pool.name), &pool.spec.clone().unwrap_or_default(), all)
+    notes + &spec::write::format_file(&short_name(&pool.name), &pool.spec.clone().unwrap_or_default(), all)
 }
 
 fn settings(args: &PoolWriteArgs) -> Result<(v1::PoolSpec, Vec<String>), Failure> {
-    spec::settings(&args.set).map_err(|problems| {
+    spec::parse_settings(&args.set).map_err(|problems| {
         let lines: Vec<_> = problems.iter().map(|p| format!("--set {}: {}", p.key, p.problem)).collect();
         Failure::usage(lines.join("\n"))
     })

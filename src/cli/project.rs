@@ -1,12 +1,13 @@
-//! A project on this machine: which files go to a worker with `remuda run .`.
+//! Determines which local files `remuda run .` uploads to a worker.
 //!
-//! They are those that git sees, in the whole work tree: tracked and new ones, as they are on disk. `.remudaignore` leaves out more,
-//! or brings something along. Without git all files go.
+//! These are the tracked and untracked files that git sees in the whole work tree, in their current state on disk.
+//! `.remudaignore` can exclude more files or include ignored ones. Outside a git repository, all files are uploaded.
+//! The upload itself is in `run/copy/project.rs`.
 //!
-//! Invariants
-//! * Where git is there and cannot be asked, nothing is sent: what it ignores may be secret.
+//! # Invariants
 //!
-//! Never here: sending them, see `run/copy/project.rs`.
+//! * If the directory is in a git repository but git cannot be run, nothing is uploaded, because ignored files may be
+//!   secret.
 
 mod git;
 mod key;
@@ -27,178 +28,191 @@ use crate::failure::Failure;
 use crate::whole_file;
 pub(crate) use key::{key, label_value};
 
-/// The name of our own files in the syntax of `.gitignore`.
+/// The name of Remuda's ignore files, which use `.gitignore` syntax.
 const IGNORE_FILE: &str = ".remudaignore";
-/// Bytes of all such files together, and of git's that the worker does not have: they are one part of the exchange.
-const PATTERNS_MAX: usize = 1 << 20;
+/// The maximum total size in bytes of all `.remudaignore` files and git's local exclude patterns. They are sent to the
+/// worker in one message.
+const MAX_PATTERN_BYTES: usize = 1 << 20;
 
-/// A folder that somebody has named, and the project that it is in.
+/// The project that contains a directory given on the command line.
 #[derive(Debug, Clone)]
 pub(crate) struct Project {
-    /// The project's outermost folder.
+    /// The project's root directory.
     pub(crate) top: PathBuf,
-    /// The way from there to the folder that was named, in which commands begin.
-    pub(crate) folder: String,
-    /// Its job key, by which workers keep it.
+    /// The directory that the user named, relative to the project root. Commands start there.
+    pub(crate) work_dir: String,
+    /// The project's job key, under which workers cache it.
     pub(crate) key: String,
     has_git: bool,
-    /// Of the outermost folder only these belong to it.
+    /// If set, only these entries of the root directory belong to the project.
     entries: Option<Vec<OsString>>,
 }
 
 impl Project {
     pub(crate) fn find(named: &Path) -> Result<Self, Failure> {
-        let wrong = |why: &dyn std::fmt::Display| Failure::usage(format!("{}: {why}", shown(named)));
-        let folder = files::locate(named).map_err(|why| wrong(&why))?;
-        let folder = fs::canonicalize(folder).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => wrong(&"no such folder; the command stands behind `--`"),
-            _ => wrong(&error),
+        let invalid = |why: &dyn std::fmt::Display| Failure::usage(format!("{}: {why}", shown(named)));
+        let directory = files::locate(named).map_err(|why| invalid(&why))?;
+        let directory = fs::canonicalize(directory).map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => invalid(&"no such directory; put the command after `--`"),
+            _ => invalid(&error),
         })?;
-        if !folder.is_dir() {
-            return Err(wrong(&"is no folder; name that of the project, and the command behind `--`"));
+        if !directory.is_dir() {
+            return Err(invalid(&"not a directory; give the project's directory, and put the command after `--`"));
         }
-        Self::refuse_home(&folder).map_err(|why| wrong(&why))?;
-        let tree = git::work_tree(&folder)?;
-        // Some keep their whole home in git.
-        let top = tree.clone().filter(|top| Self::refuse_home(top).is_ok()).unwrap_or_else(|| folder.clone());
-        let within = folder.strip_prefix(&top).ok().and_then(Path::to_str);
-        let within = within.ok_or_else(|| wrong(&"a command can begin only in a folder whose name is UTF-8"))?;
+        Self::refuse_home(&directory).map_err(|why| invalid(&why))?;
+        let tree = git::work_tree(&directory)?;
+        // Some people keep their whole home directory in git, which should not count as the project.
+        let top = tree.clone().filter(|top| Self::refuse_home(top).is_ok()).unwrap_or_else(|| directory.clone());
+        let within = directory.strip_prefix(&top).ok().and_then(Path::to_str);
+        let within = within.ok_or_else(|| invalid(&"the working directory's path must be valid UTF-8"))?;
         let remote = if tree.as_ref() == Some(&top) { git::remote(&top)? } else { None };
-        let key = remote.as_deref().and_then(key::of_remote).unwrap_or_else(|| key::of_folder(&top, &id_of(&top)));
-        Ok(Self { folder: within.to_owned(), key, top, has_git: tree.is_some(), entries: None })
+        let key = remote
+            .as_deref()
+            .and_then(key::from_remote)
+            .unwrap_or_else(|| key::from_directory(&top, &directory_id(&top)));
+        Ok(Self { work_dir: within.to_owned(), key, top, has_git: tree.is_some(), entries: None })
     }
 
-    /// Some files and folders of one folder, whatever git says.
-    pub(crate) fn of_entries(top: PathBuf, entries: Vec<OsString>) -> Self {
-        Self { top, folder: String::new(), key: String::new(), has_git: false, entries: Some(entries) }
+    /// Creates a project from selected entries of a directory, without consulting git.
+    pub(crate) fn from_entries(top: PathBuf, entries: Vec<OsString>) -> Self {
+        Self { top, work_dir: String::new(), key: String::new(), has_git: false, entries: Some(entries) }
     }
 
-    /// Says why a folder is too much to be sent.
-    pub(crate) fn refuse_home(folder: &Path) -> Result<(), &'static str> {
+    /// Fails if a directory is the file system root, the home directory or one of its ancestors, which are too large to
+    /// upload.
+    pub(crate) fn refuse_home(directory: &Path) -> Result<(), &'static str> {
         let home = std::env::home_dir().and_then(|home| fs::canonicalize(home).ok());
-        match folder.parent().is_none() || home.is_some_and(|home| home.starts_with(folder)) {
-            true => Err("has your home folder in it, and is no project: name a folder below"),
+        match directory.parent().is_none() || home.is_some_and(|home| home.starts_with(directory)) {
+            true => Err("contains your home directory, so it cannot be a project: choose a subdirectory"),
             false => Ok(()),
         }
     }
 
-    /// Lists the files.
+    /// Lists the files to upload.
     pub(crate) fn source(&self) -> Result<Source, Failure> {
         let mut paths = if self.has_git { git::files(&self.top)? } else { Vec::new() };
         let mut ignored = ProjectDone { git: self.has_git, ..ProjectDone::default() };
         if self.has_git {
             ignored.excludes = git::excludes(&self.top)?;
         }
-        // Also those that git ignores, where they are in the way to the folder.
-        let mut folders: BTreeSet<PathBuf> = Path::new(&self.folder).ancestors().map(Path::to_owned).collect();
+        // Also read the ignore files between the root and the working directory, even if git ignores them.
+        let mut directories: BTreeSet<PathBuf> = Path::new(&self.work_dir).ancestors().map(Path::to_owned).collect();
         let listed = paths.iter().map(|path| as_path(path)).filter(|path| path.ends_with(IGNORE_FILE));
-        folders.extend(listed.filter_map(|path| Some(path.parent()?.to_owned())));
+        directories.extend(listed.filter_map(|path| Some(path.parent()?.to_owned())));
         let mut rules = Rules::default();
-        for folder in folders {
-            self.read_rules(&folder, &mut rules, &mut ignored)?;
+        for directory in directories {
+            self.read_rules(&directory, &mut rules, &mut ignored)?;
         }
         if !self.has_git || rules.bring_any() {
             paths.extend(self.walk(&mut rules, &mut ignored)?);
         }
         paths.retain(|path| rules.ignore(as_path(path), false) != Some(true));
-        paths.extend((!self.folder.is_empty()).then(|| self.folder.clone().into_bytes()));
+        paths.extend((!self.work_dir.is_empty()).then(|| self.work_dir.clone().into_bytes()));
         paths.sort_unstable();
         paths.dedup();
         if paths.len() > FILES_MAX {
-            return Err(self.too_many());
+            return Err(self.too_many_files());
         }
         if ignored.excludes.len() + ignored.ignore_files.iter().map(|file| file.text.len()).sum::<usize>()
-            > PATTERNS_MAX
+            > MAX_PATTERN_BYTES
         {
-            return Err(Failure::usage(format!(
-                "the patterns of {IGNORE_FILE} and git's excludes have more than 1 MiB"
-            )));
+            return Err(Failure::usage(format!("the patterns of {IGNORE_FILE} and git's excludes exceed 1 MiB")));
         }
-        let cache = cache_folder();
-        let index = cache.as_ref().map(|cache| cache.join(&id_of(&self.top).to_hex()[..32]));
+        let cache = cache_directory();
+        let index = cache.as_ref().map(|cache| cache.join(&directory_id(&self.top).to_hex()[..32]));
         let key = cache.and_then(|cache| signing_key(&cache)).unwrap_or_else(rand::random);
-        Ok(Source { top: self.top.clone(), paths, id: id_of(&self.top).as_bytes().to_vec(), key, index, ignored })
+        Ok(Source {
+            top: self.top.clone(),
+            paths,
+            id: directory_id(&self.top).as_bytes().to_vec(),
+            key,
+            index,
+            ignored,
+        })
     }
 
-    fn too_many(&self) -> Failure {
-        Failure::usage(format!("{} has more than {FILES_MAX} files: leave some out in {IGNORE_FILE}", shown(&self.top)))
+    fn too_many_files(&self) -> Failure {
+        Failure::usage(format!("{} has more than {FILES_MAX} files: exclude some with {IGNORE_FILE}", shown(&self.top)))
     }
 
-    /// Reads a folder's `.remudaignore`, if it has one that is not known yet. What it cannot understand might have kept a secret here.
-    fn read_rules(&self, folder: &Path, rules: &mut Rules, ignored: &mut ProjectDone) -> Result<(), Failure> {
-        let (name, bytes) = (folder.join(IGNORE_FILE), folder.as_os_str().as_bytes());
+    /// Reads a directory's `.remudaignore`, unless it was already read. An invalid file is an error, because it may be
+    /// meant to exclude secrets.
+    fn read_rules(&self, directory: &Path, rules: &mut Rules, ignored: &mut ProjectDone) -> Result<(), Failure> {
+        let (name, bytes) = (directory.join(IGNORE_FILE), directory.as_os_str().as_bytes());
         let file = self.top.join(&name);
         if !file.is_file() || ignored.ignore_files.iter().any(|known| known.folder == bytes) {
             return Ok(());
         }
         let text = files::read(&file).map_err(|error| Failure::usage(format!("{}: {error}", shown(&name))))?;
         if text.contains('\0') {
-            return Err(Failure::usage(format!("{}: must be UTF-8, and is UTF-16 or no text", shown(&name))));
+            return Err(Failure::usage(format!("{}: must be UTF-8, but appears to be UTF-16 or binary", shown(&name))));
         }
-        if let Some((line, why)) = rules.add(folder, &text).first() {
+        if let Some((line, why)) = rules.add(directory, &text).first() {
             return Err(Failure::usage(format!("{}:{line}: {why}", shown(&name))));
         }
         ignored.ignore_files.push(IgnoreFile { folder: bytes.to_vec(), text });
         Ok(())
     }
 
-    /// Without git all files and empty folders, and with it those that `.remudaignore` brings along.
+    /// Walks the directory tree. Without git, returns all files and empty directories that are not ignored. With git,
+    /// returns only those that `.remudaignore` re-includes.
     fn walk(&self, rules: &mut Rules, ignored: &mut ProjectDone) -> Result<Vec<Vec<u8>>, Failure> {
-        let goes = |rules: &Rules, path: &Path, is_folder| {
-            rules.ignore(path, is_folder).map_or(!self.has_git, |ignored| !ignored)
-        };
-        let (mut found, mut open) = (Vec::new(), vec![PathBuf::new()]);
-        while let Some(folder) = open.pop() {
-            let is_wanted = folder.as_os_str().is_empty() || goes(rules, &folder, true);
-            let entries = match fs::read_dir(self.top.join(&folder)).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
-                Ok(entries) => entries,
-                Err(error) if !is_wanted || error.kind() == io::ErrorKind::NotFound => continue,
-                Err(error) => return Err(Failure::other(format!("{}: {error}", shown(&self.top.join(folder))))),
-            };
+        let is_included =
+            |rules: &Rules, path: &Path, is_dir| rules.ignore(path, is_dir).map_or(!self.has_git, |ignored| !ignored);
+        let (mut found, mut pending) = (Vec::new(), vec![PathBuf::new()]);
+        while let Some(directory) = pending.pop() {
+            let is_wanted = directory.as_os_str().is_empty() || is_included(rules, &directory, true);
+            let entries =
+                match fs::read_dir(self.top.join(&directory)).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
+                    Ok(entries) => entries,
+                    Err(error) if !is_wanted || error.kind() == io::ErrorKind::NotFound => continue,
+                    Err(error) => return Err(Failure::other(format!("{}: {error}", shown(&self.top.join(directory))))),
+                };
             if is_wanted && entries.iter().any(|entry| entry.file_name() == IGNORE_FILE) {
-                self.read_rules(&folder, rules, ignored)?;
+                self.read_rules(&directory, rules, ignored)?;
             }
-            if is_wanted && entries.is_empty() && !folder.as_os_str().is_empty() {
-                found.push(folder.as_os_str().as_bytes().to_vec());
+            if is_wanted && entries.is_empty() && !directory.as_os_str().is_empty() {
+                found.push(directory.as_os_str().as_bytes().to_vec());
             }
-            let only = self.entries.as_ref().filter(|_| folder.as_os_str().is_empty());
+            let only = self.entries.as_ref().filter(|_| directory.as_os_str().is_empty());
             for entry in entries.iter().filter(|entry| only.is_none_or(|only| only.contains(&entry.file_name()))) {
-                let (path, is_folder) =
-                    (folder.join(entry.file_name()), entry.file_type().is_ok_and(|kind| kind.is_dir()));
-                if is_folder && (rules.bring_any() || goes(rules, &path, true)) {
-                    open.push(path);
-                } else if !is_folder && goes(rules, &path, false) {
+                let (path, is_dir) =
+                    (directory.join(entry.file_name()), entry.file_type().is_ok_and(|kind| kind.is_dir()));
+                if is_dir && (rules.bring_any() || is_included(rules, &path, true)) {
+                    pending.push(path);
+                } else if !is_dir && is_included(rules, &path, false) {
                     found.push(path.into_os_string().into_vec());
                 }
             }
             if found.len() > FILES_MAX {
-                return Err(self.too_many());
+                return Err(self.too_many_files());
             }
         }
         Ok(found)
     }
 }
 
-/// A path that `--fetch` names, from the project's outermost folder on. It is typed as the command in `folder` would.
-pub(crate) fn result_path(folder: &str, typed: &Path) -> Result<PathBuf, Failure> {
-    let wrong = |why: &str| Failure::usage(format!("--fetch {}: {why}", shown(typed)));
-    let mut path = PathBuf::from(folder);
+/// Converts a `--fetch` path, given relative to the command's working directory, into a path relative to the project
+/// root.
+pub(crate) fn result_path(directory: &str, typed: &Path) -> Result<PathBuf, Failure> {
+    let invalid = |why: &str| Failure::usage(format!("--fetch {}: {why}", shown(typed)));
+    let mut path = PathBuf::from(directory);
     for part in typed.components() {
         match part {
             Component::Normal(name) if name.eq_ignore_ascii_case(".git") => {
-                return Err(wrong("nothing is fetched into .git"));
+                return Err(invalid("cannot fetch files into .git"));
             }
             Component::Normal(name) if name != "~" => path.push(name),
             Component::CurDir => {}
             Component::ParentDir if path.pop() => {}
-            _ => return Err(wrong("is outside the job's working folder: have the job copy it there")),
+            _ => return Err(invalid("is outside the job's working directory: have the job copy it there")),
         }
     }
     Ok(path)
 }
 
-/// What tells this folder of this user on this machine from all others.
-fn id_of(top: &Path) -> blake3::Hash {
+/// Returns a hash that uniquely identifies a directory of this user on this machine.
+fn directory_id(top: &Path) -> blake3::Hash {
     let mut hasher = blake3::Hasher::new();
     hasher.update(crate::workers::actor().as_bytes()).update(b"\0").update(top.as_os_str().as_bytes()).finalize()
 }
@@ -207,15 +221,15 @@ fn as_path(bytes: &[u8]) -> &Path {
     Path::new(OsStr::from_bytes(bytes))
 }
 
-/// Where hashes are kept between two runs; none where nothing can be written.
-fn cache_folder() -> Option<PathBuf> {
+/// Returns the directory that caches file hashes between runs, or `None` if it cannot be created.
+fn cache_directory() -> Option<PathBuf> {
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from).filter(|cache| cache.is_absolute());
     let cache = cache.or_else(|| Some(std::env::home_dir().filter(|home| home.is_absolute())?.join(".cache")))?;
-    let folder = cache.join("remuda/projects");
-    fs::create_dir_all(&folder).ok().map(|()| folder)
+    let directory = cache.join("remuda/projects");
+    fs::create_dir_all(&directory).ok().map(|()| directory)
 }
 
-/// This user's secret, with which workers sign their lists of files.
+/// Returns this user's secret key, with which workers sign their file lists. Creates the key on first use.
 fn signing_key(cache: &Path) -> Option<[u8; 32]> {
     let file = cache.join("key");
     let text = fs::read_to_string(&file).ok().filter(|text| !text.is_empty()).or_else(|| {
@@ -230,11 +244,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_result_is_named_as_the_command_would() {
-        for (folder, typed, path) in
+    fn fetch_paths_are_relative_to_the_working_directory() {
+        for (directory, typed, path) in
             [("", "out/", "out"), ("", ".", ""), ("a/b", "../../target/*.so", "target/*.so"), ("a", "./x", "a/x")]
         {
-            assert_eq!(result_path(folder, Path::new(typed)).ok(), Some(PathBuf::from(path)));
+            assert_eq!(result_path(directory, Path::new(typed)).ok(), Some(PathBuf::from(path)));
         }
         for typed in ["/etc/passwd", "../../x", "~/x", ".git/config", "b/.GIT"] {
             assert!(result_path("a", Path::new(typed)).is_err(), "{typed}");

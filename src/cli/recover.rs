@@ -1,6 +1,7 @@
-//! `recover`: makes the replica that is left a cluster of its own, after a majority was lost for good.
+//! The `remuda recover` command, which turns a surviving replica into a new cluster after a majority has been
+//! permanently lost.
 //!
-//! Never here: what becomes of the state (`remuda_server::raft`).
+//! `remuda_server::raft` performs the recovery itself.
 
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
@@ -10,7 +11,7 @@ use remuda_wire::convert::timestamp;
 use serde_json::json;
 
 use crate::args::{Context, RecoverArgs, SettingsArgs};
-use crate::cells::{facts, moment};
+use crate::cells::{format_time, key_value_list};
 use crate::daemon;
 use crate::failure::Failure;
 use crate::output::{self, Format};
@@ -18,7 +19,8 @@ use crate::streams::note;
 
 pub(crate) async fn recover(context: &Context, args: RecoverArgs) -> Result<(), Failure> {
     let first = if args.inspect {
-        // A look asks nobody and stores next to nothing: certificates may be missing, and the disk nearly full.
+        // Inspecting contacts no peers and writes almost nothing, so it should work without certificates and on a
+        // nearly full disk.
         let mut settings = daemon::replica_settings(&args.settings)?;
         settings.storage.disk_reserve_bytes = 0;
         (settings.tls.cert, settings.tls.key, settings.tls.ca) = (None, None, None);
@@ -33,19 +35,21 @@ pub(crate) async fn recover(context: &Context, args: RecoverArgs) -> Result<(), 
     let cluster = survivor.summary().cluster.clone();
     let confirmed = match args.confirm {
         Some(confirmed) => confirmed,
-        None => ask(survivor.summary())?,
+        None => prompt_for_cluster_id(survivor.summary())?,
     };
     if confirmed != cluster {
         return Err(Failure::usage(format!(
-            "this replica is of cluster {cluster}, not {confirmed:?}: nothing was changed"
+            "this replica belongs to cluster {cluster}, not {confirmed:?}: nothing was changed"
         )));
     }
     let successor = survivor.recover(&first).await?;
-    note("the old data is in `replica.before-recover`, beside the new; remove it once all is well");
-    report_successor(context, &first, &successor)
+    note(
+        "the old data was moved to `replica.before-recover` in the data directory; remove it once the new cluster works",
+    );
+    report_new_cluster(context, &first, &successor)
 }
 
-/// The replica that a new cluster begins with.
+/// Loads the configuration of the replica from which a new cluster starts.
 pub(crate) fn first_replica(args: &SettingsArgs) -> Result<FirstReplica, Failure> {
     let first = remuda_server::first_replica(&daemon::replica_settings(args)?)?;
     Ok(FirstReplica { lost: args.lost, ..first })
@@ -67,43 +71,54 @@ fn print(format: Format, summary: &SurvivorSummary) -> Result<(), Failure> {
 
 fn table(summary: &SurvivorSummary) -> String {
     let voters: Vec<_> = summary.voters.iter().map(|(id, peer)| format!("{id} at {peer}")).collect();
-    facts(vec![
+    key_value_list(vec![
         ("cluster", summary.cluster.clone()),
         ("replica", summary.replica.to_string()),
         ("last entry", format!("term {}, index {}", summary.term, summary.index)),
-        ("last change", moment(timestamp(summary.newest_ms))),
+        ("last change", format_time(timestamp(summary.newest_ms))),
         ("voters", voters.join("\n")),
     ])
 }
 
-/// Has the operator type the cluster's id, so that the command is not run by mistake.
-fn ask(summary: &SurvivorSummary) -> Result<String, Failure> {
+/// Prompts the operator to type the cluster's ID, to guard against running the command by mistake.
+fn prompt_for_cluster_id(summary: &SurvivorSummary) -> Result<String, Failure> {
     if !io::stdin().is_terminal() {
-        return Err(Failure::usage("without a terminal, name the cluster that is lost with --confirm"));
+        return Err(Failure::usage("standard input is not a terminal: pass the lost cluster's ID with --confirm"));
     }
     note(table(summary));
-    note("whatever the lost replicas have acknowledged after that is gone for good. To go on, type the cluster's id:");
+    note(
+        "any later changes that the lost replicas acknowledged will be lost permanently. To continue, type the cluster's ID:",
+    );
     let mut typed = String::new();
     io::stdin().read_line(&mut typed).map_err(|error| Failure::other(format!("cannot read the answer: {error}")))?;
     Ok(typed.trim().to_owned())
 }
 
-/// Says what was lost with the cluster before, and how the new one grows.
-pub(crate) fn report_successor(context: &Context, first: &FirstReplica, made: &Successor) -> Result<(), Failure> {
-    let lost = Duration::from_secs(made.made_ms.saturating_sub(made.newest_ms) / 1_000);
-    let newest = timestamp(made.newest_ms);
+/// Prints which changes were lost with the old cluster, and how to add replicas to the new one.
+pub(crate) fn report_new_cluster(
+    context: &Context,
+    first: &FirstReplica,
+    successor: &Successor,
+) -> Result<(), Failure> {
+    let lost = Duration::from_secs(successor.made_ms.saturating_sub(successor.newest_ms) / 1_000);
+    let newest = timestamp(successor.newest_ms);
     let others: Vec<_> = first.listed.iter().filter(|peer| **peer != first.peer).cloned().collect();
     if context.output == Format::Table {
-        let lost = format!("all changes after {}, which is {} ago", moment(newest), humantime::format_duration(lost));
+        let lost =
+            format!("all changes after {}, which is {} ago", format_time(newest), humantime::format_duration(lost));
         let mut next = "start this replica".to_owned();
         if !others.is_empty() {
-            next += ". Start the others with empty data folders, then:\nremuda cluster add ";
+            next += ". Start the others with empty data directories, then:\nremuda cluster add ";
             next += &others.join(" ");
         }
-        return output::line(&facts(vec![("cluster", made.cluster.clone()), ("lost", lost), ("next", next)]));
+        return output::line(&key_value_list(vec![
+            ("cluster", successor.cluster.clone()),
+            ("lost", lost),
+            ("next", next),
+        ]));
     }
     let lost = format!("{}s", lost.as_secs());
     let newest = newest.map(|at| at.to_string());
-    let made = json!({"cluster": made.cluster, "lastChange": newest, "lost": lost, "peerEndpoints": others});
-    output::value(context.output, &made, None)
+    let successor = json!({"cluster": successor.cluster, "lastChange": newest, "lost": lost, "peerEndpoints": others});
+    output::value(context.output, &successor, None)
 }

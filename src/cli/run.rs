@@ -1,24 +1,25 @@
-//! `run`: lease a worker, run a command on it as if it ran here, and return the worker, whatever happens.
+//! The `remuda run` command, which leases a worker, runs a command on it as if it were local, and always returns the
+//! worker.
 //!
 //! ```text
 //!   acquire ──> execute ──> attach ──exit──> return ──commit──> the job's status
 //!                  ▲           │  ▲ stdout, stderr               └─ --wait-clean: when the receipt is accepted
-//!      stdin ──────┘           └──┴─ re-attached by offset when the agent or the way to it breaks
+//!      stdin ──────┘           └──┴─ reattached by offset if the agent or the connection fails
 //! ```
 //!
-//! A project is sent between the acquire and the command, and results are fetched before the return, see `copy/project.rs`.
+//! A project is uploaded between the acquire and the command, and results are fetched before the return (see
+//! `copy/project.rs`).
 //!
-//! A first SIGINT, SIGTERM or SIGHUP goes to the job; when it has not ended after as long as its pool lets jobs take, or at the
-//! second one, the worker is returned with the job still running: cleaning stops it. A signal during the return ends the wait for
-//! it. A failure of our own is status 125.
+//! The first SIGINT, SIGTERM or SIGHUP is forwarded to the job. If the job has not exited after the pool's grace
+//! period, or a second signal arrives, the worker is returned with the job still running, and cleaning stops it. A
+//! signal during the return ends the wait for it. If Remuda itself fails, the exit status is 125.
 //!
-//! Signals that do not usually end programs go to the job alone. When a reader closes our output, the job's is closed too.
+//! Signals that do not normally terminate a program are only forwarded. When a reader closes our output, the job's
+//! output is closed too.
 //!
-//! With `--detach` the agent takes the lease over once the command runs, and this process ends; `logs.rs` shows the rest.
-//!
-//! Further commands under a lease that is held already are run in the same way, see `exec.rs`, `shell.rs` and `copy.rs`.
-//!
-//! Never here: cleaning up on the worker; that is what the return does.
+//! With `--detach`, the agent takes over the lease once the command is running, and this process exits. `logs.rs` shows
+//! the output later. `exec.rs`, `shell.rs` and `copy.rs` use the same machinery for further commands under an existing
+//! lease.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -36,24 +37,24 @@ use remuda_wire::agent::v1::ExitStatus;
 use remuda_wire::v1::JobOutcome;
 use tokio::sync::mpsc;
 
-use crate::args::{Context, RunArgs, TerminalArgs, WantedArgs};
+use crate::args::{Context, LeaseRequestArgs, RunArgs, TerminalArgs};
 use crate::failure::Failure;
-use crate::lease_file::StoredLease;
+use crate::lease_file::LeaseFileGuard;
 use crate::signals::Signals;
 use crate::workers::actor;
 use crate::{leases, names, waiting};
-use copy::{Files, tell};
+use copy::{JobFiles, print_progress};
 pub(crate) use copy::{copy, fetch_results, send_project};
 pub(crate) use environment::environment;
 pub(crate) use exec::exec;
-pub(crate) use guard::guard;
+pub(crate) use guard::acquire_and_run;
 use input::Input;
 pub(crate) use logs::logs;
 use relay::RelayedSignals;
 use report::Report;
 use screen::{OutputError, Stream};
 pub(crate) use shell::shell;
-use terms::Terms;
+use terms::LeaseTerms;
 
 mod copy;
 mod environment;
@@ -70,39 +71,41 @@ mod screen;
 mod shell;
 mod terms;
 
-/// Bounds of a run.
+/// Timeouts of `remuda run`.
 mod limits {
     use std::time::Duration;
 
-    /// With `--wait-clean`: all the attempts that a pool makes by default, with their pauses.
-    pub(super) const CLEAN: Duration = Duration::from_secs(5 * 60);
+    /// How long `--wait-clean` waits. This covers a pool's default number of cleaning attempts and the pauses between
+    /// them.
+    pub(super) const WAIT_CLEAN_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 }
 
-/// Statuses as shells have them.
-pub(crate) const OURS: u8 = 125;
+/// The exit status when Remuda itself fails. This and the next two statuses follow the conventions of shells.
+pub(crate) const REMUDA_FAILED: u8 = 125;
 const NOT_EXECUTABLE: u8 = 126;
-const NO_COMMAND: u8 = 127;
+const COMMAND_NOT_FOUND: u8 = 127;
 
-/// The label that has a job's key, unless a pool names another.
-const JOB_KEY: &str = "job-key";
+/// The label that holds a job's key, unless the pool configures a different one.
+const JOB_KEY_LABEL: &str = "job-key";
 
-/// Commands that only a shell knows, as people type them first in a line.
-const OF_SHELLS: [&str; 10] = ["cd", "export", "source", ".", "set", "unset", "ulimit", "umask", "alias", "eval"];
+/// Shell builtins that users may mistakenly pass as the program.
+const SHELL_BUILTINS: [&str; 10] = ["cd", "export", "source", ".", "set", "unset", "ulimit", "umask", "alias", "eval"];
 
-/// How the job went, as far as this process saw.
-enum End {
-    /// It ended.
+/// How a job ended, as observed by this process.
+enum JobEnd {
+    /// The job exited.
     Exited(Exit),
-    /// It was given up after this signal to us. It may have ended, with only its output still to be written.
+    /// We stopped waiting after receiving this signal. The job may already have exited, with only its output left to
+    /// write.
     Signalled(i32, Option<ExitStatus>),
 }
 
-/// The job's end, and what became of its output.
+/// A job's exit status, and whether its output was delivered.
 struct Exit {
     status: ExitStatus,
-    /// Its output was closed by the reader, so its status says nothing about the job.
-    unread: bool,
-    /// Bytes of output that never arrived here.
+    /// Whether our reader closed the output early, in which case the exit status does not reflect the job's success.
+    output_closed: bool,
+    /// The number of output bytes that were lost.
     missing: u64,
 }
 
@@ -113,86 +116,88 @@ pub(crate) async fn run(context: &Context, args: RunArgs) -> ExitCode {
     };
     let ended = run_and_return(context, args, &mut report).await;
     match (report.end(&ended), ended) {
-        // The job's own failure is more to know than that of the file.
-        (Err(unwritten), Ok(0)) => exit(Err(unwritten)),
+        // Failing to write the status file only determines the exit status if the job succeeded.
+        (Err(write_failure), Ok(0)) => exit(Err(write_failure)),
         (written, ended) => {
-            if let Err(unwritten) = written {
-                unwritten.print();
+            if let Err(write_failure) = written {
+                write_failure.print();
             }
             exit(ended)
         }
     }
 }
 
-/// The command's status, or ours.
+/// Converts a result into the exit code: the command's status, or 125 after printing the failure.
 fn exit(ended: Result<u8, Failure>) -> ExitCode {
     match ended {
         Ok(status) => ExitCode::from(status),
         Err(failure) => {
             failure.print();
-            ExitCode::from(OURS)
+            ExitCode::from(REMUDA_FAILED)
         }
     }
 }
 
 async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -> Result<u8, Failure> {
-    let place: Vec<&str> = args.wanted.pool.iter().flat_map(|pool| ["--pool", pool]).collect();
-    needs_no_terminal(&args.terminal, &place, &args.command)?;
+    let pool_args: Vec<&str> = args.wanted.pool.iter().flat_map(|pool| ["--pool", pool]).collect();
+    reject_tty_flag(&args.terminal, &pool_args, &args.command)?;
     let env = environment(&args.env)?;
-    let mut files = Files::new(args.folder.as_deref(), &args.fetch.paths)?;
+    let mut files = JobFiles::new(args.directory.as_deref(), &args.fetch.paths)?;
     files.no_cache = args.no_cache;
     let mut signals = Signals::new()?;
     let client = context.client()?.held_by(&actor());
     let mut wanted = args.wanted;
-    report.job = Some(wanted.job.get_or_insert_with(|| names::job(program(&args.command))).clone());
-    let times = (waiting::patience(args.wait, leases::WAIT), args.ttl);
+    report.job = Some(wanted.job.get_or_insert_with(|| names::generate_job_name(program(&args.command))).clone());
+    let times = (waiting::wait_timeout(args.wait, leases::DEFAULT_WAIT), args.ttl);
     let lease = tokio::select! {
         lease = acquire(&client, &wanted, &files, times) => lease?,
         signal = signals.next() => {
-            tokio::time::sleep(crate::signals::GOODBYE).await;
-            return Ok(signalled(signal));
+            tokio::time::sleep(crate::signals::CANCEL_GRACE_PERIOD).await;
+            return Ok(signal_status(signal));
         }
     };
     report.worker = Some(lease.worker().to_string());
     let job = JobCommand { command: args.command, env, input: !args.no_input && !args.detach };
-    // Meanwhile `remuda exec` and `remuda shell` find it.
-    let stored = StoredLease::new(lease.key());
-    let terms = Terms::of(&client, lease.worker());
+    // Store the lease so that `remuda exec` and `remuda shell` can find it while the job runs.
+    let stored = LeaseFileGuard::new(lease.key());
+    let terms = LeaseTerms::new(&client, lease.worker());
     let mut start_attempted = false;
     let running = execute(&client, lease.clone(), (job, &mut files, args.detach), &mut signals, &mut start_attempted);
-    let end = terms.bind(running).await;
+    let end = terms.watch_job(running).await;
     let Some(end) = end.transpose() else {
         drop(stored);
-        return detached(&lease, report).await;
+        return report_detached(&lease, report).await;
     };
     let fetched = match &end {
-        Ok(End::Exited(_)) => files.fetch((&client, &lease), &mut signals).await,
-        Ok(End::Signalled(..)) | Err(_) => Ok(()),
+        Ok(JobEnd::Exited(_)) => files.fetch((&client, &lease), &mut signals).await,
+        Ok(JobEnd::Signalled(..)) | Err(_) => Ok(()),
     };
     drop(stored);
     let ended = match &end {
-        Ok(End::Exited(Exit { status: ended, .. }) | End::Signalled(_, Some(ended))) => Some(ended),
-        Ok(End::Signalled(_, None)) | Err(_) => None,
+        Ok(JobEnd::Exited(Exit { status: ended, .. }) | JobEnd::Signalled(_, Some(ended))) => Some(ended),
+        Ok(JobEnd::Signalled(_, None)) | Err(_) => None,
     };
-    let unread = matches!(&end, Ok(End::Exited(exit)) if exit.unread);
-    let well = unread || ended.is_some_and(|ended| status(ended) == 0);
-    let outcome = if well { JobOutcome::Success } else { JobOutcome::Failure };
-    let exit_code = ended.and_then(code_of);
+    let output_closed = matches!(&end, Ok(JobEnd::Exited(exit)) if exit.output_closed);
+    let succeeded = output_closed || ended.is_some_and(|ended| status(ended) == 0);
+    let outcome = if succeeded { JobOutcome::Success } else { JobOutcome::Failure };
+    let exit_code = ended.and_then(job_exit_code);
     report.job_status = exit_code;
     report.not_started = ended.map(|ended| ended.failure.clone()).filter(|failure| !failure.is_empty());
     let wait = if args.wait_clean { Wait::Clean } else { Wait::after(&files) };
     let result = start_attempted.then_some((outcome, exit_code));
-    let returned = give_back(&client, &lease, result, wait, &mut signals).await;
+    let returned = return_worker(&client, &lease, result, wait, &mut signals).await;
     if matches!(&returned, Err(Failure::Return(WorkerReturnError::Stale(_))))
-        && let Some(stopped) = terms::stopped(&client, lease.key()).await
+        && let Some(stopped) = terms::stopped_failure(&client, lease.key()).await
     {
         return Err(stopped);
     }
-    // The first failure is what the user needs to know; a failed return is printed as well.
+    // Report the first failure. If the return failed too, print that as well.
     match (end, returned) {
         (Ok(_), Err(failure)) => terms.explain(Err(failure)).await,
-        (Ok(End::Signalled(signal, _)), Ok(_)) | (Ok(End::Exited(_)), Ok(Some(signal))) => Ok(signalled(signal)),
-        (Ok(End::Exited(exit)), Ok(None)) => exit.status_after(fetched, "job"),
+        (Ok(JobEnd::Signalled(signal, _)), Ok(_)) | (Ok(JobEnd::Exited(_)), Ok(Some(signal))) => {
+            Ok(signal_status(signal))
+        }
+        (Ok(JobEnd::Exited(exit)), Ok(None)) => exit.status_after(fetched, "job"),
         (Err(failure), returned) => {
             if let Err(second) = returned {
                 second.print();
@@ -203,9 +208,10 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -
 }
 
 impl Exit {
-    /// The status of a command that has ended. Its own failure is more to know than that of what was to follow.
+    /// Returns the exit status of a finished command. The command's own failure takes precedence over a failure to
+    /// fetch results.
     fn status_after(&self, fetched: Result<(), Failure>, what: &str) -> Result<u8, Failure> {
-        explain(&self.status);
+        explain_start_failure(&self.status);
         match (status(&self.status), fetched) {
             (0, Err(failure)) => Err(failure),
             (0, Ok(())) if self.missing > 0 => {
@@ -224,42 +230,47 @@ fn program(command: &[OsString]) -> &OsStr {
     command.first().map_or(OsStr::new(""), OsString::as_os_str)
 }
 
-/// Leases a worker whose agent answers. The job has its name already.
+/// Leases a worker whose agent responds. `wanted` must already have a job name.
 async fn acquire(
     client: &Client,
-    wanted: &WantedArgs,
-    files: &Files,
+    wanted: &LeaseRequestArgs,
+    files: &JobFiles,
     times: (Duration, Option<Duration>),
 ) -> Result<Lease, Failure> {
     let mut request = leases::request(client, wanted, OsStr::new(""), times).await?;
     if let Some(project) = files.project() {
-        request.job_labels.entry(JOB_KEY.to_owned()).or_insert_with(|| project.key.clone());
+        request.job_labels.entry(JOB_KEY_LABEL.to_owned()).or_insert_with(|| project.key.clone());
     }
-    waiting::for_workers(client, (&request, 1), async |asked| client.acquire_in_reach(asked, say_given_up).await).await
+    waiting::acquire_with_status(client, (&request, 1), async |asked| {
+        client.acquire_in_reach(asked, report_unresponsive_agent).await
+    })
+    .await
 }
 
-/// Refuses `-t`, as `docker run` has it, with the line that does what is meant.
-fn needs_no_terminal(terminal: &TerminalArgs, place: &[&str], command: &[OsString]) -> Result<(), Failure> {
+/// Rejects the `-t` flag known from `docker run`, and suggests the equivalent `remuda shell` command.
+fn reject_tty_flag(terminal: &TerminalArgs, pool_args: &[&str], command: &[OsString]) -> Result<(), Failure> {
     if !terminal.is_wanted {
         return Ok(());
     }
     let command = command.iter().map(|word| word.to_string_lossy());
-    let words = place.iter().copied().chain(["--"]).map(Cow::Borrowed).chain(command);
+    let words = pool_args.iter().copied().chain(["--"]).map(Cow::Borrowed).chain(command);
     let words: Vec<_> = words.filter(|word| !word.is_empty()).collect();
-    Err(Failure::usage(format!("only `remuda shell` gives a terminal: remuda shell {}", words.join(" "))))
+    Err(Failure::usage(format!("only `remuda shell` allocates a terminal: remuda shell {}", words.join(" "))))
 }
 
-fn say_given_up(worker: &WorkerId) {
+fn report_unresponsive_agent(worker: &WorkerId) {
     crate::streams::note(format_args!(
         "remuda: the agent of {worker} does not answer; nothing was started there, and the worker is returned"
     ));
 }
 
-/// Returns the worker. A signal ends the wait and is given back: before the commit it takes a second one, since without
-/// the return the worker stays away until its lease ends.
+/// Returns the worker to its pool. Yields the signal number if a signal ended the wait for cleaning.
+///
+/// Before the return is committed, it takes two signals to abort, because otherwise the worker stays leased until its
+/// lease expires.
 ///
 /// `result` is the job's outcome and exit code, or `None` if we failed before anything was started.
-async fn give_back(
+async fn return_worker(
     client: &Client,
     lease: &Lease,
     result: impl Into<Option<(JobOutcome, Option<u8>)>>,
@@ -289,8 +300,8 @@ async fn give_back(
     let waited = async {
         match wait {
             Wait::No => {}
-            Wait::Caches => Terms::of(client, worker).let_caches_return(&name).await,
-            Wait::Clean => return client.finish_return(&name, limits::CLEAN).await.map(drop),
+            Wait::Caches => LeaseTerms::new(client, worker).wait_for_caches(&name).await,
+            Wait::Clean => return client.finish_return(&name, limits::WAIT_CLEAN_TIMEOUT).await.map(drop),
         }
         Ok(())
     };
@@ -304,17 +315,17 @@ async fn give_back(
     }
 }
 
-/// What is waited for, once a return has begun.
+/// How much of a return to wait for after it is committed.
 #[derive(Debug, Clone, Copy)]
 enum Wait {
     No,
-    /// A moment, so that the next job finds the caches.
+    /// Wait briefly, so that the next job can find this job's caches.
     Caches,
     Clean,
 }
 
 impl Wait {
-    fn after(files: &Files) -> Self {
+    fn after(files: &JobFiles) -> Self {
         if files.project().is_some() { Self::Caches } else { Self::No }
     }
 }
@@ -323,114 +334,122 @@ impl Wait {
 struct JobCommand {
     command: Vec<OsString>,
     env: HashMap<String, String>,
-    /// Whether it gets our standard input.
+    /// Whether our standard input is forwarded to the command.
     input: bool,
 }
 
-/// Sends the project, and runs the command. None: it was to be detached, and the agent has taken it over.
+/// Uploads the project and runs the command. Returns `None` if the job was detached and the agent has taken it over.
 ///
 /// Sets `start_attempted` before it asks the agent to start the command.
 async fn execute(
     client: &Client,
     lease: Lease,
-    (job, files, detach): (JobCommand, &mut Files, bool),
+    (job, files, detach): (JobCommand, &mut JobFiles, bool),
     signals: &mut Signals,
     start_attempted: &mut bool,
-) -> Result<Option<End>, Failure> {
+) -> Result<Option<JobEnd>, Failure> {
     let sent = match files.send((client, &lease), signals).await {
-        Err(Failure::Interrupted) => return Ok(Some(End::Signalled(signals.first(), None))),
+        Err(Failure::Interrupted) => return Ok(Some(JobEnd::Signalled(signals.first(), None))),
         sent => sent?.map(|sent| format!(", {sent}")),
     };
-    tell(&lease, &format!("{}{}", lease.key().job, sent.unwrap_or_default()));
-    let execution = client.execution(lease.key())?.in_folder(files.folder()).without_cache(files.no_cache);
-    let execution = Arc::new(merged_if_one(execution));
+    print_progress(&lease, &format!("{}{}", lease.key().job, sent.unwrap_or_default()));
+    let execution = client.execution(lease.key())?.in_folder(files.work_dir()).without_cache(files.no_cache);
+    let execution = Arc::new(merge_output_if_shared(execution));
     *start_attempted = true;
     if detach {
         let started = tokio::select! {
             started = execution.detach(job.command.clone(), job.env.clone(), files.results()) => started?,
-            signal = signals.next() => return Ok(Some(End::Signalled(signal, None))),
+            signal = signals.next() => return Ok(Some(JobEnd::Signalled(signal, None))),
         };
         if started.detached {
-            say_what_stays(&lease, files, started.keeps_output);
+            print_detach_notice(&lease, files, started.keeps_output);
             return Ok(None);
         }
         let worker = lease.worker();
         crate::streams::note(format_args!(
-            "remuda: the agent of {worker} runs an earlier release, so the job stays here"
+            "remuda: the agent of {worker} runs an earlier release, so the job stays attached"
         ));
     }
     follow(&execution, (client, lease), job, signals).await.map(Some)
 }
 
-/// Names a job that its agent has taken over. The status is 0, unless its command could not be started.
-async fn detached(lease: &Lease, report: &mut Report) -> Result<u8, Failure> {
+/// Prints the name of a detached job. Returns status 0 unless its command could not be started.
+async fn report_detached(lease: &Lease, report: &mut Report) -> Result<u8, Failure> {
     crate::streams::line(lease.job().as_str())?;
     let commands = Logs::new(lease.key())?.commands().await.unwrap_or_default().commands;
     let exit = commands.into_iter().find(|command| command.id.is_empty()).and_then(|own| own.exit);
     let Some(exit) = exit.filter(|exit| !exit.failure.is_empty()) else { return Ok(0) };
-    explain(&exit);
+    explain_start_failure(&exit);
     report.not_started = Some(exit.failure.clone());
     Ok(status(&exit))
 }
 
-/// Before somebody waits a night for it.
-fn say_what_stays(lease: &Lease, files: &Files, keeps_output: bool) {
+/// Tells the user right away what a detached job will keep, so that they do not find out after waiting for it.
+fn print_detach_notice(lease: &Lease, files: &JobFiles, keeps_output: bool) {
     let job = lease.job();
     match (keeps_output, files.results().is_empty()) {
         (false, _) => crate::streams::note(format_args!(
-            "warning: the host of {} keeps neither output nor files of ended jobs; only the status will be known",
+            "warning: the host of {} does not keep the output or files of finished jobs; only the exit status will be available",
             lease.worker()
         )),
-        (true, true) => tell(lease, &format!("`remuda logs -f {job}` shows it. No files are kept: see --fetch")),
-        (true, false) => tell(lease, &format!("`remuda logs -f {job}` shows it, `remuda fetch` its files")),
+        (true, true) => print_progress(
+            lease,
+            &format!("follow it with `remuda logs -f {job}`. No files are kept unless you use --fetch"),
+        ),
+        (true, false) => print_progress(
+            lease,
+            &format!("follow it with `remuda logs -f {job}`, and get its files with `remuda fetch`"),
+        ),
     }
 }
 
-/// The command's output is one where ours is.
-fn merged_if_one(execution: Execution) -> Execution {
-    if screen::is_one() { execution.merging_output() } else { execution }
+/// Merges the command's stdout and stderr if ours go to the same destination.
+fn merge_output_if_shared(execution: Execution) -> Execution {
+    if screen::stdout_is_stderr() { execution.merging_output() } else { execution }
 }
 
-/// Starts a command, and passes its input, output and signals on until it has ended or is given up.
+/// Starts a command and forwards its input, output and signals until it exits or we stop waiting.
 async fn follow(
     execution: &Arc<Execution>,
     (client, lease): (&Client, Lease),
     job: JobCommand,
     signals: &mut Signals,
-) -> Result<End, Failure> {
+) -> Result<JobEnd, Failure> {
     let mut relayed = RelayedSignals::listen()?;
     tokio::select! {
         started = execution.start_os(job.command, job.env, job.input) => started?,
-        signal = signals.next() => return Ok(End::Signalled(signal, None)),
+        signal = signals.next() => return Ok(JobEnd::Signalled(signal, None)),
     };
-    attend(execution, (client, lease), job.input, (Some(signals), &mut relayed)).await
+    forward_io(execution, (client, lease), job.input, (Some(signals), &mut relayed)).await
 }
 
-/// The same for a command that was started. `input`: it gets our standard input. Without `signals` the caller minds those.
-async fn attend(
+/// Forwards the input, output and signals of a command that is already running.
+///
+/// Standard input is only forwarded if `input` is set. If `signals` is `None`, the caller handles termination signals.
+async fn forward_io(
     execution: &Arc<Execution>,
     (client, mut lease): (&Client, Lease),
     input: bool,
     (mut signals, relayed): (Option<&mut Signals>, &mut RelayedSignals),
-) -> Result<End, Failure> {
-    let input = input.then(|| Input::pass_to(Arc::clone(execution)));
+) -> Result<JobEnd, Failure> {
+    let input = input.then(|| Input::forward_to(Arc::clone(execution)));
     let mut attachment = execution.attach();
     let (outputs, mut errors) = screen::start();
     let mut outputs = Some(outputs);
-    let (mut received, mut patience) = (0, None);
+    let (mut received, mut grace_period) = (0, None);
     let (mut waiting, mut exited) = (None, None);
-    let (mut unread, mut missing) = (false, 0);
+    let (mut output_closed, mut missing) = (false, 0);
     loop {
         tokio::select! {
             output = attachment.next(), if waiting.is_none() && exited.is_none() => match output {
                 Some(Ok(Output::Exit(status))) => {
                     if let Some(input) = &input {
-                        input.leave(status.stdin_bytes).await;
+                        input.finish(status.stdin_bytes).await;
                     }
                     (exited, outputs) = (Some(status), None);
                 }
                 Some(Ok(output)) => {
-                    if let Output::Dropped(bytes) = &output && !unread {
+                    if let Output::Dropped(bytes) = &output && !output_closed {
                         missing += bytes;
                     }
                     waiting = Some(output);
@@ -438,15 +457,15 @@ async fn attend(
                 Some(Err(error)) => return Err(error.into()),
                 None => return Err(Failure::other("the job's output ended without an exit status")),
             },
-            room = room(outputs.clone()), if waiting.is_some() => {
-                if let (Some(room), Some(output)) = (room, waiting.take()) {
-                    // The sender that comes back is one of two.
-                    drop(room.send(output));
+            reserve_output = reserve_output(outputs.clone()), if waiting.is_some() => {
+                if let (Some(reserve_output), Some(output)) = (reserve_output, waiting.take()) {
+                    // `send` returns its sender, which is only a clone and can be dropped.
+                    drop(reserve_output.send(output));
                 }
             }
             error = errors.recv() => match (error, exited.take()) {
-                (Some(OutputError::Unread(stream)), exit) => {
-                    (unread, exited) = (true, exit);
+                (Some(OutputError::Closed(stream)), exit) => {
+                    (output_closed, exited) = (true, exit);
                     let execution = Arc::clone(execution);
                     let stdout = stream == Stream::Stdout;
                     tokio::spawn(async move { execution.close_output(stdout, !stdout).await });
@@ -454,15 +473,15 @@ async fn attend(
                 (Some(OutputError::Failed(error)), _) => {
                     return Err(Failure::other(format!("cannot write the job's output: {}", std::io::Error::from(error))));
                 }
-                (None, Some(status)) => return Ok(End::Exited(Exit { status, unread, missing })),
+                (None, Some(status)) => return Ok(JobEnd::Exited(Exit { status, output_closed, missing })),
                 (None, None) => return Err(Failure::other("the job's output cannot be written any more")),
             },
-            signal = next_of(&mut signals) => {
+            signal = next_signal(&mut signals) => {
                 if received != 0 {
-                    return Ok(End::Signalled(received, exited));
+                    return Ok(JobEnd::Signalled(received, exited));
                 }
                 received = signal;
-                patience = Some(Box::pin(Terms::of(client, lease.worker()).grace()));
+                grace_period = Some(Box::pin(LeaseTerms::new(client, lease.worker()).grace()));
                 let execution = Arc::clone(execution);
                 tokio::spawn(async move { execution.signal(signal).await });
             }
@@ -470,28 +489,28 @@ async fn attend(
                 let execution = Arc::clone(execution);
                 tokio::spawn(async move { execution.signal(signal).await });
             }
-            () = end_of(&mut patience) => return Ok(End::Signalled(received, exited)),
-            failure = lost(&mut lease), if exited.is_none() => return Err(failure),
+            () = grace_period_end(&mut grace_period) => return Ok(JobEnd::Signalled(received, exited)),
+            failure = wait_until_lost(&mut lease), if exited.is_none() => return Err(failure),
         }
     }
 }
 
-async fn next_of(signals: &mut Option<&mut Signals>) -> i32 {
+async fn next_signal(signals: &mut Option<&mut Signals>) -> i32 {
     match signals {
         Some(signals) => signals.next().await,
         None => std::future::pending().await,
     }
 }
 
-async fn end_of(patience: &mut Option<Pin<Box<impl Future<Output = ()>>>>) {
-    match patience {
-        Some(patience) => patience.await,
+async fn grace_period_end(grace_period: &mut Option<Pin<Box<impl Future<Output = ()>>>>) {
+    match grace_period {
+        Some(grace_period) => grace_period.await,
         None => std::future::pending().await,
     }
 }
 
-/// Ends when the job can no longer be ours: the lease is no more, or the job is known to be gone.
-pub(crate) async fn lost(lease: &mut Lease) -> Failure {
+/// Waits until the lease ends or the job is known to be gone, and returns the failure to report.
+pub(crate) async fn wait_until_lost(lease: &mut Lease) -> Failure {
     loop {
         let standing = lease.standing();
         if let Some(ended) = standing.ended {
@@ -507,12 +526,12 @@ pub(crate) async fn lost(lease: &mut Lease) -> Failure {
     }
 }
 
-/// Room for a piece of output; None when nothing takes any more.
-async fn room(outputs: Option<mpsc::Sender<Output>>) -> Option<mpsc::OwnedPermit<Output>> {
+/// Reserves space for one chunk in the output channel. Returns `None` if the channel is closed.
+async fn reserve_output(outputs: Option<mpsc::Sender<Output>>) -> Option<mpsc::OwnedPermit<Output>> {
     outputs?.reserve_owned().await.ok()
 }
 
-fn explain(exit: &ExitStatus) {
+fn explain_start_failure(exit: &ExitStatus) {
     if exit.failure.is_empty() {
         return;
     }
@@ -522,44 +541,47 @@ fn explain(exit: &ExitStatus) {
     }
 }
 
-/// What may have been meant by a command that was not found: it is the name of a program, and looked for on the worker.
+/// Returns a hint for a command that was not found, based on common mistakes such as passing a shell line or a local
+/// file.
 fn hint(failure: &str) -> Option<&'static str> {
     let (program, _) = failure.strip_prefix("NOT_FOUND: ")?.rsplit_once(": ")?;
-    if program.contains(|sign: char| sign.is_whitespace() || ";&|<>".contains(sign)) {
-        return Some("this is one word, and so the name of one program; for a command line run a shell: -- sh -c '..'");
+    if program.contains(|character: char| character.is_whitespace() || ";&|<>".contains(character)) {
+        return Some(
+            "the whole argument was taken as a program name; to run a command line, use a shell: -- sh -c '..'",
+        );
     }
-    if OF_SHELLS.contains(&program) {
-        return Some("that is a word of shells and no program; run one: -- sh -c 'cd build && make'");
+    if SHELL_BUILTINS.contains(&program) {
+        return Some("that is a shell builtin, not a program; use a shell: -- sh -c 'cd build && make'");
     }
     if program.split_once('=').is_some_and(|(name, _)| !name.is_empty() && !name.contains('/')) {
-        return Some("variables of the command stand before the `--`: --env NAME=VALUE");
+        return Some("set the command's environment variables before the `--`: --env NAME=VALUE");
     }
-    let is_here = program.contains('/') && Path::new(program).exists();
-    is_here.then_some(
-        "that file is on this machine: `remuda run . -- ..` sends its folder along, and `remuda cp` copies files",
+    let exists_locally = program.contains('/') && Path::new(program).exists();
+    exists_locally.then_some(
+        "that file exists only on this machine: upload its directory with `remuda run . -- ..`, or copy it with `remuda cp`",
     )
 }
 
 pub(crate) fn status(exit: &ExitStatus) -> u8 {
     if exit.failure.starts_with("NOT_FOUND") {
-        return NO_COMMAND;
+        return COMMAND_NOT_FOUND;
     }
     if exit.failure.starts_with("NOT_EXECUTABLE") {
         return NOT_EXECUTABLE;
     }
     if !exit.failure.is_empty() {
-        return OURS;
+        return REMUDA_FAILED;
     }
-    if exit.signal != 0 { signalled(exit.signal) } else { u8::try_from(exit.code & 0xff).unwrap_or(OURS) }
+    if exit.signal != 0 { signal_status(exit.signal) } else { u8::try_from(exit.code & 0xff).unwrap_or(REMUDA_FAILED) }
 }
 
-/// The status that the job itself ended with; none where it never began.
-fn code_of(exit: &ExitStatus) -> Option<u8> {
+/// Returns the job's own exit code, or `None` if it never started.
+fn job_exit_code(exit: &ExitStatus) -> Option<u8> {
     exit.failure.is_empty().then(|| status(exit))
 }
 
-fn signalled(signal: i32) -> u8 {
-    u8::try_from(128 + (signal & 0x7f)).unwrap_or(OURS)
+fn signal_status(signal: i32) -> u8 {
+    u8::try_from(128 + (signal & 0x7f)).unwrap_or(REMUDA_FAILED)
 }
 
 #[cfg(test)]
@@ -567,7 +589,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn statuses_are_those_of_shells() {
+    fn exit_statuses_follow_shell_conventions() {
         let exit =
             |code, signal, failure: &str| ExitStatus { code, signal, failure: failure.into(), ..Default::default() };
         assert_eq!(status(&exit(0, 0, "")), 0);
@@ -578,11 +600,11 @@ mod tests {
         assert_eq!(status(&exit(127, 0, "NOT_FOUND: nosuch")), 127);
         assert_eq!(status(&exit(126, 0, "NOT_EXECUTABLE: /etc/passwd")), 126);
         assert_eq!(status(&exit(0, 0, "no space left")), 125);
-        assert_eq!(signalled(2), 130);
+        assert_eq!(signal_status(2), 130);
     }
 
     #[test]
-    fn a_command_that_was_not_found_may_be_a_line_or_a_file_of_this_machine() {
+    fn hints_at_shell_lines_and_local_files_when_not_found() {
         let missing = |program: &str| hint(&format!("NOT_FOUND: {program}: No such file or directory (os error 2)"));
         for line in ["make test", "ls;pwd", "cd"] {
             assert!(missing(line).is_some_and(|hint| hint.contains("sh -c")), "{line}");
@@ -593,7 +615,7 @@ mod tests {
             assert_eq!(missing(other), None);
         }
         assert_eq!(hint("NOT_EXECUTABLE: a b: Permission denied (os error 13)"), None);
-        // As an older agent has it.
+        // Older agents do not include the program's name.
         assert_eq!(hint("NOT_FOUND: No such file or directory (os error 2)"), None);
     }
 }

@@ -1,18 +1,19 @@
-//! `runners`: the jobs of a CI system on leased workers, one job for each lease.
+//! The `remuda runners` command, which runs the jobs of a CI system on leased workers, one job per lease.
 //!
 //! ```text
-//!   CI server <──poll── engine ──plan──> a runner for each job that waits:
-//!                                        lease ─> send software ─> register ─> run ─> describe ─> return ─> unregister
+//!   CI server <──poll── engine ──plan──> one runner for each waiting job:
+//!                                        lease ─> upload software ─> register ─> run ─> describe ─> return ─> unregister
 //! ```
 //!
-//! It is a plain client of the cluster. `engine.rs` keeps as many runners as `plan.rs` wants, `runner.rs` is the life of one, and each
-//! CI system is a `Source`. All runners are futures of one task, so what they share needs no locks.
+//! The command is an ordinary client of the cluster. `engine.rs` keeps as many runners as `plan.rs` asks for,
+//! `runner/` handles the lifecycle of one runner, and each CI system implements `Source`. Workflows are interpreted
+//! by the CI system's own runner program. All runners are futures in a single task, so their shared state needs no
+//! locks.
 //!
-//! Invariants
-//! * A token of the CI server reaches a worker only where the system's runner cannot do without it.
-//! * No secret stands in a command line.
+//! # Invariants
 //!
-//! Never here: workflows. The system's own runner reads them.
+//! * The CI server's token only reaches a worker if that system's runner cannot work without it.
+//! * Secrets never appear on a command line.
 
 mod buildkite;
 mod check;
@@ -36,19 +37,19 @@ use remuda_wire::v1::root_settings::Network;
 use remuda_wire::{selector, v1};
 use tokio_util::sync::CancellationToken;
 
-use crate::args::{CiServerArgs, Context, IdleArgs, RunnersArgs, RunnersCommand, SystemCommand};
+use crate::args::{CiServerArgs, CiSystemCommand, Context, IdleArgs, RunnersArgs, RunnersCommand};
 use crate::failure::Failure;
 use crate::workers::actor;
 use crate::{daemon, names, run};
 use software::Software;
 use source::Source;
 
-/// What was typed, checked.
+/// The validated command-line options of the runner engine.
 struct Settings {
     args: RunnersArgs,
-    /// What is asked of the cluster for each runner, but for what its job adds.
+    /// The base acquire request for every runner. Each job adds its own name, labels and priority.
     acquire: Acquire,
-    /// `pools/{pool}`.
+    /// The pool's resource name, `pools/{pool}`.
     pool: String,
     env: HashMap<String, String>,
     software: Software,
@@ -61,18 +62,20 @@ pub(crate) async fn runners(context: &Context, command: RunnersCommand) -> Resul
         RunnersCommand::Serve(system) => (system, false),
         RunnersCommand::Check(system) => (system, true),
     };
-    let how = (context, only_check);
+    let mode = (context, only_check);
     match system {
-        SystemCommand::Gitea(args) => serve(how, gitea::Gitea::new(&args)?, args.runners, args.idle, args.server).await,
-        SystemCommand::Github(args) => {
-            serve(how, github::Github::new(&args)?, args.runners, args.idle, args.server).await
+        CiSystemCommand::Gitea(args) => {
+            serve(mode, gitea::Gitea::new(&args)?, args.runners, args.idle, args.server).await
         }
-        SystemCommand::Buildkite(args) => {
-            serve(how, buildkite::Buildkite::new(&args)?, args.runners, IdleArgs::default(), args.server).await
+        CiSystemCommand::Github(args) => {
+            serve(mode, github::Github::new(&args)?, args.runners, args.idle, args.server).await
         }
-        SystemCommand::Command(args) => {
+        CiSystemCommand::Buildkite(args) => {
+            serve(mode, buildkite::Buildkite::new(&args)?, args.runners, IdleArgs::default(), args.server).await
+        }
+        CiSystemCommand::Command(args) => {
             let server = CiServerArgs { max: Some(args.count), insecure: false };
-            serve(how, command::Command::new(&args), args.runners, IdleArgs::default(), server).await
+            serve(mode, command::Command::new(&args), args.runners, IdleArgs::default(), server).await
         }
     }
 }
@@ -86,13 +89,13 @@ async fn serve(
 ) -> Result<(), Failure> {
     let software = Software::find(args.software.as_deref(), &source.program())?;
     let (env, job_labels) = (run::environment(&args.env)?, names::labels(&args.job_label)?);
-    // Here, and not with the first job, which may come at night.
-    let mut found = Violations::default();
-    found.take("--selector", selector::parse(&args.selector));
-    found.labels("--job-label", &job_labels);
-    found.require(max.is_none_or(|max| min_idle <= max), "--min-idle", "must be at most --max");
-    if let Some(wrong) = found.0.first() {
-        return Err(Failure::usage(format!("{}: {}", wrong.field, wrong.description)));
+    // Validate the options now, because the first job may not arrive until nobody is watching.
+    let mut violations = Violations::default();
+    violations.take("--selector", selector::parse(&args.selector));
+    violations.labels("--job-label", &job_labels);
+    violations.require(max.is_none_or(|max| min_idle <= max), "--min-idle", "must be at most --max");
+    if let Some(violation) = violations.0.first() {
+        return Err(Failure::usage(format!("{}: {}", violation.field, violation.description)));
     }
     let client = context.client()?.held_by(&actor());
     let from = names::source_or_default(&client, args.pool.as_deref()).await?;
@@ -104,20 +107,20 @@ async fn serve(
         ..Acquire::new(from, "runner".parse()?)
     };
     let settings = Settings { args, acquire, pool, env, software, min_idle, max };
-    let spec = spec_of(&client, &settings.pool).await?;
+    let spec = fetch_pool_spec(&client, &settings.pool).await?;
     if only_check {
         return crate::interruptible(check::check(&client, &source, &settings, &spec)).await;
     }
     let has_own_network = spec.root.is_some_and(|root| !root.from.is_empty() && root.network() != Network::Host);
-    if has_own_network && source.program().server.parse().is_ok_and(|url| http::is_here(&url)) {
-        tracing::warn!("runners will not reach the CI server: {}", check::LOOPBACK);
+    if has_own_network && source.program().server.parse().is_ok_and(|url| http::is_loopback(&url)) {
+        tracing::warn!("runners will not reach the CI server: {}", check::LOOPBACK_ADVICE);
     }
     let stop = CancellationToken::new();
-    daemon::stop_at_signals(&stop)?;
+    daemon::shut_down_on_signal(&stop)?;
     engine::Engine::new(client, source, settings).await?.run(&stop).await
 }
 
-async fn spec_of(client: &Client, pool: &str) -> Result<v1::PoolSpec, Failure> {
+async fn fetch_pool_spec(client: &Client, pool: &str) -> Result<v1::PoolSpec, Failure> {
     let pool = client.ask(v1::GetPoolRequest { name: pool.to_owned(), read: None }).await?.pool;
     Ok(pool.and_then(|pool| pool.spec).unwrap_or_default())
 }

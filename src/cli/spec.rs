@@ -1,7 +1,7 @@
-//! Pool settings in TOML: the fields of `PoolSpec` by their names, with durations and enum values as words.
+//! Parses pool settings from TOML. Keys are the field names of `PoolSpec`, and durations and enum values are strings.
 //!
-//! The descriptors decide what a key may be, so that a setting added to the protocol is known here at once, and a key
-//! that is none is an error with its line.
+//! The valid keys come from the protobuf descriptors, so a setting added to the protocol is supported automatically. An
+//! unknown key is reported with its line number. The cluster validates the values.
 //!
 //! ```toml
 //! [[pool]]
@@ -13,8 +13,6 @@
 //! kind = "hook"
 //! command = ["/usr/local/bin/wipe", "--all"]
 //! ```
-//!
-//! Never here: which values are sensible; the cluster judges them.
 
 pub(crate) mod write;
 
@@ -32,90 +30,94 @@ use toml::de::{DeArray, DeTable, DeValue};
 use crate::output::{DESCRIPTORS, Named as _};
 use crate::values;
 
-/// Durations are texts in a file.
+/// The name of the protobuf duration type, whose values are written as strings in a pool file.
 pub(crate) const DURATION: &str = "google.protobuf.Duration";
 
-/// A pool as a file wants it.
+/// A pool as described in a pool file.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct DesiredPool {
-    /// `pools/{pool}`.
+    /// The pool's resource name, `pools/{pool}`.
     pub(crate) name: String,
-    /// Its settings.
+    /// The pool's settings.
     pub(crate) spec: PoolSpec,
 }
 
-/// Reads the text of a pools file.
-pub(crate) fn file(path: &Path, text: &str) -> Result<Vec<DesiredPool>, Vec<Problem>> {
+/// Parses the text of a pool file. On failure, returns every problem found.
+pub(crate) fn parse_file(path: &Path, text: &str) -> Result<Vec<DesiredPool>, Vec<Problem>> {
     let origin = |at| Origin::File { path: path.to_owned(), line: line(text, at) };
-    let mut reader = Reader { origin: &origin, problems: Vec::new() };
+    let mut parser = SpecParser { origin: &origin, problems: Vec::new() };
     let root = match DeTable::parse(text) {
         Ok(root) => root,
         Err(error) => {
-            reader.wrong(error.span().map_or(0, |span| span.start), "TOML", error.message());
-            return Err(reader.problems);
+            parser.add_problem(error.span().map_or(0, |span| span.start), "TOML", error.message());
+            return Err(parser.problems);
         }
     };
     let mut wanted = Vec::new();
     for (key, value) in root.get_ref() {
         match (key.get_ref().as_ref(), value.get_ref()) {
-            ("pool", DeValue::Array(pools)) => wanted.extend(pools.iter().filter_map(|p| reader.pool(p))),
-            ("pool", _) => reader.wrong(value.span().start, "pool", "must be [[pool]] tables"),
-            (other, _) => reader.wrong(key.span().start, other, "is not a setting; a pools file has [[pool]] tables"),
+            ("pool", DeValue::Array(pools)) => wanted.extend(pools.iter().filter_map(|p| parser.pool(p))),
+            ("pool", _) => parser.add_problem(value.span().start, "pool", "must be [[pool]] tables"),
+            (other, _) => {
+                parser.add_problem(key.span().start, other, "is not a setting; a pools file has [[pool]] tables")
+            }
         }
     }
     for (i, pool) in wanted.iter().enumerate() {
         if wanted.iter().take(i).any(|earlier: &DesiredPool| earlier.name == pool.name) {
             let (origin, problem) = (Origin::Whole(path.to_owned()), "is defined twice".to_owned());
-            reader.problems.push(Problem { origin, key: pool.name.clone(), problem });
+            parser.problems.push(Problem { origin, key: pool.name.clone(), problem });
         }
     }
-    if reader.problems.is_empty() { Ok(wanted) } else { Err(reader.problems) }
+    if parser.problems.is_empty() { Ok(wanted) } else { Err(parser.problems) }
 }
 
-/// Reads `KEY=VALUE` settings. Gives the spec and the keys, which make an update mask.
-pub(crate) fn settings(sets: &[String]) -> Result<(PoolSpec, Vec<String>), Vec<Problem>> {
+/// Parses `--set KEY=VALUE` arguments. Returns the spec and the list of keys, which serves as an update mask.
+pub(crate) fn parse_settings(sets: &[String]) -> Result<(PoolSpec, Vec<String>), Vec<Problem>> {
     let mut message = empty_spec();
-    let (mut mask, mut reader) = (Vec::new(), Reader { origin: &|_| Origin::Flag, problems: Vec::new() });
+    let (mut mask, mut parser) = (Vec::new(), SpecParser { origin: &|_| Origin::Flag, problems: Vec::new() });
     for set in sets {
         let Some((key, value)) = set.split_once('=') else {
-            reader.wrong(0, set, "must be KEY=VALUE");
+            parser.add_problem(0, set, "must be KEY=VALUE");
             continue;
         };
-        // `KEY = VALUE`, as files have it.
+        // Also accept `KEY = VALUE` with spaces, as in a file.
         let (key, value) = if key.ends_with(' ') { (key.trim(), value.trim()) } else { (key, value) };
         let quoted = format!("v = {}", toml::Value::String(value.to_owned()));
         let plain = format!("v = {value}");
-        // What is no single TOML value is a text without its quotes; where a text is wanted, so is `20261220`.
+        // Treat the value as an unquoted string if it is not a single TOML value, or if the setting is a string, as in
+        // `description=20261220`.
         let table = DeTable::parse(&plain).ok().filter(|table| table.get_ref().len() == 1);
-        let table = table.filter(|table| !takes_text(&message.descriptor(), key) || is_text(table.get_ref()));
+        let table =
+            table.filter(|table| !is_string_setting(&message.descriptor(), key) || is_string_value(table.get_ref()));
         let Some(table) = table.or_else(|| DeTable::parse(&quoted).ok()) else {
-            reader.wrong(0, key, "cannot be read");
+            parser.add_problem(0, key, "cannot be read");
             continue;
         };
         let Some(value) = table.get_ref().get("v") else { continue };
-        reader.set(&mut message, key, key, value);
+        parser.set(&mut message, key, key, value);
         mask.push(key.to_owned());
     }
-    if reader.problems.is_empty() { Ok((spec_of(&message), mask)) } else { Err(reader.problems) }
+    if parser.problems.is_empty() { Ok((to_spec(&message), mask)) } else { Err(parser.problems) }
 }
 
-/// Whether the setting at a dotted path is one text.
-fn takes_text(message: &MessageDescriptor, path: &str) -> bool {
+/// Returns `true` if the setting at a dotted path is a single string.
+fn is_string_setting(message: &MessageDescriptor, path: &str) -> bool {
     let (first, rest) = path.split_once('.').map_or((path, None), |(first, rest)| (first, Some(rest)));
     let Some(field) = message.get_field_by_name(first).filter(|field| !field.is_list()) else { return false };
     match (field.kind(), rest) {
         (Kind::String, None) => true,
-        (Kind::Message(below), Some(rest)) => takes_text(&below, rest),
+        (Kind::Message(nested), Some(rest)) => is_string_setting(&nested, rest),
         _ => false,
     }
 }
 
-/// Whether a setting counts bytes, and so takes `"40GiB"`.
+/// Returns `true` if a setting is a byte count, and therefore accepts values such as `"40GiB"`.
 fn is_size(name: &str) -> bool {
     name.ends_with("_bytes")
 }
 
-fn is_text(table: &DeTable<'_>) -> bool {
+fn is_string_value(table: &DeTable<'_>) -> bool {
     matches!(table.get("v").map(Spanned::get_ref), Some(DeValue::String(_)))
 }
 
@@ -124,30 +126,30 @@ fn empty_spec() -> DynamicMessage {
     DynamicMessage::new(spec)
 }
 
-fn spec_of(message: &DynamicMessage) -> PoolSpec {
+fn to_spec(message: &DynamicMessage) -> PoolSpec {
     message.transcode_to().expect("a message of the spec's descriptor is a spec")
 }
 
-struct Reader<'a> {
-    /// What a byte of the text is a part of.
+struct SpecParser<'a> {
+    /// Maps a byte offset in the input to the file line or flag that it came from.
     origin: &'a dyn Fn(usize) -> Origin,
     problems: Vec<Problem>,
 }
 
-impl Reader<'_> {
-    fn wrong(&mut self, at: usize, key: &str, problem: impl Into<String>) {
+impl SpecParser<'_> {
+    fn add_problem(&mut self, at: usize, key: &str, problem: impl Into<String>) {
         self.problems.push(Problem { origin: (self.origin)(at), key: key.to_owned(), problem: problem.into() });
     }
 
     fn pool(&mut self, value: &Spanned<DeValue<'_>>) -> Option<DesiredPool> {
         let DeValue::Table(table) = value.get_ref() else {
-            self.wrong(value.span().start, "pool", "must be a table");
+            self.add_problem(value.span().start, "pool", "must be a table");
             return None;
         };
         let name = match table.get("name").map(Spanned::get_ref) {
             Some(DeValue::String(name)) => crate::names::pool(name),
             Some(_) | None => {
-                self.wrong(value.span().start, "pool.name", "must be set to the name of the pool");
+                self.add_problem(value.span().start, "pool.name", "must be set to the name of the pool");
                 return None;
             }
         };
@@ -155,7 +157,7 @@ impl Reader<'_> {
         for (key, value) in table.iter().filter(|(key, _)| key.get_ref() != "name") {
             self.field(&mut message, key.get_ref(), &format!("pool.{}", key.get_ref()), key.span().start, value);
         }
-        Some(DesiredPool { name, spec: spec_of(&message) })
+        Some(DesiredPool { name, spec: to_spec(&message) })
     }
 
     fn table(&mut self, descriptor: &MessageDescriptor, path: &str, table: &DeTable<'_>) -> DynamicMessage {
@@ -166,19 +168,19 @@ impl Reader<'_> {
         message
     }
 
-    /// Sets one field of `message` by its name.
+    /// Sets the field of `message` called `name`, or records a problem.
     fn field(&mut self, message: &mut DynamicMessage, name: &str, path: &str, at: usize, value: &Spanned<DeValue<'_>>) {
         let descriptor = message.descriptor();
         let Some(field) = descriptor.get_field_by_name(name) else {
             let known: Vec<String> = descriptor.fields().map(|f| f.name().to_owned()).collect();
-            return self.wrong(at, path, format!("is not a setting; expected one of {}", known.join(", ")));
+            return self.add_problem(at, path, format!("is not a setting; expected one of {}", known.join(", ")));
         };
         if let Some(read) = self.value(&field, path, value) {
             message.set_field(&field, read);
         }
     }
 
-    /// Sets the field at a dotted path, making the messages above it.
+    /// Sets the field at a dotted path, creating its parent messages as needed.
     fn set(&mut self, message: &mut DynamicMessage, rest: &str, path: &str, value: &Spanned<DeValue<'_>>) {
         let Some((first, rest)) = rest.split_once('.') else {
             return self.field(message, rest, path, 0, value);
@@ -189,8 +191,8 @@ impl Reader<'_> {
                     self.set(inner, rest, path, value);
                 }
             }
-            Some(_) => self.wrong(0, path, format!("{first} has no settings below it")),
-            None => self.wrong(0, path, format!("{first} is not a setting")),
+            Some(_) => self.add_problem(0, path, format!("{first} has no nested settings")),
+            None => self.add_problem(0, path, format!("{first} is not a setting")),
         }
     }
 
@@ -199,7 +201,7 @@ impl Reader<'_> {
             return self.single(&field.kind(), path, value);
         }
         let DeValue::Array(items) = value.get_ref() else {
-            self.wrong(value.span().start, path, "must be a list");
+            self.add_problem(value.span().start, path, "must be a list");
             return None;
         };
         Some(Value::List(self.list(&field.kind(), path, items)))
@@ -214,14 +216,14 @@ impl Reader<'_> {
         let read = match (kind, value.get_ref()) {
             (Kind::String, DeValue::String(text)) => Ok(Value::String(text.to_string())),
             (Kind::String, _) => Err("must be a string".to_owned()),
-            (Kind::Uint32, DeValue::Integer(number)) => whole(number, u32::MAX.into()).map(Value::U32),
-            (Kind::Uint64, DeValue::Integer(number)) => whole(number, u64::MAX).map(Value::U64),
+            (Kind::Uint32, DeValue::Integer(number)) => parse_integer(number, u32::MAX.into()).map(Value::U32),
+            (Kind::Uint64, DeValue::Integer(number)) => parse_integer(number, u64::MAX).map(Value::U64),
             (Kind::Uint64, DeValue::String(text)) if is_size(path) => values::size(text).map(Value::U64),
             (Kind::Uint32 | Kind::Uint64, _) => Err("must be a whole number".to_owned()),
             (Kind::Bool, DeValue::Boolean(flag)) => Ok(Value::Bool(*flag)),
             (Kind::Bool, _) => Err("must be true or false".to_owned()),
-            (Kind::Enum(words), DeValue::String(text)) => word(words, text),
-            (Kind::Enum(words), _) => Err(format!("must be one of {}", words_of(words))),
+            (Kind::Enum(descriptor), DeValue::String(text)) => parse_enum(descriptor, text),
+            (Kind::Enum(descriptor), _) => Err(format!("must be one of {}", enum_value_names(descriptor))),
             (Kind::Message(message), DeValue::String(text)) if message.full_name() == DURATION => {
                 duration(message, text)
             }
@@ -232,14 +234,14 @@ impl Reader<'_> {
             (Kind::Message(_), _) => Err("must be a table".to_owned()),
             (_, _) => Err("cannot be set in a file".to_owned()),
         };
-        read.map_err(|what| self.wrong(value.span().start, path, what)).ok()
+        read.map_err(|what| self.add_problem(value.span().start, path, what)).ok()
     }
 }
 
-fn whole<T: TryFrom<u64>>(number: &toml::de::DeInteger<'_>, most: u64) -> Result<T, String> {
+fn parse_integer<T: TryFrom<u64>>(number: &toml::de::DeInteger<'_>, max: u64) -> Result<T, String> {
     let wide = u64::from_str_radix(&number.as_str().replace('_', ""), number.radix());
     let fitting = wide.ok().and_then(|n| T::try_from(n).ok());
-    fitting.ok_or_else(|| format!("must be a whole number from 0 to {most}, not {}", number.as_str()))
+    fitting.ok_or_else(|| format!("must be a whole number from 0 to {max}, not {}", number.as_str()))
 }
 
 fn duration(message: &MessageDescriptor, text: &str) -> Result<Value, String> {
@@ -251,27 +253,29 @@ fn duration(message: &MessageDescriptor, text: &str) -> Result<Value, String> {
     Ok(Value::Message(value))
 }
 
-/// The prefix that all values of an enum have, such as `CHOICE_`.
-fn prefix(words: &EnumDescriptor) -> String {
-    let zero = words.default_value();
+/// Returns the prefix that all values of an enum share, such as `CHOICE_`.
+fn prefix(descriptor: &EnumDescriptor) -> String {
+    let zero = descriptor.default_value();
     zero.name().strip_suffix("UNSPECIFIED").unwrap_or_default().to_owned()
 }
 
-/// A value of an enum as files have it.
-pub(crate) fn word_of(words: &EnumDescriptor, value: &EnumValueDescriptor) -> String {
-    value.name().trim_start_matches(&prefix(words)).to_lowercase()
+/// Returns an enum value as it is spelled in a pool file.
+pub(crate) fn enum_value_name(descriptor: &EnumDescriptor, value: &EnumValueDescriptor) -> String {
+    value.name().trim_start_matches(&prefix(descriptor)).to_lowercase()
 }
 
-/// All values of an enum as files have them.
-fn words_of(words: &EnumDescriptor) -> String {
-    let values = words.values().filter(|value| value.number() != 0);
-    values.map(|value| word_of(words, &value)).collect::<Vec<_>>().join(", ")
+/// Lists all values of an enum as they are spelled in a pool file.
+fn enum_value_names(descriptor: &EnumDescriptor) -> String {
+    let values = descriptor.values().filter(|value| value.number() != 0);
+    values.map(|value| enum_value_name(descriptor, &value)).collect::<Vec<_>>().join(", ")
 }
 
-fn word(words: &EnumDescriptor, text: &str) -> Result<Value, String> {
-    let name = format!("{}{}", prefix(words), text.to_uppercase().replace('-', "_"));
-    let found = words.get_value_by_name(&name).or_else(|| words.get_value_by_name(text));
-    found.map(|v| Value::EnumNumber(v.number())).ok_or_else(|| format!("{text:?} must be one of {}", words_of(words)))
+fn parse_enum(descriptor: &EnumDescriptor, text: &str) -> Result<Value, String> {
+    let name = format!("{}{}", prefix(descriptor), text.to_uppercase().replace('-', "_"));
+    let found = descriptor.get_value_by_name(&name).or_else(|| descriptor.get_value_by_name(text));
+    found
+        .map(|v| Value::EnumNumber(v.number()))
+        .ok_or_else(|| format!("{text:?} must be one of {}", enum_value_names(descriptor)))
 }
 
 #[cfg(test)]
@@ -307,7 +311,7 @@ name = "pools/gpu"
 "#;
 
     fn read(text: &str) -> Result<Vec<DesiredPool>, Vec<Problem>> {
-        file(Path::new("pools.toml"), text)
+        parse_file(Path::new("pools.toml"), text)
     }
 
     #[test]
@@ -331,7 +335,7 @@ name = "pools/gpu"
     }
 
     #[test]
-    fn everything_wrong_is_told_with_line_and_key() {
+    fn reports_every_problem_with_line_and_key() {
         let bad = "[[pool]]\nname = \"ci\"\ncolour = 1\n[pool.lease]\nttl = 45\n[pool.cleaning]\nattempts = -1\n\
                    [[pool.cleaning.steps]]\nkind = \"burn\"\n[[pools]]\n";
         let problems: Vec<String> = read(bad).expect_err("a bad file").iter().map(Problem::to_string).collect();
@@ -352,12 +356,12 @@ name = "pools/gpu"
     #[test]
     fn settings_make_a_spec_and_its_mask() {
         let sets = ["lease.ttl=45s", "cleaning.attempts=5", "description=two words", "cleaning.folders=[\"/a\"]"];
-        let (spec, mask) = settings(&sets.map(str::to_owned)).expect("good settings");
+        let (spec, mask) = parse_settings(&sets.map(str::to_owned)).expect("good settings");
         assert_eq!(mask, ["lease.ttl", "cleaning.attempts", "description", "cleaning.folders"]);
         assert_eq!(spec.lease.and_then(|l| l.ttl).map(|d| d.seconds), Some(45));
         assert_eq!(spec.description, "two words");
         assert_eq!(spec.cleaning.map(|c| (c.attempts, c.folders)), Some((5, vec!["/a".to_owned()])));
-        let text = |set: &str| settings(&[set.to_owned()]).map(|(spec, _)| spec.description).expect("a text");
+        let text = |set: &str| parse_settings(&[set.to_owned()]).map(|(spec, _)| spec.description).expect("a text");
         for (set, description) in [
             ("description=20261220", "20261220"),
             ("description=true", "true"),
@@ -371,11 +375,11 @@ name = "pools/gpu"
         for (bad, limit) in
             [("max_uses=99999999999999999999", "18446744073709551615"), ("max_age=9999999999999999999s", "3650 days")]
         {
-            let problems = settings(&[bad.to_owned()]).expect_err("too much");
+            let problems = parse_settings(&[bad.to_owned()]).expect_err("too much");
             assert!(problems[0].problem.contains(limit), "{problems:?}");
         }
         for bad in ["lease", "lease.colour=1", "colour.x=1", "max_uses=many", "description.x=1"] {
-            assert!(settings(&[bad.to_owned()]).is_err(), "{bad}");
+            assert!(parse_settings(&[bad.to_owned()]).is_err(), "{bad}");
         }
     }
 }

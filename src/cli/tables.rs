@@ -1,34 +1,35 @@
-//! Responses as tables, for people. Columns may change; scripts use JSON.
+//! Formats responses as human-readable tables. Columns may change, so scripts should use JSON.
 //!
-//! Invariants
-//! * What jobs, hooks and users wrote makes no line and no column of its own: it is shown in its cell.
+//! # Invariants
 //!
-//! Never here: anything that cannot be found in the message.
+//! * Text written by jobs, hooks or users stays inside its cell. It cannot add rows or columns.
 
 use remuda_daemon::escape;
 use remuda_wire::v1;
 
-use crate::cells::{facts, labels, moment, rows, short, since, span, state, word};
+use crate::cells::{
+    enum_label, format_duration, format_table, format_time, key_value_list, labels, short_name, since, state,
+};
 use crate::terminal;
 
-/// A response that people can read.
+/// A response that can be formatted for people to read.
 pub(crate) trait Tabular {
-    /// The text to print; empty for nothing.
+    /// Returns the response as a table, or an empty string if there is nothing to print.
     fn table(&self) -> String;
 
-    /// What a terminal shows in place of it.
-    fn for_eyes(&self) -> String {
+    /// Returns the text to show on a terminal. Defaults to the table.
+    fn format_for_terminal(&self) -> String {
         self.table()
     }
 }
 
-/// A reason after the name of the user who gave it.
-fn why(reason: &str) -> String {
+/// Formats a reason as a suffix for the name of the user who gave it.
+fn reason_suffix(reason: &str) -> String {
     if reason.is_empty() { String::new() } else { format!(": {reason}") }
 }
 
-/// What a worker's state is about, in a few words.
-pub(crate) fn about(worker: &v1::Worker) -> String {
+/// Summarizes why a worker is in its current state, such as its job or its maintenance reason.
+pub(crate) fn state_summary(worker: &v1::Worker) -> String {
     if let Some(lease) = &worker.lease {
         let marks = [
             (lease.interrupted, " interrupted"),
@@ -48,11 +49,11 @@ pub(crate) fn about(worker: &v1::Worker) -> String {
     if !worker.retired_reason.is_empty() {
         return worker.retired_reason.clone();
     }
-    worker.cordon.as_ref().map(|c| format!("cordoned by {}{}", c.actor, why(&c.reason))).unwrap_or_default()
+    worker.cordon.as_ref().map(|c| format!("cordoned by {}{}", c.actor, reason_suffix(&c.reason))).unwrap_or_default()
 }
 
-/// What follows a worker's state in a list.
-fn cordoned(worker: &v1::Worker) -> &'static str {
+/// Returns the suffix that marks a worker's state in a list if it is cordoned or being preempted.
+fn cordon_suffix(worker: &v1::Worker) -> &'static str {
     match &worker.cordon {
         Some(cordon) if cordon.actor == remuda_wire::MAKE_WAY_ACTOR => " (makes way)",
         Some(_) => " (cordoned)",
@@ -64,29 +65,29 @@ impl Tabular for v1::ListWorkersResponse {
     fn table(&self) -> String {
         let row = |w: &v1::Worker| {
             vec![
-                short(&w.name),
-                state(w.state()) + cordoned(w),
-                moment(w.since),
+                short_name(&w.name),
+                state(w.state()) + cordon_suffix(w),
+                format_time(w.since),
                 w.uses.to_string(),
-                about(w),
+                state_summary(w),
                 labels(&w.labels),
             ]
         };
-        rows(&["WORKER", "STATE", "SINCE", "USES", "ABOUT", "LABELS"], self.workers.iter().map(row))
+        format_table(&["WORKER", "STATE", "SINCE", "USES", "ABOUT", "LABELS"], self.workers.iter().map(row))
     }
 
-    fn for_eyes(&self) -> String {
+    fn format_for_terminal(&self) -> String {
         let row = |w: &v1::Worker| {
             let about = match (&w.maintenance, &w.run) {
-                (Some(rests), _) if !rests.actor.is_empty() => ordered_by(rests),
+                (Some(in_maintenance), _) if !in_maintenance.actor.is_empty() => operator_and_reason(in_maintenance),
                 (_, Some(run)) if run.attempt <= 1 => String::new(),
-                _ => about(w),
+                _ => state_summary(w),
             };
             let host = w.labels.get("host").cloned().unwrap_or_default();
             let others = labels(w.labels.iter().filter(|(key, _)| *key != "host"));
             vec![
-                short(&w.name),
-                state(w.state()) + cordoned(w),
+                short_name(&w.name),
+                state(w.state()) + cordon_suffix(w),
                 since(w.since),
                 host,
                 w.uses.to_string(),
@@ -95,47 +96,48 @@ impl Tabular for v1::ListWorkersResponse {
             ]
         };
         let header = ["WORKER", "STATE", "SINCE", "HOST", "USES", "ABOUT", "LABELS"];
-        terminal::fitted(&rows(&header, self.workers.iter().map(row)))
+        terminal::fit_to_width(&format_table(&header, self.workers.iter().map(row)))
     }
 }
 
-/// What a worker has before it that came back by itself.
+/// Describes how many successful leases a worker on probation still needs. Returns an empty string if none.
 fn probation(leases: u32) -> String {
     if leases == 0 { String::new() } else { format!("{leases} more successful leases needed") }
 }
 
-/// The operator who took a worker out of service, and why; empty where none did.
-fn ordered_by(maintenance: &v1::Maintenance) -> String {
+/// Returns the operator who took a worker out of service and their reason, or an empty string if no operator did.
+fn operator_and_reason(maintenance: &v1::Maintenance) -> String {
     if maintenance.actor.is_empty() && maintenance.actor_reason.is_empty() {
         return String::new();
     }
-    format!("{}{}", maintenance.actor, why(&maintenance.actor_reason))
+    format!("{}{}", maintenance.actor, reason_suffix(&maintenance.actor_reason))
 }
 
-/// A worker, whose next job gets this fresh root.
+/// Formats a worker's details. `root` describes the fresh root that its next job will get.
 pub(crate) fn worker(worker: Option<&v1::Worker>, root: String) -> String {
     let Some(w) = worker else { return String::new() };
     let has = |names: &[String], name: &str| names.iter().any(|it| it == name);
-    let is_root = has(&w.capabilities, "root") && has(&w.missing_capabilities, "own-uid") && terminal::shows_results();
+    let is_root =
+        has(&w.capabilities, "root") && has(&w.missing_capabilities, "own-uid") && terminal::stdout_is_terminal();
     let maintenance = w.maintenance.as_ref();
-    facts(vec![
+    key_value_list(vec![
         ("worker", w.name.clone()),
         ("state", state(w.state())),
-        ("since", moment(w.since)),
-        ("about", about(w)),
+        ("since", format_time(w.since)),
+        ("about", state_summary(w)),
         (
-            if terminal::shows_results() { "reported" } else { "declared" },
-            word(w.declared().as_str_name(), "DECLARATION_"),
+            if terminal::stdout_is_terminal() { "reported" } else { "declared" },
+            enum_label(w.declared().as_str_name(), "DECLARATION_"),
         ),
         ("failed jobs", w.failed_jobs.join(" ") + if w.fenced { " (quarantined)" } else { "" }),
-        ("ordered by", maintenance.map(ordered_by).unwrap_or_default()),
+        ("ordered by", maintenance.map(operator_and_reason).unwrap_or_default()),
         ("evidence", maintenance.map(|m| m.evidence.clone()).unwrap_or_default()),
         ("root", root),
         ("jobs", if is_root { "are root of the host: packages, users and files stay" } else { "" }.to_owned()),
         ("recovering", w.recovering.join(" ")),
         ("probation", probation(w.probation)),
         ("falls", w.falls.join(" ")),
-        ("cordon", w.cordon.as_ref().map(|c| format!("{}{}", c.actor, why(&c.reason))).unwrap_or_default()),
+        ("cordon", w.cordon.as_ref().map(|c| format!("{}{}", c.actor, reason_suffix(&c.reason))).unwrap_or_default()),
         ("then", w.cordon.as_ref().map(|c| c.then.clone()).unwrap_or_default()),
         ("epoch", w.lease.as_ref().map(|l| l.epoch.to_string()).unwrap_or_default()),
         ("held by", w.lease.as_ref().map(|l| l.holder.clone()).unwrap_or_default()),
@@ -147,7 +149,7 @@ pub(crate) fn worker(worker: Option<&v1::Worker>, root: String) -> String {
         ("capabilities", w.capabilities.join(" ")),
         ("missing", w.missing_capabilities.join(" ")),
         ("last return", w.last_return.clone()),
-        ("registered", moment(w.registered_at)),
+        ("registered", format_time(w.registered_at)),
         ("revision", w.revision.to_string()),
     ])
 }
@@ -186,19 +188,25 @@ impl Tabular for v1::ListPoolsResponse {
     fn table(&self) -> String {
         let row = |p: &v1::Pool| {
             let about = p.spec.as_ref().map(|s| s.description.clone()).unwrap_or_default();
-            vec![short(&p.name), counts(p.workers.as_ref()), p.waiting.to_string(), p.generation.to_string(), about]
+            vec![
+                short_name(&p.name),
+                counts(p.workers.as_ref()),
+                p.waiting.to_string(),
+                p.generation.to_string(),
+                about,
+            ]
         };
-        rows(&["POOL", "WORKERS", "WAITING", "GENERATION", "DESCRIPTION"], self.pools.iter().map(row))
+        format_table(&["POOL", "WORKERS", "WAITING", "GENERATION", "DESCRIPTION"], self.pools.iter().map(row))
     }
 
-    fn for_eyes(&self) -> String {
-        terminal::fitted(&self.table())
+    fn format_for_terminal(&self) -> String {
+        terminal::fit_to_width(&self.table())
     }
 }
 
 fn pool(pool: Option<&v1::Pool>) -> String {
     let Some(p) = pool else { return String::new() };
-    let head = facts(vec![
+    let head = key_value_list(vec![
         ("pool", p.name.clone()),
         ("workers", counts(p.workers.as_ref())),
         ("waiting", p.waiting.to_string()),
@@ -242,24 +250,24 @@ impl Tabular for v1::ResumeProbeResponse {
 impl Tabular for v1::ListJobKeysResponse {
     fn table(&self) -> String {
         let row = |k: &v1::JobKey| {
-            let blocked = if terminal::shows_results() { "blocked" } else { "fenced" };
+            let blocked = if terminal::stdout_is_terminal() { "blocked" } else { "fenced" };
             let fenced = if k.fenced { blocked } else { "counted" };
             let name = if k.team.is_empty() { k.key.clone() } else { format!("{}/{}", k.team, k.key) };
             vec![name, fenced.to_owned(), k.workers.join(" ")]
         };
-        rows(&["JOB KEY", "IS", "LEFT DIRTY"], self.job_keys.iter().map(row))
+        format_table(&["JOB KEY", "IS", "LEFT DIRTY"], self.job_keys.iter().map(row))
     }
 }
 
 impl Tabular for v1::GetLeaseResponse {
     fn table(&self) -> String {
         let Some(l) = &self.lease else { return String::new() };
-        facts(vec![
+        key_value_list(vec![
             ("worker", l.worker.clone()),
             ("job", l.job_id.clone()),
             ("holder", l.holder.clone()),
             ("epoch", l.epoch.to_string()),
-            ("remaining", span(l.remaining)),
+            ("remaining", format_duration(l.remaining)),
             ("executions", l.execution_endpoint.clone()),
         ])
     }
@@ -267,8 +275,10 @@ impl Tabular for v1::GetLeaseResponse {
 
 impl Tabular for v1::AcquireWorkerResponse {
     fn table(&self) -> String {
-        let row = |l: &v1::Lease| vec![short(&l.worker), l.epoch.to_string(), l.job_id.clone(), span(l.remaining)];
-        rows(&["WORKER", "EPOCH", "JOB", "REMAINING"], self.leases.iter().map(row))
+        let row = |l: &v1::Lease| {
+            vec![short_name(&l.worker), l.epoch.to_string(), l.job_id.clone(), format_duration(l.remaining)]
+        };
+        format_table(&["WORKER", "EPOCH", "JOB", "REMAINING"], self.leases.iter().map(row))
     }
 }
 
@@ -280,9 +290,9 @@ impl Tabular for v1::RenewLeasesResponse {
             let marks = [(r.interrupted, "interrupted"), (r.agent_silent, "agent silent")];
             let mut marks: Vec<_> = marks.iter().filter(|(on, _)| *on).map(|(_, word)| (*word).to_owned()).collect();
             marks.extend((!drain.is_empty()).then_some(drain));
-            vec![short(&r.worker), span(r.granted), span(r.renew_after), marks.join(", ")]
+            vec![short_name(&r.worker), format_duration(r.granted), format_duration(r.renew_after), marks.join(", ")]
         };
-        rows(&["WORKER", "GRANTED", "RENEW AFTER", "ABOUT"], self.results.iter().map(row))
+        format_table(&["WORKER", "GRANTED", "RENEW AFTER", "ABOUT"], self.results.iter().map(row))
     }
 }
 
@@ -293,13 +303,13 @@ impl Tabular for v1::ReturnWorkerResponse {
 }
 
 fn result(ret: &v1::Return) -> String {
-    let result = word(ret.result().as_str_name(), "RESULT_");
+    let result = enum_label(ret.result().as_str_name(), "RESULT_");
     let result = if result.is_empty() { "in progress".to_owned() } else { result };
     if ret.reason.is_empty() { result } else { format!("{result} {}", ret.reason) }
 }
 
-/// What became of a worker that was returned, in some words.
-pub(crate) fn verdict(ret: &v1::Return) -> String {
+/// Describes the result of a return in a few words, such as `clean again`.
+pub(crate) fn describe_return_result(ret: &v1::Return) -> String {
     match ret.result() {
         v1::r#return::Result::Unspecified => "being cleaned".to_owned(),
         v1::r#return::Result::Accepted => "clean again".to_owned(),
@@ -314,63 +324,66 @@ impl Tabular for v1::ListReturnsResponse {
         let row = |r: &v1::Return| {
             let steps: Vec<_> = r.steps.iter().map(|s| s.name.to_lowercase()).collect();
             vec![
-                short(&r.worker),
+                short_name(&r.worker),
                 if r.epoch == 0 { String::new() } else { r.epoch.to_string() },
                 r.job_id.clone(),
                 r.cause.clone(),
                 result(r),
-                span(r.took),
-                moment(r.began_at),
+                format_duration(r.took),
+                format_time(r.began_at),
                 steps.join(" "),
             ]
         };
         let header = ["WORKER", "EPOCH", "JOB", "CAUSE", "RESULT", "TOOK", "BEGAN", "STEPS"];
-        rows(&header, self.returns.iter().map(row))
+        format_table(&header, self.returns.iter().map(row))
     }
 
-    fn for_eyes(&self) -> String {
+    fn format_for_terminal(&self) -> String {
         let row = |r: &v1::Return| {
             vec![
-                short(&r.worker),
+                short_name(&r.worker),
                 r.job_id.clone(),
                 since(r.began_at),
-                span(r.took),
+                format_duration(r.took),
                 r.cause.to_lowercase(),
-                verdict(r),
+                describe_return_result(r),
             ]
         };
-        terminal::fitted(&rows(&["WORKER", "JOB", "SINCE", "TOOK", "CAUSE", "RESULT"], self.returns.iter().map(row)))
+        terminal::fit_to_width(&format_table(
+            &["WORKER", "JOB", "SINCE", "TOOK", "CAUSE", "RESULT"],
+            self.returns.iter().map(row),
+        ))
     }
 }
 
 impl Tabular for v1::GetReturnResponse {
     fn table(&self) -> String {
         let Some(r) = &self.ret else { return String::new() };
-        let head = facts(vec![
+        let head = key_value_list(vec![
             ("return", r.name.clone()),
             ("job", r.job_id.clone()),
             ("cause", r.cause.clone()),
-            ("result", if terminal::shows_results() { verdict(r) } else { result(r) }),
+            ("result", if terminal::stdout_is_terminal() { describe_return_result(r) } else { result(r) }),
             ("evidence", r.evidence.clone()),
-            ("began", moment(r.began_at)),
-            ("took", span(r.took)),
+            ("began", format_time(r.began_at)),
+            ("took", format_duration(r.took)),
             ("receipt", r.receipt_digest.iter().map(|byte| format!("{byte:02x}")).collect()),
         ]);
         let step = |s: &v1::ReturnStep| {
             let place = format!("{} in term {}", s.revision, s.term);
-            vec![s.name.clone(), s.attempt.to_string(), span(s.after), place, s.detail.clone()]
+            vec![s.name.clone(), s.attempt.to_string(), format_duration(s.after), place, s.detail.clone()]
         };
-        let steps = rows(&["STEP", "ATTEMPT", "AFTER", "REVISION", "DETAIL"], r.steps.iter().map(step));
+        let steps = format_table(&["STEP", "ATTEMPT", "AFTER", "REVISION", "DETAIL"], r.steps.iter().map(step));
         let Some(receipt) = &r.receipt else { return format!("{head}\n\n{steps}") };
         format!("{head}\n\n{steps}\n\n{}", crate::receipt_table::receipt(receipt))
     }
 }
 
-/// One event in one line.
+/// Formats an event as a single line.
 pub(crate) fn event(e: &v1::Event) -> String {
-    let mut parts = vec![format!("{}.{}", e.revision, e.ordinal), moment(e.at), e.kind.clone()];
+    let mut parts = vec![format!("{}.{}", e.revision, e.ordinal), format_time(e.at), e.kind.clone()];
     let concerned = if e.worker.is_empty() { &e.pool } else { &e.worker };
-    parts.push(short(concerned));
+    parts.push(short_name(concerned));
     let (from, to) = (state(e.from()), state(e.to()));
     if !to.is_empty() {
         parts.push(if from.is_empty() { to } else { format!("{from} -> {to}") });
@@ -400,7 +413,7 @@ impl Tabular for v1::GetClusterStatusResponse {
                 r.peer_endpoint.clone(),
                 r.last_log.to_string(),
                 r.applied.to_string(),
-                span(r.last_contact),
+                format_duration(r.last_contact),
                 r.digest.chars().take(12).collect(),
                 r.version.clone(),
                 if r.feature_level_max == 0 { String::new() } else { r.feature_level_max.to_string() },
@@ -409,14 +422,14 @@ impl Tabular for v1::GetClusterStatusResponse {
         let header =
             ["REPLICA", "ROLE", "CLIENTS", "PEERS", "LOG", "APPLIED", "LAST CONTACT", "DIGEST", "VERSION", "LEVEL"];
         let term = self.header.as_ref().map_or(0, |h| h.term);
-        let head = facts(vec![
+        let head = key_value_list(vec![
             ("cluster", self.header.as_ref().map(|h| h.cluster_id.clone()).unwrap_or_default()),
             ("leader", if self.leader_id == 0 { "none".to_owned() } else { self.leader_id.to_string() }),
             ("term", term.to_string()),
             ("feature level", self.feature_level.to_string()),
             ("version", self.version.clone()),
         ]);
-        let replicas = rows(&header, self.replicas.iter().map(row));
+        let replicas = format_table(&header, self.replicas.iter().map(row));
         let parts = [head, replicas, crate::cluster::problems(&self.checks)];
         parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("\n\n")
     }
@@ -436,7 +449,7 @@ impl Tabular for v1::AddReplicaResponse {
 
 impl Tabular for v1::RemoveReplicaResponse {
     fn table(&self) -> String {
-        "the replica is not a member any more: stop it, or it waits to be added again".to_owned()
+        "the replica is not a member any more: stop it, or it will wait to be added again".to_owned()
     }
 }
 
@@ -447,14 +460,14 @@ impl Tabular for v1::FinishUpgradeResponse {
 }
 
 fn role(account: &v1::Account) -> String {
-    word(account.role().as_str_name(), "ROLE_").to_lowercase()
+    enum_label(account.role().as_str_name(), "ROLE_").to_lowercase()
 }
 
 impl Tabular for v1::ListAccountsResponse {
     fn table(&self) -> String {
         let row = |a: &v1::Account| {
             let uses = a.uses.map(|uses| uses.to_string()).unwrap_or_default();
-            let (expires, created) = (moment(a.expires_at), moment(a.created_at));
+            let (expires, created) = (format_time(a.expires_at), format_time(a.created_at));
             vec![
                 a.name.clone(),
                 role(a),
@@ -466,7 +479,10 @@ impl Tabular for v1::ListAccountsResponse {
                 a.team.clone(),
             ]
         };
-        rows(&["ACCOUNT", "ROLE", "POOLS", "EXPIRES", "USES", "CREATED", "BY", "TEAM"], self.accounts.iter().map(row))
+        format_table(
+            &["ACCOUNT", "ROLE", "POOLS", "EXPIRES", "USES", "CREATED", "BY", "TEAM"],
+            self.accounts.iter().map(row),
+        )
     }
 }
 
@@ -475,12 +491,12 @@ impl Tabular for v1::WhoAmIResponse {
         let Some(a) = &self.account else {
             return "nobody: no access token was sent, and the cluster requires none".to_owned();
         };
-        facts(vec![
+        key_value_list(vec![
             ("account", a.name.clone()),
             ("role", role(a)),
             ("team", a.team.clone()),
             ("pools", a.pools.join(",")),
-            ("expires", moment(a.expires_at)),
+            ("expires", format_time(a.expires_at)),
         ])
     }
 }
@@ -496,12 +512,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_worker_says_why_nobody_tries_it_again() {
+    fn shows_why_a_worker_is_no_longer_retried() {
         let (reason, subject, given_up) = ("PROBE_FAILED".into(), "db".into(), "FLAPPING".into());
-        let rests = v1::Maintenance { reason, subject, given_up, ..Default::default() };
+        let in_maintenance = v1::Maintenance { reason, subject, given_up, ..Default::default() };
         let falls = vec!["ProbeFailed(db)@7".to_owned()];
-        let worker = v1::Worker { maintenance: Some(rests), probation: 2, falls, ..Default::default() };
-        assert_eq!(about(&worker), "PROBE_FAILED db FLAPPING");
+        let worker = v1::Worker { maintenance: Some(in_maintenance), probation: 2, falls, ..Default::default() };
+        assert_eq!(state_summary(&worker), "PROBE_FAILED db FLAPPING");
         let table = v1::GetWorkerResponse { worker: Some(worker), ..Default::default() }.table();
         assert!(table.contains("2 more successful leases needed") && table.contains("ProbeFailed(db)@7"), "{table}");
     }
@@ -510,8 +526,8 @@ mod tests {
     fn a_worker_says_which_operator_took_it_out_of_service_and_why() {
         let table = |actor: &str, actor_reason: &str| {
             let (reason, actor, actor_reason) = ("OPERATOR".into(), actor.into(), actor_reason.into());
-            let rests = v1::Maintenance { reason, actor, actor_reason, ..Default::default() };
-            let worker = v1::Worker { maintenance: Some(rests), ..Default::default() };
+            let in_maintenance = v1::Maintenance { reason, actor, actor_reason, ..Default::default() };
+            let worker = v1::Worker { maintenance: Some(in_maintenance), ..Default::default() };
             v1::GetWorkerResponse { worker: Some(worker), ..Default::default() }.table()
         };
         assert!(table("ann", "new disk").contains("ann: new disk"), "{}", table("ann", "new disk"));
@@ -519,19 +535,19 @@ mod tests {
     }
 
     #[test]
-    fn what_others_wrote_stays_in_its_cell() {
-        let tricks = "red\u{1b}[31m\u{202e}\nworker  pools/p/workers/x".to_owned();
-        let table = facts(vec![("evidence", tricks.clone()), ("uses", "1".to_owned())]);
+    fn untrusted_text_stays_in_its_cell() {
+        let hostile_text = "red\u{1b}[31m\u{202e}\nworker  pools/p/workers/x".to_owned();
+        let table = key_value_list(vec![("evidence", hostile_text.clone()), ("uses", "1".to_owned())]);
         assert_eq!(table, "evidence  red\\u{1b}[31m\\u{202e}\n          worker  pools/p/workers/x\nuses      1");
-        let table = rows(&["A", "B"], [vec![tricks.clone(), "1".to_owned()]]);
+        let table = format_table(&["A", "B"], [vec![hostile_text.clone(), "1".to_owned()]]);
         assert_eq!(table.lines().count(), 2, "{table}");
-        let line = event(&v1::Event { detail: tricks, kind: "X".into(), ..Default::default() });
+        let line = event(&v1::Event { detail: hostile_text, kind: "X".into(), ..Default::default() });
         assert!(line.lines().count() == 1 && !line.contains('\u{1b}'), "{line}");
     }
 
     #[test]
     fn an_event_fits_on_one_line() {
-        let event_of = v1::Event {
+        let cleaned = v1::Event {
             revision: 9,
             ordinal: 1,
             kind: "WORKER_CLEANED".into(),
@@ -541,6 +557,6 @@ mod tests {
             run: 3,
             ..Default::default()
         };
-        assert_eq!(event(&event_of), "9.1  WORKER_CLEANED  p/w  Cleaning -> Ready  run=3");
+        assert_eq!(event(&cleaned), "9.1  WORKER_CLEANED  p/w  Cleaning -> Ready  run=3");
     }
 }

@@ -1,7 +1,5 @@
-//! Values as people type them, in flags and in `--set`. What does not fit is refused with its limit: no value becomes
-//! another one, or none.
-//!
-//! Never here: which values are sensible; the cluster judges them.
+//! Parsers for the values of flags and `--set`. A value that is out of range is rejected with its limit, and is never
+//! clamped or dropped.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -12,7 +10,7 @@ use remuda_daemon::address::{missing_brackets, with_bracket_hint};
 use remuda_daemon::files;
 use remuda_wire::convert::limits::DURATION_DAYS_MAX;
 
-/// A duration such as `2m 30s`, no longer than the protocol carries.
+/// Parses a duration such as `2m 30s`, up to the maximum that the protocol supports.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     let days = DURATION_DAYS_MAX.unsigned_abs() - 1;
     let read = humantime::parse_duration(text).map_err(|error| match error {
@@ -25,22 +23,22 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     if read <= Duration::from_secs(days * 86_400) { Ok(read) } else { Err(format!("must be at most {days} days")) }
 }
 
-/// A number of bytes with a unit: `40GiB` and `40Gi` count by 1024, `40GB` and `40G` by 1000.
+/// Parses a byte count with a unit. `40GiB` and `40Gi` use powers of 1024, while `40GB` and `40G` use powers of 1000.
 pub(crate) fn size(text: &str) -> Result<u64, String> {
-    // The library gives its largest number for all that do not fit.
+    // `bytesize` saturates to `u64::MAX` on overflow.
     let read = text.trim().parse::<bytesize::ByteSize>().ok().map(|size| size.0).filter(|bytes| *bytes < u64::MAX);
     read.ok_or_else(|| format!("must be a size below 16 EiB, such as \"40GiB\" or \"500MB\", not {text:?}"))
 }
 
-/// A whole number within bounds.
-pub(crate) fn whole<T: TryFrom<u64>>(
-    least: u64,
-    most: u64,
+/// Returns a parser for an integer from `min` to `max`, inclusive.
+pub(crate) fn integer<T: TryFrom<u64>>(
+    min: u64,
+    max: u64,
 ) -> impl Fn(&str) -> Result<T, String> + Clone + Send + Sync + 'static {
     move |text| {
-        let number = text.parse().ok().filter(|number| (least..=most).contains(number));
+        let number = text.parse().ok().filter(|number| (min..=max).contains(number));
         let fitting = number.and_then(|number| T::try_from(number).ok());
-        fitting.ok_or_else(|| format!("must be a whole number from {least} to {most}"))
+        fitting.ok_or_else(|| format!("must be a whole number from {min} to {max}"))
     }
 }
 
@@ -54,7 +52,8 @@ pub(crate) fn endpoint(text: &str) -> Result<String, String> {
     missing_brackets(text).map_or_else(|| Ok(text.to_owned()), Err)
 }
 
-/// A path, in which `~` is the home folder: a shell leaves it alone in `--file=~/x`, and a variable may come from elsewhere.
+/// Returns a parser for a path that expands a leading `~`. Shells do not expand it in `--file=~/x`, and a variable may
+/// not come from a shell at all.
 pub(crate) fn path() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().try_map(|path| files::locate(&path))
 }
@@ -64,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_have_a_limit_and_no_other_value() {
+    fn rejects_malformed_and_too_long_durations() {
         assert_eq!(duration("2m 30s"), Ok(Duration::from_secs(150)));
         assert_eq!(duration("0s"), Ok(Duration::ZERO));
         assert_eq!(duration("3650days"), Ok(Duration::from_secs(3650 * 86_400)));
@@ -79,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_count_by_their_unit() {
+    fn parses_binary_and_decimal_size_units() {
         let sizes = ["40GiB", "40 Gi", "40GB", "1.5GiB", "40"].map(|text| size(text).ok());
         assert_eq!(sizes, [40 << 30, 40 << 30, 40_000_000_000, 3 << 29, 40].map(Some));
         for bad in ["-1GiB", "99999999999TiB", "GiB", "", "40 gallons", "1,5GiB"] {
@@ -89,9 +88,9 @@ mod tests {
 
     #[test]
     fn numbers_have_limits() {
-        assert_eq!(whole::<u16>(1, 9)("9"), Ok(9));
+        assert_eq!(integer::<u16>(1, 9)("9"), Ok(9));
         for bad in ["0", "10", "-1", "x", "1.5", "99999999999999999999"] {
-            assert_eq!(whole::<u16>(1, 9)(bad), Err("must be a whole number from 1 to 9".to_owned()), "{bad}");
+            assert_eq!(integer::<u16>(1, 9)(bad), Err("must be a whole number from 1 to 9".to_owned()), "{bad}");
         }
     }
 }

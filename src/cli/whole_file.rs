@@ -1,11 +1,10 @@
-//! Files that commands leave for later ones: tokens, leases, keys. Each is replaced whole, so that a crash leaves the old
-//! content or the new one.
+//! Atomically writes the files that commands leave for later ones, such as tokens, leases and keys. A crash leaves
+//! either the old contents or the new ones.
 //!
-//! Invariants
-//! * Others can read a file only as far as its own mode says, whatever lay there before.
-//! * No other file is touched.
+//! # Invariants
 //!
-//! Never here: what the files mean.
+//! * A file gets the requested mode, regardless of the permissions of the file that it replaces.
+//! * No other file is modified.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,26 +14,27 @@ use remuda_daemon::files;
 
 use crate::failure::Failure;
 
-/// The file that a user means by a path that is to be written: the one behind its links.
+/// Resolves a path that is to be written to the file behind any symlinks.
 ///
 /// # Errors
-/// Something is there that a file must not replace, such as `/dev/null`, `/dev/stdout` or a pipe.
-pub(crate) fn place_of(path: &Path) -> Result<PathBuf, Failure> {
+///
+/// Fails if the path is something that a regular file must not replace, such as `/dev/null`, `/dev/stdout` or a pipe.
+pub(crate) fn resolve_target(path: &Path) -> Result<PathBuf, Failure> {
     let name = path.display();
-    let place = files::behind_links(path).map_err(|error| Failure::other(format!("cannot write {name}: {error}")))?;
-    match (place, fs::metadata(path)) {
+    let target = files::behind_links(path).map_err(|error| Failure::other(format!("cannot write {name}: {error}")))?;
+    match (target, fs::metadata(path)) {
         (_, Ok(found)) if found.is_dir() => {
-            Err(Failure::usage(format!("{name} is no ordinary file, but a folder: name a file in it")))
+            Err(Failure::usage(format!("{name} is not a regular file but a directory: give the path of a file in it")))
         }
-        (Some(place), Ok(found)) if found.is_file() => Ok(place),
-        (Some(place), Err(_)) => Ok(place),
-        _ => Err(Failure::usage(format!("{name} is no ordinary file; `-` is standard output"))),
+        (Some(target), Ok(found)) if found.is_file() => Ok(target),
+        (Some(target), Err(_)) => Ok(target),
+        _ => Err(Failure::usage(format!("{name} is not a regular file; use `-` for standard output"))),
     }
 }
 
-/// Writes a file with these permissions, less the umask.
+/// Atomically writes a file with the given mode, minus the umask.
 pub(crate) fn write(path: &Path, text: &str, mode: u32, synced: Durability) -> Result<(), Failure> {
-    // A name of its own: another file there would be lost, and the text would be as readable as that.
+    // Use a unique temporary name. Reusing an existing file would destroy it and inherit its permissions.
     let temporary = path.with_file_name(format!(".{}", uuid::Uuid::new_v4().simple()));
     let written = AtomicFile { path, temporary: &temporary, mode, synced }.write(text.as_bytes());
     written.map_err(|error| Failure::other(format!("cannot write {}: {error}", path.display())))
@@ -48,16 +48,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_takes_the_place_of_what_others_could_read() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("key");
+    fn replaces_world_readable_file_with_private_one() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("key");
         fs::write(&path, "a longer text that everybody may read").unwrap();
         fs::set_permissions(&path, Permissions::from_mode(0o644)).unwrap();
         write(&path, "secret", 0o600, Durability::Nothing).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(fs::read_to_string(&path).unwrap(), "secret");
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1, "nothing else is left");
-        let failure = write(&folder.path().join("none/key"), "secret", 0o600, Durability::Nothing).unwrap_err();
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1, "nothing else is left");
+        let failure = write(&directory.path().join("none/key"), "secret", 0o600, Durability::Nothing).unwrap_err();
         assert!(failure.message().contains("none/key"), "{}", failure.message());
     }
 }

@@ -1,13 +1,11 @@
-//! `worker`: looking at workers.
-//!
-//! Never here: leases, see `leases.rs`; what operators do with workers, see `orders.rs`.
+//! The `remuda worker` commands. Listing and inspecting are implemented here, and operator actions in `orders.rs`.
 
 use remuda_client::Client;
 use remuda_wire::v1::{self, worker::State};
 
-use crate::args::{Context, MaintenanceArgs, RetireArgs, StateWord, WorkerCommand, WorkerListArgs};
+use crate::args::{Context, MaintenanceArgs, RetireArgs, StateArg, WorkerCommand, WorkerListArgs};
 use crate::failure::Failure;
-use crate::orders::{Order, drain, order};
+use crate::orders::{WorkerAction, apply_action, drain};
 use crate::{names, output, roots, tables};
 
 pub(crate) async fn worker(context: &Context, command: WorkerCommand) -> Result<(), Failure> {
@@ -19,7 +17,7 @@ pub(crate) async fn worker(context: &Context, command: WorkerCommand) -> Result<
             let request = v1::GetWorkerRequest { name: worker.to_string(), read: None };
             let answer = client.ask(request).await?;
             let root = match &answer.worker {
-                Some(worker) if format == output::Format::Table => roots::of_worker(&client, worker).await,
+                Some(worker) if format == output::Format::Table => roots::describe_worker_root(&client, worker).await,
                 _ => String::new(),
             };
             if root.is_empty() {
@@ -33,15 +31,16 @@ pub(crate) async fn worker(context: &Context, command: WorkerCommand) -> Result<
             let request = v1::GetWorkerHistoryRequest { name: worker.to_string(), read: None };
             output::print(format, &client.ask(request).await?)
         }
-        WorkerCommand::Cordon(args) => order(context, &args, Order::Cordon).await,
-        WorkerCommand::Uncordon(args) => order(context, &args, Order::Uncordon).await,
-        WorkerCommand::Resume(args) => order(context, &args, Order::Resume).await,
-        WorkerCommand::Release(args) => order(context, &args, Order::Release).await,
+        WorkerCommand::Cordon(args) => apply_action(context, &args, WorkerAction::Cordon).await,
+        WorkerCommand::Uncordon(args) => apply_action(context, &args, WorkerAction::Uncordon).await,
+        WorkerCommand::Resume(args) => apply_action(context, &args, WorkerAction::Resume).await,
+        WorkerCommand::Release(args) => apply_action(context, &args, WorkerAction::Release).await,
         WorkerCommand::Retire(RetireArgs { operation, now, lease }) => {
-            order(context, &operation, Order::Retire { now, epoch: lease.epoch.unwrap_or(0) }).await
+            apply_action(context, &operation, WorkerAction::Retire { now, epoch: lease.epoch.unwrap_or(0) }).await
         }
         WorkerCommand::Maintenance(MaintenanceArgs { operation, now, hold, lease }) => {
-            order(context, &operation, Order::Maintenance { now, hold, epoch: lease.epoch.unwrap_or(0) }).await
+            apply_action(context, &operation, WorkerAction::Maintenance { now, hold, epoch: lease.epoch.unwrap_or(0) })
+                .await
         }
         WorkerCommand::Drain(args) => drain(context, args).await,
     }
@@ -61,23 +60,23 @@ async fn list(client: &Client, args: WorkerListArgs) -> Result<v1::ListWorkersRe
     Ok(client.list(request).await?)
 }
 
-fn state(word: StateWord) -> State {
+fn state(word: StateArg) -> State {
     match word {
-        StateWord::Cleaning => State::Cleaning,
-        StateWord::Ready => State::Ready,
-        StateWord::Available => State::Available,
-        StateWord::Busy => State::Busy,
-        StateWord::Maintenance => State::Maintenance,
-        StateWord::Lost => State::Lost,
-        StateWord::Retired => State::Retired,
+        StateArg::Cleaning => State::Cleaning,
+        StateArg::Ready => State::Ready,
+        StateArg::Available => State::Available,
+        StateArg::Busy => State::Busy,
+        StateArg::Maintenance => State::Maintenance,
+        StateArg::Lost => State::Lost,
+        StateArg::Retired => State::Retired,
     }
 }
 
-/// Who asks, as far as this process knows; at most what the API takes.
+/// Returns `USER@HOST` for this process, truncated to the length that the API accepts.
 pub(crate) fn actor() -> String {
-    const CHARS_MAX: usize = 64;
+    const MAX_CHARS: usize = 64;
     let user = ["USER", "LOGNAME"].iter().find_map(|name| std::env::var(name).ok().filter(|v| !v.is_empty()));
     let user = user.unwrap_or_else(|| format!("uid-{}", rustix::process::getuid().as_raw()));
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    format!("{user}@{host}").chars().take(CHARS_MAX).collect()
+    format!("{user}@{host}").chars().take(MAX_CHARS).collect()
 }

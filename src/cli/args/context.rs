@@ -1,6 +1,4 @@
-//! What commands about a running cluster have in common: the way to it, and how results are printed.
-//!
-//! Never here: what a command asks.
+//! The context shared by commands that talk to a running cluster: how to connect to it and how to print results.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Once, OnceLock};
@@ -17,45 +15,48 @@ use crate::failure::Failure;
 use crate::output::Format;
 use crate::{streams, terminal};
 
-/// A cluster that has not answered by then is said to be silent.
-const SILENT: Duration = Duration::from_secs(1);
+/// How long to wait for a response before telling the user that the cluster is not responding.
+const UNRESPONSIVE_WARNING_DELAY: Duration = Duration::from_secs(1);
 
-/// What every command about a running cluster needs.
+/// The connection settings and output format taken from the global options.
 #[derive(Debug)]
 pub(crate) struct Context {
     pub(crate) output: Format,
     endpoints: Vec<String>,
     ca: Option<PathBuf>,
     token_file: Option<PathBuf>,
-    /// What stood in standard input, where one of the files is that. A command may make several clients.
-    piped: OnceLock<String>,
+    /// The contents of standard input, if `--ca` or `--token-file` is `-`. Cached because a command may build several
+    /// clients.
+    stdin_text: OnceLock<String>,
 }
 
 impl Context {
-    /// What was typed about it, and the command.
-    pub(crate) fn of(cli: Cli) -> (Self, super::Command) {
+    /// Splits the parsed command line into the context and the subcommand.
+    pub(crate) fn from_cli(cli: Cli) -> (Self, super::Command) {
         let Cli { endpoints, ca, token_file, output, command } = cli;
-        (Self { output, endpoints, ca, token_file, piped: OnceLock::new() }, command)
+        (Self { output, endpoints, ca, token_file, stdin_text: OnceLock::new() }, command)
     }
 
-    /// A client. Calls try for ten seconds, so a person is told sooner where nothing answers.
+    /// Builds a client for the cluster. Calls retry for ten seconds, so an interactive user gets an early warning if no
+    /// replica responds.
     pub(crate) fn client(&self) -> Result<Client, Failure> {
-        static ASKED: Once = Once::new();
+        static PROBE_STARTED: Once = Once::new();
         let client = self.quiet_client()?;
-        if terminal::shows_notes() {
-            ASKED.call_once(|| drop(tokio::spawn(say_if_silent(client.clone(), self.endpoints.join(",")))));
+        if terminal::stderr_is_terminal() {
+            PROBE_STARTED
+                .call_once(|| drop(tokio::spawn(warn_if_unresponsive(client.clone(), self.endpoints.join(",")))));
         }
         Ok(client)
     }
 
     pub(super) fn quiet_client(&self) -> Result<Client, Failure> {
-        self.client_of(&self.endpoints)?.build().map_err(|error| {
+        self.client_builder(&self.endpoints)?.build().map_err(|error| {
             let hint = self.setup_hint(error.message());
             Failure::ClientSetup { error, hint }
         })
     }
 
-    /// Says which option to correct after the client could not be built.
+    /// Returns a hint about which option to correct when the client could not be built.
     fn setup_hint(&self, message: &str) -> String {
         let is_about = |file: &Option<PathBuf>| {
             file.as_ref().is_some_and(|file| message.contains(&format!("{}: ", file.display())))
@@ -73,24 +74,26 @@ impl Context {
         hint.to_owned()
     }
 
-    /// A client of these endpoints in the making, with the CA and the access token that were given.
-    pub(crate) fn client_of(&self, endpoints: &[String]) -> Result<ClientBuilder, Failure> {
+    /// Returns a client builder for `endpoints`, configured with the user's CA and access token.
+    pub(crate) fn client_builder(&self, endpoints: &[String]) -> Result<ClientBuilder, Failure> {
         let builder = Client::builder(endpoints);
-        // A replica's own socket needs no CA. Operators use it to recover, so a broken CA file must not get in the way.
+        // A replica's local socket needs no CA. Operators use it for recovery, so a broken CA file must not block them.
         if endpoints.iter().filter(|endpoint| !names_none(endpoint)).all(|endpoint| is_socket(endpoint)) {
             return Ok(builder);
         }
         let builder = match &self.ca {
-            Some(path) if files::is_stream(path) => builder.ca(self.piped("--ca", path)?),
+            Some(path) if files::is_stream(path) => builder.ca(self.stdin_text("--ca", path)?),
             Some(path) => builder.ca_file(path),
             None => builder,
         };
-        // A replica's own socket asks for none, and the file may be about to be made there.
+        // A replica's local socket needs no token, and this command may be the one that creates the token file.
         if endpoints.iter().any(|endpoint| is_socket(endpoint)) {
             return Ok(builder);
         }
         let (name, text) = match &self.token_file {
-            Some(path) if files::is_stream(path) => ("standard input", self.piped("--token-file", path)?.to_owned()),
+            Some(path) if files::is_stream(path) => {
+                ("standard input", self.stdin_text("--token-file", path)?.to_owned())
+            }
             Some(path) => return Ok(builder.token_file(path)),
             None => ("REMUDA_TOKEN", std::env::var("REMUDA_TOKEN").unwrap_or_default()),
         };
@@ -101,16 +104,16 @@ impl Context {
         Ok(builder.token(token))
     }
 
-    /// The text of a file that is standard input.
-    fn piped(&self, flag: &str, path: &Path) -> Result<&str, Failure> {
+    /// Reads standard input on behalf of `flag`, whose value is `-`, and caches the text.
+    fn stdin_text(&self, flag: &str, path: &Path) -> Result<&str, Failure> {
         if [&self.ca, &self.token_file].iter().all(|path| path.as_deref().is_some_and(files::is_stream)) {
             return Err(Failure::usage("only one of --ca and --token-file can be standard input"));
         }
-        if let Some(text) = self.piped.get() {
+        if let Some(text) = self.stdin_text.get() {
             return Ok(text);
         }
         let text = files::read(path).map_err(|error| Failure::usage(format!("{flag} -: {error}")))?;
-        Ok(self.piped.get_or_init(|| text))
+        Ok(self.stdin_text.get_or_init(|| text))
     }
 }
 
@@ -119,13 +122,13 @@ fn is_socket(endpoint: &str) -> bool {
     endpoint.split_once("unix:").is_some_and(|(before, _)| names_none(before))
 }
 
-async fn say_if_silent(client: Client, endpoints: String) {
-    let asked = client.ask_with(Patience::within(SILENT), GetTimeRequest {}).await;
-    if asked.is_err_and(|error| error.is(reason::UNREACHABLE) || error.is(reason::DEADLINE_PASSED)) {
-        let is_here = endpoints.starts_with("127.") || endpoints.starts_with("localhost");
-        let help = if is_here { ". To start one: `remuda dev`" } else { "" };
+async fn warn_if_unresponsive(client: Client, endpoints: String) {
+    let response = client.ask_with(Patience::within(UNRESPONSIVE_WARNING_DELAY), GetTimeRequest {}).await;
+    if response.is_err_and(|error| error.is(reason::UNREACHABLE) || error.is(reason::DEADLINE_PASSED)) {
+        let is_local = endpoints.starts_with("127.") || endpoints.starts_with("localhost");
+        let help = if is_local { ". To start one: `remuda dev`" } else { "" };
         let place =
             if endpoints == DEFAULT_ENDPOINTS { "on this machine".to_owned() } else { format!("at {endpoints}") };
-        streams::note(format_args!("remuda: no replica answers {place}; still trying{help}"));
+        streams::note(format_args!("remuda: no replica is responding {place}; still trying{help}"));
     }
 }

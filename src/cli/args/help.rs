@@ -1,35 +1,78 @@
-//! Help for a command: as short as it can be, and broken into lines once, for the terminal that shows it.
+//! Adjusts the `--help` output: groups the top-level commands by task, hides the global options in subcommand help, and
+//! unwraps paragraphs so that clap can wrap them to the terminal's width.
 //!
-//! Never here: the texts, see `args.rs`.
+//! These adjustments only apply to the command line being parsed. Completions, man pages and the generated reference
+//! use the unmodified definition.
 
 use std::ffi::OsString;
 
 use clap::Command;
 
-/// In place of the options that all commands have, which would be most of each help.
-const GLOBAL: &str = "For --endpoints, --ca, --token-file and --output see `remuda --help`.";
+use super::GLOBAL_OPTIONS_HEADING;
 
-/// The command as it is shown to somebody who has typed these words.
-pub(super) fn for_words(command: Command, words: &[OsString]) -> Command {
-    let ours = || words.iter().skip(1).take_while(|word| *word != "--");
-    let is_below = ours().any(|word| command.find_subcommand(word).is_some());
-    // Usage lines would show them as required, too, where a variable gives them a value.
-    let command = command.mut_args(|arg| if is_below && arg.is_global_set() { arg.hide(true) } else { arg });
-    if ours().any(|word| ["-h", "--help", "help"].iter().any(|asks| word == asks)) {
-        flowing(command, false)
-    } else {
-        command
-    }
+/// The maximum width of help output, in columns.
+pub(super) const MAX_WIDTH: usize = 110;
+
+/// The headings of the top-level help, each with the commands listed under it.
+const COMMAND_GROUPS: [(&str, &[&str]); 7] = [
+    ("Run jobs", &["run", "exec", "shell", "cp", "runners"]),
+    ("Manage jobs", &["jobs", "logs", "stop", "fetch"]),
+    ("Hold a worker across commands", &["acquire", "renew", "return"]),
+    ("Manage pools and workers", &["pool", "worker", "returns", "events", "needs", "console"]),
+    ("Administer the cluster", &["cluster", "account", "cert", "backup", "recover", "bench"]),
+    ("Start Remuda", &["dev", "server", "agent"]),
+    ("Get help", &["explain", "completions", "help"]),
+];
+
+/// The note that replaces the global options in subcommand help, where they would take up most of the space.
+const GLOBAL_OPTIONS_NOTE: &str = "For --endpoints, --ca, --token-file and --output see `remuda --help`.";
+
+/// Adapts the help and usage text of `command` to the command-line arguments in `words`.
+pub(super) fn adapt_to_args(command: Command, words: &[OsString]) -> Command {
+    let own_args = || words.iter().skip(1).take_while(|word| *word != "--");
+    let is_subcommand = own_args().any(|word| command.find_subcommand(word).is_some());
+    // If the global options were not hidden, usage lines would show those set by environment variables as required.
+    let command = command.mut_args(|arg| if is_subcommand && arg.is_global_set() { arg.hide(true) } else { arg });
+    let wants_help = own_args().any(|word| ["-h", "--help", "help"].iter().any(|flag| word == flag));
+    // clap also prints the top-level help when the subcommand is missing.
+    let command = if wants_help || !is_subcommand { group_commands(command) } else { command };
+    if wants_help { reflow_after_help(command, false) } else { command }
 }
 
-fn flowing(command: Command, is_below: bool) -> Command {
-    let notes = command.get_after_help().map(|notes| paragraphs(&notes.to_string()));
-    let notes: Vec<String> = notes.into_iter().chain(is_below.then(|| GLOBAL.to_owned())).collect();
-    command.after_help(notes.join("\n\n")).mut_subcommands(|below| flowing(below, true))
+/// Makes the top-level help list the subcommands under the headings in [`COMMAND_GROUPS`].
+///
+/// clap supports only one heading for subcommands, so each group is rendered separately and placed in the help template.
+fn group_commands(command: Command) -> Command {
+    // Building adds the `help` subcommand.
+    let mut built = command.clone();
+    built.build();
+    let style = *command.get_styles().get_header();
+    let render_group = |&(heading, names): &(&str, &'static [&'static str])| {
+        let entries = names.iter().filter_map(|&name| {
+            let about = built.find_subcommand(name)?.get_about()?;
+            Some(Command::new(name).about(about.clone()))
+        });
+        let mut group = Command::new("group")
+            .disable_help_subcommand(true)
+            .subcommands(entries)
+            .max_term_width(MAX_WIDTH)
+            .help_template("{subcommands}");
+        format!("{style}{heading}:{style:#}\n{}\n", group.render_help().ansi())
+    };
+    let groups: String = COMMAND_GROUPS.iter().map(render_group).collect();
+    command.help_template(format!(
+        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{groups}{style}{GLOBAL_OPTIONS_HEADING}:{style:#}\n{{options}}{{after-help}}"
+    ))
 }
 
-/// A text with each paragraph in one line. Lines that are indented, such as examples, stay as they are.
-fn paragraphs(text: &str) -> String {
+fn reflow_after_help(command: Command, is_subcommand: bool) -> Command {
+    let notes = command.get_after_help().map(|notes| unwrap_paragraphs(&notes.to_string()));
+    let notes: Vec<String> = notes.into_iter().chain(is_subcommand.then(|| GLOBAL_OPTIONS_NOTE.to_owned())).collect();
+    command.after_help(notes.join("\n\n")).mut_subcommands(|subcommand| reflow_after_help(subcommand, true))
+}
+
+/// Joins the lines of each paragraph into one line. Indented lines, such as examples, are left unchanged.
+fn unwrap_paragraphs(text: &str) -> String {
     let is_prose = |line: &str| !line.is_empty() && !line.starts_with(' ');
     let mut lines: Vec<String> = Vec::new();
     for line in text.lines() {
@@ -43,10 +86,41 @@ fn paragraphs(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use clap::CommandFactory as _;
+
     use super::*;
+    use crate::args::Cli;
 
     #[test]
-    fn prose_flows_and_examples_stay() {
-        assert_eq!(paragraphs("a\nb\n\nExamples:\n  c\n  d\ne"), "a b\n\nExamples:\n  c\n  d\ne");
+    fn every_visible_subcommand_is_in_exactly_one_group() {
+        let mut root = Cli::command();
+        root.build();
+        let visible = root.get_subcommands().filter(|command| !command.is_hide_set());
+        let mut visible: Vec<&str> = visible.map(Command::get_name).collect();
+        let mut grouped: Vec<&str> = COMMAND_GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+        visible.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(grouped, visible);
+    }
+
+    #[test]
+    fn top_level_help_lists_commands_under_their_headings() {
+        for line in ["remuda --help", "remuda -h", "remuda help"] {
+            let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
+            let help = adapt_to_args(Cli::command(), &words).try_get_matches_from(&words).expect_err(line).to_string();
+            for (heading, names) in COMMAND_GROUPS {
+                let (_, rest) = help.split_once(&format!("\n{heading}:\n")).expect(heading);
+                let section = rest.split("\n\n").next().unwrap_or_default();
+                // The continuation lines of a description are indented further than the names.
+                let listed = section.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+                assert_eq!(listed.filter(|name| !name.is_empty()).collect::<Vec<_>>(), names, "{help}");
+            }
+            assert!(help.contains("--endpoints") && help.contains("Exit status:"), "{help}");
+        }
+    }
+
+    #[test]
+    fn unwraps_prose_but_not_examples() {
+        assert_eq!(unwrap_paragraphs("a\nb\n\nExamples:\n  c\n  d\ne"), "a b\n\nExamples:\n  c\n  d\ne");
     }
 }

@@ -1,9 +1,7 @@
-//! A folder of backups, and which of them has the newest state.
+//! Finds the backup with the newest state in a directory.
 //!
-//! Neither the name nor the time of a file says that: a replica that was cut off may have written the last file, and copies are
-//! younger than what they are of. A later state of a cluster has a later revision, which stands at the beginning of each backup.
-//!
-//! Never here: unpacking one.
+//! File names and timestamps are unreliable for this: a partitioned replica may have written the latest file, and a
+//! copy is newer than its original. Backups are compared by the revision stored at the start of each file instead.
 
 use std::fs;
 use std::io;
@@ -12,68 +10,69 @@ use std::path::{Path, PathBuf};
 use crate::failure::Failure;
 use crate::streams::note;
 
-/// How the name of an unfinished backup ends.
-pub(super) const PARTIAL: &str = ".partial";
-/// What the name of a backup has that must not be passed over in silence: it may be compressed.
-const ARCHIVE: &str = ".tar";
+/// The file name suffix of an unfinished backup.
+pub(super) const PARTIAL_SUFFIX: &str = ".partial";
+/// A file whose name contains this is reported if it cannot be read, because it may be a compressed backup.
+const ARCHIVE_EXTENSION: &str = ".tar";
 
-/// A backup in a folder.
+/// A backup file found in a directory.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Found {
+pub(super) struct BackupFile {
     pub(super) path: PathBuf,
     pub(super) cluster: String,
     pub(super) revision: u64,
 }
 
-/// The backups in a folder, the newest state of each cluster before its older ones.
-pub(super) fn find(folder: &Path) -> Result<Vec<Found>, Failure> {
-    let unreadable = |error: io::Error| Failure::other(format!("cannot read {}: {error}", folder.display()));
+/// Lists the backups in a directory, highest revision first. Fails if there are none.
+pub(super) fn find(directory: &Path) -> Result<Vec<BackupFile>, Failure> {
+    let unreadable = |error: io::Error| Failure::other(format!("cannot read {}: {error}", directory.display()));
     let mut found = Vec::new();
-    for item in fs::read_dir(folder).map_err(unreadable)? {
+    for item in fs::read_dir(directory).map_err(unreadable)? {
         let path = item.map_err(unreadable)?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        // Not even opened: a pipe would wait for its writer.
-        if fs::metadata(&path).is_ok_and(|file| !file.is_file()) || name.ends_with(PARTIAL) {
+        // Do not open special files, because opening a FIFO would block until it has a writer.
+        if fs::metadata(&path).is_ok_and(|file| !file.is_file()) || name.ends_with(PARTIAL_SUFFIX) {
             continue;
         }
         match super::open(&path) {
             Ok((archive, _)) => {
                 let (cluster, revision) = (archive.manifest().cluster.clone(), archive.manifest().revision);
-                found.push(Found { path, cluster, revision });
+                found.push(BackupFile { path, cluster, revision });
             }
-            Err(Failure::File(_)) if !name.contains(ARCHIVE) => {}
-            Err(failure) => note(format!("passed over: {}", failure.message())),
+            Err(Failure::File(_)) if !name.contains(ARCHIVE_EXTENSION) => {}
+            Err(failure) => note(format!("skipped: {}", failure.message())),
         }
     }
     found.sort_by(|a, b| b.revision.cmp(&a.revision).then_with(|| a.path.cmp(&b.path)));
     if found.is_empty() {
-        return Err(Failure::NotFound(format!("{} has no backup", folder.display())));
+        return Err(Failure::NotFound(format!("{} contains no backups", directory.display())));
     }
     Ok(found)
 }
 
-/// The backup with the newest state that is undamaged.
-pub(super) fn newest(folder: &Path) -> Result<PathBuf, Failure> {
-    let found = find(folder)?;
+/// Returns the path of the newest undamaged backup. Fails if the directory holds backups of several clusters.
+pub(super) fn newest(directory: &Path) -> Result<PathBuf, Failure> {
+    let found = find(directory)?;
     let is_newest = |at: &usize| found[..*at].iter().all(|newer| newer.cluster != found[*at].cluster);
-    let of_clusters: Vec<_> = (0..found.len()).filter(is_newest).map(|at| &found[at]).collect();
-    if of_clusters.len() > 1 {
-        let files = of_clusters.iter().map(|found| format!("\n{}  of cluster {}", found.path.display(), found.cluster));
-        let (folder, files) = (folder.display(), files.collect::<String>());
+    let newest_per_cluster: Vec<_> = (0..found.len()).filter(is_newest).map(|at| &found[at]).collect();
+    if newest_per_cluster.len() > 1 {
+        let files =
+            newest_per_cluster.iter().map(|found| format!("\n{}  of cluster {}", found.path.display(), found.cluster));
+        let (directory, files) = (directory.display(), files.collect::<String>());
         return Err(Failure::usage(format!(
-            "{folder} has backups of several clusters. Name the file to restore:{files}"
+            "{directory} contains backups of several clusters. Specify the file to restore:{files}"
         )));
     }
-    for Found { path, .. } in found {
+    for BackupFile { path, .. } in found {
         match super::open(&path)?.0.unpack(None) {
             Ok(_) => {
                 note(format!("restoring {}", path.display()));
                 return Ok(path);
             }
-            Err(error) => note(format!("passed over: {}", super::unusable(&path, &error).message())),
+            Err(error) => note(format!("skipped: {}", super::read_failure(&path, &error).message())),
         }
     }
-    Err(Failure::File(format!("{}: all backups are damaged", folder.display())))
+    Err(Failure::File(format!("{}: all backups are damaged", directory.display())))
 }
 
 #[cfg(test)]
@@ -84,34 +83,34 @@ mod tests {
 
     use super::*;
 
-    fn save(folder: &Path, name: &str, cluster: &str, revision: u64) -> PathBuf {
+    fn save(directory: &Path, name: &str, cluster: &str, revision: u64) -> PathBuf {
         let state = tempfile::tempdir().unwrap();
         fs::write(state.path().join("CURRENT"), name).unwrap();
         let manifest = Manifest::describe(state.path(), cluster.into(), revision, 1).unwrap();
         let snapshot = SnapshotDir::new(state.path().to_owned(), manifest, AppliedRecord::default().meta(), false);
         let mut bytes = Vec::new();
         archive::write(&snapshot, &mut bytes).unwrap();
-        fs::write(folder.join(name), bytes).unwrap();
-        folder.join(name)
+        fs::write(directory.join(name), bytes).unwrap();
+        directory.join(name)
     }
 
     #[test]
-    fn the_newest_is_the_one_with_the_latest_state() {
-        let folder = tempfile::tempdir().unwrap();
-        assert_eq!(newest(folder.path()).unwrap_err().status(), 3);
-        let (middle, first) = (save(folder.path(), "z.tar", "a", 8), save(folder.path(), "a", "a", 9));
-        save(folder.path(), "last.tar", "a", 7);
-        save(folder.path(), "next.tar.partial", "a", 10);
-        fs::write(folder.path().join("notes"), "").unwrap();
-        assert_eq!(newest(folder.path()).unwrap(), first);
-        // The last byte of its only file.
+    fn picks_undamaged_backup_with_highest_revision() {
+        let directory = tempfile::tempdir().unwrap();
+        assert_eq!(newest(directory.path()).unwrap_err().status(), 3);
+        let (middle, first) = (save(directory.path(), "z.tar", "a", 8), save(directory.path(), "a", "a", 9));
+        save(directory.path(), "last.tar", "a", 7);
+        save(directory.path(), "next.tar.partial", "a", 10);
+        fs::write(directory.path().join("notes"), "").unwrap();
+        assert_eq!(newest(directory.path()).unwrap(), first);
+        // Corrupt the last byte of the only file in the archive.
         let mut bytes = fs::read(&first).unwrap();
         let at = bytes.iter().rposition(|byte| *byte != 0).unwrap();
         bytes[at] ^= 1;
         fs::write(&first, bytes).unwrap();
-        assert_eq!(newest(folder.path()).unwrap(), middle, "a damaged one is passed over");
-        let other = save(folder.path(), "other.tar", "b", 1);
-        let failure = newest(folder.path()).unwrap_err();
+        assert_eq!(newest(directory.path()).unwrap(), middle, "a damaged backup is skipped");
+        let other = save(directory.path(), "other.tar", "b", 1);
+        let failure = newest(directory.path()).unwrap_err();
         let said = failure.message();
         assert!(said.contains(other.to_str().unwrap()) && said.contains(first.to_str().unwrap()), "{said}");
     }

@@ -1,146 +1,146 @@
-//! Which leases this command's own clients got, and whether that agrees with the pool's events.
+//! Records the leases granted to the benchmark's clients and checks them against the pool's events.
 //!
-//! The clients note their requests and answers, nothing more. Afterwards these are compared with the events of the pool, in
-//! their order.
+//! During the run, the clients only record their requests and responses. Afterward these records are compared with the
+//! pool's events, in order.
 //!
 //! ```text
-//!   granted(worker, epoch, revision) ┐                       ┌ to Busy, from Busy, cleaned
-//!   returned(revision)               ├──> judge(held, events) <┘
-//!   unknown(job)                     ┘        └──> what broke, in words; empty is well
+//!   granted(worker, epoch, revision) ┐                        ┌ to Busy, from Busy, cleaned
+//!   returned(revision)               ├──> check(held, events) <┘
+//!   unknown(job)                     ┘        └──> descriptions of violations; empty if none
 //! ```
 //!
-//! Invariants
-//! * No answer is left out: a lease whose end is not known is compared with the events as well.
+//! # Invariants
 //!
-//! Never here: asking the cluster; a rule that the registry's own code decides.
+//! * Every response is checked. A lease whose return got no response is still compared with the events.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use parking_lot::Mutex;
 
-/// A lease as its holder knows it.
+/// A lease as observed by the client that held it.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct HeldLease {
     /// The worker's name.
     pub(super) worker: String,
-    /// The job that holds it.
+    /// The name of the job that holds the lease.
     pub(super) job: String,
-    /// The fencing token.
+    /// The lease's fencing token.
     pub(super) epoch: u64,
-    /// The revision that granted it.
+    /// The revision at which the lease was granted.
     pub(super) granted: u64,
-    /// When the grant's answer came: it is held from here at the latest.
-    pub(super) got: Instant,
-    /// When its return was first sent: it is held up to here at least.
+    /// The time at which the grant arrived. The lease began no later than this.
+    pub(super) granted_at: Instant,
+    /// The time at which the return was first sent. The lease lasted at least until then.
     pub(super) sent: Option<Instant>,
-    /// The revision that ended it, where an answer said so.
+    /// The revision at which the lease ended, if a response reported it.
     pub(super) ended: Option<u64>,
 }
 
-/// What an event says of a lease or of a worker.
+/// The kinds of events that the checks use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum EventKind {
     /// The worker was leased.
     Begun,
-    /// Its lease ended.
+    /// The worker's lease ended.
     Ended,
-    /// A report was accepted: it is clean.
+    /// The worker's cleaning report was accepted.
     Cleaned,
 }
 
-/// An event, cut down to what is checked.
+/// An event, reduced to the fields that the checks need.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct LeaseEvent {
-    /// Its revision; events come in the order of revision and ordinal.
+    /// The event's revision. Events are ordered by revision and then by ordinal.
     pub(super) revision: u64,
-    /// What it says.
+    /// The kind of event.
     pub(super) what: EventKind,
     /// The worker's name.
     pub(super) worker: String,
-    /// The lease's epoch; zero where it is about none.
+    /// The lease's epoch, or zero if the event does not concern a lease.
     pub(super) epoch: u64,
-    /// The lease's job.
+    /// The name of the job that holds the lease.
     pub(super) job: String,
 }
 
-/// What was answered so far.
+/// A record of the responses that the benchmark's clients have received.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
-    notes: Mutex<Notes>,
+    records: Mutex<Records>,
 }
 
 #[derive(Debug, Default)]
-struct Notes {
+struct Records {
     held: Vec<HeldLease>,
-    /// Jobs whose acquire was not answered and may have been granted.
+    /// The jobs whose acquire got no response and may have been granted.
     unknown: BTreeSet<String>,
 }
 
-/// A lease's place in the ledger.
+/// The index of a lease in the ledger.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Entry(usize);
 
 impl Ledger {
-    /// An acquire was answered.
+    /// Records a granted lease.
     pub(super) fn granted(&self, held: HeldLease) -> Entry {
-        let mut notes = self.notes();
-        notes.held.push(held);
-        Entry(notes.held.len() - 1)
+        let mut records = self.records();
+        records.held.push(held);
+        Entry(records.held.len() - 1)
     }
 
-    /// An acquire was not answered, and may have been granted.
+    /// Records an acquire that got no response and may have been granted.
     pub(super) fn unknown(&self, job: &str) {
-        self.notes().unknown.insert(job.to_owned());
+        self.records().unknown.insert(job.to_owned());
     }
 
-    /// A return is about to be sent.
+    /// Records that a lease's return is about to be sent.
     pub(super) fn returning(&self, entry: Entry, at: Instant) {
-        self.notes().held[entry.0].sent.get_or_insert(at);
+        self.records().held[entry.0].sent.get_or_insert(at);
     }
 
-    /// A return was answered.
+    /// Records that a lease's return succeeded at `revision`.
     pub(super) fn returned(&self, entry: Entry, revision: u64) {
-        self.notes().held[entry.0].ended = Some(revision);
+        self.records().held[entry.0].ended = Some(revision);
     }
 
-    /// The highest revision that was ever answered.
+    /// Returns the highest revision in any recorded response.
     pub(super) fn last_revision(&self) -> u64 {
-        self.notes().held.iter().map(|held| held.ended.unwrap_or(held.granted)).max().unwrap_or(0)
+        self.records().held.iter().map(|held| held.ended.unwrap_or(held.granted)).max().unwrap_or(0)
     }
 
-    /// What broke, in words.
-    pub(super) fn judge(&self, events: &[LeaseEvent]) -> Vec<String> {
-        let notes = self.notes();
-        let mut broken = among_themselves(&notes.held);
-        broken.extend(by_events(events));
-        broken.extend(both(&notes.held, &notes.unknown, events));
-        broken
+    /// Checks the recorded leases against `events` and returns a description of each violated guarantee.
+    pub(super) fn check(&self, events: &[LeaseEvent]) -> Vec<String> {
+        let records = self.records();
+        let mut violations = check_responses(&records.held);
+        violations.extend(check_events(events));
+        violations.extend(check_responses_match_events(&records.held, &records.unknown, events));
+        violations
     }
 
-    /// Leases granted, and returns answered.
+    /// Returns the number of granted leases and the number of acknowledged returns.
     pub(super) fn counts(&self) -> (usize, usize) {
-        let notes = self.notes();
-        (notes.held.len(), notes.held.iter().filter(|held| held.ended.is_some()).count())
+        let records = self.records();
+        (records.held.len(), records.held.iter().filter(|held| held.ended.is_some()).count())
     }
 
-    fn notes(&self) -> parking_lot::MutexGuard<'_, Notes> {
-        self.notes.lock()
+    fn records(&self) -> parking_lot::MutexGuard<'_, Records> {
+        self.records.lock()
     }
 }
 
-/// `single_holder` as its holders saw it: no two of them held a worker at once, neither by their clocks nor by revision.
-fn among_themselves(held: &[HeldLease]) -> Vec<String> {
+/// Checks `single_holder` from the clients' view: no two clients held a worker at once, by either their clocks or the
+/// revisions.
+fn check_responses(held: &[HeldLease]) -> Vec<String> {
     let mut by_worker: BTreeMap<&str, Vec<&HeldLease>> = BTreeMap::new();
     for lease in held {
         by_worker.entry(&lease.worker).or_default().push(lease);
     }
-    let mut broken = Vec::new();
+    let mut violations = Vec::new();
     for (worker, mut leases) in by_worker {
         leases.sort_by_key(|lease| (lease.epoch, lease.granted));
         for pair in leases.windows(2) {
             let (a, b) = (pair[0], pair[1]);
-            let words = |what: &str| {
+            let describe = |what: &str| {
                 let (one, other) = ((&a.job, a.epoch, a.granted), (&b.job, b.epoch, b.granted));
                 format!(
                     "single_holder: {worker} {what}: {} epoch {} at revision {}, {} epoch {} at revision {}",
@@ -148,77 +148,79 @@ fn among_themselves(held: &[HeldLease]) -> Vec<String> {
                 )
             };
             if a.epoch == b.epoch {
-                broken.push(words("was leased twice under one epoch"));
+                violations.push(describe("was leased twice under one epoch"));
             } else if b.granted <= a.granted {
-                broken.push(words("was leased by epochs that do not grow"));
+                violations.push(describe("was leased by epochs that do not grow"));
             } else if a.ended.is_some_and(|ended| b.granted <= ended) {
-                broken.push(words("was leased before its earlier lease had ended"));
-            } else if a.sent.is_some_and(|sent| b.got < sent) {
-                broken.push(words("was held by two at once"));
+                violations.push(describe("was leased before its earlier lease had ended"));
+            } else if a.sent.is_some_and(|sent| b.granted_at < sent) {
+                violations.push(describe("was held by two at once"));
             }
         }
     }
-    broken
+    violations
 }
 
-/// `single_holder` by the events.
-fn by_events(events: &[LeaseEvent]) -> Vec<String> {
+/// Checks that the events alone show no overlapping leases, reused epochs or cleaning of a leased worker.
+fn check_events(events: &[LeaseEvent]) -> Vec<String> {
     let mut open: BTreeMap<&str, u64> = BTreeMap::new();
     let mut last: BTreeMap<&str, u64> = BTreeMap::new();
-    let mut broken = Vec::new();
+    let mut violations = Vec::new();
     for event in events {
         let (worker, epoch, revision) = (event.worker.as_str(), event.epoch, event.revision);
         match event.what {
             EventKind::Begun => {
                 if let Some(other) = open.insert(worker, epoch) {
-                    broken.push(format!(
+                    violations.push(format!(
                         "single_holder: {worker} leased at revision {revision} while epoch {other} was still leased"
                     ));
                 }
                 if last.insert(worker, epoch).is_some_and(|before| before >= epoch) {
-                    broken.push(format!("single_holder: {worker}: epoch {epoch} at revision {revision} is not new"));
+                    violations
+                        .push(format!("single_holder: {worker}: epoch {epoch} at revision {revision} is not new"));
                 }
             }
             EventKind::Ended => {
                 if open.remove(worker) != Some(epoch) {
-                    broken.push(format!(
+                    violations.push(format!(
                         "faithful_events: {worker}: epoch {epoch} ended at revision {revision} but never began"
                     ));
                 }
             }
             EventKind::Cleaned => {
                 if open.contains_key(worker) {
-                    broken.push(format!("one_door: {worker} was cleaned at revision {revision} while leased"));
+                    violations.push(format!("one_door: {worker} was cleaned at revision {revision} while leased"));
                 }
             }
         }
     }
-    broken
+    violations
 }
 
-/// Each answer has its event, and each lease that began was acquired by one of our clients.
-fn both(held: &[HeldLease], unknown: &BTreeSet<String>, events: &[LeaseEvent]) -> Vec<String> {
+/// Checks that every response has a matching event, and that every lease in the events was requested by one of our
+/// clients.
+fn check_responses_match_events(held: &[HeldLease], unknown: &BTreeSet<String>, events: &[LeaseEvent]) -> Vec<String> {
     let of = |what| events.iter().filter(move |event| event.what == what);
     let begun: BTreeMap<(&str, u64), &LeaseEvent> =
         of(EventKind::Begun).map(|e| ((e.worker.as_str(), e.epoch), e)).collect();
     let ended: BTreeMap<(&str, u64), u64> =
         of(EventKind::Ended).map(|e| ((e.worker.as_str(), e.epoch), e.revision)).collect();
     let mut ours = BTreeSet::new();
-    let mut broken = Vec::new();
+    let mut violations = Vec::new();
     for lease in held {
         let key = (lease.worker.as_str(), lease.epoch);
         ours.insert(key);
         match begun.get(&key) {
             Some(event) if event.revision == lease.granted && event.job == lease.job => {}
-            found => broken.push(format!("acked_is_durable: {lease:?} was granted; the events say {found:?}")),
+            found => violations.push(format!("acked_is_durable: {lease:?} was granted; the events say {found:?}")),
         }
         match (lease.ended, ended.get(&key)) {
             (Some(answered), Some(event)) if answered == *event => {}
-            // Its end was not answered: the event is all that there is.
+            // The return got no response, so there is nothing to compare the event with.
             (None, Some(_)) => {}
             (answered, event) => {
-                broken.push(format!(
-                    "no_lost_worker: {} epoch {}: its end was answered at {answered:?}, its event is at {event:?}",
+                violations.push(format!(
+                    "no_lost_worker: {} epoch {}: its return was acknowledged at {answered:?}, its event is at {event:?}",
                     lease.worker, lease.epoch
                 ));
             }
@@ -226,10 +228,10 @@ fn both(held: &[HeldLease], unknown: &BTreeSet<String>, events: &[LeaseEvent]) -
     }
     for (key, event) in &begun {
         if !ours.contains(key) && !unknown.contains(&event.job) {
-            broken.push(format!("exactly_once: {event:?} was not requested by this run"));
+            violations.push(format!("exactly_once: {event:?} was not requested by this run"));
         }
     }
-    broken
+    violations
 }
 
 #[cfg(test)]

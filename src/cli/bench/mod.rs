@@ -1,19 +1,19 @@
-//! `bench`: load on a running cluster, what it took, and whether any promise broke under it.
+//! The `remuda bench` command, which puts load on a running cluster, measures it, and checks that no guarantee was
+//! violated.
 //!
-//! It makes a pool of its own, joins simulated agents that clean in no time, and puts load on it, closed or open (see
-//! `remuda_measure`). The check at the end covers everything that was measured: it exits 0 only if no worker was held by
-//! two, every answer has its event and every event its answer, and every worker is back.
+//! The benchmark creates its own pool, joins simulated agents that clean instantly by default, and applies closed-loop
+//! or open-loop load (see `remuda_measure`). It never touches other pools. The final check covers everything that was
+//! measured. The command exits with 0 only if no worker had two holders, responses and events match one to one, and
+//! every worker is available again.
 //!
 //! ```text
-//!   pool.rs      made ─────────────────────────────────────────────────────────────> workers retired, pool removed
-//!   fleet.rs       simulated agents: sessions, watches, beats, reports (receipt.rs)      ^
+//!   pool.rs      created ──────────────────────────────────────────────────────────> workers retired, pool removed
+//!   fleet.rs       simulated agents: sessions, watches, heartbeats, reports (receipt.rs) ^
 //!   legs.rs          each operation x clients ──> work.rs, watching.rs ──> tally         │
-//!   processors.rs      what it took of the processors                                    │
-//!   events.rs          the pool's events, read beside each leg                           │
-//!   ledger.rs            what clients were answered, compared with them ─> report.rs ────┘
+//!   processors.rs      CPU time used                                                     │
+//!   events.rs          the pool's events, read during each leg                           │
+//!   ledger.rs            responses to clients, compared with the events ─> report.rs ────┘
 //! ```
-//!
-//! Never here: workers of other pools.
 
 mod events;
 mod fleet;
@@ -36,14 +36,14 @@ use crate::args::{BenchArgs, Context};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::streams;
-use events::Events;
+use events::EventReader;
 use fleet::{Fleet, FleetConfig};
 use ledger::{EventKind, Ledger};
 use report::{Leg, Report, Verdict};
-use work::{Shared, Work};
+use work::{SharedWorkload, Workload};
 
-/// Lines about broken promises in the report: one cause may have a line per lease.
-const BROKEN_LINES: usize = 20;
+/// The maximum number of violations listed in the report. A single cause can produce one line per lease.
+const MAX_VIOLATION_LINES: usize = 20;
 
 pub(crate) async fn bench(context: &Context, args: BenchArgs) -> Result<(), Failure> {
     let config = config(&args)?;
@@ -52,20 +52,22 @@ pub(crate) async fn bench(context: &Context, args: BenchArgs) -> Result<(), Fail
     let clients: Result<Vec<Client>, Failure> = (0..connections).map(|_| client()).collect();
     let clients = clients?;
     let pool_id = format!("bench-{}", config.run);
-    let made = pool::make(&clients[0], &pool_id).await?;
-    // Asking has shown who leads; agents need URLs.
+    let created_revision = pool::create(&clients[0], &pool_id).await?;
+    // Creating the pool has revealed the leader. The agents need the replicas' URLs.
     let replicas = clients[0].endpoints().urls();
-    let (replicas, client) = (replicas.len(), context.client_of(&replicas)?.sticky());
+    let (replicas, client) = (replicas.len(), context.client_builder(&replicas)?.sticky());
     let config = FleetConfig { replicas, client, pool: format!("pools/{pool_id}"), ..config };
     streams::note(format_args!(
         "pool {pool_id}: {} simulated workers on {} simulated agents",
         config.workers, config.agents
     ));
-    // To join a million workers takes longer than their first events are kept.
-    let mut events = Events::from(clients[0].clone(), config.pool.clone(), made);
-    let fleet =
-        events::beside(Fleet::join(&config), events::READ_WHILE_JOINING, async || events.read_on().await).await??;
-    let work = Arc::new(Work {
+    // Read events while joining, because a million workers take longer to join than their first events are retained.
+    let mut events = EventReader::from(clients[0].clone(), config.pool.clone(), created_revision);
+    let fleet = events::run_with_periodic_read(Fleet::join(&config), events::JOIN_READ_INTERVAL, async || {
+        events.read_available().await
+    })
+    .await??;
+    let work = Arc::new(Workload {
         pool: config.pool.clone(),
         workers: (0..config.workers).map(|number| config.worker(number)).collect(),
         fleet,
@@ -73,7 +75,7 @@ pub(crate) async fn bench(context: &Context, args: BenchArgs) -> Result<(), Fail
         wait: args.wait,
         several: args.several,
         stale: args.stale,
-        loose: Default::default(),
+        unreturned: Default::default(),
         unknown: Default::default(),
         jobs: AtomicU64::new(0),
         clients,
@@ -94,23 +96,24 @@ pub(crate) async fn bench(context: &Context, args: BenchArgs) -> Result<(), Fail
     }
     match report.verdict.broken.as_slice() {
         [] => Ok(()),
-        broken => Err(Failure::Unhealthy(format!("promises were broken:\n{}", broken.join("\n")))),
+        broken => Err(Failure::Unhealthy(format!("guarantees were violated:\n{}", broken.join("\n")))),
     }
 }
 
-/// What the arguments mean for the simulated agents; their pool, and the way to the replicas, follow.
+/// Validates the arguments and builds the fleet configuration. The caller fills in the pool and the replica
+/// connections.
 fn config(args: &BenchArgs) -> Result<FleetConfig, Failure> {
     let workers = usize::try_from(args.workers).unwrap_or(1);
-    let least = workers.div_ceil(fleet::limits::WORKERS_PER_AGENT);
-    let agents = args.agents.map_or(least, |agents| usize::try_from(agents).unwrap_or(1));
-    if agents < least || agents > workers {
-        return Err(Failure::usage(format!("{workers} workers need {least} to {workers} agents, not {agents}")));
+    let min_agents = workers.div_ceil(fleet::limits::WORKERS_PER_AGENT);
+    let agents = args.agents.map_or(min_agents, |agents| usize::try_from(agents).unwrap_or(1));
+    if agents < min_agents || agents > workers {
+        return Err(Failure::usage(format!("{workers} workers need {min_agents} to {workers} agents, not {agents}")));
     }
     if let Some(rate) = args.rate
         && !(rate > 0.0 && rate <= remuda_measure::limits::PER_SECOND)
     {
-        let most = remuda_measure::limits::PER_SECOND;
-        return Err(Failure::usage(format!("--rate {rate} must be above 0 and at most {most}")));
+        let max_rate = remuda_measure::limits::PER_SECOND;
+        return Err(Failure::usage(format!("--rate {rate} must be above 0 and at most {max_rate}")));
     }
     if args.several.is_some_and(|several| several > args.workers) {
         return Err(Failure::usage(format!("--several must be at most --workers {}", args.workers)));
@@ -125,30 +128,35 @@ fn config(args: &BenchArgs) -> Result<FleetConfig, Failure> {
     Ok(FleetConfig { replicas, client, pool, workers, agents, connections, clean_time, streamed, run })
 }
 
-/// All legs, one after the other, and the verdict on all of them.
-async fn run(work: &Shared, args: &BenchArgs, mut events: Events) -> Result<(Vec<Leg>, Verdict), Failure> {
+/// Runs all legs in order, then checks the guarantees over the whole run.
+async fn run(work: &SharedWorkload, args: &BenchArgs, mut events: EventReader) -> Result<(Vec<Leg>, Verdict), Failure> {
     let watchers = usize::try_from(args.watchers).unwrap_or(1);
     let arrival = args.rate.map_or(Arrival::Closed, Arrival::Open);
     let (mut legs, mut broken) = (Vec::new(), Vec::new());
-    let joined = pool::all_available(work, work.workers.len());
-    events::beside(joined, events::READ_WHILE_JOINING, async || events.read_to(work.last_revision()).await).await??;
+    let joined = pool::wait_until_available(work, work.workers.len());
+    events::run_with_periodic_read(joined, events::JOIN_READ_INTERVAL, async || {
+        events.read_to(work.last_revision()).await
+    })
+    .await??;
     'legs: for operation in &args.operations {
         for clients in &args.clients {
             let callers = usize::try_from(*clients).unwrap_or(1);
             let load = Load { callers, arrival, time: args.duration, count: args.count };
-            streams::note(format_args!("{} with {callers} clients", operation.word()));
+            streams::note(format_args!("{} with {callers} clients", operation.name()));
             let leg = legs::leg(work, *operation, load, watchers);
-            let ended = events::beside(leg, events::READ_EVERY, async || events.read_to(work.last_revision()).await);
+            let ended = events::run_with_periodic_read(leg, events::READ_INTERVAL, async || {
+                events.read_to(work.last_revision()).await
+            });
             let ended = ended.await?;
-            work.settle().await?;
-            let back = pool::all_available(work, work.workers.len()).await;
+            work.return_unresolved_leases().await?;
+            let back = pool::wait_until_available(work, work.workers.len()).await;
             events.read_to(work.last_revision()).await?;
             match ended {
                 Ok((leg, found)) => {
                     legs.push(leg);
                     broken.extend(found);
                 }
-                // The measurements so far are judged and reported.
+                // Stop measuring, but still check and report the results so far.
                 Err(Failure::Unhealthy(why)) => broken.push(why),
                 Err(other) => return Err(other),
             }
@@ -162,12 +170,12 @@ async fn run(work: &Shared, args: &BenchArgs, mut events: Events) -> Result<(Vec
             }
         }
     }
-    broken.extend(work.ledger.judge(events.all()));
-    broken.extend(pool::not_back(work).await?);
+    broken.extend(work.ledger.check(events.all()));
+    broken.extend(pool::find_unavailable_workers(work).await?);
     Ok((legs, verdict(work, &events, broken)))
 }
 
-fn verdict(work: &Shared, events: &Events, mut broken: Vec<String>) -> Verdict {
+fn verdict(work: &SharedWorkload, events: &EventReader, mut broken: Vec<String>) -> Verdict {
     let (leases, returns) = work.ledger.counts();
     let (reports, _) = work.fleet.accepted();
     let reports_told = events.count(EventKind::Cleaned);
@@ -175,9 +183,9 @@ fn verdict(work: &Shared, events: &Events, mut broken: Vec<String>) -> Verdict {
         broken.push(format!("acked_is_durable: {reports} reports were accepted, {reports_told} are in the events"));
     }
     let all = broken.len();
-    broken.truncate(BROKEN_LINES);
-    if all > BROKEN_LINES {
-        broken.push(format!("and {} more", all - BROKEN_LINES));
+    broken.truncate(MAX_VIOLATION_LINES);
+    if all > MAX_VIOLATION_LINES {
+        broken.push(format!("and {} more", all - MAX_VIOLATION_LINES));
     }
     Verdict {
         leases: leases as u64,

@@ -1,6 +1,5 @@
-//! What the clients do: acquire, renew, return, read, each call noted in the ledger where it is about a lease.
-//!
-//! Never here: when a call is made; what a client's answer means for the promises.
+//! The calls that benchmark clients make: acquire, renew, return, get and list. Grants and returns are recorded in the
+//! ledger.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,47 +14,47 @@ use remuda_wire::v1;
 use super::fleet::Fleet;
 use super::ledger::{Entry, HeldLease, Ledger};
 
-/// Bounds of the work.
+/// Timeouts and sizes for the benchmark's calls.
 mod limits {
     use std::time::Duration;
 
-    /// From a return until its worker is Available; what takes longer is counted as a failure.
-    pub(super) const BACK: Duration = Duration::from_secs(30);
-    /// Workers in a page of `list`.
-    pub(super) const PAGE: i32 = 100;
-    /// An acquire that waits is tried for this long at least: for several elections.
-    pub(super) const WAITS: Duration = Duration::from_secs(5);
-    /// Of so many clients one wants several workers, if any does.
-    pub(super) const SEVERAL_OF: usize = 10;
+    /// The time allowed from a return until its worker is Available. A slower cycle counts as a failure.
+    pub(super) const AVAILABLE_TIMEOUT: Duration = Duration::from_secs(30);
+    /// The number of workers per page in the `list` benchmark.
+    pub(super) const LIST_PAGE_SIZE: i32 = 100;
+    /// The minimum timeout of a waiting acquire, which is long enough for several elections.
+    pub(super) const MIN_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+    /// With `--several`, one in this many clients acquires multiple workers at once.
+    pub(super) const MULTI_ACQUIRE_EVERY: usize = 10;
 }
 
-/// What all calls of one run of this command share.
-pub(super) struct Work {
-    /// As many as connections; calls take them in turn.
+/// The state shared by all calls in a benchmark run.
+pub(super) struct Workload {
+    /// One client per connection. Callers are spread over them evenly.
     pub(super) clients: Vec<Client>,
-    /// `pools/{pool}`.
+    /// The pool's resource name, `pools/{pool}`.
     pub(super) pool: String,
-    /// Names of the workers.
+    /// The resource names of the simulated workers.
     pub(super) workers: Vec<String>,
     /// The simulated agents.
     pub(super) fleet: Fleet,
-    /// What was answered of leases.
+    /// The record of granted and returned leases.
     pub(super) ledger: Ledger,
-    /// How long an acquire waits where none is free.
+    /// How long an acquire waits if no worker is free.
     pub(super) wait: Duration,
-    /// How many workers some clients want at once.
+    /// The number of workers that multi-worker clients acquire at once, if enabled.
     pub(super) several: Option<u32>,
-    /// Whether reads do without proof of freshness.
+    /// Whether reads may return stale data.
     pub(super) stale: bool,
-    /// Leases whose return was not answered.
-    pub(super) loose: Mutex<Vec<ClientLease>>,
-    /// Secrets of acquires that were not answered and may have been granted, by job.
+    /// The leases that still have to be returned, for example because their return failed.
+    pub(super) unreturned: Mutex<Vec<ClientLease>>,
+    /// The secrets of acquires that got no response and may have been granted, by job.
     pub(super) unknown: Mutex<HashMap<String, Secret>>,
-    /// Jobs so far.
+    /// The number of job names generated so far.
     pub(super) jobs: AtomicU64,
 }
 
-/// A lease in the hand of a client.
+/// A lease held by a benchmark client.
 #[derive(Debug)]
 pub(super) struct ClientLease {
     entry: Entry,
@@ -65,31 +64,31 @@ pub(super) struct ClientLease {
     secret: Secret,
 }
 
-/// Why a call failed: its reason, by which failures are counted.
+/// The reason code of a failed call. Failures are counted per reason.
 pub(super) type Reason = String;
 
-impl Work {
+impl Workload {
     fn client(&self, caller: usize) -> &Client {
         &self.clients[caller % self.clients.len()]
     }
 
-    /// The highest revision that a client or an agent was answered so far.
+    /// Returns the highest revision that any client or agent has seen in a response.
     pub(super) fn last_revision(&self) -> u64 {
         self.ledger.last_revision().max(self.fleet.accepted().1)
     }
 
-    /// A job that no other acquire names.
+    /// Returns a new job number and the unique job name made from it.
     pub(super) fn job(&self) -> (u64, String) {
         let number = self.jobs.fetch_add(1, Ordering::Relaxed);
         (number, format!("bench-{number}"))
     }
 
-    /// Takes any free worker.
+    /// Acquires any free worker.
     pub(super) async fn acquire(&self, caller: usize, job: String) -> Result<ClientLease, Reason> {
         self.acquire_all(caller, job, 1).await?.pop().ok_or_else(|| "BAD_ANSWER".to_owned())
     }
 
-    /// Takes so many free workers at once, or none.
+    /// Acquires `count` workers atomically.
     async fn acquire_all(&self, caller: usize, job: String, count: u32) -> Result<Vec<ClientLease>, Reason> {
         let secret = Secret::random();
         let request = v1::AcquireWorkerRequest {
@@ -100,8 +99,11 @@ impl Work {
             count,
             ..Default::default()
         };
-        let patience =
-            if self.wait.is_zero() { Patience::default() } else { Patience::waiting(self.wait.max(limits::WAITS)) };
+        let patience = if self.wait.is_zero() {
+            Patience::default()
+        } else {
+            Patience::waiting(self.wait.max(limits::MIN_WAIT_TIMEOUT))
+        };
         let answer = match self.client(caller).write_with(patience, request).await {
             Ok(answered) => answered.answer,
             Err(error) => {
@@ -113,31 +115,32 @@ impl Work {
             }
         };
         let granted = if answer.leases.is_empty() { answer.lease.into_iter().collect() } else { answer.leases };
-        let taken: Vec<ClientLease> = granted.into_iter().map(|lease| self.taken(&job, &secret, lease)).collect();
+        let taken: Vec<ClientLease> =
+            granted.into_iter().map(|lease| self.record_grant(&job, &secret, lease)).collect();
         if taken.len() == count as usize {
             return Ok(taken);
         }
-        // Replicas of release 0.1.0 lease one.
-        self.loose.lock().extend(taken);
+        // Replicas of release 0.1.0 ignore the count and grant a single lease.
+        self.unreturned.lock().extend(taken);
         Err("BAD_ANSWER".to_owned())
     }
 
-    /// Notes a lease that was granted.
-    fn taken(&self, job: &str, secret: &Secret, lease: v1::Lease) -> ClientLease {
+    /// Records a granted lease in the ledger.
+    fn record_grant(&self, job: &str, secret: &Secret, lease: v1::Lease) -> ClientLease {
         let entry = self.ledger.granted(HeldLease {
             worker: lease.worker.clone(),
             job: job.to_owned(),
             epoch: lease.epoch,
             granted: lease.granted_revision,
-            got: Instant::now(),
+            granted_at: Instant::now(),
             sent: None,
             ended: None,
         });
         ClientLease { entry, worker: lease.worker, job: job.to_owned(), epoch: lease.epoch, secret: secret.clone() }
     }
 
-    /// Brings it back, up to the commit. What is not answered is kept for [`settle`](Self::settle).
-    pub(super) async fn give_back(&self, caller: usize, taken: ClientLease) -> Result<(), Reason> {
+    /// Returns a leased worker and waits for the commit. On failure, the lease is kept for [`return_unresolved_leases`](Self::return_unresolved_leases).
+    pub(super) async fn return_lease(&self, caller: usize, taken: ClientLease) -> Result<(), Reason> {
         self.ledger.returning(taken.entry, Instant::now());
         match self.client(caller).write(taken.request()).await {
             Ok(answer) => {
@@ -145,13 +148,13 @@ impl Work {
                 Ok(())
             }
             Err(error) => {
-                self.loose.lock().push(taken);
+                self.unreturned.lock().push(taken);
                 Err(error.reason().to_owned())
             }
         }
     }
 
-    /// Renews it once.
+    /// Renews a lease once.
     pub(super) async fn renew(&self, caller: usize, taken: &ClientLease) -> Result<(), Reason> {
         let renewal = v1::Renewal {
             worker: taken.worker.clone(),
@@ -168,18 +171,18 @@ impl Work {
         }
     }
 
-    /// Asks for one worker.
+    /// Reads one worker.
     pub(super) async fn get(&self, call: Call) -> Result<(), Reason> {
-        let place = usize::try_from(call.number).unwrap_or(0) % self.workers.len();
-        let request = v1::GetWorkerRequest { name: self.workers[place].clone(), read: self.read() };
+        let index = usize::try_from(call.number).unwrap_or(0) % self.workers.len();
+        let request = v1::GetWorkerRequest { name: self.workers[index].clone(), read: self.read() };
         self.client(call.caller).ask(request).await.map(drop).map_err(reason)
     }
 
-    /// Asks for a page of workers.
+    /// Lists one page of workers.
     pub(super) async fn list(&self, caller: usize) -> Result<(), Reason> {
         let request = v1::ListWorkersRequest {
             parent: self.pool.clone(),
-            page_size: limits::PAGE,
+            page_size: limits::LIST_PAGE_SIZE,
             read: self.read(),
             ..Default::default()
         };
@@ -191,25 +194,24 @@ impl Work {
         self.stale.then(|| v1::ReadOptions { consistency, ..Default::default() })
     }
 
-    /// The whole way of a worker, or of several that are acquired at once: from when the acquire was due until all are Available
-    /// again.
+    /// Runs one full lease cycle, timed from when the acquire was scheduled until all its workers are Available again.
     pub(super) async fn cycle(&self, tally: &Tally, call: Call, job: String) {
-        if let Err(why) = self.whole(tally, call, job).await {
+        if let Err(why) = self.try_cycle(tally, call, job).await {
             tally.failed("cycle", &why);
         }
     }
 
-    async fn whole(&self, tally: &Tally, call: Call, job: String) -> Result<(), Reason> {
+    async fn try_cycle(&self, tally: &Tally, call: Call, job: String) -> Result<(), Reason> {
         let (name, count) = match self.several {
-            Some(several) if call.caller.is_multiple_of(limits::SEVERAL_OF) => ("acquire-several", several),
+            Some(several) if call.caller.is_multiple_of(limits::MULTI_ACQUIRE_EVERY) => ("acquire-several", several),
             _ => ("acquire", 1),
         };
-        let taken = noted(tally, name, call.due, self.acquire_all(call.caller, job, count).await)?;
+        let taken = record_outcome(tally, name, call.due, self.acquire_all(call.caller, job, count).await)?;
         let (mut returned, mut ended) = (Vec::with_capacity(taken.len()), Ok(()));
         for taken in taken {
             let (epoch, sent) = (taken.epoch, Instant::now());
             let back = self.fleet.expect(epoch);
-            match noted(tally, "return", sent, self.give_back(call.caller, taken).await) {
+            match record_outcome(tally, "return", sent, self.return_lease(call.caller, taken).await) {
                 Ok(()) => returned.push((epoch, sent, back)),
                 Err(why) => {
                     self.fleet.forget(epoch);
@@ -219,7 +221,7 @@ impl Work {
         }
         let mut last = call.due;
         for (epoch, sent, back) in returned {
-            if let Ok(Ok(at)) = tokio::time::timeout(limits::BACK, back).await {
+            if let Ok(Ok(at)) = tokio::time::timeout(limits::AVAILABLE_TIMEOUT, back).await {
                 tally.succeeded("back", at.saturating_duration_since(sent));
                 last = last.max(at);
             } else {
@@ -232,14 +234,15 @@ impl Work {
         Ok(())
     }
 
-    /// Returns each lease whose return was not answered once more, and each that was granted by an unanswered acquire. Leases
-    /// that have ended by themselves show in the events.
+    /// Retries the returns that failed, and returns any lease that was granted to an acquire that got no response.
+    /// Leases that have already ended show up in the events.
     ///
     /// # Errors
-    /// Where the workers cannot be listed.
-    pub(super) async fn settle(&self) -> Result<(), Error> {
-        let loose = std::mem::take(&mut *self.loose.lock());
-        for taken in loose {
+    ///
+    /// Fails if the workers cannot be listed.
+    pub(super) async fn return_unresolved_leases(&self) -> Result<(), Error> {
+        let unreturned = std::mem::take(&mut *self.unreturned.lock());
+        for taken in unreturned {
             if let Ok(answer) = self.client(0).write(taken.request()).await {
                 self.ledger.returned(taken.entry, answer.header.map_or(0, |header| header.revision));
             }
@@ -253,8 +256,8 @@ impl Work {
         let leases = self.client(0).list(busy).await?.workers.into_iter().filter_map(|worker| worker.lease);
         for lease in leases {
             if let Some(secret) = unknown.get(&lease.job_id) {
-                // What is not answered again shows as a worker that does not come back.
-                let _ = self.client(0).write(returning(&lease.worker, &lease.job_id, lease.epoch, secret)).await;
+                // If this return fails too, the final check reports the worker as unavailable.
+                let _ = self.client(0).write(return_request(&lease.worker, &lease.job_id, lease.epoch, secret)).await;
             }
         }
         Ok(())
@@ -263,11 +266,11 @@ impl Work {
 
 impl ClientLease {
     fn request(&self) -> v1::ReturnWorkerRequest {
-        returning(&self.worker, &self.job, self.epoch, &self.secret)
+        return_request(&self.worker, &self.job, self.epoch, &self.secret)
     }
 }
 
-fn returning(worker: &str, job: &str, epoch: u64, secret: &Secret) -> v1::ReturnWorkerRequest {
+fn return_request(worker: &str, job: &str, epoch: u64, secret: &Secret) -> v1::ReturnWorkerRequest {
     v1::ReturnWorkerRequest {
         worker: worker.to_owned(),
         job_id: job.to_owned(),
@@ -282,8 +285,13 @@ fn reason(error: Error) -> Reason {
     error.reason().to_owned()
 }
 
-/// Notes how a call ended, counted from when it was due.
-pub(super) fn noted<T>(tally: &Tally, name: &str, due: Instant, ended: Result<T, Reason>) -> Result<T, Reason> {
+/// Records a call's outcome in `tally`, with its latency measured from `due`, and passes the result through.
+pub(super) fn record_outcome<T>(
+    tally: &Tally,
+    name: &str,
+    due: Instant,
+    ended: Result<T, Reason>,
+) -> Result<T, Reason> {
     match &ended {
         Ok(_) => tally.succeeded(name, due.elapsed()),
         Err(why) => tally.failed(name, why),
@@ -291,29 +299,29 @@ pub(super) fn noted<T>(tally: &Tally, name: &str, due: Instant, ended: Result<T,
     ended
 }
 
-/// Leases taken and not yet given back, in the order in which they were taken.
+/// The leases that have been acquired but not yet returned, oldest first.
 #[derive(Debug, Default)]
-pub(super) struct Stock(Mutex<std::collections::VecDeque<ClientLease>>);
+pub(super) struct LeaseQueue(Mutex<std::collections::VecDeque<ClientLease>>);
 
-impl Stock {
-    /// Adds one.
+impl LeaseQueue {
+    /// Adds a lease to the end of the queue.
     pub(super) fn put(&self, taken: ClientLease) {
         self.0.lock().push_back(taken);
     }
 
-    /// Takes the oldest.
+    /// Removes and returns the oldest lease.
     pub(super) fn take(&self) -> Option<ClientLease> {
         self.0.lock().pop_front()
     }
 
-    /// How many there are.
+    /// Returns the number of queued leases.
     pub(super) fn len(&self) -> u64 {
         self.0.lock().len() as u64
     }
 }
 
-/// How long a call may be under way after the load has ended.
-pub(super) const SETTLED: Duration = limits::BACK;
+/// How long a call may remain in flight after the load has ended.
+pub(super) const IN_FLIGHT_TIMEOUT: Duration = limits::AVAILABLE_TIMEOUT;
 
-/// The same work, for tasks.
-pub(super) type Shared = Arc<Work>;
+/// A handle for sharing the workload between tasks.
+pub(super) type SharedWorkload = Arc<Workload>;

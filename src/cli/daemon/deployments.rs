@@ -1,7 +1,7 @@
-//! The files that start replicas elsewhere: systemd units, Docker Compose and Kubernetes. Their settings are read by the code
-//! that they are for. `make deployments` judges the files' form.
+//! Tests that the systemd units, Docker Compose file and Kubernetes manifests configure replicas correctly.
 //!
-//! Never here: starting anything.
+//! The tests load the settings with the real configuration code, without starting anything. `make deployments` checks
+//! the files' syntax.
 
 use std::ffi::OsString;
 
@@ -9,18 +9,18 @@ use remuda_daemon::settings::Sources;
 use remuda_server::config::ServerConfig;
 use serde_json::{Value, json};
 
-use super::shipped::shipped;
+use super::shipped::repo_path;
 use crate::failure::{DUPLICATED, USAGE};
 use crate::yaml;
 
-/// The installed settings, which containers have too.
-const INSTALLED: &str = "packaging/etc/server.toml";
+/// The path of the server settings file that packages and container images install.
+const INSTALLED_SETTINGS: &str = "packaging/etc/server.toml";
 
 fn read(path: &str) -> String {
-    std::fs::read_to_string(shipped(path)).unwrap()
+    std::fs::read_to_string(repo_path(path)).unwrap()
 }
 
-/// The documents of a YAML file.
+/// Reads all documents of a YAML file in the repository.
 fn documents(path: &str) -> Vec<Value> {
     yaml::documents(&read(path))
 }
@@ -36,23 +36,23 @@ fn load(file: &str, environment: Vec<(String, String)>, flags: &[(&str, String)]
     ServerConfig::load(&sources).unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// A leader hands over and the log is closed before the process is killed.
-fn assert_time_to_stop(config: &ServerConfig, seconds: &str) {
+/// Asserts that the stop timeout lets a replica transfer leadership and close its log before it is killed.
+fn assert_stop_timeout_is_sufficient(config: &ServerConfig, seconds: &str) {
     let seconds: u64 = seconds.trim_end_matches('s').parse().unwrap();
-    assert!(seconds * 1_000 > config.shutdown.deadline_ms, "{seconds} s to stop are too few");
+    assert!(seconds * 1_000 > config.shutdown.deadline_ms, "a stop timeout of {seconds} s is too short");
 }
 
 #[test]
-fn the_unit_of_a_replica_fits_its_settings() {
+fn systemd_unit_matches_server_settings() {
     let unit = read("packaging/systemd/remuda-server.service");
     let value = |key: &str| unit.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('=')).unwrap();
     let flags = [("cluster", "1=127.0.0.1:7401".to_owned())];
-    let config = load(&shipped(INSTALLED).to_string_lossy(), Vec::new(), &flags);
+    let config = load(&repo_path(INSTALLED_SETTINGS).to_string_lossy(), Vec::new(), &flags);
     let data_dir = config.data_dir.to_string_lossy();
     assert_eq!(format!("/var/lib/{}", value("StateDirectory")), data_dir);
     assert_eq!(value("RequiresMountsFor"), data_dir);
     assert_eq!(value("RestartPreventExitStatus"), format!("{USAGE} {DUPLICATED}"));
-    assert_time_to_stop(&config, value("TimeoutStopSec"));
+    assert_stop_timeout_is_sufficient(&config, value("TimeoutStopSec"));
 }
 
 #[test]
@@ -64,7 +64,7 @@ fn compose_starts_three_replicas_that_find_each_other() {
         let environment = service["environment"].as_object().unwrap().iter();
         let by_default = |value: &Value| text(value).replace("${REMUDA_HOST:-127.0.0.1}", "127.0.0.1");
         let environment: Vec<_> = environment.map(|(name, value)| (name.clone(), by_default(value))).collect();
-        let config = load(&shipped(INSTALLED).to_string_lossy(), environment, &[]);
+        let config = load(&repo_path(INSTALLED_SETTINGS).to_string_lossy(), environment, &[]);
         assert_eq!((config.replica_id, config.cluster.len()), (Some(id), 3));
         assert_eq!(config.peer_endpoint(), format!("{name}:{}", config.listen.peer.port()));
         let published = format!("{}:{}", config.client_endpoint(), config.listen.client.port());
@@ -72,7 +72,7 @@ fn compose_starts_three_replicas_that_find_each_other() {
         assert_eq!(service["volumes"][0], format!("{name}:{}", config.data_dir.display()));
         let volume = text(&compose["volumes"][name]["name"]);
         assert_eq!(volume, format!("${{COMPOSE_PROJECT_NAME:-remuda}}-{name}"), "one for each replica and project");
-        assert_time_to_stop(&config, service["stop_grace_period"].as_str().unwrap());
+        assert_stop_timeout_is_sufficient(&config, service["stop_grace_period"].as_str().unwrap());
     }
 }
 
@@ -85,14 +85,14 @@ fn kubernetes_starts_three_replicas_that_find_each_other() {
     let (labels, container) = (&set["spec"]["template"]["metadata"]["labels"], &pod["containers"][0]);
     let spread = &pod["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"][0];
     for (found, wanted) in [
-        // Replicas find each other before they are ready.
+        // Replicas must be able to find each other before they are ready.
         (&service["spec"]["clusterIP"], &json!("None")),
         (&service["spec"]["publishNotReadyAddresses"], &json!(true)),
         (&set["spec"]["podManagementPolicy"], &json!("Parallel")),
-        // One at a time, each on a machine of its own.
+        // Only one replica may be down at a time, and each runs on its own machine.
         (&of_kind("PodDisruptionBudget")["spec"]["maxUnavailable"], &json!(1)),
         (&spread["topologyKey"], &json!("kubernetes.io/hostname")),
-        // All of them mean the same pods.
+        // All selectors must match the same pods.
         (&set["spec"]["serviceName"], &service["metadata"]["name"]),
         (&set["spec"]["selector"]["matchLabels"], labels),
         (&service["spec"]["selector"], labels),
@@ -112,7 +112,7 @@ fn kubernetes_starts_three_replicas_that_find_each_other() {
         let given = container["env"].as_array().unwrap().iter().filter(|variable| variable["value"].is_string());
         let environment = given.map(|variable| (text(&variable["name"]), expand(&variable["value"])));
         let config = load(&file.path().to_string_lossy(), environment.collect(), &[]);
-        // By this address the replica sees which of the founders it is.
+        // A replica uses its peer address to find its own ID among the initial members.
         assert_eq!(config.peer_endpoint(), format!("{name}.{service}:7401"));
         assert_eq!((config.replica_id, &config.cluster[&(ordinal + 1)].peer), (None, &config.peer_endpoint()));
         assert_eq!(config.client_endpoint(), format!("{name}.{service}.ci.svc:7400"));
@@ -121,7 +121,7 @@ fn kubernetes_starts_three_replicas_that_find_each_other() {
         assert!(open.eq(ports.map(u64::from)), "{ports:?}");
         let mounts = container["volumeMounts"].as_array().unwrap();
         assert!(mounts.iter().any(|mount| mount["mountPath"] == *config.data_dir.to_string_lossy()), "{mounts:?}");
-        assert_time_to_stop(&config, &pod["terminationGracePeriodSeconds"].to_string());
+        assert_stop_timeout_is_sufficient(&config, &pod["terminationGracePeriodSeconds"].to_string());
     }
 }
 

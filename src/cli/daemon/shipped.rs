@@ -1,7 +1,7 @@
-//! The settings files that the repository ships, read by the code that they are for: those in `cluster/`, which start a cluster
-//! by hand, and those in `packaging/etc/`, which packages install.
+//! Tests that the settings files in the repository load correctly: those in `cluster/`, for starting a cluster by hand,
+//! and those in `packaging/etc/`, which packages install.
 //!
-//! Never here: starting anything; the ports in the files may be taken.
+//! The tests start nothing, because the ports named in the files may be in use.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -13,22 +13,23 @@ use remuda_wire::v1;
 
 use crate::spec;
 
-/// A file of the repository.
-pub(super) fn shipped(path: &str) -> PathBuf {
+/// Resolves a path relative to the repository root.
+pub(super) fn repo_path(path: &str) -> PathBuf {
     let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo, or .ci/test, says where the package is");
     Path::new(&package).join("../..").join(path)
 }
 
-/// The file alone: neither the environment nor flags may make up for it.
-fn alone(path: &str) -> Sources {
-    Sources { file: Some(shipped(path)), environment: Vec::new(), flags: Vec::new() }
+/// Returns settings sources that consist of one file, with no environment variables or flags.
+fn file_only(path: &str) -> Sources {
+    Sources { file: Some(repo_path(path)), environment: Vec::new(), flags: Vec::new() }
 }
 
 #[test]
-fn the_files_that_start_a_cluster_by_hand_are_right_and_fit_together() {
+fn example_cluster_files_are_valid_and_consistent() {
     let replicas: Vec<_> = (1..=3)
         .map(|id| {
-            ServerConfig::load(&alone(&format!("cluster/server{id}.toml"))).unwrap_or_else(|error| panic!("{error}"))
+            ServerConfig::load(&file_only(&format!("cluster/server{id}.toml")))
+                .unwrap_or_else(|error| panic!("{error}"))
         })
         .collect();
     for (id, replica) in (1..).zip(&replicas) {
@@ -37,18 +38,18 @@ fn the_files_that_start_a_cluster_by_hand_are_right_and_fit_together() {
         assert_eq!(replica.client_endpoint(), replica.listen.client.to_string());
         assert_eq!(replica.peer_endpoint(), replica.listen.peer.to_string());
     }
-    let folders: BTreeSet<_> = replicas.iter().map(|replica| &replica.data_dir).collect();
-    assert_eq!(folders.len(), 3, "{folders:?}");
+    let data_dirs: BTreeSet<_> = replicas.iter().map(|replica| &replica.data_dir).collect();
+    assert_eq!(data_dirs.len(), 3, "{data_dirs:?}");
 
-    let agent = AgentConfig::load(&alone("cluster/agent.toml")).unwrap_or_else(|error| panic!("{error}"));
+    let agent = AgentConfig::load(&file_only("cluster/agent.toml")).unwrap_or_else(|error| panic!("{error}"));
     let endpoints: Vec<_> = replicas.iter().map(|replica| format!("http://{}", replica.client_endpoint())).collect();
     assert_eq!(agent.endpoints, endpoints);
 
-    let file = shipped("cluster/pools.toml");
-    let pools =
-        spec::file(&file, &std::fs::read_to_string(&file).unwrap()).unwrap_or_else(|problems| panic!("{problems:?}"));
+    let file = repo_path("cluster/pools.toml");
+    let pools = spec::parse_file(&file, &std::fs::read_to_string(&file).unwrap())
+        .unwrap_or_else(|problems| panic!("{problems:?}"));
     for pool in &pools {
-        // What a replica says to it before the registry is asked.
+        // Apply the validation that a replica performs before submitting the request to the registry.
         let pool_id = pool.name.trim_start_matches("pools/").to_owned();
         let request = v1::CreatePoolRequest { pool_id, spec: Some(pool.spec.clone()), ..Default::default() };
         remuda_wire::convert::pool::create_in(&request).unwrap_or_else(|found| panic!("{}: {found:?}", pool.name));
@@ -58,8 +59,8 @@ fn the_files_that_start_a_cluster_by_hand_are_right_and_fit_together() {
     assert!(!wanted.is_empty() && wanted.is_subset(&named), "the agent's workers want {wanted:?}, there are {named:?}");
 }
 
-/// The keys of a file whose settings are mostly comments, each with its value.
-fn named(text: &str) -> Vec<(String, &str)> {
+/// Returns every key and value in a settings file, including those that are commented out.
+fn keys_and_values(text: &str) -> Vec<(String, &str)> {
     let (mut section, mut found) = (String::new(), Vec::new());
     for line in text.lines().map(|line| line.strip_prefix('#').unwrap_or(line)) {
         if line.starts_with('[') {
@@ -79,8 +80,8 @@ fn installed_settings_name_every_key_with_its_default() {
         ("packaging/etc/agent.toml", remuda_agent::config::SCHEMA, |from| AgentConfig::load(from).map(drop)),
     ];
     for (path, schema, load) in files {
-        let text = std::fs::read_to_string(shipped(path)).unwrap();
-        let named = named(&text);
+        let text = std::fs::read_to_string(repo_path(path)).unwrap();
+        let named = keys_and_values(&text);
         let keys: Vec<_> = schema.keys.iter().filter(|key| !matches!(key.form, Form::Tables)).collect();
         let (found, wanted): (Vec<_>, Vec<_>) =
             (named.iter().map(|(key, _)| key.as_str()).collect(), keys.iter().map(|key| key.path).collect());
@@ -91,7 +92,7 @@ fn installed_settings_name_every_key_with_its_default() {
             }
         }
 
-        // With every `#` before a key taken away the file must be right as well: so people will use it.
+        // The file must also be valid with all its keys uncommented, because that is how people will use it.
         let used =
             text.lines().map(|line| line.strip_prefix('#').filter(|rest| !rest.starts_with(' ')).unwrap_or(line));
         let file = tempfile::NamedTempFile::new().unwrap();

@@ -1,6 +1,5 @@
-//! What each child is started with: its configuration file, as one would write it by hand.
-//!
-//! Never here: starting.
+//! Generates the configuration file and arguments for each replica and agent of `remuda dev`. The files are ordinary
+//! ones, as an operator would write them.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -11,60 +10,60 @@ use remuda_transport::REPLICA_NAME;
 
 use super::POOL;
 use super::ports::Ports;
-use super::tokens::JOIN;
-use crate::certificates::{self, Files};
+use super::tokens::JOIN_TOKEN_FILE;
+use crate::certificates::{self, CertFiles};
 use crate::failure::Failure;
 
-/// A child to start.
+/// The description of a child process to start.
 #[derive(Debug, Clone)]
-pub(super) struct Plan {
-    /// `replica` or `agent`.
+pub(super) struct ChildSpec {
+    /// The child's role: `replica` or `agent`.
     pub(super) role: &'static str,
-    /// Its id among its kind.
+    /// The child's number among those with the same role.
     pub(super) id: u16,
-    /// Where it serves what.
+    /// The addresses that the child listens on, by purpose.
     pub(super) endpoints: BTreeMap<&'static str, String>,
-    /// What follows the executable.
+    /// The child's command-line arguments.
     pub(super) arguments: Vec<String>,
 }
 
-/// The id of the worker that agent `id` serves.
+/// Returns the ID of the worker that agent `id` serves.
 pub(super) fn worker(id: u16) -> String {
     format!("w-{id}")
 }
 
-/// What all children of a cluster with TLS share.
+/// The certificates shared by all processes of a cluster that uses TLS.
 pub(super) struct Certificates {
-    /// The CA, for clients and agents.
+    /// The path of the CA certificate, which clients and agents need.
     pub(super) ca: PathBuf,
-    replica: Files,
+    replica: CertFiles,
 }
 
-/// Makes the certificates of a cluster. One that was stopped keeps its CA, for the clients that know it.
-pub(super) fn certificates(folder: &Path) -> Result<Certificates, Failure> {
-    let (folder, hosts) = (folder.join("certs"), ["localhost".to_owned()]);
-    let ca = Files::at(&folder, "ca").cert;
+/// Creates the cluster's certificates. A restarted cluster keeps its CA, so that existing clients still trust it.
+pub(super) fn certificates(directory: &Path) -> Result<Certificates, Failure> {
+    let (directory, hosts) = (directory.join("certs"), ["localhost".to_owned()]);
+    let ca = CertFiles::at(&directory, "ca").cert;
     if !ca.exists() {
-        certificates::ca(&folder)?;
+        certificates::create_ca(&directory)?;
     }
-    Ok(Certificates { ca, replica: certificates::signed(&folder, "replica", &hosts, REPLICA_NAME)? })
+    Ok(Certificates { ca, replica: certificates::create_replica_cert(&directory, "replica", &hosts, REPLICA_NAME)? })
 }
 
-/// A replica of `replicas`, with its file.
+/// Writes the configuration file for replica `id` of `replicas`, and returns how to start it.
 pub(super) fn replica(
-    folder: &Path,
+    directory: &Path,
     ports: &Ports,
     id: u16,
     replicas: u16,
     secure: Option<&Certificates>,
-) -> Result<Plan, Failure> {
+) -> Result<ChildSpec, Failure> {
     let cluster = (1..=replicas).map(|i| format!("{i}={},{}", ports.peer(i), ports.client(i)));
     let endpoints =
         BTreeMap::from([("client", ports.client(id)), ("peer", ports.peer(id)), ("admin", ports.admin(id))]);
     let listen = endpoints.iter().map(|(key, address)| ((*key).to_owned(), text(address))).collect::<Table>();
     let mut table = Table::new();
     table.insert("replica_id".to_owned(), Value::Integer(i64::from(id)));
-    table.insert("data_dir".to_owned(), text(&folder.join(format!("replica-{id}")).display()));
+    table.insert("data_dir".to_owned(), text(&directory.join(format!("replica-{id}")).display()));
     table.insert("cluster".to_owned(), Value::Array(cluster.map(Value::String).collect()));
     table.insert("listen".to_owned(), Value::Table(listen));
     if let Some(Certificates { ca, replica }) = secure {
@@ -74,21 +73,21 @@ pub(super) fn replica(
         let access = Table::from_iter([("required".to_owned(), Value::Boolean(true))]);
         table.insert("access".to_owned(), Value::Table(access));
     }
-    // Nobody else's jobs run here.
+    // Allow changes from the console, because nobody else's jobs run on a development cluster.
     let console = Table::from_iter([("write".to_owned(), Value::Boolean(true))]);
     table.insert("console".to_owned(), Value::Table(console));
-    let file = write(folder, &format!("replica-{id}.toml"), &table)?;
-    Ok(Plan { role: "replica", id, endpoints, arguments: arguments("server", &file) })
+    let file = write(directory, &format!("replica-{id}.toml"), &table)?;
+    Ok(ChildSpec { role: "replica", id, endpoints, arguments: arguments("server", &file) })
 }
 
-/// An agent with one worker, with its file.
+/// Writes the configuration file for an agent with one worker, and returns how to start it.
 pub(super) fn agent(
-    folder: &Path,
+    directory: &Path,
     ports: &Ports,
     id: u16,
     replicas: &[String],
     secure: Option<&Certificates>,
-) -> Result<Plan, Failure> {
+) -> Result<ChildSpec, Failure> {
     let endpoints = BTreeMap::from([("execution", ports.executions(id))]);
     let mut served = Table::new();
     served.insert("pool".to_owned(), text(&POOL));
@@ -96,35 +95,35 @@ pub(super) fn agent(
     let mut table = Table::new();
     let urls = replicas.iter().map(|endpoint| text(&format!("http://{endpoint}")));
     table.insert("endpoints".to_owned(), Value::Array(urls.collect()));
-    table.insert("state_dir".to_owned(), text(&folder.join(format!("agent-{id}")).display()));
+    table.insert("state_dir".to_owned(), text(&directory.join(format!("agent-{id}")).display()));
     table.insert("listen".to_owned(), text(&ports.executions(id)));
     table.insert("workers".to_owned(), Value::Array(vec![Value::Table(served)]));
     if let Some(Certificates { ca, .. }) = secure {
         table.insert("ca".to_owned(), text(&ca.display()));
-        table.insert("join_file".to_owned(), text(&folder.join(JOIN).display()));
-        // On loopback TLS is only for those who ask for it.
+        table.insert("join_file".to_owned(), text(&directory.join(JOIN_TOKEN_FILE).display()));
+        // On loopback, TLS is only used if the advertised URL asks for it.
         table.insert("advertise".to_owned(), text(&format!("https://{}", ports.executions(id))));
     }
-    let file = write(folder, &format!("agent-{id}.toml"), &table)?;
+    let file = write(directory, &format!("agent-{id}.toml"), &table)?;
     let mut arguments = arguments("agent", &file);
     arguments.push("--drain".to_owned());
-    Ok(Plan { role: "agent", id, endpoints, arguments })
+    Ok(ChildSpec { role: "agent", id, endpoints, arguments })
 }
 
-fn arguments(word: &str, file: &Path) -> Vec<String> {
-    [word, "--config", &file.display().to_string(), "--exit-with-parent"].map(str::to_owned).to_vec()
+fn arguments(subcommand: &str, file: &Path) -> Vec<String> {
+    [subcommand, "--config", &file.display().to_string(), "--exit-with-parent"].map(str::to_owned).to_vec()
 }
 
 fn text(value: &dyn std::fmt::Display) -> Value {
     Value::String(value.to_string())
 }
 
-fn write(folder: &Path, name: &str, table: &Table) -> Result<PathBuf, Failure> {
-    let path = folder.join("config").join(name);
-    let bad = |e: &dyn std::fmt::Display| Failure::other(format!("cannot write {}: {e}", path.display()));
-    std::fs::create_dir_all(folder.join("config")).map_err(|e| bad(&e))?;
-    let text = toml::to_string(table).map_err(|e| bad(&e))?;
-    std::fs::write(&path, text).map_err(|e| bad(&e))?;
+fn write(directory: &Path, name: &str, table: &Table) -> Result<PathBuf, Failure> {
+    let path = directory.join("config").join(name);
+    let to_failure = |e: &dyn std::fmt::Display| Failure::other(format!("cannot write {}: {e}", path.display()));
+    std::fs::create_dir_all(directory.join("config")).map_err(|e| to_failure(&e))?;
+    let text = toml::to_string(table).map_err(|e| to_failure(&e))?;
+    std::fs::write(&path, text).map_err(|e| to_failure(&e))?;
     Ok(path)
 }
 
@@ -139,14 +138,14 @@ mod tests {
     }
 
     #[test]
-    fn servers_and_agents_accept_what_they_are_given() {
-        let folder = tempfile::tempdir().expect("a folder");
+    fn generated_server_and_agent_configs_load() {
+        let directory = tempfile::tempdir().expect("a directory");
         let ports = Ports::take(7400).expect("a good base");
-        let certificates = certificates(folder.path()).expect("made");
+        let certificates = certificates(directory.path()).expect("made");
         let secure = Some(&certificates);
-        let plan = replica(folder.path(), &ports, 2, 3, secure).expect("written");
-        let file = folder.path().join("config/replica-2.toml");
-        assert_eq!(plan.arguments[..3], ["server".to_owned(), "--config".to_owned(), file.display().to_string()]);
+        let spec = replica(directory.path(), &ports, 2, 3, secure).expect("written");
+        let file = directory.path().join("config/replica-2.toml");
+        assert_eq!(spec.arguments[..3], ["server".to_owned(), "--config".to_owned(), file.display().to_string()]);
         let config = remuda_server::config::ServerConfig::load(&sources(file)).expect("good settings");
         assert_eq!((config.replica_id, config.cluster.len()), (Some(2), 3));
         assert_eq!(config.client_endpoint(), "127.0.0.1:7410");
@@ -154,11 +153,15 @@ mod tests {
         assert!(remuda_server::transport::Transport::open(&config).is_ok_and(|transport| transport.dialer.is_some()));
         assert!(config.console.write);
 
-        agent(folder.path(), &ports, 1, &["127.0.0.1:7400".to_owned()], secure).expect("written");
-        let file = folder.path().join("config/agent-1.toml");
+        agent(directory.path(), &ports, 1, &["127.0.0.1:7400".to_owned()], secure).expect("written");
+        let file = directory.path().join("config/agent-1.toml");
         let config = remuda_agent::config::AgentConfig::load(&sources(file)).expect("good settings");
         assert_eq!((config.workers[0].pool.as_str(), config.workers[0].name.as_str()), ("default", "w-1"));
         assert_eq!((config.listen.port(), config.ca.as_ref()), (7501, Some(&certificates.ca)));
-        assert_eq!(super::certificates(folder.path()).expect("made again").ca, certificates.ca, "clients know the CA");
+        assert_eq!(
+            super::certificates(directory.path()).expect("made again").ca,
+            certificates.ca,
+            "clients know the CA"
+        );
     }
 }

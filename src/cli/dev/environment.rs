@@ -1,7 +1,7 @@
-//! What children have of this process's environment: all of it, so that settings for a whole cluster can be given in
-//! variables. Only where each child needs a value of its own, one for all would keep all but the first from starting.
+//! Adjusts the environment that the children of `remuda dev` inherit.
 //!
-//! Never here: what `remuda dev` writes into the children's files.
+//! Children inherit everything, so that variables can configure the whole cluster. The exception is settings that must
+//! differ per child, where a shared value would keep all but the first child from starting.
 
 use std::ffi::OsString;
 
@@ -9,8 +9,8 @@ use remuda_agent::config::SCHEMA as AGENT;
 use remuda_daemon::settings::unquote;
 use remuda_server::config::SCHEMA as SERVER;
 
-/// Settings that `remuda dev` gives each child by itself.
-const OWN: [(&str, &[&str]); 2] = [
+/// The settings that `remuda dev` chooses separately for each child, grouped by variable prefix.
+const PER_CHILD_SETTINGS: [(&str, &[&str]); 2] = [
     (
         SERVER.prefix,
         &[
@@ -26,26 +26,27 @@ const OWN: [(&str, &[&str]); 2] = [
     ),
     (AGENT.prefix, &["endpoints", "state_dir", "listen", "advertise", "admin"]),
 ];
-/// User ids that each agent takes from `uids_from` on.
-const USER_IDS: u64 = 1 << 16;
+/// The number of user IDs that each agent reserves, starting at `uids_from`.
+const UIDS_PER_AGENT: u64 = 1 << 16;
 
-/// The variables that the child which is the `id`th of its kind has instead of those here. An empty one counts as not set.
-pub(super) fn own(id: u16, here: impl Iterator<Item = (OsString, OsString)>) -> Vec<(OsString, String)> {
-    let one = |(name, value): (OsString, OsString)| {
+/// Returns the variables to override for child number `id`, given this process's environment. An empty value counts as
+/// unset.
+pub(super) fn overrides(id: u16, inherited: impl Iterator<Item = (OsString, OsString)>) -> Vec<(OsString, String)> {
+    let override_for = |(name, value): (OsString, OsString)| {
         let (prefix, key) = key(&name)?;
-        if OWN.iter().any(|(of, keys)| *of == prefix && keys.contains(&key.as_str())) {
+        if PER_CHILD_SETTINGS.iter().any(|(of, keys)| *of == prefix && keys.contains(&key.as_str())) {
             return Some((name, String::new()));
         }
-        // The child itself refuses what is no number.
+        // Leave a non-numeric value alone, so that the child reports the error.
         let first: u64 =
             value.to_str().map(unquote).filter(|_| prefix == AGENT.prefix && key == "uids_from")?.parse().ok()?;
-        let first = first.checked_add(u64::from(id.saturating_sub(1)) * USER_IDS)?;
+        let first = first.checked_add(u64::from(id.saturating_sub(1)) * UIDS_PER_AGENT)?;
         Some((name, first.to_string()))
     };
-    here.filter_map(one).collect()
+    inherited.filter_map(override_for).collect()
 }
 
-/// The setting that a variable names, as `remuda_daemon::settings` reads it.
+/// Splits a variable name into its prefix and settings key, the same way as `remuda_daemon::settings`.
 fn key(name: &OsString) -> Option<(&'static str, String)> {
     let name = name.to_str()?;
     let prefix = [SERVER.prefix, AGENT.prefix].into_iter().find(|prefix| name.starts_with(prefix))?;
@@ -57,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_child_has_its_own_where_it_needs_it() {
+    fn overrides_only_per_child_settings() {
         let environment = [
             ("REMUDA_AGENT__UIDS_FROM", "131072"),
             ("REMUDA_AGENT__LISTEN", "127.0.0.1:1"),
@@ -66,19 +67,19 @@ mod tests {
             ("REMUDA_SERVER__RAFT__HEARTBEAT_MS", "50"),
             ("LISTEN", "x"),
         ];
-        let of = |id| own(id, environment.iter().map(|(name, value)| ((*name).into(), (*value).into())));
+        let of = |id| overrides(id, environment.iter().map(|(name, value)| ((*name).into(), (*value).into())));
         let is = |first: &str| {
-            let own =
+            let overrides =
                 [("REMUDA_AGENT__UIDS_FROM", first), ("REMUDA_AGENT__LISTEN", ""), ("REMUDA_SERVER__LISTEN__PEER", "")];
-            own.map(|(name, value)| (OsString::from(name), value.to_owned()))
+            overrides.map(|(name, value)| (OsString::from(name), value.to_owned()))
         };
         assert_eq!(of(1), is("131072"));
         assert_eq!(of(3), is("262144"));
     }
 
     #[test]
-    fn the_keys_are_settings() {
-        for ((_, keys), schema) in OWN.iter().zip([SERVER, AGENT]) {
+    fn per_child_keys_exist_in_the_schemas() {
+        for ((_, keys), schema) in PER_CHILD_SETTINGS.iter().zip([SERVER, AGENT]) {
             assert!(keys.iter().all(|key| schema.keys.iter().any(|known| known.path == *key)));
         }
     }

@@ -1,15 +1,14 @@
-//! `dev`: a whole cluster on this machine, made of real processes: this binary again, as replicas and agents.
+//! The `remuda dev` command, which runs a whole cluster on this machine by starting this executable as replicas and
+//! agents.
 //!
 //! ```text
-//!   remuda dev ──pipe──> remuda server x N  ──log──> D/logs/replica-i.log    D/dev.json: who runs, replaced atomically
-//!       │ └──────pipe──> remuda agent  x M  ──log──> D/logs/agent-j.log      D/config/*.toml: what each was started with
-//!       └─ stdout: the client endpoints, then `ready`; on a terminal what to type next
+//!   remuda dev ──pipe──> remuda server x N  ──log──> D/logs/replica-i.log    D/dev.json: running processes, replaced atomically
+//!       │ └──────pipe──> remuda agent  x M  ──log──> D/logs/agent-j.log      D/config/*.toml: each child's configuration
+//!       └─ stdout: the client endpoints, then `ready`; on a terminal, suggested commands
 //! ```
 //!
-//! The pipe is each child's standard input. Nothing is written to it: it closes when this process ends, and so the
-//! child notices.
-//!
-//! Never here: anything that a cluster started by hand could not do.
+//! The pipe is each child's standard input. Nothing is written to it, but it closes when this process exits, which
+//! tells the child to stop. The cluster uses no features that a manually started cluster lacks.
 
 mod children;
 mod config;
@@ -42,32 +41,33 @@ use crate::cells::count;
 use crate::daemon;
 use crate::failure::Failure;
 use crate::signals::Signals;
-use crate::tables::about;
+use crate::tables::state_summary;
 use crate::{output, terminal};
 use children::Children;
 use ports::Ports;
 
-/// Bounds of a development cluster.
+/// Timeouts and sizes for a development cluster.
 mod limits {
     use std::time::Duration;
 
-    /// From the first start until every worker is Available, on a loaded machine.
-    pub(super) const READY: Duration = Duration::from_secs(180);
-    /// What each worker keeps of caches: a project with what is built from it.
-    pub(super) const CACHE: u64 = 10 << 30;
-    /// Between two looks at what is not ready yet.
-    pub(super) const LOOK: Duration = Duration::from_millis(50);
+    /// The time allowed for every worker to become Available after startup, sized for a heavily loaded machine.
+    pub(super) const STARTUP_TIMEOUT: Duration = Duration::from_secs(180);
+    /// The cache size limit per worker in bytes, which is enough for a project and its build output.
+    pub(super) const CACHE_BYTES: u64 = 10 << 30;
+    /// The interval at which readiness is polled during startup.
+    pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 }
 
-/// The pool of all workers.
+/// The name of the pool that all workers join.
 const POOL: &str = "default";
 
-/// The fresh root of its jobs, or why they have none.
+/// The fresh root settings for the pool's jobs, or the reason why they have no fresh root.
 type Root = Result<RootSettings, String>;
 
-/// The folder of one cluster: given and kept, or temporary and removed.
-enum Folder {
-    /// Locked while this process lives: its files say where this cluster's replicas and agents are.
+/// The cluster's data directory: either one that the user chose, which is kept, or a temporary one.
+enum DataDir {
+    /// A directory chosen by the user. It stays locked while this process runs, because its files hold this cluster's
+    /// addresses.
     Given {
         path: PathBuf,
         _lock: File,
@@ -75,34 +75,34 @@ enum Folder {
     Temporary(tempfile::TempDir),
 }
 
-impl Folder {
+impl DataDir {
     fn make(given: Option<PathBuf>) -> Result<Self, Failure> {
-        let bad = |e: std::io::Error| Failure::other(format!("cannot create the data folder: {e}"));
+        let to_failure = |e: std::io::Error| Failure::other(format!("cannot create the data directory: {e}"));
         match given {
             Some(path) => {
-                std::fs::create_dir_all(&path).map_err(bad)?;
-                let (path, lock) = (path.canonicalize().map_err(bad)?, File::open(&path).map_err(bad)?);
-                // Some file systems have no locks.
+                std::fs::create_dir_all(&path).map_err(to_failure)?;
+                let (path, lock) = (path.canonicalize().map_err(to_failure)?, File::open(&path).map_err(to_failure)?);
+                // Ignore other errors, because some file systems do not support locks.
                 if flock(&lock, FlockOperation::NonBlockingLockExclusive) == Err(Errno::WOULDBLOCK) {
                     return Err(Failure::other(format!("{} is in use by another `remuda dev`", path.display())));
                 }
                 Ok(Self::Given { path, _lock: lock })
             }
-            None => Ok(Self::Temporary(tempfile::Builder::new().prefix("remuda-dev-").tempdir().map_err(bad)?)),
+            None => Ok(Self::Temporary(tempfile::Builder::new().prefix("remuda-dev-").tempdir().map_err(to_failure)?)),
         }
     }
 
     fn path(&self) -> &Path {
         match self {
             Self::Given { path, .. } => path,
-            Self::Temporary(folder) => folder.path(),
+            Self::Temporary(directory) => directory.path(),
         }
     }
 
     fn close(self) {
-        if let Self::Temporary(folder) = self {
-            let path = folder.path().to_owned();
-            if let Err(error) = folder.close() {
+        if let Self::Temporary(directory) = self {
+            let path = directory.path().to_owned();
+            if let Err(error) = directory.close() {
                 log::say(&format!("warning: cannot remove {}: {error}", path.display()));
             }
         }
@@ -124,144 +124,157 @@ async fn serve(args: DevArgs) -> Result<(), Failure> {
         free = ports.check(args.replicas, args.workers) => free?,
         _ = signals.next() => return Ok(()),
     }
-    let folder = Folder::make(args.data_dir.clone())?;
-    log::say(&format!("data and logs: {}", folder.path().display()));
-    let children = Arc::new(Children::new(folder.path().to_owned(), !args.no_restart)?);
+    let directory = DataDir::make(args.data_dir.clone())?;
+    log::say(&format!("data and logs: {}", directory.path().display()));
+    let children = Arc::new(Children::new(directory.path().to_owned(), !args.no_restart)?);
     let result = tokio::select! {
-        result = bring_up(&args, &ports, folder.path(), &children) => match result {
+        result = start_cluster(&args, &ports, directory.path(), &children) => match result {
             Ok(()) => tokio::select! {
                 _ = signals.next() => Ok(()),
-                why = children.hopeless() => Err(why),
+                why = children.startup_failed() => Err(why),
             },
             Err(failure) => Err(failure),
         },
-        why = children.hopeless() => Err(why),
+        why = children.startup_failed() => Err(why),
         _ = signals.next() => Ok(()),
     };
     children.stop().await;
-    folder.close();
+    directory.close();
     result
 }
 
-/// Starts everything, and says so once every worker is on offer.
-async fn bring_up(args: &DevArgs, ports: &Ports, folder: &Path, children: &Arc<Children>) -> Result<(), Failure> {
-    let secure = args.secure.then(|| config::certificates(folder)).transpose()?;
+/// Starts the replicas and agents, and announces the cluster once every worker is Available.
+async fn start_cluster(
+    args: &DevArgs,
+    ports: &Ports,
+    directory: &Path,
+    children: &Arc<Children>,
+) -> Result<(), Failure> {
+    let secure = args.secure.then(|| config::certificates(directory)).transpose()?;
     let ca = secure.as_ref().map(|certificates| certificates.ca.as_path());
     for id in 1..=args.replicas {
-        children.start(config::replica(folder, ports, id, args.replicas, secure.as_ref())?);
+        children.start(config::replica(directory, ports, id, args.replicas, secure.as_ref())?);
     }
     let endpoints: Vec<String> = (1..=args.replicas).map(|id| ports.client(id)).collect();
-    // Programs read the endpoints, then `ready`. A person is told what to type next.
-    let is_watched = terminal::shows_results();
-    for endpoint in endpoints.iter().filter(|_| !is_watched) {
+    // Programs read the endpoints followed by `ready`. An interactive user gets suggested commands instead.
+    let is_interactive = terminal::stdout_is_terminal();
+    for endpoint in endpoints.iter().filter(|_| !is_interactive) {
         say(endpoint);
     }
-    let mut variables = Vec::from_iter(elsewhere(&endpoints).filter(|_| is_watched || terminal::shows_notes()));
-    let (mut client, until) = (Client::builder(&endpoints), Instant::now() + limits::READY);
+    let mut variables =
+        Vec::from_iter(endpoints_variable(&endpoints).filter(|_| is_interactive || terminal::stderr_is_terminal()));
+    let (mut client, deadline) = (Client::builder(&endpoints), Instant::now() + limits::STARTUP_TIMEOUT);
     if let Some(ca) = ca {
-        tokens::make(folder, until).await?;
-        let token = folder.join(tokens::ADMIN);
+        tokens::make(directory, deadline).await?;
+        let token = directory.join(tokens::ADMIN_TOKEN_FILE);
         variables.push(format!("REMUDA_CACERT='{}' REMUDA_TOKEN_FILE='{}'", ca.display(), token.display()));
         client = client.ca_file(ca).token_file(token);
     }
-    if !variables.is_empty() && !is_watched {
+    if !variables.is_empty() && !is_interactive {
         log::say(&format!("clients need: export {}", variables.join(" ")));
     }
     let client = client.build()?;
-    wait_for_replica(&client, args.replicas, until).await?;
-    let mut root = make_pool(&client, root::choose(args.root.as_deref(), folder), args.root.is_some(), until).await?;
-    if is_watched && root.is_ok() {
-        log::say("preparing fresh roots, which takes a while the first time; `--root off` starts without");
+    wait_for_replica(&client, args.replicas, deadline).await?;
+    let mut root =
+        create_pool(&client, root::choose(args.root.as_deref(), directory), args.root.is_some(), deadline).await?;
+    if is_interactive && root.is_ok() {
+        log::say("preparing fresh roots, which takes a while the first time; use `--root off` to skip this");
     }
-    root::share_templates(folder, args.workers)
-        .map_err(|error| Failure::other(format!("{}: {error}", folder.display())))?;
+    root::share_templates(directory, args.workers)
+        .map_err(|error| Failure::other(format!("{}: {error}", directory.display())))?;
     for id in 1..=args.workers {
-        children.start(config::agent(folder, ports, id, &endpoints, secure.as_ref())?);
+        children.start(config::agent(directory, ports, id, &endpoints, secure.as_ref())?);
     }
-    if let Some(lacks) = wait_for_workers(&client, args.workers, until).await? {
-        // Settings that somebody has chosen are not given up.
+    if let Some(reason) = wait_for_workers(&client, args.workers, deadline).await? {
+        // Only fall back to running without a fresh root if the user did not ask for or customize one.
         if args.root.is_some()
             || root.as_ref().is_ok_and(|root| !root.prepare.is_empty() || !root.start.is_empty() || root.from != "host")
         {
-            return Err(Failure::other(format!("no fresh root: {lacks}\n`--root off` starts without one")));
+            return Err(Failure::other(format!("no fresh root: {reason}\nuse `--root off` to start without one")));
         }
-        root = Err(lacks);
+        root = Err(reason);
         set_root(&client, None).await?;
-        wait_for_workers(&client, args.workers, until).await?;
+        wait_for_workers(&client, args.workers, deadline).await?;
     }
-    children.all_well();
+    children.mark_ready();
     let console = format!("http://{}/console/", ports.admin(1));
-    if is_watched {
-        say(&welcome(args, &console, &root::line(&root), &variables));
+    if is_interactive {
+        say(&welcome_message(args, &console, &root::describe(&root), &variables));
     } else {
         log::say(&format!("console: {console}"));
-        log::say(&root::line(&root));
+        log::say(&root::describe(&root));
         say("ready");
     }
     Ok(())
 }
 
-/// What runs, and what to type next.
-fn welcome(args: &DevArgs, console: &str, root: &str, variables: &[String]) -> String {
+/// Builds the welcome message, which describes the cluster and suggests commands to try.
+fn welcome_message(args: &DevArgs, console: &str, root: &str, variables: &[String]) -> String {
     let (replicas, workers) = (count(args.replicas.into(), "replica"), count(args.workers.into(), "worker"));
     let own = std::env::current_exe().ok();
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let found = std::env::split_paths(&path).find_map(|folder| folder.join("remuda").canonicalize().ok());
-    let folder = own.as_deref().filter(|_| found != own).and_then(Path::parent);
-    let path = folder.map(|folder| format!("PATH='{}':\"$PATH\"", folder.display()));
+    let found = std::env::split_paths(&path).find_map(|directory| directory.join("remuda").canonicalize().ok());
+    let directory = own.as_deref().filter(|_| found != own).and_then(Path::parent);
+    let path = directory.map(|directory| format!("PATH='{}':\"$PATH\"", directory.display()));
     let exports: String = path.iter().chain(variables).map(|variable| format!("  export {variable}\n")).collect();
     format!(
-        "{replicas} and {workers} are ready on this machine, until Ctrl-C.\n{root}\nConsole: {console}\nIn another terminal:\n{exports}  \
-         remuda run -- echo hello\n  remuda run . -- make test    # in a project of yours"
+        "{replicas} and {workers} are ready on this machine. Press Ctrl-C to stop.\n{root}\nConsole: {console}\nIn another terminal:\n{exports}  \
+         remuda run -- echo hello\n  remuda run . -- make test    # in one of your projects"
     )
 }
 
-/// The variable that leads commands to this cluster, where they would ask others without it.
-fn elsewhere(endpoints: &[String]) -> Option<String> {
-    let asked = std::env::var("REMUDA_ENDPOINTS").ok().filter(|asked| !asked.is_empty());
-    let asked = asked.as_deref().unwrap_or(DEFAULT_ENDPOINTS);
-    let found = endpoints.iter().any(|endpoint| asked.contains(endpoint));
+/// Returns the `REMUDA_ENDPOINTS` assignment that clients need, or `None` if they would already reach this cluster.
+fn endpoints_variable(endpoints: &[String]) -> Option<String> {
+    let configured = std::env::var("REMUDA_ENDPOINTS").ok().filter(|configured| !configured.is_empty());
+    let configured = configured.as_deref().unwrap_or(DEFAULT_ENDPOINTS);
+    let found = endpoints.iter().any(|endpoint| configured.contains(endpoint));
     (!found).then(|| format!("REMUDA_ENDPOINTS={}", endpoints.join(",")))
 }
 
-/// Says something on stdout; the cluster runs on if that has no reader or its disk is full.
+/// Prints a line to stdout. The cluster keeps running if stdout is closed or its disk is full.
 fn say(line: &str) {
     if let Err(Failure::Other(why)) = output::line(line) {
         log::say(&format!("warning: {why}"));
     }
 }
 
-/// Waits until a replica serves. Before that all refuse connections, and a client pauses longer and longer between its tries.
-async fn wait_for_replica(client: &Client, replicas: u16, until: Instant) -> Result<(), Failure> {
+/// Waits until a replica responds. Polls at a fixed interval, because the client's own backoff would delay startup.
+async fn wait_for_replica(client: &Client, replicas: u16, deadline: Instant) -> Result<(), Failure> {
     let each_once = Patience { attempts: replicas.into(), ..Patience::default() };
     while let Err(error) = client.ask_with(each_once.clone(), GetTimeRequest {}).await {
-        again(error, until).await?;
+        pause_before_retry(error, deadline).await?;
     }
     Ok(())
 }
 
-/// Makes the pool with the root that was chosen, and gives the root that it has. One of an earlier start keeps its settings.
-async fn make_pool(client: &Client, root: Root, is_asked: bool, until: Instant) -> Result<Root, Failure> {
+/// Creates the pool and returns its effective root settings. A pool from an earlier start keeps its settings unless
+/// `--root` was given.
+async fn create_pool(
+    client: &Client,
+    root: Root,
+    root_was_requested: bool,
+    deadline: Instant,
+) -> Result<Root, Failure> {
     loop {
-        let (description, cache_bytes) = ("made by remuda dev".to_owned(), limits::CACHE);
+        let (description, cache_bytes) = ("made by remuda dev".to_owned(), limits::CACHE_BYTES);
         let spec = PoolSpec { description, cache_bytes, root: root.clone().ok(), ..Default::default() };
         let request = CreatePoolRequest { pool_id: POOL.to_owned(), spec: Some(spec), ..Default::default() };
         match client.write(request).await {
             Ok(_) => return Ok(root),
             Err(error) if error.code() == tonic::Code::AlreadyExists => break,
             Err(error) if error.code() == tonic::Code::InvalidArgument => return Err(error.into()),
-            Err(error) => again(error, until).await?,
+            Err(error) => pause_before_retry(error, deadline).await?,
         }
     }
-    if is_asked {
+    if root_was_requested {
         set_root(client, root.as_ref().ok().map(|root| root.from.clone())).await?;
     }
     let pool = client.ask(GetPoolRequest { name: format!("pools/{POOL}"), read: None }).await?.pool;
-    let none = || root.err().unwrap_or_else(|| "--root host gives them one".to_owned());
+    let none = || root.err().unwrap_or_else(|| "use --root host to enable it".to_owned());
     Ok(pool.and_then(|pool| pool.spec?.root).ok_or_else(none))
 }
 
-/// Has the pool's roots made from this, or its jobs run without.
+/// Sets the source of the pool's fresh roots, or disables them if `from` is `None`.
 async fn set_root(client: &Client, from: Option<String>) -> Result<(), Failure> {
     let spec = PoolSpec { root: from.map(|from| RootSettings { from, ..Default::default() }), ..Default::default() };
     let pool = Some(Pool { name: format!("pools/{POOL}"), spec: Some(spec), ..Default::default() });
@@ -270,8 +283,8 @@ async fn set_root(client: &Client, from: Option<String>) -> Result<(), Failure> 
     Ok(())
 }
 
-/// Waits until every worker is Available, or one says why it has no fresh root.
-async fn wait_for_workers(client: &Client, workers: u16, until: Instant) -> Result<Option<String>, Failure> {
+/// Waits until every worker is Available. Returns `Some(reason)` early if a worker fails to set up its fresh root.
+async fn wait_for_workers(client: &Client, workers: u16, deadline: Instant) -> Result<Option<String>, Failure> {
     let wanted: Vec<String> = (1..=workers).map(|id| format!("pools/{POOL}/workers/{}", config::worker(id))).collect();
     let mut reported = BTreeSet::new();
     loop {
@@ -287,44 +300,51 @@ async fn wait_for_workers(client: &Client, workers: u16, until: Instant) -> Resu
                 if let Some(out) = out.find(|out| out.reason == "CLEANING_FAILED" && out.subject == "root") {
                     return Ok(Some(escape::line(&out.evidence).into_owned()));
                 }
-                for trouble in list.workers.iter().filter_map(trouble) {
-                    if !reported.contains(&trouble) {
-                        log::say(&trouble);
-                        reported.insert(trouble);
+                for maintenance_notice in list.workers.iter().filter_map(maintenance_notice) {
+                    if !reported.contains(&maintenance_notice) {
+                        log::say(&maintenance_notice);
+                        reported.insert(maintenance_notice);
                     }
                 }
-                if Instant::now() > until {
+                if Instant::now() > deadline {
                     let late: Vec<_> = wanted.into_iter().filter(|name| !available(name)).collect();
                     let late = late.join(", ");
-                    return Err(Failure::Unhealthy(format!("not available after {:?}: {late}", limits::READY)));
+                    return Err(Failure::Unhealthy(format!(
+                        "not available after {:?}: {late}",
+                        limits::STARTUP_TIMEOUT
+                    )));
                 }
-                tokio::time::sleep(limits::LOOK).await;
+                tokio::time::sleep(limits::POLL_INTERVAL).await;
             }
-            Err(error) => again(error, until).await?,
+            Err(error) => pause_before_retry(error, deadline).await?,
         }
     }
 }
 
-/// Why a worker will not become Available soon, for the user who waits for it.
-fn trouble(worker: &Worker) -> Option<String> {
+/// Returns a message explaining the delay if `worker` is in Maintenance.
+fn maintenance_notice(worker: &Worker) -> Option<String> {
     let maintenance = worker.maintenance.as_ref().filter(|_| worker.state() == State::Maintenance)?;
     let evidence = if maintenance.evidence.is_empty() { "" } else { ": " };
-    let line =
-        format!("waiting for {}, in maintenance: {}{evidence}{}", worker.name, about(worker), maintenance.evidence);
+    let line = format!(
+        "waiting for {}, in maintenance: {}{evidence}{}",
+        worker.name,
+        state_summary(worker),
+        maintenance.evidence
+    );
     Some(escape::line(&line).into_owned())
 }
 
-/// Goes on after an error while there is time.
-async fn again(error: impl Into<Failure>, until: Instant) -> Result<(), Failure> {
-    if Instant::now() > until {
+/// Pauses before a retry, or returns `error` if the deadline has passed.
+async fn pause_before_retry(error: impl Into<Failure>, deadline: Instant) -> Result<(), Failure> {
+    if Instant::now() > deadline {
         return Err(error.into());
     }
-    tokio::time::sleep(limits::LOOK).await;
+    tokio::time::sleep(limits::POLL_INTERVAL).await;
     Ok(())
 }
 
-/// Waits, but not longer than `token` permits. False when it was cancelled.
-async fn pause(duration: Duration, token: &CancellationToken) -> bool {
+/// Sleeps for `duration`. Returns `false` if `token` is cancelled first.
+async fn sleep_unless_cancelled(duration: Duration, token: &CancellationToken) -> bool {
     tokio::select! {
         () = tokio::time::sleep(duration) => true,
         () = token.cancelled() => false,
@@ -338,14 +358,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_worker_in_maintenance_is_named_and_with_what_is_known_of_it() {
+    fn reports_only_workers_in_maintenance() {
         let mut worker = Worker { name: "pools/default/workers/w-1".into(), ..Default::default() };
         worker.set_state(State::Cleaning);
-        assert_eq!(trouble(&worker), None);
+        assert_eq!(maintenance_notice(&worker), None);
         worker.set_state(State::Maintenance);
         let why = Maintenance { reason: "DISK_LOW".into(), evidence: "3 MB free".into(), ..Default::default() };
         worker.maintenance = Some(why);
         let line = "waiting for pools/default/workers/w-1, in maintenance: DISK_LOW: 3 MB free";
-        assert_eq!(trouble(&worker).as_deref(), Some(line));
+        assert_eq!(maintenance_notice(&worker).as_deref(), Some(line));
     }
 }

@@ -1,9 +1,8 @@
-//! `dev.json`: the processes of the cluster, for programs that stop or kill some of them.
+//! Writes `dev.json`, which lists the cluster's processes for programs that want to stop or kill some of them.
 //!
-//! Invariants
-//! * A reader sees one whole state or another, never a part.
+//! # Invariants
 //!
-//! Never here: which processes there should be.
+//! * The file is replaced atomically, so readers never see a partial list.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -14,16 +13,16 @@ use serde::Serialize;
 use crate::failure::Failure;
 use crate::whole_file;
 
-/// A running child.
+/// A running child process, as listed in `dev.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(super) struct Entry {
-    /// `replica` or `agent`.
+    /// The child's role: `replica` or `agent`.
     pub(super) role: &'static str,
-    /// Its id among its kind.
+    /// The child's number among those with the same role.
     pub(super) id: String,
-    /// Its process.
+    /// The child's process ID.
     pub(super) pid: u32,
-    /// Where it serves what, `host:port`.
+    /// The `host:port` addresses that the child listens on, by purpose.
     pub(super) endpoints: BTreeMap<&'static str, String>,
 }
 
@@ -32,9 +31,9 @@ struct Content<'a> {
     children: &'a [Entry],
 }
 
-/// Replaces the file.
-pub(super) fn write(folder: &Path, children: &[Entry]) -> Result<(), Failure> {
-    let path = folder.join("dev.json");
+/// Atomically replaces `dev.json` with the given list of children.
+pub(super) fn write(directory: &Path, children: &[Entry]) -> Result<(), Failure> {
+    let path = directory.join("dev.json");
     let text = serde_json::to_string_pretty(&Content { children });
     let text = text.map_err(|error| Failure::other(format!("cannot write {}: {error}", path.display())))?;
     whole_file::write(&path, &format!("{text}\n"), 0o600, Durability::Nothing)
@@ -46,17 +45,17 @@ mod tests {
 
     #[test]
     fn the_file_has_the_documented_shape_and_no_leftovers() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a directory");
         let endpoints = BTreeMap::from([("client", "127.0.0.1:7400".to_owned())]);
         let entry = Entry { role: "replica", id: "1".into(), pid: 7, endpoints };
-        write(folder.path(), &[]).expect("written");
-        write(folder.path(), &[entry]).expect("written again");
-        let text = std::fs::read_to_string(folder.path().join("dev.json")).expect("there");
+        write(directory.path(), &[]).expect("written");
+        write(directory.path(), &[entry]).expect("written again");
+        let text = std::fs::read_to_string(directory.path().join("dev.json")).expect("there");
         let value: serde_json::Value = serde_json::from_str(&text).expect("JSON");
         let child = serde_json::json!(
             {"role": "replica", "id": "1", "pid": 7, "endpoints": {"client": "127.0.0.1:7400"}}
         );
         assert_eq!(value, serde_json::json!({"children": [child]}));
-        assert_eq!(std::fs::read_dir(folder.path()).expect("there").count(), 1);
+        assert_eq!(std::fs::read_dir(directory.path()).expect("there").count(), 1);
     }
 }

@@ -1,9 +1,8 @@
-//! Whether the jobs of `remuda dev` have a fresh root, and the line that says so.
+//! Decides whether the jobs of `remuda dev` get a fresh root, and describes that choice to the user.
 //!
-//! Unasked they have one only where a person has typed the command. A program that starts a cluster gets jobs that see this machine's
-//! files and loopback, as it may rely on.
-//!
-//! Never here: trying it; the agents do, and say what the machine lacks.
+//! By default they only get one when the command runs in a terminal. Programs that start a cluster may rely on jobs
+//! seeing this machine's files and loopback interface. The agents attempt the actual setup and report anything that the
+//! machine lacks.
 
 use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::path::Path;
@@ -14,26 +13,26 @@ use remuda_wire::v1::{RootSettings, root_settings::Network};
 use super::Root;
 use crate::terminal;
 
-/// The value of `--root` that asks for none.
+/// The value of `--root` that disables fresh roots.
 const OFF: &str = "off";
 
-/// The root to try, or why none is.
-pub(super) fn choose(asked: Option<&str>, folder: &Path) -> Root {
+/// Returns the fresh root settings to try, or the reason for not using a fresh root.
+pub(super) fn choose(requested: Option<&str>, directory: &Path) -> Root {
     let device = |path: &Path| std::fs::metadata(path).ok().map(|found| found.dev());
-    let from = match asked {
+    let from = match requested {
         Some(OFF) => return Err("--root off".to_owned()),
         Some(HOST) => HOST.to_owned(),
         Some(path) => std::fs::canonicalize(path).map_or_else(|_| path.to_owned(), |path| path.display().to_string()),
-        None if !rustix::process::geteuid().is_root() => return Err("that needs `sudo remuda dev`".to_owned()),
-        None if !terminal::shows_results() => return Err("--root host gives them one".to_owned()),
-        // It would be copied whole, perhaps into memory.
-        None if device(folder) != device(Path::new("/usr")) => {
-            return Err("that needs a --data-dir on the disk of /usr".to_owned());
+        None if !rustix::process::geteuid().is_root() => return Err("run `sudo remuda dev` to enable it".to_owned()),
+        None if !terminal::stdout_is_terminal() => return Err("use --root host to enable it".to_owned()),
+        // Across file systems, the whole system would have to be copied, possibly into memory.
+        None if device(directory) != device(Path::new("/usr")) => {
+            return Err("use a --data-dir on the same file system as /usr to enable it".to_owned());
         }
         None => HOST.to_owned(),
     };
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let has_pasta = std::env::split_paths(&path).any(|folder| folder.join("pasta").is_file());
+    let has_pasta = std::env::split_paths(&path).any(|directory| directory.join("pasta").is_file());
     Ok(RootSettings {
         from,
         network: if has_pasta { Network::Own } else { Network::Host }.into(),
@@ -41,10 +40,10 @@ pub(super) fn choose(asked: Option<&str>, folder: &Path) -> Root {
     })
 }
 
-/// Has so many agents keep their templates in one folder, so that each is made once.
-pub(super) fn share_templates(folder: &Path, agents: u16) -> std::io::Result<()> {
-    remuda_daemon::files::make_private_folder(&folder.join("templates"))?;
-    for state in (1..=agents).map(|id| folder.join(format!("agent-{id}"))) {
+/// Makes the agents share one template directory, so that each template is built only once.
+pub(super) fn share_templates(directory: &Path, agents: u16) -> std::io::Result<()> {
+    remuda_daemon::files::make_private_folder(&directory.join("templates"))?;
+    for state in (1..=agents).map(|id| directory.join(format!("agent-{id}"))) {
         remuda_daemon::files::make_private_folder(&state)?;
         if !state.join("templates").exists() {
             symlink("../templates", state.join("templates"))?;
@@ -53,13 +52,14 @@ pub(super) fn share_templates(folder: &Path, agents: u16) -> std::io::Result<()>
     Ok(())
 }
 
-/// What jobs have.
-pub(super) fn line(root: &Root) -> String {
+/// Returns a line that tells the user whether jobs get a fresh root.
+pub(super) fn describe(root: &Root) -> String {
     match root {
         Ok(root) => {
-            let of = if root.from == HOST { "this machine's system" } else { &root.from };
-            let lacks = if root.network() == Network::Host { " For Docker it needs the package passt." } else { "" };
-            format!("Each job is root in a throw-away copy of {of}.{lacks}")
+            let source = if root.from == HOST { "this machine's system" } else { &root.from };
+            let docker_hint =
+                if root.network() == Network::Host { " To use Docker in jobs, install the passt package." } else { "" };
+            format!("Each job is root in a throw-away copy of {source}.{docker_hint}")
         }
         Err(why) => format!("Jobs have no fresh root: {why}."),
     }

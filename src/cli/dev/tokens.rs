@@ -1,6 +1,4 @@
-//! The accounts of a cluster that requires them: an admin for whoever has started it, and one by which its agents join.
-//!
-//! Never here: how an account is made.
+//! Creates the accounts for `remuda dev --secure`: an admin account for the user, and a join account for the agents.
 
 use std::path::Path;
 use std::time::Instant;
@@ -9,23 +7,24 @@ use remuda_client::Client;
 use remuda_server::serve::SOCKET;
 use remuda_wire::v1::{CreateAccountRequest, Role};
 
-use super::again;
-use crate::accounts::make_with_file;
+use super::pause_before_retry;
+use crate::accounts::create_with_token_file;
 use crate::failure::Failure;
 
-/// The file with the access token of the admin, in the cluster's folder.
-pub(super) const ADMIN: &str = "admin.token";
-/// The same of the account by which agents join.
-pub(super) const JOIN: &str = "join.token";
+/// The name of the file in the data directory that holds the admin's access token.
+pub(super) const ADMIN_TOKEN_FILE: &str = "admin.token";
+/// The name of the file in the data directory that holds the agents' join token.
+pub(super) const JOIN_TOKEN_FILE: &str = "join.token";
 
-/// Makes them at the first replica's own socket, once it serves. A cluster that was stopped has them already.
-pub(super) async fn make(folder: &Path, until: Instant) -> Result<(), Failure> {
-    let client = Client::new([format!("unix:{}", folder.join("replica-1").join(SOCKET).display())])?;
-    for (name, role, file) in [("admin", Role::Admin, ADMIN), ("hosts", Role::Join, JOIN)] {
+/// Creates both accounts through the first replica's local socket, retrying until it is up. A restarted cluster keeps
+/// its existing tokens.
+pub(super) async fn make(directory: &Path, deadline: Instant) -> Result<(), Failure> {
+    let client = Client::new([format!("unix:{}", directory.join("replica-1").join(SOCKET).display())])?;
+    for (name, role, file) in [("admin", Role::Admin, ADMIN_TOKEN_FILE), ("hosts", Role::Join, JOIN_TOKEN_FILE)] {
         let (name, pools) = (name.to_owned(), vec!["*".to_owned()]);
         let request = CreateAccountRequest { name, role: role.into(), pools, ..Default::default() };
-        while let Err(failure) = make_with_file(&client, request.clone(), &folder.join(file)).await {
-            again(failure, until).await?;
+        while let Err(failure) = create_with_token_file(&client, request.clone(), &directory.join(file)).await {
+            pause_before_retry(failure, deadline).await?;
         }
     }
     Ok(())

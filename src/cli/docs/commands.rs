@@ -1,36 +1,36 @@
-//! What the pages say one should type.
+//! Tests that the `remuda` command lines shown in the documentation and help are valid.
 
 use clap::{CommandFactory as _, Parser as _};
 use remuda_daemon::settings::{ConfigError, Origin, Schema, Sources};
 
-use super::none;
+use super::assert_no_problems;
 use super::pages::{pages, root};
 use crate::args::{Cli, Command, PoolCommand};
 use crate::spec;
 
-/// Languages of blocks that are typed into a shell.
-const SHELLS: [&str; 5] = ["", "sh", "bash", "shell", "console"];
-/// What may stand before a command.
-const BEFORE: [&str; 8] = ["$", "sudo", "time", "exec", "env", "nohup", "until", "while"];
-/// What stands between two commands.
-const BETWEEN: [&str; 7] = ["|", "||", "&&", "&", ";", "do", "then"];
+/// The code block languages that contain shell commands.
+const SHELL_LANGUAGES: [&str; 5] = ["", "sh", "bash", "shell", "console"];
+/// Prompts and wrappers that may precede a command.
+const COMMAND_PREFIXES: [&str; 8] = ["$", "sudo", "time", "exec", "env", "nohup", "until", "while"];
+/// Shell tokens that separate commands.
+const COMMAND_SEPARATORS: [&str; 7] = ["|", "||", "&&", "&", ";", "do", "then"];
 
 #[test]
 fn every_command_line_is_accepted() {
     let (mut found, mut seen) = (Vec::new(), 0);
     for page in pages() {
-        for (_, block) in page.blocks.iter().filter(|(language, _)| SHELLS.contains(&language.as_str())) {
+        for (_, block) in page.blocks.iter().filter(|(language, _)| SHELL_LANGUAGES.contains(&language.as_str())) {
             for (line, words) in lines(&block.text) {
-                for command in of_remuda(&words) {
+                for command in remuda_invocations(&words) {
                     seen += 1;
-                    if let Err(why) = accept(&command) {
+                    if let Err(why) = check_command_line(&command) {
                         found.push(page.at(block.line + line, format!("{}: {why}", command.join(" "))));
                     }
                 }
             }
         }
     }
-    none(&found);
+    assert_no_problems(&found);
     assert!(seen > 10, "only {seen} command lines were found");
 }
 
@@ -40,13 +40,13 @@ fn every_example_in_the_help_is_accepted() {
     let (mut found, mut seen) = (Vec::new(), 0);
     while let Some(command) = commands.pop() {
         let notes = command.get_after_help().map(ToString::to_string).unwrap_or_default();
-        for example in lines(&notes).iter().flat_map(|(_, words)| of_remuda(words)) {
+        for example in lines(&notes).iter().flat_map(|(_, words)| remuda_invocations(words)) {
             seen += 1;
-            found.extend(accept(&example).err().map(|why| format!("{}: {why}", example.join(" "))));
+            found.extend(check_command_line(&example).err().map(|why| format!("{}: {why}", example.join(" "))));
         }
         commands.extend(command.get_subcommands().cloned());
     }
-    none(&found);
+    assert_no_problems(&found);
     assert!(seen > 0, "no examples were found");
 }
 
@@ -55,33 +55,33 @@ fn every_command_in_the_text_exists() {
     let mut found = Vec::new();
     for page in pages() {
         for span in page.spans.iter().filter(|span| span.text.starts_with("remuda ")) {
-            if let Err(why) = known(&span.text) {
+            if let Err(why) = check_names_exist(&span.text) {
                 found.push(page.at(span.line, format!("`{}`: {why}", span.text)));
             }
         }
     }
-    none(&found);
+    assert_no_problems(&found);
 }
 
-/// Files whose texts name commands that help.
-const HELPING: [&str; 2] = ["cluster/alerts.yml", "src/server/health/cluster.rs"];
+/// The files whose troubleshooting hints mention `remuda` commands.
+const FILES_WITH_HINTS: [&str; 2] = ["cluster/alerts.yml", "src/server/health/cluster.rs"];
 
 #[test]
-fn every_command_that_helps_exists() {
+fn every_command_in_a_hint_exists() {
     let mut found = Vec::new();
-    for path in HELPING {
+    for path in FILES_WITH_HINTS {
         let text = std::fs::read_to_string(root().join(path)).expect("the file is there");
         let commands: Vec<&str> = text.split('`').filter(|part| part.starts_with("remuda ")).collect();
         assert!(!commands.is_empty(), "{path} names no command");
-        let wrong = commands.iter().filter_map(|command| Some((command, known(command).err()?)));
+        let wrong = commands.iter().filter_map(|command| Some((command, check_names_exist(command).err()?)));
         found.extend(wrong.map(|(command, why)| format!("{path}: `{command}`: {why}")));
     }
-    none(&found);
+    assert_no_problems(&found);
 }
 
-/// The lines of a block that name `remuda`, in words; each with its number from 0.
+/// Splits the lines of a code block that mention `remuda` into shell words. Each comes with its zero-based line number.
 fn lines(block: &str) -> Vec<(usize, Vec<String>)> {
-    // Where commands have a prompt, the other lines are what they print.
+    // In a block with prompts, lines without a prompt are command output.
     let prompts = block.lines().any(|line| line.starts_with("$ "));
     let (mut read, mut open, mut first) = (Vec::new(), String::new(), 0);
     for (number, line) in block.lines().enumerate() {
@@ -105,9 +105,9 @@ fn lines(block: &str) -> Vec<(usize, Vec<String>)> {
     read
 }
 
-/// The command lines of `remuda` in a line of a shell.
-fn of_remuda(words: &[String]) -> Vec<Vec<String>> {
-    // A semicolon may stand at the end of a word.
+/// Extracts the `remuda` invocations from the words of a shell line.
+fn remuda_invocations(words: &[String]) -> Vec<Vec<String>> {
+    // Split off a semicolon that is attached to the end of a word.
     let words: Vec<String> = words
         .iter()
         .flat_map(|word| match word.strip_suffix(';') {
@@ -115,15 +115,15 @@ fn of_remuda(words: &[String]) -> Vec<Vec<String>> {
             None => vec![word.clone()],
         })
         .collect();
-    let commands = words.split(|word| BETWEEN.contains(&word.as_str()));
+    let commands = words.split(|word| COMMAND_SEPARATORS.contains(&word.as_str()));
     commands
         .filter_map(|command| {
             let redirected = |word: &String| word.trim_start_matches(['1', '2', '&']).starts_with(['>', '<']);
             let command = &command[..command.iter().position(redirected).unwrap_or(command.len())];
-            let before = |word: &&String| BEFORE.contains(&word.as_str()) || word.contains('=');
+            let before = |word: &&String| COMMAND_PREFIXES.contains(&word.as_str()) || word.contains('=');
             let skipped = command.iter().take_while(before).count();
             let command = &command[skipped..];
-            // `sudo -u USER`
+            // Skip the `-u USER` of `sudo -u USER`.
             let command = if command.first().is_some_and(|word| word == "-u") { command.get(2..)? } else { command };
             let is_remuda = command.first()?.rsplit('/').next() == Some("remuda");
             is_remuda.then(|| command.to_vec())
@@ -131,11 +131,11 @@ fn of_remuda(words: &[String]) -> Vec<Vec<String>> {
         .collect()
 }
 
-/// Parses a command line, and the settings in it.
-fn accept(words: &[String]) -> Result<(), String> {
+/// Checks that a command line parses and that any settings in it are valid.
+fn check_command_line(words: &[String]) -> Result<(), String> {
     let cli = match Cli::try_parse_from(words) {
         Ok(cli) => cli,
-        // Help and version are asked for, not wrong.
+        // clap reports help and version requests as errors, but they are valid.
         Err(error) if !error.use_stderr() => return Ok(()),
         Err(error) => return Err(error.to_string().lines().next().unwrap_or_default().to_owned()),
     };
@@ -145,7 +145,9 @@ fn accept(words: &[String]) -> Result<(), String> {
         Command::Server(server) => flags(&remuda_server::config::SCHEMA, &server.set),
         Command::Agent(agent) => flags(&remuda_agent::config::SCHEMA, &agent.set),
         Command::Explain(explain) => match explain.reason {
-            Some(reason) if remuda_wire::reasons::find(&reason).is_none() => Err(format!("{reason} is no reason")),
+            Some(reason) if remuda_wire::reasons::find(&reason).is_none() => {
+                Err(format!("{reason} is not a known reason code"))
+            }
             _ => Ok(()),
         },
         _ => Ok(()),
@@ -153,14 +155,14 @@ fn accept(words: &[String]) -> Result<(), String> {
 }
 
 fn pool_settings(sets: &[String]) -> Result<(), String> {
-    spec::settings(sets).map(|_| ()).map_err(|problems| problems[0].to_string())
+    spec::parse_settings(sets).map(|_| ()).map_err(|problems| problems[0].to_string())
 }
 
 fn flags(schema: &Schema, sets: &[String]) -> Result<(), String> {
     let flags =
         sets.iter().filter_map(|set| set.split_once('=')).map(|(key, value)| (key.to_owned(), value.to_owned()));
     match schema.read(&Sources { flags: flags.collect(), ..Default::default() }) {
-        // What must be set may stand in the file.
+        // Only check the flags, because required settings may come from the file.
         Err(ConfigError::Problems(problems)) => {
             let wrong = problems.into_iter().find(|problem| problem.origin == Origin::Flag);
             wrong.map_or(Ok(()), |problem| Err(problem.to_string()))
@@ -169,8 +171,8 @@ fn flags(schema: &Schema, sets: &[String]) -> Result<(), String> {
     }
 }
 
-/// Whether the commands and flags of a line exist; the rest may be left out or stand for something.
-fn known(line: &str) -> Result<(), String> {
+/// Checks that the subcommands and flags in a line exist. Arguments may be missing or be placeholders.
+fn check_names_exist(line: &str) -> Result<(), String> {
     let mut root = Cli::command();
     root.build();
     let mut command = &root;
@@ -188,8 +190,8 @@ fn known(line: &str) -> Result<(), String> {
             if value.is_none() && argument.get_num_args().is_some_and(|number| number.takes_values()) {
                 words.next();
             }
-        } else if let Some(below) = command.find_subcommand(word) {
-            command = below;
+        } else if let Some(subcommand) = command.find_subcommand(word) {
+            command = subcommand;
         } else if command.has_subcommands() && word.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'-') {
             return Err(format!("{} has no {word}", command.get_name()));
         }
@@ -198,10 +200,11 @@ fn known(line: &str) -> Result<(), String> {
 }
 
 #[test]
-fn lines_of_a_shell_are_taken_apart() {
+fn extracts_and_checks_commands_from_shell_lines() {
     let commands = |block: &str| {
-        let lines =
-            lines(block).into_iter().flat_map(|(line, words)| of_remuda(&words).into_iter().map(move |c| (line, c)));
+        let lines = lines(block)
+            .into_iter()
+            .flat_map(|(line, words)| remuda_invocations(&words).into_iter().map(move |c| (line, c)));
         lines.map(|(line, command)| format!("{line} {}", command.join(" "))).collect::<Vec<_>>()
     };
     assert_eq!(commands("ls\nremuda dev &   # it's a cluster\n"), ["1 remuda dev"]);
@@ -224,7 +227,7 @@ fn lines_of_a_shell_are_taken_apart() {
         ("remuda explain NO_SUCH_REASON", false),
     ] {
         let words: Vec<_> = line.split(' ').map(str::to_owned).collect();
-        assert_eq!(accept(&words).is_ok(), good, "{line}");
+        assert_eq!(check_command_line(&words).is_ok(), good, "{line}");
     }
     for (line, good) in [
         ("remuda pool unfence POOL KEY", true),
@@ -233,6 +236,6 @@ fn lines_of_a_shell_are_taken_apart() {
         ("remuda pool burn", false),
         ("remuda -o json worker get", true),
     ] {
-        assert_eq!(known(line).is_ok(), good, "{line}");
+        assert_eq!(check_names_exist(line).is_ok(), good, "{line}");
     }
 }

@@ -1,12 +1,13 @@
-//! Where the pages lead.
+//! Tests that the links in the documentation resolve and that every page is reachable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 
-use super::none;
-use super::pages::{Page, Piece, pages, root};
+use super::assert_no_problems;
+use super::pages::{Fragment, Page, pages, root};
 
-/// Where a link leads: a path from the top of the repository, and an anchor, which may be empty. None leads out of it.
+/// Resolves a link to a path relative to the repository root and an anchor, which may be empty. Returns `None` for
+/// external links.
 fn target(page: &str, link: &str) -> Option<(String, String)> {
     if link.contains("://") || link.starts_with("mailto:") {
         return None;
@@ -27,7 +28,7 @@ fn target(page: &str, link: &str) -> Option<(String, String)> {
 }
 
 #[test]
-fn every_link_leads_somewhere() {
+fn every_link_resolves() {
     let (root, pages) = (root(), pages());
     let anchors: BTreeMap<&str, &BTreeSet<String>> =
         pages.iter().map(|page| (page.path.as_str(), &page.anchors)).collect();
@@ -35,7 +36,7 @@ fn every_link_leads_somewhere() {
     for page in &pages {
         for link in &page.links {
             let Some((path, anchor)) = target(&page.path, &link.text) else { continue };
-            // Of other files lines are named, which GitHub counts.
+            // Only check anchors in Markdown pages. In other files they are line numbers, which GitHub provides.
             let known = anchors.get(path.as_str()).is_none_or(|anchors| anchor.is_empty() || anchors.contains(&anchor));
             if !root.join(&path).exists() {
                 found.push(page.at(link.line, format!("{}: there is no {path}", link.text)));
@@ -44,14 +45,14 @@ fn every_link_leads_somewhere() {
             }
         }
     }
-    none(&found);
+    assert_no_problems(&found);
 }
 
 #[test]
-fn the_readme_leads_to_every_page() {
+fn every_page_is_reachable_from_the_readme() {
     let pages = pages();
     let page = |path: &str| pages.iter().find(|page| page.path == path);
-    let targets = |from: &Page, links: &[Piece]| -> Vec<String> {
+    let targets = |from: &Page, links: &[Fragment]| -> Vec<String> {
         links.iter().filter_map(|link| Some(target(&from.path, &link.text)?.0)).collect()
     };
     let readme = page("README.md").expect("there is a README");
@@ -64,9 +65,9 @@ fn the_readme_leads_to_every_page() {
             next.extend(targets(page, &page.links));
         }
     }
-    let lost = pages.iter().filter(|page| page.path.starts_with("docs/") && !reached.contains(&page.path));
-    none(
-        &lost
+    let unreachable = pages.iter().filter(|page| page.path.starts_with("docs/") && !reached.contains(&page.path));
+    assert_no_problems(
+        &unreachable
             .map(|page| format!("{}: no link leads here from the table of pages in README.md", page.path))
             .collect::<Vec<_>>(),
     );
@@ -74,9 +75,9 @@ fn the_readme_leads_to_every_page() {
 
 #[test]
 fn links_are_resolved() {
-    let led = |link| target("docs/a.md", link).map(|(path, anchor)| format!("{path} {anchor}"));
-    assert_eq!(led("b.md#c").as_deref(), Some("docs/b.md c"));
-    assert_eq!(led("../README.md").as_deref(), Some("README.md "));
-    assert_eq!(led("#here").as_deref(), Some("docs/a.md here"));
-    assert_eq!(led("https://example.com/x.md"), None);
+    let resolve = |link| target("docs/a.md", link).map(|(path, anchor)| format!("{path} {anchor}"));
+    assert_eq!(resolve("b.md#c").as_deref(), Some("docs/b.md c"));
+    assert_eq!(resolve("../README.md").as_deref(), Some("README.md "));
+    assert_eq!(resolve("#here").as_deref(), Some("docs/a.md here"));
+    assert_eq!(resolve("https://example.com/x.md"), None);
 }

@@ -1,4 +1,4 @@
-//! Settings, variables and metrics that the pages name.
+//! Tests that the settings, environment variables and metrics mentioned in the documentation exist.
 
 use std::collections::BTreeSet;
 
@@ -6,18 +6,18 @@ use prost_reflect::{Kind, MessageDescriptor};
 use remuda_daemon::settings::Schema;
 use remuda_wire::v1::PoolSpec;
 
-use super::none;
+use super::assert_no_problems;
 use super::pages::{Page, files, pages, root};
 use crate::output::{DESCRIPTORS, Named as _};
 use crate::spec::DURATION;
 
 const SCHEMAS: [Schema; 2] = [remuda_server::config::SCHEMA, remuda_agent::config::SCHEMA];
-/// Folders whose programs have variables.
-const SOURCES: [&str; 4] = ["src", "tests", "cluster", "jepsen"];
-/// Ends of files, which look like settings of a section.
-const FILES: [&str; 10] = ["rs", "toml", "md", "proto", "json", "jsonl", "html", "svg", "service", "log"];
+/// The directories whose source code is searched for environment variables.
+const SOURCE_DIRS: [&str; 4] = ["src", "tests", "cluster", "jepsen"];
+/// File extensions, used to tell file names such as `lease.rs` from settings such as `lease.ttl`.
+const FILE_EXTENSIONS: [&str; 10] = ["rs", "toml", "md", "proto", "json", "jsonl", "html", "svg", "service", "log"];
 
-/// The paths of all settings.
+/// Returns the dotted paths of all replica, agent and pool settings.
 fn settings() -> BTreeSet<String> {
     let mut paths: BTreeSet<String> =
         SCHEMAS.iter().flat_map(|schema| schema.keys).map(|key| key.path.to_owned()).collect();
@@ -26,9 +26,9 @@ fn settings() -> BTreeSet<String> {
     paths
 }
 
-fn fields(message: &MessageDescriptor, place: &str, paths: &mut BTreeSet<String>) {
+fn fields(message: &MessageDescriptor, parent: &str, paths: &mut BTreeSet<String>) {
     for field in message.fields() {
-        let path = format!("{place}{}", field.name());
+        let path = format!("{parent}{}", field.name());
         if let Kind::Message(inner) = field.kind()
             && inner.full_name() != DURATION
         {
@@ -38,14 +38,14 @@ fn fields(message: &MessageDescriptor, place: &str, paths: &mut BTreeSet<String>
     }
 }
 
-/// A setting that a piece of code names: `section.key`, or the key before a `=`.
+/// Returns the setting that a code span mentions, written as either `section.key` or `key = value`.
 fn setting(code: &str) -> Option<&str> {
     let is_path =
         |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_lowercase() || b == b'_' || b == b'.');
     if let Some((key, _)) = code.split_once(" = ") {
         return Some(key).filter(|key| is_path(key));
     }
-    let is_file = FILES.iter().any(|ending| code.rsplit('.').next() == Some(ending));
+    let is_file = FILE_EXTENSIONS.iter().any(|ending| code.rsplit('.').next() == Some(ending));
     Some(code).filter(|code| is_path(code) && code.contains('.') && !code.starts_with('.') && !is_file)
 }
 
@@ -64,30 +64,36 @@ fn every_setting_that_is_named_exists() {
             let Some(named) = setting(&span.text) else { continue };
             seen += 1;
             if !exists(named) {
-                found.push(page.at(span.line, format!("`{named}` is no setting")));
+                found.push(page.at(span.line, format!("`{named}` is not a known setting")));
             }
         }
     }
-    none(&found);
+    assert_no_problems(&found);
     assert!(seen > 10, "only {seen} settings were found");
 }
 
-/// All words of a text that begin so and go on with these letters, each with its line.
-fn words<'a>(text: &'a str, begin: &'a str, fits: fn(char) -> bool) -> impl Iterator<Item = (usize, &'a str)> {
-    let is_whole = move |at: usize| !text[..at].ends_with(|letter: char| letter.is_alphanumeric() || letter == '_');
-    text.match_indices(begin).filter(move |(at, _)| is_whole(*at)).map(move |(at, _)| {
+/// Finds each identifier in `text` that starts with `prefix` and consists of characters accepted by `fits`, with its
+/// line number.
+fn find_identifiers<'a>(
+    text: &'a str,
+    prefix: &'a str,
+    fits: fn(char) -> bool,
+) -> impl Iterator<Item = (usize, &'a str)> {
+    let is_whole =
+        move |at: usize| !text[..at].ends_with(|character: char| character.is_alphanumeric() || character == '_');
+    text.match_indices(prefix).filter(move |(at, _)| is_whole(*at)).map(move |(at, _)| {
         let rest = &text[at..];
-        let end = rest.find(|letter: char| !fits(letter)).unwrap_or(rest.len());
+        let end = rest.find(|character: char| !fits(character)).unwrap_or(rest.len());
         (text[..at].matches('\n').count() + 1, &rest[..end])
     })
 }
 
-fn of_variable(letter: char) -> bool {
-    letter.is_ascii_uppercase() || letter.is_ascii_digit() || letter == '_'
+fn is_variable_char(character: char) -> bool {
+    character.is_ascii_uppercase() || character.is_ascii_digit() || character == '_'
 }
 
-fn of_metric(letter: char) -> bool {
-    letter.is_ascii_lowercase() || letter == '_'
+fn is_metric_char(character: char) -> bool {
+    character.is_ascii_lowercase() || character == '_'
 }
 
 #[test]
@@ -97,24 +103,28 @@ fn every_variable_that_is_named_exists() {
     });
     let mut known: BTreeSet<String> = settings.collect();
     let root = root();
-    let mut sources: Vec<_> = SOURCES.iter().flat_map(|folder| files(&root.join(folder), true, "rs")).collect();
+    let mut sources: Vec<_> =
+        SOURCE_DIRS.iter().flat_map(|directory| files(&root.join(directory), true, "rs")).collect();
     sources.push(root.join("Makefile"));
     for source in sources.iter().filter(|path| !path.starts_with(root.join("src/cli/docs"))) {
         let text = std::fs::read_to_string(source).expect("a source can be read");
         let code = text.lines().filter(|line| !line.trim_start().starts_with("//"));
-        known.extend(code.flat_map(|line| words(line, "REMUDA_", of_variable)).map(|(_, name)| name.to_owned()));
+        known.extend(
+            code.flat_map(|line| find_identifiers(line, "REMUDA_", is_variable_char)).map(|(_, name)| name.to_owned()),
+        );
     }
     let mut found = Vec::new();
     for page in pages() {
-        for (line, name) in words(&page.text, "REMUDA_", of_variable) {
-            // `REMUDA_SERVER__` alone, or with `SECTION__KEY`, stands for all of its settings.
+        for (line, name) in find_identifiers(&page.text, "REMUDA_", is_variable_char) {
+            // `REMUDA_SERVER__`, alone or followed by `SECTION__KEY`, is a pattern for all settings and not a real
+            // variable.
             let pattern = name.ends_with('_') || name.ends_with("__KEY");
             if !pattern && !known.contains(name) {
-                found.push(page.at(line, format!("{name} is no variable")));
+                found.push(page.at(line, format!("{name} is not a known variable")));
             }
         }
     }
-    none(&found);
+    assert_no_problems(&found);
 }
 
 #[test]
@@ -123,7 +133,7 @@ fn every_check_of_the_cluster_is_explained() {
     let page = pages.iter().find(|page| page.path == "docs/troubleshooting.md").expect("there is a page on failures");
     let rows: Vec<&str> = page.text.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next()).collect();
     let missing = remuda_server::health::cluster::names().filter(|name| !rows.contains(name));
-    none(&missing.map(|name| page.at(1, format!("{name} has no row"))).collect::<Vec<_>>());
+    assert_no_problems(&missing.map(|name| page.at(1, format!("{name} has no row"))).collect::<Vec<_>>());
 }
 
 #[test]
@@ -142,21 +152,21 @@ fn every_metric_that_is_named_exists() {
     let alerts = "cluster/alerts.yml".to_owned();
     let text = std::fs::read_to_string(root().join(&alerts)).expect("there are alert rules");
     for page in pages().into_iter().chain([Page { path: alerts, text, ..Default::default() }]) {
-        for begin in ["remuda_", "grpc_server_"] {
-            for (line, name) in words(&page.text, begin, of_metric) {
+        for prefix in ["remuda_", "grpc_server_"] {
+            for (line, name) in find_identifiers(&page.text, prefix, is_metric_char) {
                 let is_crate = crates.contains(&format!("{name} = "));
                 let is_fixture = [format!("def {name}("), format!("\"{name}\"")].iter().any(|own| plugin.contains(own));
                 if !name.ends_with('_') && !is_crate && !is_fixture && !metrics.contains(name) {
-                    found.push(page.at(line, format!("{name} is no metric")));
+                    found.push(page.at(line, format!("{name} is not a known metric")));
                 }
             }
         }
     }
-    none(&found);
+    assert_no_problems(&found);
 }
 
 #[test]
-fn settings_are_told_from_other_code() {
+fn distinguishes_settings_from_other_code_spans() {
     for (code, named) in [
         ("lease.ttl", Some("lease.ttl")),
         ("containment = \"off\"", Some("containment")),
@@ -168,6 +178,6 @@ fn settings_are_told_from_other_code() {
         assert_eq!(setting(code), named, "{code}");
     }
     assert!(settings().contains("cleaning.hooks.pre_clean.command") && settings().contains("raft.heartbeat_ms"));
-    let found: Vec<_> = words("a\nREMUDA_LOG=x XREMUDA_NO", "REMUDA_", of_variable).collect();
+    let found: Vec<_> = find_identifiers("a\nREMUDA_LOG=x XREMUDA_NO", "REMUDA_", is_variable_char).collect();
     assert_eq!(found, [(2, "REMUDA_LOG")]);
 }

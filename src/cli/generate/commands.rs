@@ -1,4 +1,4 @@
-//! The command line, as it is parsed.
+//! Generates the command-line reference from the clap definitions.
 
 use clap::{Arg, Command, CommandFactory as _};
 
@@ -6,30 +6,30 @@ use super::page::{Page, code, prose};
 use crate::args::Cli;
 
 const ABOUT: &str = "\
-Every command of `remuda` with its arguments; `remuda COMMAND --help` prints the same. \
-[Command line](../commands.md) shows them at work.";
+This page lists every `remuda` command and its arguments. `remuda COMMAND --help` prints the same information. \
+See [Command line](../commands.md) for examples.";
 
-/// The page.
+/// Returns the command-line reference page as Markdown.
 pub(super) fn page() -> String {
     let mut root = Cli::command().disable_help_subcommand(true);
     root.build();
     let mut page = Page::new("Command line", ABOUT);
     page.section(2, "Flags of every command");
     arguments(&mut page, root.get_arguments());
-    for command in shown(&root) {
-        commands(&mut page, 2, command);
+    for command in visible_subcommands(&root) {
+        add_command(&mut page, 2, command);
     }
     page.section(2, "Exit status");
     notes(&mut page, &root);
     page.finish()
 }
 
-fn shown(command: &Command) -> impl Iterator<Item = &Command> {
-    command.get_subcommands().filter(|below| !below.is_hide_set())
+fn visible_subcommands(command: &Command) -> impl Iterator<Item = &Command> {
+    command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set())
 }
 
-/// A command, then those below it.
-fn commands(page: &mut Page, depth: usize, command: &Command) {
+/// Adds a section for `command`, followed by sections for its subcommands.
+fn add_command(page: &mut Page, depth: usize, command: &Command) {
     let text = |text: Option<&clap::builder::StyledStr>| text.map(ToString::to_string).unwrap_or_default();
     page.section(depth, command.get_bin_name().unwrap_or_else(|| command.get_name()));
     page.paragraph(&prose(&text(command.get_about())));
@@ -39,12 +39,12 @@ fn commands(page: &mut Page, depth: usize, command: &Command) {
         arguments(page, command.get_arguments().filter(|argument| !argument.is_global_set()));
     }
     notes(page, command);
-    for below in shown(command) {
-        commands(page, depth + 1, below);
+    for subcommand in visible_subcommands(command) {
+        add_command(page, depth + 1, subcommand);
     }
 }
 
-/// What stands below the arguments in a command's help.
+/// Adds the notes that follow the arguments in a command's help.
 fn notes(page: &mut Page, command: &Command) {
     if let Some(notes) = command.get_after_help() {
         page.paragraph(&format!("```text\n{notes}\n```"));
@@ -77,17 +77,17 @@ fn row(argument: &Arg) -> [String; 3] {
     };
 
     let mut meaning = prose(&argument.get_help().map(ToString::to_string).unwrap_or_default());
-    let words: Vec<_> = argument
+    let choices: Vec<_> = argument
         .get_possible_values()
         .into_iter()
         .filter(|_| takes_value)
-        .map(|word| {
-            let help = word.get_help().map(|help| format!(" ({help})")).unwrap_or_default();
-            code(word.get_name()) + &help
+        .map(|choice| {
+            let help = choice.get_help().map(|help| format!(" ({help})")).unwrap_or_default();
+            code(choice.get_name()) + &help
         })
         .collect();
-    if !words.is_empty() {
-        meaning.push_str(&format!(" One of {}.", words.join(", ")));
+    if !choices.is_empty() {
+        meaning.push_str(&format!(" One of {}.", choices.join(", ")));
     }
     if let Some(variable) = argument.get_env() {
         meaning.push_str(&format!(" Variable: {}.", code(&variable.to_string_lossy())));

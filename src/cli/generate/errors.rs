@@ -1,4 +1,4 @@
-//! The reasons of errors, from the table that replicas choose them from.
+//! Generates the error reference from the table of reasons that replicas use.
 
 use remuda_wire::reasons::{self, Effect, Reason};
 use tonic::Code;
@@ -6,15 +6,15 @@ use tonic::Code;
 use super::page::{Page, code, prose};
 
 const ABOUT: &str = "\
-Every reason that a call to a cluster or an agent can fail with, by gRPC status code. The reason is in the status's \
-`google.rpc.ErrorInfo`, in the Rust client's `Error::reason()`, and in the last line that `remuda` prints; \
-`remuda explain REASON` prints its row.
+This page lists every reason for which a call to a cluster or an agent can fail, grouped by gRPC status code. You can find the \
+reason in the status's `google.rpc.ErrorInfo`, in the Rust client's `Error::reason()`, and on the last line of an error that \
+`remuda` prints. `remuda explain REASON` shows the entry for one reason.
 
-The outcome says whether the call had an effect: `absent` means that it had none and will have none, `unknown` that it may have \
-had one or may yet have. Where it depends on the call, each error says which. [Rust and gRPC](../client.md#absent-and-unknown) \
-explains how to retry.";
+The outcome tells you whether the call had an effect. `absent` means that it had none and never will. `unknown` means that it may \
+have had one, or may still have one. If the outcome depends on the call, each error reports its own. \
+[Rust and gRPC](../client.md#absent-and-unknown) explains how to retry.";
 
-/// The page.
+/// Returns the error reference page as Markdown.
 pub(super) fn page() -> String {
     let mut page = Page::new("Errors", ABOUT);
     let mut codes: Vec<Code> = Vec::new();
@@ -27,7 +27,7 @@ pub(super) fn page() -> String {
         page.section(2, &upper_snake(&format!("{status:?}")));
         let rows: Vec<_> =
             reasons::ALL.iter().filter(|reason| reason.code == status).map(|reason| row(reason)).collect();
-        page.table(["Reason", "Outcome", "Retry as it is", "Meaning", "What to do"], &rows);
+        page.table(["Reason", "Outcome", "Retry unchanged", "Meaning", "What to do"], &rows);
     }
     page.finish()
 }
@@ -45,14 +45,14 @@ fn row(reason: &Reason) -> [String; 5] {
     [code(reason.name), outcome.to_owned(), retry, prose(reason.meaning), prose(reason.remedy)]
 }
 
-/// `DeadlineExceeded` as gRPC writes it, `DEADLINE_EXCEEDED`.
+/// Converts a name such as `DeadlineExceeded` to gRPC's spelling, `DEADLINE_EXCEEDED`.
 fn upper_snake(name: &str) -> String {
     let mut snake = String::new();
-    for letter in name.chars() {
-        if letter.is_uppercase() && !snake.is_empty() {
+    for character in name.chars() {
+        if character.is_uppercase() && !snake.is_empty() {
             snake.push('_');
         }
-        snake.extend(letter.to_uppercase());
+        snake.extend(character.to_uppercase());
     }
     snake
 }

@@ -1,14 +1,14 @@
-//! The metrics of replicas, agents and runners, from the text that their registries write.
+//! Generates the metrics reference from the OpenMetrics output of replicas, agents and runners.
 
 use super::page::{Page, code, prose};
 
 const ABOUT: &str = "\
-Every metric that replicas (`listen.admin`), agents (`admin`) and `remuda runners` (`--admin`) serve at `/metrics`, in the text form of OpenMetrics. A histogram \
-`NAME` is scraped as `NAME_bucket`, `NAME_sum` and `NAME_count`. Add up the replicas' values as the column `over replicas` says: \
-with `sum` each replica reports its own part, with `max` each reports the whole cluster. [Operations](../operations.md) says which \
-to watch.";
+This page lists every metric that replicas (`listen.admin`), agents (`admin`) and `remuda runners` (`--admin`) serve at `/metrics` \
+in the OpenMetrics text format. A histogram `NAME` is scraped as `NAME_bucket`, `NAME_sum` and `NAME_count`. The Aggregation column \
+shows how to combine values across replicas: `sum` means that each replica reports its own share, and `max` means that each reports \
+the value for the whole cluster. [Operations](../operations.md) recommends which metrics to monitor.";
 
-/// What the names of a replica's metrics begin with, and what these are about; the first that fits counts.
+/// The name prefix and section title of each group of replica metrics. A metric goes into the first group that matches.
 const GROUPS: [(&str, &str); 4] = [
     ("grpc_server_", "Calls"),
     ("remuda_raft_log_", "Raft log"),
@@ -16,7 +16,7 @@ const GROUPS: [(&str, &str); 4] = [
     ("remuda_", "Pools, leases and agents"),
 ];
 
-/// One metric.
+/// The description of one metric family.
 struct Metric {
     name: String,
     kind: String,
@@ -24,11 +24,11 @@ struct Metric {
     help: String,
 }
 
-/// The page.
+/// Returns the metrics reference page as Markdown.
 pub(super) fn page() -> String {
     let mut page = Page::new("Metrics", ABOUT);
     page.section(2, "Replica");
-    let metrics = read(&remuda_server::metrics::Metrics::catalogue());
+    let metrics = parse_metrics(&remuda_server::metrics::Metrics::catalogue());
     let group =
         |metric: &Metric| GROUPS.iter().find(|(prefix, _)| metric.name.starts_with(prefix)).map(|(_, title)| *title);
     for (_, title) in GROUPS {
@@ -36,9 +36,9 @@ pub(super) fn page() -> String {
         table(&mut page, metrics.iter().filter(|metric| group(metric) == Some(title)));
     }
     page.section(2, "Agent");
-    table(&mut page, read(&remuda_agent::metrics::Metrics::catalogue()).iter());
+    table(&mut page, parse_metrics(&remuda_agent::metrics::Metrics::catalogue()).iter());
     page.section(2, "Runners");
-    table(&mut page, read(&crate::runners::metrics::Metrics::default().text()).iter());
+    table(&mut page, parse_metrics(&crate::runners::metrics::Metrics::default().text()).iter());
     page.finish()
 }
 
@@ -47,18 +47,18 @@ fn table<'a>(page: &mut Page, metrics: impl Iterator<Item = &'a Metric>) {
         let (help, over_replicas) = split_help(&metric.help);
         [code(&metric.name), metric.kind.clone(), metric.labels.clone(), prose(help), code(over_replicas)]
     };
-    page.table(["Metric", "Type", "Labels", "Meaning", "Over replicas"], &metrics.map(row).collect::<Vec<_>>());
+    page.table(["Metric", "Type", "Labels", "Meaning", "Aggregation"], &metrics.map(row).collect::<Vec<_>>());
 }
 
-/// Takes `Every replica ..: aggregate by max ..` off a help.
+/// Splits a metric's help text into its description and the function named in a trailing `aggregate by` clause.
 fn split_help(help: &str) -> (&str, &str) {
     let Some((before, after)) = help.split_once("aggregate by ") else { return (help, "") };
-    let function = after.split(|letter: char| !letter.is_alphabetic()).next().unwrap_or_default();
+    let function = after.split(|character: char| !character.is_alphabetic()).next().unwrap_or_default();
     (&before[..before.rfind([';', '.']).unwrap_or(before.len())], function)
 }
 
-/// The metrics of an exposition in which each has a series.
-fn read(text: &str) -> Vec<Metric> {
+/// Parses the metric families in OpenMetrics text. Each family needs at least one series for its labels to be found.
+fn parse_metrics(text: &str) -> Vec<Metric> {
     let mut metrics: Vec<Metric> = Vec::new();
     for line in text.lines() {
         if let Some((name, help)) = line.strip_prefix("# HELP ").and_then(|line| line.split_once(' ')) {

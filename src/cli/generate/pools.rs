@@ -1,8 +1,8 @@
-//! The settings of pools: names, values and comments from the protocol's descriptors, defaults from the conversion that
-//! replicas use.
+//! Generates the reference of pool settings. Names, types and descriptions come from the protobuf descriptors, and
+//! defaults come from the conversion that replicas use.
 //!
-//! Comments state defaults for those who read the protocol. Here they have a column of their own, and a test holds them to
-//! what a replica fills in.
+//! The protobuf comments also state the defaults, for people who read the protocol. This page moves them into their own
+//! column, and a test checks that they match what a replica fills in.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -14,18 +14,19 @@ use prost_reflect::{
 use prost_types::FileDescriptorProto;
 use remuda_wire::v1::{CreatePoolRequest, PoolSpec};
 
-use super::page::{Page, capital, code, prose};
+use super::page::{Page, capitalize, code, prose};
 use crate::output::{DESCRIPTORS, Named as _};
 use crate::spec::{self, DURATION};
 
 const ABOUT: &str = "\
-Every setting of a pool. `remuda pool apply -f FILE` takes them from the `[[pool]]` tables of a TOML file, `remuda pool create` and \
-`remuda pool update` from flags `--set KEY=VALUE`. Durations are texts such as `\"45s\"` or `\"2m 30s\"`. [Pools](../pools.md) \
-explains them with examples.";
+This page lists every pool setting. `remuda pool apply -f FILE` reads them from the `[[pool]]` tables of a TOML file, while \
+`remuda pool create` and `remuda pool update` take them as `--set KEY=VALUE` flags. Durations are strings such as `\"45s\"` or \
+`\"2m 30s\"`. [Pools](../pools.md) explains the settings with examples.";
 
-/// Pools in which every kind of table stands once, with no more than it must have: what a replica adds are the defaults. The
-/// first pool that has a setting decides, since some settings change the defaults of others.
-const LEAST: &str = r#"
+/// Minimal pools that together contain every kind of settings table, with only the required keys. Whatever a replica
+/// adds to them is a default. The first pool that has a setting determines its default, because some settings change
+/// the defaults of others.
+const MINIMAL_POOLS: &str = r#"
 [[pool]]
 name = "plain"
 [[pool]]
@@ -56,22 +57,22 @@ name = "a"
 kind = "stop"
 "#;
 
-/// A table of settings, and each place in a pool where it can stand.
+/// A table of settings, with every path at which it can appear in a pool.
 struct Table {
     message: MessageDescriptor,
     places: Vec<String>,
 }
 
-/// The page.
+/// Returns the reference page of pool settings as Markdown.
 pub(super) fn page() -> String {
     let mut page = Page::new("Settings of pools", ABOUT);
     let (tables, defaults) = (tables(), defaults());
-    let words = words(&tables);
+    let words = name_map(&tables);
     for table in &tables {
         let title = table.places.join(", ");
         if !title.is_empty() {
             page.section(2 + table.places[0].matches('.').count().min(2), &title);
-            page.paragraph(&prose(&translated(
+            page.paragraph(&prose(&translate_names(
                 &comment(table.message.parent_file_descriptor_proto(), table.message.path()),
                 &words,
             )));
@@ -86,7 +87,7 @@ pub(super) fn page() -> String {
                 page.paragraph(&format!("Values of `{}`:", field.name()));
                 let row = |word: &EnumValueDescriptor| {
                     let comment = comment(choice.parent_file_descriptor_proto(), word.path());
-                    [code(&spec::word_of(&choice, word)), prose(&translated(&comment, &words))]
+                    [code(&spec::enum_value_name(&choice, word)), prose(&translate_names(&comment, &words))]
                 };
                 let values: Vec<_> = choice.values().filter(|word| word.number() != 0).map(|word| row(&word)).collect();
                 page.table(["Value", "Meaning"], &values);
@@ -96,53 +97,54 @@ pub(super) fn page() -> String {
     page.finish()
 }
 
-/// The pool's id, which is no part of its settings in the protocol.
+/// Returns the row for the pool's name, which the protocol keeps outside the pool's settings.
 fn name_row() -> [String; 4] {
     let request = DESCRIPTORS.get_message_by_name("remuda.v1.CreatePoolRequest").expect("pools can be created");
     let field = request.get_field_by_name("pool_id").expect("a pool has an id");
-    [code("name"), "text".to_owned(), "required".to_owned(), prose(&comment_of(&field))]
+    [code("name"), "string".to_owned(), "required".to_owned(), prose(&comment_of(&field))]
 }
 
-fn row(table: &Table, field: &FieldDescriptor, defaults: &Defaults, words: &Words) -> [String; 4] {
-    // Tables that stand in several places or in a list have no path that `--set` takes.
+fn row(table: &Table, field: &FieldDescriptor, defaults: &Defaults, words: &NameMap) -> [String; 4] {
+    // A table that appears at several paths or inside a list has no single path for `--set`.
     let path = match table.places.as_slice() {
         [place] if !place.is_empty() && !place.contains('[') => format!("{place}.{}", field.name()),
         _ => field.name().to_owned(),
     };
-    let filled = defaults.get(field.full_name()).map(shown).unwrap_or_default();
+    let filled = defaults.get(field.full_name()).map(format_default).unwrap_or_default();
     let comment = comment_of(field);
     let (stated, meaning) = split_default(&comment);
     let default = match stated {
         _ if filled.is_empty() => filled,
-        Some(stated) => translated(stated, words).replace('`', ""),
+        Some(stated) => translate_names(stated, words).replace('`', ""),
         None => filled,
     };
-    let default = if default.starts_with(|letter: char| letter.is_ascii_digit()) { default } else { code(&default) };
+    let default =
+        if default.starts_with(|character: char| character.is_ascii_digit()) { default } else { code(&default) };
     let meaning = if default.is_empty() { &comment } else { &meaning };
-    [code(&path), value(field), default, prose(&translated(meaning, words))]
+    [code(&path), value(field), default, prose(&translate_names(meaning, words))]
 }
 
 fn value(field: &FieldDescriptor) -> String {
     let one = match field.kind() {
-        Kind::String => "text".to_owned(),
+        Kind::String => "string".to_owned(),
         Kind::Bool => "`true` or `false`".to_owned(),
-        Kind::Enum(_) => "word, see below".to_owned(),
+        Kind::Enum(_) => "one of the values below".to_owned(),
         Kind::Message(message) if message.full_name() == DURATION => "duration".to_owned(),
         Kind::Message(_) => "table".to_owned(),
-        _ => "whole number".to_owned(),
+        _ => "integer".to_owned(),
     };
     if field.is_list() { format!("list of {one}s") } else { one }
 }
 
-/// The tables of a pool in the order of the protocol, each once.
+/// Returns each kind of settings table once, in protocol order.
 fn tables() -> Vec<Table> {
     let spec = DESCRIPTORS.get_message_by_name(PoolSpec::NAME).expect("the spec is in the descriptors");
     let mut tables = vec![Table { message: spec.clone(), places: vec![String::new()] }];
-    below(&spec, "", &mut tables);
+    collect_nested_tables(&spec, "", &mut tables);
     tables
 }
 
-fn below(message: &MessageDescriptor, place: &str, tables: &mut Vec<Table>) {
+fn collect_nested_tables(message: &MessageDescriptor, place: &str, tables: &mut Vec<Table>) {
     for field in message.fields() {
         let Kind::Message(inner) = field.kind() else { continue };
         if inner.full_name() == DURATION {
@@ -154,23 +156,23 @@ fn below(message: &MessageDescriptor, place: &str, tables: &mut Vec<Table>) {
             Some(known) => known.places.push(place),
             None => {
                 tables.push(Table { message: inner.clone(), places: vec![place.clone()] });
-                below(&inner, &place, tables);
+                collect_nested_tables(&inner, &place, tables);
             }
         }
     }
 }
 
-/// What replicas fill in, by the field's full name.
+/// The default values that replicas fill in, keyed by the field's full name.
 type Defaults = HashMap<String, Value>;
 
 fn defaults() -> Defaults {
     let mut defaults = Defaults::new();
-    for pool in spec::file(Path::new("pools.toml"), LEAST).expect("the least pools are well-formed") {
+    for pool in spec::parse_file(Path::new("pools.toml"), MINIMAL_POOLS).expect("the minimal pools are well-formed") {
         let pool_id = pool.name.trim_start_matches("pools/").to_owned();
         let request = CreatePoolRequest { pool_id, spec: Some(pool.spec.clone()), ..Default::default() };
-        let (_, made, _) = remuda_wire::convert::pool::create_in(&request).expect("the least pools are valid");
+        let (_, made, _) = remuda_wire::convert::pool::create_in(&request).expect("the minimal pools are valid");
         let answered = remuda_wire::convert::pool::spec_out(&made);
-        note(&dynamic(&pool.spec), &dynamic(&answered), &mut defaults);
+        collect_defaults(&dynamic(&pool.spec), &dynamic(&answered), &mut defaults);
     }
     defaults
 }
@@ -182,27 +184,27 @@ fn dynamic(spec: &PoolSpec) -> DynamicMessage {
     message
 }
 
-/// Notes the fields of `answered` that `given` left out.
-fn note(given: &DynamicMessage, answered: &DynamicMessage, defaults: &mut Defaults) {
+/// Records as defaults the fields that are set in `answered` but were omitted from `given`.
+fn collect_defaults(given: &DynamicMessage, answered: &DynamicMessage, defaults: &mut Defaults) {
     for field in answered.descriptor().fields() {
         if field.supports_presence() && !answered.has_field(&field) {
             continue;
         }
         match (given.get_field(&field).as_ref(), answered.get_field(&field).as_ref()) {
             (Value::Message(given), Value::Message(answered)) if given.descriptor().full_name() != DURATION => {
-                note(given, answered, defaults);
+                collect_defaults(given, answered, defaults);
             }
             (Value::List(given), Value::List(answered)) => {
                 for pair in given.iter().zip(answered) {
                     if let (Value::Message(given), Value::Message(answered)) = pair {
-                        note(given, answered, defaults);
+                        collect_defaults(given, answered, defaults);
                     }
                 }
             }
             (_, value) if !given.has_field(&field) => {
                 let word = |number, kind: Kind| {
                     let words = kind.as_enum()?.clone();
-                    Some(Value::String(spec::word_of(&words, &words.get_value(number)?)))
+                    Some(Value::String(spec::enum_value_name(&words, &words.get_value(number)?)))
                 };
                 let value =
                     value.as_enum_number().and_then(|number| word(number, field.kind())).unwrap_or(value.clone());
@@ -213,8 +215,8 @@ fn note(given: &DynamicMessage, answered: &DynamicMessage, defaults: &mut Defaul
     }
 }
 
-/// A default as a file would have it.
-fn shown(value: &Value) -> String {
+/// Formats a default value as it would be written in a pool file.
+fn format_default(value: &Value) -> String {
     match value {
         Value::Message(message) => {
             span(message).map(|span| humantime::format_duration(span).to_string()).unwrap_or_default()
@@ -231,20 +233,21 @@ fn span(message: &DynamicMessage) -> Option<Duration> {
     message.transcode_to::<prost_types::Duration>().ok()?.try_into().ok()
 }
 
-/// Takes `Default 30 s.` out of a comment. What explains the default stays there.
+/// Extracts the default from a sentence such as `Default 30 s.`, and returns it with the rest of the comment. The
+/// sentence is kept if it goes on to explain the default.
 fn split_default(comment: &str) -> (Option<&str>, String) {
-    const WORD: &str = "Default ";
+    const DEFAULT_PREFIX: &str = "Default ";
     let begins = |at: &usize| *at == 0 || comment[..*at].ends_with(". ");
-    let Some(at) = comment.match_indices(WORD).map(|(at, _)| at).find(begins) else {
+    let Some(at) = comment.match_indices(DEFAULT_PREFIX).map(|(at, _)| at).find(begins) else {
         return (None, comment.to_owned());
     };
-    let rest = &comment[at + WORD.len()..];
+    let rest = &comment[at + DEFAULT_PREFIX.len()..];
     let end = rest.find([';', ':', ',']).unwrap_or(rest.len()).min(rest.find(". ").unwrap_or(rest.len()));
     let stated = rest[..end].trim_end_matches('.');
     let before = &comment[..at];
     let after = match rest[end..].chars().next() {
         None | Some('.') => rest[end..].trim_start_matches(['.', ' ']).to_owned(),
-        Some(';') => capital(rest[end + 1..].trim_start()),
+        Some(';') => capitalize(rest[end + 1..].trim_start()),
         Some(_) => return (Some(stated), comment.to_owned()),
     };
     (Some(stated), format!("{before}{after}").trim_end().to_owned())
@@ -254,27 +257,27 @@ fn comment_of(field: &FieldDescriptor) -> String {
     comment(field.parent_file().file_descriptor_proto(), field.path())
 }
 
-/// The comment above a definition, on one line.
+/// Returns the protobuf comment above a definition, joined into one line.
 fn comment(file: &FileDescriptorProto, path: &[i32]) -> String {
     let mut places = file.source_code_info.iter().flat_map(|info| &info.location);
     let comment = places.find(|place| place.path == path).map(|place| place.leading_comments()).unwrap_or_default();
     comment.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// What the protocol's names are called in a file.
-type Words = HashMap<String, String>;
+/// A map from protobuf message and enum value names to their spelling in a pool file.
+type NameMap = HashMap<String, String>;
 
-fn words(tables: &[Table]) -> Words {
-    let mut words = Words::new();
+fn name_map(tables: &[Table]) -> NameMap {
+    let mut words = NameMap::new();
     for table in tables {
-        // One word, such as Step, may be no name.
+        // A single-word name such as `Step` could be an ordinary word, so it is not translated.
         let is_name = table.message.name().matches(char::is_uppercase).count() > 1;
         let place = table.places.iter().min_by_key(|place| place.len()).filter(|place| is_name && !place.is_empty());
         words.extend(place.map(|place| (table.message.name().to_owned(), place.clone())));
         for choice in table.message.fields().filter_map(|field| field.kind().as_enum().cloned()) {
             for value in choice.values() {
-                let word = spec::word_of(&choice, &value);
-                // Comments may leave out the prefix that all of an enum's values have.
+                let word = spec::enum_value_name(&choice, &value);
+                // Comments may omit the prefix that all values of an enum share.
                 if word.contains('_') {
                     words.insert(word.to_uppercase(), word.clone());
                 }
@@ -285,15 +288,15 @@ fn words(tables: &[Table]) -> Words {
     words
 }
 
-/// A comment with the names that a file has.
-fn translated(comment: &str, words: &Words) -> String {
-    let is_name = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
+/// Rewrites the protobuf names in a comment to their spelling in a pool file.
+fn translate_names(comment: &str, words: &NameMap) -> String {
+    let is_name = |character: char| character.is_ascii_alphanumeric() || character == '_';
     let mut translated = String::new();
     let mut in_code = false;
     let mut rest = comment;
     while let Some(first) = rest.chars().next() {
         let end = if is_name(first) {
-            rest.find(|letter: char| !is_name(letter)).unwrap_or(rest.len())
+            rest.find(|character: char| !is_name(character)).unwrap_or(rest.len())
         } else {
             first.len_utf8()
         };
@@ -313,15 +316,15 @@ fn translated(comment: &str, words: &Words) -> String {
 mod tests {
     use super::*;
 
-    /// Whether a comment's words mean this value.
-    fn means(stated: &str, value: &Value) -> bool {
+    /// Returns `true` if the default stated in a comment equals `value`.
+    fn matches_value(stated: &str, value: &Value) -> bool {
         let stated = stated.trim_matches('`').to_lowercase();
-        // `268435456 (256 MiB)`
+        // Drop a remark in parentheses, as in `268435456 (256 MiB)`.
         let stated = stated.split(" (").next().unwrap_or_default();
         match value {
             Value::String(text) if text.is_empty() => stated == "empty",
             Value::Message(message) => humantime::parse_duration(stated).ok() == span(message),
-            value => shown(value) == stated,
+            value => format_default(value) == stated,
         }
     }
 
@@ -334,10 +337,10 @@ mod tests {
             assert!(!comment.is_empty(), "{} has no comment", field.full_name());
             if let (Some(stated), Some(value)) = (split_default(&comment).0, defaults.get(field.full_name())) {
                 assert!(
-                    means(stated, value),
+                    matches_value(stated, value),
                     "{}: {stated:?} is stated, {} is filled in",
                     field.full_name(),
-                    shown(value)
+                    format_default(value)
                 );
                 compared += 1;
             }
@@ -346,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stated_default_is_cut_out_unless_it_is_explained() {
+    fn removes_stated_default_unless_explained() {
         let split = |comment| {
             let (stated, rest) = split_default(comment);
             (stated.unwrap_or("none").to_owned(), rest)
@@ -359,10 +362,10 @@ mod tests {
     }
 
     #[test]
-    fn names_of_the_protocol_become_those_of_a_file() {
-        let words = words(&tables());
+    fn translates_protobuf_names_to_file_names() {
+        let words = name_map(&tables());
         assert_eq!(
-            translated("See KIND_HOOK, `KIND_HOOK` and BreakerSettings.", &words),
+            translate_names("See KIND_HOOK, `KIND_HOOK` and BreakerSettings.", &words),
             "See `hook`, `hook` and `breaker`."
         );
     }

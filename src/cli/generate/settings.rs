@@ -1,15 +1,15 @@
-//! The settings of replicas and agents, from their schemas.
+//! Generates the reference of replica and agent settings from their schemas.
 
 use remuda_daemon::settings::{Form, Key, Schema, Unset};
 
 use super::page::{Page, code, one_of, prose};
 
 const ABOUT: &str = "\
-Every setting of a replica (`remuda server --config FILE`) and of an agent (`remuda agent --config FILE`). A setting stands in the \
-TOML file, in an environment variable, or in a flag `--set KEY=VALUE`; a flag wins over a variable, and a variable over the file. \
-[Install](../install.md) shows whole files and says what to choose.";
+This page lists every setting of a replica (`remuda server --config FILE`) and of an agent (`remuda agent --config FILE`). You can \
+set each one in the TOML file, in an environment variable, or with `--set KEY=VALUE`. A flag overrides a variable, and a variable \
+overrides the file. [Install](../install.md) shows complete files and recommends values.";
 
-/// The page.
+/// Returns the settings reference page as Markdown.
 pub(super) fn page() -> String {
     let mut page = Page::new("Settings of replicas and agents", ABOUT);
     page.section(2, "Replica");
@@ -17,7 +17,9 @@ pub(super) fn page() -> String {
     page.section(2, "Agent");
     schema(&mut page, &remuda_agent::config::SCHEMA);
     page.section(2, "Logs");
-    page.paragraph("Replicas and agents log to standard error. These are variables only.");
+    page.paragraph(
+        "Replicas and agents log to standard error. Logging can only be configured through environment variables.",
+    );
     let row = |name: &str, value: &str, default: &str, meaning: &str| {
         [code(name), value.to_owned(), code(default), meaning.to_owned()]
     };
@@ -26,17 +28,17 @@ pub(super) fn page() -> String {
         &[
             row(
                 "REMUDA_LOG",
-                "filter of Rust's `tracing`",
-                crate::daemon::DAEMONS,
-                "What is logged; `info` is the most.",
+                "filter in the syntax of Rust's `tracing` crate",
+                crate::daemon::DAEMON_LOG_FILTER,
+                "Selects which messages are logged. The most verbose level is `info`.",
             ),
-            row("REMUDA_LOG_FORMAT", "`json`", "", "One JSON document per line instead of text."),
+            row("REMUDA_LOG_FORMAT", "`json`", "", "Writes one JSON document per line instead of plain text."),
         ],
     );
     page.finish()
 }
 
-/// The keys, section by section of the file.
+/// Adds a table of settings for each section of a schema.
 fn schema(page: &mut Page, schema: &Schema) {
     for keys in schema.keys.chunk_by(|one, next| section(one) == section(next)) {
         let name = section(&keys[0]);
@@ -61,7 +63,7 @@ fn schema(page: &mut Page, schema: &Schema) {
     }
 }
 
-/// The table of the file that a key stands in; empty for the top.
+/// Returns the TOML table that a key belongs to, or an empty string for a top-level key.
 fn section(key: &Key) -> &'static str {
     key.path.rsplit_once('.').map_or("", |(section, _)| section)
 }
@@ -73,12 +75,12 @@ fn value(form: &Form) -> String {
         Form::Path => "path".to_owned(),
         Form::Address => "`ip:port`".to_owned(),
         Form::Word(words) => one_of(words.iter().copied()),
-        Form::Text(_) => "text".to_owned(),
+        Form::Text(_) => "string".to_owned(),
         Form::List { between, .. } if between.contains(&',') => {
-            "list of texts; in a variable with commas between".to_owned()
+            "list of strings, separated by commas in a variable".to_owned()
         }
-        Form::List { .. } => "list of texts; in a variable with spaces between".to_owned(),
-        Form::Table => "table of texts".to_owned(),
+        Form::List { .. } => "list of strings, separated by spaces in a variable".to_owned(),
+        Form::Table => "table of strings".to_owned(),
         Form::Tables => "list of tables".to_owned(),
     }
 }

@@ -1,9 +1,7 @@
-//! Which jobs there are, and which one a name means.
+//! Lists jobs and resolves job names.
 //!
-//! One waits as an acquire in a pool's queue, runs as the lease of a worker, and has a row of its own once it has ended. They are
-//! asked for in this order, so that none is missed that moves on meanwhile.
-//!
-//! Never here: how they are shown.
+//! A waiting job is an acquire in a pool's queue, a running job is a worker's lease, and a finished job has a record of
+//! its own. They are queried in that order, so that a job that advances between queries is not missed.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -15,38 +13,38 @@ use remuda_wire::v1::{
     Job, ListEndedJobsRequest, ListWaitersRequest, ListWorkersRequest, Role, Waiter, WhoAmIRequest, Worker, job, worker,
 };
 
-use crate::cells::short;
+use crate::cells::short_name;
 use crate::failure::Failure;
 use crate::names;
 
-/// The label that has a job's team.
-const TEAM: &str = "team";
-/// Ended jobs of one name among which the caller's own is sought.
-const NAMESAKES: usize = 100;
+/// The key of the label that holds a job's team.
+const TEAM_LABEL: &str = "team";
+/// The maximum number of finished jobs with the same name that a lookup fetches.
+const MAX_JOBS_PER_NAME: usize = 100;
 
-/// A job.
+/// A waiting, running or finished job.
 #[derive(Debug, Clone)]
-pub(crate) enum Found {
+pub(crate) enum JobEntry {
     Waiting(Waiter),
-    /// It has or had a worker. The text says what is special about one that runs.
+    /// A job that has or had a worker. The string describes anything notable about a running job.
     Leased(Job, String),
 }
 
-/// Which jobs are asked for.
+/// The filters for listing jobs.
 #[derive(Debug, Default)]
 pub(crate) struct Query {
-    /// `pools/{pool}`; empty for all of the caller's.
+    /// The pool's resource name, `pools/{pool}`, or empty for all pools that the caller can access.
     pub(crate) pool: String,
-    /// `NAME`, or `NAME@NUMBER` for one of several.
+    /// The job name to match: `NAME`, or `NAME@NUMBER` to select one of several jobs with that name.
     pub(crate) name: Option<String>,
     pub(crate) team: Option<String>,
-    /// Only those that have ended and not succeeded.
+    /// Whether to list only finished jobs that did not succeed.
     pub(crate) failed: bool,
-    /// So many of those that have ended, at most.
+    /// The maximum number of finished jobs to list.
     pub(crate) ended: usize,
 }
 
-impl Found {
+impl JobEntry {
     pub(crate) fn name(&self) -> &str {
         match self {
             Self::Waiting(waiter) => &waiter.job_id,
@@ -54,7 +52,7 @@ impl Found {
         }
     }
 
-    /// What tells it from others of its name.
+    /// Returns the number that distinguishes this job from others with the same name.
     fn number(&self) -> u64 {
         match self {
             Self::Waiting(waiter) => waiter.waiter,
@@ -62,7 +60,7 @@ impl Found {
         }
     }
 
-    /// The name that means no other.
+    /// Returns the job's unambiguous name, `NAME@NUMBER`.
     pub(crate) fn exact_name(&self) -> String {
         format!("{}@{}", self.name(), self.number())
     }
@@ -81,39 +79,40 @@ impl Found {
         }
     }
 
-    /// Whether it waits or runs.
+    /// Returns `true` if the job is waiting or running.
     pub(crate) fn is_live(&self) -> bool {
         !matches!(self, Self::Leased(job, _) if job.state() != job::State::Running)
     }
 
-    /// Its worker, or the pool that it waits in.
-    pub(crate) fn place(&self) -> String {
+    /// Returns the short name of the job's worker, or of the pool in which it is waiting.
+    pub(crate) fn location(&self) -> String {
         match self {
-            Self::Waiting(waiter) => short(&waiter.pool),
-            Self::Leased(job, _) => short(&job.worker),
+            Self::Waiting(waiter) => short_name(&waiter.pool),
+            Self::Leased(job, _) => short_name(&job.worker),
         }
     }
 }
 
-/// A name, and the number behind it. Numbers are tokens, which have more digits than a job's own name would.
+/// Splits `NAME@NUMBER` into its parts. Only a number of more than 15 digits counts, so that names such as `build@17`
+/// stay intact.
 pub(crate) fn split(name: &str) -> (&str, Option<u64>) {
     let numbered = name.rsplit_once('@').filter(|(_, digits)| digits.len() > 15);
     numbered.and_then(|(name, digits)| Some((name, Some(digits.parse().ok()?)))).unwrap_or((name, None))
 }
 
-/// Those that wait in the order of their queues, then those that run and those that have ended, the newest first.
-pub(crate) async fn list(client: &Client, query: &Query) -> Result<Vec<Found>, Error> {
+/// Lists the jobs that match `query`: waiting jobs in queue order, then running and finished jobs, newest first.
+pub(crate) async fn list(client: &Client, query: &Query) -> Result<Vec<JobEntry>, Error> {
     let (name, number) = query.name.as_deref().map(split).map_or((None, None), |(name, number)| (Some(name), number));
     let mut jobs = if query.failed { Vec::new() } else { live(client, &query.pool).await? };
     jobs.retain(|job| {
         name.is_none_or(|name| name == job.name())
             && number.is_none_or(|number| number == job.number())
-            && query.team.as_ref().is_none_or(|team| job.labels().get(TEAM) == Some(team))
+            && query.team.as_ref().is_none_or(|team| job.labels().get(TEAM_LABEL) == Some(team))
     });
     let mut request = ListEndedJobsRequest {
         parent: query.pool.clone(),
         job_id: name.unwrap_or_default().to_owned(),
-        selector: query.team.as_ref().map(|team| format!("{TEAM}={team}")).unwrap_or_default(),
+        selector: query.team.as_ref().map(|team| format!("{TEAM_LABEL}={team}")).unwrap_or_default(),
         failed: query.failed,
         ..Default::default()
     };
@@ -133,14 +132,14 @@ pub(crate) async fn list(client: &Client, query: &Query) -> Result<Vec<Found>, E
     }
     let epochs: std::collections::HashSet<u64> = ended.iter().map(|job| job.epoch).collect();
     jobs.retain(|job| !epochs.contains(&job.number()));
-    jobs.extend(ended.into_iter().map(|job| Found::Leased(job, String::new())));
+    jobs.extend(ended.into_iter().map(|job| JobEntry::Leased(job, String::new())));
     Ok(jobs)
 }
 
-/// Those that wait and run.
-async fn live(client: &Client, pool: &str) -> Result<Vec<Found>, Error> {
+/// Lists the waiting and running jobs in a pool, or in all pools if `pool` is empty.
+async fn live(client: &Client, pool: &str) -> Result<Vec<JobEntry>, Error> {
     let (mut waiting, mut running) = match live_in(client, pool).await {
-        // An account for some pools may only ask about each of them.
+        // An account that is limited to some pools has to query each of them separately.
         Err(error) if pool.is_empty() && error.is(reasons::ROLE_MISSING.name) => {
             let mut all = (Vec::new(), Vec::new());
             for pool in names::pools(client).await? {
@@ -157,35 +156,36 @@ async fn live(client: &Client, pool: &str) -> Result<Vec<Found>, Error> {
     Ok(waiting)
 }
 
-/// The jobs that run in a pool and match a selector, each once for each of its workers.
+/// Returns the names of the running jobs in a pool that match the selector `jobs`. A job appears once for each worker
+/// it holds.
 pub(crate) async fn running_with(client: &Client, pool: &str, jobs: &str) -> Option<Vec<String>> {
     let (selector, running) = (remuda_wire::selector::parse(jobs).ok()?, running_in(client, pool).await.ok()?);
-    let labels = |job: &Found| job.labels().iter().map(|(key, value)| ((**key).into(), (**value).into())).collect();
-    let mut names: Vec<_> = running.iter().filter(|job| selector.matches(&labels(job))).map(Found::name).collect();
+    let labels = |job: &JobEntry| job.labels().iter().map(|(key, value)| ((**key).into(), (**value).into())).collect();
+    let mut names: Vec<_> = running.iter().filter(|job| selector.matches(&labels(job))).map(JobEntry::name).collect();
     names.sort_unstable();
     Some(names.into_iter().map(str::to_owned).collect())
 }
 
-async fn live_in(client: &Client, pool: &str) -> Result<(Vec<Found>, Vec<Found>), Error> {
+async fn live_in(client: &Client, pool: &str) -> Result<(Vec<JobEntry>, Vec<JobEntry>), Error> {
     let queue = client.list(ListWaitersRequest { pool: pool.to_owned(), page_size: 1000, ..Default::default() }).await;
     let mut waiters = match queue {
         Err(error) if error.is(reasons::UNKNOWN_METHOD.name) => {
-            crate::streams::note("remuda: replicas of release 0.1.0 do not say which jobs wait");
+            crate::streams::note("remuda: replicas of release 0.1.0 cannot list waiting jobs");
             Vec::new()
         }
         queue => queue?.waiters,
     };
-    waiters.sort_by_key(crate::waiting::order);
-    Ok((waiters.into_iter().map(Found::Waiting).collect(), running_in(client, pool).await?))
+    waiters.sort_by_key(crate::waiting::queue_order);
+    Ok((waiters.into_iter().map(JobEntry::Waiting).collect(), running_in(client, pool).await?))
 }
 
-async fn running_in(client: &Client, pool: &str) -> Result<Vec<Found>, Error> {
+async fn running_in(client: &Client, pool: &str) -> Result<Vec<JobEntry>, Error> {
     let (parent, states) = (pool.to_owned(), vec![worker::State::Busy.into()]);
     let busy = client.list(ListWorkersRequest { parent, states, page_size: 1000, ..Default::default() }).await?;
     Ok(busy.workers.into_iter().filter_map(running).collect())
 }
 
-fn running(mut worker: Worker) -> Option<Found> {
+fn running(mut worker: Worker) -> Option<JobEntry> {
     let lease = worker.lease?;
     let about = match &worker.cordon {
         _ if lease.interrupted => "its host was restarted, or the job was lost there".to_owned(),
@@ -206,10 +206,10 @@ fn running(mut worker: Worker) -> Option<Found> {
         execution_endpoint: lease.execution_endpoint,
         ..Default::default()
     };
-    Some(Found::Leased(job, about))
+    Some(JobEntry::Leased(job, about))
 }
 
-/// The caller's team and role; none without an account.
+/// Returns the caller's team and role, or `None` if the caller has no account.
 pub(crate) async fn team(client: &Client) -> Result<Option<(String, Role)>, Error> {
     let account = match client.ask(WhoAmIRequest {}).await {
         Err(error) if error.is(reasons::UNKNOWN_METHOD.name) => None,
@@ -221,28 +221,31 @@ pub(crate) async fn team(client: &Client) -> Result<Option<(String, Role)>, Erro
     }))
 }
 
-/// The jobs of this name, the one that is meant first. Those of other teams count only where the caller's has none.
-pub(crate) async fn named(client: &Client, name: &str, pool: &str) -> Result<Vec<Found>, Failure> {
+/// Returns the jobs with the given name, best match first. Other teams' jobs are only considered if the caller's team
+/// has none.
+pub(crate) async fn find_by_name(client: &Client, name: &str, pool: &str) -> Result<Vec<JobEntry>, Failure> {
     let team = team(client).await?.map(|(team, _)| team);
-    let mut query = Query { pool: pool.to_owned(), name: Some(name.to_owned()), team, ended: NAMESAKES, failed: false };
+    let mut query =
+        Query { pool: pool.to_owned(), name: Some(name.to_owned()), team, ended: MAX_JOBS_PER_NAME, failed: false };
     let mut jobs = list(client, &query).await?;
     if jobs.is_empty() && query.team.take().is_some() {
         jobs = list(client, &query).await?;
     }
     if jobs.is_empty() {
-        return Err(Failure::NotFound(format!("there is no job {name}; `remuda jobs` lists those of the last day")));
+        return Err(Failure::NotFound(format!("there is no job {name}; `remuda jobs` lists the last day's jobs")));
     }
     Ok(jobs)
 }
 
-/// The one job of this name that waits or runs; else the last that has ended.
-pub(crate) async fn only(client: &Client, name: &str) -> Result<Found, Failure> {
-    let mut jobs = named(client, name, "").await?;
-    let live: Vec<String> = jobs.iter().filter(|job| job.is_live()).map(Found::exact_name).collect();
+/// Returns the waiting or running job with the given name, or else the latest finished one. Fails if several are
+/// active.
+pub(crate) async fn resolve_one(client: &Client, name: &str) -> Result<JobEntry, Failure> {
+    let mut jobs = find_by_name(client, name, "").await?;
+    let live: Vec<String> = jobs.iter().filter(|job| job.is_live()).map(JobEntry::exact_name).collect();
     if live.len() > 1 {
         return Err(Failure::usage(format!(
             "several jobs are called {name}, so name one: {}",
-            crate::cells::some(live, 8)
+            crate::cells::join_limited(live, 8)
         )));
     }
     Ok(jobs.swap_remove(0))
@@ -253,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_token_behind_a_name_is_a_number() {
+    fn splits_off_only_long_numeric_suffixes() {
         assert_eq!(split("a@b@1885601122667724807"), ("a@b", Some(1_885_601_122_667_724_807)));
         for name in ["build", "build@17", "me@example.org", "x@99999999999999999999999"] {
             assert_eq!(split(name), (name, None));

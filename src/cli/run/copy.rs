@@ -1,18 +1,17 @@
-//! `cp`: files and folders to and from a worker that is held already.
+//! The `remuda cp` command, which copies files and directories to and from a worker that is already leased.
 //!
-//! Both sides run `remuda_agent::transfer`: here in a thread of its own, on the worker as the job's user. An older agent has a
-//! script do it.
+//! Both sides run `remuda_agent::transfer`: locally in a dedicated thread, and on the worker as the job's user. With an
+//! older agent, a shell script does the worker's part.
 //!
 //! ```text
-//!   to a worker:    files ──thread──> pieces ──calls with offsets──> agent
-//!   from a worker:  agent ──attachment──> pieces ──thread──> files
+//!   to a worker:    files ──thread──> chunks ──calls with offsets──> agent
+//!   from a worker:  agent ──attachment──> chunks ──thread──> files
 //! ```
 //!
-//! Invariants
-//! * Memory is bounded, whatever the size.
-//! * An interrupted copy removes what has arrived here before the command ends.
+//! # Invariants
 //!
-//! Never here: taking or ending leases; what becomes of files.
+//! * Memory use is bounded, regardless of the size of the copy.
+//! * An interrupted copy removes its partial local files before the command exits.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -31,11 +30,11 @@ use remuda_wire::agent::v1::file_copy::Direction;
 use remuda_wire::agent::v1::{FileCopy, ReceivedFiles, SentFiles};
 use tokio::sync::{mpsc, oneshot};
 
-use super::exec::{hold, new_id, tidy};
-use super::{lost, status};
-use crate::args::{Context, CopyArgs, HeldArgs};
+use super::exec::{find_and_hold_blocking, new_execution_id, remove_remote_output};
+use super::{status, wait_until_lost};
+use crate::args::{Context, CopyArgs, HeldWorkerArgs};
 use crate::failure::Failure;
-use crate::signals::{GOODBYE, Signals};
+use crate::signals::{CANCEL_GRACE_PERIOD, Signals};
 
 mod pieces;
 mod places;
@@ -44,121 +43,126 @@ mod results;
 mod script;
 mod words;
 
-use pieces::{Pieces, Taker};
-use places::{Places, Way};
+use pieces::{ChunkReader, ChunkWriter};
+use places::{CopyDirection, CopyPaths};
 pub(crate) use project::send_project;
-pub(super) use project::{Files, tell};
+pub(super) use project::{JobFiles, print_progress};
 pub(crate) use results::fetch as fetch_results;
-use words::Words;
+use words::CopyErrors;
 
-/// Pieces on their way to a worker: one is read here while others are sent, and far workers do not wait for each answer.
-const CALLS: usize = 3;
-/// For an interrupted copy to remove what it has here.
-const REMOVAL: Duration = Duration::from_secs(10);
-/// SIGTERM.
+/// The maximum number of chunks in flight. Pipelining overlaps reading with sending, and hides the latency to distant
+/// workers.
+const MAX_CHUNKS_IN_FLIGHT: usize = 3;
+/// How long an interrupted copy has to remove its partial local files.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The signal number of SIGTERM.
 const TERMINATE: i32 = rustix::process::Signal::TERM.as_raw();
 
 pub(crate) async fn copy(context: &Context, args: CopyArgs) -> Result<(), Failure> {
-    let places = Places::new(&args.from, &args.to)?;
+    let paths = CopyPaths::new(&args.from, &args.to)?;
     let mut signals = Signals::new()?;
-    let (client, mut lease) = hold(context, &HeldArgs { worker: places.worker.clone(), file: args.file })?;
-    let mut copy = Attempt { client: &client, lease: &mut lease, signals: &mut signals, no_cache: false };
-    let copied = copy.run(async |execution, busy| match places.way {
-        // It leaves nothing here.
-        Way::ToWorker => send(execution, &places).await,
-        Way::FromWorker => fetch(execution, &places, busy).await,
+    let (client, mut lease) =
+        find_and_hold_blocking(context, &HeldWorkerArgs { worker: paths.worker.clone(), file: args.file })?;
+    let mut copy = CopyContext { client: &client, lease: &mut lease, signals: &mut signals, no_cache: false };
+    let copied = copy.run(async |execution, busy| match paths.direction {
+        // An upload leaves no local files to clean up.
+        CopyDirection::ToWorker => send(execution, &paths).await,
+        CopyDirection::FromWorker => fetch(execution, &paths, busy).await,
     });
     if copied.await? {
         return Ok(());
     }
-    let (from, to) = for_script(&lease, &places)?;
-    let mut copy = Attempt { client: &client, lease: &mut lease, signals: &mut signals, no_cache: false };
-    let copied = copy.run(async |execution, _| match places.way {
-        Way::ToWorker => script::send(execution, &from, &to).await,
-        Way::FromWorker => script::fetch(execution, &from, &to).await,
+    let (from, to) = script_paths(&lease, &paths)?;
+    let mut copy = CopyContext { client: &client, lease: &mut lease, signals: &mut signals, no_cache: false };
+    let copied = copy.run(async |execution, _| match paths.direction {
+        CopyDirection::ToWorker => script::send(execution, &from, &to).await,
+        CopyDirection::FromWorker => script::fetch(execution, &from, &to).await,
     });
     copied.await
 }
 
-/// What a copy needs, and what may end it early.
-struct Attempt<'a> {
+/// The context of one copy: the client and lease that it uses, and the signals that can interrupt it.
+struct CopyContext<'a> {
     client: &'a Client,
     lease: &'a mut Lease,
     signals: &'a mut Signals,
-    /// It may be the first command of a job that begins without caches.
+    /// Whether the job starts without caches. This matters because the copy may be the job's first command.
     no_cache: bool,
 }
 
-impl Attempt<'_> {
-    /// Copies by a command of its own. What is given along is held by a thread for as long as it has to remove something here.
+impl CopyContext<'_> {
+    /// Runs a copy as its own execution under the lease. `work` receives a sender that its thread must hold while it
+    /// has local files to clean up.
     async fn run<T>(
         &mut self,
         work: impl AsyncFnOnce(&Execution, mpsc::Sender<()>) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let execution = self.client.execution_with_id(self.lease.key(), new_id("cp"))?.without_cache(self.no_cache);
+        let execution =
+            self.client.execution_with_id(self.lease.key(), new_execution_id("cp"))?.without_cache(self.no_cache);
         let (busy, mut idle) = mpsc::channel(1);
         let copied = tokio::select! {
             biased;
-            // First: Ctrl-C ends the programs of a copy, too.
+            // Check signals first, because Ctrl-C also kills the copy's local subprocesses, which would look like a
+            // failure.
             _ = self.signals.next() => Err(Failure::Interrupted),
             copied = work(&execution, busy) => copied,
-            failure = lost(self.lease) => Err(failure),
+            failure = wait_until_lost(self.lease) => Err(failure),
         };
         if copied.is_err() {
-            // What waits for the rest removes what it has.
-            let _ = tokio::time::timeout(GOODBYE, execution.signal(TERMINATE)).await;
-            let _ = tokio::time::timeout(REMOVAL, idle.recv()).await;
+            // Stop the worker's side, and let both sides remove their partial files.
+            let _ = tokio::time::timeout(CANCEL_GRACE_PERIOD, execution.signal(TERMINATE)).await;
+            let _ = tokio::time::timeout(CLEANUP_TIMEOUT, idle.recv()).await;
         }
-        tidy(&execution).await;
+        remove_remote_output(&execution).await;
         copied
     }
 }
 
-/// The places of a copy by an agent of an earlier release.
-fn for_script(lease: &Lease, places: &Places) -> Result<(script::Place, script::Place), Failure> {
+/// Converts the paths for the script-based copy that older agents need.
+fn script_paths(lease: &Lease, paths: &CopyPaths) -> Result<(script::ScriptPath, script::ScriptPath), Failure> {
     let old = |what: &str| Failure::other(format!("the agent of {} runs an earlier release: {what}", lease.worker()));
-    let place = |path: &OsStr| script::Place::new(path).ok_or_else(|| old("only names in UTF-8"));
-    let [from] = &places.from[..] else { return Err(old("copy one file or folder at a time")) };
-    Ok((place(from)?, place(&places.to)?))
+    let place = |path: &OsStr| script::ScriptPath::new(path).ok_or_else(|| old("file names must be valid UTF-8"));
+    let [from] = &paths.from[..] else { return Err(old("copy one file or directory at a time")) };
+    Ok((place(from)?, place(&paths.to)?))
 }
 
-/// What a thread has done, and how many files it could not copy.
-type Done<T> = io::Result<(T, u64)>;
+/// The result of a copy thread, with the number of files that it could not copy.
+type ThreadResult<T> = io::Result<(T, u64)>;
 
-/// Copies in a thread of its own: a file may be slow, and a pipe may have nobody at its other end.
-fn in_thread<T: Send + 'static>(
+/// Runs the local side of a copy in its own thread, because file I/O may be slow and a pipe may block indefinitely.
+fn spawn_copy_thread<T: Send + 'static>(
     busy: Option<mpsc::Sender<()>>,
-    words: &Words,
+    errors: &CopyErrors,
     work: impl FnOnce(&mut Report) -> io::Result<T> + Send + 'static,
-) -> oneshot::Receiver<Done<T>> {
-    let ((tell, told), words) = (oneshot::channel(), words.clone());
+) -> oneshot::Receiver<ThreadResult<T>> {
+    let ((result_sender, result_receiver), errors) = (oneshot::channel(), errors.clone());
     std::thread::spawn(move || {
-        let mut report = Report::new(move |line| words.say(line));
+        let mut report = Report::new(move |line| errors.report(line));
         let done = work(&mut report);
-        let _ = tell.send(done.map(|done| (done, report.failures())));
+        let _ = result_sender.send(done.map(|done| (done, report.failures())));
         drop(busy);
     });
-    told
+    result_receiver
 }
 
-async fn end_of<T>(thread: oneshot::Receiver<Done<T>>) -> Done<T> {
-    thread.await.unwrap_or_else(|_| Err(io::Error::other("the thread that copied has failed")))
+async fn join_copy_thread<T>(thread: oneshot::Receiver<ThreadResult<T>>) -> ThreadResult<T> {
+    thread.await.unwrap_or_else(|_| Err(io::Error::other("the copy thread exited unexpectedly")))
 }
 
 fn failure(error: &io::Error) -> Failure {
     Failure::other(error.to_string())
 }
 
-/// To the worker. False: its agent copies no files.
-async fn send(execution: &Execution, places: &Places) -> Result<bool, Failure> {
-    let files = ReceivedFiles { path: places.to.clone().into_vec(), into_folder: places.from.len() > 1 };
+/// Copies files to the worker. Returns `false` if the agent is too old to support copying.
+async fn send(execution: &Execution, paths: &CopyPaths) -> Result<bool, Failure> {
+    let files = ReceivedFiles { path: paths.to.clone().into_vec(), into_folder: paths.from.len() > 1 };
     if !execution.copy(FileCopy { direction: Some(Direction::Receive(files)) }).await? {
         return Ok(false);
     }
-    let (words, (pieces, read)) = (Words::default(), mpsc::channel(1));
-    let from = places.from.clone();
-    let reading = in_thread(None, &words, move |report| {
-        let mut sender = Sender::new(Pieces(pieces), report);
+    let (errors, (chunks, read)) = (CopyErrors::default(), mpsc::channel(1));
+    let from = paths.from.clone();
+    let reading = spawn_copy_thread(None, &errors, move |report| {
+        let mut sender = Sender::new(ChunkWriter(chunks), report);
         for path in &from {
             if path == "-" {
                 sender.stream(Path::new("standard input"), OsString::new(), io::stdin().lock())?;
@@ -168,15 +172,15 @@ async fn send(execution: &Execution, places: &Places) -> Result<bool, Failure> {
         }
         sender.finish()
     });
-    let sent = delivered(feed(execution, read, reading), follow(execution, &words, async |_| true)).await?;
-    words.end(sent.is_none_or(|((), missing)| missing > 0)).map(|()| true)
+    let sent = wait_for_upload(feed(execution, read, reading), follow(execution, &errors, async |_| true)).await?;
+    errors.end(sent.is_none_or(|((), missing)| missing > 0)).map(|()| true)
 }
 
-/// What was fed to the worker; none if the worker's side has failed.
+/// Waits for both sides of an upload. Returns the result of `fed`, or `None` if the worker's side failed.
 ///
-/// Either may end first: the worker's side ends with the last part, and its exit can overtake the answer to the call that brought
-/// that part.
-async fn delivered<T>(
+/// Either side may finish first. The worker exits on receiving the last chunk, and its exit status can arrive before
+/// the response to the call that carried that chunk.
+async fn wait_for_upload<T>(
     fed: impl Future<Output = Result<T, Failure>>,
     is_received: impl Future<Output = Result<bool, Failure>>,
 ) -> Result<Option<T>, Failure> {
@@ -191,37 +195,37 @@ async fn delivered<T>(
     }
 }
 
-/// Writes the pieces to the worker, and says what the thread has done.
+/// Sends the chunks that the reading thread produces to the worker, and returns that thread's result.
 async fn feed<T>(
     execution: &Execution,
     read: mpsc::Receiver<Vec<u8>>,
-    reading: oneshot::Receiver<Done<T>>,
+    reading: oneshot::Receiver<ThreadResult<T>>,
 ) -> Result<(T, u64), Failure> {
-    let pieces = stream::unfold((read, 0), |(mut read, offset)| async move {
-        let piece = read.recv().await?;
-        let after = offset + piece.len() as u64;
-        Some((Ok::<_, Failure>((offset, piece)), (read, after)))
+    let chunks = stream::unfold((read, 0), |(mut read, offset)| async move {
+        let chunk = read.recv().await?;
+        let after = offset + chunk.len() as u64;
+        Some((Ok::<_, Failure>((offset, chunk)), (read, after)))
     });
-    let sent = pieces
-        .map_ok(|(offset, piece)| async move { execution.write(offset, &piece, false).await.map_err(Failure::from) });
-    let end = sent.try_buffered(CALLS).try_fold(0, |_, end| future::ready(Ok(end))).await?;
-    let done = end_of(reading).await.map_err(|error| failure(&error))?;
+    let sent = chunks
+        .map_ok(|(offset, chunk)| async move { execution.write(offset, &chunk, false).await.map_err(Failure::from) });
+    let end = sent.try_buffered(MAX_CHUNKS_IN_FLIGHT).try_fold(0, |_, end| future::ready(Ok(end))).await?;
+    let done = join_copy_thread(reading).await.map_err(|error| failure(&error))?;
     execution.write(end, &[], true).await?;
     Ok(done)
 }
 
-/// From the worker. False: its agent copies no files.
-async fn fetch(execution: &Execution, places: &Places, busy: mpsc::Sender<()>) -> Result<bool, Failure> {
-    let files = SentFiles { paths: places.from.iter().cloned().map(OsString::into_vec).collect() };
+/// Copies files from the worker. Returns `false` if the agent is too old to support copying.
+async fn fetch(execution: &Execution, paths: &CopyPaths, busy: mpsc::Sender<()>) -> Result<bool, Failure> {
+    let files = SentFiles { paths: paths.from.iter().cloned().map(OsString::into_vec).collect() };
     if !execution.copy(FileCopy { direction: Some(Direction::Send(files)) }).await? {
         return Ok(false);
     }
-    let (words, (pieces, arrived)) = (Words::default(), mpsc::channel(CALLS));
-    let (to, several) = (places.to.clone(), places.from.len() > 1);
-    // A pipe that nobody reads holds the thread up for ever, and has nothing to remove.
+    let (errors, (chunks, arrived)) = (CopyErrors::default(), mpsc::channel(MAX_CHUNKS_IN_FLIGHT));
+    let (to, several) = (paths.to.clone(), paths.from.len() > 1);
+    // Do not wait for the thread if the destination is a pipe. It could block forever, and has nothing to clean up.
     let is_stream = to == "-" || std::fs::metadata(&to).is_ok_and(|found| !found.is_dir() && !found.is_file());
-    let writing = in_thread(Some(busy).filter(|_| !is_stream), &words, move |report| {
-        let from = BufReader::new(Taker::new(arrived));
+    let writing = spawn_copy_thread(Some(busy).filter(|_| !is_stream), &errors, move |report| {
+        let from = BufReader::new(ChunkReader::new(arrived));
         if to == "-" || to == "/dev/stdout" {
             let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
             return receive_into(stdout, from, report);
@@ -229,45 +233,46 @@ async fn fetch(execution: &Execution, places: &Places, busy: mpsc::Sender<()>) -
         let target = Target { path: to.into(), into_folder: several, confined: true };
         receive(&target, from, report)
     });
-    // A thread that takes nothing more has an error, or the whole copy.
-    let sent = follow(execution, &words, async |data| pieces.send(data).await.is_ok()).await;
-    drop(pieces);
-    let written = end_of(writing).await;
+    // If the thread stops accepting data, it has either failed or received the whole copy.
+    let sent = follow(execution, &errors, async |data| chunks.send(data).await.is_ok()).await;
+    drop(chunks);
+    let written = join_copy_thread(writing).await;
     let is_sent = sent?;
     match written {
-        Ok(((), missing)) => words.end(missing > 0 || !is_sent).map(|()| true),
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(Failure::Unread),
-        // The worker has said why.
+        Ok(((), missing)) => errors.end(missing > 0 || !is_sent).map(|()| true),
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(Failure::StdoutClosed),
+        // The worker has normally already reported the cause.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && !is_sent => {
-            words.end(true).map_err(|said| if words.is_silent() { failure(&error) } else { said }).map(|()| true)
+            errors.end(true).map_err(|said| if errors.is_empty() { failure(&error) } else { said }).map(|()| true)
         }
         Err(error) => Err(failure(&error)),
     }
 }
 
-/// Follows the worker's side to its end, or until its output is not wanted. False: some file was not copied.
+/// Passes the output of the worker's side to `on_data` until it exits or `on_data` returns `false`. Returns `false` if
+/// the worker failed to copy some file.
 async fn follow(
     execution: &Execution,
-    words: &Words,
-    mut take: impl AsyncFnMut(Vec<u8>) -> bool,
+    errors: &CopyErrors,
+    mut on_data: impl AsyncFnMut(Vec<u8>) -> bool,
 ) -> Result<bool, Failure> {
-    let (mut attachment, mut said) = (execution.attach(), Vec::new());
+    let (mut attachment, mut stderr) = (execution.attach(), Vec::new());
     while let Some(output) = attachment.next().await {
         match output? {
             Output::Stdout(data) => {
-                if !take(data).await {
+                if !on_data(data).await {
                     return Ok(true);
                 }
             }
             Output::Stderr(data) => {
-                said.extend(data);
-                while let Some(end) = said.iter().position(|byte| *byte == b'\n') {
-                    let line: Vec<u8> = said.drain(..=end).collect();
-                    words.say(format!("on the worker: {}", String::from_utf8_lossy(&line[..end])));
+                stderr.extend(data);
+                while let Some(end) = stderr.iter().position(|byte| *byte == b'\n') {
+                    let line: Vec<u8> = stderr.drain(..=end).collect();
+                    errors.report(format!("on the worker: {}", String::from_utf8_lossy(&line[..end])));
                 }
             }
             Output::Dropped(bytes) => {
-                return Err(Failure::other(format!("{bytes} bytes were lost on the way, so nothing was copied")));
+                return Err(Failure::other(format!("{bytes} bytes were lost in transit, so nothing was copied")));
             }
             Output::Exit(exit) if !exit.failure.is_empty() => {
                 return Err(Failure::other(format!("on the worker: {}", exit.failure)));
@@ -286,15 +291,15 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_copy_has_arrived_whichever_side_ends_first() {
+    async fn upload_succeeds_whichever_side_finishes_first() {
         async fn later<T>(value: T) -> Result<T, Failure> {
             tokio::task::yield_now().await;
             Ok(value)
         }
-        assert_eq!(delivered(later(7), future::ok(true)).await.unwrap(), Some(7));
-        assert_eq!(delivered(future::ok(7), later(true)).await.unwrap(), Some(7));
-        assert_eq!(delivered(future::ok(7), later(false)).await.unwrap(), None);
-        // Input that never ends keeps nobody from learning of a failure.
-        assert_eq!(delivered::<u8>(future::pending(), later(false)).await.unwrap(), None);
+        assert_eq!(wait_for_upload(later(7), future::ok(true)).await.unwrap(), Some(7));
+        assert_eq!(wait_for_upload(future::ok(7), later(true)).await.unwrap(), Some(7));
+        assert_eq!(wait_for_upload(future::ok(7), later(false)).await.unwrap(), None);
+        // A failure is reported even if the input never ends.
+        assert_eq!(wait_for_upload::<u8>(future::pending(), later(false)).await.unwrap(), None);
     }
 }

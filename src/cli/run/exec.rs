@@ -1,9 +1,8 @@
-//! `exec`: a further command under a lease that is held already, by `remuda run` or by a lease file.
+//! The `remuda exec` command, which runs another command under an existing lease, held by `remuda run` or stored in a
+//! lease file.
 //!
-//! It passes input, output and signals on as `run` does. It returns no worker: a command that does not end by a signal, or
-//! whose output cannot be written, is killed instead.
-//!
-//! Never here: taking or ending leases.
+//! It forwards input, output and signals as `run` does, but never returns the worker. A command that ignores a signal,
+//! or whose output cannot be written, is killed instead.
 
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -14,18 +13,22 @@ use remuda_client::{Client, Lease};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use super::{End, Files, JobCommand, environment, exit, follow, merged_if_one, needs_no_terminal, signalled, tell};
-use crate::args::{Context, ExecArgs, HeldArgs};
+use super::{
+    JobCommand, JobEnd, JobFiles, environment, exit, follow, merge_output_if_shared, print_progress, reject_tty_flag,
+    signal_status,
+};
+use crate::args::{Context, ExecArgs, HeldWorkerArgs};
 use crate::failure::Failure;
-use crate::held::{self, For};
+use crate::held::{self, LeaseUse};
 use crate::jobs::keys;
 use crate::signals::Signals;
 
-/// For what is left to do once the command has ended. It is done by the end of the lease, too.
-const TIDY: Duration = Duration::from_millis(300);
-/// A lease that was renewed so long ago, at most, is as good as new.
-const RECENT: Duration = Duration::from_secs(10);
-/// SIGKILL.
+/// The timeout for best-effort calls after the command exits, such as deleting its output. The end of the lease cleans
+/// up anyway.
+const CLEANUP_TIMEOUT: Duration = Duration::from_millis(300);
+/// A lease that was renewed at most this long ago does not need another renewal when the command exits.
+const RECENT_RENEWAL: Duration = Duration::from_secs(10);
+/// The signal number of SIGKILL.
 const KILL: i32 = rustix::process::Signal::KILL.as_raw();
 
 pub(crate) async fn exec(context: &Context, args: ExecArgs) -> ExitCode {
@@ -33,65 +36,67 @@ pub(crate) async fn exec(context: &Context, args: ExecArgs) -> ExitCode {
 }
 
 async fn run_to_end(context: &Context, args: ExecArgs) -> Result<u8, Failure> {
-    let (place, folder) = args.place.split();
-    needs_no_terminal(&args.terminal, &[place.worker.as_deref().unwrap_or_default()], &args.command)?;
+    let (place, directory) = args.place.split();
+    reject_tty_flag(&args.terminal, &[place.worker.as_deref().unwrap_or_default()], &args.command)?;
     let env = environment(&args.env)?;
-    let mut files = Files::new(folder.as_deref(), &args.fetch.paths)?;
+    let mut files = JobFiles::new(directory.as_deref(), &args.fetch.paths)?;
     let mut signals = Signals::new()?;
     let (client, lease) = tokio::select! {
-        held = held(context, &place) => held?,
-        signal = signals.next() => return Ok(signalled(signal)),
+        held = find_and_hold(context, &place) => held?,
+        signal = signals.next() => return Ok(signal_status(signal)),
     };
-    let id = args.id.clone().unwrap_or_else(|| new_id("exec"));
-    let execution = Arc::new(merged_if_one(client.execution_with_id(lease.key(), id)?).in_folder(files.folder()));
+    let id = args.id.clone().unwrap_or_else(|| new_execution_id("exec"));
+    let execution =
+        Arc::new(merge_output_if_shared(client.execution_with_id(lease.key(), id)?).in_folder(files.work_dir()));
     let began = Instant::now();
-    if let Some(signal) = bring_up_to_date(&mut files, (&client, &lease), &mut signals).await? {
-        return Ok(signalled(signal));
+    if let Some(signal) = sync_project(&mut files, (&client, &lease), &mut signals).await? {
+        return Ok(signal_status(signal));
     }
     let job = JobCommand { command: args.command, env, input: !args.no_input };
     let ended = follow(&execution, (&client, lease.clone()), job, &mut signals).await;
-    let goes_on = match &ended {
-        Ok(End::Exited(_)) => false,
-        // It has had its time.
-        Ok(End::Signalled(_, exited)) => exited.is_none(),
-        // Nobody can attach again to one without a name.
+    let should_kill = match &ended {
+        Ok(JobEnd::Exited(_)) => false,
+        // The grace period is over, so kill the command unless it has exited.
+        Ok(JobEnd::Signalled(_, exited)) => exited.is_none(),
+        // An unnamed command cannot be reattached, so kill it.
         Err(_) => args.id.is_none(),
     };
-    if goes_on {
-        // No return follows that would end it.
-        let _ = tokio::time::timeout(crate::signals::GOODBYE, execution.signal(KILL)).await;
+    if should_kill {
+        // Kill the command explicitly, because no return will follow to stop it.
+        let _ = tokio::time::timeout(crate::signals::CANCEL_GRACE_PERIOD, execution.signal(KILL)).await;
     }
     let ended = match ended? {
-        End::Exited(exit) => exit.status_after(files.fetch((&client, &lease), &mut signals).await, "command")?,
-        End::Signalled(signal, _) => signalled(signal),
+        JobEnd::Exited(exit) => exit.status_after(files.fetch((&client, &lease), &mut signals).await, "command")?,
+        JobEnd::Signalled(signal, _) => signal_status(signal),
     };
-    let tidied = async {
+    let cleanup = async {
         if args.id.is_none() {
-            tidy(&execution).await;
+            remove_remote_output(&execution).await;
         }
     };
-    tokio::join!(tidied, last_anew(&client, &lease, began));
+    tokio::join!(cleanup, renew_if_stale(&client, &lease, began));
     Ok(ended)
 }
 
-/// Sends what has changed of a project, if there is one. Gives the signal that has ended that.
-pub(super) async fn bring_up_to_date(
-    files: &mut Files,
+/// Uploads the project's changes, if there is a project. Returns the signal that interrupted the upload, if any.
+pub(super) async fn sync_project(
+    files: &mut JobFiles,
     (client, lease): (&Client, &Lease),
     signals: &mut Signals,
 ) -> Result<Option<i32>, Failure> {
     match files.send((client, lease), signals).await {
         Err(Failure::Interrupted) => return Ok(Some(signals.first())),
-        sent => sent?.into_iter().for_each(|sent| tell(lease, &sent)),
+        sent => sent?.into_iter().for_each(|sent| print_progress(lease, &sent)),
     }
     Ok(None)
 }
 
-/// The lease that is meant, renewed for as long as the client lives. A name that is no worker of the caller's is that of a job.
-pub(super) async fn held(context: &Context, held: &HeldArgs) -> Result<(Client, Lease), Failure> {
+/// Finds the lease that the arguments refer to, and renews it for as long as the client lives. A name that is not one
+/// of the caller's workers is treated as a job name.
+pub(super) async fn find_and_hold(context: &Context, held: &HeldWorkerArgs) -> Result<(Client, Lease), Failure> {
     let client = context.client()?;
     let (file, name) = (held.file.lease_file.as_deref(), held.worker.as_deref());
-    let key = match (held::find(&client, file, name, For::Work).await, name) {
+    let key = match (held::find(&client, file, name, LeaseUse::Work).await, name) {
         (Ok((_, key)), _) => key,
         (Err(no_lease @ (Failure::NotFound(_) | Failure::Usage(_))), Some(name)) if file.is_none() => {
             keys::enter(&client, name).await?.ok_or(no_lease)?
@@ -102,25 +107,25 @@ pub(super) async fn held(context: &Context, held: &HeldArgs) -> Result<(Client, 
     Ok((client, lease))
 }
 
-/// The same for a caller that does not wait.
-pub(super) fn hold(context: &Context, held: &HeldArgs) -> Result<(Client, Lease), Failure> {
-    tokio::task::block_in_place(|| Handle::current().block_on(self::held(context, held)))
+/// Finds and holds a lease like [`find_and_hold`], blocking the current thread.
+pub(super) fn find_and_hold_blocking(context: &Context, held: &HeldWorkerArgs) -> Result<(Client, Lease), Failure> {
+    tokio::task::block_in_place(|| Handle::current().block_on(self::find_and_hold(context, held)))
 }
 
-/// Has a lease last for all of its time from now on, as far as the renewals until now do not see to that: whoever works by hand
-/// thinks between two commands.
-pub(super) async fn last_anew(client: &Client, lease: &Lease, began: Instant) {
-    if !lease.key().secret.is_visit() && (lease.standing().held_until.is_none() || began.elapsed() > RECENT) {
-        let _ = tokio::time::timeout(TIDY, client.renew(lease.key(), None)).await;
+/// Renews the lease unless it was renewed recently, so that an interactive user has its full TTL before the next
+/// command.
+pub(super) async fn renew_if_stale(client: &Client, lease: &Lease, began: Instant) {
+    if !lease.key().secret.is_visit() && (lease.standing().held_until.is_none() || began.elapsed() > RECENT_RENEWAL) {
+        let _ = tokio::time::timeout(CLEANUP_TIMEOUT, client.renew(lease.key(), None)).await;
     }
 }
 
-/// An id that no other command has.
-pub(super) fn new_id(kind: &str) -> String {
+/// Generates a unique execution ID that starts with `kind`.
+pub(super) fn new_execution_id(kind: &str) -> String {
     format!("{kind}-{}", uuid::Uuid::new_v4().simple())
 }
 
-/// Gives back the space on the worker of output that was read.
-pub(super) async fn tidy(execution: &Execution) {
-    let _ = tokio::time::timeout(TIDY, execution.remove_output()).await;
+/// Deletes a finished command's output on the worker to free the space.
+pub(super) async fn remove_remote_output(execution: &Execution) {
+    let _ = tokio::time::timeout(CLEANUP_TIMEOUT, execution.remove_output()).await;
 }

@@ -1,15 +1,16 @@
-//! `acquire -- CMD`: a command on this machine that holds a worker for as long as it runs.
+//! The `remuda acquire -- CMD` command, which holds a worker for as long as a local command runs.
 //!
 //! ```text
 //!   acquire ──> CMD, which finds the lease in REMUDA_LEASE ──exit──> return ──commit──> its status
-//!                 └─ the lease is renewed meanwhile; where it ends, CMD is ended
+//!                 └─ the lease is renewed meanwhile; if it ends, CMD is terminated
 //! ```
 //!
-//! Invariants
-//! * The worker is returned however CMD ends, also where it could not be started.
-//! * CMD gets each signal once: what is typed at a terminal reaches it by itself.
+//! CMD uses the worker itself, for example through `remuda exec`.
 //!
-//! Never here: running anything on the worker; CMD does that, with `remuda exec` or in its own way.
+//! # Invariants
+//!
+//! * The worker is returned however CMD ends, even if it could not be started.
+//! * CMD receives each signal once. Signals typed at a terminal reach it directly and are not forwarded.
 
 use std::ffi::OsString;
 use std::io::ErrorKind;
@@ -24,62 +25,65 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 
 use super::relay::RelayedSignals;
-use super::terms::Terms;
-use super::{NO_COMMAND, NOT_EXECUTABLE, Wait, exit, give_back, lost, program, signalled};
+use super::terms::LeaseTerms;
+use super::{COMMAND_NOT_FOUND, NOT_EXECUTABLE, Wait, exit, program, return_worker, signal_status, wait_until_lost};
 use crate::args::{AcquireArgs, Context};
 use crate::failure::Failure;
-use crate::lease_file::{self, StoredLease};
-use crate::leases::{WAIT, acquire_granted, request};
-use crate::signals::{HANG_UP, INTERRUPT, Signals, is_in_front};
+use crate::lease_file::{self, LeaseFileGuard};
+use crate::leases::{DEFAULT_WAIT, acquire_granted, request};
+use crate::signals::{HANG_UP, INTERRUPT, Signals, is_in_foreground};
 use crate::streams::note;
 use crate::waiting;
 use crate::workers::actor;
 
-/// All signals that reach this process and do not end it.
-const PASSED_ON: [Signal; 6] = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2];
-/// For a command whose lease has ended, between SIGTERM and SIGKILL.
-const GRACE: Duration = Duration::from_secs(5);
-/// How often it is looked whether a file is gone, and the time between two looks.
-const LOOKS: u32 = 20;
-const LOOK: Duration = Duration::from_millis(50);
+/// The signals that this process catches and forwards to the command.
+const FORWARDED_SIGNALS: [Signal; 6] =
+    [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2];
+/// The time between SIGTERM and SIGKILL for a command whose lease has ended.
+const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
+/// The number of times to check whether the lease file has been removed.
+const REMOVAL_POLL_ATTEMPTS: u32 = 20;
+const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Runs a command under a lease of its own.
-pub(crate) async fn guard(context: &Context, args: AcquireArgs) -> ExitCode {
+/// Acquires a worker, runs a local command while holding it, and returns the worker.
+pub(crate) async fn acquire_and_run(context: &Context, args: AcquireArgs) -> ExitCode {
     exit(run_to_end(context, args).await)
 }
 
 async fn run_to_end(context: &Context, args: AcquireArgs) -> Result<u8, Failure> {
     let client = &context.client()?.held_by(&actor());
     if args.count > 1 {
-        return Err(Failure::usage("a command holds one worker: leave out --count, or the command"));
+        return Err(Failure::usage("a command can hold only one worker: omit either --count or the command"));
     }
-    // A file of its own: REMUDA_LEASE may name that of another lease. Without it the lease would be useless, so it comes first.
-    let folder = tempfile::Builder::new().prefix("remuda-lease-").tempdir();
-    let folder = folder.map_err(|error| Failure::other(format!("cannot write a lease file: {error}")))?;
-    let file = folder.path().join("lease.json");
+    // Use a new lease file, because REMUDA_LEASE may already name another one. Create its directory first, since the
+    // lease is useless without it.
+    let directory = tempfile::Builder::new().prefix("remuda-lease-").tempdir();
+    let directory = directory.map_err(|error| Failure::other(format!("cannot write a lease file: {error}")))?;
+    let file = directory.path().join("lease.json");
     let mut signals = Signals::new()?;
     let acquired = async {
-        let times = (waiting::patience(args.wait, WAIT), args.ttl);
+        let times = (waiting::wait_timeout(args.wait, DEFAULT_WAIT), args.ttl);
         acquire_granted(client, &request(client, &args.wanted, program(&args.command), times).await?, 1).await
     };
     let held = tokio::select! {
         held = acquired => held?,
         signal = signals.next() => {
-            tokio::time::sleep(crate::signals::GOODBYE).await;
-            return Ok(signalled(signal));
+            tokio::time::sleep(crate::signals::CANCEL_GRACE_PERIOD).await;
+            return Ok(signal_status(signal));
         }
     };
     let Some((key, _)) = held.into_iter().next() else {
-        return Err(Failure::other("the cluster leased no worker, and did not say why"));
+        return Err(Failure::other("the cluster's response contains neither a lease nor an error"));
     };
     let lease = client.hold(key);
-    let terms = Terms::of(client, lease.worker());
+    let terms = LeaseTerms::new(client, lease.worker());
     let mut spawned = false;
-    let ended = terms.bind(with_file(&lease, &file, &args.command, &mut signals, &mut spawned)).await;
+    let ended = terms.watch_job(run_with_lease_file(&lease, &file, &args.command, &mut signals, &mut spawned)).await;
     let status = ended.as_ref().ok().copied();
     let outcome = if status == Some(0) { JobOutcome::Success } else { JobOutcome::Failure };
     if lease.standing().ended.is_none() {
-        let returned = give_back(client, &lease, spawned.then_some((outcome, status)), Wait::No, &mut signals).await;
+        let returned =
+            return_worker(client, &lease, spawned.then_some((outcome, status)), Wait::No, &mut signals).await;
         match (&ended, returned) {
             (Ok(_), Err(failure)) => return terms.explain(Err(failure)).await,
             (Err(_), Err(second)) => second.print(),
@@ -89,21 +93,21 @@ async fn run_to_end(context: &Context, args: AcquireArgs) -> Result<u8, Failure>
     ended
 }
 
-/// Runs the command while the lease is in a file. Sets `spawned` once the command has started.
-async fn with_file(
+/// Writes the lease file and runs the command. Sets `spawned` once the command has started.
+async fn run_with_lease_file(
     lease: &Lease,
     file: &Path,
     command: &[OsString],
     signals: &mut Signals,
     spawned: &mut bool,
 ) -> Result<u8, Failure> {
-    // `remuda exec` from elsewhere finds the worker by its name.
-    let _stored = StoredLease::new(lease.key());
+    // Also store the lease in the default location, so that `remuda exec` in another shell can find it by name.
+    let _stored = LeaseFileGuard::new(lease.key());
     lease_file::write(Some(file), lease.key())?;
-    follow(command, file, lease.clone(), signals, spawned).await
+    run_local_command(command, file, lease.clone(), signals, spawned).await
 }
 
-async fn follow(
+async fn run_local_command(
     command: &[OsString],
     file: &Path,
     mut lease: Lease,
@@ -111,13 +115,13 @@ async fn follow(
     spawned: &mut bool,
 ) -> Result<u8, Failure> {
     let mut relayed = RelayedSignals::listen()?;
-    let (program, words) = command.split_first().ok_or_else(|| Failure::usage("no command"))?;
-    let started = Command::new(program).args(words).env("REMUDA_LEASE", file).spawn();
+    let (program, args) = command.split_first().ok_or_else(|| Failure::usage("no command"))?;
+    let started = Command::new(program).args(args).env("REMUDA_LEASE", file).spawn();
     let mut child = match started {
         Ok(child) => child,
         Err(error) => {
             note(format_args!("remuda: cannot run {}: {error}", program.display()));
-            return Ok(if error.kind() == ErrorKind::NotFound { NO_COMMAND } else { NOT_EXECUTABLE });
+            return Ok(if error.kind() == ErrorKind::NotFound { COMMAND_NOT_FOUND } else { NOT_EXECUTABLE });
         }
     };
     *spawned = true;
@@ -125,65 +129,66 @@ async fn follow(
     loop {
         tokio::select! {
             biased;
-            // Before the end that it may have brought about.
+            // Handle a signal before the child exit that it may have caused.
             signal = signals.next() => {
                 is_signalled = true;
-                if !(matches!(signal, INTERRUPT | HANG_UP) && is_in_front()) {
-                    send(&child, signal);
+                if !(matches!(signal, INTERRUPT | HANG_UP) && is_in_foreground()) {
+                    forward_signal(&child, signal);
                 }
             }
             signal = relayed.next() => {
-                if !is_in_front() {
-                    send(&child, signal);
+                if !is_in_foreground() {
+                    forward_signal(&child, signal);
                 }
             }
             ended = child.wait() => {
                 let status = status_of(ended.map_err(|error| Failure::other(error.to_string()))?);
-                if status == signalled(INTERRUPT) && !is_signalled && is_in_front() {
-                    // The same Ctrl-C is on its way to us, and must not count as one during the return.
-                    let _ = tokio::time::timeout(crate::signals::GOODBYE, signals.next()).await;
+                if status == signal_status(INTERRUPT) && !is_signalled && is_in_foreground() {
+                    // The same Ctrl-C is about to reach this process. Consume it so that it does not interrupt the
+                    // return.
+                    let _ = tokio::time::timeout(crate::signals::CANCEL_GRACE_PERIOD, signals.next()).await;
                 }
                 return Ok(status);
             }
-            failure = lost(&mut lease), if is_held => {
+            failure = wait_until_lost(&mut lease), if is_held => {
                 if is_removed(file).await {
                     is_held = false;
                     continue;
                 }
-                note("remuda: the command is ended, since it does not hold its worker any more");
-                end(&mut child).await;
+                note("remuda: terminating the command, because it no longer holds its worker");
+                terminate(&mut child).await;
                 return Err(failure);
             }
         }
     }
 }
 
-/// Whether the command has returned the worker itself: `remuda return` then removes the file.
+/// Returns `true` if the lease file disappears shortly, which means that the command ran `remuda return` itself.
 async fn is_removed(file: &Path) -> bool {
-    for _ in 0..LOOKS {
+    for _ in 0..REMOVAL_POLL_ATTEMPTS {
         if !file.exists() {
             return true;
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(REMOVAL_POLL_INTERVAL).await;
     }
     false
 }
 
-fn send(child: &Child, signal: i32) {
-    if let (Some(id), Some(signal)) = (child.id(), PASSED_ON.into_iter().find(|one| one.as_raw() == signal)) {
+fn forward_signal(child: &Child, signal: i32) {
+    if let (Some(id), Some(signal)) = (child.id(), FORWARDED_SIGNALS.into_iter().find(|one| one.as_raw() == signal)) {
         kill(id, signal);
     }
 }
 
 fn kill(id: u32, signal: Signal) {
     if let Some(process) = id.try_into().ok().and_then(Pid::from_raw) {
-        // It may have ended at this moment.
+        // The process may have just exited.
         let _ = kill_process(process, signal);
     }
 }
 
-/// A process and those that it has started, such as a shell and what works for it.
-fn family(id: u32) -> Vec<u32> {
+/// Returns the PID of a process and those of all its descendants.
+fn process_tree(id: u32) -> Vec<u32> {
     let mut found = vec![id];
     let mut next = 0;
     while let Some(parent) = found.get(next).copied() {
@@ -194,15 +199,16 @@ fn family(id: u32) -> Vec<u32> {
     found
 }
 
-async fn end(child: &mut Child) {
-    child.id().into_iter().flat_map(family).for_each(|id| kill(id, Signal::TERM));
-    if tokio::time::timeout(GRACE, child.wait()).await.is_err() {
+async fn terminate(child: &mut Child) {
+    child.id().into_iter().flat_map(process_tree).for_each(|id| kill(id, Signal::TERM));
+    if tokio::time::timeout(KILL_GRACE_PERIOD, child.wait()).await.is_err() {
         let _ = child.kill().await;
     }
 }
 
 fn status_of(ended: ExitStatus) -> u8 {
-    ended
-        .signal()
-        .map_or_else(|| ended.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(super::OURS), signalled)
+    ended.signal().map_or_else(
+        || ended.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(super::REMUDA_FAILED),
+        signal_status,
+    )
 }

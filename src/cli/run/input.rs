@@ -1,15 +1,13 @@
-//! Our standard input on its way to the job. A file or pipe that the job does not read is left to those who share it, such as
-//! the shell's `while read` loop that this command is in.
+//! Forwards our standard input to the job. Input from a file or pipe that the job does not read is left for other
+//! readers, such as a shell's `while read` loop around this command.
 //!
 //! ```text
-//!   file       read at offsets of our own; at the end its shared offset moves past what the job has read
-//!   pipe       what is in it first is copied, and taken out only once the job has read some of it
-//!   terminal   read only in the foreground, and while no other program, such as `less`, reads single keys
+//!   file       read with pread; at the end, the shared offset is advanced past what the job read
+//!   pipe       the first data is copied without consuming it, and consumed only once the job has read some of it
+//!   terminal   read only in the foreground, and only while no other program, such as `less`, is reading single keys
 //! ```
 //!
-//! The reading thread ends with the process: a read cannot be cancelled.
-//!
-//! Never here: whether the job has an input.
+//! The reader thread lives until the process exits, because a blocking read cannot be cancelled.
 
 use std::io::Read as _;
 use std::os::fd::BorrowedFd;
@@ -27,68 +25,68 @@ use tokio::sync::mpsc;
 
 use super::screen::wait;
 
-/// Bytes read at once: what a pipe holds by default.
-const PIECE: usize = 64 * 1024;
-/// Pieces that wait to be sent.
-const AHEAD: usize = 8;
-/// Bytes that are sent together where so many wait: a call takes about as long with one piece.
-const TOGETHER: usize = AHEAD * PIECE;
-/// Between two looks at a terminal that is not ours to read.
-const LOOK: Duration = Duration::from_millis(50);
-/// The longest pause between two questions whether the job has read anything.
-const ASK: Duration = Duration::from_secs(1);
-/// For taking from a pipe what the job has read. Another reader of the pipe may have been faster.
-const TAKE: Duration = Duration::from_secs(1);
+/// The number of bytes read at a time, which is a pipe's default capacity.
+const CHUNK_BYTES: usize = 64 * 1024;
+/// The maximum number of chunks waiting to be sent.
+const MAX_QUEUED_CHUNKS: usize = 8;
+/// The maximum number of queued bytes to send in one call. A large call takes about as long as a small one.
+const MAX_BATCH_BYTES: usize = MAX_QUEUED_CHUNKS * CHUNK_BYTES;
+/// The interval at which to check whether the terminal may be read again.
+const TERMINAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The maximum interval between checks of whether the job has read any input.
+const MAX_READ_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The timeout for consuming from a pipe the bytes that the job read. Another reader may have taken them first.
+const CONSUME_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What the thread hands over.
-enum Piece {
+/// A message from the reader thread to the task that sends input to the job.
+enum InputMessage {
     Data(Vec<u8>),
-    /// Notified once the job has read something.
+    /// A request to be notified once the job has read some input.
     Await(std::sync::mpsc::Sender<()>),
 }
 
-/// Input that was given to the job and is still in our standard input.
+/// Input that has been sent to the job but not yet consumed from our standard input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Lookahead {
     Nothing,
-    /// From this offset of a file on, so many bytes.
+    /// A range of a file, given as start offset and length.
     File(u64, u64),
-    /// The first bytes in a pipe.
+    /// This many bytes at the front of a pipe.
     Pipe(u64),
-    /// The job has ended: what follows is for others.
+    /// The job has ended, so no more input may be consumed.
     Over,
 }
 
-/// Standard input while the job runs.
+/// A handle to the forwarding of standard input to a running job.
 #[derive(Debug)]
 pub(super) struct Input(Arc<Mutex<Lookahead>>);
 
 impl Input {
-    /// Begins to pass it on.
-    pub(super) fn pass_to(execution: Arc<Execution>) -> Self {
-        let (send, pieces) = mpsc::channel(AHEAD);
+    /// Starts forwarding standard input to `execution`.
+    pub(super) fn forward_to(execution: Arc<Execution>) -> Self {
+        let (send, messages) = mpsc::channel(MAX_QUEUED_CHUNKS);
         let lookahead = Arc::new(Mutex::new(Lookahead::Nothing));
-        let source = Source { stdin: rustix::stdio::stdin(), send, lookahead: Arc::clone(&lookahead) };
+        let source = StdinReader { stdin: rustix::stdio::stdin(), send, lookahead: Arc::clone(&lookahead) };
         std::thread::spawn(move || source.read());
-        tokio::spawn(pass(execution, pieces));
+        tokio::spawn(forward_input(execution, messages));
         Self(lookahead)
     }
 
-    /// The job has ended and had read so much; an older agent does not know. Takes that much from our standard input, and
-    /// nothing from then on.
-    pub(super) async fn leave(&self, read: Option<u64>) {
+    /// Consumes the `read` bytes that the finished job read from our standard input, and stops reading. Older agents do
+    /// not report the count.
+    pub(super) async fn finish(&self, read: Option<u64>) {
         let lookahead = Arc::clone(&self.0);
         let taking = tokio::task::spawn_blocking(move || {
             let mut lookahead = lookahead.lock();
-            settle(rustix::stdio::stdin(), &mut lookahead, read);
+            consume_lookahead(rustix::stdio::stdin(), &mut lookahead, read);
             *lookahead = Lookahead::Over;
         });
-        // Where another program takes from the same pipe at this moment, a read may wait for ever.
-        let _ = tokio::time::timeout(TAKE, taking).await;
+        // The read could block forever if another program is draining the same pipe.
+        let _ = tokio::time::timeout(CONSUME_TIMEOUT, taking).await;
     }
 }
 
-/// Also where the job is given up: what is typed then is for the next command.
+/// Stops reading even if the job was abandoned, so that later keystrokes go to the next command.
 impl Drop for Input {
     fn drop(&mut self) {
         if let Some(mut lookahead) = self.0.try_lock() {
@@ -97,23 +95,25 @@ impl Drop for Input {
     }
 }
 
-/// Passes pieces on until the input or the job ends.
-async fn pass(execution: Arc<Execution>, mut pieces: mpsc::Receiver<Piece>) {
+/// Sends input chunks to the job until the input or the job ends.
+async fn forward_input(execution: Arc<Execution>, mut messages: mpsc::Receiver<InputMessage>) {
     let (mut offset, mut following) = (0, None);
     loop {
         let next = match following.take() {
-            None => pieces.recv().await,
+            None => messages.recv().await,
             next => next,
         };
         let Some(piece) = next else { break };
         let passed = match piece {
-            Piece::Data(mut data) => {
-                following = gather(&mut data, &mut pieces);
+            InputMessage::Data(mut data) => {
+                following = batch_queued_data(&mut data, &mut messages);
                 execution.write(offset, &data, false).await.map(|after| offset = after)
             }
-            Piece::Await(notify) => has_read(&execution).await.map(|()| notify.send(()).unwrap_or_default()),
+            InputMessage::Await(notify) => {
+                wait_until_job_reads(&execution).await.map(|()| notify.send(()).unwrap_or_default())
+            }
         };
-        // The job has ended or does not read any more; its status says the rest.
+        // The job has exited or closed its input. Its exit status will report any problem.
         if passed.is_err() {
             return;
         }
@@ -121,11 +121,11 @@ async fn pass(execution: Arc<Execution>, mut pieces: mpsc::Receiver<Piece>) {
     let _ = execution.write(offset, &[], true).await;
 }
 
-/// Adds the data that waits already. Gives back what came after it and is none.
-fn gather(data: &mut Vec<u8>, pieces: &mut mpsc::Receiver<Piece>) -> Option<Piece> {
-    while data.len() + PIECE <= TOGETHER {
-        match pieces.try_recv() {
-            Ok(Piece::Data(more)) => data.extend_from_slice(&more),
+/// Appends already queued chunks to `data`. Returns the first queued message that is not data, if it finds one.
+fn batch_queued_data(data: &mut Vec<u8>, messages: &mut mpsc::Receiver<InputMessage>) -> Option<InputMessage> {
+    while data.len() + CHUNK_BYTES <= MAX_BATCH_BYTES {
+        match messages.try_recv() {
+            Ok(InputMessage::Data(more)) => data.extend_from_slice(&more),
             Ok(other) => return Some(other),
             Err(_) => break,
         }
@@ -133,31 +133,31 @@ fn gather(data: &mut Vec<u8>, pieces: &mut mpsc::Receiver<Piece>) -> Option<Piec
     None
 }
 
-async fn has_read(execution: &Execution) -> Result<(), remuda_client::Error> {
+async fn wait_until_job_reads(execution: &Execution) -> Result<(), remuda_client::Error> {
     let mut pause = Duration::from_millis(5);
     while execution.has_read_input().await? == Some(false) {
         tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(ASK);
+        pause = (pause * 2).min(MAX_READ_POLL_INTERVAL);
     }
     Ok(())
 }
 
-/// Takes from a file or pipe what the job has read of the lookahead.
-fn settle(stdin: BorrowedFd<'_>, lookahead: &mut Lookahead, read: Option<u64>) {
+/// Consumes from a file or pipe the part of the lookahead that the job has read.
+fn consume_lookahead(stdin: BorrowedFd<'_>, lookahead: &mut Lookahead, read: Option<u64>) {
     match std::mem::replace(lookahead, Lookahead::Nothing) {
         Lookahead::Nothing | Lookahead::Over => {}
         Lookahead::File(begin, given) => {
             let after = begin + read.unwrap_or(given).min(given);
-            // It could be asked for, so it can be set.
+            // Seeking succeeded earlier, so it should not fail now.
             let _ = rustix::fs::seek(stdin, SeekFrom::Start(after));
         }
         Lookahead::Pipe(given) => {
             let mut left = read.unwrap_or(given).min(given);
-            let mut bytes = vec![0; PIECE];
-            // Others may have taken it meanwhile; then there is nothing to wait for.
+            let mut bytes = vec![0; CHUNK_BYTES];
+            // Another reader may have consumed the data, so do not block.
             while left > 0 && is_ready(stdin, PollFlags::IN) {
-                let most = usize::try_from(left).unwrap_or(PIECE).min(PIECE);
-                match rustix::io::read(stdin, &mut bytes[..most]) {
+                let limit = usize::try_from(left).unwrap_or(CHUNK_BYTES).min(CHUNK_BYTES);
+                match rustix::io::read(stdin, &mut bytes[..limit]) {
                     Ok(0) | Err(_) => return,
                     Ok(count) => left -= count as u64,
                 }
@@ -172,25 +172,25 @@ fn is_ready(file: BorrowedFd<'_>, wanted: PollFlags) -> bool {
     rustix::event::poll(&mut polled, Some(&at_once)).is_ok() && polled[0].revents().intersects(wanted)
 }
 
-/// What the thread reads from.
-struct Source {
+/// The state of the thread that reads standard input.
+struct StdinReader {
     stdin: BorrowedFd<'static>,
-    send: mpsc::Sender<Piece>,
+    send: mpsc::Sender<InputMessage>,
     lookahead: Arc<Mutex<Lookahead>>,
 }
 
-impl Source {
-    /// Reads to the end. An error ends the input like its end.
+impl StdinReader {
+    /// Reads standard input to its end. An error is treated as end of input.
     fn read(self) {
         let kind = rustix::fs::fstat(self.stdin).map(|found| FileType::from_raw_mode(found.st_mode));
         let _ = match kind {
             Ok(FileType::RegularFile) => self.read_file(),
             Ok(FileType::Fifo) => self.read_pipe(),
-            Ok(_) | Err(_) => self.read_on(),
+            Ok(_) | Err(_) => self.read_consuming(),
         };
     }
 
-    /// Notes what the job is given next. False: it has ended.
+    /// Records the input that is about to be sent to the job. Returns `false` if the job has ended.
     fn look_ahead(&self, given: Lookahead) -> bool {
         let mut lookahead = self.lookahead.lock();
         let runs = *lookahead != Lookahead::Over;
@@ -200,17 +200,17 @@ impl Source {
         runs
     }
 
-    /// False: no more pieces are taken.
-    fn hand_over(&self, data: Vec<u8>) -> bool {
-        self.send.blocking_send(Piece::Data(data)).is_ok()
+    /// Queues a chunk for sending. Returns `false` if the sending task has stopped.
+    fn queue_chunk(&self, data: Vec<u8>) -> bool {
+        self.send.blocking_send(InputMessage::Data(data)).is_ok()
     }
 
     fn read_file(&self) -> Result<(), Errno> {
-        // Some files of the kernel have no offsets.
-        let Ok(begin) = rustix::fs::seek(self.stdin, SeekFrom::Current(0)) else { return self.read_on() };
+        // Some kernel-provided files are not seekable.
+        let Ok(begin) = rustix::fs::seek(self.stdin, SeekFrom::Current(0)) else { return self.read_consuming() };
         let mut given = 0;
         loop {
-            let mut data = vec![0; PIECE];
+            let mut data = vec![0; CHUNK_BYTES];
             match rustix::io::pread(self.stdin, &mut data[..], begin + given) {
                 Err(Errno::INTR) => continue,
                 Err(error) => return Err(error),
@@ -218,7 +218,7 @@ impl Source {
                 Ok(count) => data.truncate(count),
             }
             given += data.len() as u64;
-            if !self.look_ahead(Lookahead::File(begin, given)) || !self.hand_over(data) {
+            if !self.look_ahead(Lookahead::File(begin, given)) || !self.queue_chunk(data) {
                 return Ok(());
             }
         }
@@ -227,11 +227,11 @@ impl Source {
     fn read_pipe(&self) -> Result<(), Errno> {
         let first = loop {
             wait(self.stdin, PollFlags::IN)?;
-            match copy(self.stdin) {
-                // Another reader was faster.
+            match peek_pipe(self.stdin) {
+                // Another reader consumed the data first.
                 Err(Errno::AGAIN) => {}
-                // There is no room for a copy: a user may have only so much in pipes.
-                Err(_) => return self.read_on(),
+                // The copy can fail if the user's limit on pipe memory is reached, so fall back to plain reads.
+                Err(_) => return self.read_consuming(),
                 Ok(first) => break first,
             }
         };
@@ -239,15 +239,15 @@ impl Source {
             return Ok(());
         }
         let given = first.len() as u64;
-        if !self.look_ahead(Lookahead::Pipe(given)) || !self.hand_over(first) {
+        if !self.look_ahead(Lookahead::Pipe(given)) || !self.queue_chunk(first) {
             return Ok(());
         }
         if is_ready(self.stdin, PollFlags::HUP) && rustix::io::ioctl_fionread(self.stdin)? <= given {
             return Ok(());
         }
-        // There may be more to come, which has no room before this is taken out.
+        // More data may follow, and it cannot be reached until this chunk is consumed. Wait for the job to read first.
         let (notify, notified) = std::sync::mpsc::channel();
-        if self.send.blocking_send(Piece::Await(notify)).is_err() || notified.recv().is_err() {
+        if self.send.blocking_send(InputMessage::Await(notify)).is_err() || notified.recv().is_err() {
             return Ok(());
         }
         {
@@ -255,49 +255,49 @@ impl Source {
             if *lookahead == Lookahead::Over {
                 return Ok(());
             }
-            settle(self.stdin, &mut lookahead, None);
+            consume_lookahead(self.stdin, &mut lookahead, None);
         }
-        self.read_on()
+        self.read_consuming()
     }
 
-    /// Reads what is there for us alone.
-    fn read_on(&self) -> Result<(), Errno> {
+    /// Reads and consumes standard input normally, without leaving anything for other readers.
+    fn read_consuming(&self) -> Result<(), Errno> {
         let is_terminal = rustix::termios::isatty(self.stdin);
         loop {
             wait(self.stdin, PollFlags::IN)?;
             if *self.lookahead.lock() == Lookahead::Over {
                 return Ok(());
             }
-            if is_terminal && !is_ours(self.stdin) {
-                std::thread::sleep(LOOK);
+            if is_terminal && !may_read_terminal(self.stdin) {
+                std::thread::sleep(TERMINAL_POLL_INTERVAL);
                 continue;
             }
-            let mut data = vec![0; PIECE];
+            let mut data = vec![0; CHUNK_BYTES];
             match rustix::io::read(self.stdin, &mut data) {
                 Err(Errno::INTR | Errno::AGAIN) => continue,
                 Err(error) => return Err(error),
                 Ok(0) => return Ok(()),
                 Ok(count) => data.truncate(count),
             }
-            if !self.hand_over(data) {
+            if !self.queue_chunk(data) {
                 return Ok(());
             }
         }
     }
 }
 
-/// Whether what is typed at a terminal is meant for us: a process in the background that reads is stopped, and where lines
-/// are not gathered, another program of ours reads keys.
-fn is_ours(terminal: BorrowedFd<'_>) -> bool {
+/// Returns `true` if this process may read the terminal. A background process would be stopped by reading, and
+/// non-canonical mode means that another program in our pipeline is reading keys.
+fn may_read_terminal(terminal: BorrowedFd<'_>) -> bool {
     let own = remuda_agent::os::process::group();
     let foreground = rustix::termios::tcgetpgrp(terminal).map_or(true, |group| group.as_raw_pid() == own);
     foreground && rustix::termios::tcgetattr(terminal).map_or(true, |now| now.local_modes.contains(LocalModes::ICANON))
 }
 
-/// What is in a pipe, which keeps it; empty at its end.
-fn copy(pipe: BorrowedFd<'_>) -> Result<Vec<u8>, Errno> {
+/// Returns a pipe's pending data without consuming it. The result is empty at end of input.
+fn peek_pipe(pipe: BorrowedFd<'_>) -> Result<Vec<u8>, Errno> {
     let (ours, to) = rustix::pipe::pipe_with(PipeFlags::CLOEXEC)?;
-    let count = rustix::pipe::tee(pipe, &to, PIECE, SpliceFlags::NONBLOCK)?;
+    let count = rustix::pipe::tee(pipe, &to, CHUNK_BYTES, SpliceFlags::NONBLOCK)?;
     drop(to);
     let mut data = Vec::with_capacity(count);
     std::fs::File::from(ours)
@@ -314,36 +314,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_comes_after_the_jobs_end_is_left_to_others() {
+    fn input_is_not_consumed_after_the_job_ends() {
         let (reader, mut writer) = std::io::pipe().expect("a pipe");
         writer.write_all(b"next").expect("it has room");
         drop(writer);
-        // A thread reads for as long as the process lives.
+        // The reader expects a descriptor that lives as long as the process.
         let shared: &'static PipeReader = Box::leak(Box::new(reader.try_clone().expect("a descriptor")));
-        let (send, _pieces) = mpsc::channel(AHEAD);
-        let source = Source { stdin: shared.as_fd(), send, lookahead: Arc::new(Mutex::new(Lookahead::Over)) };
-        source.read_on().expect("it ends at once");
+        let (send, _pieces) = mpsc::channel(MAX_QUEUED_CHUNKS);
+        let source = StdinReader { stdin: shared.as_fd(), send, lookahead: Arc::new(Mutex::new(Lookahead::Over)) };
+        source.read_consuming().expect("it ends at once");
         source.read();
         assert_eq!(std::io::read_to_string(reader).expect("text"), "next");
     }
 
     #[test]
-    fn what_waits_is_sent_together_up_to_a_question() {
-        let (send, mut pieces) = mpsc::channel(AHEAD);
-        let piece = |letter| Piece::Data(vec![letter; PIECE]);
-        for letter in [b'b', b'c'] {
-            send.try_send(piece(letter)).expect("there is room");
+    fn batches_queued_data_up_to_the_next_await() {
+        let (send, mut messages) = mpsc::channel(MAX_QUEUED_CHUNKS);
+        let piece = |byte| InputMessage::Data(vec![byte; CHUNK_BYTES]);
+        for byte in [b'b', b'c'] {
+            send.try_send(piece(byte)).expect("there is room");
         }
-        send.try_send(Piece::Await(std::sync::mpsc::channel().0)).expect("there is room");
+        send.try_send(InputMessage::Await(std::sync::mpsc::channel().0)).expect("there is room");
         send.try_send(piece(b'd')).expect("there is room");
-        let mut data = vec![b'a'; PIECE];
-        assert!(matches!(gather(&mut data, &mut pieces), Some(Piece::Await(_))));
-        assert!(data == [b'a', b'b', b'c'].map(|letter| vec![letter; PIECE]).concat());
-        assert!(gather(&mut data, &mut pieces).is_none());
-        assert_eq!((data.len(), data.last()), (4 * PIECE, Some(&b'd')));
-        for _ in 0..AHEAD {
+        let mut data = vec![b'a'; CHUNK_BYTES];
+        assert!(matches!(batch_queued_data(&mut data, &mut messages), Some(InputMessage::Await(_))));
+        assert!(data == [b'a', b'b', b'c'].map(|byte| vec![byte; CHUNK_BYTES]).concat());
+        assert!(batch_queued_data(&mut data, &mut messages).is_none());
+        assert_eq!((data.len(), data.last()), (4 * CHUNK_BYTES, Some(&b'd')));
+        for _ in 0..MAX_QUEUED_CHUNKS {
             send.try_send(piece(b'e')).expect("there is room");
         }
-        assert!(gather(&mut data, &mut pieces).is_none() && data.len() == TOGETHER, "the rest goes with the next call");
+        assert!(
+            batch_queued_data(&mut data, &mut messages).is_none() && data.len() == MAX_BATCH_BYTES,
+            "the rest goes with the next call"
+        );
     }
 }

@@ -1,6 +1,4 @@
-//! Reading a job's commands and output by its name, through whatever happens meanwhile: a visit that ends, an agent that restarts.
-//!
-//! Never here: what becomes of the output.
+//! Reads a job's commands and output by job name, recovering from expired visits and agent restarts.
 
 use std::time::Duration;
 
@@ -11,41 +9,44 @@ use remuda_wire::reasons;
 use remuda_wire::v1::{GetJobRequest, Job, job::State};
 use tokio::time::Instant;
 
-use crate::cells::short;
+use crate::cells::short_name;
 use crate::failure::Failure;
-use crate::jobs::find::{self, Found};
+use crate::jobs::find::{self, JobEntry};
 use crate::jobs::{self, keys};
 use crate::terminal::StatusLine;
 use crate::waiting;
 use crate::workers::actor;
 
-/// Between two looks at a job that waits, or at a host that does not answer.
-const LOOK: Duration = Duration::from_millis(500);
-/// How long a host may be silent, unless somebody waits for a job that still runs there: an agent restarts in less.
-const SILENCE: Duration = Duration::from_secs(5);
+/// The interval at which a waiting job or an unresponsive host is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long to retry an unresponsive host, which is longer than an agent restart takes. There is no limit while
+/// following a running job.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A job, and what opens it.
-pub(super) struct Reader {
+/// A reader of one job's commands and output, holding the key that grants access to them.
+pub(super) struct JobReader {
     client: Client,
     pub(super) key: LeaseKey,
     logs: Option<Logs>,
-    /// Whether to wait for as long as the job lasts.
+    /// Whether to keep waiting for as long as the job runs.
     follows: bool,
     is_lost: bool,
 }
 
-impl Reader {
-    /// The job of this name, or the caller's last. With `follows` one that waits is waited for.
+impl JobReader {
+    /// Opens the named job, or the caller's latest one. With `follows`, waits for a queued job to get a worker.
     pub(super) async fn find(client: Client, name: Option<&str>, follows: bool) -> Result<Self, Failure> {
         let key = match name {
             None => keys::last(&client, None).await?.ok_or_else(|| {
                 Failure::NotFound(
-                    "you have started no job from here lately; `remuda jobs` has the names of others".into(),
+                    "you have not started a job on this machine recently; run `remuda jobs` to find a job's name"
+                        .into(),
                 )
             })?,
-            Some(name) => match leased(&client, name, follows).await {
+            Some(name) => match find_leased_job(&client, name, follows).await {
                 Ok(job) => keys::open(&client, &job, false).await?,
-                // The cluster forgets early under much load, and notes no ends before its upgrade is finished.
+                // Fall back to our own lease files. A busy cluster forgets finished jobs early, and records none until
+                // its upgrade is finished.
                 Err(unknown @ Failure::NotFound(_)) => keys::last(&client, Some(name)).await?.ok_or(unknown)?,
                 Err(failure) => return Err(failure),
             },
@@ -53,13 +54,13 @@ impl Reader {
         Ok(Self { client, key, logs: None, follows, is_lost: false })
     }
 
-    /// How the job stands, if the cluster says.
+    /// Fetches the job's current record, or returns `None` if the cluster cannot provide it.
     pub(super) async fn job(&self) -> Option<Job> {
         let request = GetJobRequest { worker: self.key.worker.to_string(), epoch: self.key.epoch, read: None };
         self.client.ask(request).await.ok()?.job
     }
 
-    /// Whether a call has failed since the job has gone with its host.
+    /// Returns `true` if a call failed because the job was lost together with its host.
     pub(super) fn is_lost(&self) -> bool {
         self.is_lost
     }
@@ -96,12 +97,12 @@ impl Reader {
             }
             let (job, since) = (self.job().await, *since.get_or_insert_with(Instant::now));
             let host = job.as_ref().map(|job| job.host.clone()).filter(|host| !host.is_empty());
-            let host = host.unwrap_or_else(|| format!("the host of {}", short(self.key.worker.as_str())));
+            let host = host.unwrap_or_else(|| format!("the host of {}", short_name(self.key.worker.as_str())));
             let ended = job.as_ref().filter(|job| job.state() != State::Running);
-            if since.elapsed() > SILENCE && (!self.follows || ended.is_some()) {
+            if since.elapsed() > UNREACHABLE_TIMEOUT && (!self.follows || ended.is_some()) {
                 self.is_lost = ended.is_some_and(|job| job.state() == State::Lost);
-                let how = ended.map(|job| format!("; {}", jobs::ending(job))).unwrap_or_default();
-                let message = format!("{host} has the output, and does not answer{how}");
+                let how = ended.map(|job| format!("; {}", jobs::describe_ending(job))).unwrap_or_default();
+                let message = format!("{host} has the output but does not answer{how}");
                 return Err(Error::own(
                     reason::UNREACHABLE,
                     tonic::Code::Unavailable,
@@ -114,30 +115,35 @@ impl Reader {
             if let Some(job) = job {
                 self.key.execution_endpoint = job.execution_endpoint;
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-/// The job that a name means, once it has or had a worker.
-async fn leased(client: &Client, name: &str, waits: bool) -> Result<Job, Failure> {
+/// Resolves a name to a job that has or had a worker. If the job is still queued, waits if `waits` is set and fails
+/// otherwise.
+async fn find_leased_job(client: &Client, name: &str, waits: bool) -> Result<Job, Failure> {
     let (mut line, mut waited_since) = (StatusLine::default(), 0);
     loop {
-        match find::named(client, name, "").await?.swap_remove(0) {
-            // Tokens grow with time: this one is an earlier job of the name.
-            Found::Leased(job, _) if job.epoch < waited_since => {
-                return Err(Failure::other(format!("{name} no longer waits, and got no worker")));
+        match find::find_by_name(client, name, "").await?.swap_remove(0) {
+            // Tokens only increase, so this is an earlier job with the same name.
+            JobEntry::Leased(job, _) if job.epoch < waited_since => {
+                return Err(Failure::other(format!("{name} stopped waiting without getting a worker")));
             }
-            Found::Leased(job, _) => return Ok(job),
-            Found::Waiting(waiter) => {
-                let says = format!("{name} waits for a worker of {}: {}", short(&waiter.pool), waiting::why(&waiter));
+            JobEntry::Leased(job, _) => return Ok(job),
+            JobEntry::Waiting(waiter) => {
+                let message = format!(
+                    "{name} waits for a worker of {}: {}",
+                    short_name(&waiter.pool),
+                    waiting::explain_wait(&waiter)
+                );
                 if !waits {
-                    return Err(Failure::other(says));
+                    return Err(Failure::other(message));
                 }
-                line.show(&says);
+                line.show(&message);
                 waited_since = waiter.waiter;
             }
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -1,7 +1,5 @@
-//! The job's output on its way to ours, by a thread of its own: a reader may stop reading, and signals and the lease are
-//! minded meanwhile.
-//!
-//! Never here: what follows from an output that cannot be written.
+//! Writes a job's output to our stdout and stderr on a dedicated thread, so that signals and the lease are still
+//! handled when a reader stops reading.
 
 use std::os::fd::BorrowedFd;
 
@@ -10,15 +8,16 @@ use rustix::event::{PollFd, PollFlags};
 use rustix::io::Errno;
 use tokio::sync::mpsc;
 
-/// Pieces of output that wait to be written; the rest waits at the agent, and then the job.
-const AHEAD: usize = 4;
+/// The maximum number of output chunks waiting to be written. Beyond that, backpressure reaches the agent and then the
+/// job.
+const MAX_QUEUED_CHUNKS: usize = 4;
 
-/// Why the job's output is not written any more.
+/// The reason why a job's output can no longer be written.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum OutputError {
-    /// The reader has closed this stream, as `| head` does.
-    Unread(Stream),
-    /// Standard output takes no more, such as a full disk.
+    /// The reader closed this stream, as `| head` does.
+    Closed(Stream),
+    /// Writing to standard output failed, for example because the disk is full.
     Failed(Errno),
 }
 
@@ -28,32 +27,32 @@ pub(super) enum Stream {
     Stderr,
 }
 
-/// Whether our standard output and error go to the same file, such as a terminal: then the order between them matters.
-pub(super) fn is_one() -> bool {
+/// Returns `true` if our stdout and stderr are the same file, such as a terminal. Their relative order then matters.
+pub(super) fn stdout_is_stderr() -> bool {
     let identity = |file| rustix::fs::fstat(file).map(|found| (found.st_dev, found.st_ino)).ok();
     let stdout = identity(rustix::stdio::stdout());
     stdout.is_some() && stdout == identity(rustix::stdio::stderr())
 }
 
-/// Starts the thread. It takes pieces, and sends errors; that channel closes when everything is written. The
-/// thread ends with the process where a write never returns.
+/// Starts the writer thread. Returns a sender for output and a receiver for errors, which closes once everything is
+/// written. A thread that is stuck in a write ends with the process.
 pub(super) fn start() -> (mpsc::Sender<Output>, mpsc::Receiver<OutputError>) {
-    let (outputs, mut pieces) = mpsc::channel(AHEAD);
+    let (outputs, mut chunks) = mpsc::channel(MAX_QUEUED_CHUNKS);
     let (send, errors) = mpsc::channel(2);
     std::thread::spawn(move || {
         let (mut stdout, mut stderr) = (Some(rustix::stdio::stdout()), Some(rustix::stdio::stderr()));
-        while let Some(output) = pieces.blocking_recv() {
+        while let Some(output) = chunks.blocking_recv() {
             let (stream, to, data) = match output {
                 Output::Stdout(data) => (Stream::Stdout, &mut stdout, data),
                 Output::Stderr(data) => (Stream::Stderr, &mut stderr, data),
-                Output::Dropped(bytes) => (Stream::Stderr, &mut stderr, note(bytes).into_bytes()),
+                Output::Dropped(bytes) => (Stream::Stderr, &mut stderr, dropped_output_notice(bytes).into_bytes()),
                 Output::Exit(_) => continue,
             };
             let Some(Err(error)) = to.map(|to| write(to, &data)) else { continue };
             let problem = match (error, stream) {
-                (Errno::PIPE, _) => OutputError::Unread(stream),
+                (Errno::PIPE, _) => OutputError::Closed(stream),
                 (_, Stream::Stdout) => OutputError::Failed(error),
-                // There is no place left to report it, and the job's work is not harmed.
+                // There is nowhere left to report this, and it does not affect the job.
                 (_, Stream::Stderr) => continue,
             };
             *to = None;
@@ -65,11 +64,11 @@ pub(super) fn start() -> (mpsc::Sender<Output>, mpsc::Receiver<OutputError>) {
     (outputs, errors)
 }
 
-fn note(bytes: u64) -> String {
+fn dropped_output_notice(bytes: u64) -> String {
     format!("remuda: {bytes} bytes of output were lost here\n")
 }
 
-/// Writes all of it, also where a program that shares the terminal or pipe has made it non-blocking.
+/// Writes all of `data`, even if another program has made the shared terminal or pipe non-blocking.
 fn write(to: BorrowedFd<'_>, mut data: &[u8]) -> Result<(), Errno> {
     while !data.is_empty() {
         match rustix::io::write(to, data) {
@@ -82,7 +81,7 @@ fn write(to: BorrowedFd<'_>, mut data: &[u8]) -> Result<(), Errno> {
     Ok(())
 }
 
-/// Waits until a file can be written or read.
+/// Blocks until `file` is ready for the operations in `wanted`.
 pub(super) fn wait(file: BorrowedFd<'_>, wanted: PollFlags) -> Result<(), Errno> {
     loop {
         match rustix::event::poll(&mut [PollFd::from_borrowed_fd(file, wanted)], None) {
@@ -101,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pipe_that_does_not_block_takes_everything() {
+    fn writes_everything_to_a_non_blocking_pipe() {
         let (mut reader, writer) = std::io::pipe().expect("a pipe");
         rustix::io::ioctl_fionbio(&writer, true).expect("a pipe can be non-blocking");
         let data = vec![7; 1 << 20];
@@ -116,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pipe_without_a_reader_and_a_full_disk_are_told_apart() {
+    fn distinguishes_closed_pipe_from_full_disk() {
         let (reader, writer) = std::io::pipe().expect("a pipe");
         drop(reader);
         assert_eq!(write(writer.as_fd(), b"x"), Err(Errno::PIPE));

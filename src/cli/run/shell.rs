@@ -1,17 +1,17 @@
-//! `shell`: a command at a terminal on a worker, with ours in front of it. The worker is held already, or leased for the shell.
+//! The `remuda shell` command, which connects the local terminal to a pseudo-terminal on a worker. The worker is either
+//! already held or leased for the shell.
 //!
 //! ```text
-//!   keys ──raw──> typed at the command's terminal        size of ours ──> size of that one
-//!   screen <───── its output, attached to again by offset when the way to the agent breaks
+//!   keys ──raw──> written to the remote terminal        local window size ──> remote window size
+//!   screen <───── remote output, reattached by offset if the connection to the agent breaks
 //! ```
 //!
-//! A signal that ends this command, such as the hang-up of a closed window, leaves the shell as `~.` does. One that has a name
-//! goes on; the others end, since nobody can come back to them.
+//! A signal that terminates this command, such as the hangup from a closed window, disconnects just as `~.` does. A
+//! named shell keeps running. An unnamed one is ended, because nobody could reattach to it.
 //!
-//! Invariants
-//! * Our terminal is put back before anything is printed about the end.
+//! # Invariants
 //!
-//! Never here: how the keys are read, see `keys.rs`.
+//! * The local terminal is restored before any final message is printed.
 
 use std::collections::HashMap;
 use std::process::ExitCode;
@@ -25,33 +25,36 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::exec::{bring_up_to_date, held, last_anew, new_id, tidy};
+use super::exec::{find_and_hold, new_execution_id, remove_remote_output, renew_if_stale, sync_project};
 use super::keys::RawTerminal;
 use super::relay::RelayedSignals;
-use super::{End, Files, Wait, acquire, attend, exit, explain, give_back, keys, signalled, status};
-use crate::args::{Context, ShellArgs, WantedArgs};
+use super::{
+    JobEnd, JobFiles, Wait, acquire, exit, explain_start_failure, forward_io, keys, return_worker, signal_status,
+    status,
+};
+use crate::args::{Context, LeaseRequestArgs, ShellArgs};
 use crate::failure::Failure;
-use crate::lease_file::StoredLease;
-use crate::signals::{GOODBYE, HANG_UP, INTERRUPT, Signals, interrupt_foreground_group};
+use crate::lease_file::LeaseFileGuard;
+use crate::signals::{CANCEL_GRACE_PERIOD, HANG_UP, INTERRUPT, Signals, interrupt_foreground_group};
 use crate::workers::actor;
 use crate::{leases, names, waiting};
 
-/// What runs unless the user names another command: the best shell that the worker has.
-const SHELL: &str = "exec \"$(command -v bash || command -v sh)\"";
+/// The default command, which starts bash if the worker has it and sh otherwise.
+const DEFAULT_SHELL: &str = "exec \"$(command -v bash || command -v sh)\"";
 
-/// What is to be opened.
+/// The description of a shell to open.
 struct Shell<'a> {
     id: Option<String>,
     command: Vec<String>,
-    files: Files,
-    /// Set if the user's Ctrl-C has killed the command.
+    files: JobFiles,
+    /// Set to `true` if the user's Ctrl-C killed the command.
     killed_by_ctrl_c: &'a AtomicBool,
 }
 
 pub(crate) async fn shell(context: &Context, args: ShellArgs) -> ExitCode {
     let killed_by_ctrl_c = AtomicBool::new(false);
     let code = exit(run_to_end(context, args, &killed_by_ctrl_c).await);
-    // The key went only to the worker, so a script around this command has not seen it yet.
+    // The Ctrl-C went only to the worker, so a script that runs this command has not been interrupted yet.
     if killed_by_ctrl_c.into_inner() {
         interrupt_foreground_group();
     }
@@ -63,117 +66,125 @@ async fn run_to_end(context: &Context, args: ShellArgs, killed_by_ctrl_c: &Atomi
         return Err(Failure::usage("standard input and output must be a terminal; without one use `remuda exec`"));
     }
     let ShellArgs { place, pool, selector, wait, id, command } = args;
-    let (place, folder) = place.split();
+    let (place, directory) = place.split();
     let wants_new = pool.is_some() || !selector.is_empty() || wait.is_some();
     if wants_new && place.worker.is_some() {
-        return Err(Failure::usage("name a worker that you hold, or say which one to lease: not both"));
+        return Err(Failure::usage("either name a worker that you hold or pass options for leasing one, not both"));
     }
-    let shell = Shell { id, command, files: Files::new(folder.as_deref(), &[])?, killed_by_ctrl_c };
+    let shell = Shell { id, command, files: JobFiles::new(directory.as_deref(), &[])?, killed_by_ctrl_c };
     let mut signals = Signals::new()?;
     if !wants_new {
         let held = tokio::select! {
-            held = held(context, &place) => held,
-            signal = signals.next() => return Ok(signalled(signal)),
+            held = find_and_hold(context, &place) => held,
+            signal = signals.next() => return Ok(signal_status(signal)),
         };
-        // A shell with a name is one to come back to, under a lease that lasts.
+        // A named shell is meant to be reattached, so it needs a lease that outlives this command.
         let may_lease = place.worker.is_none() && place.file.lease_file.is_none() && shell.id.is_none();
         if !may_lease || !matches!(held, Err(Failure::NotFound(_))) {
             let ((client, lease), began) = (held?, Instant::now());
             let ended = open(&client, lease.clone(), shell, &mut signals).await;
-            last_anew(&client, &lease, began).await;
+            renew_if_stale(&client, &lease, began).await;
             return ended;
         }
     }
     let client = context.client()?.held_by(&actor());
-    let wanted = WantedArgs { pool, selector, job: Some(names::job("shell".as_ref())), ..WantedArgs::default() };
+    let wanted = LeaseRequestArgs {
+        pool,
+        selector,
+        job: Some(names::generate_job_name("shell".as_ref())),
+        ..LeaseRequestArgs::default()
+    };
     let lease = tokio::select! {
-        lease = acquire(&client, &wanted, &shell.files, (waiting::patience(wait, leases::WAIT), None)) => lease?,
+        lease = acquire(&client, &wanted, &shell.files, (waiting::wait_timeout(wait, leases::DEFAULT_WAIT), None)) => lease?,
         signal = signals.next() => {
-            tokio::time::sleep(GOODBYE).await;
-            return Ok(signalled(signal));
+            tokio::time::sleep(CANCEL_GRACE_PERIOD).await;
+            return Ok(signal_status(signal));
         }
     };
-    let stored = StoredLease::new(lease.key());
+    let stored = LeaseFileGuard::new(lease.key());
     let ended = open(&client, lease.clone(), shell, &mut signals).await;
     drop(stored);
-    // What the last command in it ended with says nothing about a job.
-    let returned = give_back(&client, &lease, (JobOutcome::Success, None), Wait::No, &mut signals).await;
+    // The status of a shell's last command says nothing about the worker, so always report success.
+    let returned = return_worker(&client, &lease, (JobOutcome::Success, None), Wait::No, &mut signals).await;
     match (ended, returned) {
         (Ok(_), Err(failure)) => Err(failure),
         (ended, _) => ended,
     }
 }
 
-/// Opens a shell under a lease, until one of them ends.
+/// Runs a shell under `lease` until the shell exits, the user disconnects or the lease ends.
 async fn open(client: &Client, lease: Lease, mut args: Shell<'_>, signals: &mut Signals) -> Result<u8, Failure> {
-    if let Some(signal) = bring_up_to_date(&mut args.files, (client, &lease), signals).await? {
-        return Ok(signalled(signal));
+    if let Some(signal) = sync_project(&mut args.files, (client, &lease), signals).await? {
+        return Ok(signal_status(signal));
     }
     let mut relayed = RelayedSignals::listen()?;
     let (rows, columns) = keys::size();
-    let id = args.id.clone().unwrap_or_else(|| new_id("shell"));
-    let execution =
-        Arc::new(client.execution_with_id(lease.key(), id)?.at_terminal(rows, columns).in_folder(args.files.folder()));
-    let command = if args.command.is_empty() { ["sh", "-c", SHELL].map(str::to_owned).to_vec() } else { args.command };
+    let id = args.id.clone().unwrap_or_else(|| new_execution_id("shell"));
+    let execution = Arc::new(
+        client.execution_with_id(lease.key(), id)?.at_terminal(rows, columns).in_folder(args.files.work_dir()),
+    );
+    let command =
+        if args.command.is_empty() { ["sh", "-c", DEFAULT_SHELL].map(str::to_owned).to_vec() } else { args.command };
     let terminal = std::env::var("TERM").unwrap_or_else(|_| "xterm".to_owned());
     let env = HashMap::from([("TERM".to_owned(), terminal)]);
     tokio::select! {
         started = execution.start(command, env, false) => started?,
-        signal = signals.next() => return Ok(signalled(signal)),
+        signal = signals.next() => return Ok(signal_status(signal)),
     };
 
     let (raw, typed_ahead) =
         RawTerminal::new().map_err(|error| Failure::other(format!("cannot use this terminal: {error}")))?;
     let (leave, left) = oneshot::channel();
     let typed_ctrl_c = Arc::new(AtomicBool::new(false));
-    let typing = tokio::spawn(keys::pass_on(Arc::clone(&execution), typed_ahead, leave, Arc::clone(&typed_ctrl_c)));
-    let sizing = tokio::spawn(keep_size(Arc::clone(&execution)));
+    let typing =
+        tokio::spawn(keys::forward_keys(Arc::clone(&execution), typed_ahead, leave, Arc::clone(&typed_ctrl_c)));
+    let sizing = tokio::spawn(sync_terminal_size(Arc::clone(&execution)));
     let end = tokio::select! {
-        end = attend(&execution, (client, lease), false, (None, &mut relayed)) => end,
-        signal = signals.next() => Ok(End::Signalled(signal, None)),
-        Ok(()) = left => Ok(End::Signalled(HANG_UP, None)),
+        end = forward_io(&execution, (client, lease), false, (None, &mut relayed)) => end,
+        signal = signals.next() => Ok(JobEnd::Signalled(signal, None)),
+        Ok(()) = left => Ok(JobEnd::Signalled(HANG_UP, None)),
     };
     typing.abort();
     sizing.abort();
-    // It sets the terminal, too.
+    // Wait for the task before restoring the terminal, because it also changes the terminal's mode.
     let _ = sizing.await;
     drop(raw);
 
-    let again = args.id.is_some();
-    if !again && !matches!(&end, Ok(End::Exited(_))) {
-        let _ = tokio::time::timeout(GOODBYE, execution.signal(HANG_UP)).await;
+    let is_reattachable = args.id.is_some();
+    if !is_reattachable && !matches!(&end, Ok(JobEnd::Exited(_))) {
+        let _ = tokio::time::timeout(CANCEL_GRACE_PERIOD, execution.signal(HANG_UP)).await;
     }
     let ended = match end {
-        Ok(End::Exited(ended)) => {
+        Ok(JobEnd::Exited(ended)) => {
             let is_killed = ended.status.signal == INTERRUPT && typed_ctrl_c.load(Ordering::Relaxed);
             args.killed_by_ctrl_c.store(is_killed, Ordering::Relaxed);
-            explain(&ended.status);
+            explain_start_failure(&ended.status);
             status(&ended.status)
         }
-        Ok(End::Signalled(signal, _)) => return Ok(signalled(signal)),
+        Ok(JobEnd::Signalled(signal, _)) => return Ok(signal_status(signal)),
         Err(failure) => {
-            if again {
-                crate::streams::note("remuda: the shell may go on; the same command attaches to it again");
+            if is_reattachable {
+                crate::streams::note("remuda: the shell may still be running; repeat the command to reattach to it");
             }
             return Err(failure);
         }
     };
-    tidy(&execution).await;
+    remove_remote_output(&execution).await;
     Ok(ended)
 }
 
-/// Gives the command's terminal the size of ours, now and whenever that changes.
-async fn keep_size(execution: Arc<Execution>) {
-    // After this process was stopped, its terminal may be another.
-    let goes_on = SignalKind::from_raw(rustix::process::Signal::CONT.as_raw());
-    let (Ok(mut resized), Ok(mut goes_on)) = (signal(SignalKind::window_change()), signal(goes_on)) else { return };
+/// Keeps the remote terminal's size equal to the local one.
+async fn sync_terminal_size(execution: Arc<Execution>) {
+    // After this process is stopped and resumed, the terminal's mode and size may have changed.
+    let resumed = SignalKind::from_raw(rustix::process::Signal::CONT.as_raw());
+    let (Ok(mut resized), Ok(mut resumed)) = (signal(SignalKind::window_change()), signal(resumed)) else { return };
     loop {
         let (rows, columns) = keys::size();
-        // Where that fails the output says so, too.
+        // If this fails, the output stream will report the problem.
         let _ = execution.resize(rows, columns).await;
         tokio::select! {
             _ = resized.recv() => {}
-            _ = goes_on.recv() => {
+            _ = resumed.recv() => {
                 let _ = keys::make_raw();
             }
         }

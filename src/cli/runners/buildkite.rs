@@ -1,12 +1,13 @@
-//! Buildkite, as a stack: it lists the jobs of a queue, and an agent acquires one by its id.
+//! The Buildkite integration, which acts as a Buildkite stack: it lists the jobs in a queue and starts an agent that
+//! acquires one job by ID.
 //!
-//! The job is known before its lease, so each pipeline has its caches. A job is reserved only once its worker is there: until then
-//! other agents of the queue may take it, and a cancelled one costs nothing.
+//! Each job is known before its worker is leased, so every pipeline gets its own caches. A job is only reserved once
+//! its worker is ready. Until then other agents of the queue may take it, and cancelling it costs nothing.
 //!
-//! If an agent does not start, its job is tried again under the same reservation. After a few attempts the job is failed with the
-//! agent's output, so that the build page shows the cause.
+//! If an agent does not start, its job is retried under the same reservation. After a few attempts the job is failed
+//! with the agent's output, so that the build page shows the cause.
 //!
-//! The agent needs the cluster's token, so that reaches the workers.
+//! The Buildkite agent needs the Buildkite cluster's token, so that token is passed to the workers.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, HashSet};
@@ -20,42 +21,43 @@ use tokio::time::Instant;
 
 use super::http::{Http, ServerError, Token};
 use super::source::{
-    Asked, Demand, Dismissal, Job, JobResult, JobStatus, Launch, Program, Registration, Source, variables,
+    Demand, Dismissal, Job, JobResult, JobStatus, Launch, PollRequest, Program, Registration, Source, variables,
 };
 use super::store::Store;
 use crate::args::BuildkiteArgs;
 use crate::failure::Failure;
 use crate::names;
 
-/// Between two polls.
-const POLL: Duration = Duration::from_secs(2);
-/// Pages of jobs that are read.
-const PAGES_MAX: usize = 20;
-/// How long an agent has to acquire its job. Buildkite lists the job again afterwards.
-const RESERVED: Duration = Duration::from_secs(60);
+/// The interval between polls of the queue.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The maximum number of pages of jobs to read in one poll.
+const MAX_PAGES: usize = 20;
+/// How long a reservation lasts. If no agent acquires the job in that time, Buildkite lists it again.
+const RESERVATION_TTL: Duration = Duration::from_secs(60);
 /// How long a job's failed starts are remembered once it is neither reserved nor listed.
 const ATTEMPTS_RETENTION: Duration = Duration::from_secs(10 * 60);
 /// The number of failed starts after which a job is failed.
 const MAX_FAILED_STARTS: u32 = 3;
-/// Statuses of an agent that did not get its job: it is taken, cancelled or over; it waits for others.
-const NOT_ACQUIRED: [u8; 2] = [27, 28];
+/// The exit statuses of an agent that could not acquire its job, because the job is taken, cancelled or finished, or is
+/// waiting for other jobs.
+const NOT_ACQUIRED_STATUSES: [u8; 2] = [27, 28];
 
 const SCRIPT: &str =
     r#"exec "$program" start --reflect-exit-status --build-path "$PWD/builds" --plugins-path "$PWD/plugins""#;
 
 pub(super) struct Buildkite {
     http: Http,
-    /// Without a slash at its end.
+    /// The URL of the agent API, without a trailing slash.
     url: String,
     token: Token,
     queue: String,
-    /// The queue among them.
+    /// The agent tags, including `queue`.
     tags: HashMap<String, String>,
-    /// The key of this stack.
+    /// The key under which this engine is registered as a Buildkite stack.
     stack: String,
     is_registered: Cell<bool>,
     next_poll: Cell<Instant>,
-    /// The jobs that this stack has recently reserved, by id.
+    /// The jobs that this stack has recently reserved, by ID.
     attempts: RefCell<HashMap<String, Attempts>>,
 }
 
@@ -64,7 +66,7 @@ struct Attempts {
     job: Job,
     failed_starts: u32,
     reserved_until: Instant,
-    /// The last agent did not start, and no other has been launched yet.
+    /// Whether the last agent failed to start and no replacement has been launched yet.
     needs_retry: bool,
 }
 
@@ -79,11 +81,12 @@ struct Page {
 
 impl Buildkite {
     pub(super) fn new(args: &BuildkiteArgs) -> Result<Self, Failure> {
-        let (http, url) = Http::to(&args.url, args.server.insecure)?;
-        let token = Token::of(args.buildkite_token_file.as_deref(), "--buildkite-token-file", "BUILDKITE_AGENT_TOKEN")?;
+        let (http, url) = Http::for_url(&args.url, args.server.insecure)?;
+        let token =
+            Token::load(args.buildkite_token_file.as_deref(), "--buildkite-token-file", "BUILDKITE_AGENT_TOKEN")?;
         let mut tags = names::labels(&args.tags.iter().map(|tag| tag.trim().to_owned()).collect::<Vec<_>>())?;
         tags.insert("queue".to_owned(), args.queue.clone());
-        // Each engine is a stack of its own, and the same after a restart.
+        // Each engine is a separate stack, with a key that stays the same across restarts.
         let own =
             format!("{} {} {:?} {}", crate::workers::actor(), args.queue, args.runners.pool, args.runners.selector);
         let stack = format!("remuda-{}", &blake3::hash(own.as_bytes()).to_hex()[..12]);
@@ -105,7 +108,7 @@ impl Buildkite {
         self.http.request(method, &format!("{}/stacks/{path}", self.url)).header("accept", "application/json")
     }
 
-    fn of_stack(&self, method: Method, path: &str) -> RequestBuilder {
+    fn stack_request(&self, method: Method, path: &str) -> RequestBuilder {
         self.request(method, &format!("{}/{path}", self.stack))
     }
 
@@ -115,8 +118,8 @@ impl Buildkite {
 
     async fn scheduled(&self) -> Result<Vec<Value>, ServerError> {
         let (mut jobs, mut after) = (Vec::new(), None);
-        for _ in 0..PAGES_MAX {
-            let request = self.of_stack(Method::GET, "scheduled-jobs").query(&[("queue_key", &self.queue)]);
+        for _ in 0..MAX_PAGES {
+            let request = self.stack_request(Method::GET, "scheduled-jobs").query(&[("queue_key", &self.queue)]);
             let page: Page = self.send(request.query(&[("after", &after)])).await?;
             if page.cluster_queue["paused"] == true {
                 return Ok(Vec::new());
@@ -130,8 +133,9 @@ impl Buildkite {
         Ok(jobs)
     }
 
-    /// An agent that acquires a job is not asked for its tags, so they are compared here.
-    fn fits(&self, listed: &Value) -> bool {
+    /// Returns `true` if our tags satisfy a job's agent rules. Buildkite does not check them when an agent acquires a
+    /// job by ID.
+    fn matches_tags(&self, listed: &Value) -> bool {
         let has = |rule: &str| match rule.split_once('=') {
             Some(("queue", _)) => true,
             Some((key, wanted)) => self.tags.get(key).is_some_and(|value| wanted == "*" || value == wanted),
@@ -157,7 +161,7 @@ impl Buildkite {
         let held_until = self.attempts.borrow().get(&job.id).map(|attempts| attempts.reserved_until);
         let reserved_until = match held_until {
             Some(until) if now < until && self.state_of(job).await? == "reserved" => until,
-            _ if self.request_reservation(job).await? => now + RESERVED,
+            _ if self.request_reservation(job).await? => now + RESERVATION_TTL,
             _ => {
                 self.attempts.borrow_mut().remove(&job.id);
                 return Ok(false);
@@ -190,22 +194,23 @@ impl Buildkite {
         if !self.reserve(job).await? {
             return Ok(());
         }
-        // The detail may quote an agent, which knows the token.
+        // Redact the token, because the detail may quote an agent's output.
         let detail = detail.replace(&self.token.read()?, "..");
         let body = json!({ "exit_status": -1, "detail": detail[..detail.floor_char_boundary(2_000)] });
-        let request = self.of_stack(Method::POST, &format!("jobs/{}/finish", job.id));
+        let request = self.stack_request(Method::POST, &format!("jobs/{}/finish", job.id));
         self.send::<IgnoredAny>(request.json(&body)).await.map(drop)
     }
 
     async fn request_reservation(&self, job: &Job) -> Result<bool, ServerError> {
-        let asked = json!({ "job_uuids": [job.id], "reservation_expiry_seconds": RESERVED.as_secs() });
-        let answer: Value = self.send(self.of_stack(Method::PUT, "scheduled-jobs/batch-reserve").json(&asked)).await?;
+        let body = json!({ "job_uuids": [job.id], "reservation_expiry_seconds": RESERVATION_TTL.as_secs() });
+        let answer: Value =
+            self.send(self.stack_request(Method::PUT, "scheduled-jobs/batch-reserve").json(&body)).await?;
         Ok(answer["reserved"][0] == *job.id)
     }
 
     /// Returns a job's state, or an empty string if Buildkite does not report one.
     async fn state_of(&self, job: &Job) -> Result<String, ServerError> {
-        let request = self.of_stack(Method::POST, "jobs/get-states").json(&json!({ "job_uuids": [job.id] }));
+        let request = self.stack_request(Method::POST, "jobs/get-states").json(&json!({ "job_uuids": [job.id] }));
         let response: Value = self.send(request).await?;
         Ok(response["states"][&job.id].as_str().unwrap_or_default().to_owned())
     }
@@ -217,13 +222,13 @@ impl Source for Buildkite {
     }
 
     fn program(&self) -> Program {
-        let in_folder = &["buildkite-agent"];
+        let relative_paths = &["buildkite-agent"];
         Program {
-            in_folder,
-            installed: in_folder.map(str::to_owned).into(),
+            relative_paths,
+            installed: relative_paths.map(str::to_owned).into(),
             server: self.url.clone(),
             needs: &["git", "bash"],
-            // The first with `--reflect-exit-status`.
+            // This is the first version with `--reflect-exit-status`.
             min_version: [3, 103, 0],
         }
     }
@@ -231,20 +236,22 @@ impl Source for Buildkite {
     async fn connect(&self) -> Result<String, ServerError> {
         let stack = json!({ "key": self.stack, "type": "custom", "queue_key": self.queue, "metadata": {} });
         let registered = self.send::<IgnoredAny>(self.request(Method::POST, "register").json(&stack)).await;
-        registered.map_err(|error| error.advising("It must be an agent token of the cluster that has the queue"))?;
+        registered.map_err(|error| {
+            error.with_advice("The token must be an agent token of the Buildkite cluster that has the queue")
+        })?;
         self.is_registered.set(true);
         Ok(format!("jobs of Buildkite's queue {}", self.queue))
     }
 
-    async fn poll(&self, _: Asked<'_>) -> Result<Demand, ServerError> {
+    async fn poll(&self, _: PollRequest<'_>) -> Result<Demand, ServerError> {
         tokio::time::sleep_until(self.next_poll.get()).await;
-        self.next_poll.set(Instant::now() + POLL);
+        self.next_poll.set(Instant::now() + POLL_INTERVAL);
         if !self.is_registered.get() {
             self.connect().await?;
         }
-        // Buildkite may have forgotten a stack that was away.
+        // If the request is refused, register again, because Buildkite may have forgotten an inactive stack.
         let mut listed = self.scheduled().await.inspect_err(|error| self.is_registered.set(!error.is_refusal))?;
-        listed.retain(|job| self.fits(job));
+        listed.retain(|job| self.matches_tags(job));
         listed.sort_by_key(|job| std::cmp::Reverse(job["priority"].as_i64()));
         let waiting = self.with_retries(listed.iter().map(|job| self.job(job)).collect());
         Ok(Demand { waiting, ..Demand::default() })
@@ -279,7 +286,8 @@ impl Source for Buildkite {
         })
     }
 
-    /// The agent's status is the job's, if it has got that far.
+    /// Derives the job's result from its state at Buildkite and the agent's exit status, which equals the job's if the
+    /// job ran.
     async fn outcome(&self, runner: &Registration, status: Option<u8>) -> Result<Option<Job>, ServerError> {
         let job = runner.wanted.clone();
         let ended = |result| Ok(Some(Job { result: Some(result), ..job.clone() }));
@@ -291,7 +299,7 @@ impl Source for Buildkite {
             ("canceled" | "canceling", _) => ended(JobResult::Cancelled),
             ("scheduled" | "reserved", _) => Ok(None),
             (_, Some(0)) => ended(JobResult::Succeeded),
-            (state, Some(status)) if NOT_ACQUIRED.contains(&status) && state != "finished" => {
+            (state, Some(status)) if NOT_ACQUIRED_STATUSES.contains(&status) && state != "finished" => {
                 ended(JobResult::Cancelled)
             }
             _ => ended(JobResult::Failed),
@@ -299,13 +307,13 @@ impl Source for Buildkite {
     }
 
     async fn refuse(&self, job: &Job, why: &str) -> Result<(), ServerError> {
-        self.fail(job, &format!("Remuda gives this pipeline no worker: {why}")).await
+        self.fail(job, &format!("Remuda cannot give this pipeline a worker: {why}")).await
     }
 
     async fn start_failed(&self, job: &Job, why: &str, others_work: bool) -> Result<(), ServerError> {
         let failed_starts = {
             let mut all = self.attempts.borrow_mut();
-            // A job from before a restart is listed again when its reservation expires.
+            // A job reserved before a restart is unknown here. Buildkite lists it again when its reservation expires.
             let Some(attempts) = all.get_mut(&job.id) else { return Ok(()) };
             attempts.failed_starts += 1;
             if attempts.failed_starts < MAX_FAILED_STARTS || others_work {
@@ -321,6 +329,6 @@ impl Source for Buildkite {
     }
 
     async fn close(&self, _: &Store) -> Result<(), ServerError> {
-        self.send::<IgnoredAny>(self.of_stack(Method::POST, "deregister").json(&json!({}))).await.map(drop)
+        self.send::<IgnoredAny>(self.stack_request(Method::POST, "deregister").json(&json!({}))).await.map(drop)
     }
 }

@@ -1,13 +1,13 @@
-//! The control loop: it polls the CI server, starts the runners that are missing, and dismisses those that no job needs.
+//! The control loop, which polls the CI server, starts missing runners and dismisses surplus ones. `runner/` handles
+//! the lifecycle of each runner.
 //!
-//! Invariants
-//! * While the server does not answer, no runner is started and none is found surplus.
-//! * A runner that has a job is never stopped for the engine's sake.
-//! * Only jobs that the server has named, and that are not over, reduce its count of waiting jobs. A stuck runner therefore
+//! # Invariants
+//!
+//! * While the server is unreachable, no runner is started and none is considered surplus.
+//! * A runner that has a job is never stopped for the engine's convenience.
+//! * Only unfinished jobs that the server has identified reduce its count of waiting jobs. A stuck runner therefore
 //!   cannot keep a later job from getting a runner.
-//! * What fails for one group, such as a repository whose job key is blocked, pauses only that group.
-//!
-//! Never here: the life of one runner, see `runner.rs`.
+//! * A failure in one group, such as a repository whose job key is blocked, pauses only that group.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, HashSet};
@@ -27,27 +27,28 @@ use tokio_util::sync::CancellationToken;
 use super::Settings;
 use super::http::ServerError;
 use super::metrics::Metrics;
-use super::plan::{Seen, State, plan};
+use super::plan::{RunnerView, State, plan};
 use super::runner::{Runner, Stage};
-use super::source::{Asked, Demand, Job, Source};
+use super::source::{Demand, Job, PollRequest, Source};
 use super::store::Store;
-use crate::args::OnStopWord;
+use crate::args::OnStopArg;
 use crate::cells;
 use crate::failure::Failure;
 
-/// Between two plans where nothing happens.
-const TICK: Duration = Duration::from_millis(500);
-/// The longest pause after failures.
-const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// An idle runner is replaced after this: a job that it got later would have less of `lease.max`, and older software.
-const IDLE_MAX: Duration = Duration::from_secs(10 * 60);
-/// A runner that has not taken a waiting job by then is replaced. Of two that ask Gitea 1.25 for one job at once, the loser may be
-/// offered no other until a further one is queued; and GitHub's runners are known to miss jobs.
-const SLOW: Duration = Duration::from_secs(30);
+/// The interval at which the engine reconciles when nothing has changed.
+const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
+/// The maximum backoff after repeated failures.
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
+/// How long a runner may stay idle before it is replaced. An older runner would leave its job less of `lease.max`, and
+/// may have outdated software.
+const MAX_IDLE_TIME: Duration = Duration::from_secs(10 * 60);
+/// How long a runner has to take a waiting job before it is replaced. When two runners ask Gitea 1.25 for the same job,
+/// the loser may not be offered another until a new job is queued. GitHub's runners are also known to miss jobs.
+const JOB_PICKUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a runner that worked counts as evidence that the software is fine. Running jobs are confirmed more often than this.
 const RECENT_SUCCESS: Duration = Duration::from_secs(60);
-/// At the end, for idle runners to leave, and again for the server to be told.
-const GOODBYE: Duration = Duration::from_secs(10);
+/// How long shutdown waits for idle runners to exit, and then again for the server to be notified.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct Engine<S> {
     pub(super) client: Client,
@@ -56,20 +57,21 @@ pub(super) struct Engine<S> {
     pub(super) store: Store,
     pub(super) metrics: Metrics,
     runners: RefCell<Vec<Rc<Runner>>>,
-    /// None while the server does not answer.
+    /// The jobs that the server reported in the last poll, or `None` while it is unreachable.
     demand: RefCell<Option<Demand>>,
-    /// By group: failures in a row, and until when no runner is started.
+    /// The backoff state of each group: its number of consecutive failures, and the time until which no runner is
+    /// started.
     paused: RefCell<HashMap<String, (u32, Instant)>>,
-    /// When a runner was last known to run a job.
+    /// The time at which a runner was last known to be running a job.
     last_success: Cell<Option<Instant>>,
     stopping: Cell<Option<Instant>>,
-    /// Has the next plan made at once.
+    /// Wakes the control loop so that it reconciles immediately.
     pub(super) changed: Notify,
 }
 
-/// The pause after so many failures in a row: a second, and twice as long after each.
-pub(super) fn pause(failures: u32) -> Duration {
-    Duration::from_secs(1 << failures.saturating_sub(1).min(8)).min(PAUSE_MAX)
+/// Returns the backoff after `failures` consecutive failures. It starts at one second and doubles up to a limit.
+pub(super) fn backoff_delay(failures: u32) -> Duration {
+    Duration::from_secs(1 << failures.saturating_sub(1).min(8)).min(MAX_BACKOFF)
 }
 
 impl<S: Source> Engine<S> {
@@ -84,33 +86,35 @@ impl<S: Source> Engine<S> {
         Ok(Self { client, source, settings, store, metrics, runners, demand, paused, last_success, stopping, changed })
     }
 
-    /// Until it is stopped, or the server refuses it at the start.
+    /// Runs the control loop until `stop` is cancelled. Fails if the server rejects the engine at startup.
     pub(super) async fn run(&self, stop: &CancellationToken) -> Result<(), Failure> {
-        let mut lives = FuturesUnordered::new();
+        let mut lifecycles = FuturesUnordered::new();
         for (key, registration) in self.store.load() {
             let runner = Runner::adopted(registration, self.client.hold(key));
-            lives.push(self.live(self.add(runner)));
+            lifecycles.push(self.run_runner(self.add(runner)));
         }
         let mut polling = pin!(self.poll());
         while !self.is_done() {
-            lives.extend(self.reconcile().into_iter().map(|job| self.live(self.add(Runner::new(job)))));
+            lifecycles.extend(self.reconcile().into_iter().map(|job| self.run_runner(self.add(Runner::new(job)))));
             tokio::select! {
                 refusal = &mut polling => return Err(refusal.into()),
-                Some(()) = lives.next() => {}
+                Some(()) = lifecycles.next() => {}
                 () = self.changed.notified() => {}
-                () = sleep(TICK) => {}
-                () = stop.cancelled(), if self.stopping.get().is_none() => self.begin_to_stop(),
+                () = sleep(RECONCILE_INTERVAL) => {}
+                () = stop.cancelled(), if self.stopping.get().is_none() => self.begin_shutdown(),
             }
         }
-        // Acquires that were given up are cancelled in the background.
-        let (closed, ()) =
-            tokio::join!(timeout(GOODBYE, self.source.close(&self.store)), sleep(crate::signals::GOODBYE));
+        // Allow time for abandoned acquires to be cancelled in the background.
+        let (closed, ()) = tokio::join!(
+            timeout(SHUTDOWN_TIMEOUT, self.source.close(&self.store)),
+            sleep(crate::signals::CANCEL_GRACE_PERIOD)
+        );
         if let Ok(Err(error)) = closed {
-            self.complain(&error);
+            self.log_server_error(&error);
         }
         if let left @ 1.. = self.count(|runner| runner.stage() != Stage::Returned) {
             tracing::info!(
-                "left running: {}; the same command takes over within 5 minutes",
+                "left running: {}; restart this command within 5 minutes to take them over",
                 cells::count(left, "runner")
             );
         }
@@ -131,85 +135,89 @@ impl<S: Source> Engine<S> {
         self.runners.borrow().iter().filter(|runner| counts(runner)).count()
     }
 
-    fn begin_to_stop(&self) {
+    fn begin_shutdown(&self) {
         self.stopping.set(Some(Instant::now()));
         match (self.settings.args.on_stop, self.count(Runner::is_working)) {
-            (OnStopWord::Finish, jobs @ 1..) => tracing::info!("stopping after {}", cells::count(jobs, "job")),
+            (OnStopArg::Finish, jobs @ 1..) => tracing::info!("stopping after {}", cells::count(jobs, "job")),
             _ => tracing::info!("stopping"),
         }
     }
 
     fn is_done(&self) -> bool {
         let Some(since) = self.stopping.get() else { return false };
-        match (self.settings.args.on_stop, since.elapsed() > GOODBYE) {
-            (OnStopWord::Leave, true) => true,
-            (OnStopWord::Leave, false) => self.count(|runner| !runner.is_working()) == 0,
-            // What a server that is away still has of a runner is removed by the next start.
-            (OnStopWord::Finish, is_late) => self.count(|runner| !is_late || runner.stage() != Stage::Returned) == 0,
+        match (self.settings.args.on_stop, since.elapsed() > SHUTDOWN_TIMEOUT) {
+            (OnStopArg::Leave, true) => true,
+            (OnStopArg::Leave, false) => self.count(|runner| !runner.is_working()) == 0,
+            // After the timeout, stop waiting for runners to be unregistered. The next start will unregister them.
+            (OnStopArg::Finish, is_late) => self.count(|runner| !is_late || runner.stage() != Stage::Returned) == 0,
         }
     }
 
-    /// Dismisses what is not needed, and gives the jobs for which runners are to be started.
+    /// Dismisses the runners that are not needed, and returns the jobs that need a new runner.
     fn reconcile(&self) -> Vec<Job> {
         let (all, demand) = (self.runners.borrow(), self.demand.borrow());
         let runners: Vec<_> = all.iter().filter(|runner| runner.stage() != Stage::Returned).collect();
         let registrations: Vec<_> = runners.iter().map(|runner| runner.registration.borrow()).collect();
-        let seen = runners.iter().zip(&registrations).map(|(runner, registration)| Seen {
+        let seen = runners.iter().zip(&registrations).map(|(runner, registration)| RunnerView {
             wanted: &registration.wanted,
             state: registration.job.as_ref().map_or_else(|| runner.state_without_job(), |job| State::Busy(&job.id)),
         });
-        let seen: Vec<Seen> = seen.collect();
+        let seen: Vec<RunnerView> = seen.collect();
         let is_stopping = self.stopping.get().is_some();
-        self.metrics.show(&seen, demand.is_some() && !is_stopping);
+        self.metrics.update(&seen, demand.is_some() && !is_stopping);
         if is_stopping {
             runners.iter().for_each(|runner| runner.dismiss());
         }
         let Some(demand) = demand.as_ref().filter(|_| !is_stopping) else { return Vec::new() };
-        // Without a server the count is one of runners, with or without a job.
+        // Without a server, the count is the desired number of runners, whether or not they have a job.
         let running = runners.iter().filter(|one| one.has_running_job() || (!self.has_server() && one.may_have_job()));
         let unknown = demand.counted.saturating_sub(running.count());
         self.metrics.waiting(demand.waiting.len() + unknown);
         let any = std::iter::repeat_n(&demand.any, unknown + self.settings.min_idle);
         let waiting: Vec<&Job> = demand.waiting.iter().chain(any).collect();
         let (now, mut paused) = (Instant::now(), self.paused.borrow_mut());
-        paused.retain(|_, (_, until)| now < *until + 5 * PAUSE_MAX);
+        paused.retain(|_, (_, until)| now < *until + 5 * MAX_BACKOFF);
         let is_paused = |group: &str| paused.get(group).is_some_and(|(_, until)| now < *until);
         let plan = plan(&waiting, &seen, self.settings.max.unwrap_or(usize::MAX), is_paused);
         let surplus: HashSet<usize> = plan.surplus.into_iter().collect();
-        // Of a source without a server nothing is known to wait.
+        // Without a server, there is no evidence that any job is waiting.
         let is_known = unknown > 0 && self.has_server();
         let needed: HashSet<&str> = demand.waiting.iter().map(|job| &*job.group).collect();
-        for (place, (runner, seen)) in runners.iter().zip(&seen).enumerate() {
-            let is_surplus = surplus.contains(&place);
+        for (index, (runner, seen)) in runners.iter().zip(&seen).enumerate() {
+            let is_surplus = surplus.contains(&index);
             let has_work = !is_surplus && (is_known || needed.contains(&*seen.wanted.group));
-            self.judge(runner, seen.state, (is_surplus, has_work));
+            self.dismiss_if_unneeded(runner, seen.state, (is_surplus, has_work));
         }
         plan.missing.into_iter().cloned().collect()
     }
 
-    fn judge(&self, runner: &Runner, state: State, (is_surplus, has_work): (bool, bool)) {
+    fn dismiss_if_unneeded(&self, runner: &Runner, state: State, (is_surplus, has_work): (bool, bool)) {
         let is_idle = state == State::Idle;
-        let surplus_for = runner.surplus.lasted(is_surplus);
+        let surplus_for = runner.surplus.held_for(is_surplus);
         let is_over =
             surplus_for.is_some_and(|time| state == State::Leasing || time >= self.settings.args.idle_timeout);
-        if is_over || runner.idle.lasted(is_idle).is_some_and(|time| time > IDLE_MAX) {
+        if is_over || runner.idle.held_for(is_idle).is_some_and(|time| time > MAX_IDLE_TIME) {
             runner.dismiss();
         }
-        if runner.needed.lasted(is_idle && has_work && runner.stage() == Stage::Started).is_some_and(|time| time > SLOW)
+        if runner
+            .needed
+            .held_for(is_idle && has_work && runner.stage() == Stage::Started)
+            .is_some_and(|time| time > JOB_PICKUP_TIMEOUT)
         {
-            let (name, said) = (&runner.registration.borrow().name, runner.last_words());
-            tracing::warn!("{name} has not taken the job that waits, and is replaced. It said: {said}");
+            let (name, output) = (&runner.registration.borrow().name, runner.output_tail());
+            tracing::warn!("{name} has not taken the waiting job and is being replaced. Its last output: {output}");
             runner.dismiss();
         }
     }
 
-    /// Starts no runner of a group for a while. Failures of runners that were started together count once.
+    /// Pauses the starting of runners for a group, and returns the remaining delay. Failures during a pause do not
+    /// extend it.
     pub(super) fn back_off(&self, group: &str, at_least: Option<Duration>) -> Duration {
         let (now, mut paused) = (Instant::now(), self.paused.borrow_mut());
         let (failures, until) = paused.entry(group.to_owned()).or_insert((0, now));
         if now >= *until {
             *failures += 1;
-            *until = now + pause(*failures).max(at_least.unwrap_or_default());
+            *until = now + backoff_delay(*failures).max(at_least.unwrap_or_default());
         }
         *until - now
     }
@@ -229,16 +237,16 @@ impl<S: Source> Engine<S> {
         self.last_success.get().is_some_and(|time| time.elapsed() < RECENT_SUCCESS)
     }
 
-    /// A job that the last poll may still list waits no more.
+    /// Removes a job from the waiting list, in case the last poll still included it.
     pub(super) fn forget(&self, job: &Job) {
         if let Some(demand) = self.demand.borrow_mut().as_mut().filter(|_| !job.id.is_empty()) {
             demand.waiting.retain(|other| other.id != job.id);
         }
     }
 
-    pub(super) fn note_job(&self, runner: &Runner, job: Job) {
+    pub(super) fn record_job(&self, runner: &Runner, job: Job) {
         self.forget(&job);
-        runner.tell(job);
+        runner.set_job(job);
         self.changed.notify_one();
     }
 
@@ -247,17 +255,18 @@ impl<S: Source> Engine<S> {
         !self.source.program().server.is_empty()
     }
 
-    /// Whether the server's last word on its jobs is recent.
-    pub(super) fn is_answered(&self) -> bool {
+    /// Returns `true` if the last poll of the server succeeded.
+    pub(super) fn is_server_reachable(&self) -> bool {
         self.demand.borrow().is_some()
     }
 
-    pub(super) fn complain(&self, error: &ServerError) {
+    pub(super) fn log_server_error(&self, error: &ServerError) {
         self.metrics.server_failed(error);
         tracing::warn!("{}", line(&error.message));
     }
 
-    /// Ends only where the server refuses before it has ever answered: then somebody is there to mend what was typed.
+    /// Polls the server forever. Returns only if the server rejects the engine before any poll has succeeded, when the
+    /// user is still there to fix the options.
     async fn poll(&self) -> ServerError {
         let (mut failures, mut has_answered, mut workers) = (0, false, 1);
         let mut connected = None;
@@ -266,27 +275,28 @@ impl<S: Source> Engine<S> {
                 if connected.is_none() {
                     connected = Some(self.source.connect().await?);
                 }
-                workers = self.workers().await.unwrap_or(workers);
+                workers = self.count_workers().await.unwrap_or(workers);
                 let capacity = if self.stopping.get().is_some() { 0 } else { self.settings.max.unwrap_or(workers) };
-                self.source.poll(Asked { capacity, runners: self.registered(), store: &self.store }).await
+                self.source.poll(PollRequest { capacity, runners: self.registered(), store: &self.store }).await
             };
             match polled.await {
                 Ok(demand) => {
                     if !std::mem::replace(&mut has_answered, true) || failures > 0 {
                         let (jobs, pool) =
-                            (connected.as_deref().unwrap_or_default(), cells::short(&self.settings.pool));
+                            (connected.as_deref().unwrap_or_default(), cells::short_name(&self.settings.pool));
                         tracing::info!("ready: {} run in pool {pool}", line(jobs));
                     }
                     failures = 0;
-                    self.take(demand);
+                    self.apply_demand(demand);
                 }
                 Err(error) if error.is_refusal && !has_answered => return error,
                 Err(error) => {
                     failures += 1;
-                    self.complain(&error);
+                    self.log_server_error(&error);
                     self.demand.replace(None);
-                    // A server that is back is found soon: its jobs wait meanwhile.
-                    let pause = pause(if error.is_refusal { failures } else { failures.min(4) });
+                    // Keep the backoff short for an unavailable server, because its jobs will be waiting when it is
+                    // back.
+                    let pause = backoff_delay(if error.is_refusal { failures } else { failures.min(4) });
                     sleep(pause.max(error.retry_after.unwrap_or_default())).await;
                 }
             }
@@ -299,7 +309,7 @@ impl<S: Source> Engine<S> {
         started.map(|runner| runner.registration.borrow().clone()).collect()
     }
 
-    fn take(&self, mut demand: Demand) {
+    fn apply_demand(&self, mut demand: Demand) {
         let taken = std::mem::take(&mut demand.taken);
         self.demand.replace(Some(demand));
         let by_name = |runner: &Rc<Runner>| (runner.registration.borrow().name.clone(), Rc::clone(runner));
@@ -309,15 +319,17 @@ impl<S: Source> Engine<S> {
             if runner.registration.borrow().job.is_none() {
                 self.succeeded(&runner.registration.borrow().wanted.group);
             }
-            self.note_job(runner, job);
+            self.record_job(runner, job);
         }
         self.changed.notify_one();
     }
 
-    /// The pool's workers that are or will be free for jobs; at least one, so that jobs wait where people see them.
-    async fn workers(&self) -> Option<usize> {
+    /// Returns the number of the pool's workers that are in service. The result is at least one, so that jobs queue
+    /// visibly in the pool.
+    async fn count_workers(&self) -> Option<usize> {
         let request = GetPoolStatsRequest { name: self.settings.pool.clone(), ..Default::default() };
-        let counts = self.client.ask_with(Patience::once(TICK), request).await.ok()?.answer.stats?.workers?;
+        let counts =
+            self.client.ask_with(Patience::once(RECONCILE_INTERVAL), request).await.ok()?.answer.stats?.workers?;
         usize::try_from((counts.available + counts.ready + counts.busy + counts.cleaning).max(1)).ok()
     }
 }

@@ -1,12 +1,14 @@
-//! Gitea Actions, from 1.25 on: its API lists the jobs, and an ephemeral runner does one.
+//! The Gitea Actions integration, for Gitea 1.25 and later. Jobs are listed through Gitea's API, and each runs on an
+//! ephemeral runner.
 //!
-//! A runner is registered with the repository of the job that it is started for, and can take no job of another. So its lease has that
-//! repository's caches, and counts as that repository's. Runners that wait for jobs (`--min-idle`) are for all repositories, and have no
-//! caches.
+//! A runner is registered with the repository of the job that it is started for, and cannot take jobs of other
+//! repositories. Its lease therefore gets that repository's caches and is accounted to it. Idle runners (`--min-idle`)
+//! serve all repositories and get no caches.
 //!
-//! Invariants
-//! * A worker gets only its runner's own credential, which is good for one job.
-//! * A runner is unregistered only after its end: Gitea would remove one that has a job, too, and leave the job hanging.
+//! # Invariants
+//!
+//! * A worker only receives its runner's own credential, which is valid for one job.
+//! * A runner is only unregistered after it has exited. Gitea would also remove a busy runner, leaving its job hanging.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::HashSet;
@@ -19,46 +21,47 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::http::{Http, ServerError, Token, found};
-use super::source::{Asked, Demand, Dismissal, Job, JobResult, Launch, Program, Registration, Source, variables};
+use super::http::{Http, ServerError, Token, none_if_not_found};
+use super::source::{Demand, Dismissal, Job, JobResult, Launch, PollRequest, Program, Registration, Source, variables};
 use crate::args::GiteaArgs;
 use crate::failure::Failure;
 
-/// Between two polls, as Gitea's own runner has it.
-const POLL: Duration = Duration::from_secs(2);
-/// Items of a page; the server may give fewer.
-const PAGE: usize = 50;
-/// Pages of a list that are read.
-const PAGES_MAX: usize = 100;
-/// Sets of labels that no runner has, of which somebody is told.
-const TOLD_MAX: usize = 20;
+/// The interval between polls, which is the same as in Gitea's own runner.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The number of items requested per page. The server may return fewer.
+const PAGE_SIZE: usize = 50;
+/// The maximum number of pages to read from one list.
+const MAX_PAGES: usize = 100;
+/// The maximum number of distinct unmatched label sets that are logged.
+const MAX_LOGGED_MISMATCHES: usize = 20;
 
-/// At SIGTERM it finishes a job that it has just got. The job's files lie where no cache keeps them.
+/// The script that starts the runner. On SIGTERM the runner still finishes a job that it has just received. Job files
+/// are placed outside any cached directory.
 const SCRIPT: &str = r#"(umask 077; printf %s "$RUNNER_REGISTRATION" >.runner) || exit
 unset RUNNER_REGISTRATION
 printf '%s\n' 'runner: {timeout: 720h, shutdown_timeout: 720h}' "host: {workdir_parent: '$PWD/work'}" >config.yaml
 exec "$program" daemon --once --config config.yaml"#;
 
-const RIGHTS: &str = "The token must be of its owner, and may write `repository`; for an organization also `organization`, for a \
-                      user `user`, for the whole server `admin`. Gitea must be 1.25 or later, with Actions enabled";
+const PERMISSIONS_ADVICE: &str = "The token must belong to an owner and have write access to `repository`, plus `organization` for an \
+    organization, `user` for a user, or `admin` for the whole server. Gitea must be 1.25 or later, with Actions enabled";
 
 pub(super) struct Gitea {
     http: Http,
     url: Url,
     token: Token,
-    /// As the runner takes them: each with the place where its jobs run.
+    /// The labels in the runner's format, each with a suffix that says where its jobs run.
     labels: Vec<String>,
     has_idle_runners: bool,
-    place: OnceCell<Place>,
+    place: OnceCell<GiteaScope>,
     next_poll: Cell<Instant>,
-    told: RefCell<HashSet<Vec<String>>>,
+    logged_mismatches: RefCell<HashSet<Vec<String>>>,
 }
 
-/// What the address means.
-struct Place {
-    /// The server's own address, without a slash at its end.
+/// The Gitea server and API scope that the user's URL refers to.
+struct GiteaScope {
+    /// The server's base URL, without a trailing slash.
     server: String,
-    /// Whose jobs, as a path of the API: `admin`, `user`, `orgs/NAME` or `repos/OWNER/NAME`.
+    /// The API path of the scope whose jobs are run: `admin`, `user`, `orgs/NAME` or `repos/OWNER/NAME`.
     scope: String,
 }
 
@@ -90,16 +93,16 @@ struct Page<T> {
     total_count: usize,
 }
 
-/// The name of a label, which may say where its jobs run: `NAME:host`, `NAME:docker://IMAGE`.
-fn name_of(label: &str) -> &str {
+/// Returns a label's name, without the suffix in `NAME:host` or `NAME:docker://IMAGE`.
+fn label_name(label: &str) -> &str {
     let has_place = |(_, place): &(&str, &str)| matches!(place.split(':').next(), Some("host" | "docker"));
     label.split_once(':').filter(has_place).map_or(label, |(name, _)| name)
 }
 
 impl Gitea {
     pub(super) fn new(args: &GiteaArgs) -> Result<Self, Failure> {
-        let (http, url) = Http::to(&args.url, args.server.insecure)?;
-        let token = Token::of(args.gitea_token_file.as_deref(), "--gitea-token-file", "GITEA_TOKEN")?;
+        let (http, url) = Http::for_url(&args.url, args.server.insecure)?;
+        let token = Token::load(args.gitea_token_file.as_deref(), "--gitea-token-file", "GITEA_TOKEN")?;
         let on_host = |label: &String| if label.contains(':') { label.clone() } else { format!("{label}:host") };
         let labels = super::source::labels(&args.labels)?.iter().map(on_host).collect();
         let (has_idle_runners, next_poll) = (args.idle.min_idle > 0, Cell::new(Instant::now()));
@@ -111,12 +114,12 @@ impl Gitea {
             has_idle_runners,
             place: OnceCell::new(),
             next_poll,
-            told: RefCell::default(),
+            logged_mismatches: RefCell::default(),
         })
     }
 
     fn names(&self) -> Vec<&str> {
-        self.labels.iter().map(|label| name_of(label)).collect()
+        self.labels.iter().map(|label| label_name(label)).collect()
     }
 
     async fn call<T: DeserializeOwned>(&self, method: Method, server: &str, path: &str) -> Result<T, ServerError> {
@@ -125,8 +128,9 @@ impl Gitea {
             .await
     }
 
-    /// Gitea may be served below a path, so only its answers tell where its own address ends.
-    async fn place(&self) -> Result<&Place, ServerError> {
+    /// Resolves the URL into a server and a scope. Gitea may be served under a path, so this probes to find where its
+    /// base URL ends.
+    async fn resolve_scope(&self) -> Result<&GiteaScope, ServerError> {
         if let Some(place) = self.place.get() {
             return Ok(place);
         }
@@ -146,9 +150,9 @@ impl Gitea {
                 [owner] => self.scope_of(&server, owner).await?,
                 _ => format!("repos/{}", parts[own..].join("/")),
             };
-            return Ok(self.place.get_or_init(|| Place { server, scope }));
+            return Ok(self.place.get_or_init(|| GiteaScope { server, scope }));
         }
-        Err(ServerError::refusal(format!("{} is no Gitea, and no organization or repository of one", self.url)))
+        Err(ServerError::refusal(format!("{} is not a Gitea server, organization or repository", self.url)))
     }
 
     async fn scope_of(&self, server: &str, owner: &str) -> Result<String, ServerError> {
@@ -158,15 +162,16 @@ impl Gitea {
                 Ok("user".to_owned())
             }
             Err(error) if !error.is_refusal => Err(error),
-            // The token of an organization need not read users.
+            // A token for an organization may lack permission to read users.
             Ok(_) | Err(_) => Ok(format!("orgs/{owner}")),
         }
     }
 
     async fn list<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>, ServerError> {
-        let (server, mut all) = (&self.place().await?.server, Vec::new());
-        for number in 1..=PAGES_MAX {
-            let page: Page<T> = self.call(Method::GET, server, &format!("{path}limit={PAGE}&page={number}")).await?;
+        let (server, mut all) = (&self.resolve_scope().await?.server, Vec::new());
+        for number in 1..=MAX_PAGES {
+            let page: Page<T> =
+                self.call(Method::GET, server, &format!("{path}limit={PAGE_SIZE}&page={number}")).await?;
             let before = all.len();
             all.extend(page.jobs.unwrap_or_default());
             if all.len() == before || all.len() >= page.total_count {
@@ -177,11 +182,12 @@ impl Gitea {
     }
 
     async fn jobs(&self, status: &str) -> Result<Vec<ListedJob>, ServerError> {
-        self.list(&format!("{}/actions/jobs?status={status}&", self.place().await?.scope)).await
+        self.list(&format!("{}/actions/jobs?status={status}&", self.resolve_scope().await?.scope)).await
     }
 
-    /// Its id is its path in the API, and its group the scope in which a runner for it is registered.
-    fn job(&self, place: &Place, listed: &ListedJob) -> Job {
+    /// Converts a job from Gitea's API. Its ID is its API path, and its group is the scope in which its runner is
+    /// registered.
+    fn job(&self, place: &GiteaScope, listed: &ListedJob) -> Job {
         let id = listed.url.rsplit_once("/api/v1/").map(|(_, path)| path.to_owned()).unwrap_or_default();
         let repository =
             id.strip_prefix("repos/").and_then(|path| path.rsplit_once("/actions/jobs/")).unwrap_or_default().0;
@@ -192,43 +198,49 @@ impl Gitea {
             "cancelled" => Some(JobResult::Cancelled),
             _ => Some(JobResult::Failed),
         };
-        // A runner for all repositories waits as that of the job's, so that these share the pool.
-        let job = of_scope(place, scope).label("repository", repository).label("branch", &listed.head_branch);
+        // Label the job with its repository even if its runner serves all of them, so that repositories share the pool
+        // fairly.
+        let job = job_for_scope(place, scope).label("repository", repository).label("branch", &listed.head_branch);
         let job = job.label("owner", repository.split('/').next().unwrap_or_default());
         Job { name: listed.name.clone(), result, id: id.clone(), ..job.label("run", &listed.run_id.to_string()) }
     }
 
-    /// The job that a runner is known to have, as it stands now.
-    async fn again(&self, runner: &Registration, known: &Job) -> Result<Job, ServerError> {
-        let place = self.place().await?;
-        let listed: Option<ListedJob> = found(self.call(Method::GET, &place.server, &known.id).await)?;
+    /// Fetches the current state of the job that a runner is known to have.
+    async fn refresh_job(&self, runner: &Registration, known: &Job) -> Result<Job, ServerError> {
+        let place = self.resolve_scope().await?;
+        let listed: Option<ListedJob> = none_if_not_found(self.call(Method::GET, &place.server, &known.id).await)?;
         Ok(match listed.filter(|listed| listed.runner_name == runner.name) {
             Some(listed) => self.job(place, &listed),
-            // It was deleted, or is run again.
+            // The job was deleted or is being rerun.
             None => Job { result: Some(JobResult::Cancelled), ..known.clone() },
         })
     }
 
-    /// Whether our runners can take a job. If not, a wrong `runs-on` is the most likely reason why it waits.
-    fn fits(&self, listed: &ListedJob) -> bool {
+    /// Returns `true` if our runners have all the labels that a job needs. Logs mismatches, because a wrong `runs-on`
+    /// is the usual reason for a stuck job.
+    fn matches_labels(&self, listed: &ListedJob) -> bool {
         let (wanted, names) = (listed.labels.clone().unwrap_or_default(), self.names());
-        let fits = wanted.iter().all(|label| names.contains(&&**label));
-        let mut told = self.told.borrow_mut();
-        if !fits && told.len() < TOLD_MAX && told.insert(wanted.clone()) {
+        let matches_labels = wanted.iter().all(|label| names.contains(&&**label));
+        let mut logged_mismatches = self.logged_mismatches.borrow_mut();
+        if !matches_labels
+            && logged_mismatches.len() < MAX_LOGGED_MISMATCHES
+            && logged_mismatches.insert(wanted.clone())
+        {
             let [name, wanted, names] = [listed.name.clone(), wanted.join(", "), names.join(", ")];
             tracing::info!(
                 "{}",
                 line(&format!("{name} is left to other runners: it runs on {wanted}, and --labels has {names}"))
             );
         }
-        fits
+        matches_labels
     }
 }
 
-/// What a runner of this scope is for.
-fn of_scope(place: &Place, group: String) -> Job {
+/// Returns the placeholder job for a runner in the scope `group`, with the repository's caches if the scope is one
+/// repository.
+fn job_for_scope(place: &GiteaScope, group: String) -> Job {
     let job = match group.strip_prefix("repos/") {
-        // Gitea's names are the same in either case.
+        // Gitea's names are case-insensitive.
         Some(repository) => Job::default().with_caches_of(&place.server, &repository.to_lowercase()),
         None => Job::default(),
     };
@@ -241,24 +253,24 @@ impl Source for Gitea {
     }
 
     fn program(&self) -> Program {
-        let in_folder = &["gitea-runner", "act_runner"];
-        // Actions such as `checkout` are programs for Node.js, which this runner does not bring along.
+        let relative_paths = &["gitea-runner", "act_runner"];
+        // Actions such as `checkout` need Node.js, which this runner does not include.
         Program {
-            in_folder,
-            installed: in_folder.map(str::to_owned).into(),
+            relative_paths,
+            installed: relative_paths.map(str::to_owned).into(),
             server: self.url.to_string(),
             needs: &["git", "node"],
-            // The first with `--once`.
+            // This is the first version with `--once`.
             min_version: [0, 2, 12],
         }
     }
 
     async fn connect(&self) -> Result<String, ServerError> {
-        let Place { server, scope } = self.place().await?;
-        // It makes none where there is one, and tries the right to register.
+        let GiteaScope { server, scope } = self.resolve_scope().await?;
+        // Requesting the registration token tests the permission to register. Gitea reuses an existing token.
         let token =
             self.call::<IgnoredAny>(Method::POST, server, &format!("{scope}/actions/runners/registration-token")).await;
-        token.and(self.jobs("queued").await).map_err(|error| error.advising(RIGHTS))?;
+        token.and(self.jobs("queued").await).map_err(|error| error.with_advice(PERMISSIONS_ADVICE))?;
         Ok(format!(
             "jobs of {} with `runs-on: {}`",
             self.url.as_str().trim_end_matches('/'),
@@ -266,42 +278,45 @@ impl Source for Gitea {
         ))
     }
 
-    async fn poll(&self, asked: Asked<'_>) -> Result<Demand, ServerError> {
+    async fn poll(&self, asked: PollRequest<'_>) -> Result<Demand, ServerError> {
         tokio::time::sleep_until(self.next_poll.get()).await;
-        let (place, began) = (self.place().await?, Instant::now());
-        // In this order none is missed that begins meanwhile.
+        let (place, began) = (self.resolve_scope().await?, Instant::now());
+        // List queued jobs before running ones, so that a job that starts in between is not missed.
         let mut queued = self.jobs("queued").await?;
         let running = if asked.runners.is_empty() { Vec::new() } else { self.jobs("in_progress").await? };
         let begun: HashSet<u64> = running.iter().map(|job| job.id).collect();
-        queued.retain(|job| !begun.contains(&job.id) && self.fits(job));
+        queued.retain(|job| !begun.contains(&job.id) && self.matches_labels(job));
         queued.sort_by_key(|job| job.id);
         queued.dedup_by_key(|job| job.id);
         let mut taken: Vec<_> = running.iter().map(|job| (job.runner_name.clone(), self.job(place, job))).collect();
         for runner in asked.runners.iter().filter(|runner| running.iter().all(|job| job.runner_name != runner.name)) {
             if let Some(known) = runner.job.as_ref().filter(|job| job.result.is_none()) {
-                taken.push((runner.name.clone(), self.again(runner, known).await?));
+                taken.push((runner.name.clone(), self.refresh_job(runner, known).await?));
             }
         }
-        // A server with long lists gets time for its other work.
-        self.next_poll.set(began + POLL.max(4 * began.elapsed()));
+        // Poll a slow server less often, to leave it time for other work.
+        self.next_poll.set(began + POLL_INTERVAL.max(4 * began.elapsed()));
         let waiting = queued.iter().map(|job| self.job(place, job)).collect();
-        let any = of_scope(place, place.scope.clone());
+        let any = job_for_scope(place, place.scope.clone());
         Ok(Demand { waiting, counted: 0, any, taken })
     }
 
     async fn register(&self, runner: &Registration) -> Result<Option<Launch>, ServerError> {
-        let (server, path) =
-            (&self.place().await?.server, format!("{}/actions/runners/registration-token", runner.wanted.group));
-        let token: Value = self.call(Method::POST, server, &path).await.map_err(|error| error.advising(RIGHTS))?;
+        let (server, path) = (
+            &self.resolve_scope().await?.server,
+            format!("{}/actions/runners/registration-token", runner.wanted.group),
+        );
+        let token: Value =
+            self.call(Method::POST, server, &path).await.map_err(|error| error.with_advice(PERMISSIONS_ADVICE))?;
         let token = token["token"].as_str().unwrap_or_default();
         let asked = json!({ "name": runner.name, "token": token, "labels": self.names(), "ephemeral": true });
         let request =
             self.http.request(Method::POST, &format!("{server}/api/actions/runner.v1.RunnerService/Register"));
         let answer: Value = self.http.send(request.json(&asked), ("", token)).await?;
-        let made = &answer["runner"];
-        let id = made["id"].as_str().and_then(|id| id.parse::<u64>().ok());
+        let registered = &answer["runner"];
+        let id = registered["id"].as_str().and_then(|id| id.parse::<u64>().ok());
         let file = json!({
-            "id": id, "uuid": made["uuid"], "token": made["token"], "name": runner.name, "address": server,
+            "id": id, "uuid": registered["uuid"], "token": registered["token"], "name": runner.name, "address": server,
             "labels": self.labels, "ephemeral": true,
         });
         let env = variables([("RUNNER_REGISTRATION", &file.to_string())]);
@@ -314,18 +329,22 @@ impl Source for Gitea {
 
     async fn outcome(&self, runner: &Registration, _: Option<u8>) -> Result<Option<Job>, ServerError> {
         if let Some(known) = &runner.job {
-            return self.again(runner, known).await.map(Some);
+            return self.refresh_job(runner, known).await.map(Some);
         }
-        // Its job was shorter than a poll: most likely the one that it was started for, else one of the last.
-        let (place, scope) = (self.place().await?, &runner.wanted.group);
+        // The job finished between two polls. It is most likely the one that the runner was started for, or else one of
+        // the latest.
+        let (place, scope) = (self.resolve_scope().await?, &runner.wanted.group);
         let mut listed = Vec::new();
         if !runner.wanted.id.is_empty() {
-            listed.extend(found(self.call::<ListedJob>(Method::GET, &place.server, &runner.wanted.id).await)?);
+            listed.extend(none_if_not_found(
+                self.call::<ListedJob>(Method::GET, &place.server, &runner.wanted.id).await,
+            )?);
         }
         for status in ["in_progress", "completed"] {
-            let path = |page: usize| format!("{scope}/actions/jobs?status={status}&limit={PAGE}&page={page}");
+            let path = |page: usize| format!("{scope}/actions/jobs?status={status}&limit={PAGE_SIZE}&page={page}");
             if listed.iter().all(|job| job.runner_name != runner.name)
-                && let Some(first) = found(self.call::<Page<ListedJob>>(Method::GET, &place.server, &path(1)).await)?
+                && let Some(first) =
+                    none_if_not_found(self.call::<Page<ListedJob>>(Method::GET, &place.server, &path(1)).await)?
             {
                 let jobs = first.jobs.unwrap_or_default();
                 let last = first.total_count.div_ceil(jobs.len().max(1));
@@ -339,12 +358,13 @@ impl Source for Gitea {
         Ok(listed.iter().find(|job| job.runner_name == runner.name).map(|job| self.job(place, job)))
     }
 
-    /// By its name: the answer with its id may have been lost.
+    /// Removes the runner from Gitea. It is looked up by name, because the response that contained its ID may have been
+    /// lost.
     async fn unregister(&self, runner: &Registration) -> Result<(), ServerError> {
-        let (server, path) = (&self.place().await?.server, format!("{}/actions/runners", runner.wanted.group));
-        let listed = found(self.list::<ListedRunner>(&format!("{path}?")).await)?.unwrap_or_default();
+        let (server, path) = (&self.resolve_scope().await?.server, format!("{}/actions/runners", runner.wanted.group));
+        let listed = none_if_not_found(self.list::<ListedRunner>(&format!("{path}?")).await)?.unwrap_or_default();
         for own in listed.iter().filter(|listed| listed.name == runner.name) {
-            found(self.call::<IgnoredAny>(Method::DELETE, server, &format!("{path}/{}", own.id)).await)?;
+            none_if_not_found(self.call::<IgnoredAny>(Method::DELETE, server, &format!("{path}/{}", own.id)).await)?;
         }
         Ok(())
     }
@@ -355,8 +375,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_place_is_cut_from_a_label() {
+    fn label_name_strips_only_host_and_docker_suffixes() {
         let labels = ["a", "a:host", "a:docker://node:22", "pool:7"];
-        assert_eq!(labels.map(name_of), ["a", "a", "a", "pool:7"]);
+        assert_eq!(labels.map(label_name), ["a", "a", "a", "pool:7"]);
     }
 }

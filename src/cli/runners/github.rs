@@ -1,11 +1,12 @@
-//! GitHub Actions, by a runner scale set: GitHub assigns jobs to the set, and tells of them in a long poll. Each runner gets a
-//! just-in-time configuration that is good for one job.
+//! The GitHub Actions integration, based on a runner scale set. GitHub assigns jobs to the set and reports them through
+//! a long poll. Each runner gets a just-in-time configuration that is valid for one job.
 //!
-//! GitHub chooses a runner's job. So only the runners of a repository's own scale set have caches.
+//! GitHub chooses which job a runner gets, so runners only have caches if the scale set belongs to a single repository.
 //!
-//! Invariants
-//! * The number of jobs is GitHub's own, never a count of messages: these may be lost or repeated.
-//! * A message is confirmed after its jobs were acquired.
+//! # Invariants
+//!
+//! * The number of jobs comes from GitHub's statistics, never from counting messages, which may be lost or repeated.
+//! * A message is only acknowledged after its jobs have been acquired.
 
 mod service;
 
@@ -17,36 +18,37 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 
-use super::http::{ServerError, found};
+use super::http::{ServerError, none_if_not_found};
 use super::source::{
-    Asked, Demand, Dismissal, Job, JobResult, JobStatus, Launch, Program, Registration, Source, variables,
+    Demand, Dismissal, Job, JobResult, JobStatus, Launch, PollRequest, Program, Registration, Source, variables,
 };
 use super::store::Store;
 use crate::args::GithubArgs;
 use crate::failure::Failure;
 use service::Service;
 
-/// For a poll, which GitHub holds for 50 s.
-const POLL: Duration = Duration::from_secs(120);
-/// The note with the path of the open session.
-const SESSION: &str = "github-session";
-const SETS: &str = "runtime/runnerscalesets";
-const AGENTS: &str = "distributedtask/pools/0/agents";
+/// The timeout for a long poll, which GitHub holds open for 50 seconds.
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(120);
+/// The name of the stored note that holds the API path of the open session.
+const SESSION_NOTE: &str = "github-session";
+const SCALE_SETS_PATH: &str = "runtime/runnerscalesets";
+const RUNNERS_PATH: &str = "distributedtask/pools/0/agents";
 
-/// The runner writes beside its `bin`, so that is copied. It is started without `run.sh`, which hides its status.
+/// The script that starts the runner. It copies `bin`, because the runner writes next to that directory, and bypasses
+/// `run.sh`, which hides the exit status.
 const SCRIPT: &str = r#"software=${program%/bin/*}
 cp -RH "$software/bin" bin && ln -s "$software/externals" externals || exit
 bin/Runner.Listener run
 status=$?
-[ $status != 7 ] || echo "GitHub does not take this version of its runner any more: upgrade it"
+[ $status != 7 ] || echo "GitHub no longer accepts this version of its runner: upgrade it"
 exit $status"#;
 
 pub(super) struct Github {
     service: Service,
-    /// The first is the set's name.
+    /// The runner labels. The first is also the scale set's name.
     labels: Vec<String>,
     group: Option<String>,
-    /// The id of the scale set; 0 until it is known.
+    /// The ID of the scale set, or 0 until it is known.
     set: Cell<u64>,
     session: RefCell<Option<Session>>,
     last_message: Cell<u64>,
@@ -72,7 +74,7 @@ struct Statistics {
 #[serde(rename_all = "camelCase")]
 struct Message {
     message_id: u64,
-    /// JSON text: a list of what has happened to jobs.
+    /// A JSON-encoded list of job events.
     body: Option<String>,
     statistics: Option<Statistics>,
 }
@@ -102,43 +104,42 @@ impl Github {
             .ok_or_else(|| ServerError::refusal(format!("there is no runner group {name}")))
     }
 
-    /// Finds or makes the scale set, with the labels that were typed. Its runners never update themselves: the next one would again.
+    /// Creates or updates the scale set with the configured labels, and returns its ID. Runner self-updates are
+    /// disabled, because every new runner would repeat them.
     async fn scale_set(&self) -> Result<u64, ServerError> {
         let (name, group) = (&self.labels[0], self.group_id().await?);
         let labels: Vec<Value> = self.labels.iter().map(|name| json!({ "name": name, "type": "System" })).collect();
         let wanted = json!({ "name": name, "runnerGroupId": group, "labels": labels, "RunnerSetting": { "disableUpdate": true } });
-        let known = self.first(SETS, &[("runnerGroupId", &group.to_string()), ("name", name)]).await?;
+        let known = self.first(SCALE_SETS_PATH, &[("runnerGroupId", &group.to_string()), ("name", name)]).await?;
         let (method, path) = match known.and_then(|set| set["id"].as_u64()) {
-            Some(id) => (Method::PATCH, format!("{SETS}/{id}")),
-            None => (Method::POST, SETS.to_owned()),
+            Some(id) => (Method::PATCH, format!("{SCALE_SETS_PATH}/{id}")),
+            None => (Method::POST, SCALE_SETS_PATH.to_owned()),
         };
         let set: Value = self.service.call(method, &path, |request| request.json(&wanted)).await?;
-        set["id"].as_u64().ok_or_else(|| ServerError::refusal("GitHub has given the scale set no id"))
+        set["id"].as_u64().ok_or_else(|| ServerError::refusal("GitHub's response contains no scale set ID"))
     }
 
-    /// A scale set has one session. That of an engine which was killed would be in the way for minutes, so it is closed first.
+    /// Opens the scale set's message session. Only one can exist, so a session left by a killed engine is closed first
+    /// instead of blocking for minutes.
     async fn open(&self, store: &Store) -> Result<(), ServerError> {
         self.close(store).await?;
         self.set.set(self.scale_set().await?);
         let (path, owner) =
-            (format!("{SETS}/{}/sessions", self.set.get()), json!({ "ownerName": crate::workers::actor() }));
+            (format!("{SCALE_SETS_PATH}/{}/sessions", self.set.get()), json!({ "ownerName": crate::workers::actor() }));
         let session: Session =
             self.service.call(Method::POST, &path, |request| request.json(&owner)).await.map_err(|error| {
-                let waits = if error.is(StatusCode::CONFLICT) {
-                    "; this engine waits until the other's session ends"
-                } else {
-                    ""
-                };
+                let waits =
+                    if error.is(StatusCode::CONFLICT) { "; waiting until the other engine's session ends" } else { "" };
                 ServerError { message: error.message.clone() + waits, ..error }
             })?;
-        store.note(SESSION, &format!("{path}/{}", session.session_id));
+        store.write_note(SESSION_NOTE, &format!("{path}/{}", session.session_id));
         self.last_message.set(0);
         self.assigned.set(session.statistics.unwrap_or_default().total_assigned_jobs);
         self.session.replace(Some(session));
         Ok(())
     }
 
-    /// Calls with the session's token, and once more with a new one where that has expired.
+    /// Sends a request with the session's token. If the token has expired, refreshes it and retries once.
     async fn in_session<T: DeserializeOwned>(
         &self,
         request: impl AsyncFn(&Session) -> Result<RequestBuilder, ServerError>,
@@ -149,7 +150,7 @@ impl Github {
         let session = self.session.borrow().clone().ok_or_else(|| ServerError::refusal("the session is closed"))?;
         match once(&session).await {
             Err(error) if error.is(StatusCode::UNAUTHORIZED) => {
-                let path = format!("{SETS}/{}/sessions/{}", self.set.get(), session.session_id);
+                let path = format!("{SCALE_SETS_PATH}/{}/sessions/{}", self.set.get(), session.session_id);
                 let session: Session =
                     self.service.call(Method::PATCH, &path, |request| request.json(&json!({}))).await?;
                 self.session.replace(Some(session.clone()));
@@ -159,20 +160,20 @@ impl Github {
         }
     }
 
-    /// What the next message tells of jobs.
+    /// Waits for the next message, acquires the jobs that it offers, and returns its job events.
     async fn next(&self, capacity: usize) -> Result<Vec<Value>, ServerError> {
         let poll = async |session: &Session| {
-            let request = self.service.http.request(Method::GET, &session.message_queue_url).timeout(POLL);
+            let request = self.service.http.request(Method::GET, &session.message_queue_url).timeout(LONG_POLL_TIMEOUT);
             let last = Some(self.last_message.get()).filter(|last| *last > 0);
             let request = request.query(&[("lastMessageId", last)]).header("X-ScaleSetMaxCapacity", capacity);
             Ok(request.header("accept", "application/json; api-version=6.0-preview"))
         };
         let Some(message) = self.in_session::<Option<Message>>(poll).await? else { return Ok(Vec::new()) };
-        let news: Vec<Value> = serde_json::from_str(message.body.as_deref().unwrap_or_default()).unwrap_or_default();
-        let available = news.iter().filter(|one| one["messageType"] == "JobAvailable" && capacity > 0);
+        let events: Vec<Value> = serde_json::from_str(message.body.as_deref().unwrap_or_default()).unwrap_or_default();
+        let available = events.iter().filter(|one| one["messageType"] == "JobAvailable" && capacity > 0);
         let ids: Vec<&Value> = available.map(|one| &one["runnerRequestId"]).collect();
         if !ids.is_empty() {
-            let path = format!("{SETS}/{}/acquirejobs", self.set.get());
+            let path = format!("{SCALE_SETS_PATH}/{}/acquirejobs", self.set.get());
             self.in_session::<IgnoredAny>(async |_| Ok(self.service.request(Method::POST, &path).await?.json(&ids)))
                 .await?;
         }
@@ -184,25 +185,28 @@ impl Github {
             url.set_path(&format!("{}/{}", url.path(), message.message_id));
             Ok(self.service.http.request(Method::DELETE, url.as_str()))
         };
-        // The news must not be lost over this. A message that is not confirmed comes again, which does no harm.
+        // Do not lose the events if the acknowledgement fails. The message is redelivered, which is harmless.
         if let Err(error) = self.in_session::<IgnoredAny>(confirm).await {
             tracing::warn!("{}", remuda_daemon::escape::line(&error.message));
         }
-        Ok(news)
+        Ok(events)
     }
 
-    /// Removes a runner by its name, since the answer with its id may have been lost. GitHub refuses while it has a job.
+    /// Removes a runner and returns `true` if it existed. It is looked up by name, because the response that contained
+    /// its ID may have been lost. GitHub refuses to remove a busy runner.
     async fn remove(&self, name: &str) -> Result<bool, ServerError> {
-        let Some(runner) = self.first(AGENTS, &[("agentName", name)]).await? else { return Ok(false) };
-        let removed =
-            self.service.call::<IgnoredAny>(Method::DELETE, &format!("{AGENTS}/{}", runner["id"]), |as_is| as_is).await;
-        Ok(found(removed)?.is_some())
+        let Some(runner) = self.first(RUNNERS_PATH, &[("agentName", name)]).await? else { return Ok(false) };
+        let removed = self
+            .service
+            .call::<IgnoredAny>(Method::DELETE, &format!("{RUNNERS_PATH}/{}", runner["id"]), |as_is| as_is)
+            .await;
+        Ok(none_if_not_found(removed)?.is_some())
     }
 }
 
-/// The runner's name and the job, of news that one has begun or ended.
-fn taken(news: &Value) -> Option<(String, Job)> {
-    let text = |field: &str| news[field].as_str().unwrap_or_default();
+/// Extracts the runner's name and its job from a `JobStarted` or `JobCompleted` event.
+fn parse_job_event(event: &Value) -> Option<(String, Job)> {
+    let text = |field: &str| event[field].as_str().unwrap_or_default();
     let result = match (text("messageType"), text("result").to_lowercase().as_str()) {
         ("JobStarted", _) => None,
         ("JobCompleted", "succeeded" | "succeededwithissues" | "skipped") => Some(JobResult::Succeeded),
@@ -211,13 +215,13 @@ fn taken(news: &Value) -> Option<(String, Job)> {
         _ => return None,
     };
     let job = Job {
-        id: news["runnerRequestId"].to_string(),
+        id: event["runnerRequestId"].to_string(),
         name: text("jobDisplayName").to_owned(),
         result,
         ..Job::default()
     };
     let job = job.label("repository", &format!("{}/{}", text("ownerName"), text("repositoryName")));
-    let job = job.label("owner", text("ownerName")).label("run", &news["workflowRunId"].to_string());
+    let job = job.label("owner", text("ownerName")).label("run", &event["workflowRunId"].to_string());
     Some((text("runnerName").to_owned(), job))
 }
 
@@ -230,7 +234,7 @@ impl Source for Github {
         let installed =
             ["/opt/actions-runner/bin/Runner.Listener", "/home/runner/bin/Runner.Listener"].map(str::to_owned).into();
         Program {
-            in_folder: &["bin/Runner.Listener"],
+            relative_paths: &["bin/Runner.Listener"],
             installed,
             server: self.service.url.to_string(),
             needs: &["git"],
@@ -239,16 +243,20 @@ impl Source for Github {
     }
 
     async fn connect(&self) -> Result<String, ServerError> {
-        self.first(SETS, &[("runnerGroupId", &self.group_id().await?.to_string()), ("name", &self.labels[0])]).await?;
+        self.first(
+            SCALE_SETS_PATH,
+            &[("runnerGroupId", &self.group_id().await?.to_string()), ("name", &self.labels[0])],
+        )
+        .await?;
         Ok(format!("jobs of {} with `runs-on: {}`", self.service.url, self.labels.join("` or `")))
     }
 
-    async fn poll(&self, asked: Asked<'_>) -> Result<Demand, ServerError> {
-        let mut news = Vec::new();
+    async fn poll(&self, asked: PollRequest<'_>) -> Result<Demand, ServerError> {
+        let mut events = Vec::new();
         if self.session.borrow().is_none() {
             self.open(asked.store).await?;
         } else {
-            news = self.next(asked.capacity).await.inspect_err(|error| {
+            events = self.next(asked.capacity).await.inspect_err(|error| {
                 // The session has timed out, or the scale set was deleted.
                 if error.is_refusal {
                     self.session.take();
@@ -263,18 +271,18 @@ impl Source for Github {
             waiting: Vec::new(),
             counted: self.assigned.get(),
             any,
-            taken: news.iter().filter_map(taken).collect(),
+            taken: events.iter().filter_map(parse_job_event).collect(),
         })
     }
 
     async fn register(&self, runner: &Registration) -> Result<Option<Launch>, ServerError> {
         let (path, asked) = (
-            format!("{SETS}/{}/generatejitconfig", self.set.get()),
+            format!("{SCALE_SETS_PATH}/{}/generatejitconfig", self.set.get()),
             json!({ "name": runner.name, "workFolder": "_work" }),
         );
-        let made: Value = self.service.call(Method::POST, &path, |request| request.json(&asked)).await?;
+        let response: Value = self.service.call(Method::POST, &path, |request| request.json(&asked)).await?;
         let env = variables([
-            ("ACTIONS_RUNNER_INPUT_JITCONFIG", made["encodedJITConfig"].as_str().unwrap_or_default()),
+            ("ACTIONS_RUNNER_INPUT_JITCONFIG", response["encodedJITConfig"].as_str().unwrap_or_default()),
             ("ACTIONS_RUNNER_RETURN_VERSION_DEPRECATED_EXIT_CODE", "1"),
             ("RUNNER_ALLOW_RUNASROOT", "1"),
         ]);
@@ -288,13 +296,14 @@ impl Source for Github {
         }
     }
 
-    /// GitHub deletes an ephemeral runner when its job ends. That shows even if the message about the job was lost.
+    /// Infers the job's status from whether the runner is still registered. GitHub deletes an ephemeral runner when its
+    /// job ends, so this works even if the message was lost.
     async fn job_status(&self, runner: &Registration) -> Result<JobStatus, ServerError> {
-        let is_registered = self.first(AGENTS, &[("agentName", &runner.name)]).await?.is_some();
+        let is_registered = self.first(RUNNERS_PATH, &[("agentName", &runner.name)]).await?.is_some();
         Ok(if is_registered { JobStatus::Running } else { JobStatus::Ended })
     }
 
-    /// A poll will tell. A runner that exits with 0 has had a job.
+    /// Returns the job that polling has reported, if any. A runner that exited with 0 is known to have run a job.
     async fn outcome(&self, runner: &Registration, status: Option<u8>) -> Result<Option<Job>, ServerError> {
         Ok(runner.job.clone().or_else(|| (status == Some(0)).then(Job::default)))
     }
@@ -304,11 +313,11 @@ impl Source for Github {
     }
 
     async fn close(&self, store: &Store) -> Result<(), ServerError> {
-        let path = store.noted(SESSION);
+        let path = store.read_note(SESSION_NOTE);
         if !path.is_empty() {
             match self.service.call::<IgnoredAny>(Method::DELETE, &path, |as_is| as_is).await {
                 Err(error) if !error.is_refusal => return Err(error),
-                Ok(_) | Err(_) => store.note(SESSION, ""),
+                Ok(_) | Err(_) => store.write_note(SESSION_NOTE, ""),
             }
         }
         Ok(())

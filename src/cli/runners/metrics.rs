@@ -1,6 +1,6 @@
-//! The engine's metrics, and the port that shows them.
+//! The runner engine's metrics and the HTTP server that exposes them.
 //!
-//! Never here: names of repositories or jobs, so that the number of series stays bounded.
+//! Labels never contain repository or job names, so the number of series stays bounded.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
 use super::http::ServerError;
-use super::plan::{Seen, State};
+use super::plan::{RunnerView, State};
 use crate::failure::Failure;
 
 type Label = [(&'static str, &'static str); 1];
@@ -31,23 +31,23 @@ pub(crate) struct Metrics {
 }
 
 impl Metrics {
-    /// All of them as they are scraped, each series from the start.
+    /// Encodes all metrics in the OpenMetrics text format, including series that are still zero.
     pub(crate) fn text(&self) -> String {
         STATES.into_iter().for_each(|state| drop(self.runners.get_or_create(&[("state", state)])));
         ["job", "no_job", "not_started"].into_iter().for_each(|how| drop(self.ended.get_or_create(&[("result", how)])));
         ["refused", "unavailable"].into_iter().for_each(|why| drop(self.errors.get_or_create(&[("reason", why)])));
         let mut registry = Registry::with_prefix("remuda_runners");
-        let states =
-            "Runners that wait for a worker (`leasing`), wait for a job (`idle`), have one (`busy`), or are `leaving`";
+        let states = "Number of runners that are waiting for a worker (`leasing`), waiting for a job (`idle`), running one (`busy`) or \
+             shutting down (`leaving`)";
         registry.register("current", states, self.runners.clone());
         registry.register(
             "jobs_waiting",
-            "Jobs that wait at the CI server for one of these runners",
+            "Number of jobs at the CI server that are waiting for one of these runners",
             self.waiting.clone(),
         );
-        let ended = "Runners that have ended: after a `job`, with `no_job`, or `not_started`";
+        let ended = "Runners that ended after running a job (`job`), without one (`no_job`), or by failing to start (`not_started`)";
         registry.register("ended", ended, self.ended.clone());
-        let errors = "Calls that the CI server has `refused`, or for which it was `unavailable`";
+        let errors = "Requests to the CI server that were rejected (`refused`) or failed because it was `unavailable`";
         registry.register("server_errors", errors, self.errors.clone());
         let mut text = String::new();
         // Writing to a string cannot fail.
@@ -55,7 +55,7 @@ impl Metrics {
         text
     }
 
-    pub(super) fn show(&self, runners: &[Seen], is_ready: bool) {
+    pub(super) fn update(&self, runners: &[RunnerView], is_ready: bool) {
         self.is_ready.store(is_ready, Ordering::Relaxed);
         let mut counts = [0; STATES.len()];
         for runner in runners {
@@ -88,7 +88,8 @@ impl Metrics {
         self.errors.get_or_create(&[("reason", if error.is_refusal { "refused" } else { "unavailable" })]).inc();
     }
 
-    /// Serves them for as long as the process lives. It is ready while the CI server answers.
+    /// Serves the metrics and health endpoints for the life of the process. `/readyz` succeeds while the CI server is
+    /// reachable.
     pub(super) async fn serve(&self, address: SocketAddr) -> Result<(), Failure> {
         let listener = tokio::net::TcpListener::bind(address).await;
         let listener =

@@ -1,63 +1,25 @@
-//! The life of one runner, from the acquire for it to the removal of what the CI server has of it.
+//! The state of one runner, which its lifecycle future shares with the control loop.
 //!
-//! ```text
-//!   Leasing ──grant──> Starting ──command runs──> Started ──exit, or given up──> Ending ──return──> Returned ──unregistered──> gone
-//! ```
-//!
-//! The lease comes before the registration: a lease without a runner is simply returned, while a runner without a machine has to be
-//! removed at the server. A restarted engine finds it by its file, and goes on at Started.
-//!
-//! Invariants
-//! * Its file is written before it is registered, and removed after it is unregistered.
-//! * No worker is returned with FAILURE. A red job is no fault of its worker, and software that cannot start fails on every
-//!   worker, so counting that would empty the pool.
-//!
-//! Never here: how many runners there are, see `engine.rs`.
+//! `lifecycle` drives a runner through the phases in `start`, `monitor` and `finish`.
+
+mod describe;
+mod finish;
+mod lifecycle;
+mod monitor;
+mod start;
 
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
-use std::rc::Rc;
 use std::time::Duration;
 
-use remuda_client::execution::{Execution, Output};
-use remuda_client::{Acquire, JobId, Lease, WorkerReturnError};
+use remuda_client::Lease;
 use remuda_daemon::escape::line;
-use remuda_wire::reasons;
-use remuda_wire::v1::{JobOutcome, RenewalResult};
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::Instant;
 
-use super::engine::{Engine, pause};
-use super::http::ServerError;
 use super::plan::State;
-use super::source::{Dismissal, Job, JobResult, JobStatus, Registration, Source};
-use crate::failure::Failure;
-use crate::lease_file::StoredLease;
-use crate::{cells, project, run};
+use super::source::{Job, Registration};
 
-/// How long a lease lasts without the engine, and so how long that may be away. So long a job may also do without its agent.
-const TTL: Duration = Duration::from_secs(5 * 60);
-/// How long an acquire waits: the longest there is, since the next one begins at the end of the queue.
-const WAIT: Duration = Duration::from_secs(24 * 3_600);
-/// Where no server reports jobs, a runner that fails sooner than this did not start.
-const EARLY: Duration = Duration::from_secs(10);
-/// For the server to tell the result of a job whose runner has ended well.
-const RESULT: Duration = Duration::from_secs(30);
-/// For a runner to exit once its job is over or it is dismissed, and for the agent of one that has no job to answer.
-const EXIT: Duration = Duration::from_secs(60);
-/// A worker on which a runner did not start is kept for so long, so that the next try gets another one.
-const KEPT: Duration = Duration::from_secs(3);
-/// Between two looks at a lease, and for the first answer of its agent.
-const LOOK: Duration = Duration::from_secs(10);
-/// Between two tries at something that a runner waits for.
-const AGAIN: Duration = Duration::from_secs(1);
-/// The delay before a refused removal is tried again, and before a new job is first checked against the server.
-const RECHECK_DELAY: Duration = Duration::from_secs(5);
-/// The longest interval between two questions to the server about a busy runner.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// Bytes of a runner's output that are kept for a message.
-const TAIL: usize = 600;
-
+/// A runner's position in its lifecycle.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Stage {
     #[default]
@@ -68,72 +30,39 @@ pub(super) enum Stage {
     Returned,
 }
 
-/// For how long a condition has held each time that it was looked at.
+/// Measures how long a condition has held continuously across repeated checks.
 #[derive(Debug, Default)]
 pub(super) struct Stopwatch(Cell<Option<Instant>>);
 
 impl Stopwatch {
-    /// None where it does not hold.
-    pub(super) fn lasted(&self, holds: bool) -> Option<Duration> {
+    /// Records whether the condition holds now. Returns how long it has held, or `None` if it does not.
+    pub(super) fn held_for(&self, holds: bool) -> Option<Duration> {
         self.0.set(holds.then(|| self.0.get().unwrap_or_else(Instant::now)));
         self.0.get().map(|since| since.elapsed())
     }
 }
 
-/// Schedules a repeated question to the server: soon after the first time, and then at the regular interval.
-#[derive(Debug, Default)]
-struct Recheck {
-    next: Option<Instant>,
-}
-
-impl Recheck {
-    /// Returns `true` if it is time to ask again. The first call only starts the timer.
-    fn is_due(&mut self) -> bool {
-        let now = Instant::now();
-        let is_due = now >= *self.next.get_or_insert(now + RECHECK_DELAY);
-        if is_due {
-            self.next = Some(now + RECHECK_INTERVAL);
-        }
-        is_due
-    }
-}
-
-/// A runner, as its own future and the control loop share it.
+/// The state of one runner, shared between its lifecycle future and the control loop.
 #[derive(Debug, Default)]
 pub(super) struct Runner {
     pub(super) registration: RefCell<Registration>,
-    /// The lease of one that an earlier start of the engine has left.
+    /// The lease of a runner that was taken over from an earlier run of the engine.
     adopted: Option<Lease>,
     stage: Cell<Stage>,
     is_dismissed: Cell<bool>,
-    /// The source refused to dismiss the runner because it may be busy.
+    /// Whether the source refused to dismiss the runner because it may be busy.
     is_removal_refused: Cell<bool>,
-    /// The server says that the runner's job is over, but has not reported a result.
+    /// Whether the server says that the runner's job is over, without having reported a result.
     has_job_ended: Cell<bool>,
-    /// Its agent does not answer the cluster.
-    is_silent: Cell<bool>,
-    /// The end of its output.
+    /// Whether the worker's agent has stopped responding to the cluster.
+    is_agent_silent: Cell<bool>,
+    /// The last bytes of the runner's output.
     tail: RefCell<Vec<u8>>,
-    /// It has a job or a result, or is dismissed.
-    news: Notify,
+    /// Wakes the lifecycle future when the runner gets a job or a result, or is dismissed.
+    wakeup: Notify,
     pub(super) surplus: Stopwatch,
     pub(super) idle: Stopwatch,
     pub(super) needed: Stopwatch,
-}
-
-/// How a runner has ended.
-#[derive(Debug)]
-enum End {
-    /// With this status, after so long.
-    Exited(u8, Duration),
-    /// It was not needed.
-    Dismissed,
-    /// The worker would not start it.
-    NotStarted(String),
-    /// The server would not register it.
-    NotRegistered(ServerError),
-    /// Its lease has ended, or it was given up.
-    Lost(String),
 }
 
 impl Runner {
@@ -176,30 +105,30 @@ impl Runner {
     pub(super) fn state_without_job(&self) -> State<'static> {
         match self.stage() {
             Stage::Started if self.may_have_job() => State::Busy(""),
-            _ if self.is_dismissed.get() || self.is_silent.get() => State::Leaving,
+            _ if self.is_dismissed.get() || self.is_agent_silent.get() => State::Leaving,
             Stage::Leasing => State::Leasing,
-            // One that has just ended may have had the job that is still listed.
+            // A runner that has just exited may have run a job that is still listed as waiting, so it counts as idle.
             Stage::Starting | Stage::Started | Stage::Ending => State::Idle,
             Stage::Returned => State::Leaving,
         }
     }
 
-    /// Has it leave, unless it has a job.
+    /// Asks the runner to shut down. Does nothing if it has a job.
     pub(super) fn dismiss(&self) {
         if self.job().is_none() && !self.is_dismissed.replace(true) {
-            self.news.notify_one();
+            self.wakeup.notify_one();
         }
     }
 
-    /// Notes its job. A result stays: a poll may be older than it.
-    pub(super) fn tell(&self, job: Job) {
+    /// Records the runner's job. A known result is never overwritten, because a poll may return older data.
+    pub(super) fn set_job(&self, job: Job) {
         if self.job().is_none_or(|known| known != job && known.result.is_none()) {
             self.registration.borrow_mut().job = Some(job);
-            self.news.notify_one();
+            self.wakeup.notify_one();
         }
     }
 
-    pub(super) fn last_words(&self) -> String {
+    pub(super) fn output_tail(&self) -> String {
         let tail = String::from_utf8_lossy(&self.tail.borrow()).split_whitespace().collect::<Vec<_>>().join(" ");
         if tail.is_empty() { "nothing".to_owned() } else { line(&tail).into_owned() }
     }
@@ -208,401 +137,13 @@ impl Runner {
         self.registration.borrow().job.clone()
     }
 
-    fn known(&self) -> Registration {
+    fn snapshot(&self) -> Registration {
         self.registration.borrow().clone()
     }
 
     async fn dismissed(&self) {
         while !self.is_dismissed.get() {
-            self.news.notified().await;
+            self.wakeup.notified().await;
         }
     }
-}
-
-impl<S: Source> Engine<S> {
-    pub(super) async fn live(&self, runner: Rc<Runner>) {
-        let adopted = &runner.adopted;
-        let lease = match adopted {
-            Some(lease) => Some(lease.clone()),
-            None => self.lease(&runner).await,
-        };
-        if let Some(lease) = lease {
-            // Meanwhile `remuda logs` and `remuda shell` find it.
-            let stored = StoredLease::new(lease.key());
-            let end = match if adopted.is_some() { Ok(()) } else { self.start(&runner, &lease).await } {
-                Ok(()) => self.attend(&runner, &lease).await,
-                Err(end) => end,
-            };
-            self.finish(&runner, &lease, end).await;
-            drop(stored);
-            self.unregister(&runner).await;
-            self.store.remove(lease.key());
-        }
-        self.remove(&runner);
-    }
-
-    async fn lease(&self, runner: &Runner) -> Option<Lease> {
-        let wanted = runner.known().wanted;
-        let mut acquire = Acquire { ttl: Some(TTL), wait: WAIT, ..self.settings.acquire.clone() };
-        acquire.job = name_of(&wanted).unwrap_or(acquire.job);
-        acquire.job_labels = self.labels_of(&wanted);
-        acquire.priority = acquire.priority.saturating_add(wanted.priority);
-        let error = tokio::select! {
-            biased;
-            () = runner.dismissed() => return None,
-            lease = self.client.acquire(&acquire) => match lease {
-                Ok(lease) => {
-                    let worker = project::label_value(lease.worker().bare());
-                    let name = format!("{}-{:08x}", &worker[..worker.len().min(50)], rand::random::<u32>());
-                    runner.registration.borrow_mut().name = name;
-                    runner.stage.set(Stage::Starting);
-                    return Some(lease);
-                }
-                Err(error) => error,
-            },
-        };
-        self.back_off(&wanted.group, None);
-        tracing::warn!("no worker for {}: {}", title(&wanted), line(error.message()));
-        if error.is(reasons::JOB_KEY_FENCED.name)
-            && let Err(error) = self.source.refuse(&wanted, error.message()).await
-        {
-            self.complain(&error);
-        }
-        None
-    }
-
-    /// What was typed goes before what the source says.
-    fn labels_of(&self, job: &Job) -> HashMap<String, String> {
-        job.labels.clone().into_iter().chain(self.settings.acquire.job_labels.clone()).collect()
-    }
-
-    async fn start(&self, runner: &Runner, lease: &Lease) -> Result<(), End> {
-        let lost = |failure: Failure| End::Lost(failure.message());
-        let not_started = |failure: Failure| End::NotStarted(failure.message());
-        self.store.save(lease.key(), &runner.known()).map_err(lost)?;
-        let mut watched = lease.clone();
-        tokio::select! {
-            biased;
-            () = runner.dismissed() => return Err(End::Dismissed),
-            failure = run::lost(&mut watched) => return Err(lost(failure)),
-            sent = self.prepare(lease) => sent.map_err(not_started)?,
-        }
-        let launch = self.source.register(&runner.known()).await.map_err(End::NotRegistered)?;
-        let Some(mut launch) = launch else {
-            self.forget(&runner.known().wanted);
-            return Err(End::Dismissed);
-        };
-        let job = launch.job.take();
-        let (command, env) = self.settings.software.command(launch, &self.settings.env);
-        let started = async { self.client.execution(lease.key())?.merging_output().start(command, env, false).await };
-        started.await.map_err(|error| not_started(error.into()))?;
-        job.into_iter().for_each(|job| self.note_job(runner, job));
-        runner.stage.set(Stage::Started);
-        Ok(())
-    }
-
-    /// Makes sure that the worker's agent answers, which other calls would wait a minute for, and sends the software.
-    async fn prepare(&self, lease: &Lease) -> Result<(), Failure> {
-        let execution = self.client.execution(lease.key())?;
-        if timeout(LOOK, execution.standing()).await.is_err() {
-            return Err(Failure::other("its agent does not answer this machine"));
-        }
-        self.settings.software.send(&self.client, lease).await
-    }
-
-    /// How the lease stands, by a renewal of its own: the library's come only every few minutes. None where nobody answers.
-    async fn standing(&self, lease: &Lease) -> Option<Result<RenewalResult, End>> {
-        let renewed = self.client.renew(lease.key(), None).await.ok()?;
-        Some(match &*renewed.refused {
-            _ if renewed.interrupted => Err(End::Lost("its host was restarted".to_owned())),
-            "" => Ok(renewed),
-            _ => Err(End::Lost(renewed.detail)),
-        })
-    }
-
-    /// Follows the runner to its end. Its output must be read all the time, or it would wait.
-    async fn attend(&self, runner: &Runner, lease: &Lease) -> End {
-        let execution = match self.client.execution(lease.key()) {
-            Ok(execution) => execution,
-            Err(error) => return End::Lost(error.message().to_owned()),
-        };
-        let end = tokio::select! {
-            end = read(runner, &execution) => end,
-            end = self.look_after(runner, lease, &execution) => end,
-        };
-        match end {
-            // So it also ends when somebody stops its job.
-            End::Exited(1.., _) => self.standing(lease).await.and_then(Result::err).unwrap_or(end),
-            end => end,
-        }
-    }
-
-    /// Passes news on, dismisses the runner, and ends where it is to be given up.
-    async fn look_after(&self, runner: &Runner, lease: &Lease, execution: &Execution) -> End {
-        let (mut described, mut is_signalled) = (None, false);
-        let [looked, silent, over] = <[Stopwatch; 3]>::default();
-        // It keeps the name under which it has waited, unless it may stay for any other job.
-        let expected = Some(runner.known().wanted).filter(|_| self.settings.min_idle == 0);
-        let mut removal_retry = Recheck::default();
-        let mut job_check = Recheck::default();
-        loop {
-            let known = runner.known();
-            if described.as_ref() != Some(&known) && self.describe(lease, &known, expected.as_ref()).await {
-                if let Some(job) = known.job.as_ref().filter(|job| !job.name.is_empty() && job.result.is_none()) {
-                    tracing::info!("{} runs on {}", title(job), cells::short(lease.worker().as_str()));
-                }
-                if let Err(failure) = self.store.save(lease.key(), &known) {
-                    tracing::warn!("{}", failure.message());
-                }
-                described = Some(known.clone());
-            }
-            if looked.lasted(true).is_some_and(|time| time > LOOK) {
-                looked.lasted(false);
-                match self.standing(lease).await {
-                    Some(Ok(standing)) => {
-                        runner.is_silent.set(standing.agent_silent);
-                        standing.draining.iter().for_each(|_| runner.dismiss());
-                    }
-                    Some(Err(end)) => return end,
-                    None => {}
-                }
-            }
-            let should_dismiss = runner.is_dismissed.get() && known.job.is_none() && !is_signalled;
-            if should_dismiss && (!runner.may_have_job() || removal_retry.is_due()) {
-                match self.source.dismiss(&known).await {
-                    Ok(Dismissal::Removed) => return End::Dismissed,
-                    Ok(Dismissal::Signal(signal)) => {
-                        is_signalled =
-                            matches!(timeout(5 * AGAIN, execution.signal(signal.as_raw())).await, Ok(Ok(())));
-                    }
-                    Ok(Dismissal::Busy) => self.note_refused_removal(runner),
-                    Err(error) => self.complain(&error),
-                }
-            }
-            if known.job.as_ref().is_some_and(|job| job.result.is_none())
-                && job_check.is_due()
-                && let Some(end) = self.check_job(runner).await
-            {
-                return end;
-            }
-            let is_over = known.job.is_some() && !runner.has_running_job();
-            let is_known_idle =
-                known.job.is_none() && !runner.may_have_job() && self.has_server() && self.is_answered();
-            let patience = if is_known_idle { EXIT } else { TTL };
-            if silent.lasted(runner.is_silent.get()).is_some_and(|time| is_over || time > patience) {
-                return End::Lost("its host does not answer".to_owned());
-            }
-            if over.lasted(is_over || (is_signalled && is_known_idle)).is_some_and(|time| time > EXIT) {
-                return End::Lost("it has nothing to do, and does not exit".to_owned());
-            }
-            let _ = timeout(AGAIN, runner.news.notified()).await;
-        }
-    }
-
-    fn note_refused_removal(&self, runner: &Runner) {
-        if !runner.is_removal_refused.replace(true) && runner.may_have_job() && self.has_server() {
-            let name = runner.known().name;
-            tracing::info!("the server reports {name} as busy without naming a job; its removal will be tried again");
-        }
-    }
-
-    /// Checks a runner's job against the server. Returns the runner's end if it has to be given up at once.
-    async fn check_job(&self, runner: &Runner) -> Option<End> {
-        let status = self.source.job_status(&runner.known()).await.inspect_err(|error| self.complain(error)).ok()?;
-        runner.has_job_ended.set(status == JobStatus::Ended);
-        if status == JobStatus::Running {
-            self.note_working_runner();
-        }
-        (status == JobStatus::Requeued)
-            .then(|| End::NotStarted(format!("it did not take its job in time, and said: {}", runner.last_words())))
-    }
-
-    /// Tells the cluster whose lease it is. False: that is to be tried again.
-    async fn describe(&self, lease: &Lease, runner: &Registration, expected: Option<&Job>) -> bool {
-        let name = runner
-            .job
-            .as_ref()
-            .or(expected)
-            .and_then(name_of)
-            .map_or_else(|| runner.name.clone(), |name| name.to_string());
-        let mut labels = runner.job.as_ref().map(|job| self.labels_of(job)).unwrap_or_default();
-        labels.insert("runner".to_owned(), runner.name.clone());
-        let result = runner.job.as_ref().and_then(|job| job.result);
-        labels.extend(result.map(|result| ("job-result".to_owned(), result.word().to_owned())));
-        // A cluster of an earlier release refuses it, and lists the job as it was acquired.
-        !self.client.describe_job(lease.key(), &name, labels).await.is_err_and(|error| is_away(&error))
-    }
-
-    /// Finds out what the runner has done, says so, and returns the worker.
-    async fn finish(&self, runner: &Runner, lease: &Lease, end: End) {
-        let has_run = runner.stage.replace(Stage::Ending) == Stage::Started && !matches!(end, End::Dismissed);
-        let status = if let End::Exited(status, _) = &end { Some(*status) } else { None };
-        let had_assigned_job = runner.job().is_some();
-        if has_run {
-            self.learn_outcome(runner, status).await;
-        }
-        let (mut known, is_dismissed) = (runner.known(), runner.is_dismissed.get());
-        // Even a successful exit is a failed start if the job that the runner was launched for is still waiting.
-        let is_failed_start = |status, took| had_assigned_job || (status != 0 && (took < EARLY || self.has_server()));
-        let end = match end {
-            End::Exited(status, took) if known.job.is_none() && !is_dismissed && is_failed_start(status, took) => {
-                End::NotStarted(format!("it ended with status {status}, and said: {}", runner.last_words()))
-            }
-            // By our signal.
-            End::Exited(129.., _) if known.job.is_none() && is_dismissed => End::Dismissed,
-            end => end,
-        };
-        // The pool's `faults.exit_codes` takes a status for a verdict on the worker. Only the user's own command can mean that.
-        let status = status.filter(|_| !self.has_server() && !matches!(end, End::Dismissed));
-        self.report(runner, lease, &end);
-        let has_left_job_waiting = has_run && known.job.is_none();
-        // Without a server, a runner that was started may have run a job that nobody has reported.
-        let is_unused = known.job.is_none()
-            && match end {
-                End::Dismissed | End::NotRegistered(_) => true,
-                End::NotStarted(_) => status.is_none(),
-                End::Exited(..) | End::Lost(_) => !has_run || (self.has_server() && !runner.may_have_job()),
-            };
-        if !matches!(end, End::Exited(..) | End::Dismissed) {
-            known.job.get_or_insert(Job { result: Some(JobResult::Failed), ..Job::default() });
-        }
-        let mut keep = Duration::ZERO;
-        match end {
-            End::NotStarted(why) => {
-                runner.is_dismissed.set(true);
-                keep = KEPT;
-                if has_left_job_waiting
-                    && let Err(error) = self.source.start_failed(&known.wanted, &why, self.has_working_runners()).await
-                {
-                    self.complain(&error);
-                }
-            }
-            // One that exits at once, again and again, must not keep the pool busy.
-            End::Exited(_, took) if known.job.is_none() && !is_dismissed => keep = AGAIN.saturating_sub(took),
-            _ => {}
-        }
-        tokio::join!(self.describe(lease, &known, None), sleep(keep));
-        let return_worker = async || match is_unused {
-            true => self.client.return_unused(lease.key()).await,
-            false => self.client.begin_return_of(lease.key(), JobOutcome::Success, status).await,
-        };
-        while let Err(WorkerReturnError::Unfinished { .. }) = return_worker().await {
-            sleep(AGAIN).await;
-        }
-        self.client.let_go(lease);
-        runner.stage.set(Stage::Returned);
-        self.changed.notify_one();
-    }
-
-    /// Logs and counts a runner's end, and has its group wait after a failure.
-    fn report(&self, runner: &Runner, lease: &Lease, end: &End) {
-        let (Registration { name, wanted, job }, worker) = (runner.known(), cells::short(lease.worker().as_str()));
-        self.metrics.ended(matches!(end, End::NotStarted(_)), job.is_some());
-        match (end, job) {
-            (End::NotStarted(why), _) => {
-                let pause = self.back_off(&wanted.group, None).as_secs_f32().ceil();
-                tracing::warn!(
-                    "{name} did not start on {worker}: {}. Next try in {pause} s",
-                    line(why).trim_end_matches('.')
-                );
-            }
-            (End::NotRegistered(error), _) => {
-                self.back_off(&wanted.group, error.retry_after);
-                self.complain(error);
-            }
-            (End::Lost(why), job) => {
-                self.back_off(&wanted.group, None);
-                let job = job.map(|job| format!(" with {}", title(&job))).unwrap_or_default();
-                tracing::warn!("{name} on {worker} is given up{job}: {}", line(why));
-            }
-            (End::Exited(..), Some(job)) => {
-                self.succeeded(&wanted.group);
-                let result = job.result.map_or("its result is not known", JobResult::word);
-                tracing::info!("{} on {worker}: {result}", title(&job));
-            }
-            (End::Exited(status, _), None) if *status != 0 || !runner.is_dismissed.get() => {
-                if !self.has_server() {
-                    self.succeeded(&wanted.group);
-                }
-                tracing::info!("{name} on {worker} has ended with status {status}, and said: {}", runner.last_words());
-            }
-            (End::Exited(..) | End::Dismissed, _) => tracing::info!("{name} on {worker} has left"),
-        }
-    }
-
-    async fn learn_outcome(&self, runner: &Runner, status: Option<u8>) {
-        // Of a runner that has died the server learns only after minutes.
-        let until = Instant::now() + if status == Some(0) { RESULT } else { Duration::ZERO };
-        while runner.job().is_none_or(|job| job.result.is_none()) {
-            match self.source.outcome(&runner.known(), status).await {
-                Ok(Some(job)) => self.note_job(runner, job),
-                Ok(None) => {
-                    runner.registration.borrow_mut().job = None;
-                    return;
-                }
-                Err(error) => self.complain(&error),
-            }
-            if Instant::now() >= until {
-                break;
-            }
-            if runner.job().is_none_or(|job| job.result.is_none()) {
-                let _ = timeout(AGAIN, runner.news.notified()).await;
-            }
-        }
-        if let Some(job) = runner.registration.borrow_mut().job.as_mut().filter(|_| status != Some(0)) {
-            job.result.get_or_insert(JobResult::Failed);
-        }
-    }
-
-    /// For as long as it takes: the server may be away, or take a dead runner for busy.
-    async fn unregister(&self, runner: &Runner) {
-        for failures in 1.. {
-            let Err(error) = self.source.unregister(&runner.known()).await else { return };
-            if failures == 1 {
-                self.complain(&error);
-            }
-            sleep(pause(failures).max(error.retry_after.unwrap_or_default())).await;
-        }
-    }
-}
-
-async fn read(runner: &Runner, execution: &Execution) -> End {
-    let mut attachment = execution.attach();
-    while let Some(output) = attachment.next().await {
-        match output {
-            Ok(Output::Stdout(data) | Output::Stderr(data)) => {
-                let mut tail = runner.tail.borrow_mut();
-                tail.extend(data);
-                let cut = tail.len().saturating_sub(TAIL);
-                tail.drain(..cut);
-            }
-            Ok(Output::Exit(exit)) if !exit.failure.is_empty() => return End::NotStarted(exit.failure),
-            Ok(Output::Exit(exit)) => {
-                let took = exit.took.and_then(|took| took.try_into().ok()).unwrap_or_default();
-                return End::Exited(run::status(&exit), took);
-            }
-            Ok(Output::Dropped(_)) => {}
-            // The job goes on without its agent.
-            Err(error) if is_away(&error) => sleep(AGAIN).await,
-            Err(error) => return End::Lost(error.message().to_owned()),
-        }
-    }
-    End::Lost("its output has ended without an exit status".to_owned())
-}
-
-fn is_away(error: &remuda_client::Error) -> bool {
-    !error.said_by_cluster() || matches!(error.code(), tonic::Code::Unavailable | tonic::Code::DeadlineExceeded)
-}
-
-/// What the id of a job in the cluster can have of its name.
-fn name_of(job: &Job) -> Option<JobId> {
-    let name = job.name.split(|letter: char| letter.is_control()).collect::<Vec<_>>().join(" ");
-    name[..name.floor_char_boundary(128)].trim().parse().ok()
-}
-
-/// A job in a line of the log.
-fn title(job: &Job) -> String {
-    let of = crate::jobs::origin(&job.labels.clone().into_iter().collect()).map(|origin| format!(" of {origin}"));
-    let name = if job.name.is_empty() { "a job" } else { &job.name };
-    line(&format!("{name}{}", of.unwrap_or_default())).into_owned()
 }

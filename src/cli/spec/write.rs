@@ -1,9 +1,8 @@
-//! Pool settings as they are typed: the TOML that `pool apply` takes.
+//! Formats pool settings as the TOML that `pool apply` accepts.
 //!
-//! Invariants
-//! * What is written, read again, gives the same pool.
+//! # Invariants
 //!
-//! Never here: reading, see `spec.rs`.
+//! * Parsing the output yields the same pool.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,14 +11,14 @@ use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, ReflectMessage as _, 
 use remuda_wire::convert::pool::{create_in, spec_out};
 use remuda_wire::v1::{CreatePoolRequest, PoolSpec};
 
-use super::{DURATION, empty_spec, is_size, spec_of, word_of};
+use super::{DURATION, empty_spec, enum_value_name, is_size, to_spec};
 use crate::output;
 
-/// The way to a setting: fields, each with the item that is meant where it is a list.
-type Way = Vec<(FieldDescriptor, Option<usize>)>;
+/// The path to a setting: a sequence of fields, each with an index if the field is a list.
+type FieldPath = Vec<(FieldDescriptor, Option<usize>)>;
 
-/// A file with this pool. Unless `all` are wanted, it has only the settings that differ from their defaults.
-pub(crate) fn file(name: &str, spec: &PoolSpec, all: bool) -> String {
+/// Formats a pool as a pool file. Unless `all` is set, only the settings that differ from their defaults are included.
+pub(crate) fn format_file(name: &str, spec: &PoolSpec, all: bool) -> String {
     let mut spec = spec.clone();
     if let Some(breaker) = &mut spec.breaker {
         // Replicas of earlier releases omit this field, and always suspend probes.
@@ -28,15 +27,17 @@ pub(crate) fn file(name: &str, spec: &PoolSpec, all: bool) -> String {
     let spec = &spec;
     let mut message = dynamic(spec);
     if all {
-        // The steps that follow from hooks are not to be given beside them.
-        drop_defaults(&mut message, spec, |way| {
-            way.last().is_some_and(|(field, _)| field.name() == "steps" && has_hooks(spec))
+        // Omit the steps that are derived from hooks, because a file must not specify both.
+        drop_defaults(&mut message, spec, |field_path| {
+            field_path.last().is_some_and(|(field, _)| field.name() == "steps" && has_hooks(spec))
         });
     } else {
-        // An empty `breaker` table would also mean that probes are suspended, but no reader would guess that.
-        drop_defaults(&mut message, spec, |way| way.last().is_none_or(|(field, _)| field.name() != "suspend_probes"));
+        // Keep `suspend_probes`. An empty `breaker` table would imply it, but no reader would guess that.
+        drop_defaults(&mut message, spec, |field_path| {
+            field_path.last().is_none_or(|(field, _)| field.name() != "suspend_probes")
+        });
     }
-    let mut tables: Vec<(String, Vec<String>)> = vec![(String::new(), vec![format!("name = {}", text(name))])];
+    let mut tables: Vec<(String, Vec<String>)> = vec![(String::new(), vec![format!("name = {}", quote(name))])];
     for (path, value) in settings(&message, "") {
         let (table, key) = path.split_once('.').unwrap_or(("", &path));
         let line = format!("{key} = {value}");
@@ -53,7 +54,7 @@ pub(crate) fn file(name: &str, spec: &PoolSpec, all: bool) -> String {
         .join("\n\n")
 }
 
-/// The settings that differ, a line for each.
+/// Describes the settings that differ between two specs, one line each.
 pub(crate) fn changes(from: &PoolSpec, to: &PoolSpec) -> Vec<String> {
     let [from, to] = [from, to].map(|spec| BTreeMap::from_iter(settings(&dynamic(spec), "")));
     let shown = |value: Option<&String>| value.map_or_else(|| "unset".to_owned(), |value| value.replace('\n', "\n  "));
@@ -71,19 +72,19 @@ fn dynamic(spec: &PoolSpec) -> DynamicMessage {
     message
 }
 
-/// Leaves out each setting that a replica would fill in with the same value. It is tried, since some defaults follow from other
-/// settings: those of the cleaning's steps and times from its hooks.
-fn drop_defaults(message: &mut DynamicMessage, whole: &PoolSpec, may_go: impl Fn(&Way) -> bool) {
-    let gives_whole = |message: &DynamicMessage| {
-        let request = CreatePoolRequest { pool_id: "p".to_owned(), spec: Some(spec_of(message)), ..Default::default() };
+/// Removes each setting that a replica would fill in with the same value. Each removal is tested, because some defaults
+/// depend on other settings. For example, the cleaning steps and timeouts follow from the hooks.
+fn drop_defaults(message: &mut DynamicMessage, whole: &PoolSpec, may_remove: impl Fn(&FieldPath) -> bool) {
+    let yields_same_spec = |message: &DynamicMessage| {
+        let request = CreatePoolRequest { pool_id: "p".to_owned(), spec: Some(to_spec(message)), ..Default::default() };
         create_in(&request).is_ok_and(|(_, made, _)| spec_out(&made) == *whole)
     };
     loop {
         let before = message.clone();
-        for way in ways(&before, &Way::new()).into_iter().filter(&may_go) {
+        for field_path in field_paths(&before, &FieldPath::new()).into_iter().filter(&may_remove) {
             let mut without = message.clone();
-            clear(&mut without, &way);
-            if gives_whole(&without) {
+            clear(&mut without, &field_path);
+            if yields_same_spec(&without) {
                 *message = without;
             }
         }
@@ -93,25 +94,26 @@ fn drop_defaults(message: &mut DynamicMessage, whole: &PoolSpec, may_go: impl Fn
     }
 }
 
-/// To each field that is set, tables before what is in them.
-fn ways(message: &DynamicMessage, above: &Way) -> Vec<Way> {
+/// Returns the path of every field that is set, listing each table before its contents.
+fn field_paths(message: &DynamicMessage, parent: &FieldPath) -> Vec<FieldPath> {
     let mut found = Vec::new();
     for (field, value) in message.fields() {
-        let way = |item| above.iter().cloned().chain([(field.clone(), item)]).collect::<Way>();
-        found.push(way(None));
+        let field_path = |item| parent.iter().cloned().chain([(field.clone(), item)]).collect::<FieldPath>();
+        found.push(field_path(None));
         let tables: Vec<_> = match value {
             Value::List(items) => items.iter().enumerate().map(|(number, item)| (Some(number), item)).collect(),
             value => vec![(None, value)],
         };
         for (item, value) in tables {
-            found.extend(table_of(value).into_iter().flat_map(|table| ways(table, &way(item))));
+            found.extend(table_of(value).into_iter().flat_map(|table| field_paths(table, &field_path(item))));
         }
     }
     found
 }
 
-fn clear(message: &mut DynamicMessage, way: &[(FieldDescriptor, Option<usize>)]) {
-    let Some(((field, item), rest)) = way.split_first().filter(|((field, _), _)| message.has_field(field)) else {
+fn clear(message: &mut DynamicMessage, field_path: &[(FieldDescriptor, Option<usize>)]) {
+    let Some(((field, item), rest)) = field_path.split_first().filter(|((field, _), _)| message.has_field(field))
+    else {
         return;
     };
     if rest.is_empty() {
@@ -131,10 +133,10 @@ fn table_of(value: &Value) -> Option<&DynamicMessage> {
     value.as_message().filter(|message| message.descriptor().full_name() != DURATION)
 }
 
-/// Each setting by its dotted path, with its value as TOML.
-fn settings(message: &DynamicMessage, above: &str) -> Vec<(String, String)> {
+/// Lists each setting's dotted path together with its value in TOML.
+fn settings(message: &DynamicMessage, parent: &str) -> Vec<(String, String)> {
     let one = |(field, value): (FieldDescriptor, &Value)| {
-        let path = format!("{above}{}", field.name());
+        let path = format!("{parent}{}", field.name());
         match table_of(value).filter(|table| table.fields().next().is_some()) {
             Some(table) => settings(table, &format!("{path}.")),
             None => vec![(path, toml(&field, value, true))],
@@ -143,18 +145,18 @@ fn settings(message: &DynamicMessage, above: &str) -> Vec<(String, String)> {
     message.fields().flat_map(one).collect()
 }
 
-/// `has_room`: it may take several lines.
-fn toml(field: &FieldDescriptor, value: &Value, has_room: bool) -> String {
+/// Formats a value as TOML. If `multiline` is set, a list of tables gets one line per item.
+fn toml(field: &FieldDescriptor, value: &Value, multiline: bool) -> String {
     match value {
         Value::List(items) => {
-            let has_lines = has_room && items.iter().any(|item| table_of(item).is_some());
+            let has_lines = multiline && items.iter().any(|item| table_of(item).is_some());
             let items: Vec<String> = items.iter().map(|item| toml(field, item, false)).collect();
             if has_lines { format!("[\n  {},\n]", items.join(",\n  ")) } else { format!("[{}]", items.join(", ")) }
         }
         Value::Message(message) if table_of(value).is_none() => {
             let duration = message.transcode_to::<prost_types::Duration>().ok();
             let duration = duration.and_then(|duration| Duration::try_from(duration).ok()).unwrap_or_default();
-            text(&duration_text(duration))
+            quote(&duration_text(duration))
         }
         Value::Message(table) => {
             let pairs =
@@ -163,16 +165,18 @@ fn toml(field: &FieldDescriptor, value: &Value, has_room: bool) -> String {
             if pairs.is_empty() { "{}".to_owned() } else { format!("{{{pairs} }}") }
         }
         Value::EnumNumber(number) => match field.kind() {
-            Kind::Enum(words) => words.get_value(*number).map_or(number.to_string(), |it| text(&word_of(&words, &it))),
+            Kind::Enum(words) => {
+                words.get_value(*number).map_or(number.to_string(), |it| quote(&enum_value_name(&words, &it)))
+            }
             _ => number.to_string(),
         },
         Value::U64(bytes) if is_size(field.name()) => size(*bytes),
-        Value::String(string) => text(string),
+        Value::String(string) => quote(string),
         other => other.to_string(),
     }
 }
 
-/// In days at most: the library's months and years have odd lengths.
+/// Formats a duration with days as the largest unit, because humantime's months and years have irregular lengths.
 fn duration_text(duration: Duration) -> String {
     const DAY: u64 = 86_400;
     let (days, rest) = (duration.as_secs() / DAY, duration - Duration::from_secs(duration.as_secs() / DAY * DAY));
@@ -183,7 +187,7 @@ fn duration_text(duration: Duration) -> String {
     }
 }
 
-/// With the largest unit that leaves no rest.
+/// Formats a byte count with the largest unit that divides it exactly.
 fn size(bytes: u64) -> String {
     let units = [
         (1 << 40, "TiB"),
@@ -194,11 +198,11 @@ fn size(bytes: u64) -> String {
         (1_000_000, "MB"),
     ];
     let unit = units.into_iter().find(|(unit, _): &(u64, _)| bytes > 0 && bytes.is_multiple_of(*unit));
-    unit.map_or(bytes.to_string(), |(unit, name)| text(&format!("{}{name}", bytes / unit)))
+    unit.map_or(bytes.to_string(), |(unit, name)| quote(&format!("{}{name}", bytes / unit)))
 }
 
-/// A string of JSON is one of TOML, and has nothing that a terminal obeys.
-fn text(text: &str) -> String {
+/// Quotes a string for TOML. JSON string syntax is valid TOML, and also escapes terminal control characters.
+fn quote(text: &str) -> String {
     output::compact(&text.into())
 }
 
@@ -206,9 +210,9 @@ fn text(text: &str) -> String {
 mod tests {
     use super::*;
 
-    /// As a replica answers it.
-    fn made(file: &str) -> PoolSpec {
-        let spec = crate::spec::file("pools.toml".as_ref(), file)
+    /// Parses a pool file and returns the spec as a replica would report it, with defaults filled in.
+    fn with_defaults(file: &str) -> PoolSpec {
+        let spec = crate::spec::parse_file("pools.toml".as_ref(), file)
             .unwrap_or_else(|wrong| panic!("{wrong:?}\n{file}"))
             .remove(0)
             .spec;
@@ -216,7 +220,7 @@ mod tests {
         spec_out(&create_in(&request).unwrap_or_else(|wrong| panic!("{wrong:?}\n{file}")).1)
     }
 
-    const TYPED: &str = r#"[[pool]]
+    const POOL_FILE: &str = r#"[[pool]]
 name = "ci"
 description = "a \"b\" \\ \u202e"
 choice = "least_used"
@@ -238,28 +242,28 @@ probes = [
 ]"#;
 
     #[test]
-    fn a_pool_is_written_as_it_was_typed() {
-        assert_eq!(file("ci", &made(TYPED), false), TYPED);
+    fn pool_file_round_trips() {
+        assert_eq!(format_file("ci", &with_defaults(POOL_FILE), false), POOL_FILE);
         let plain = "[[pool]]\nname = \"ci\"";
-        assert_eq!(file("ci", &made(plain), false), plain);
+        assert_eq!(format_file("ci", &with_defaults(plain), false), plain);
     }
 
     #[test]
     fn all_settings_read_again_give_the_same_pool() {
         let steps = "[[pool]]\nname = \"ci\"\n[[pool.cleaning.steps]]\nname = \"a\"\nkind = \"stop\"";
-        for typed in [TYPED, steps, "[[pool]]\nname = \"ci\"", "[[pool]]\nname = \"ci\"\ncleaning.baseline = {}"] {
-            let spec = made(typed);
+        for typed in [POOL_FILE, steps, "[[pool]]\nname = \"ci\"", "[[pool]]\nname = \"ci\"\ncleaning.baseline = {}"] {
+            let spec = with_defaults(typed);
             for all in [false, true] {
-                assert_eq!(made(&file("ci", &spec, all)), spec, "{typed}");
+                assert_eq!(with_defaults(&format_file("ci", &spec, all)), spec, "{typed}");
             }
-            assert!(file("ci", &spec, true).contains("stop_grace = \"5s\""));
+            assert!(format_file("ci", &spec, true).contains("stop_grace = \"5s\""));
         }
     }
 
     #[test]
-    fn changes_have_the_names_that_are_typed() {
-        let new = made("[[pool]]\nname = \"ci\"\nmax_uses = 1000\nlease.stop_grace = \"1m\"");
-        let said = changes(&made("[[pool]]\nname = \"ci\""), &new);
-        assert_eq!(said, ["lease.stop_grace: \"5s\" -> \"1m\"", "max_uses: unset -> 1000"]);
+    fn changes_use_pool_file_key_names() {
+        let new = with_defaults("[[pool]]\nname = \"ci\"\nmax_uses = 1000\nlease.stop_grace = \"1m\"");
+        let lines = changes(&with_defaults("[[pool]]\nname = \"ci\""), &new);
+        assert_eq!(lines, ["lease.stop_grace: \"5s\" -> \"1m\"", "max_uses: unset -> 1000"]);
     }
 }

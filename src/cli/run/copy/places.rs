@@ -1,6 +1,4 @@
-//! What the words after `cp` name: paths here, and paths on a worker.
-//!
-//! Never here: whether anything is there.
+//! Parses the arguments of `remuda cp` into local paths and paths on a worker.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
@@ -8,34 +6,35 @@ use std::path::Path;
 
 use crate::failure::Failure;
 
-/// Which way files are copied.
+/// The direction of a copy.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Way {
+pub(super) enum CopyDirection {
     ToWorker,
     FromWorker,
 }
 
-/// What is to be copied, and where to.
+/// The sources and destination of a copy.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Places {
-    pub(super) way: Way,
-    /// As it was named; none for that of the lease file.
+pub(super) struct CopyPaths {
+    pub(super) direction: CopyDirection,
+    /// The worker as the user named it, or `None` to use the one in the lease file.
     pub(super) worker: Option<String>,
     pub(super) from: Vec<OsString>,
     pub(super) to: OsString,
 }
 
-/// A word as it can be read.
+/// One `cp` argument, with its possible interpretations.
 #[derive(Debug, Clone, Copy)]
-struct Word<'a> {
+struct PathArg<'a> {
     typed: &'a OsStr,
-    /// The worker and the path there, if it can name one.
-    there: Option<(&'a str, &'a OsStr)>,
-    /// It can also be a path here: `POOL/WORKER:PATH` looks like one with a colon in its last name.
-    is_open: bool,
+    /// The worker and the path on it, if the argument can be read as a remote path.
+    remote: Option<(&'a str, &'a OsStr)>,
+    /// Whether the argument could also be local. `POOL/WORKER:PATH` looks like a local path with a colon in its file
+    /// name.
+    is_ambiguous: bool,
 }
 
-impl<'a> Word<'a> {
+impl<'a> PathArg<'a> {
     fn new(typed: &'a OsStr) -> Self {
         let bytes = typed.as_bytes();
         let colon = bytes.iter().position(|byte| *byte == b':');
@@ -44,65 +43,71 @@ impl<'a> Word<'a> {
             Some((worker, OsStr::from_bytes(&bytes[colon + 1..])))
         });
         let slashes = parted.map_or(0, |(worker, _)| worker.matches('/').count());
-        // POOL/WORKER, or pools/POOL/workers/WORKER.
+        // A worker is named as `WORKER`, `POOL/WORKER` or `pools/POOL/workers/WORKER`.
         let is_worker = |worker: &str| {
             !worker.starts_with(['.', '/', '~']) && (slashes < 2 || slashes == 3 && worker.starts_with("pools/"))
         };
-        Self { typed, there: parted.filter(|(worker, _)| is_worker(worker)), is_open: slashes > 0 }
+        Self { typed, remote: parted.filter(|(worker, _)| is_worker(worker)), is_ambiguous: slashes > 0 }
     }
 
-    fn is_here(self) -> bool {
-        self.there.is_none()
+    fn is_local(self) -> bool {
+        self.remote.is_none()
     }
 
-    fn is_there(self) -> bool {
-        self.there.is_some() && !self.is_open
+    fn is_remote(self) -> bool {
+        self.remote.is_some() && !self.is_ambiguous
     }
 }
 
-impl Places {
+impl CopyPaths {
     pub(super) fn new(from: &[OsString], to: &OsStr) -> Result<Self, Failure> {
-        let (words, target): (Vec<Word<'_>>, _) = (from.iter().map(|word| Word::new(word)).collect(), Word::new(to));
-        // What can be read in two ways is the opposite of what is certain.
-        let goes_there = if target.is_here() || words.iter().any(|word| word.is_there()) {
+        let (sources, target): (Vec<PathArg<'_>>, _) =
+            (from.iter().map(|word| PathArg::new(word)).collect(), PathArg::new(to));
+        // If one side is clearly local or remote, an ambiguous argument on the other side must be the opposite.
+        let is_upload = if target.is_local() || sources.iter().any(|word| word.is_remote()) {
             false
-        } else if target.is_there() || words.iter().any(|word| word.is_here()) {
+        } else if target.is_remote() || sources.iter().any(|word| word.is_local()) {
             true
         } else {
-            words.iter().all(|word| Path::new(word.typed).exists())
+            sources.iter().all(|word| Path::new(word.typed).exists())
         };
-        let wrong = || {
-            let words = "one side must be on a worker, written as WORKER:PATH, and the other here; with ./ before it a name with a \
-                         colon is one here";
-            Failure::usage(words)
+        let invalid = || {
+            let sources = "one side must be on a worker, written as WORKER:PATH, and the other must be local; prefix a \
+                         local name that contains a colon with ./";
+            Failure::usage(sources)
         };
-        if goes_there {
-            let (worker, path) = target.there.ok_or_else(wrong)?;
-            if words.iter().any(|word| word.is_there()) {
-                return Err(wrong());
+        if is_upload {
+            let (worker, path) = target.remote.ok_or_else(invalid)?;
+            if sources.iter().any(|word| word.is_remote()) {
+                return Err(invalid());
             }
-            return Ok(Self { way: Way::ToWorker, worker: named(worker), from: from.to_vec(), to: there(path) });
+            return Ok(Self {
+                direction: CopyDirection::ToWorker,
+                worker: worker_name(worker),
+                from: from.to_vec(),
+                to: remote_path(path),
+            });
         }
-        if target.is_there() {
-            return Err(wrong());
+        if target.is_remote() {
+            return Err(invalid());
         }
-        let there_all: Option<Vec<_>> = words.iter().map(|word| word.there).collect();
-        let all = there_all.ok_or_else(wrong)?;
+        let remote_sources: Option<Vec<_>> = sources.iter().map(|word| word.remote).collect();
+        let all = remote_sources.ok_or_else(invalid)?;
         let worker = all.first().map_or("", |(worker, _)| worker);
         if all.iter().any(|(other, _)| *other != worker) {
             return Err(Failure::usage("all files must be on the same worker"));
         }
-        let from = all.iter().map(|(_, path)| there(path)).collect();
-        Ok(Self { way: Way::FromWorker, worker: named(worker), from, to: to.to_owned() })
+        let from = all.iter().map(|(_, path)| remote_path(path)).collect();
+        Ok(Self { direction: CopyDirection::FromWorker, worker: worker_name(worker), from, to: to.to_owned() })
     }
 }
 
-fn named(worker: &str) -> Option<String> {
+fn worker_name(worker: &str) -> Option<String> {
     Some(worker.to_owned()).filter(|worker| !worker.is_empty())
 }
 
-/// A path on the worker; nothing is the job's folder.
-fn there(path: &OsStr) -> OsString {
+/// Returns the path to use on the worker. An empty path means the job's working directory.
+fn remote_path(path: &OsStr) -> OsString {
     if path.is_empty() { OsString::from_vec(b".".to_vec()) } else { path.to_owned() }
 }
 
@@ -114,20 +119,21 @@ mod tests {
         let words: Vec<OsString> = words.iter().map(OsString::from).collect();
         let (to, from) = words.split_last()?;
         let text = |word: OsString| word.into_string().ok();
-        let places = Places::new(from, to).ok()?;
+        let places = CopyPaths::new(from, to).ok()?;
         let from = places.from.into_iter().map(text).collect::<Option<_>>()?;
-        Some((places.way == Way::ToWorker, places.worker, from, text(places.to)?))
+        Some((places.direction == CopyDirection::ToWorker, places.worker, from, text(places.to)?))
     }
 
     #[test]
-    fn a_word_names_a_path_here_or_on_a_worker() {
+    fn distinguishes_local_and_remote_paths() {
         for (typed, to_worker, worker, from, to) in [
             (&["src", "w-1:out"][..], true, Some("w-1"), &["src"][..], "out"),
             (&["src", "default/w-1:/tmp/"], true, Some("default/w-1"), &["src"], "/tmp/"),
             (&["a", "b", ":"], true, None, &["a", "b"], "."),
             (&["w-1:a", "w-1:b", "."], false, Some("w-1"), &["a", "b"], "."),
             (&["./a:b", ":-f"], true, None, &["./a:b"], "-f"),
-            // A name with a colon in a folder looks like a worker of a pool, and is none beside one that is certain.
+            // A local path with a colon looks like `POOL/WORKER:PATH`, but is local if the other side is clearly
+            // remote.
             (&["reports/10:11.xml", "w-1:"], true, Some("w-1"), &["reports/10:11.xml"], "."),
             (&["w-1:x", "logs/10:11"], false, Some("w-1"), &["x"], "logs/10:11"),
             (&["default/w-1:x", "out"], false, Some("default/w-1"), &["x"], "out"),

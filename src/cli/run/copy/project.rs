@@ -1,8 +1,7 @@
-//! A project on its way to a worker before a command, and results on their way back after it.
+//! Uploads a project to a worker before a command, and downloads the results afterward.
 //!
-//! Both are copies under the lease, with the exchange of `remuda_agent::transfer::project`.
-//!
-//! Never here: which files a project has, see `project.rs`.
+//! Both transfers run under the lease and use the protocol in `remuda_agent::transfer::project`. The top-level
+//! `project.rs` decides which files belong to a project.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -21,9 +20,12 @@ use remuda_wire::agent::v1::{FileCopy, ReceivedProject, SentResults};
 use remuda_wire::v1::GetPoolRequest;
 use tokio::sync::mpsc;
 
-use super::pieces::{Pieces, Taker};
-use super::words::Words;
-use super::{Attempt, CALLS, delivered, end_of, failure, feed, follow, in_thread, new_id};
+use super::pieces::{ChunkReader, ChunkWriter};
+use super::words::CopyErrors;
+use super::{
+    CopyContext, MAX_CHUNKS_IN_FLIGHT, failure, feed, follow, join_copy_thread, new_execution_id, spawn_copy_thread,
+    wait_for_upload,
+};
 use crate::cells::{self, size};
 use crate::failure::Failure;
 use crate::project::{Project, result_path};
@@ -34,34 +36,36 @@ use crate::terminal::{self, StatusLine};
 mod limits {
     use std::time::Duration;
 
-    /// From so many bytes on, somebody is told which folders they are in: mostly they were not meant.
-    pub(super) const LARGE: u64 = 500_000_000;
-    /// Folders or files that a line names.
-    pub(super) const NAMED: usize = 4;
-    /// A list of files that is older is made anew: people go on working while their job waits.
-    pub(super) const FRESH: Duration = Duration::from_secs(1);
-    /// Between two looks at how far a project is.
-    pub(super) const LOOK: Duration = Duration::from_millis(500);
+    /// The upload size in bytes at which the user is shown the largest directories, since such uploads are usually
+    /// unintended.
+    pub(super) const LARGE_UPLOAD_BYTES: u64 = 500_000_000;
+    /// The maximum number of files or directories listed in one message.
+    pub(super) const MAX_LISTED: usize = 4;
+    /// The age at which the file list is rebuilt, because the user may keep editing while the job waits for a worker.
+    pub(super) const MAX_LISTING_AGE: Duration = Duration::from_secs(1);
+    /// The interval at which upload progress is refreshed.
+    pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 }
 
-/// The files around a command: the project that goes along, and the results that come back.
+/// The file transfers of a command: the project to upload before it, and the results to download after it.
 #[derive(Debug)]
-pub(in crate::run) struct Files {
+pub(in crate::run) struct JobFiles {
     project: Option<Project>,
-    /// The project's files, and when they were listed.
+    /// The project's files, and the time at which they were listed.
     listed: Option<(Source, Instant)>,
     results: Vec<PathBuf>,
     began: SystemTime,
-    /// The job begins without caches.
+    /// Whether the job starts without caches.
     pub(in crate::run) no_cache: bool,
 }
 
-impl Files {
-    /// Finds all that can be wrong here, before a worker is asked for.
-    pub(in crate::run) fn new(folder: Option<&Path>, fetch: &[PathBuf]) -> Result<Self, Failure> {
+impl JobFiles {
+    /// Finds and lists the project and validates the `--fetch` paths, so that local errors surface before a worker is
+    /// leased.
+    pub(in crate::run) fn new(directory: Option<&Path>, fetch: &[PathBuf]) -> Result<Self, Failure> {
         let began = SystemTime::now();
-        let project = folder.map(Project::find).transpose()?;
-        let within = project.as_ref().map_or("", |project| &project.folder);
+        let project = directory.map(Project::find).transpose()?;
+        let within = project.as_ref().map_or("", |project| &project.work_dir);
         let results = fetch.iter().map(|typed| result_path(within, typed)).collect::<Result<_, _>>()?;
         let listed = project.as_ref().map(Project::source).transpose()?.map(|source| (source, Instant::now()));
         Ok(Self { project, listed, results, began, no_cache: false })
@@ -71,42 +75,42 @@ impl Files {
         self.project.as_ref()
     }
 
-    /// Where the command begins, from the working folder on.
-    pub(in crate::run) fn folder(&self) -> &str {
-        self.project.as_ref().map_or("", |project| &project.folder)
+    /// Returns the directory in which the command starts, relative to the job's working directory.
+    pub(in crate::run) fn work_dir(&self) -> &str {
+        self.project.as_ref().map_or("", |project| &project.work_dir)
     }
 
-    /// The paths that are to come back.
+    /// Returns the paths to download after the command.
     pub(in crate::run) fn results(&self) -> Vec<Vec<u8>> {
         self.results.iter().map(|path| path.as_os_str().as_bytes().to_vec()).collect()
     }
 
-    /// Sends the project, and says in some words what that came to; none without a project.
+    /// Uploads the project and returns a short summary of the transfer, or `None` if there is no project.
     pub(in crate::run) async fn send(
         &mut self,
         (client, lease): (&Client, &Lease),
         signals: &mut Signals,
     ) -> Result<Option<String>, Failure> {
         let (Some(project), Some((mut source, listed))) = (&self.project, self.listed.take()) else { return Ok(None) };
-        if listed.elapsed() > limits::FRESH {
+        if listed.elapsed() > limits::MAX_LISTING_AGE {
             self.began = SystemTime::now();
             source = tokio::task::block_in_place(|| project.source())?;
         }
         let (began, progress) = (Instant::now(), Arc::new(Progress::default()));
-        let mut copy = Attempt { client, lease: &mut lease.clone(), signals, no_cache: self.no_cache };
+        let mut copy = CopyContext { client, lease: &mut lease.clone(), signals, no_cache: self.no_cache };
         let sent = tokio::select! {
             sent = copy.run(async |execution, _| send(execution, source, (Arc::clone(&progress), warn_if_large)).await) => sent?,
-            never = show(lease, &progress) => match never {},
+            never = show_progress(lease, &progress) => match never {},
         };
-        let (sent, took) = (sent.ok_or_else(|| too_old(lease))?, began.elapsed());
-        let is_slow = sent.changed == sent.files && took > limits::FRESH && terminal::shows_notes();
-        if is_slow && keeps_nothing(client, lease).await {
-            note("remuda: all files go to each new lease, since the pool has no cache_bytes");
+        let (sent, took) = (sent.ok_or_else(|| agent_too_old(lease))?, began.elapsed());
+        let is_slow = sent.changed == sent.files && took > limits::MAX_LISTING_AGE && terminal::stderr_is_terminal();
+        if is_slow && caching_is_disabled(client, lease).await {
+            note("remuda: all files are uploaded for every lease, because the pool's cache_bytes is not set");
         }
         Ok(Some(summary(sent, took)))
     }
 
-    /// Brings the results here. One that must not replace a file gets the job's name behind its own.
+    /// Downloads the results. A result that must not overwrite a local file is saved with the job's name as a suffix.
     pub(in crate::run) async fn fetch(
         &self,
         (client, lease): (&Client, &Lease),
@@ -116,40 +120,45 @@ impl Files {
             return Ok(());
         }
         let top = self.project.as_ref().map_or_else(|| PathBuf::from("."), |project| project.top.clone());
-        let wanted = Wanted { top, paths: self.results.clone(), since: self.began, suffix: suffix_of(lease.key()) };
-        let mut copy = Attempt { client, lease: &mut lease.clone(), signals, no_cache: false };
+        let wanted =
+            Wanted { top, paths: self.results.clone(), since: self.began, suffix: conflict_suffix(lease.key()) };
+        let mut copy = CopyContext { client, lease: &mut lease.clone(), signals, no_cache: false };
         let fetched = copy.run(async |execution, busy| fetch(execution, wanted, busy).await).await?;
-        let fetched = fetched.ok_or_else(|| too_old(lease))?;
-        let names = fetched.iter().map(|path| shown(path.strip_prefix(self.folder()).unwrap_or(path)));
+        let fetched = fetched.ok_or_else(|| agent_too_old(lease))?;
+        let names = fetched.iter().map(|path| shown(path.strip_prefix(self.work_dir()).unwrap_or(path)));
         if !fetched.is_empty() {
-            tell(lease, &format!("{} fetched", cells::some(names, limits::NAMED)));
+            print_progress(lease, &format!("{} fetched", cells::join_limited(names, limits::MAX_LISTED)));
         }
         Ok(())
     }
 }
 
-/// What follows the name of a result that must not replace a file.
-pub(super) fn suffix_of(key: &LeaseKey) -> String {
-    let is_odd = |letter: char| !letter.is_alphanumeric() && !"-_.".contains(letter);
-    format!(".{}", key.job.as_str().replace(is_odd, "-"))
+/// Returns the file name suffix for a result that must not overwrite a local file.
+pub(super) fn conflict_suffix(key: &LeaseKey) -> String {
+    let is_unsafe = |character: char| !character.is_alphanumeric() && !"-_.".contains(character);
+    format!(".{}", key.job.as_str().replace(is_unsafe, "-"))
 }
 
-/// Tells a person what happens on a worker.
-pub(in crate::run) fn tell(lease: &Lease, what: &str) {
-    if terminal::shows_notes() {
-        note(format_args!("{}: {what}", cells::short(lease.worker().as_str())));
+/// Prints a progress message prefixed with the worker's name, if stderr is a terminal.
+pub(in crate::run) fn print_progress(lease: &Lease, what: &str) {
+    if terminal::stderr_is_terminal() {
+        note(format_args!("{}: {what}", cells::short_name(lease.worker().as_str())));
     }
 }
 
-async fn keeps_nothing(client: &Client, lease: &Lease) -> bool {
+async fn caching_is_disabled(client: &Client, lease: &Lease) -> bool {
     let request = GetPoolRequest { name: lease.worker().pool().to_owned(), read: None };
-    let pool = client.ask_with(Patience::once(limits::LOOK), request).await.ok().and_then(|said| said.answer.pool);
+    let pool = client
+        .ask_with(Patience::once(limits::PROGRESS_INTERVAL), request)
+        .await
+        .ok()
+        .and_then(|said| said.answer.pool);
     pool.and_then(|pool| pool.spec).is_some_and(|spec| spec.cache_bytes == 0)
 }
 
-fn too_old(lease: &Lease) -> Failure {
+fn agent_too_old(lease: &Lease) -> Failure {
     let message =
-        format!("the agent of {} runs an earlier release, which takes no project and has no --fetch", lease.worker());
+        format!("the agent of {} runs an earlier release, which supports neither projects nor --fetch", lease.worker());
     Error::own(reason::AGENT_TOO_OLD, tonic::Code::Unimplemented, Outcome::Absent, message).into()
 }
 
@@ -162,10 +171,10 @@ fn summary(Sent { files, changed, removed, bytes }: Sent, took: Duration) -> Str
     }
 }
 
-async fn show(lease: &Lease, progress: &Progress) -> Infallible {
-    let (mut line, worker) = (StatusLine::default(), cells::short(lease.worker().as_str()));
+async fn show_progress(lease: &Lease, progress: &Progress) -> Infallible {
+    let (mut line, worker) = (StatusLine::default(), cells::short_name(lease.worker().as_str()));
     loop {
-        tokio::time::sleep(limits::LOOK).await;
+        tokio::time::sleep(limits::PROGRESS_INTERVAL).await;
         match [&progress.sent, &progress.total].map(|bytes| bytes.load(Ordering::Relaxed)) {
             [_, 0] => line.show(&format!("{worker}: comparing files")),
             [sent, total] => line.show(&format!("{worker}: sending {} of {}", size(sent), size(total))),
@@ -173,68 +182,71 @@ async fn show(lease: &Lease, progress: &Progress) -> Infallible {
     }
 }
 
-/// Names the largest folders and files of a project that is large.
+/// Warns about a large upload, listing its largest top-level files and directories.
 fn warn_if_large(files: &mut dyn Iterator<Item = (&[u8], u64)>) {
     let mut sizes: HashMap<&[u8], u64> = HashMap::new();
     for (path, size) in files {
         *sizes.entry(path.split_inclusive(|byte| *byte == b'/').next().unwrap_or(path)).or_default() += size;
     }
     let total = sizes.values().sum();
-    if total >= limits::LARGE {
+    if total >= limits::LARGE_UPLOAD_BYTES {
         let mut sizes = Vec::from_iter(sizes);
         sizes.sort_by_key(|(name, size)| (std::cmp::Reverse(*size), *name));
         let named = |(name, bytes): &(&[u8], u64)| format!("{} ({})", String::from_utf8_lossy(name), size(*bytes));
-        let largest = sizes.iter().take(limits::NAMED).map(named).collect::<Vec<_>>().join(", ");
+        let largest = sizes.iter().take(limits::MAX_LISTED).map(named).collect::<Vec<_>>().join(", ");
         let largest = remuda_daemon::escape::line(&largest);
-        note(format_args!("remuda: sending {}, most of it {largest}; .remudaignore leaves files out", size(total)));
+        note(format_args!("remuda: sending {}, most of it {largest}; use .remudaignore to exclude files", size(total)));
     }
 }
 
-/// Sends files as a project for a caller that nobody watches, and that minds signals and the lease's end itself.
+/// Uploads files as a project without showing progress. The caller must handle signals and the end of the lease.
 pub(crate) async fn send_project(client: &Client, lease: &Lease, source: Source) -> Result<(), Failure> {
-    let execution = client.execution_with_id(lease.key(), new_id("cp"))?;
-    send(&execution, source, (Arc::default(), |_| ())).await?.map(drop).ok_or_else(|| too_old(lease))
+    let execution = client.execution_with_id(lease.key(), new_execution_id("cp"))?;
+    send(&execution, source, (Arc::default(), |_| ())).await?.map(drop).ok_or_else(|| agent_too_old(lease))
 }
 
-/// Learns the path and size of each file that is about to be sent.
-type Planned = fn(&mut dyn Iterator<Item = (&[u8], u64)>);
+/// A callback that receives the path and size of each file about to be uploaded.
+type OnPlanned = fn(&mut dyn Iterator<Item = (&[u8], u64)>);
 
-/// None: the agent takes no project.
+/// Uploads a project. Returns `None` if the agent is too old to support projects.
 async fn send(
     execution: &Execution,
     source: Source,
-    (progress, planned): (Arc<Progress>, Planned),
+    (progress, planned): (Arc<Progress>, OnPlanned),
 ) -> Result<Option<Sent>, Failure> {
     if !execution.copy(FileCopy { direction: Some(Direction::Project(ReceivedProject {})) }).await? {
         return Ok(None);
     }
-    let (words, (pieces, read), (answers, answered)) = (Words::default(), mpsc::channel(1), mpsc::channel(CALLS));
-    let sending = in_thread(None, &words, move |report| {
-        project::send(source, (Taker::new(answered), Pieces(pieces)), (&progress, planned), report)
+    let (errors, (chunks, read), (answers, answered)) =
+        (CopyErrors::default(), mpsc::channel(1), mpsc::channel(MAX_CHUNKS_IN_FLIGHT));
+    let sending = spawn_copy_thread(None, &errors, move |report| {
+        project::send(source, (ChunkReader::new(answered), ChunkWriter(chunks)), (&progress, planned), report)
     });
-    let received = follow(execution, &words, async move |data| {
-        // A thread that takes nothing more has said all, or fails.
+    let received = follow(execution, &errors, async move |data| {
+        // If the thread stops accepting data, it has either finished or failed.
         let _ = answers.send(data).await;
         true
     });
-    let sent = delivered(feed(execution, read, sending), received).await?.map(|(sent, _)| sent);
-    words.end(sent.is_none()).map(|()| sent)
+    let sent = wait_for_upload(feed(execution, read, sending), received).await?.map(|(sent, _)| sent);
+    errors.end(sent.is_none()).map(|()| sent)
 }
 
-/// The files that are new here. None: the agent sends no results.
+/// Downloads the results and returns the paths written. Returns `None` if the agent is too old to support this.
 async fn fetch(execution: &Execution, wanted: Wanted, busy: mpsc::Sender<()>) -> Result<Option<Vec<PathBuf>>, Failure> {
     let paths = wanted.paths.iter().map(|path| path.as_os_str().as_bytes().to_vec()).collect();
     if !execution.copy(FileCopy { direction: Some(Direction::Results(SentResults { paths })) }).await? {
         return Ok(None);
     }
-    let (words, (pieces, arrived)) = (Words::default(), mpsc::channel(CALLS));
-    let writing = in_thread(Some(busy), &words, move |report| project::fetch(&wanted, Taker::new(arrived), report));
-    let is_sent = follow(execution, &words, async move |data| pieces.send(data).await.is_ok()).await;
-    let (written, is_sent) = (end_of(writing).await, is_sent?);
+    let (errors, (chunks, arrived)) = (CopyErrors::default(), mpsc::channel(MAX_CHUNKS_IN_FLIGHT));
+    let writing = spawn_copy_thread(Some(busy), &errors, move |report| {
+        project::fetch(&wanted, ChunkReader::new(arrived), report)
+    });
+    let is_sent = follow(execution, &errors, async move |data| chunks.send(data).await.is_ok()).await;
+    let (written, is_sent) = (join_copy_thread(writing).await, is_sent?);
     match written {
-        Ok((fetched, missing)) => words.end(missing > 0 || !is_sent).map(|()| Some(fetched)),
-        // The worker has said why.
-        Err(_) if !is_sent && !words.is_silent() => words.end(true).map(|()| None),
+        Ok((fetched, missing)) => errors.end(missing > 0 || !is_sent).map(|()| Some(fetched)),
+        // The worker has already reported the cause.
+        Err(_) if !is_sent && !errors.is_empty() => errors.end(true).map(|()| None),
         Err(error) => Err(failure(&error)),
     }
 }

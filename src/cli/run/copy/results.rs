@@ -1,6 +1,7 @@
-//! `fetch`: the files that `run --detach --fetch` has named, from the job's host to where `--fetch` would have put them.
+//! The `remuda fetch` command, which downloads the files that `run --detach --fetch` collected, to the same paths that
+//! `--fetch` would use.
 //!
-//! Never here: what may be written where; see `remuda_agent::transfer::project`.
+//! `remuda_agent::transfer::project` decides which files may be written where.
 
 use std::ffi::OsString;
 use std::io::ErrorKind;
@@ -13,22 +14,22 @@ use remuda_agent::transfer::shown;
 use remuda_wire::agent::v1::JobCommand;
 use tokio::sync::mpsc;
 
-use super::pieces::Taker;
-use super::project::suffix_of;
-use super::words::Words;
-use super::{CALLS, REMOVAL, end_of, failure, in_thread};
+use super::pieces::ChunkReader;
+use super::project::conflict_suffix;
+use super::words::CopyErrors;
+use super::{CLEANUP_TIMEOUT, MAX_CHUNKS_IN_FLIGHT, failure, join_copy_thread, spawn_copy_thread};
 use crate::args::{Context, JobArgs};
 use crate::cells;
 use crate::failure::Failure;
 use crate::output;
 use crate::project::{Project, result_path};
-use crate::run::reader::Reader;
+use crate::run::reader::JobReader;
 use crate::run::status;
 use crate::signals::Signals;
 use crate::terminal::StatusLine;
 
-/// Between two looks at a job that has not ended.
-const LOOK: Duration = Duration::from_millis(250);
+/// The interval at which an unfinished job is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) async fn fetch(context: &Context, args: JobArgs) -> Result<(), Failure> {
     let (mut signals, (busy, mut idle)) = (Signals::new()?, mpsc::channel(1));
@@ -36,62 +37,67 @@ pub(crate) async fn fetch(context: &Context, args: JobArgs) -> Result<(), Failur
         fetched = fetch_all(context, args, busy) => fetched,
         _ = signals.next() => Err(Failure::Interrupted),
     };
-    // What was cut off is removed.
-    let _ = tokio::time::timeout(REMOVAL, idle.recv()).await;
+    // Wait for the copy thread to remove any partial files.
+    let _ = tokio::time::timeout(CLEANUP_TIMEOUT, idle.recv()).await;
     fetched
 }
 
 async fn fetch_all(context: &Context, args: JobArgs, busy: mpsc::Sender<()>) -> Result<(), Failure> {
-    let mut reader = Reader::find(context.client()?, args.job.as_deref(), true).await?;
-    let (results, since) = results(&mut reader).await?;
+    let mut reader = JobReader::find(context.client()?, args.job.as_deref(), true).await?;
+    let (results, since) = wait_for_results(&mut reader).await?;
     if let Some(exit) = results.exit.as_ref().filter(|exit| !exit.failure.is_empty()) {
         let why = remuda_daemon::escape::line(exit.failure.trim_start_matches("NOT_EXECUTABLE: "));
         return Err(Failure::other(format!("the host could not collect the results of {}: {why}", reader.key.job)));
     }
-    // The host says which paths were asked for, and is believed no further than `--fetch` itself.
+    // The host reports which paths were requested. Validate them like `--fetch` arguments, because the host is not
+    // trusted.
     let paths = results.results.iter().map(|path| result_path("", Path::new(&OsString::from_vec(path.clone()))));
     let top = Project::find(Path::new(".")).map_or_else(|_| PathBuf::from("."), |project| project.top);
-    let wanted = Wanted { top, paths: paths.collect::<Result<_, _>>()?, since, suffix: suffix_of(&reader.key) };
-    let (words, (pieces, arrived)) = (Words::default(), mpsc::channel(CALLS));
-    let writing = in_thread(Some(busy), &words, move |report| project::fetch(&wanted, Taker::new(arrived), report));
-    let (mut offsets, mut said) = ([0; 2], Vec::new());
+    let wanted = Wanted { top, paths: paths.collect::<Result<_, _>>()?, since, suffix: conflict_suffix(&reader.key) };
+    let (errors, (chunks, arrived)) = (CopyErrors::default(), mpsc::channel(MAX_CHUNKS_IN_FLIGHT));
+    let writing = spawn_copy_thread(Some(busy), &errors, move |report| {
+        project::fetch(&wanted, ChunkReader::new(arrived), report)
+    });
+    let (mut offsets, mut stderr) = ([0; 2], Vec::new());
     loop {
         let answer = reader.read(&results.id, offsets, false).await?;
         if let Some(chunk) = answer.stdout {
             if chunk.offset > offsets[0] {
                 let size = cells::size(results.stdout_bytes);
                 return Err(Failure::other(format!(
-                    "the results had {size}, more than their host keeps: 8 times job_output_bytes"
+                    "the results are {size}, which exceeds the host's limit of 8 times job_output_bytes"
                 )));
             }
             offsets[0] += chunk.data.len() as u64;
-            // A thread that takes nothing more has all, or says why not.
-            let _ = pieces.send(chunk.data).await;
+            // If the thread stops accepting data, it has either finished or will report an error.
+            let _ = chunks.send(chunk.data).await;
         }
         if let Some(chunk) = answer.stderr {
             offsets[1] = chunk.offset + chunk.data.len() as u64;
-            said.extend(chunk.data);
+            stderr.extend(chunk.data);
         }
         if answer.ended {
             break;
         }
     }
-    drop(pieces);
-    String::from_utf8_lossy(&said).lines().for_each(|line| words.say(remuda_daemon::escape::line(line).into_owned()));
+    drop(chunks);
+    String::from_utf8_lossy(&stderr)
+        .lines()
+        .for_each(|line| errors.report(remuda_daemon::escape::line(line).into_owned()));
     let was_interrupted = results.exit.as_ref().is_none_or(|exit| exit.signal != 0);
-    let (fetched, missing) = end_of(writing).await.map_err(|error| match error.kind() {
+    let (fetched, missing) = join_copy_thread(writing).await.map_err(|error| match error.kind() {
         ErrorKind::UnexpectedEof if was_interrupted => Failure::other(
             "the host was interrupted while it collected the results; the files that it had finished were fetched, \
              and larger ones are missing",
         ),
         _ => failure(&error),
     })?;
-    words.end(missing > 0 || results.exit.as_ref().is_none_or(|exit| status(exit) != 0))?;
+    errors.end(missing > 0 || results.exit.as_ref().is_none_or(|exit| status(exit) != 0))?;
     fetched.iter().try_for_each(|path| output::line(&shown(path)))
 }
 
-/// The results, once the job has ended; and when it began.
-async fn results(reader: &mut Reader) -> Result<(JobCommand, SystemTime), Failure> {
+/// Waits for the job to finish. Returns the command that collected its results, and the job's start time.
+async fn wait_for_results(reader: &mut JobReader) -> Result<(JobCommand, SystemTime), Failure> {
     let mut line = StatusLine::default();
     loop {
         let listed = reader.commands().await?;
@@ -100,11 +106,11 @@ async fn results(reader: &mut Reader) -> Result<(JobCommand, SystemTime), Failur
             Some(results) => return Ok((results, began.unwrap_or(SystemTime::UNIX_EPOCH))),
             None if listed.over => {
                 let job = &reader.key.job;
-                let why = "only `run --detach --fetch` keeps files, and agents of earlier releases keep none of a stopped job";
+                let why = "files are only kept by `run --detach --fetch`, and older agents discard them if the job is stopped";
                 return Err(Failure::NotFound(format!("{job} has left no results: {why}")));
             }
-            None => line.show(&format!("waiting for the end of {}", reader.key.job)),
+            None => line.show(&format!("waiting for {} to finish", reader.key.job)),
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

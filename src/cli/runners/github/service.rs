@@ -1,11 +1,10 @@
-//! Signing in to GitHub's Actions service: from a personal token or an app's key to the service's address and admin token.
+//! Authenticates to GitHub's Actions service, exchanging a personal token or an app's key for the service's URL and
+//! admin token.
 //!
 //! ```text
 //!   app's key ──JWT──> installation token ─┐
-//!                      personal token ─────┴──> registration token ──> address and admin token, until that expires
+//!                      personal token ─────┴──> registration token ──> URL and admin token, cached until it expires
 //! ```
-//!
-//! Never here: scale sets.
 
 use std::cell::RefCell;
 
@@ -23,20 +22,20 @@ use crate::args::GithubArgs;
 use crate::failure::Failure;
 use crate::runners::http::{Http, ServerError, Token};
 
-/// Seconds by which the two clocks may differ.
-const SKEW: i64 = 60;
+/// The tolerated difference between our clock and GitHub's, in seconds.
+const CLOCK_SKEW_SECS: i64 = 60;
 
-const RIGHTS: &str = "For a repository the token needs `repo`, or to write Administration; for an organization `admin:org`, or to \
-                      write Self-hosted runners; for an enterprise a classic one with `manage_runners:enterprise`";
+const PERMISSIONS_ADVICE: &str = "For a repository, the token needs `repo` or write access to Administration. For an organization, it needs \
+    `admin:org` or write access to Self-hosted runners. For an enterprise, it must be a classic token with `manage_runners:enterprise`";
 
 pub(super) struct Service {
     pub(super) http: Http,
     pub(super) url: Url,
     api: String,
-    /// Whose runners, as a path of the API: `repos/OWNER/NAME`, `orgs/NAME` or `enterprises/NAME`.
+    /// The API path of the scope that owns the runners: `repos/OWNER/NAME`, `orgs/NAME` or `enterprises/NAME`.
     pub(super) scope: String,
     secret: Token,
-    /// The app's id and installation; then the secret is its key.
+    /// The GitHub App's ID and installation ID. If set, `secret` is the app's private key.
     app: Option<(String, u64)>,
     admin: RefCell<Option<Admin>>,
 }
@@ -54,16 +53,16 @@ struct Issued {
 
 impl Service {
     pub(super) fn new(args: &GithubArgs) -> Result<Self, Failure> {
-        let (http, mut url) = Http::to(&args.url, args.server.insecure)?;
-        let (api, scope, path) = place(&url).ok_or_else(|| {
+        let (http, mut url) = Http::for_url(&args.url, args.server.insecure)?;
+        let (api, scope, path) = parse_github_url(&url).ok_or_else(|| {
             Failure::usage(format!(
-                "{url} is no repository, organization or enterprise, such as https://github.com/my-org"
+                "{url} is not the URL of a repository, organization or enterprise, such as https://github.com/my-org"
             ))
         })?;
         url.set_path(&path);
         let secret = match &args.app_key_file {
-            Some(file) => Token::in_file(file, "--app-key-file")?,
-            None => Token::of(args.github_token_file.as_deref(), "--github-token-file", "GITHUB_TOKEN")?,
+            Some(file) => Token::from_file(file, "--app-key-file")?,
+            None => Token::load(args.github_token_file.as_deref(), "--github-token-file", "GITHUB_TOKEN")?,
         };
         let app = args.app_id.clone().zip(args.app_installation);
         Ok(Self { http, url, api, scope, secret, app, admin: RefCell::default() })
@@ -78,15 +77,15 @@ impl Service {
         let mut token = self.secret.read()?;
         if let Some((id, installation)) = &self.app {
             let request = post(&format!("app/installations/{installation}/access_tokens"));
-            token = self.http.send::<Issued>(request, ("Bearer", &signed(id, &token)?)).await?.token;
+            token = self.http.send::<Issued>(request, ("Bearer", &sign_app_jwt(id, &token)?)).await?.token;
         }
         let request = post(&format!("{}/actions/runners/registration-token", self.scope));
         let issued: Issued =
-            self.http.send(request, ("Bearer", &token)).await.map_err(|error| error.advising(RIGHTS))?;
+            self.http.send(request, ("Bearer", &token)).await.map_err(|error| error.with_advice(PERMISSIONS_ADVICE))?;
         let request = self.http.request(Method::POST, &format!("{}/actions/runner-registration", self.api));
         let request = request.json(&json!({ "url": self.url.as_str(), "runner_event": "register" }));
         let admin = self.http.send::<Admin>(request, ("RemoteAuth", &issued.token)).await.map_err(|error| {
-            // A new registration token takes a moment to be known there.
+            // A new registration token takes a moment to propagate, so an authentication error is retryable.
             let is_early = error.is(StatusCode::UNAUTHORIZED) || error.is(StatusCode::FORBIDDEN);
             ServerError { is_refusal: error.is_refusal && !is_early, ..error }
         })?;
@@ -94,13 +93,13 @@ impl Service {
         Ok(admin)
     }
 
-    /// A request to a path of the service.
+    /// Builds a request to a path of the Actions service.
     pub(super) async fn request(&self, method: Method, path: &str) -> Result<RequestBuilder, ServerError> {
         let url = format!("{}/_apis/{path}", self.admin().await?.url.trim_end_matches('/'));
         Ok(self.http.request(method, &url).query(&[("api-version", "6.0-preview")]))
     }
 
-    /// Calls as the admin, and once more where the token has been withdrawn.
+    /// Sends a request with the admin token. If the token was revoked, obtains a new one and retries once.
     pub(super) async fn call<T: DeserializeOwned>(
         &self,
         method: Method,
@@ -118,8 +117,8 @@ impl Service {
     }
 }
 
-/// The API of an address, the scope that it means, and its path as GitHub wants to be told.
-fn place(url: &Url) -> Option<(String, String, String)> {
+/// Derives the API base URL, the API scope and the canonical web path from a GitHub URL.
+fn parse_github_url(url: &Url) -> Option<(String, String, String)> {
     let host = url.host_str()?.trim_start_matches("www.");
     let api = match host == "github.com" || host.ends_with(".ghe.com") {
         true => format!("https://api.{host}"),
@@ -128,7 +127,7 @@ fn place(url: &Url) -> Option<(String, String, String)> {
     let parts: Vec<&str> = url.path().split('/').filter(|part| !part.is_empty()).collect();
     let (scope, path) = match parts[..] {
         ["enterprises", name, ..] => (format!("enterprises/{name}"), format!("enterprises/{name}")),
-        // As the pages of an organization and its settings have it.
+        // Also accept the URLs of an organization's overview and settings pages.
         [name] | ["orgs" | "organizations", name, ..] => (format!("orgs/{name}"), name.to_owned()),
         [owner, name, ..] => (format!("repos/{owner}/{name}"), format!("{owner}/{name}")),
         [] => return None,
@@ -136,23 +135,24 @@ fn place(url: &Url) -> Option<(String, String, String)> {
     Some((api, scope, path))
 }
 
-/// A JSON Web Token of an app, for some minutes.
-fn signed(app: &str, pem: &str) -> Result<String, ServerError> {
-    let unfit = || ServerError::refusal("--app-key-file: must have the app's private key, the .pem file from GitHub");
-    let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| unfit())?;
-    let key = rustls::crypto::ring::sign::any_supported_type(&key).map_err(|_| unfit())?;
-    let signer = key.choose_scheme(&[SignatureScheme::RSA_PKCS1_SHA256]).ok_or_else(unfit)?;
-    let from = jiff::Timestamp::now().as_second() - SKEW;
+/// Creates a JSON Web Token for a GitHub App, valid for a few minutes.
+fn sign_app_jwt(app: &str, pem: &str) -> Result<String, ServerError> {
+    let invalid_key =
+        || ServerError::refusal("--app-key-file: must contain the app's private key (the .pem file from GitHub)");
+    let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| invalid_key())?;
+    let key = rustls::crypto::ring::sign::any_supported_type(&key).map_err(|_| invalid_key())?;
+    let signer = key.choose_scheme(&[SignatureScheme::RSA_PKCS1_SHA256]).ok_or_else(invalid_key)?;
+    let from = jiff::Timestamp::now().as_second() - CLOCK_SKEW_SECS;
     let parts = [json!({ "alg": "RS256", "typ": "JWT" }), json!({ "iss": app, "iat": from, "exp": from + 9 * 60 })];
     let text = parts.map(|part| BASE64_URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
-    let signature = signer.sign(text.as_bytes()).map_err(|_| unfit())?;
+    let signature = signer.sign(text.as_bytes()).map_err(|_| invalid_key())?;
     Ok(format!("{text}.{}", BASE64_URL_SAFE_NO_PAD.encode(signature)))
 }
 
 fn expires_soon(token: &str) -> bool {
     let claims = token.split('.').nth(1).and_then(|claims| BASE64_URL_SAFE_NO_PAD.decode(claims).ok());
     let claims: Value = claims.and_then(|claims| serde_json::from_slice(&claims).ok()).unwrap_or_default();
-    claims["exp"].as_i64().is_some_and(|end| end < jiff::Timestamp::now().as_second() + SKEW)
+    claims["exp"].as_i64().is_some_and(|end| end < jiff::Timestamp::now().as_second() + CLOCK_SKEW_SECS)
 }
 
 #[cfg(test)]
@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_taken_as_browsers_and_git_have_them() {
+    fn accepts_urls_copied_from_browsers_and_git() {
         for (typed, api, scope) in [
             ("https://github.com/my-org/", "https://api.github.com", "orgs/my-org"),
             ("www.github.com/me/app.git", "https://api.github.com", "repos/me/app"),
@@ -169,8 +169,8 @@ mod tests {
             ("https://firm.ghe.com/my-org", "https://api.firm.ghe.com", "orgs/my-org"),
             ("https://git.example:8443/enterprises/firm", "https://git.example:8443/api/v3", "enterprises/firm"),
         ] {
-            let (_, url) = Http::to(typed, false).unwrap_or_else(|failure| panic!("{}", failure.message()));
-            let found = place(&url).expect(typed);
+            let (_, url) = Http::for_url(typed, false).unwrap_or_else(|failure| panic!("{}", failure.message()));
+            let found = parse_github_url(&url).expect(typed);
             assert_eq!((&*found.0, &*found.1), (api, scope));
         }
     }
