@@ -1,4 +1,4 @@
-//! Generates the two protocols that only the comparison speaks: the part of etcd's that it uses, and an echo.
+//! Generates code for the two protocols that only the benchmark uses: a subset of etcd's API and an echo service.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");

@@ -1,25 +1,25 @@
-//! The rows of a run as a chart for the docs: bars per system, one group per figure, each group on its own scale.
+//! Renders benchmark results as an SVG bar chart, with one group per benchmark and one bar per system.
 //!
 //! ```text
 //!   cycles per second, 64 clients
 //!   remuda    ██████████████████████ 5210
 //!   etcd      █ 224
 //! ```
-//! Never here: a scale that does not begin at zero; earlier releases.
+//! Each group has its own scale, which always starts at zero. Earlier releases of Remuda are not shown.
 
 use std::fmt::Write as _;
 
 use crate::figure::{EARLIER, Figure, LINES, OURS};
 use crate::rows::Rows;
 
-/// Pixels: of the whole, of the names, of the longest bar, of a bar's height and of what lies between.
+/// The width of the chart. All of the following dimensions are in pixels too.
 const WIDTH: u32 = 760;
 const NAMES: u32 = 90;
 const BAR: f64 = 540.0;
 const STEP: u32 = 24;
 const THICK: u32 = 16;
 
-/// The chart; groups without rows are left out.
+/// Renders the chart as SVG, omitting groups that have no results.
 pub(crate) fn of(rows: &Rows) -> String {
     let mut body = String::new();
     let mut y = 28;
@@ -61,7 +61,7 @@ fn title(figure: Figure, clients: u32) -> String {
     format!("{what} per second, {clients} client{}", if clients == 1 { "" } else { "s" })
 }
 
-/// Draws a group from `y` on; where the next begins.
+/// Draws a group of bars starting at `y`, and returns the position of the next group.
 fn group(body: &mut String, mut y: u32, title: &str, bars: &[(&str, f64)]) -> u32 {
     let most = bars.iter().map(|(_, rate)| *rate).fold(f64::MIN_POSITIVE, f64::max);
     let _ = writeln!(body, "<text x=\"8\" y=\"{y}\" class=\"t\">{title}</text>");

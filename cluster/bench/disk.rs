@@ -1,9 +1,7 @@
-//! The disk: 2 KiB written and synced, one after the other. What commits alone cannot be faster.
+//! Measures sequential 2 KiB writes with fsync, which is the upper bound for any system that commits one entry at a
+//! time.
 //!
-//! The file is as long as it will be before it is measured, as logs that are made well are: a sync then has no length to
-//! write.
-//!
-//! Never here: anything on top of the file.
+//! The file is preallocated, as a well-designed log is, so that a sync does not have to update the file's length.
 
 use std::fs::File;
 use std::io::{Seek as _, Write as _};
@@ -16,18 +14,18 @@ use remuda_measure::{LoadResult, Tally};
 use crate::figure::{Figure, System, measured};
 use crate::rows::Measurement;
 
-/// What a group of a few commands has in the log.
+/// The size of each write, which matches a log entry with a few commands.
 const BYTES: usize = 2_048;
-/// Places in the file; after the last comes the first again.
+/// The number of writes that fit in the file before it wraps around.
 const PLACES: u64 = 4_096;
 
-/// A folder on the disk.
+/// The disk under test, identified by a directory on it.
 pub(crate) struct Disk {
     folder: PathBuf,
 }
 
 impl Disk {
-    /// The disk of this folder.
+    /// Creates a benchmark for the disk that holds `directory`.
     pub(crate) fn of(folder: &Path) -> Self {
         Self { folder: folder.to_owned() }
     }

@@ -1,8 +1,6 @@
-//! The echo: what a unary call costs that does nothing, with the transport that Remuda uses.
+//! Measures the cost of a unary gRPC call that does nothing, over the transport that Remuda uses.
 //!
-//! The server is this program again, in a process of its own as a replica is.
-//!
-//! Never here: streams; anything that is written.
+//! The server is this same executable, running in a separate process as a replica would.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -24,18 +22,18 @@ use crate::process::{Process, free_port, until};
 use crate::processor::{Meter, Parties};
 use crate::rows::Measurement;
 
-/// The echo's protocol.
+/// Generated code for the echo protocol.
 #[allow(missing_docs, clippy::all, unreachable_pub)]
 mod api {
     tonic::include_proto!("remuda.bench.v1");
 }
 
-/// The word by which this program is the server.
+/// The subcommand that runs this program as the echo server.
 pub(crate) const SERVER: &str = "echo-server";
-/// For it to answer.
+/// How long to wait for the server to start responding.
 const UP: Duration = Duration::from_secs(10);
 
-/// The server and the connections to it.
+/// A running echo server and the connections to it.
 pub(crate) struct Echo {
     server: Process,
     channels: Arc<[Channel]>,
@@ -51,7 +49,7 @@ impl EchoService for Service {
     }
 }
 
-/// Serves until it is ended.
+/// Runs the echo server until the process is terminated.
 pub(crate) fn serve(address: &str) -> Result<()> {
     let address: SocketAddr = address.parse().with_context(|| address.to_owned())?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;

@@ -1,14 +1,13 @@
-//! Three etcd members with fsync, and a pool of workers on them as one would write it.
+//! Benchmarks a worker pool built on a three-member etcd cluster with fsync enabled.
 //!
 //! ```text
-//!   change   a transaction: compare the key's revision, put a worker's row; each client has a key of its own
-//!   cycle    list one free worker (from a random place, so that clients rarely meet), compare and swap it to busy, and
-//!            three more transactions: cleaning, ready, available
+//!   change   one transaction that compares a key's revision and puts a worker's row; each client has its own key
+//!   cycle    list one free worker (from a random offset, so that clients rarely collide), compare-and-swap it to busy,
+//!            then run three more transactions: cleaning, ready, available
 //! ```
-//! Its best: clients talk to the leader (no forwarding) over as many connections as Remuda's, the list is serializable
-//! (the swap proves it fresh), nothing is compacted while it is measured, logging is off but for warnings.
-//!
-//! Never here: etcd's leases, which would cost it more.
+//! The setup favors etcd. Clients talk directly to the leader over as many connections as Remuda's clients use. The
+//! list request is serializable, because the swap verifies its result. Compaction is off, only warnings are logged, and
+//! etcd leases are not used because they would add cost.
 
 use std::path::Path;
 use std::process::Command;
@@ -28,21 +27,21 @@ use crate::process::{Process, free_port, until};
 use crate::processor::{Meter, Parties};
 use crate::rows::Measurement;
 
-/// The part of etcd's protocol that is used.
+/// Generated code for the subset of etcd's API that the benchmark uses.
 #[allow(missing_docs, clippy::all, unreachable_pub, dead_code)]
 mod api {
     tonic::include_proto!("etcdserverpb");
 }
 
-/// For three members to elect.
+/// How long to wait for the members to elect a leader.
 const UP: Duration = Duration::from_secs(30);
-/// Lists and swaps that lose against another client before a cycle counts as failed.
+/// How many times a client retries after losing a compare-and-swap race before the cycle counts as failed.
 const SWAPS: u32 = 100;
 
-/// The members and the connections to their leader.
+/// A running etcd cluster and the connections to its leader.
 pub(crate) struct Etcd {
     members: Vec<Process>,
-    /// Which of them led when the connections were made.
+    /// The index of the member that was the leader when the connections were opened.
     leader: usize,
     pool: Arc<Pool>,
     runtime: Arc<Runtime>,
@@ -55,7 +54,7 @@ struct Pool {
 }
 
 impl Etcd {
-    /// Starts three members in `folder`.
+    /// Starts three members with their data in `directory`.
     pub(crate) fn start(program: &Path, folder: &Path, workers: u32, runtime: Arc<Runtime>) -> Result<Self> {
         let ports: Result<Vec<(u16, u16)>> = (0..3).map(|_| Ok((free_port()?, free_port()?))).collect();
         let ports = ports?;
@@ -76,7 +75,7 @@ impl Etcd {
             ]);
             command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
             command.args(["--initial-cluster", &all.join(","), "--initial-cluster-state", "new"]);
-            // The default of 2 GiB is less than an hour of this.
+            // The benchmark would fill the default quota of 2 GiB in less than an hour.
             command.args(["--quota-backend-bytes", "8589934592", "--logger", "zap", "--log-level", "warn"]);
             members.push(Process::start(&format!("etcd-{i}"), &mut command, &folder.join(format!("etcd-{i}.log")))?);
         }
@@ -101,7 +100,7 @@ impl Etcd {
     }
 }
 
-/// Whether the member at this URL leads.
+/// Returns `true` if the member at `url` is the leader.
 fn leads(runtime: &Runtime, url: &str) -> bool {
     let Ok(endpoint) = Endpoint::from_shared(url.to_owned()) else { return false };
     let mut client = MaintenanceClient::new(endpoint.connect_timeout(Duration::from_secs(1)).connect_lazy());
@@ -157,7 +156,7 @@ fn row(state: &str) -> Vec<u8> {
     row
 }
 
-/// The key is as it was at this revision; zero: it is not there.
+/// Builds the condition that `key` was last modified at `revision`. Revision zero means that the key must not exist.
 fn unchanged(key: &str, revision: i64) -> api::Compare {
     api::Compare {
         result: api::compare::CompareResult::Equal.into(),
@@ -186,7 +185,7 @@ impl Pool {
         KvClient::new(self.channels[caller % self.channels.len()].clone())
     }
 
-    /// Puts every worker on offer.
+    /// Creates all workers and marks them as available.
     async fn fill(&self) -> Result<()> {
         for number in 0..u64::from(self.workers) {
             let (free, worker) = (free_key(number), format!("worker/{number:08}"));
@@ -197,7 +196,7 @@ impl Pool {
         Ok(())
     }
 
-    /// One transaction: its revision, or none where a comparison did not hold.
+    /// Runs one transaction and returns its revision, or `None` if a comparison failed.
     async fn swap(
         &self,
         caller: usize,
@@ -209,7 +208,7 @@ impl Pool {
         Ok(answer.succeeded.then_some(revision))
     }
 
-    /// The revisions of the clients' own keys.
+    /// Returns the current revision of each client's key.
     async fn revisions(&self, clients: u32) -> Result<Vec<AtomicI64>> {
         let mut found = Vec::new();
         for client in 0..clients {
@@ -242,10 +241,10 @@ impl Pool {
         Ok(())
     }
 
-    /// A free worker made busy, and the revision of that.
+    /// Marks a free worker as busy. Returns the worker's number and the revision of the change.
     async fn acquire(&self, caller: usize) -> Result<(u64, i64)> {
         for _ in 0..SWAPS {
-            // A multiplicative hash spreads the places at which clients look.
+            // A multiplicative hash spreads the clients' starting offsets across the key range.
             let place = self.next.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 20;
             let from = free_key(place % u64::from(self.workers));
             let Some((key, revision)) = self.first_free(caller, &from).await? else { continue };
@@ -259,7 +258,7 @@ impl Pool {
         anyhow::bail!("no worker was won")
     }
 
-    /// The first free worker from a key on.
+    /// Returns the key and revision of the first free worker at or after the key `from`.
     async fn first_free(&self, caller: usize, from: &str) -> Result<Option<(String, i64)>> {
         let request =
             api::RangeRequest { key: from.into(), range_end: b"free0".to_vec(), limit: 1, serializable: true };

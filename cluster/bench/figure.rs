@@ -1,6 +1,4 @@
-//! What is compared, on what, and in what numbers.
-//!
-//! Never here: how any one system does it.
+//! Defines the benchmarks, the systems that they run on and their client counts.
 
 use std::time::Duration;
 
@@ -11,58 +9,58 @@ use remuda_measure::{LoadResult, Tally};
 use crate::processor::Meter;
 use crate::rows::{Costs, Measurement, Slot};
 
-/// Connections of all clients together, of each system that is reached by gRPC.
+/// The number of connections that all clients of a gRPC system share.
 pub(crate) const CONNECTIONS: u32 = 4;
-/// Bytes of a worker's row, or of a call: what an acquire has on the wire and in the log.
+/// The size of a worker's row or a request payload. It matches the size of an acquire on the wire and in the log.
 pub(crate) const ROW_BYTES: usize = 256;
 
-/// Remuda by unary calls, and by streams.
+/// The system names for Remuda with unary calls and with streaming calls.
 pub(crate) const OURS: [&str; 2] = ["remuda", "streamed"];
-/// The same with TLS on all ports and required accounts.
+/// The system names for Remuda with TLS on all ports and accounts required.
 pub(crate) const SECURED: [&str; 2] = ["secure", "secure-streamed"];
-/// The same of an earlier release.
+/// The system names for an earlier release of Remuda.
 pub(crate) const EARLIER: [&str; 2] = ["earlier", "earlier-streamed"];
 
-/// A figure.
+/// An operation whose throughput and latency are measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Figure {
-    /// One committed change of one worker: acquires; transactions with a comparison; conditional updates.
+    /// One committed change to one worker: an acquire, a compare-and-swap transaction or a conditional update.
     Change,
-    /// The whole way of a worker: taken, given back, cleaned, on offer again.
+    /// A worker's full cycle: acquired, returned, cleaned and available again.
     Cycle,
-    /// A unary call that does nothing: no unary call is faster.
+    /// A unary call that does nothing, as an upper bound for unary calls.
     Echo,
-    /// Writing and syncing 2 KiB, one after the other: no commit is faster, unless it is shared.
+    /// Sequential 2 KiB writes with fsync, as an upper bound for unbatched commits.
     Sync,
     /// A read of one worker: a single unary call.
     Read,
     /// Acquires while the leader is killed.
     Failover,
-    /// Reads over a connection for each client.
+    /// Reads in which each client uses its own connection.
     Connection,
 }
 
-/// A system that can be measured.
+/// A system that can be benchmarked.
 pub(crate) trait System {
-    /// Measures one figure with so many clients, for so long.
+    /// Runs one benchmark with `clients` concurrent clients for the duration `time`.
     fn measure(&mut self, figure: Figure, clients: u32, time: Duration) -> Result<Measurement>;
 }
 
-/// One line of the comparison.
+/// A benchmark together with the client counts and systems to run it with.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Line {
-    /// The figure.
+    /// The operation to measure.
     pub(crate) figure: Figure,
-    /// How many clients.
+    /// The numbers of concurrent clients to try.
     pub(crate) clients: &'static [u32],
-    /// On which systems, in the order of measuring.
+    /// The systems to measure, in order.
     pub(crate) systems: &'static [&'static str],
 }
 
-/// What leases workers.
+/// The systems that can lease workers.
 const ALL: &[&str] = &["remuda", "streamed", "earlier", "earlier-streamed", "etcd", "postgres"];
 
-/// Remuda beside other systems, and beside an earlier release where one is asked for.
+/// The benchmarks that compare Remuda with other systems and, if requested, with an earlier release.
 pub(crate) const LINES: [Line; 4] = [
     Line { figure: Figure::Sync, clients: &[1], systems: &["disk"] },
     Line { figure: Figure::Echo, clients: &[1, 64, 256], systems: &["echo"] },
@@ -70,17 +68,17 @@ pub(crate) const LINES: [Line; 4] = [
     Line { figure: Figure::Cycle, clients: &[1, 16, 64, 256], systems: ALL },
 ];
 
-/// Remuda with TLS and accounts beside itself in plain text.
+/// The benchmarks that compare Remuda with and without TLS and accounts.
 pub(crate) const SECURITY: [Line; 4] = [
     Line { figure: Figure::Read, clients: &[1, 64], systems: &["remuda", "secure"] },
     Line { figure: Figure::Cycle, clients: &[1, 64], systems: &["remuda", "secure", "streamed", "secure-streamed"] },
     Line { figure: Figure::Failover, clients: &[1], systems: &["remuda", "secure"] },
-    // Each client may need two files, and many systems allow a process no more than 1,024.
+    // Each client may need two file descriptors, and many systems limit a process to 1,024.
     Line { figure: Figure::Connection, clients: &[400], systems: &["remuda", "secure"] },
 ];
 
 impl Figure {
-    /// Its name in rows.
+    /// Returns the name under which results are stored.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Change => "change",
@@ -94,8 +92,10 @@ impl Figure {
     }
 }
 
-/// Everything wanted that one run measures, round after round, so that no system has a better hour than another. Each round
-/// begins with another system.
+/// Lists the measurements of a run that `wanted` accepts.
+///
+/// Systems are interleaved, and each round starts with a different one, so that changes in machine load affect them all
+/// equally.
 pub(crate) fn slots(lines: &[Line], rounds: u32, wanted: impl Fn(Figure, u32, &str) -> bool) -> Vec<(Figure, Slot)> {
     let mut slots = Vec::new();
     for round in 1..=rounds {
@@ -114,7 +114,7 @@ pub(crate) fn slots(lines: &[Line], rounds: u32, wanted: impl Fn(Figure, u32, &s
     slots
 }
 
-/// What the calls of a load came to, and what they cost where that was looked at.
+/// Summarizes the calls of a load run, including their CPU time if `meter` is given.
 pub(crate) fn measured(tally: &Tally, driven: LoadResult, meter: Option<Meter>) -> Result<Measurement> {
     let summaries = tally.summaries(driven.took);
     let summary = summaries.first().context("nothing was called")?;

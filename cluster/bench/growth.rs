@@ -1,13 +1,12 @@
-//! What grows: the same work with more workers, agents, watchers and clients that wait.
+//! Measures how Remuda scales with the number of workers, agents, watchers and waiting clients.
 //!
 //! ```text
-//!   each size: three fresh replicas ── remuda bench ──> rate, times, memory, disk ──> a row
-//!   workers:     └─ kill -9 all, start them ──> serves after ..; memory of the state alone
-//!                     └─ one sleeps while its log is purged ──> has a snapshot installed after ..
+//!   each size: start three fresh replicas ── remuda bench ──> rate, latency, memory, disk ──> one row
+//!   workers:     └─ kill -9 and restart all ──> time until serving; memory used by the state alone
+//!                     └─ stop one until the log is purged ──> time to install a snapshot
 //! ```
-//! What one more costs is the difference to the smallest size, divided: all replicas have as much besides.
-//!
-//! Never here: other systems.
+//! The marginal cost of one item is computed from the difference to the smallest size, which cancels out a replica's
+//! fixed overhead.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -23,36 +22,36 @@ use crate::remuda::read_all;
 use crate::replicas::Replicas;
 use crate::rows::{self, Costs, Measurement, Run};
 
-/// Entries between two snapshots, and entries kept after one, where a replica is to fall behind both.
+/// Settings that take snapshots often and keep little of the log, so that a stopped replica soon needs a snapshot.
 const BEHIND: [(&str, &str); 2] =
     [("REMUDA_SERVER__RAFT__SNAPSHOT_ENTRIES", "1000"), ("REMUDA_SERVER__RAFT__LOG_KEEP_ENTRIES", "100")];
-/// Cycles that make more entries than that, from one client: three each.
+/// The number of cycles needed to exceed those limits. With one client, each cycle writes three log entries.
 const CYCLES: &str = "1000";
-/// For a replica to be given a snapshot: a million workers are some hundred megabytes.
+/// How long to wait for a replica to install a snapshot. A million workers take several hundred megabytes.
 const INSTALLED: Duration = Duration::from_secs(120);
 
-/// What is to be made grow.
+/// Arguments of the `growth` subcommand.
 #[derive(Debug, Args)]
 pub(crate) struct GrowthArgs {
-    /// Only these
+    /// Measure only these dimensions
     #[arg(long, value_enum, value_delimiter = ',')]
     only: Vec<Kind>,
-    /// No size above this
+    /// Skip sizes larger than this
     #[arg(long, default_value_t = 1_000_000)]
     most: u32,
 }
 
-/// What there is more and more of.
+/// The dimension that is scaled up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 enum Kind {
     /// Workers of one pool, while 64 clients acquire
     Workers,
-    /// Agents that serve ten thousand workers, while 64 clients go whole cycles
+    /// Agents that serve ten thousand workers, while 64 clients run full cycles
     Agents,
-    /// Watchers of one pool, in which a worker is taken twice a second
+    /// Watchers of one pool, in which a worker is acquired twice a second
     Watchers,
-    /// Clients of a hundred workers: all but those wait
+    /// Clients that compete for a hundred workers, so that the rest have to wait
     Clients,
 }
 
@@ -75,7 +74,7 @@ impl Kind {
         }
     }
 
-    /// Which of the work's figures count.
+    /// Returns the name of the operation whose results are reported for this dimension.
     fn figure(self) -> &'static str {
         match self {
             Self::Workers | Self::Clients => "acquire",
@@ -84,10 +83,10 @@ impl Kind {
         }
     }
 
-    /// `remuda bench` with so many of them.
+    /// Returns the `remuda bench` arguments for the given size.
     fn words(self, size: &str) -> Vec<&str> {
         match self {
-            // Retiring a million workers would take longer than all else.
+            // Keep the workers, because retiring a million of them would take longer than the benchmark itself.
             Self::Workers => vec!["acquire", "--clients", "64,64,64,64,64,64", "--workers", size, "--keep"],
             Self::Agents => vec!["cycle", "--clients", "64", "--workers", "10000", "--agents", size],
             Self::Watchers => vec!["watch", "--rate", "2", "--clients", "16", "--watchers", size],
@@ -98,11 +97,11 @@ impl Kind {
     }
 }
 
-/// One size.
+/// The results for one size of one dimension.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Row {
-    /// Seconds since 1970.
+    /// The time of the measurement, in seconds since the Unix epoch.
     at: u64,
     #[serde(flatten)]
     run: Run,
@@ -111,29 +110,29 @@ struct Row {
     per_second: f64,
     p50_us: u64,
     p99_us: u64,
-    /// The most that a replica had in memory.
+    /// The peak memory use of any replica, in bytes.
     peak: u64,
-    /// Bytes that a replica keeps on its disk for each lease, return and report.
+    /// The disk space that a replica uses per lease, return or report, in bytes.
     disk: u64,
-    /// How often a replica saw another leader meanwhile.
+    /// The highest number of leader changes that a replica saw during the measurement.
     #[serde(default)]
     elections: Option<u64>,
     again: Option<Restart>,
 }
 
-/// What became of the replicas when they were started again.
+/// Measurements taken after restarting the replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Restart {
-    /// Until they served.
+    /// The time until the replicas served requests again.
     served_ms: u64,
-    /// What a replica then had in memory.
+    /// A replica's memory use after the restart, in bytes.
     memory: u64,
-    /// Installing a snapshot.
+    /// The time that a replica took to install a snapshot.
     installed_ms: u64,
 }
 
-/// Measures every size that has no row yet, and prints the table.
+/// Measures every size that has no stored result yet, and prints the table.
 pub(crate) fn measure(wanted: &GrowthArgs, program: &Path, data: &Path, out: &Path, seconds: u64) -> Result<()> {
     let (path, run) = (out.join("growth.jsonl"), machine::run(seconds, 1_000));
     let mut done: Vec<Row> = rows::of(&path, |row: &Row| row.run == run)?;
@@ -159,8 +158,10 @@ pub(crate) fn measure(wanted: &GrowthArgs, program: &Path, data: &Path, out: &Pa
     Ok(())
 }
 
-/// The medians of the later half. Where hundreds of thousands of workers joined within minutes, replicas are busy with what that
-/// left behind for some seconds, and a pool that has them is not.
+/// Returns the medians of the second half of the measurements.
+///
+/// After hundreds of thousands of workers have joined, the replicas spend several seconds on follow-up work, which is
+/// not typical of an established pool.
 fn settled(mut legs: Vec<Measurement>) -> Measurement {
     let legs = legs.split_off(legs.len() / 2);
     let median = |of: fn(&Measurement) -> u64| {
@@ -204,11 +205,11 @@ fn one(kind: Kind, size: u32, run: &Run, program: &Path, folder: &Path) -> Resul
     })
 }
 
-/// Kills all replicas and starts them again, then lets one fall so far behind that it needs a snapshot.
+/// Restarts all replicas, then makes one fall so far behind that it needs a snapshot, and times both.
 fn again(replicas: &mut Replicas) -> Result<Restart> {
     let (_, served) = restarted(replicas, &[])?;
     let (memory, _) = replicas.memory()?;
-    // With these settings each begins a snapshot as it starts: that is not the start that is measured.
+    // These settings make each replica take a snapshot at startup, so this restart is not timed.
     let (leader, _) = restarted(replicas, &BEHIND)?;
     let behind = (leader + 1) % 3;
     replicas.kill(behind);
@@ -224,7 +225,8 @@ fn again(replicas: &mut Replicas) -> Result<Restart> {
     Ok(Restart { served_ms: millis(served), memory, installed_ms })
 }
 
-/// Kills all replicas and starts them again with these settings: which one leads, from 0, and how long it took to serve.
+/// Kills all replicas and restarts them with `settings`. Returns the leader's index and the time until the cluster
+/// served requests.
 fn restarted(replicas: &mut Replicas, settings: &[(&str, &str)]) -> Result<(usize, Duration)> {
     (0..3).for_each(|replica| replicas.kill(replica));
     let began = Instant::now();
@@ -232,7 +234,7 @@ fn restarted(replicas: &mut Replicas, settings: &[(&str, &str)]) -> Result<(usiz
     Ok((replicas.led()?, began.elapsed()))
 }
 
-/// The table, in Markdown.
+/// Formats the results as a Markdown table.
 fn table(run: &Run, rows: &[Row]) -> String {
     let mut text = format!(
         "`make growth GROWTH=\"--seconds {}\"`, {} build, {}.\n\n\
@@ -268,7 +270,8 @@ fn table(run: &Run, rows: &[Row]) -> String {
     text
 }
 
-/// Bytes that one more takes in memory: of what is loaded again where that was measured, else of the peaks.
+/// Returns the memory per additional item in bytes. Uses the memory after a restart if it was measured, and otherwise
+/// the peak.
 fn more(least: &Row, row: &Row) -> f64 {
     let memory = |row: &Row| row.again.map_or(row.peak, |again| again.memory) as f64;
     (memory(row) - memory(least)).max(0.0) / f64::from(row.size - least.size)

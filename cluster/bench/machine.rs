@@ -1,6 +1,4 @@
-//! Where a run took place: the commit, the build, the machine.
-//!
-//! Never here: names of hosts or people.
+//! Describes the commit, build and machine of a benchmark run. The description contains no host or user names.
 
 use std::path::Path;
 use std::process::Command;
@@ -9,7 +7,7 @@ use anyhow::{Result, ensure};
 
 use crate::rows::Run;
 
-/// What identifies a run with these settings.
+/// Describes a run with the given settings on this machine.
 pub(crate) fn run(seconds: u64, workers: u32) -> Run {
     let build = if cfg!(debug_assertions) { "dev" } else { "release" };
     let (build, choice) = (build.to_owned(), String::new());
@@ -36,15 +34,15 @@ fn machine() -> String {
     let memory = field(&read("/proc/meminfo"), "MemTotal");
     let kibibytes: u64 = memory.split(' ').next().and_then(|number| number.parse().ok()).unwrap_or(0);
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
-    // What follows the version says who built it.
+    // Drop the suffix after the version number, which identifies who built the kernel.
     let kernel = release.split('-').next().unwrap_or_default();
     let cpu = field(&read("/proc/cpuinfo"), "model name");
     format!("{cores} cores, {cpu}, {} GiB, Linux {kernel}", kibibytes.div_ceil(1 << 20))
 }
 
-/// Fails where a folder is in memory: syncs would cost nothing there.
+/// Fails if `directory` is on an in-memory file system, where fsync would be free.
 pub(crate) fn on_disk(folder: &Path) -> Result<()> {
-    /// Of tmpfs and of ramfs, in linux/magic.h.
+    /// The magic numbers of tmpfs and ramfs, from linux/magic.h.
     const IN_MEMORY: [i64; 2] = [0x0102_1994, 0x8584_58f6];
     let kind = rustix::fs::statfs(folder)?.f_type;
     ensure!(!IN_MEMORY.contains(&kind), "{} is in memory; give --data a folder on a disk", folder.display());

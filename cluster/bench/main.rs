@@ -1,20 +1,16 @@
-//! Remuda beside what people use in its place: the same work on each, on one machine, in one run.
+//! Compares Remuda with common alternatives by running the same workload on each, on one machine and in one run.
 //!
 //! ```text
-//!   start   3 replicas · 3 etcd members · PostgreSQL · an echo      all on one disk, all with fsync
-//!   measure round 1: disk, echo, remuda, etcd, postgres, ..         figure.rs: what and in which order
-//!           round 2: disk, echo, etcd, postgres, remuda, ..         each result is a row at once (rows.rs)
+//!   start   3 replicas · 3 etcd members · PostgreSQL · echo server  all on one disk, all with fsync
+//!   measure round 1: disk, echo, remuda, etcd, postgres, ..         figure.rs defines the order
+//!           round 2: disk, echo, etcd, postgres, remuda, ..         rows.rs saves each result immediately
 //!   report  rows.jsonl · table.md · chart.svg
 //! ```
-//! A run that was broken off goes on where it was: only what has no row is measured. docs/benchmarks.md says which settings
-//! each system gets and why.
+//! An interrupted run resumes where it stopped, because measurements with a stored result are skipped.
+//! docs/benchmarks.md explains the settings of each system.
 //!
-//! With `--earlier` an earlier release takes turns with them. With `--secure` Remuda with TLS and accounts takes turns with
-//! itself in plain text, and nothing else is measured.
-//!
-//! `growth` measures what more workers, agents, watchers and clients cost (growth.rs), on Remuda alone.
-//!
-//! Never here: a result without its row.
+//! `--earlier` adds an earlier release to the comparison. `--secure` instead compares Remuda with and without TLS and
+//! accounts. The `growth` subcommand measures how Remuda scales with more workers, agents, watchers and clients.
 
 mod chart;
 mod disk;
@@ -44,47 +40,47 @@ use tokio::runtime::Runtime;
 use figure::{EARLIER, Figure, LINES, Line, OURS, SECURED, SECURITY, System, slots};
 use rows::{Rows, Run};
 
-/// Remuda beside etcd, PostgreSQL and an echo.
+/// Compare Remuda's performance with etcd, PostgreSQL and an echo server.
 #[derive(Debug, Parser)]
 #[command(name = "remuda-bench")]
 struct Args {
     #[command(subcommand)]
     what: Option<BenchCommand>,
-    /// Rounds; the middle one counts
+    /// Number of rounds; the median is reported
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
     rounds: u32,
-    /// Seconds of each measurement
+    /// Duration of each measurement, in seconds
     #[arg(long, global = true, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=600))]
     seconds: u64,
-    /// Workers of each pool
+    /// Number of workers in each pool
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(256..=100_000))]
     workers: u32,
-    /// Where rows, table and chart are kept; by default beside the executables, in `bench`
+    /// Directory for the results, table and chart; defaults to `bench` next to the build directory
     #[arg(long, global = true)]
     out: Option<PathBuf>,
-    /// A folder on the disk to be measured
+    /// A directory on the disk to benchmark
     #[arg(long, global = true, default_value = "/var/tmp")]
     data: PathBuf,
-    /// Remuda's executable, such as that of `make optimized`; by default the one beside this program
+    /// Remuda executable to benchmark, such as the one from `make optimized`; defaults to the one next to this program
     #[arg(long, global = true, value_name = "FILE")]
     remuda: Option<PathBuf>,
-    /// etcd's executable; `cluster/bench/peers` fetches one
+    /// Path to the etcd executable; `cluster/bench/peers` downloads one
     #[arg(long, env = "REMUDA_BENCH_ETCD")]
     etcd: Option<PathBuf>,
-    /// Only these systems, of disk, echo, remuda, streamed, etcd and postgres, with --earlier also earlier and
-    /// earlier-streamed, with --secure also secure and secure-streamed
+    /// Measure only these systems: disk, echo, remuda, streamed, etcd or postgres; with --earlier also earlier and
+    /// earlier-streamed; with --secure also secure and secure-streamed
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
-    /// Only these figures
+    /// Run only these benchmarks
     #[arg(long, value_enum, value_delimiter = ',')]
     figures: Vec<Figure>,
-    /// Only with these numbers of clients
+    /// Use only these numbers of clients
     #[arg(long, value_delimiter = ',')]
     clients: Vec<u32>,
-    /// Also an earlier release, by its commit, such as 23df20b; `.ci/releases` says where its executables are
+    /// Also measure the earlier release at this commit, such as 23df20b; `.ci/releases` locates its executables
     #[arg(long, value_name = "COMMIT")]
     earlier: Option<String>,
-    /// Instead of all that, Remuda with TLS and required accounts beside Remuda in plain text
+    /// Compare Remuda with and without TLS and required accounts, instead of comparing it with other systems
     #[arg(long, conflicts_with = "earlier")]
     secure: bool,
 }
@@ -101,7 +97,7 @@ impl Args {
             && (self.earlier.is_some() || !EARLIER.contains(&system))
     }
 
-    /// The words that chose what is compared.
+    /// Returns the command-line flags that select what is compared.
     fn choice(&self) -> String {
         let figures: Vec<&str> = self.figures.iter().map(|figure| figure.name()).collect();
         let clients: Vec<String> = self.clients.iter().map(u32::to_string).collect();
@@ -120,10 +116,10 @@ impl Args {
     }
 }
 
-/// What else can be measured.
+/// Subcommands that replace the default comparison.
 #[derive(Debug, Subcommand)]
 enum BenchCommand {
-    /// What more workers, agents, watchers and waiting clients cost
+    /// Measure how Remuda scales with more workers, agents, watchers and waiting clients
     Growth(growth::GrowthArgs),
 }
 
@@ -158,7 +154,7 @@ fn compare(args: &Args) -> Result<()> {
     eprintln!("{} measurements of {} s, {} of them to be made", slots.len(), args.seconds, left.len());
     if !left.is_empty() {
         let folder = tempfile::Builder::new().prefix("remuda-bench-").tempdir_in(&args.data)?;
-        // PostgreSQL runs as its own user and must reach its folder.
+        // PostgreSQL runs as its own user and needs access to its directory.
         std::fs::set_permissions(folder.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
         let needed: Vec<&str> = left.iter().map(|(_, slot)| slot.system.as_str()).collect();
         let runtime = Arc::new(tokio::runtime::Builder::new_multi_thread().enable_all().build()?);
@@ -181,7 +177,7 @@ fn compare(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// Starts what has something to be measured.
+/// Starts the systems named in `needed`.
 fn start(
     args: &Args,
     beside: &Path,
@@ -226,13 +222,13 @@ fn start(
     Ok(systems)
 }
 
-/// The `remuda` of an earlier release.
+/// Returns the path of the `remuda` executable of an earlier release.
 fn released(commit: &str) -> Result<PathBuf> {
     let folder = process::succeed(Command::new(".ci/releases").args(["find", commit]))?;
     Ok(Path::new(folder.trim()).join("remuda"))
 }
 
-/// The `remuda` that is measured.
+/// Returns the path of the `remuda` executable under test.
 fn ours(args: &Args, beside: &Path) -> Result<PathBuf> {
     let remuda = args.remuda.clone().unwrap_or_else(|| beside.join("remuda"));
     anyhow::ensure!(remuda.exists(), "there is no {}; build it first", remuda.display());

@@ -1,14 +1,13 @@
-//! One PostgreSQL with fsync, and a pool of workers in a table.
+//! Benchmarks a worker pool stored in a table of a single PostgreSQL server with fsync enabled.
 //!
 //! ```text
-//!   change   one conditional UPDATE; each client has a row of its own
-//!   cycle    UPDATE .. WHERE id = (SELECT .. FOR UPDATE SKIP LOCKED LIMIT 1), and three more: cleaning, ready, available
+//!   change   one conditional UPDATE; each client has its own row
+//!   cycle    UPDATE .. WHERE id = (SELECT .. FOR UPDATE SKIP LOCKED LIMIT 1), then three more: cleaning, ready, available
 //! ```
-//! Its best: pgbench, which is its own load generator, in C, with prepared statements over a Unix socket; the acquire is
-//! one statement instead of a transaction of four; no checkpoint falls into a measurement; rows have room to be updated in
-//! place. One server: what it acknowledged does not survive its disk, as it does with the others.
-//!
-//! Never here: turning a sync off.
+//! The setup favors PostgreSQL. The load comes from pgbench, with prepared statements over a Unix socket. An acquire is
+//! one statement instead of a four-statement transaction, no checkpoint occurs during a measurement, and pages have
+//! room for in-place updates. Unlike the other systems it is not replicated, so acknowledged writes do not survive the
+//! loss of its disk.
 
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -23,17 +22,17 @@ use crate::process::{Process, succeed, until, watched};
 use crate::processor::{Meter, Parties};
 use crate::rows::{Costs, Measurement};
 
-/// For a server to accept connections.
+/// How long to wait for the server to accept connections.
 const UP: Duration = Duration::from_secs(30);
-/// Where Debian keeps the programs of each version.
+/// The directory in which Debian installs each PostgreSQL version.
 const DEBIAN: &str = "/usr/lib/postgresql";
-/// The user that Debian made for it.
+/// The system user that Debian creates for PostgreSQL.
 const USER: &str = "postgres";
 
-/// One conditional change of a row of the client's own.
+/// A pgbench script that conditionally updates the client's own row.
 const CHANGE: &str = "\\set id :client_id + 1\n\
 UPDATE workers SET state = 'changed', epoch = epoch + 1 WHERE id = :id AND state <> 'retired';\n";
-/// The whole way of a worker.
+/// A pgbench script that takes a worker through a full cycle.
 const CYCLE: &str = "\
 UPDATE workers SET state = 'busy', epoch = epoch + 1 WHERE id = \
 (SELECT id FROM workers WHERE state = 'available' LIMIT 1 FOR UPDATE SKIP LOCKED) RETURNING id AS worker \\gset\n\
@@ -41,7 +40,7 @@ UPDATE workers SET state = 'cleaning' WHERE id = :worker AND state = 'busy';\n\
 UPDATE workers SET state = 'ready' WHERE id = :worker AND state = 'cleaning';\n\
 UPDATE workers SET state = 'available' WHERE id = :worker AND state = 'ready';\n";
 
-/// The server and where its programs are.
+/// A running PostgreSQL server and the location of its executables.
 pub(crate) struct Postgres {
     server: Process,
     programs: PathBuf,
@@ -49,7 +48,7 @@ pub(crate) struct Postgres {
     workers: u32,
 }
 
-/// The newest installed version's programs.
+/// Returns the `bin` directory of the newest installed PostgreSQL version.
 pub(crate) fn programs() -> Option<PathBuf> {
     let versions = std::fs::read_dir(DEBIAN).ok()?.flatten().map(|entry| entry.path().join("bin"));
     let mut found: Vec<PathBuf> = versions.filter(|bin| bin.join("pgbench").exists()).collect();
@@ -58,7 +57,7 @@ pub(crate) fn programs() -> Option<PathBuf> {
 }
 
 impl Postgres {
-    /// Starts a server in `folder`, as its own user where this is root.
+    /// Starts a server in `directory`. When run as root, the server runs as the `postgres` user.
     pub(crate) fn start(programs: &Path, folder: &Path, workers: u32) -> Result<Self> {
         let folder = folder.join("postgres");
         std::fs::create_dir_all(&folder)?;
@@ -106,7 +105,7 @@ impl Postgres {
         Ok(made)
     }
 
-    /// One of its programs, with the way to the server.
+    /// Builds a command that runs the client program `name` against this server.
     fn program(&self, name: &str) -> Command {
         let mut command = Command::new(self.programs.join(name));
         command.arg("-h").arg(&self.folder).args(["-U", USER]).env("LC_ALL", "C");
@@ -114,7 +113,8 @@ impl Postgres {
     }
 }
 
-/// Makes the folder its user's, where this is root; PostgreSQL does not run as root.
+/// When run as root, gives `directory` to the `postgres` user and returns its user and group ids. PostgreSQL refuses to
+/// run as root.
 fn owner(folder: &Path) -> Result<Option<(u32, u32)>> {
     if !rustix::process::geteuid().is_root() {
         return Ok(None);
@@ -136,7 +136,8 @@ impl System for Postgres {
             _ => anyhow::bail!("PostgreSQL has no {figure:?}"),
         };
         ensure!(clients <= self.workers, "{clients} clients need as many rows");
-        // What the rounds before left behind is put back, and swept up, as it would be between two minutes of a day.
+        // Reset the rows and vacuum the table, as routine maintenance would, so that earlier rounds do not affect this
+        // one.
         succeed(self.program("psql").args(["-c", "UPDATE workers SET state = 'available'", USER]))?;
         succeed(self.program("psql").args(["-c", "VACUUM ANALYZE workers", USER]))?;
         let logs = tempfile::tempdir()?;
@@ -166,7 +167,7 @@ impl System for Postgres {
     }
 }
 
-/// What pgbench says: transactions per second, and how many failed.
+/// Parses pgbench's output into transactions per second and the number of failures.
 fn parse(output: &str) -> Result<(f64, u64)> {
     let after =
         |start: &str| output.lines().find_map(|line| line.strip_prefix(start)).and_then(|l| l.split(' ').next());
@@ -175,7 +176,7 @@ fn parse(output: &str) -> Result<(f64, u64)> {
     Ok((rate, failed))
 }
 
-/// The lines of pgbench's log: client, number, microseconds, and more.
+/// Records the latencies from pgbench's log, where the third field of each line is in microseconds.
 fn read_times(log: &str, tally: &Tally) -> Result<()> {
     for line in log.lines() {
         let micros = line.split(' ').nth(2).and_then(|micros| micros.parse().ok());

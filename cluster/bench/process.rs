@@ -1,9 +1,7 @@
-//! The processes of a comparison: started, waited for, and ended when it ends, however that may be.
+//! Starts the benchmark's child processes and makes sure that they are stopped when it exits.
 //!
-//! Invariants
-//! * No process outlives the value that stands for it, nor this program where a signal ends it, unless it is killed with -9.
-//!
-//! Never here: what a process is for.
+//! # Invariants
+//! * No child outlives its [`Process`] value or this program, unless this program is killed with SIGKILL.
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
@@ -18,15 +16,14 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// For a process to end by itself after it was asked to.
+/// How long a process has to exit after a signal before it is killed.
 const ENDS: Duration = Duration::from_secs(10);
-/// Between two looks.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// SIGINT among the signals that a process ignores, as the kernel shows them.
+/// The bit for SIGINT in the kernel's mask of ignored signals.
 const INTERRUPT: u64 = 1 << 1;
 
-/// Every process that runs for this program. None is started while somebody has it.
+/// All running child processes. No process can be started while this lock is held.
 static RUNNING: Mutex<Vec<Pid>> = Mutex::new(Vec::new());
 
 fn spawn(command: &mut Command) -> std::io::Result<Child> {
@@ -40,8 +37,8 @@ fn forget(pid: Pid) {
     RUNNING.lock().expect("nothing panics under it").retain(|running| *running != pid);
 }
 
-/// From now on SIGINT and SIGTERM end every process, remove `folder`, and end this program. Both have no effect once `runtime` is
-/// gone.
+/// Installs SIGINT and SIGTERM handlers that stop all children, remove `directory` and exit. Once `runtime` is dropped,
+/// both signals have no effect.
 pub(crate) fn end_at_signals(runtime: &Runtime, folder: &Path) -> Result<()> {
     let _entered = runtime.enter();
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
@@ -56,9 +53,9 @@ pub(crate) fn end_at_signals(runtime: &Runtime, folder: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Ends every process, and then this program.
+/// Stops all child processes, removes `directory` and exits.
 fn end_all(folder: &Path) {
-    // Held to the end: the program's other threads start nothing any more, and do not end it before.
+    // Hold the lock until exit, so that other threads can neither start a process nor exit first.
     let running = RUNNING.lock().expect("nothing panics under it");
     running.iter().for_each(|pid| interrupt(*pid));
     let until = Instant::now() + ENDS;
@@ -72,32 +69,35 @@ fn end_all(folder: &Path) {
     std::process::exit(130);
 }
 
-/// Asks a process to end at once: PostgreSQL waits for its clients at SIGTERM. What a shell starts in the background ignores
-/// SIGINT, and so does all that such a program starts, unless it says otherwise.
+/// Asks a process to exit immediately.
+///
+/// Prefers SIGINT, because on SIGTERM PostgreSQL waits for its clients. Falls back to SIGTERM if the process ignores
+/// SIGINT, as the descendants of a shell's background job do by default.
 fn interrupt(pid: Pid) {
     let status = procfs::process::Process::new(pid.as_raw_nonzero().get()).and_then(|process| process.status());
     let ignores = status.is_ok_and(|status| status.sigign & INTERRUPT != 0);
-    // One that has ended by itself needs no signal.
+    // An error means that the process has already exited.
     let _ = kill_process(pid, if ignores { Signal::TERM } else { Signal::INT });
 }
 
-/// Whether a child has ended, waited for or not.
+/// Returns `true` if the child has exited, whether or not it has been reaped.
 fn ended(pid: Pid) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).unwrap_or_default();
     stat.rsplit(')').next().is_none_or(|rest| rest.trim_start().is_empty() || rest.trim_start().starts_with('Z'))
 }
 
-/// Runs a program to its end; what it printed.
+/// Runs a command to completion and returns its stdout. Fails if the command fails.
 pub(crate) fn succeed(command: &mut Command) -> Result<String> {
     watched(command, |_, _| {})
 }
 
-/// The same. `see` gets the process as soon as it runs, and then each line that it writes to stderr.
+/// Runs a command to completion and returns its stdout. Calls `on_stderr` with the process id and an empty line at
+/// startup, and then with each line of stderr.
 pub(crate) fn watched(command: &mut Command, mut see: impl FnMut(u32, &str)) -> Result<String> {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = spawn(command).with_context(|| format!("{command:?}"))?;
     let (pid, id, stderr) = (Pid::from_child(&child), child.id(), child.stderr.take());
-    // Both streams are read at once: a program stops where one is full.
+    // Read both streams concurrently, because the child blocks when either pipe is full.
     let ending = std::thread::spawn(move || child.wait_with_output());
     see(id, "");
     let mut said = String::new();
@@ -122,7 +122,7 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// Starts it, with what it says in `log`.
+    /// Starts `command`, redirecting its output to the file `log`.
     pub(crate) fn start(name: &str, command: &mut Command, log: &Path) -> Result<Self> {
         let log = File::create(log).with_context(|| log.display().to_string())?;
         let command = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
@@ -130,25 +130,25 @@ impl Process {
         Ok(Self { name: name.to_owned(), child })
     }
 
-    /// Its id.
+    /// Returns the process id.
     pub(crate) fn id(&self) -> u32 {
         self.child.id()
     }
 
-    /// Ends it with -9.
+    /// Kills the process with SIGKILL.
     pub(crate) fn kill(mut self) {
-        // One that has ended by itself needs no signal; its drop waits for it.
+        // An error means that the process has already exited. `Drop` reaps it.
         let _ = self.child.kill();
     }
 
-    /// Bytes that it has in memory, and the most that it ever had.
+    /// Returns the process's current and peak resident memory, in bytes.
     pub(crate) fn memory(&self) -> Result<(u64, u64)> {
         let status = procfs::process::Process::new(self.child.id().try_into()?)?.status()?;
         let bytes = |kibibytes: Option<u64>| kibibytes.map(|count| count << 10).context("it has ended");
         Ok((bytes(status.vmrss)?, bytes(status.vmhwm)?))
     }
 
-    /// Fails if it has ended.
+    /// Fails if the process has exited.
     pub(crate) fn must_run(&mut self) -> Result<()> {
         match self.child.try_wait()? {
             None => Ok(()),
@@ -174,12 +174,12 @@ impl Drop for Process {
     }
 }
 
-/// A port that is free now.
+/// Returns a TCP port that is currently free.
 pub(crate) fn free_port() -> Result<u16> {
     Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.port())
 }
 
-/// Asks until there is an answer.
+/// Retries `attempt` until it succeeds or `limit` has elapsed.
 pub(crate) fn until<T>(what: &str, limit: Duration, mut ask: impl FnMut() -> Result<T>) -> Result<T> {
     let end = Instant::now() + limit;
     loop {

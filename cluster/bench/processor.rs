@@ -1,12 +1,10 @@
-//! Processor time of each operation, apart for the leader, the other replicas and the clients.
+//! Measures the CPU time per operation, separately for the leader, the followers and the clients.
 //!
 //! ```text
-//!   load   begins ── a quarter of its time ──> first look ── most of the rest ──> second look ──> ends
+//!   load   starts ── a quarter of its duration ──> first sample ── most of the rest ──> second sample ──> ends
 //! ```
-//! The kernel says how much each process has used. Between the two looks as many operations were done as the load's rate says.
-//! Before the first one connections are made, and after the second one results are checked: neither counts.
-//!
-//! Never here: when a load begins.
+//! The kernel reports each process's CPU time, and the number of operations between the samples follows from the load's
+//! rate. This excludes connection setup at the start and result checking at the end.
 
 use std::thread::{JoinHandle, sleep, spawn};
 use std::time::{Duration, Instant};
@@ -15,30 +13,31 @@ use anyhow::{Context as _, Result};
 use procfs::process::{Process, Stat};
 use remuda_measure::ProcessorTime;
 
-/// The part of a load's time that passes before the first look.
+/// The first sample is taken after the load's duration divided by this number.
 const WARM_UP: u32 = 4;
-/// The part that is left at the second look: pgbench ends on time, and nothing could be read of it after that.
+/// The second sample is taken when the load's duration divided by this number remains. pgbench exits on time, and
+/// cannot be sampled afterward.
 const LEFT: u32 = 20;
 
-/// The processes of a system and of its clients, by their ids.
+/// The process ids of a system's servers and clients.
 #[derive(Debug, Clone)]
 pub(crate) struct Parties {
-    /// The leader, or the only server. Its children count as well: PostgreSQL has one for each connection.
+    /// The leader, or the only server. Its children are included, because PostgreSQL forks one per connection.
     pub(crate) leader: u32,
-    /// The other replicas.
+    /// The follower replicas.
     pub(crate) followers: Vec<u32>,
-    /// All clients.
+    /// The process that runs all clients.
     pub(crate) clients: u32,
 }
 
 impl Parties {
-    /// What they have used since they began.
+    /// Returns the total CPU time that the processes have used since they started.
     fn used(&self) -> Result<ProcessorTime> {
         let leader = process(self.leader)?;
         let stat = leader.stat()?;
         let mut ticks = own(&stat) + u64::try_from(stat.cutime + stat.cstime)?;
         for child in leader.task_main_thread()?.children().context("the kernel does not list children")? {
-            // One that has just ended counts among those before.
+            // A child that has just exited is counted in the parent's `cutime` and `cstime` instead.
             ticks += process(child).and_then(|child| Ok(own(&child.stat()?))).unwrap_or(0);
         }
         let mut followers = 0;
@@ -54,7 +53,7 @@ fn process(id: u32) -> Result<Process> {
     Ok(Process::new(i32::try_from(id)?)?)
 }
 
-/// Ticks of a process, with those of threads that have ended.
+/// Returns a process's CPU time in clock ticks, including threads that have exited.
 fn own(stat: &Stat) -> u64 {
     stat.utime + stat.stime
 }
@@ -63,11 +62,11 @@ fn micros(ticks: u64) -> f64 {
     ticks as f64 * 1e6 / procfs::ticks_per_second() as f64
 }
 
-/// Looks at the processes while a load goes on.
+/// Samples the CPU time of a set of processes while a load is running.
 pub(crate) struct Meter(JoinHandle<Result<(ProcessorTime, Duration)>>);
 
 impl Meter {
-    /// To be called when a load begins that goes on for `time`.
+    /// Starts sampling. Call this at the start of a load that lasts for `time`.
     pub(crate) fn begin(parties: Parties, time: Duration) -> Self {
         let began = Instant::now();
         Self(spawn(move || {
@@ -79,7 +78,7 @@ impl Meter {
         }))
     }
 
-    /// What each operation took, where so many were done a second.
+    /// Returns the CPU time per operation, given the load's rate in operations per second.
     pub(crate) fn end(self, per_second: f64) -> Result<ProcessorTime> {
         let looked = self.0.join().expect("looking does not panic");
         let (used, apart) = looked.context("cannot read the processor time")?;
@@ -104,7 +103,7 @@ mod tests {
     use super::*;
     use crate::process::{Process, until};
 
-    /// A shell that waits while its child is busy, which ends after it.
+    /// A shell that waits for a busy child. The child exits once the shell is gone.
     const BUSY: &str = "sh -c 'while kill -0 $PPID; do :; done' & wait";
 
     #[test]
