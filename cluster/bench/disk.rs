@@ -33,7 +33,7 @@ impl Disk {
 
 impl System for Disk {
     fn measure(&mut self, figure: Figure, _clients: u32, time: Duration) -> Result<Measurement> {
-        ensure!(figure == Figure::Sync, "the disk has no {figure:?}");
+        ensure!(figure == Figure::Sync, "the disk does not support the {figure:?} benchmark");
         let path = self.folder.join("sync");
         let (mut file, bytes, tally) = (File::create(&path)?, vec![7; BYTES], Tally::default());
         for _ in 0..PLACES {

@@ -81,7 +81,7 @@ impl System for Echo {
     fn measure(&mut self, figure: Figure, clients: u32, time: Duration) -> Result<Measurement> {
         self.server.must_run()?;
         if figure != Figure::Echo {
-            bail!("the echo has no {figure:?}");
+            bail!("the echo server does not support the {figure:?} benchmark");
         }
         let drive = Load { callers: usize::try_from(clients)?, arrival: Arrival::Closed, time, count: None };
         let (channels, tally) = (Arc::clone(&self.channels), Arc::new(Tally::default()));

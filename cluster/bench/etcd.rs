@@ -136,7 +136,7 @@ impl System for Etcd {
                     });
                     (load.await, meter)
                 }
-                _ => anyhow::bail!("etcd has no {figure:?}"),
+                _ => anyhow::bail!("etcd does not support the {figure:?} benchmark"),
             };
             measured(&tally, driven, Some(meter))
         })
@@ -191,7 +191,7 @@ impl Pool {
             let (free, worker) = (free_key(number), format!("worker/{number:08}"));
             let done =
                 self.swap(0, vec![unchanged(&free, 0)], vec![put(&free, Vec::new()), put(&worker, row("available"))]);
-            ensure!(done.await?.is_some(), "{free} was there");
+            ensure!(done.await?.is_some(), "the key {free} already exists");
         }
         Ok(())
     }
@@ -223,7 +223,7 @@ impl Pool {
         let key = format!("change/{}", call.caller);
         let compare = unchanged(&key, revision.load(Ordering::Relaxed));
         let changed = self.swap(call.caller, vec![compare], vec![put(&key, row("changed"))]).await?;
-        revision.store(changed.context("another changed it")?, Ordering::Relaxed);
+        revision.store(changed.context("another client modified the key")?, Ordering::Relaxed);
         Ok(())
     }
 
@@ -236,7 +236,7 @@ impl Pool {
                 success.push(put(&free, Vec::new()));
             }
             let swapped = self.swap(call.caller, vec![unchanged(&worker, revision)], success).await?;
-            revision = swapped.context("another changed a worker that is held")?;
+            revision = swapped.context("another client modified a leased worker")?;
         }
         Ok(())
     }
@@ -248,14 +248,14 @@ impl Pool {
             let place = self.next.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 20;
             let from = free_key(place % u64::from(self.workers));
             let Some((key, revision)) = self.first_free(caller, &from).await? else { continue };
-            let number: u64 = key.rsplit('/').next().and_then(|number| number.parse().ok()).context("a strange key")?;
+            let number: u64 = key.rsplit('/').next().and_then(|number| number.parse().ok()).context("unexpected key format")?;
             let busy = put(&format!("worker/{number:08}"), row("busy"));
             if let Some(revision) = self.swap(caller, vec![unchanged(&key, revision)], vec![delete(&key), busy]).await?
             {
                 return Ok((number, revision));
             }
         }
-        anyhow::bail!("no worker was won")
+        anyhow::bail!("could not acquire a worker: every attempt lost a race or found none free")
     }
 
     /// Returns the key and revision of the first free worker at or after the key `from`.

@@ -117,8 +117,8 @@ pub(crate) fn slots(lines: &[Line], rounds: u32, wanted: impl Fn(Figure, u32, &s
 /// Summarizes the calls of a load run, including their CPU time if `meter` is given.
 pub(crate) fn measured(tally: &Tally, driven: LoadResult, meter: Option<Meter>) -> Result<Measurement> {
     let summaries = tally.summaries(driven.took);
-    let summary = summaries.first().context("nothing was called")?;
-    let latency = summary.latency.with_context(|| format!("nothing succeeded: {:?}", summary.failed))?;
+    let summary = summaries.first().context("the benchmark made no calls")?;
+    let latency = summary.latency.with_context(|| format!("no call succeeded: {:?}", summary.failed))?;
     let (per_second, failed) = (summary.per_second, summary.failures());
     let processor = meter.map(|meter| meter.end(per_second)).transpose()?;
     let costs = Costs { processor, ..Costs::default() };
@@ -137,7 +137,7 @@ mod tests {
         let mut seen: Vec<_> = slots.iter().map(|(_, slot)| format!("{slot:?}")).collect();
         seen.sort();
         seen.dedup();
-        assert_eq!(seen.len(), slots.len(), "a slot stands twice");
+        assert_eq!(seen.len(), slots.len(), "duplicate slot");
         let first = |round| {
             let mut of = slots.iter().filter(|(figure, slot)| *figure == Figure::Cycle && slot.round == round);
             of.next().map(|(_, slot)| slot.system.clone())

@@ -217,7 +217,7 @@ fn again(replicas: &mut Replicas) -> Result<Restart> {
     replicas.begin(behind, &BEHIND)?;
     let installed = until("a snapshot to be installed", INSTALLED, || {
         let of = |what| replicas.figure(behind, &format!("remuda_raft_snapshot_install_seconds_{what}"));
-        ensure!(of("count")? >= 1.0, "it has none yet");
+        ensure!(of("count")? >= 1.0, "no snapshot has been installed yet");
         of("sum")
     })?;
     let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);

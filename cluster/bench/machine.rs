@@ -45,7 +45,7 @@ pub(crate) fn on_disk(folder: &Path) -> Result<()> {
     /// The magic numbers of tmpfs and ramfs, from linux/magic.h.
     const IN_MEMORY: [i64; 2] = [0x0102_1994, 0x8584_58f6];
     let kind = rustix::fs::statfs(folder)?.f_type;
-    ensure!(!IN_MEMORY.contains(&kind), "{} is in memory; give --data a folder on a disk", folder.display());
+    ensure!(!IN_MEMORY.contains(&kind), "{} is in memory; pass --data a directory on a disk", folder.display());
     Ok(())
 }
 

@@ -139,7 +139,7 @@ fn main() -> ExitCode {
 }
 
 fn compare(args: &Args) -> Result<()> {
-    let beside = std::env::current_exe()?.parent().context("an executable has a folder")?.to_owned();
+    let beside = std::env::current_exe()?.parent().context("the executable has no parent directory")?.to_owned();
     let out = args.out.clone().unwrap_or_else(|| beside.with_file_name("bench"));
     std::fs::create_dir_all(&out)?;
     machine::on_disk(&args.data)?;
@@ -149,9 +149,9 @@ fn compare(args: &Args) -> Result<()> {
     let run = Run { choice: args.choice(), ..machine::run(args.seconds, args.workers) };
     let mut rows = Rows::open(&out.join("rows.jsonl"), run)?;
     let slots = slots(args.lines(), args.rounds, |figure, clients, system| args.wants(figure, clients, system));
-    ensure!(!slots.is_empty(), "nothing is left to be measured: `--help` lists systems and figures");
+    ensure!(!slots.is_empty(), "the filters match no measurement; see `--help` for the available systems and benchmarks");
     let left: Vec<_> = slots.iter().filter(|(_, slot)| !rows.has(slot)).collect();
-    eprintln!("{} measurements of {} s, {} of them to be made", slots.len(), args.seconds, left.len());
+    eprintln!("{} measurements of {} s, {} still to run", slots.len(), args.seconds, left.len());
     if !left.is_empty() {
         let folder = tempfile::Builder::new().prefix("remuda-bench-").tempdir_in(&args.data)?;
         // PostgreSQL runs as its own user and needs access to its directory.

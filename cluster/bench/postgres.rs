@@ -133,9 +133,9 @@ impl System for Postgres {
         let script = match figure {
             Figure::Change => CHANGE,
             Figure::Cycle => CYCLE,
-            _ => anyhow::bail!("PostgreSQL has no {figure:?}"),
+            _ => anyhow::bail!("PostgreSQL does not support the {figure:?} benchmark"),
         };
-        ensure!(clients <= self.workers, "{clients} clients need as many rows");
+        ensure!(clients <= self.workers, "{clients} clients need one worker each; increase --workers");
         // Reset the rows and vacuum the table, as routine maintenance would, so that earlier rounds do not affect this
         // one.
         succeed(self.program("psql").args(["-c", "UPDATE workers SET state = 'available'", USER]))?;
@@ -159,7 +159,7 @@ impl System for Postgres {
                 read_times(&std::fs::read_to_string(path)?, &tally)?;
             }
         }
-        let latency = tally.summaries(time).first().and_then(|summary| summary.latency).context("no times")?;
+        let latency = tally.summaries(time).first().and_then(|summary| summary.latency).context("pgbench logged no latencies")?;
         let (per_second, failed) = parse(&output)?;
         let processor = meter.map(|meter| meter.end(per_second)).transpose()?;
         let costs = Costs { processor, ..Costs::default() };
@@ -171,8 +171,8 @@ impl System for Postgres {
 fn parse(output: &str) -> Result<(f64, u64)> {
     let after =
         |start: &str| output.lines().find_map(|line| line.strip_prefix(start)).and_then(|l| l.split(' ').next());
-    let rate = after("tps = ").with_context(|| format!("no rate: {output}"))?.parse()?;
-    let failed = after("number of failed transactions: ").with_context(|| format!("no failures: {output}"))?.parse()?;
+    let rate = after("tps = ").with_context(|| format!("pgbench did not report a rate: {output}"))?.parse()?;
+    let failed = after("number of failed transactions: ").with_context(|| format!("pgbench did not report a failure count: {output}"))?.parse()?;
     Ok((rate, failed))
 }
 
@@ -180,7 +180,7 @@ fn parse(output: &str) -> Result<(f64, u64)> {
 fn read_times(log: &str, tally: &Tally) -> Result<()> {
     for line in log.lines() {
         let micros = line.split(' ').nth(2).and_then(|micros| micros.parse().ok());
-        tally.succeeded("call", Duration::from_micros(micros.with_context(|| format!("a strange line: {line}"))?));
+        tally.succeeded("call", Duration::from_micros(micros.with_context(|| format!("unexpected line in the pgbench log: {line}"))?));
     }
     Ok(())
 }

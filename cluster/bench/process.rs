@@ -27,14 +27,14 @@ const INTERRUPT: u64 = 1 << 1;
 static RUNNING: Mutex<Vec<Pid>> = Mutex::new(Vec::new());
 
 fn spawn(command: &mut Command) -> std::io::Result<Child> {
-    let mut running = RUNNING.lock().expect("nothing panics under it");
+    let mut running = RUNNING.lock().expect("the lock is never poisoned");
     let child = command.spawn()?;
     running.push(Pid::from_child(&child));
     Ok(child)
 }
 
 fn forget(pid: Pid) {
-    RUNNING.lock().expect("nothing panics under it").retain(|running| *running != pid);
+    RUNNING.lock().expect("the lock is never poisoned").retain(|running| *running != pid);
 }
 
 /// Installs SIGINT and SIGTERM handlers that stop all children, remove `directory` and exit. Once `runtime` is dropped,
@@ -56,7 +56,7 @@ pub(crate) fn end_at_signals(runtime: &Runtime, folder: &Path) -> Result<()> {
 /// Stops all child processes, removes `directory` and exits.
 fn end_all(folder: &Path) {
     // Hold the lock until exit, so that other threads can neither start a process nor exit first.
-    let running = RUNNING.lock().expect("nothing panics under it");
+    let running = RUNNING.lock().expect("the lock is never poisoned");
     running.iter().for_each(|pid| interrupt(*pid));
     let until = Instant::now() + ENDS;
     while Instant::now() < until && running.iter().any(|pid| !ended(*pid)) {
@@ -144,7 +144,7 @@ impl Process {
     /// Returns the process's current and peak resident memory, in bytes.
     pub(crate) fn memory(&self) -> Result<(u64, u64)> {
         let status = procfs::process::Process::new(self.child.id().try_into()?)?.status()?;
-        let bytes = |kibibytes: Option<u64>| kibibytes.map(|count| count << 10).context("it has ended");
+        let bytes = |kibibytes: Option<u64>| kibibytes.map(|count| count << 10).context("the process has exited");
         Ok((bytes(status.vmrss)?, bytes(status.vmhwm)?))
     }
 

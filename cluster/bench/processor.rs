@@ -80,9 +80,9 @@ impl Meter {
 
     /// Returns the CPU time per operation, given the load's rate in operations per second.
     pub(crate) fn end(self, per_second: f64) -> Result<ProcessorTime> {
-        let looked = self.0.join().expect("looking does not panic");
-        let (used, apart) = looked.context("cannot read the processor time")?;
-        used.per(per_second * apart.as_secs_f64()).context("nothing succeeded")
+        let looked = self.0.join().expect("the sampling thread does not panic");
+        let (used, apart) = looked.context("cannot read the CPU time")?;
+        used.per(per_second * apart.as_secs_f64()).context("no operation succeeded")
     }
 }
 
