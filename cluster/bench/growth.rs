@@ -189,7 +189,7 @@ fn one(kind: Kind, size: u32, run: &Run, program: &Path, folder: &Path) -> Resul
         (0..3).map(|replica| replicas.figure(replica, "remuda_raft_leader_changes_total")).collect();
     let elections = Some(elections?.into_iter().fold(0.0, f64::max) as u64);
     let disk = replicas.disk(0)? / changes.iter().sum::<u64>().max(1);
-    let again = if kind == Kind::Workers { Some(again(&mut replicas)?) } else { None };
+    let again = if kind == Kind::Workers { Some(measure_restart(&mut replicas)?) } else { None };
     Ok(Row {
         at: SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs(),
         run: run.clone(),
@@ -206,7 +206,7 @@ fn one(kind: Kind, size: u32, run: &Run, program: &Path, folder: &Path) -> Resul
 }
 
 /// Restarts all replicas, then makes one fall so far behind that it needs a snapshot, and times both.
-fn again(replicas: &mut Replicas) -> Result<Restart> {
+fn measure_restart(replicas: &mut Replicas) -> Result<Restart> {
     let (_, served) = restarted(replicas, &[])?;
     let (memory, _) = replicas.memory()?;
     // These settings make each replica take a snapshot at startup, so this restart is not timed.
