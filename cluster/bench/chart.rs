@@ -9,36 +9,36 @@
 
 use std::fmt::Write as _;
 
-use crate::figure::{EARLIER, Figure, LINES, OURS};
+use crate::figure::{EARLIER_RELEASE_SYSTEMS, Benchmark, COMPARISON_CASES, REMUDA_SYSTEMS};
 use crate::rows::Rows;
 
 /// The width of the chart. All of the following dimensions are in pixels too.
 const WIDTH: u32 = 760;
-const NAMES: u32 = 90;
-const BAR: f64 = 540.0;
-const STEP: u32 = 24;
-const THICK: u32 = 16;
+const LABEL_WIDTH: u32 = 90;
+const MAX_BAR_LENGTH: f64 = 540.0;
+const BAR_SPACING: u32 = 24;
+const BAR_HEIGHT: u32 = 16;
 
 /// Renders the chart as SVG, omitting groups that have no results.
 pub(crate) fn of(rows: &Rows) -> String {
     let mut body = String::new();
     let mut y = 28;
-    for line in LINES.iter().filter(|line| matches!(line.figure, Figure::Change | Figure::Cycle)) {
+    for line in COMPARISON_CASES.iter().filter(|line| matches!(line.figure, Benchmark::Change | Benchmark::Cycle)) {
         for clients in line.clients {
             let bars: Vec<(&str, f64)> = line
                 .systems
                 .iter()
-                .filter(|system| !EARLIER.contains(system))
+                .filter(|system| !EARLIER_RELEASE_SYSTEMS.contains(system))
                 .filter_map(|system| Some((*system, rows.sum(line.figure.name(), system, *clients)?.per_second)))
                 .collect();
             if !bars.is_empty() {
-                y = group(&mut body, y, &title(line.figure, *clients), &bars);
+                y = draw_group(&mut body, y, &title(line.figure, *clients), &bars);
             }
         }
     }
     let run = rows.run();
     let note = format!("{} build, {}", run.build, run.machine);
-    let _ = writeln!(body, "<text x=\"8\" y=\"{y}\" class=\"n\">{}</text>", escaped(&note));
+    let _ = writeln!(body, "<text x=\"8\" y=\"{y}\" class=\"n\">{}</text>", escape_xml(&note));
     let height = y + 12;
     format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" width=\"{WIDTH}\" height=\"{height}\">\n\
@@ -48,39 +48,39 @@ pub(crate) fn of(rows: &Rows) -> String {
     )
 }
 
-fn title(figure: Figure, clients: u32) -> String {
+fn title(figure: Benchmark, clients: u32) -> String {
     let what = match figure {
-        Figure::Change => "committed changes",
-        Figure::Cycle => "whole cycles",
-        Figure::Echo => "echoes",
-        Figure::Sync => "syncs",
-        Figure::Read => "reads",
-        Figure::Failover => "acquires, the leader killed",
-        Figure::Connection => "reads, each client on its own connection",
+        Benchmark::Change => "committed changes",
+        Benchmark::Cycle => "whole cycles",
+        Benchmark::Echo => "echoes",
+        Benchmark::Sync => "syncs",
+        Benchmark::Read => "reads",
+        Benchmark::Failover => "acquires, the leader killed",
+        Benchmark::Connection => "reads, each client on its own connection",
     };
     format!("{what} per second, {clients} client{}", if clients == 1 { "" } else { "s" })
 }
 
 /// Draws a group of bars starting at `y`, and returns the position of the next group.
-fn group(body: &mut String, mut y: u32, title: &str, bars: &[(&str, f64)]) -> u32 {
+fn draw_group(body: &mut String, mut y: u32, title: &str, bars: &[(&str, f64)]) -> u32 {
     let most = bars.iter().map(|(_, rate)| *rate).fold(f64::MIN_POSITIVE, f64::max);
     let _ = writeln!(body, "<text x=\"8\" y=\"{y}\" class=\"t\">{title}</text>");
     y += 10;
     for (system, rate) in bars {
-        let (length, text) = (BAR * rate / most, y + THICK - 3);
-        let class = if OURS.contains(system) { "remuda" } else { "other" };
-        let after = f64::from(NAMES) + length + 6.0;
+        let (length, text) = (MAX_BAR_LENGTH * rate / most, y + BAR_HEIGHT - 3);
+        let class = if REMUDA_SYSTEMS.contains(system) { "remuda" } else { "other" };
+        let after = f64::from(LABEL_WIDTH) + length + 6.0;
         let _ = writeln!(
             body,
-            "<text x=\"16\" y=\"{text}\">{system}</text><rect x=\"{NAMES}\" y=\"{y}\" width=\"{length:.1}\" \
-             height=\"{THICK}\" class=\"{class}\"/><text x=\"{after:.1}\" y=\"{text}\">{rate:.0}</text>"
+            "<text x=\"16\" y=\"{text}\">{system}</text><rect x=\"{LABEL_WIDTH}\" y=\"{y}\" width=\"{length:.1}\" \
+             height=\"{BAR_HEIGHT}\" class=\"{class}\"/><text x=\"{after:.1}\" y=\"{text}\">{rate:.0}</text>"
         );
-        y += STEP;
+        y += BAR_SPACING;
     }
     y + 20
 }
 
-fn escaped(text: &str) -> String {
+fn escape_xml(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
@@ -91,7 +91,7 @@ mod tests {
     use crate::rows::tests::{measured, run, slot};
 
     #[test]
-    fn bars_are_as_long_as_their_numbers() {
+    fn bar_length_is_proportional_to_rate() {
         let folder = tempfile::tempdir().expect("a folder");
         let run = Run { machine: "a<b".to_owned(), ..run("abc") };
         let mut rows = Rows::open(&folder.path().join("rows.jsonl"), run).expect("none yet");

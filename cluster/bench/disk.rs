@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use remuda_measure::{LoadResult, Tally};
 
-use crate::figure::{Figure, System, measured};
+use crate::figure::{Benchmark, System, measured};
 use crate::rows::Measurement;
 
 /// The size of each write, which matches a log entry with a few commands.
-const BYTES: usize = 2_048;
+const WRITE_BYTES: usize = 2_048;
 /// The number of writes that fit in the file before it wraps around.
-const PLACES: u64 = 4_096;
+const WRITES_PER_FILE: u64 = 4_096;
 
 /// The disk under test, identified by a directory on it.
 pub(crate) struct Disk {
@@ -32,17 +32,17 @@ impl Disk {
 }
 
 impl System for Disk {
-    fn measure(&mut self, figure: Figure, _clients: u32, time: Duration) -> Result<Measurement> {
-        ensure!(figure == Figure::Sync, "the disk does not support the {figure:?} benchmark");
+    fn measure(&mut self, figure: Benchmark, _clients: u32, time: Duration) -> Result<Measurement> {
+        ensure!(figure == Benchmark::Sync, "the disk does not support the {figure:?} benchmark");
         let path = self.folder.join("sync");
-        let (mut file, bytes, tally) = (File::create(&path)?, vec![7; BYTES], Tally::default());
-        for _ in 0..PLACES {
+        let (mut file, bytes, tally) = (File::create(&path)?, vec![7; WRITE_BYTES], Tally::default());
+        for _ in 0..WRITES_PER_FILE {
             file.write_all(&bytes)?;
         }
         file.sync_all()?;
         let (began, mut made) = (Instant::now(), 0);
         while began.elapsed() < time {
-            if made % PLACES == 0 {
+            if made % WRITES_PER_FILE == 0 {
                 file.rewind()?;
             }
             let call = Instant::now();

@@ -17,9 +17,9 @@ use tonic::{Request, Response, Status};
 use self::api::echo_service_client::EchoServiceClient;
 use self::api::echo_service_server::{EchoService, EchoServiceServer};
 use self::api::{EchoRequest, EchoResponse};
-use crate::figure::{CONNECTIONS, Figure, ROW_BYTES, System, measured};
+use crate::figure::{CONNECTIONS, Benchmark, ROW_BYTES, System, measured};
 use crate::process::{Process, free_port, until};
-use crate::processor::{Meter, Parties};
+use crate::processor::{CpuMeter, MeasuredProcesses};
 use crate::rows::Measurement;
 
 /// Generated code for the echo protocol.
@@ -29,9 +29,9 @@ mod api {
 }
 
 /// The subcommand that runs this program as the echo server.
-pub(crate) const SERVER: &str = "echo-server";
+pub(crate) const SERVER_COMMAND: &str = "echo-server";
 /// How long to wait for the server to start responding.
-const UP: Duration = Duration::from_secs(10);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A running echo server and the connections to it.
 pub(crate) struct Echo {
@@ -62,14 +62,14 @@ impl Echo {
     pub(crate) fn start(folder: &Path, runtime: Arc<Runtime>) -> Result<Self> {
         let address = format!("127.0.0.1:{}", free_port()?);
         let mut command = Command::new(std::env::current_exe()?);
-        command.args([SERVER, &address]);
+        command.args([SERVER_COMMAND, &address]);
         let mut server = Process::start("echo", &mut command, &folder.join("echo.log"))?;
         let _entered = runtime.enter();
         let connect = |_| Ok(Endpoint::from_shared(format!("http://{address}"))?.tcp_nodelay(true).connect_lazy());
         let channels: Result<Vec<Channel>> = (0..CONNECTIONS).map(connect).collect();
         let channels: Arc<[Channel]> = channels?.into();
-        until("the echo", UP, || {
-            server.must_run()?;
+        until("the echo", STARTUP_TIMEOUT, || {
+            server.ensure_running()?;
             runtime.block_on(EchoServiceClient::new(channels[0].clone()).echo(EchoRequest::default()))?;
             Ok(())
         })?;
@@ -78,16 +78,16 @@ impl Echo {
 }
 
 impl System for Echo {
-    fn measure(&mut self, figure: Figure, clients: u32, time: Duration) -> Result<Measurement> {
-        self.server.must_run()?;
-        if figure != Figure::Echo {
+    fn measure(&mut self, figure: Benchmark, clients: u32, time: Duration) -> Result<Measurement> {
+        self.server.ensure_running()?;
+        if figure != Benchmark::Echo {
             bail!("the echo server does not support the {figure:?} benchmark");
         }
         let drive = Load { callers: usize::try_from(clients)?, arrival: Arrival::Closed, time, count: None };
         let (channels, tally) = (Arc::clone(&self.channels), Arc::new(Tally::default()));
         let counted = Arc::clone(&tally);
-        let parties = Parties { leader: self.server.id(), followers: Vec::new(), clients: std::process::id() };
-        let meter = Meter::begin(parties, time);
+        let parties = MeasuredProcesses { leader: self.server.id(), followers: Vec::new(), clients: std::process::id() };
+        let meter = CpuMeter::begin(parties, time);
         let driven = self.runtime.block_on(drive.run(move |call| {
             let (channel, tally) = (channels[call.caller % channels.len()].clone(), Arc::clone(&counted));
             async move {

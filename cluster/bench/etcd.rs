@@ -22,9 +22,9 @@ use tonic::transport::{Channel, Endpoint};
 
 use self::api::kv_client::KvClient;
 use self::api::maintenance_client::MaintenanceClient;
-use crate::figure::{CONNECTIONS, Figure, ROW_BYTES, System, measured};
+use crate::figure::{CONNECTIONS, Benchmark, ROW_BYTES, System, measured};
 use crate::process::{Process, free_port, until};
-use crate::processor::{Meter, Parties};
+use crate::processor::{CpuMeter, MeasuredProcesses};
 use crate::rows::Measurement;
 
 /// Generated code for the subset of etcd's API that the benchmark uses.
@@ -34,9 +34,9 @@ mod api {
 }
 
 /// How long to wait for the members to elect a leader.
-const UP: Duration = Duration::from_secs(30);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How many times a client retries after losing a compare-and-swap race before the cycle counts as failed.
-const SWAPS: u32 = 100;
+const MAX_SWAP_ATTEMPTS: u32 = 100;
 
 /// A running etcd cluster and the connections to its leader.
 pub(crate) struct Etcd {
@@ -80,9 +80,9 @@ impl Etcd {
             members.push(Process::start(&format!("etcd-{i}"), &mut command, &folder.join(format!("etcd-{i}.log")))?);
         }
         let _entered = runtime.enter();
-        let leader = until("etcd's leader", UP, || {
-            members.iter_mut().try_for_each(Process::must_run)?;
-            ports.iter().position(|(client, _)| leads(&runtime, &url(*client))).context("there is no leader")
+        let leader = until("etcd's leader", STARTUP_TIMEOUT, || {
+            members.iter_mut().try_for_each(Process::ensure_running)?;
+            ports.iter().position(|(client, _)| is_leader(&runtime, &url(*client))).context("there is no leader")
         })?;
         let channels: Result<Vec<Channel>, _> = (0..CONNECTIONS)
             .map(|_| Ok(Endpoint::from_shared(url(ports[leader].0))?.tcp_nodelay(true).connect_lazy()))
@@ -93,15 +93,15 @@ impl Etcd {
         Ok(Self { members, leader, pool, runtime })
     }
 
-    fn parties(&self) -> Parties {
+    fn parties(&self) -> MeasuredProcesses {
         let mut followers: Vec<u32> = self.members.iter().map(Process::id).collect();
         let leader = followers.remove(self.leader);
-        Parties { leader, followers, clients: std::process::id() }
+        MeasuredProcesses { leader, followers, clients: std::process::id() }
     }
 }
 
 /// Returns `true` if the member at `url` is the leader.
-fn leads(runtime: &Runtime, url: &str) -> bool {
+fn is_leader(runtime: &Runtime, url: &str) -> bool {
     let Ok(endpoint) = Endpoint::from_shared(url.to_owned()) else { return false };
     let mut client = MaintenanceClient::new(endpoint.connect_timeout(Duration::from_secs(1)).connect_lazy());
     let Ok(status) = runtime.block_on(client.status(api::StatusRequest {})) else { return false };
@@ -111,28 +111,28 @@ fn leads(runtime: &Runtime, url: &str) -> bool {
 }
 
 impl System for Etcd {
-    fn measure(&mut self, figure: Figure, clients: u32, time: Duration) -> Result<Measurement> {
-        self.members.iter_mut().try_for_each(Process::must_run)?;
+    fn measure(&mut self, figure: Benchmark, clients: u32, time: Duration) -> Result<Measurement> {
+        self.members.iter_mut().try_for_each(Process::ensure_running)?;
         let callers = usize::try_from(clients)?;
         let drive = Load { callers, arrival: Arrival::Closed, time, count: None };
-        let begin = || Meter::begin(self.parties(), time);
+        let begin = || CpuMeter::begin(self.parties(), time);
         self.runtime.block_on(async {
             let (pool, tally) = (Arc::clone(&self.pool), Arc::new(Tally::default()));
             let (driven, meter) = match figure {
-                Figure::Change => {
+                Benchmark::Change => {
                     let keys: Arc<[AtomicI64]> = pool.revisions(clients).await?.into();
                     let (tally, meter) = (Arc::clone(&tally), begin());
                     let load = drive.run(move |call| {
                         let (pool, keys, tally) = (Arc::clone(&pool), Arc::clone(&keys), Arc::clone(&tally));
-                        async move { note(&tally, call, pool.change(call, &keys[call.caller]).await) }
+                        async move { record_result(&tally, call, pool.change(call, &keys[call.caller]).await) }
                     });
                     (load.await, meter)
                 }
-                Figure::Cycle => {
+                Benchmark::Cycle => {
                     let (tally, meter) = (Arc::clone(&tally), begin());
                     let load = drive.run(move |call| {
                         let (pool, tally) = (Arc::clone(&pool), Arc::clone(&tally));
-                        async move { note(&tally, call, pool.cycle(call).await) }
+                        async move { record_result(&tally, call, pool.cycle(call).await) }
                     });
                     (load.await, meter)
                 }
@@ -143,7 +143,7 @@ impl System for Etcd {
     }
 }
 
-fn note(tally: &Tally, call: Call, ended: Result<()>) {
+fn record_result(tally: &Tally, call: Call, ended: Result<()>) {
     match ended {
         Ok(()) => tally.succeeded("call", call.due.elapsed()),
         Err(error) => tally.failed("call", &error.to_string()),
@@ -203,9 +203,9 @@ impl Pool {
         compare: Vec<api::Compare>,
         success: Vec<api::RequestOp>,
     ) -> Result<Option<i64>> {
-        let answer = self.kv(caller).txn(api::TxnRequest { compare, success, failure: Vec::new() }).await?.into_inner();
-        let revision = answer.header.map_or(0, |header| header.revision);
-        Ok(answer.succeeded.then_some(revision))
+        let response = self.kv(caller).txn(api::TxnRequest { compare, success, failure: Vec::new() }).await?.into_inner();
+        let revision = response.header.map_or(0, |header| header.revision);
+        Ok(response.succeeded.then_some(revision))
     }
 
     /// Returns the current revision of each client's key.
@@ -213,8 +213,8 @@ impl Pool {
         let mut found = Vec::new();
         for client in 0..clients {
             let key = format!("change/{client}").into_bytes();
-            let answer = self.kv(0).range(api::RangeRequest { key, ..Default::default() }).await?.into_inner();
-            found.push(AtomicI64::new(answer.kvs.first().map_or(0, |kv| kv.mod_revision)));
+            let response = self.kv(0).range(api::RangeRequest { key, ..Default::default() }).await?.into_inner();
+            found.push(AtomicI64::new(response.kvs.first().map_or(0, |kv| kv.mod_revision)));
         }
         Ok(found)
     }
@@ -243,10 +243,10 @@ impl Pool {
 
     /// Marks a free worker as busy. Returns the worker's number and the revision of the change.
     async fn acquire(&self, caller: usize) -> Result<(u64, i64)> {
-        for _ in 0..SWAPS {
+        for _ in 0..MAX_SWAP_ATTEMPTS {
             // A multiplicative hash spreads the clients' starting offsets across the key range.
-            let place = self.next.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 20;
-            let from = free_key(place % u64::from(self.workers));
+            let offset = self.next.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 20;
+            let from = free_key(offset % u64::from(self.workers));
             let Some((key, revision)) = self.first_free(caller, &from).await? else { continue };
             let number: u64 = key.rsplit('/').next().and_then(|number| number.parse().ok()).context("unexpected key format")?;
             let busy = put(&format!("worker/{number:08}"), row("busy"));

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result};
 use clap::ValueEnum;
 use remuda_measure::{LoadResult, Tally};
 
-use crate::processor::Meter;
+use crate::processor::CpuMeter;
 use crate::rows::{Costs, Measurement, Slot};
 
 /// The number of connections that all clients of a gRPC system share.
@@ -15,15 +15,15 @@ pub(crate) const CONNECTIONS: u32 = 4;
 pub(crate) const ROW_BYTES: usize = 256;
 
 /// The system names for Remuda with unary calls and with streaming calls.
-pub(crate) const OURS: [&str; 2] = ["remuda", "streamed"];
+pub(crate) const REMUDA_SYSTEMS: [&str; 2] = ["remuda", "streamed"];
 /// The system names for Remuda with TLS on all ports and accounts required.
-pub(crate) const SECURED: [&str; 2] = ["secure", "secure-streamed"];
+pub(crate) const SECURE_SYSTEMS: [&str; 2] = ["secure", "secure-streamed"];
 /// The system names for an earlier release of Remuda.
-pub(crate) const EARLIER: [&str; 2] = ["earlier", "earlier-streamed"];
+pub(crate) const EARLIER_RELEASE_SYSTEMS: [&str; 2] = ["earlier", "earlier-streamed"];
 
 /// An operation whose throughput and latency are measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Figure {
+pub(crate) enum Benchmark {
     /// One committed change to one worker: an acquire, a compare-and-swap transaction or a conditional update.
     Change,
     /// A worker's full cycle: acquired, returned, cleaned and available again.
@@ -43,14 +43,14 @@ pub(crate) enum Figure {
 /// A system that can be benchmarked.
 pub(crate) trait System {
     /// Runs one benchmark with `clients` concurrent clients for the duration `time`.
-    fn measure(&mut self, figure: Figure, clients: u32, time: Duration) -> Result<Measurement>;
+    fn measure(&mut self, figure: Benchmark, clients: u32, time: Duration) -> Result<Measurement>;
 }
 
 /// A benchmark together with the client counts and systems to run it with.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Line {
+pub(crate) struct BenchmarkCase {
     /// The operation to measure.
-    pub(crate) figure: Figure,
+    pub(crate) figure: Benchmark,
     /// The numbers of concurrent clients to try.
     pub(crate) clients: &'static [u32],
     /// The systems to measure, in order.
@@ -58,26 +58,26 @@ pub(crate) struct Line {
 }
 
 /// The systems that can lease workers.
-const ALL: &[&str] = &["remuda", "streamed", "earlier", "earlier-streamed", "etcd", "postgres"];
+const POOL_SYSTEMS: &[&str] = &["remuda", "streamed", "earlier", "earlier-streamed", "etcd", "postgres"];
 
 /// The benchmarks that compare Remuda with other systems and, if requested, with an earlier release.
-pub(crate) const LINES: [Line; 4] = [
-    Line { figure: Figure::Sync, clients: &[1], systems: &["disk"] },
-    Line { figure: Figure::Echo, clients: &[1, 64, 256], systems: &["echo"] },
-    Line { figure: Figure::Change, clients: &[1, 64, 256], systems: ALL },
-    Line { figure: Figure::Cycle, clients: &[1, 16, 64, 256], systems: ALL },
+pub(crate) const COMPARISON_CASES: [BenchmarkCase; 4] = [
+    BenchmarkCase { figure: Benchmark::Sync, clients: &[1], systems: &["disk"] },
+    BenchmarkCase { figure: Benchmark::Echo, clients: &[1, 64, 256], systems: &["echo"] },
+    BenchmarkCase { figure: Benchmark::Change, clients: &[1, 64, 256], systems: POOL_SYSTEMS },
+    BenchmarkCase { figure: Benchmark::Cycle, clients: &[1, 16, 64, 256], systems: POOL_SYSTEMS },
 ];
 
 /// The benchmarks that compare Remuda with and without TLS and accounts.
-pub(crate) const SECURITY: [Line; 4] = [
-    Line { figure: Figure::Read, clients: &[1, 64], systems: &["remuda", "secure"] },
-    Line { figure: Figure::Cycle, clients: &[1, 64], systems: &["remuda", "secure", "streamed", "secure-streamed"] },
-    Line { figure: Figure::Failover, clients: &[1], systems: &["remuda", "secure"] },
+pub(crate) const SECURITY_CASES: [BenchmarkCase; 4] = [
+    BenchmarkCase { figure: Benchmark::Read, clients: &[1, 64], systems: &["remuda", "secure"] },
+    BenchmarkCase { figure: Benchmark::Cycle, clients: &[1, 64], systems: &["remuda", "secure", "streamed", "secure-streamed"] },
+    BenchmarkCase { figure: Benchmark::Failover, clients: &[1], systems: &["remuda", "secure"] },
     // Each client may need two file descriptors, and many systems limit a process to 1,024.
-    Line { figure: Figure::Connection, clients: &[400], systems: &["remuda", "secure"] },
+    BenchmarkCase { figure: Benchmark::Connection, clients: &[400], systems: &["remuda", "secure"] },
 ];
 
-impl Figure {
+impl Benchmark {
     /// Returns the name under which results are stored.
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -96,7 +96,7 @@ impl Figure {
 ///
 /// Systems are interleaved, and each round starts with a different one, so that changes in machine load affect them all
 /// equally.
-pub(crate) fn slots(lines: &[Line], rounds: u32, wanted: impl Fn(Figure, u32, &str) -> bool) -> Vec<(Figure, Slot)> {
+pub(crate) fn slots(lines: &[BenchmarkCase], rounds: u32, wanted: impl Fn(Benchmark, u32, &str) -> bool) -> Vec<(Benchmark, Slot)> {
     let mut slots = Vec::new();
     for round in 1..=rounds {
         for line in lines {
@@ -115,7 +115,7 @@ pub(crate) fn slots(lines: &[Line], rounds: u32, wanted: impl Fn(Figure, u32, &s
 }
 
 /// Summarizes the calls of a load run, including their CPU time if `meter` is given.
-pub(crate) fn measured(tally: &Tally, driven: LoadResult, meter: Option<Meter>) -> Result<Measurement> {
+pub(crate) fn measured(tally: &Tally, driven: LoadResult, meter: Option<CpuMeter>) -> Result<Measurement> {
     let summaries = tally.summaries(driven.took);
     let summary = summaries.first().context("the benchmark made no calls")?;
     let latency = summary.latency.with_context(|| format!("no call succeeded: {:?}", summary.failed))?;
@@ -131,7 +131,7 @@ mod tests {
 
     #[test]
     fn every_round_has_every_slot_once_and_begins_with_another_system() {
-        let slots = slots(&LINES, 4, |_, _, system| !EARLIER.contains(&system));
+        let slots = slots(&COMPARISON_CASES, 4, |_, _, system| !EARLIER_RELEASE_SYSTEMS.contains(&system));
         let per_round = slots.iter().filter(|(_, slot)| slot.round == 1).count();
         assert_eq!(per_round * 4, slots.len());
         let mut seen: Vec<_> = slots.iter().map(|(_, slot)| format!("{slot:?}")).collect();
@@ -139,7 +139,7 @@ mod tests {
         seen.dedup();
         assert_eq!(seen.len(), slots.len(), "duplicate slot");
         let first = |round| {
-            let mut of = slots.iter().filter(|(figure, slot)| *figure == Figure::Cycle && slot.round == round);
+            let mut of = slots.iter().filter(|(figure, slot)| *figure == Benchmark::Cycle && slot.round == round);
             of.next().map(|(_, slot)| slot.system.clone())
         };
         let mut firsts = [first(1), first(2), first(3), first(4)];
@@ -148,12 +148,12 @@ mod tests {
     }
 
     #[test]
-    fn two_systems_take_turns_at_being_the_first() {
-        let wanted = |figure: Figure, clients: u32, system: &str| {
-            (figure, clients) == (Figure::Cycle, 64) && ["remuda", "earlier"].contains(&system)
+    fn two_systems_alternate_running_first() {
+        let wanted = |figure: Benchmark, clients: u32, system: &str| {
+            (figure, clients) == (Benchmark::Cycle, 64) && ["remuda", "earlier"].contains(&system)
         };
-        let order: Vec<_> = slots(&LINES, 3, wanted).into_iter().map(|(_, slot)| slot.system).collect();
+        let order: Vec<_> = slots(&COMPARISON_CASES, 3, wanted).into_iter().map(|(_, slot)| slot.system).collect();
         assert_eq!(order, ["earlier", "remuda", "remuda", "earlier", "earlier", "remuda"]);
-        assert!(slots(&LINES, 3, |_, _, _| false).is_empty());
+        assert!(slots(&COMPARISON_CASES, 3, |_, _, _| false).is_empty());
     }
 }

@@ -23,19 +23,19 @@ use crate::replicas::Replicas;
 use crate::rows::{self, Costs, Measurement, Run};
 
 /// Settings that take snapshots often and keep little of the log, so that a stopped replica soon needs a snapshot.
-const BEHIND: [(&str, &str); 2] =
+const FREQUENT_SNAPSHOT_SETTINGS: [(&str, &str); 2] =
     [("REMUDA_SERVER__RAFT__SNAPSHOT_ENTRIES", "1000"), ("REMUDA_SERVER__RAFT__LOG_KEEP_ENTRIES", "100")];
 /// The number of cycles needed to exceed those limits. With one client, each cycle writes three log entries.
-const CYCLES: &str = "1000";
+const CYCLES_TO_FORCE_SNAPSHOT: &str = "1000";
 /// How long to wait for a replica to install a snapshot. A million workers take several hundred megabytes.
-const INSTALLED: Duration = Duration::from_secs(120);
+const SNAPSHOT_INSTALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Arguments of the `growth` subcommand.
 #[derive(Debug, Args)]
 pub(crate) struct GrowthArgs {
     /// Measure only these dimensions
     #[arg(long, value_enum, value_delimiter = ',')]
-    only: Vec<Kind>,
+    only: Vec<Dimension>,
     /// Skip sizes larger than this
     #[arg(long, default_value_t = 1_000_000)]
     most: u32,
@@ -44,7 +44,7 @@ pub(crate) struct GrowthArgs {
 /// The dimension that is scaled up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-enum Kind {
+enum Dimension {
     /// Workers of one pool, while 64 clients acquire
     Workers,
     /// Agents that serve ten thousand workers, while 64 clients run full cycles
@@ -55,7 +55,7 @@ enum Kind {
     Clients,
 }
 
-impl Kind {
+impl Dimension {
     fn sizes(self) -> &'static [u32] {
         match self {
             Self::Workers => &[1_000, 10_000, 100_000, 1_000_000],
@@ -84,7 +84,7 @@ impl Kind {
     }
 
     /// Returns the `remuda bench` arguments for the given size.
-    fn words(self, size: &str) -> Vec<&str> {
+    fn bench_args(self, size: &str) -> Vec<&str> {
         match self {
             // Keep the workers, because retiring a million of them would take longer than the benchmark itself.
             Self::Workers => vec!["acquire", "--clients", "64,64,64,64,64,64", "--workers", size, "--keep"],
@@ -105,7 +105,7 @@ struct Row {
     at: u64,
     #[serde(flatten)]
     run: Run,
-    kind: Kind,
+    kind: Dimension,
     size: u32,
     per_second: f64,
     p50_us: u64,
@@ -138,15 +138,15 @@ pub(crate) fn measure(wanted: &GrowthArgs, program: &Path, data: &Path, out: &Pa
     let mut done: Vec<Row> = rows::of(&path, |row: &Row| row.run == run)?;
     let all = tempfile::Builder::new().prefix("remuda-growth-").tempdir_in(data)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    process::end_at_signals(&runtime, all.path())?;
-    for kind in Kind::value_variants().iter().filter(|kind| wanted.only.is_empty() || wanted.only.contains(kind)) {
+    process::install_signal_handlers(&runtime, all.path())?;
+    for kind in Dimension::value_variants().iter().filter(|kind| wanted.only.is_empty() || wanted.only.contains(kind)) {
         for size in kind.sizes().iter().filter(|size| **size <= wanted.most) {
             if done.iter().any(|row| (row.kind, row.size) == (*kind, *size)) {
                 continue;
             }
             eprintln!("{size} {}", kind.name());
             let folder = tempfile::tempdir_in(&all)?;
-            let row = one(*kind, *size, &run, program, folder.path());
+            let row = measure_size(*kind, *size, &run, program, folder.path());
             let row = row.with_context(|| format!("{size} {}", kind.name()))?;
             rows::keep(&path, &row)?;
             done.push(row);
@@ -162,7 +162,7 @@ pub(crate) fn measure(wanted: &GrowthArgs, program: &Path, data: &Path, out: &Pa
 ///
 /// After hundreds of thousands of workers have joined, the replicas spend several seconds on follow-up work, which is
 /// not typical of an established pool.
-fn settled(mut legs: Vec<Measurement>) -> Measurement {
+fn steady_state_medians(mut legs: Vec<Measurement>) -> Measurement {
     let legs = legs.split_off(legs.len() / 2);
     let median = |of: fn(&Measurement) -> u64| {
         let mut all: Vec<_> = legs.iter().map(of).collect();
@@ -178,18 +178,18 @@ fn settled(mut legs: Vec<Measurement>) -> Measurement {
     }
 }
 
-fn one(kind: Kind, size: u32, run: &Run, program: &Path, folder: &Path) -> Result<Row> {
+fn measure_size(kind: Dimension, size: u32, run: &Run, program: &Path, folder: &Path) -> Result<Row> {
     let mut replicas = Replicas::start(program, folder, false)?;
-    let (size_word, time) = (size.to_string(), format!("{}s", run.seconds));
-    let report = replicas.ask(&[&["bench"], &kind.words(&size_word)[..], &["--duration", &time]].concat())?;
-    let measured = settled(read_all(&report, kind.figure())?);
+    let (size_arg, time) = (size.to_string(), format!("{}s", run.seconds));
+    let report = replicas.ask(&[&["bench"], &kind.bench_args(&size_arg)[..], &["--duration", &time]].concat())?;
+    let measured = steady_state_medians(read_all(&report, kind.figure())?);
     let changes = ["leases", "returns", "reports"].map(|what| report["verdict"][what].as_u64().unwrap_or(0));
     let (_, peak) = replicas.memory()?;
     let elections: Result<Vec<f64>> =
         (0..3).map(|replica| replicas.figure(replica, "remuda_raft_leader_changes_total")).collect();
     let elections = Some(elections?.into_iter().fold(0.0, f64::max) as u64);
     let disk = replicas.disk(0)? / changes.iter().sum::<u64>().max(1);
-    let again = if kind == Kind::Workers { Some(measure_restart(&mut replicas)?) } else { None };
+    let again = if kind == Dimension::Workers { Some(measure_restart(&mut replicas)?) } else { None };
     Ok(Row {
         at: SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs(),
         run: run.clone(),
@@ -207,15 +207,15 @@ fn one(kind: Kind, size: u32, run: &Run, program: &Path, folder: &Path) -> Resul
 
 /// Restarts all replicas, then makes one fall so far behind that it needs a snapshot, and times both.
 fn measure_restart(replicas: &mut Replicas) -> Result<Restart> {
-    let (_, served) = restarted(replicas, &[])?;
+    let (_, served) = restart_all(replicas, &[])?;
     let (memory, _) = replicas.memory()?;
     // These settings make each replica take a snapshot at startup, so this restart is not timed.
-    let (leader, _) = restarted(replicas, &BEHIND)?;
+    let (leader, _) = restart_all(replicas, &FREQUENT_SNAPSHOT_SETTINGS)?;
     let behind = (leader + 1) % 3;
     replicas.kill(behind);
-    replicas.ask(&["bench", "cycle", "--clients", "1", "--count", CYCLES, "--duration", "60s", "--workers", "10"])?;
-    replicas.begin(behind, &BEHIND)?;
-    let installed = until("a snapshot to be installed", INSTALLED, || {
+    replicas.ask(&["bench", "cycle", "--clients", "1", "--count", CYCLES_TO_FORCE_SNAPSHOT, "--duration", "60s", "--workers", "10"])?;
+    replicas.begin(behind, &FREQUENT_SNAPSHOT_SETTINGS)?;
+    let installed = until("a snapshot to be installed", SNAPSHOT_INSTALL_TIMEOUT, || {
         let of = |what| replicas.figure(behind, &format!("remuda_raft_snapshot_install_seconds_{what}"));
         ensure!(of("count")? >= 1.0, "no snapshot has been installed yet");
         of("sum")
@@ -227,7 +227,7 @@ fn measure_restart(replicas: &mut Replicas) -> Result<Restart> {
 
 /// Kills all replicas and restarts them with `settings`. Returns the leader's index and the time until the cluster
 /// served requests.
-fn restarted(replicas: &mut Replicas, settings: &[(&str, &str)]) -> Result<(usize, Duration)> {
+fn restart_all(replicas: &mut Replicas, settings: &[(&str, &str)]) -> Result<(usize, Duration)> {
     (0..3).for_each(|replica| replicas.kill(replica));
     let began = Instant::now();
     (0..3).try_for_each(|replica| replicas.begin(replica, settings))?;
@@ -247,7 +247,7 @@ fn table(run: &Run, rows: &[Row]) -> String {
     text.push_str(" serves again after | snapshot installed in |\n|---|---|---|---|---|---|---|---|---|---|---|\n");
     for row in rows {
         let least = rows.iter().filter(|other| other.kind == row.kind).min_by_key(|other| other.size);
-        let more = least.filter(|least| least.size < row.size).map(|least| more(least, row));
+        let marginal_memory = least.filter(|least| least.size < row.size).map(|least| marginal_memory(least, row));
         let seconds =
             |of: fn(&Restart) -> u64| row.again.map_or(String::new(), |it| format!("{:.2} s", of(&it) as f64 / 1e3));
         let _ = writeln!(
@@ -260,7 +260,7 @@ fn table(run: &Run, rows: &[Row]) -> String {
             row.p50_us as f64 / 1e3,
             row.p99_us as f64 / 1e3,
             row.peak >> 20,
-            more.map_or(String::new(), |bytes| format!("{bytes:.0} B")),
+            marginal_memory.map_or(String::new(), |bytes| format!("{bytes:.0} B")),
             row.disk,
             row.elections.map_or(String::new(), |count| count.to_string()),
             seconds(|it| it.served_ms),
@@ -272,7 +272,7 @@ fn table(run: &Run, rows: &[Row]) -> String {
 
 /// Returns the memory per additional item in bytes. Uses the memory after a restart if it was measured, and otherwise
 /// the peak.
-fn more(least: &Row, row: &Row) -> f64 {
+fn marginal_memory(least: &Row, row: &Row) -> f64 {
     let memory = |row: &Row| row.again.map_or(row.peak, |again| again.memory) as f64;
     (memory(row) - memory(least)).max(0.0) / f64::from(row.size - least.size)
 }
@@ -282,14 +282,14 @@ mod tests {
     use super::*;
     use crate::rows::tests::run;
 
-    fn row(kind: Kind, size: u32, memory: u64) -> Row {
-        let again = (kind == Kind::Workers).then_some(Restart { served_ms: 1_500, memory, installed_ms: 20 });
+    fn row(kind: Dimension, size: u32, memory: u64) -> Row {
+        let again = (kind == Dimension::Workers).then_some(Restart { served_ms: 1_500, memory, installed_ms: 20 });
         let (per_second, p50_us, p99_us, peak, disk, elections) = (9.0, 1_000, 2_000, memory + 77, 5, Some(0));
         Row { at: 1, run: run("abc"), kind, size, per_second, p50_us, p99_us, peak, disk, elections, again }
     }
 
     #[test]
-    fn what_joining_left_behind_does_not_count() {
+    fn ignores_warm_up_measurements() {
         let leg = |time| Measurement {
             per_second: 1e6 / time as f64,
             p50_us: time,
@@ -299,13 +299,13 @@ mod tests {
         };
         let legs = |times: &[u64]| times.iter().copied().map(leg).collect();
         let expected = Measurement { failed: 100 + 125 + 500, ..leg(125) };
-        assert_eq!(settled(legs(&[900, 900, 900, 500, 100, 125])), expected);
-        assert_eq!(settled(legs(&[500])), leg(500));
+        assert_eq!(steady_state_medians(legs(&[900, 900, 900, 500, 100, 125])), expected);
+        assert_eq!(steady_state_medians(legs(&[500])), leg(500));
     }
 
     #[test]
-    fn one_more_costs_what_the_smallest_size_has_not() {
-        let rows = [row(Kind::Workers, 1_000, 1 << 20), row(Kind::Workers, 2_000, (1 << 20) + 500_000)];
+    fn marginal_cost_is_relative_to_smallest_size() {
+        let rows = [row(Dimension::Workers, 1_000, 1 << 20), row(Dimension::Workers, 2_000, (1 << 20) + 500_000)];
         let text = table(&run("abc"), &rows);
         assert!(
             text.contains("| 2000 workers | acquire | 9 |") && text.contains("| 500 B | 5 B | 0 | 1.50 s | 0.02 s |"),

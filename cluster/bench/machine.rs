@@ -15,8 +15,8 @@ pub(crate) fn run(seconds: u64, workers: u32) -> Run {
 }
 
 fn commit() -> String {
-    let git = |words: &[&str]| {
-        let output = Command::new("git").args(words).output().ok().filter(|output| output.status.success())?;
+    let git = |args: &[&str]| {
+        let output = Command::new("git").args(args).output().ok().filter(|output| output.status.success())?;
         Some(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     };
     let Some(commit) = git(&["rev-parse", "--short=12", "HEAD"]) else { return "unknown".to_owned() };
@@ -41,7 +41,7 @@ fn machine() -> String {
 }
 
 /// Fails if `directory` is on an in-memory file system, where fsync would be free.
-pub(crate) fn on_disk(folder: &Path) -> Result<()> {
+pub(crate) fn ensure_on_disk(folder: &Path) -> Result<()> {
     /// The magic numbers of tmpfs and ramfs, from linux/magic.h.
     const IN_MEMORY: [i64; 2] = [0x0102_1994, 0x8584_58f6];
     let kind = rustix::fs::statfs(folder)?.f_type;
@@ -54,13 +54,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_is_no_disk() {
+    fn rejects_in_memory_file_systems() {
         let shm = Path::new("/dev/shm");
         if shm.exists() {
             let kind = rustix::fs::statfs(shm).expect("a file system").f_type;
-            assert_eq!(on_disk(shm).is_err(), kind == 0x0102_1994, "{kind:x}");
+            assert_eq!(ensure_on_disk(shm).is_err(), kind == 0x0102_1994, "{kind:x}");
         }
-        assert!(on_disk(Path::new("/proc")).is_ok(), "only what is known to be memory is refused");
+        assert!(ensure_on_disk(Path::new("/proc")).is_ok(), "only what is known to be memory is refused");
         assert!(machine().contains("cores"), "{}", machine());
     }
 }

@@ -37,7 +37,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Parser, Subcommand};
 use tokio::runtime::Runtime;
 
-use figure::{EARLIER, Figure, LINES, Line, OURS, SECURED, SECURITY, System, slots};
+use figure::{EARLIER_RELEASE_SYSTEMS, Benchmark, COMPARISON_CASES, BenchmarkCase, REMUDA_SYSTEMS, SECURE_SYSTEMS, SECURITY_CASES, System, slots};
 use rows::{Rows, Run};
 
 /// Compare Remuda's performance with etcd, PostgreSQL and an echo server.
@@ -73,7 +73,7 @@ struct Args {
     only: Vec<String>,
     /// Run only these benchmarks
     #[arg(long, value_enum, value_delimiter = ',')]
-    figures: Vec<Figure>,
+    figures: Vec<Benchmark>,
     /// Use only these numbers of clients
     #[arg(long, value_delimiter = ',')]
     clients: Vec<u32>,
@@ -86,15 +86,15 @@ struct Args {
 }
 
 impl Args {
-    fn lines(&self) -> &'static [Line] {
-        if self.secure { &SECURITY } else { &LINES }
+    fn lines(&self) -> &'static [BenchmarkCase] {
+        if self.secure { &SECURITY_CASES } else { &COMPARISON_CASES }
     }
 
-    fn wants(&self, figure: Figure, clients: u32, system: &str) -> bool {
+    fn wants(&self, figure: Benchmark, clients: u32, system: &str) -> bool {
         (self.only.is_empty() || self.only.iter().any(|only| only == system))
             && (self.figures.is_empty() || self.figures.contains(&figure))
             && (self.clients.is_empty() || self.clients.contains(&clients))
-            && (self.earlier.is_some() || !EARLIER.contains(&system))
+            && (self.earlier.is_some() || !EARLIER_RELEASE_SYSTEMS.contains(&system))
     }
 
     /// Returns the command-line flags that select what is compared.
@@ -124,9 +124,9 @@ enum BenchCommand {
 }
 
 fn main() -> ExitCode {
-    let words: Vec<String> = std::env::args().collect();
-    let done = match words.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
-        [_, word, address] if *word == echo::SERVER => echo::serve(address),
+    let arguments: Vec<String> = std::env::args().collect();
+    let done = match arguments.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
+        [_, word, address] if *word == echo::SERVER_COMMAND => echo::serve(address),
         _ => compare(&Args::parse()),
     };
     match done {
@@ -139,33 +139,33 @@ fn main() -> ExitCode {
 }
 
 fn compare(args: &Args) -> Result<()> {
-    let beside = std::env::current_exe()?.parent().context("the executable has no parent directory")?.to_owned();
-    let out = args.out.clone().unwrap_or_else(|| beside.with_file_name("bench"));
+    let executable_dir = std::env::current_exe()?.parent().context("the executable has no parent directory")?.to_owned();
+    let out = args.out.clone().unwrap_or_else(|| executable_dir.with_file_name("bench"));
     std::fs::create_dir_all(&out)?;
-    machine::on_disk(&args.data)?;
+    machine::ensure_on_disk(&args.data)?;
     if let Some(BenchCommand::Growth(wanted)) = &args.what {
-        return growth::measure(wanted, &ours(args, &beside)?, &args.data, &out, args.seconds);
+        return growth::measure(wanted, &remuda_executable(args, &executable_dir)?, &args.data, &out, args.seconds);
     }
     let run = Run { choice: args.choice(), ..machine::run(args.seconds, args.workers) };
     let mut rows = Rows::open(&out.join("rows.jsonl"), run)?;
     let slots = slots(args.lines(), args.rounds, |figure, clients, system| args.wants(figure, clients, system));
     ensure!(!slots.is_empty(), "the filters match no measurement; see `--help` for the available systems and benchmarks");
-    let left: Vec<_> = slots.iter().filter(|(_, slot)| !rows.has(slot)).collect();
-    eprintln!("{} measurements of {} s, {} still to run", slots.len(), args.seconds, left.len());
-    if !left.is_empty() {
+    let remaining: Vec<_> = slots.iter().filter(|(_, slot)| !rows.has(slot)).collect();
+    eprintln!("{} measurements of {} s, {} still to run", slots.len(), args.seconds, remaining.len());
+    if !remaining.is_empty() {
         let folder = tempfile::Builder::new().prefix("remuda-bench-").tempdir_in(&args.data)?;
         // PostgreSQL runs as its own user and needs access to its directory.
         std::fs::set_permissions(folder.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
-        let needed: Vec<&str> = left.iter().map(|(_, slot)| slot.system.as_str()).collect();
+        let needed: Vec<&str> = remaining.iter().map(|(_, slot)| slot.system.as_str()).collect();
         let runtime = Arc::new(tokio::runtime::Builder::new_multi_thread().enable_all().build()?);
-        process::end_at_signals(&runtime, folder.path())?;
-        let mut systems = start(args, &beside, folder.path(), &needed, &runtime)?;
-        for (figure, slot) in left {
+        process::install_signal_handlers(&runtime, folder.path())?;
+        let mut systems = start(args, &executable_dir, folder.path(), &needed, &runtime)?;
+        for (figure, slot) in remaining {
             let system = systems.get_mut(&slot.system).with_context(|| slot.system.clone())?;
             let measured = system.measure(*figure, slot.clients, Duration::from_secs(args.seconds));
             let measured = measured.with_context(|| format!("{slot:?}"))?;
-            let words = format!("{} of {}, clients: {}", slot.figure, slot.system, slot.clients);
-            eprintln!("round {}: {words}: {:.0}/s, {} failed", slot.round, measured.per_second, measured.failed);
+            let arguments = format!("{} of {}, clients: {}", slot.figure, slot.system, slot.clients);
+            eprintln!("round {}: {arguments}: {:.0}/s, {} failed", slot.round, measured.per_second, measured.failed);
             let at = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
             rows.add(slot.clone(), measured, at)?;
         }
@@ -180,23 +180,23 @@ fn compare(args: &Args) -> Result<()> {
 /// Starts the systems named in `needed`.
 fn start(
     args: &Args,
-    beside: &Path,
+    executable_dir: &Path,
     folder: &Path,
     needed: &[&str],
     runtime: &Arc<Runtime>,
 ) -> Result<BTreeMap<String, Box<dyn System>>> {
     let mut systems: BTreeMap<String, Box<dyn System>> = BTreeMap::new();
-    for ways in [OURS, SECURED, EARLIER] {
-        if !needed.iter().any(|name| ways.contains(name)) {
+    for system_names in [REMUDA_SYSTEMS, SECURE_SYSTEMS, EARLIER_RELEASE_SYSTEMS] {
+        if !needed.iter().any(|name| system_names.contains(name)) {
             continue;
         }
-        eprintln!("starting {}", ways[0]);
+        eprintln!("starting {}", system_names[0]);
         let program = match &args.earlier {
-            Some(commit) if ways == EARLIER => released(commit)?,
-            _ => ours(args, beside)?,
+            Some(commit) if system_names == EARLIER_RELEASE_SYSTEMS => release_executable(commit)?,
+            _ => remuda_executable(args, executable_dir)?,
         };
-        let unary = remuda::Remuda::start(&program, &folder.join(ways[0]), args.workers, ways == SECURED)?;
-        let [name, streamed] = ways.map(str::to_owned);
+        let unary = remuda::Remuda::start(&program, &folder.join(system_names[0]), args.workers, system_names == SECURE_SYSTEMS)?;
+        let [name, streamed] = system_names.map(str::to_owned);
         systems.insert(streamed, Box::new(unary.streamed()));
         systems.insert(name, Box::new(unary));
     }
@@ -207,7 +207,7 @@ fn start(
             "echo" => Box::new(echo::Echo::start(folder, Arc::clone(runtime))?),
             "etcd" => {
                 let fetched =
-                    || process::succeed(&mut Command::new("cluster/bench/peers")).map(|path| path.trim().into());
+                    || process::run_checked(&mut Command::new("cluster/bench/peers")).map(|path| path.trim().into());
                 let program = args.etcd.clone().map_or_else(fetched, Ok)?;
                 Box::new(etcd::Etcd::start(&program, folder, args.workers, Arc::clone(runtime))?)
             }
@@ -223,14 +223,14 @@ fn start(
 }
 
 /// Returns the path of the `remuda` executable of an earlier release.
-fn released(commit: &str) -> Result<PathBuf> {
-    let folder = process::succeed(Command::new(".ci/releases").args(["find", commit]))?;
+fn release_executable(commit: &str) -> Result<PathBuf> {
+    let folder = process::run_checked(Command::new(".ci/releases").args(["find", commit]))?;
     Ok(Path::new(folder.trim()).join("remuda"))
 }
 
 /// Returns the path of the `remuda` executable under test.
-fn ours(args: &Args, beside: &Path) -> Result<PathBuf> {
-    let remuda = args.remuda.clone().unwrap_or_else(|| beside.join("remuda"));
+fn remuda_executable(args: &Args, executable_dir: &Path) -> Result<PathBuf> {
+    let remuda = args.remuda.clone().unwrap_or_else(|| executable_dir.join("remuda"));
     anyhow::ensure!(remuda.exists(), "there is no {}; build it first", remuda.display());
     Ok(remuda)
 }
@@ -244,13 +244,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_choose_what_is_compared_and_are_part_of_the_run() {
+    fn flags_select_measurements_and_identify_the_run() {
         Args::command().debug_assert();
-        let chosen = |words: &str| {
-            let args = Args::try_parse_from(format!("remuda-bench{words}").split(' ')).expect("good words");
+        let chosen = |arguments: &str| {
+            let args = Args::try_parse_from(format!("remuda-bench{arguments}").split(' ')).expect("good words");
             let slots = slots(args.lines(), 1, |figure, clients, system| args.wants(figure, clients, system));
             let systems: BTreeSet<String> = slots.iter().map(|(_, slot)| slot.system.clone()).collect();
-            assert_eq!(args.choice(), words);
+            assert_eq!(args.choice(), arguments);
             (slots.len(), systems.into_iter().collect::<Vec<_>>().join(" "))
         };
         assert_eq!(chosen("").1, "disk echo etcd postgres remuda streamed");

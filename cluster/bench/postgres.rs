@@ -17,23 +17,23 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use remuda_measure::Tally;
 
-use crate::figure::{Figure, ROW_BYTES, System};
-use crate::process::{Process, succeed, until, watched};
-use crate::processor::{Meter, Parties};
+use crate::figure::{Benchmark, ROW_BYTES, System};
+use crate::process::{Process, run_checked, until, run_with_stderr_callback};
+use crate::processor::{CpuMeter, MeasuredProcesses};
 use crate::rows::{Costs, Measurement};
 
 /// How long to wait for the server to accept connections.
-const UP: Duration = Duration::from_secs(30);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The directory in which Debian installs each PostgreSQL version.
-const DEBIAN: &str = "/usr/lib/postgresql";
+const DEBIAN_INSTALL_DIR: &str = "/usr/lib/postgresql";
 /// The system user that Debian creates for PostgreSQL.
 const USER: &str = "postgres";
 
 /// A pgbench script that conditionally updates the client's own row.
-const CHANGE: &str = "\\set id :client_id + 1\n\
+const CHANGE_SCRIPT: &str = "\\set id :client_id + 1\n\
 UPDATE workers SET state = 'changed', epoch = epoch + 1 WHERE id = :id AND state <> 'retired';\n";
 /// A pgbench script that takes a worker through a full cycle.
-const CYCLE: &str = "\
+const CYCLE_SCRIPT: &str = "\
 UPDATE workers SET state = 'busy', epoch = epoch + 1 WHERE id = \
 (SELECT id FROM workers WHERE state = 'available' LIMIT 1 FOR UPDATE SKIP LOCKED) RETURNING id AS worker \\gset\n\
 UPDATE workers SET state = 'cleaning' WHERE id = :worker AND state = 'busy';\n\
@@ -50,7 +50,7 @@ pub(crate) struct Postgres {
 
 /// Returns the `bin` directory of the newest installed PostgreSQL version.
 pub(crate) fn programs() -> Option<PathBuf> {
-    let versions = std::fs::read_dir(DEBIAN).ok()?.flatten().map(|entry| entry.path().join("bin"));
+    let versions = std::fs::read_dir(DEBIAN_INSTALL_DIR).ok()?.flatten().map(|entry| entry.path().join("bin"));
     let mut found: Vec<PathBuf> = versions.filter(|bin| bin.join("pgbench").exists()).collect();
     found.sort();
     found.pop()
@@ -72,7 +72,7 @@ impl Postgres {
         };
         let data = folder.join("data");
         let mut initdb = as_owner("initdb");
-        succeed(initdb.args(["--auth", "trust", "--username", USER, "--no-instructions", "-D"]).arg(&data))?;
+        run_checked(initdb.args(["--auth", "trust", "--username", USER, "--no-instructions", "-D"]).arg(&data))?;
         let mut command = as_owner("postgres");
         command.arg("-D").arg(&data).arg("-k").arg(&folder);
         let settings = [
@@ -89,10 +89,10 @@ impl Postgres {
             command.args(["-c", setting]);
         });
         let server = Process::start("postgres", &mut command, &folder.with_extension("log"))?;
-        let mut made = Self { server, programs: programs.to_owned(), folder, workers };
-        until("PostgreSQL", UP, || {
-            made.server.must_run()?;
-            succeed(made.program("psql").args(["-c", "SELECT 1", USER])).map(drop)
+        let mut postgres = Self { server, programs: programs.to_owned(), folder, workers };
+        until("PostgreSQL", STARTUP_TIMEOUT, || {
+            postgres.server.ensure_running()?;
+            run_checked(postgres.program("psql").args(["-c", "SELECT 1", USER])).map(drop)
         })?;
         let row = ROW_BYTES - 64;
         let schema = format!(
@@ -101,8 +101,8 @@ impl Postgres {
              INSERT INTO workers SELECT id, 'available', 0, repeat('.', {row}) FROM generate_series(1, {workers}) AS id; \
              CREATE INDEX free ON workers (id) WHERE state = 'available'; ANALYZE workers;"
         );
-        succeed(made.program("psql").args(["-v", "ON_ERROR_STOP=1", "-c", &schema, USER]))?;
-        Ok(made)
+        run_checked(postgres.program("psql").args(["-v", "ON_ERROR_STOP=1", "-c", &schema, USER]))?;
+        Ok(postgres)
     }
 
     /// Builds a command that runs the client program `name` against this server.
@@ -128,18 +128,18 @@ fn owner(folder: &Path) -> Result<Option<(u32, u32)>> {
 }
 
 impl System for Postgres {
-    fn measure(&mut self, figure: Figure, clients: u32, time: Duration) -> Result<Measurement> {
-        self.server.must_run()?;
+    fn measure(&mut self, figure: Benchmark, clients: u32, time: Duration) -> Result<Measurement> {
+        self.server.ensure_running()?;
         let script = match figure {
-            Figure::Change => CHANGE,
-            Figure::Cycle => CYCLE,
+            Benchmark::Change => CHANGE_SCRIPT,
+            Benchmark::Cycle => CYCLE_SCRIPT,
             _ => anyhow::bail!("PostgreSQL does not support the {figure:?} benchmark"),
         };
         ensure!(clients <= self.workers, "{clients} clients need one worker each; increase --workers");
         // Reset the rows and vacuum the table, as routine maintenance would, so that earlier rounds do not affect this
         // one.
-        succeed(self.program("psql").args(["-c", "UPDATE workers SET state = 'available'", USER]))?;
-        succeed(self.program("psql").args(["-c", "VACUUM ANALYZE workers", USER]))?;
+        run_checked(self.program("psql").args(["-c", "UPDATE workers SET state = 'available'", USER]))?;
+        run_checked(self.program("psql").args(["-c", "VACUUM ANALYZE workers", USER]))?;
         let logs = tempfile::tempdir()?;
         let file = logs.path().join("script.sql");
         std::fs::write(&file, script)?;
@@ -148,9 +148,9 @@ impl System for Postgres {
         command.current_dir(logs.path()).args(["--no-vacuum", "-M", "prepared", "-l", "--log-prefix", "times"]);
         command.args(["-c", &clients.to_string(), "-j", &threads, "-T", &seconds, "-f"]).arg(&file).arg(USER);
         let mut meter = None;
-        let output = watched(&mut command, |clients, _| {
-            let parties = Parties { leader: self.server.id(), followers: Vec::new(), clients };
-            meter.get_or_insert_with(|| Meter::begin(parties, time));
+        let output = run_with_stderr_callback(&mut command, |clients, _| {
+            let parties = MeasuredProcesses { leader: self.server.id(), followers: Vec::new(), clients };
+            meter.get_or_insert_with(|| CpuMeter::begin(parties, time));
         })?;
         let tally = Tally::default();
         for entry in std::fs::read_dir(logs.path())? {
@@ -190,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_pgbench_says_is_understood() {
+    fn parses_pgbench_output() {
         let output = "number of transactions actually processed: 3724\nnumber of failed transactions: 2 (0.054%)\n\
                     latency average = 1.073 ms\ntps = 931.760155 (without initial connection time)\n";
         assert_eq!(parse(output).expect("understood"), (931.760155, 2));

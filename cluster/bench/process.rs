@@ -17,11 +17,11 @@ use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// How long a process has to exit after a signal before it is killed.
-const ENDS: Duration = Duration::from_secs(10);
-const LOOK: Duration = Duration::from_millis(20);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The bit for SIGINT in the kernel's mask of ignored signals.
-const INTERRUPT: u64 = 1 << 1;
+const SIGINT_MASK: u64 = 1 << 1;
 
 /// All running child processes. No process can be started while this lock is held.
 static RUNNING: Mutex<Vec<Pid>> = Mutex::new(Vec::new());
@@ -33,13 +33,13 @@ fn spawn(command: &mut Command) -> std::io::Result<Child> {
     Ok(child)
 }
 
-fn forget(pid: Pid) {
+fn unregister(pid: Pid) {
     RUNNING.lock().expect("the lock is never poisoned").retain(|running| *running != pid);
 }
 
 /// Installs SIGINT and SIGTERM handlers that stop all children, remove `directory` and exit. Once `runtime` is dropped,
 /// both signals have no effect.
-pub(crate) fn end_at_signals(runtime: &Runtime, folder: &Path) -> Result<()> {
+pub(crate) fn install_signal_handlers(runtime: &Runtime, folder: &Path) -> Result<()> {
     let _entered = runtime.enter();
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     let folder = folder.to_owned();
@@ -48,19 +48,19 @@ pub(crate) fn end_at_signals(runtime: &Runtime, folder: &Path) -> Result<()> {
             _ = interrupt.recv() => {}
             _ = terminate.recv() => {}
         }
-        end_all(&folder);
+        stop_all_and_exit(&folder);
     });
     Ok(())
 }
 
 /// Stops all child processes, removes `directory` and exits.
-fn end_all(folder: &Path) {
+fn stop_all_and_exit(folder: &Path) {
     // Hold the lock until exit, so that other threads can neither start a process nor exit first.
     let running = RUNNING.lock().expect("the lock is never poisoned");
     running.iter().for_each(|pid| interrupt(*pid));
-    let until = Instant::now() + ENDS;
+    let until = Instant::now() + SHUTDOWN_TIMEOUT;
     while Instant::now() < until && running.iter().any(|pid| !ended(*pid)) {
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
     for pid in running.iter().filter(|pid| !ended(**pid)) {
         let _ = kill_process(*pid, Signal::KILL);
@@ -75,7 +75,7 @@ fn end_all(folder: &Path) {
 /// SIGINT, as the descendants of a shell's background job do by default.
 fn interrupt(pid: Pid) {
     let status = procfs::process::Process::new(pid.as_raw_nonzero().get()).and_then(|process| process.status());
-    let ignores = status.is_ok_and(|status| status.sigign & INTERRUPT != 0);
+    let ignores = status.is_ok_and(|status| status.sigign & SIGINT_MASK != 0);
     // An error means that the process has already exited.
     let _ = kill_process(pid, if ignores { Signal::TERM } else { Signal::INT });
 }
@@ -87,30 +87,30 @@ fn ended(pid: Pid) -> bool {
 }
 
 /// Runs a command to completion and returns its stdout. Fails if the command fails.
-pub(crate) fn succeed(command: &mut Command) -> Result<String> {
-    watched(command, |_, _| {})
+pub(crate) fn run_checked(command: &mut Command) -> Result<String> {
+    run_with_stderr_callback(command, |_, _| {})
 }
 
 /// Runs a command to completion and returns its stdout. Calls `on_stderr` with the process id and an empty line at
 /// startup, and then with each line of stderr.
-pub(crate) fn watched(command: &mut Command, mut see: impl FnMut(u32, &str)) -> Result<String> {
+pub(crate) fn run_with_stderr_callback(command: &mut Command, mut on_stderr: impl FnMut(u32, &str)) -> Result<String> {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = spawn(command).with_context(|| format!("{command:?}"))?;
     let (pid, id, stderr) = (Pid::from_child(&child), child.id(), child.stderr.take());
     // Read both streams concurrently, because the child blocks when either pipe is full.
     let ending = std::thread::spawn(move || child.wait_with_output());
-    see(id, "");
-    let mut said = String::new();
+    on_stderr(id, "");
+    let mut stderr_text = String::new();
     for line in stderr.into_iter().flat_map(|stderr| BufReader::new(stderr).split(b'\n')).map_while(Result::ok) {
         let line = String::from_utf8_lossy(&line);
-        see(id, &line);
-        said.extend([&*line, "\n"]);
+        on_stderr(id, &line);
+        stderr_text.extend([&*line, "\n"]);
     }
     let ended = ending.join().expect("waiting does not panic");
-    forget(pid);
+    unregister(pid);
     let output = ended?;
     let printed = String::from_utf8_lossy(&output.stdout).into_owned();
-    ensure!(output.status.success(), "{command:?}: {printed}{said}");
+    ensure!(output.status.success(), "{command:?}: {printed}{stderr_text}");
     Ok(printed)
 }
 
@@ -149,7 +149,7 @@ impl Process {
     }
 
     /// Fails if the process has exited.
-    pub(crate) fn must_run(&mut self) -> Result<()> {
+    pub(crate) fn ensure_running(&mut self) -> Result<()> {
         match self.child.try_wait()? {
             None => Ok(()),
             Some(status) => bail!("{} ended with {status}", self.name),
@@ -161,16 +161,16 @@ impl Drop for Process {
     fn drop(&mut self) {
         let pid = Pid::from_child(&self.child);
         interrupt(pid);
-        let until = Instant::now() + ENDS;
+        let until = Instant::now() + SHUTDOWN_TIMEOUT;
         while matches!(self.child.try_wait(), Ok(None)) {
             if Instant::now() > until {
                 let _ = self.child.kill();
                 let _ = self.child.wait();
                 break;
             }
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
-        forget(pid);
+        unregister(pid);
     }
 }
 
@@ -180,13 +180,13 @@ pub(crate) fn free_port() -> Result<u16> {
 }
 
 /// Retries `attempt` until it succeeds or `limit` has elapsed.
-pub(crate) fn until<T>(what: &str, limit: Duration, mut ask: impl FnMut() -> Result<T>) -> Result<T> {
+pub(crate) fn until<T>(what: &str, limit: Duration, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
     let end = Instant::now() + limit;
     loop {
-        match ask() {
+        match attempt() {
             Ok(answer) => return Ok(answer),
             Err(error) if Instant::now() > end => return Err(error.context(format!("waited {limit:?} for {what}"))),
-            Err(_) => std::thread::sleep(LOOK),
+            Err(_) => std::thread::sleep(POLL_INTERVAL),
         }
     }
 }
@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_ends_with_its_value_and_is_then_known_to_have_ended() {
+    fn dropping_a_process_stops_and_unregisters_it() {
         let log = tempfile::NamedTempFile::new().expect("a file");
         let process = Process::start("sleep", Command::new("sleep").arg("600"), log.path()).expect("it starts");
         let pid = Pid::from_child(&process.child);
@@ -206,30 +206,30 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_ignores_interrupts_is_not_waited_for_in_vain() {
+    fn process_that_ignores_sigint_stops_promptly() {
         let log = tempfile::NamedTempFile::new().expect("a file");
         let mut program = Command::new("sh");
         let process = Process::start("sleep", program.args(["-c", "trap '' INT; exec sleep 600"]), log.path());
         let process = process.expect("it starts");
-        until("it to ignore them", ENDS, || {
+        until("it to ignore them", SHUTDOWN_TIMEOUT, || {
             let status = procfs::process::Process::new(process.id().try_into()?)?.status()?;
-            ensure!(status.name == "sleep" && status.sigign & INTERRUPT != 0);
+            ensure!(status.name == "sleep" && status.sigign & SIGINT_MASK != 0);
             Ok(())
         })
         .expect("it does");
         let began = Instant::now();
         drop(process);
-        assert!(began.elapsed() < ENDS, "it was killed");
+        assert!(began.elapsed() < SHUTDOWN_TIMEOUT, "it was killed");
     }
 
     #[test]
-    fn what_a_program_says_is_heard_while_it_runs() {
-        let (mut heard, program) = (Vec::new(), "echo one >&2; echo out; echo two >&2; exit $0");
+    fn stderr_is_streamed_to_the_callback() {
+        let (mut lines, program) = (Vec::new(), "echo one >&2; echo out; echo two >&2; exit $0");
         let mut run =
-            |status| watched(Command::new("sh").args(["-c", program, status]), |_, line| heard.push(line.to_owned()));
+            |status| run_with_stderr_callback(Command::new("sh").args(["-c", program, status]), |_, line| lines.push(line.to_owned()));
         assert_eq!(run("0").expect("it succeeds"), "out\n");
         let why = run("3").expect_err("it fails").to_string();
         assert!(why.contains("out\none\ntwo\n"), "{why}");
-        assert_eq!(heard, ["", "one", "two", "", "one", "two"]);
+        assert_eq!(lines, ["", "one", "two", "", "one", "two"]);
     }
 }

@@ -14,14 +14,14 @@ use procfs::process::{Process, Stat};
 use remuda_measure::ProcessorTime;
 
 /// The first sample is taken after the load's duration divided by this number.
-const WARM_UP: u32 = 4;
+const WARM_UP_DIVISOR: u32 = 4;
 /// The second sample is taken when the load's duration divided by this number remains. pgbench exits on time, and
 /// cannot be sampled afterward.
-const LEFT: u32 = 20;
+const COOL_DOWN_DIVISOR: u32 = 20;
 
 /// The process ids of a system's servers and clients.
 #[derive(Debug, Clone)]
-pub(crate) struct Parties {
+pub(crate) struct MeasuredProcesses {
     /// The leader, or the only server. Its children are included, because PostgreSQL forks one per connection.
     pub(crate) leader: u32,
     /// The follower replicas.
@@ -30,21 +30,21 @@ pub(crate) struct Parties {
     pub(crate) clients: u32,
 }
 
-impl Parties {
+impl MeasuredProcesses {
     /// Returns the total CPU time that the processes have used since they started.
     fn used(&self) -> Result<ProcessorTime> {
         let leader = process(self.leader)?;
         let stat = leader.stat()?;
-        let mut ticks = own(&stat) + u64::try_from(stat.cutime + stat.cstime)?;
+        let mut ticks = cpu_ticks(&stat) + u64::try_from(stat.cutime + stat.cstime)?;
         for child in leader.task_main_thread()?.children().context("the kernel does not list children")? {
             // A child that has just exited is counted in the parent's `cutime` and `cstime` instead.
-            ticks += process(child).and_then(|child| Ok(own(&child.stat()?))).unwrap_or(0);
+            ticks += process(child).and_then(|child| Ok(cpu_ticks(&child.stat()?))).unwrap_or(0);
         }
         let mut followers = 0;
         for follower in &self.followers {
-            followers += own(&process(*follower)?.stat()?);
+            followers += cpu_ticks(&process(*follower)?.stat()?);
         }
-        let clients = own(&process(self.clients)?.stat()?);
+        let clients = cpu_ticks(&process(self.clients)?.stat()?);
         Ok(ProcessorTime { leader_us: micros(ticks), followers_us: micros(followers), clients_us: micros(clients) })
     }
 }
@@ -54,7 +54,7 @@ fn process(id: u32) -> Result<Process> {
 }
 
 /// Returns a process's CPU time in clock ticks, including threads that have exited.
-fn own(stat: &Stat) -> u64 {
+fn cpu_ticks(stat: &Stat) -> u64 {
     stat.utime + stat.stime
 }
 
@@ -63,30 +63,30 @@ fn micros(ticks: u64) -> f64 {
 }
 
 /// Samples the CPU time of a set of processes while a load is running.
-pub(crate) struct Meter(JoinHandle<Result<(ProcessorTime, Duration)>>);
+pub(crate) struct CpuMeter(JoinHandle<Result<(ProcessorTime, Duration)>>);
 
-impl Meter {
+impl CpuMeter {
     /// Starts sampling. Call this at the start of a load that lasts for `time`.
-    pub(crate) fn begin(parties: Parties, time: Duration) -> Self {
+    pub(crate) fn begin(parties: MeasuredProcesses, time: Duration) -> Self {
         let began = Instant::now();
         Self(spawn(move || {
-            sleep(time / WARM_UP);
+            sleep(time / WARM_UP_DIVISOR);
             let (first, before) = (Instant::now(), parties.used()?);
-            sleep((time - time / LEFT).saturating_sub(began.elapsed()));
-            let (apart, after) = (first.elapsed(), parties.used()?);
-            Ok((between(&before, &after), apart))
+            sleep((time - time / COOL_DOWN_DIVISOR).saturating_sub(began.elapsed()));
+            let (interval, after) = (first.elapsed(), parties.used()?);
+            Ok((difference(&before, &after), interval))
         }))
     }
 
     /// Returns the CPU time per operation, given the load's rate in operations per second.
     pub(crate) fn end(self, per_second: f64) -> Result<ProcessorTime> {
-        let looked = self.0.join().expect("the sampling thread does not panic");
-        let (used, apart) = looked.context("cannot read the CPU time")?;
-        used.per(per_second * apart.as_secs_f64()).context("no operation succeeded")
+        let samples = self.0.join().expect("the sampling thread does not panic");
+        let (used, interval) = samples.context("cannot read the CPU time")?;
+        used.per(per_second * interval.as_secs_f64()).context("no operation succeeded")
     }
 }
 
-fn between(before: &ProcessorTime, after: &ProcessorTime) -> ProcessorTime {
+fn difference(before: &ProcessorTime, after: &ProcessorTime) -> ProcessorTime {
     ProcessorTime {
         leader_us: after.leader_us - before.leader_us,
         followers_us: after.followers_us - before.followers_us,
@@ -107,10 +107,10 @@ mod tests {
     const BUSY: &str = "sh -c 'while kill -0 $PPID; do :; done' & wait";
 
     #[test]
-    fn a_server_has_used_what_its_children_did() {
+    fn leader_cpu_time_includes_children() {
         let log = tempfile::NamedTempFile::new().expect("a file");
         let busy = Process::start("busy", Command::new("sh").args(["-c", BUSY]), log.path()).expect("it starts");
-        let parties = Parties { leader: busy.id(), followers: vec![busy.id()], clients: std::process::id() };
+        let parties = MeasuredProcesses { leader: busy.id(), followers: vec![busy.id()], clients: std::process::id() };
         let used = until("a busy child to have run", Duration::from_secs(60), || {
             let used = parties.used()?;
             ensure!(used.leader_us >= 100_000.0, "{used:?}");
@@ -121,12 +121,12 @@ mod tests {
     }
 
     #[test]
-    fn the_rate_says_how_many_operations_there_were() {
+    fn operation_count_is_derived_from_rate() {
         let time = |leader_us, followers_us, clients_us| ProcessorTime { leader_us, followers_us, clients_us };
-        let used = between(&time(1_000.0, 2_000.0, 0.0), &time(4_000.0, 8_000.0, 1_500.0));
-        let meter = Meter(spawn(move || Ok((used, Duration::from_millis(1_500)))));
+        let used = difference(&time(1_000.0, 2_000.0, 0.0), &time(4_000.0, 8_000.0, 1_500.0));
+        let meter = CpuMeter(spawn(move || Ok((used, Duration::from_millis(1_500)))));
         assert_eq!(meter.end(1_000.0).expect("1,500 operations"), time(2.0, 4.0, 1.0));
-        let idle = Meter(spawn(move || Ok((used, Duration::from_millis(1_500)))));
+        let idle = CpuMeter(spawn(move || Ok((used, Duration::from_millis(1_500)))));
         assert!(idle.end(0.0).is_err());
     }
 }

@@ -25,8 +25,8 @@ use procfs::process::Process;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::figure::{CONNECTIONS, Figure, System};
-use crate::processor::{Meter, Parties};
+use crate::figure::{CONNECTIONS, Benchmark, System};
+use crate::processor::{CpuMeter, MeasuredProcesses};
 use crate::replicas::Replicas;
 use crate::rows::{Costs, Measurement};
 
@@ -58,16 +58,16 @@ impl Remuda {
 }
 
 impl System for Remuda {
-    fn measure(&mut self, figure: Figure, clients: u32, time: Duration) -> Result<Measurement> {
+    fn measure(&mut self, figure: Benchmark, clients: u32, time: Duration) -> Result<Measurement> {
         let mut replicas = self.replicas.borrow_mut();
-        replicas.must_run()?;
+        replicas.ensure_running()?;
         let operation = match figure {
-            Figure::Change => "acquire",
-            Figure::Cycle => "cycle",
-            Figure::Read => "get",
-            Figure::Failover => return failover(&mut replicas),
-            Figure::Connection => return connection(&replicas, clients, time),
-            Figure::Echo | Figure::Sync => bail!("Remuda has no {figure:?}"),
+            Benchmark::Change => "acquire",
+            Benchmark::Cycle => "cycle",
+            Benchmark::Read => "get",
+            Benchmark::Failover => return failover(&mut replicas),
+            Benchmark::Connection => return connection(&replicas, clients, time),
+            Benchmark::Echo | Benchmark::Sync => bail!("Remuda has no {figure:?}"),
         };
         let leader = replicas.led()?;
         let mut followers = replicas.processes();
@@ -78,10 +78,10 @@ impl System for Remuda {
         words.extend(["--connections", &connections]);
         words.extend(self.streamed.then_some("--stream"));
         let (report, meter) =
-            load(&replicas, &words, |clients| Meter::begin(Parties { leader: leading, followers, clients }, time))?;
+            load(&replicas, &words, |clients| CpuMeter::begin(MeasuredProcesses { leader: leading, followers, clients }, time))?;
         let mut measured = read(&report, operation)?;
         // Acquires are measured in parts, with returns between them. A leader that was replaced did not do all of its work.
-        if figure != Figure::Change && replicas.led()? == leader {
+        if figure != Benchmark::Change && replicas.led()? == leader {
             measured.costs.processor = Some(meter.end(measured.per_second)?);
         }
         Ok(measured)

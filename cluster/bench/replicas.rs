@@ -14,7 +14,7 @@ use anyhow::{Context as _, Result, ensure};
 use remuda_testbed::Ports;
 use serde_json::Value;
 
-use crate::process::{Process, succeed, until, watched};
+use crate::process::{Process, run_checked, until, run_with_stderr_callback};
 
 /// For three replicas to find each other and elect, or to be led again. With a million workers each has a gigabyte to load.
 const UP: Duration = Duration::from_secs(60);
@@ -71,8 +71,8 @@ impl Replicas {
         let token = self.folder.join("admin.token").display().to_string();
         let words = ["account", "create", "admin", "--role", "admin", "--out", &token, "--endpoints", &socket];
         until("the first account", UP, || {
-            self.must_run()?;
-            succeed(command(&self.program).args(words))
+            self.ensure_running()?;
+            run_checked(command(&self.program).args(words))
         })?;
         let ca = self.folder.join("certs/ca.pem").display().to_string();
         Ok(["--ca", &ca, "--token-file", &token].map(str::to_owned).to_vec())
@@ -95,14 +95,14 @@ impl Replicas {
     }
 
     /// Fails if one has ended by itself.
-    pub(crate) fn must_run(&mut self) -> Result<()> {
-        self.running.iter_mut().flatten().try_for_each(Process::must_run)
+    pub(crate) fn ensure_running(&mut self) -> Result<()> {
+        self.running.iter_mut().flatten().try_for_each(Process::ensure_running)
     }
 
     /// Waits until one leads and answers reads that are as fresh as any; which one, from 0.
     pub(crate) fn led(&mut self) -> Result<usize> {
         until("Remuda's leader", UP, || {
-            self.must_run()?;
+            self.ensure_running()?;
             let status = self.ask(&["cluster", "status"])?;
             let leader = number(&status["leaderId"]).filter(|id| *id > 0).with_context(|| format!("{status}"))?;
             self.ask(&["pool", "list"])?;
@@ -132,7 +132,7 @@ impl Replicas {
     pub(crate) fn ask_watched(&self, words: &[&str], see: impl FnMut(u32, &str)) -> Result<Value> {
         let mut command = command(&self.program);
         command.args(words).args(["-o", "json", "--endpoints", &self.endpoints]).args(&self.access);
-        Ok(serde_json::from_str(&watched(&mut command, see)?)?)
+        Ok(serde_json::from_str(&run_with_stderr_callback(&mut command, see)?)?)
     }
 
     /// Where they keep everything.
@@ -187,7 +187,7 @@ fn command(program: &Path) -> Command {
 fn certificates(program: &Path, folder: &Path) -> Result<String> {
     let folder = folder.join("certs");
     for words in [&["cert", "ca"][..], &["cert", "replica", HOST]] {
-        succeed(command(program).args(words).arg("--dir").arg(&folder))?;
+        run_checked(command(program).args(words).arg("--dir").arg(&folder))?;
     }
     let [cert, key, ca] =
         [format!("{HOST}.pem"), format!("{HOST}.key"), "ca.pem".to_owned()].map(|name| folder.join(name));

@@ -6,7 +6,7 @@
 
 use std::fmt::Write as _;
 
-use crate::figure::{Figure, Line, OURS};
+use crate::figure::{Benchmark, BenchmarkCase, REMUDA_SYSTEMS};
 use crate::rows::{Costs, Rows, Sum};
 
 /// A cost: its name, its value, and how people read that.
@@ -27,7 +27,7 @@ fn micros(micros: f64) -> String {
 }
 
 /// The tables, in Markdown.
-pub(crate) fn of(rows: &Rows, lines: &[Line]) -> String {
+pub(crate) fn of(rows: &Rows, lines: &[BenchmarkCase]) -> String {
     let run = rows.run();
     let mut text = format!(
         "`make bench BENCH=\"--rounds {} --seconds {} --workers {}{}\"`, {} build, {}.\n\n\
@@ -43,7 +43,7 @@ pub(crate) fn of(rows: &Rows, lines: &[Line]) -> String {
     text.push_str("|---|---|---|---|---|---|---|---|---|---|\n");
     for line in lines {
         for clients in line.clients {
-            let ours = OURS.map(|way| (way, rows.sum(line.figure.name(), way, *clients)));
+            let ours = REMUDA_SYSTEMS.map(|way| (way, rows.sum(line.figure.name(), way, *clients)));
             for system in line.systems {
                 if let Some(sum) = rows.sum(line.figure.name(), system, *clients) {
                     let compared = compared(&ours, system, &sum);
@@ -58,17 +58,17 @@ pub(crate) fn of(rows: &Rows, lines: &[Line]) -> String {
 }
 
 /// What operations cost, beside Remuda in plain text.
-fn costs(rows: &Rows, lines: &[Line]) -> String {
+fn costs(rows: &Rows, lines: &[BenchmarkCase]) -> String {
     let mut text = String::new();
     for line in lines {
         for (clients, system) in
             line.clients.iter().flat_map(|clients| line.systems.iter().map(move |it| (*clients, *it)))
         {
-            let ours = if system.ends_with(OURS[1]) { OURS[1] } else { OURS[0] };
+            let ours = if system.ends_with(REMUDA_SYSTEMS[1]) { REMUDA_SYSTEMS[1] } else { REMUDA_SYSTEMS[0] };
             for (name, of, shown) in COSTS {
                 let cost = |system| rows.cost((line.figure.name(), system, clients), of);
                 let Some(found) = cost(system) else { continue };
-                let times = cost(ours).filter(|ours| system != OURS[0] && system != OURS[1] && ours.median > 0.0);
+                let times = cost(ours).filter(|ours| system != REMUDA_SYSTEMS[0] && system != REMUDA_SYSTEMS[1] && ours.median > 0.0);
                 let times = times.map_or(String::new(), |ours| format!("{:.2}", found.median / ours.median));
                 let (median, least, most) = (shown(found.median), shown(found.spread.0), shown(found.spread.1));
                 let figure = line.figure.name();
@@ -86,7 +86,7 @@ fn costs(rows: &Rows, lines: &[Line]) -> String {
     text
 }
 
-fn row(figure: Figure, clients: u32, system: &str, sum: &Sum, compared: &str) -> String {
+fn row(figure: Benchmark, clients: u32, system: &str, sum: &Sum, compared: &str) -> String {
     let millis = |micros: u64| format!("{:.2} ms", micros as f64 / 1e3);
     format!(
         "| {} | {clients} | {system} | {:.0} | {:.0} to {:.0} | {} | {} | {} | {} | {compared} |",
@@ -107,10 +107,10 @@ fn compared(ours: &[(&str, Option<Sum>)], system: &str, theirs: &Sum) -> String 
     let mut text = Vec::new();
     for (way, ours) in ours {
         // The streams were compared in the line before.
-        let same = *way == system || system == OURS[1];
+        let same = *way == system || system == REMUDA_SYSTEMS[1];
         if let Some(ours) = ours.as_ref().filter(|_| !same && theirs.per_second > 0.0 && theirs.p50_us > 0) {
             let (rate, time) = (ours.per_second / theirs.per_second, ours.p50_us as f64 / theirs.p50_us as f64);
-            let how = if *way == OURS[0] { "" } else { "streamed " };
+            let how = if *way == REMUDA_SYSTEMS[0] { "" } else { "streamed " };
             text.push(format!("{how}{rate:.2} x the rate, {time:.2} x the p50"));
         }
     }
@@ -135,7 +135,7 @@ mod tests {
     use remuda_measure::ProcessorTime;
 
     use super::*;
-    use crate::figure::{LINES, SECURITY};
+    use crate::figure::{COMPARISON_CASES, SECURITY_CASES};
     use crate::rows::tests::{measured, run, slot};
     use crate::rows::{Measurement, Run};
 
@@ -148,7 +148,7 @@ mod tests {
         }
         rows.add(slot("change", "remuda", 64, 1), measured(400.0), 5).expect("written");
         rows.add(slot("echo", "echo", 64, 1), measured(1_000.0), 5).expect("written");
-        let table = of(&rows, &LINES);
+        let table = of(&rows, &COMPARISON_CASES);
         assert!(table.contains("--rounds 1 --seconds 3 --workers 10\"`, release build, a machine."), "{table}");
         assert!(
             table.contains("| cycle | 64 | etcd | 150 | 150 to 150 | 1.00 ms | 2.00 ms | 1 | 1 | 4.00 x the rate"),
@@ -178,7 +178,7 @@ mod tests {
         }
         add("failover", "secure", 1, Costs { gap_us: Some(736_400.0), ..Costs::default() });
         add("connection", "remuda", 1, Costs { connection_bytes: Some(31_250.0), ..Costs::default() });
-        let table = of(&rows, &SECURITY);
+        let table = of(&rows, &SECURITY_CASES);
         for line in [
             "--workers 10 --secure\"`",
             "| cycle | 1 | remuda | of it the leader | 200 us | 180 us to 210 us |  |",
