@@ -1,18 +1,16 @@
-//! Three replicas on disk with the settings they come with, and `remuda bench` on them.
+//! Benchmarks Remuda by running `remuda bench` against three on-disk replicas with default settings.
 //!
 //! ```text
 //!   change       remuda bench acquire: one command, one commit
-//!   cycle        remuda bench cycle: acquire, return and the simulated agent's report, each a commit
+//!   cycle        remuda bench cycle: acquire, return and the simulated agent's report, one commit each
 //!   read         remuda bench get: one unary call
-//!   failover     remuda bench acquire, and kill -9 of the leader: the longest acquire is the gap
-//!   connection   remuda bench get, with few connections and with many: what more there is in memory, per connection
+//!   failover     remuda bench acquire while the leader is killed: the slowest acquire is the write gap
+//!   connection   remuda bench get with few and with many connections: the extra memory per connection
 //! ```
-//! All by unary calls, and as `streamed` by streams of requests, on the same replicas. An earlier release is measured by its
-//! own `remuda bench`.
+//! The system `remuda` uses unary calls, and `streamed` uses request streams against the same replicas. An earlier
+//! release is measured with its own `remuda bench`.
 //!
-//! `remuda bench` judges the promises after each measurement; one that broke ends the comparison.
-//!
-//! Never here: settings for this comparison alone.
+//! `remuda bench` checks the guarantees after each measurement, and a violation aborts the comparison.
 
 use std::cell::RefCell;
 use std::path::Path;
@@ -30,14 +28,14 @@ use crate::processor::{CpuMeter, MeasuredProcesses};
 use crate::replicas::Replicas;
 use crate::rows::{Costs, Measurement};
 
-/// Acquires from which the leader is taken away: so many that one is always due, and fewer than there are workers.
+/// The load for the failover benchmark. The rate keeps an acquire pending throughout, without exhausting the workers.
 const FAILOVER: [&str; 9] = ["acquire", "--clients", "1", "--rate", "100", "--duration", "5s", "--workers", "1000"];
-/// From the first of them to the leader's death.
+/// The delay between the start of the load and killing the leader.
 const KILLED_AFTER: Duration = Duration::from_secs(1);
-/// Workers where connections are counted: so few that they take no memory worth mentioning.
+/// The pool size for the connection benchmark, small enough that the workers' memory is negligible.
 const FEW_WORKERS: &str = "10";
 
-/// One way to reach the replicas.
+/// A Remuda cluster under test, called with either unary or streaming requests.
 pub(crate) struct Remuda {
     replicas: Rc<RefCell<Replicas>>,
     workers: u32,
@@ -45,13 +43,13 @@ pub(crate) struct Remuda {
 }
 
 impl Remuda {
-    /// Starts three replicas in `folder`, to be reached by unary calls. With `secure` they have TLS and accounts.
+    /// Starts three replicas in `directory` for unary calls. `secure` enables TLS and accounts.
     pub(crate) fn start(program: &Path, folder: &Path, workers: u32, secure: bool) -> Result<Self> {
         let replicas = Rc::new(RefCell::new(Replicas::start(program, folder, secure)?));
         Ok(Self { replicas, workers, streamed: false })
     }
 
-    /// The same replicas, reached by streams.
+    /// Returns a handle that calls the same replicas with request streams.
     pub(crate) fn streamed(&self) -> Self {
         Self { replicas: Rc::clone(&self.replicas), workers: self.workers, streamed: true }
     }
@@ -80,7 +78,8 @@ impl System for Remuda {
         let (report, meter) =
             load(&replicas, &words, |clients| CpuMeter::begin(MeasuredProcesses { leader: leading, followers, clients }, time))?;
         let mut measured = read(&report, operation)?;
-        // Acquires are measured in parts, with returns between them. A leader that was replaced did not do all of its work.
+        // Skip the CPU time for acquires, which are measured in phases with returns in between, and after a leader
+        // change, when the sampled process did not do all of the leader's work.
         if figure != Benchmark::Change && replicas.led()? == leader {
             measured.costs.processor = Some(meter.end(measured.per_second)?);
         }
@@ -88,7 +87,8 @@ impl System for Remuda {
     }
 }
 
-/// Runs `remuda bench` with these words, the operation first. `begin` is given its process when the load begins.
+/// Runs `remuda bench` with `args`, which start with the operation. Calls `begin` with its process id when the load
+/// starts.
 fn load<T>(replicas: &Replicas, words: &[&str], begin: impl FnOnce(u32) -> T) -> Result<(Value, T)> {
     let (first, mut begin, mut begun) = (format!("{} with ", words[0]), Some(begin), None);
     let report = replicas.ask_watched(&[&["bench"], words].concat(), |process, line| {
@@ -103,7 +103,7 @@ fn load<T>(replicas: &Replicas, words: &[&str], begin: impl FnOnce(u32) -> T) ->
     Ok((report, begun.context("`remuda bench` did not say when its load began")?))
 }
 
-/// How long clients can write nothing when the leader is killed.
+/// Measures how long writes are unavailable when the leader is killed.
 fn failover(replicas: &mut Replicas) -> Result<Measurement> {
     let leader = replicas.in_step()?;
     let process = Pid::from_raw(i32::try_from(replicas.processes()[leader])?).context("a process has an id")?;
@@ -122,7 +122,7 @@ fn failover(replicas: &mut Replicas) -> Result<Measurement> {
     Ok(Measurement { costs, ..read(&report, FAILOVER[0])? })
 }
 
-/// What fresh replicas have more in memory for each connection that they have more, under the same load.
+/// Measures the memory per additional connection, using fresh replicas under a constant load.
 fn connection(like: &Replicas, clients: u32, time: Duration) -> Result<Measurement> {
     let folder = tempfile::tempdir_in(like.folder())?;
     let mut replicas = like.anew(folder.path())?;
@@ -142,7 +142,7 @@ fn connection(like: &Replicas, clients: u32, time: Duration) -> Result<Measureme
         let processes = replicas.processes();
         let (report, looked) = load(&replicas, &words, |_| {
             thread::spawn(move || {
-                // All have called by then.
+                // By this time every client has connected.
                 thread::sleep(time * 3 / 4);
                 held(&processes)
             })
@@ -150,13 +150,13 @@ fn connection(like: &Replicas, clients: u32, time: Duration) -> Result<Measureme
         anyhow::Ok((read(&report, "get")?, looked.join().expect("looking does not panic")?))
     };
     let ((_, few), (measured, many)) = (under_load("1")?, under_load(&clients)?);
-    // Nobody needs what they have, so that they need not end in order.
+    // Their data is disposable, so skip the graceful shutdown.
     (0..replicas.processes().len()).for_each(|replica| replicas.kill(replica));
     let costs = Costs { connection_bytes: Some(more(few, many)?), ..Costs::default() };
     Ok(Measurement { costs, ..measured })
 }
 
-/// Bytes in memory, and open files, of all these processes together.
+/// Returns the total resident memory in bytes and the number of open files of `processes`.
 fn held(processes: &[u32]) -> Result<(u64, u64)> {
     let (mut bytes, mut files) = (0, 0);
     for id in processes {
@@ -167,18 +167,18 @@ fn held(processes: &[u32]) -> Result<(u64, u64)> {
     Ok((bytes, files))
 }
 
-/// Bytes of each file that there is more. Each connection is one.
+/// Returns the additional memory per additional open file. Each connection is one file.
 fn more(few: (u64, u64), many: (u64, u64)) -> Result<f64> {
     ensure!(many.1 > few.1, "no connections were added: {few:?}, {many:?}");
     Ok((many.0 as f64 - few.0 as f64) / (many.1 - few.1) as f64)
 }
 
-/// A figure of the last leg that was asked for.
+/// Extracts the measurement of `operation` from the last leg of a `remuda bench` report.
 pub(crate) fn read(report: &Value, operation: &str) -> Result<Measurement> {
     read_all(report, operation)?.pop().context("no leg")
 }
 
-/// A figure of each leg.
+/// Extracts the measurement of `operation` from every leg of a `remuda bench` report.
 pub(crate) fn read_all(report: &Value, operation: &str) -> Result<Vec<Measurement>> {
     let legs = report["legs"].as_array().with_context(|| format!("no legs: {report}"))?;
     legs.iter().map(|leg| read_leg(leg, operation)).collect()

@@ -1,8 +1,7 @@
-//! Three replicas on disk with the settings they come with: started, asked, killed and started again.
+//! Starts, queries, kills and restarts three on-disk replicas with default settings.
 //!
-//! They speak plain text, or have TLS on all ports and require accounts, all made by `remuda` as an operator makes it.
-//!
-//! Never here: what is measured on them.
+//! The replicas either use plain text, or use TLS on all ports and require accounts. Certificates and accounts are
+//! created with `remuda`, as an operator would create them.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -16,27 +15,27 @@ use serde_json::Value;
 
 use crate::process::{Process, run_checked, until, run_with_stderr_callback};
 
-/// For three replicas to find each other and elect, or to be led again. With a million workers each has a gigabyte to load.
+/// How long to wait for a leader after a start or restart. With a million workers, each replica has to load a gigabyte.
 const UP: Duration = Duration::from_secs(60);
-/// Where all of them are called.
+/// The address on which all replicas listen.
 const HOST: &str = "127.0.0.1";
-/// What a shell may have set for another cluster.
+/// Environment variables that the user's shell may have set for another cluster.
 const OTHERS: [&str; 3] = ["REMUDA_CACERT", "REMUDA_TOKEN", "REMUDA_TOKEN_FILE"];
 
-/// The replicas.
+/// A local cluster of three replicas.
 pub(crate) struct Replicas {
     program: PathBuf,
     folder: PathBuf,
     running: Vec<Option<Process>>,
-    /// Where clients reach them, as `--endpoints` has it.
+    /// The replicas' client addresses, in the format of `--endpoints`.
     endpoints: String,
     ports: Ports,
-    /// What callers need beside that: a CA and an access token, or nothing.
+    /// The flags that pass the CA and the access token. Empty for a plain-text cluster.
     access: Vec<String>,
 }
 
 impl Replicas {
-    /// Starts them, with all that they keep in `folder`, and waits until one leads. With `secure` they have TLS and accounts.
+    /// Starts the replicas with their files in `directory`, and waits for a leader. `secure` enables TLS and accounts.
     pub(crate) fn start(program: &Path, folder: &Path, secure: bool) -> Result<Self> {
         std::fs::create_dir_all(folder)?;
         let protection = if secure { certificates(program, folder)? } else { String::new() };
@@ -60,12 +59,12 @@ impl Replicas {
         Ok(made)
     }
 
-    /// Others like these, with all that they keep in `folder`.
+    /// Starts a separate cluster with the same configuration in `directory`.
     pub(crate) fn anew(&self, folder: &Path) -> Result<Self> {
         Self::start(&self.program, folder, !self.access.is_empty())
     }
 
-    /// Makes an admin at a replica's own socket; what its calls need.
+    /// Creates an admin account through a replica's admin socket, and returns the flags for calling as that account.
     fn first_account(&mut self) -> Result<Vec<String>> {
         let socket = format!("unix:{}", data(&self.folder, 0).join("admin.sock").display());
         let token = self.folder.join("admin.token").display().to_string();
@@ -78,7 +77,7 @@ impl Replicas {
         Ok(["--ca", &ca, "--token-file", &token].map(str::to_owned).to_vec())
     }
 
-    /// Starts one that does not run, with other settings than it comes with.
+    /// Starts a stopped replica, overriding its settings with the given environment variables.
     pub(crate) fn begin(&mut self, replica: usize, other: &[(&str, &str)]) -> Result<()> {
         let mut command = Command::new(&self.program);
         command.args(["server", "--config"]).arg(settings(&self.folder, replica)).envs(other.iter().copied());
@@ -87,19 +86,19 @@ impl Replicas {
         Ok(())
     }
 
-    /// Kills one with -9.
+    /// Kills a replica with SIGKILL.
     pub(crate) fn kill(&mut self, replica: usize) {
         if let Some(process) = self.running[replica].take() {
             process.kill();
         }
     }
 
-    /// Fails if one has ended by itself.
+    /// Fails if a replica has exited unexpectedly.
     pub(crate) fn ensure_running(&mut self) -> Result<()> {
         self.running.iter_mut().flatten().try_for_each(Process::ensure_running)
     }
 
-    /// Waits until one leads and answers reads that are as fresh as any; which one, from 0.
+    /// Waits until a leader serves linearizable reads, and returns its index.
     pub(crate) fn led(&mut self) -> Result<usize> {
         until("Remuda's leader", UP, || {
             self.ensure_running()?;
@@ -110,7 +109,7 @@ impl Replicas {
         })
     }
 
-    /// Waits until all have applied the same; which one leads, from 0.
+    /// Waits until all replicas have applied the same revision, and returns the leader's index.
     pub(crate) fn in_step(&mut self) -> Result<usize> {
         until("all replicas to be in step", UP, || {
             let status = self.ask(&["cluster", "status"])?;
@@ -123,29 +122,30 @@ impl Replicas {
         self.led()
     }
 
-    /// What `remuda` answers to these words.
+    /// Runs `remuda` with `args` and returns its JSON output.
     pub(crate) fn ask(&self, words: &[&str]) -> Result<Value> {
         self.ask_watched(words, |_, _| {})
     }
 
-    /// The same. `see` gets the process of this `remuda`, and each line that it writes to stderr meanwhile.
+    /// Runs `remuda` with `args` and returns its JSON output. Calls `on_stderr` with the process id and each line of
+    /// stderr.
     pub(crate) fn ask_watched(&self, words: &[&str], see: impl FnMut(u32, &str)) -> Result<Value> {
         let mut command = command(&self.program);
         command.args(words).args(["-o", "json", "--endpoints", &self.endpoints]).args(&self.access);
         Ok(serde_json::from_str(&run_with_stderr_callback(&mut command, see)?)?)
     }
 
-    /// Where they keep everything.
+    /// Returns the directory that holds the replicas' files.
     pub(crate) fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// The processes of those that run, by their ids.
+    /// Returns the process ids of the running replicas.
     pub(crate) fn processes(&self) -> Vec<u32> {
         self.running.iter().flatten().map(Process::id).collect()
     }
 
-    /// The most memory, in bytes, that any of them has, and that any has ever had.
+    /// Returns the highest current and the highest peak memory use among the replicas, in bytes.
     pub(crate) fn memory(&self) -> Result<(u64, u64)> {
         let each: Result<Vec<_>> = self.running.iter().flatten().map(Process::memory).collect();
         let most = |of: fn(&(u64, u64)) -> u64, each: &[(u64, u64)]| each.iter().map(of).max().unwrap_or(0);
@@ -153,12 +153,12 @@ impl Replicas {
         Ok((most(|it| it.0, &each), most(|it| it.1, &each)))
     }
 
-    /// Bytes in one's data folder.
+    /// Returns the size of a replica's data directory, in bytes.
     pub(crate) fn disk(&self, replica: usize) -> Result<u64> {
         size(&data(&self.folder, replica))
     }
 
-    /// A value among one's figures.
+    /// Returns the value of one of a replica's metrics.
     pub(crate) fn figure(&self, replica: usize, name: &str) -> Result<f64> {
         let mut stream = TcpStream::connect(self.ports.admin(u16::try_from(replica)? + 1))?;
         stream.set_read_timeout(Some(Duration::from_secs(5)))?;
@@ -170,7 +170,7 @@ impl Replicas {
     }
 }
 
-/// A number that JSON may have as a text: 64 bits do not fit JavaScript's numbers.
+/// Reads a number that may be encoded as a JSON string, as 64-bit integers are for JavaScript's sake.
 pub(crate) fn number(value: &Value) -> Option<u64> {
     value.as_u64().or_else(|| value.as_str()?.parse().ok())
 }
@@ -183,7 +183,7 @@ fn command(program: &Path) -> Command {
     command
 }
 
-/// Makes a CA and a certificate that all replicas share; what their settings say about it.
+/// Creates a CA and a certificate that all replicas share, and returns the settings that enable them.
 fn certificates(program: &Path, folder: &Path) -> Result<String> {
     let folder = folder.join("certs");
     for words in [&["cert", "ca"][..], &["cert", "replica", HOST]] {
@@ -202,7 +202,7 @@ fn settings(folder: &Path, replica: usize) -> PathBuf {
     folder.join(format!("replica-{}.toml", replica + 1))
 }
 
-/// Bytes of all files below a folder; files that go meanwhile count nothing.
+/// Returns the total size of the files below `directory`, ignoring files that disappear during the scan.
 fn size(folder: &Path) -> Result<u64> {
     let mut bytes = 0;
     for entry in std::fs::read_dir(folder)? {

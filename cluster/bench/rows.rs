@@ -1,12 +1,10 @@
-//! The rows of a comparison: one per figure, system, number of clients and round, each kept as soon as it is there.
+//! Stores benchmark results as they arrive, with one row per benchmark, system, client count and round.
 //!
-//! A comparison that was broken off goes on: what has a row of the same run is not measured again. Two rows are of the
-//! same run if commit, machine and settings are the same.
+//! An interrupted comparison resumes by skipping measurements that already have a row from the same run. Rows belong to
+//! the same run if their commit, machine and settings match.
 //!
-//! Invariants
-//! * A row is whole in the file or not at all: a torn last line is left out and measured again.
-//!
-//! Never here: measuring.
+//! # Invariants
+//! * Only complete rows count. A torn last line is ignored, and its measurement is repeated.
 
 use std::fs::{File, OpenOptions};
 use std::io::Write as _;
@@ -17,72 +15,73 @@ use remuda_measure::ProcessorTime;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// What identifies a run.
+/// The commit, machine and settings that identify a benchmark run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Run {
-    /// The commit, with `-dirty` where the tree differs from it.
+    /// The Git commit, with the suffix `-dirty` if there are uncommitted changes.
     pub(crate) commit: String,
-    /// `dev` or `release`.
+    /// The build profile: `dev` or `release`.
     pub(crate) build: String,
-    /// The machine, in words.
+    /// A description of the machine's hardware and kernel.
     pub(crate) machine: String,
-    /// Seconds of each measurement.
+    /// The duration of each measurement, in seconds.
     pub(crate) seconds: u64,
-    /// Workers of the pool.
+    /// The number of workers in the pool.
     pub(crate) workers: u32,
-    /// The words that chose what is compared: systems take turns only within one choice.
+    /// The flags that selected what is compared. Runs with different flags are separate, because their systems were not
+    /// interleaved.
     #[serde(default)]
     pub(crate) choice: String,
 }
 
-/// What is measured, on what, by how many, and which time it is.
+/// Identifies one measurement by its benchmark, system, client count and round.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Slot {
-    /// The figure's name.
+    /// The name of the benchmark.
     pub(crate) figure: String,
-    /// The system's name.
+    /// The name of the system under test.
     pub(crate) system: String,
-    /// Clients at once.
+    /// The number of concurrent clients.
     pub(crate) clients: u32,
-    /// From 1.
+    /// The round, starting at 1.
     pub(crate) round: u32,
 }
 
-/// What a measurement found.
+/// The throughput, latency and costs found by one measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Measurement {
-    /// Successes per second.
+    /// The number of successful operations per second.
     pub(crate) per_second: f64,
-    /// Median time in microseconds.
+    /// The median latency, in microseconds.
     pub(crate) p50_us: u64,
-    /// 99th percentile.
+    /// The 99th percentile latency, in microseconds.
     pub(crate) p99_us: u64,
-    /// What did not succeed.
+    /// The number of failed operations.
     pub(crate) failed: u64,
-    /// What it cost.
+    /// The resources that the operations used.
     #[serde(default)]
     pub(crate) costs: Costs,
 }
 
-/// What a measurement found beside rate and times; of each figure only what it is about.
+/// Results other than throughput and latency. Each benchmark sets only the fields that apply to it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Costs {
-    /// Processor time of an operation.
+    /// The CPU time per operation.
     pub(crate) processor: Option<ProcessorTime>,
-    /// Microseconds in which nothing could be written.
+    /// How long writes were unavailable, in microseconds.
     pub(crate) gap_us: Option<f64>,
-    /// Bytes of memory that the replicas need for one more connection.
+    /// The memory that the replicas need per additional connection, in bytes.
     pub(crate) connection_bytes: Option<f64>,
 }
 
-/// One line of the file.
+/// One line of the results file.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Row {
-    /// Seconds since 1970 when it was measured.
+    /// The time of the measurement, in seconds since the Unix epoch.
     pub(crate) at: u64,
     #[serde(flatten)]
     pub(crate) run: Run,
@@ -92,7 +91,7 @@ pub(crate) struct Row {
     pub(crate) measured: Measurement,
 }
 
-/// The file and the rows of this run in it.
+/// The results file and the rows in it that belong to the current run.
 #[derive(Debug)]
 pub(crate) struct Rows {
     path: PathBuf,
@@ -100,7 +99,7 @@ pub(crate) struct Rows {
     rows: Vec<Row>,
 }
 
-/// The wanted rows of a file, which may not be there yet.
+/// Reads the rows that `wanted` accepts. A missing file has no rows.
 pub(crate) fn of<T: DeserializeOwned>(path: &Path, wanted: impl Fn(&T) -> bool) -> Result<Vec<T>> {
     let text = match std::fs::read_to_string(path) {
         Ok(text) => text,
@@ -108,13 +107,13 @@ pub(crate) fn of<T: DeserializeOwned>(path: &Path, wanted: impl Fn(&T) -> bool) 
         Err(error) => return Err(error).with_context(|| path.display().to_string()),
     };
     if !text.is_empty() && !text.ends_with('\n') {
-        // The next row must not continue a torn one.
+        // Terminate a torn line so that the next row starts on its own.
         OpenOptions::new().append(true).open(path)?.write_all(b"\n")?;
     }
     Ok(text.lines().filter_map(|line| serde_json::from_str(line).ok()).filter(wanted).collect())
 }
 
-/// Adds a row to a file.
+/// Appends a row to the file and syncs it.
 pub(crate) fn keep(path: &Path, row: &impl Serialize) -> Result<()> {
     let mut line = serde_json::to_string(row)?;
     line.push('\n');
@@ -123,18 +122,18 @@ pub(crate) fn keep(path: &Path, row: &impl Serialize) -> Result<()> {
 }
 
 impl Rows {
-    /// The rows of this run that are there already.
+    /// Opens the results file and loads the existing rows of `run`.
     pub(crate) fn open(path: &Path, run: Run) -> Result<Self> {
         let rows = of(path, |row: &Row| row.run == run)?;
         Ok(Self { path: path.to_owned(), run, rows })
     }
 
-    /// Whether a slot has its row.
+    /// Returns `true` if `slot` has already been measured.
     pub(crate) fn has(&self, slot: &Slot) -> bool {
         self.rows.iter().any(|row| row.slot == *slot)
     }
 
-    /// Keeps what was measured.
+    /// Saves a measurement to the file.
     pub(crate) fn add(&mut self, slot: Slot, measured: Measurement, at: u64) -> Result<()> {
         let row = Row { at, run: self.run.clone(), slot, measured };
         keep(&self.path, &row)?;
@@ -142,14 +141,14 @@ impl Rows {
         Ok(())
     }
 
-    /// What the rounds of a slot say together; none where there are no rows.
+    /// Summarizes all rounds of a measurement, or returns `None` if there are none.
     pub(crate) fn sum(&self, figure: &str, system: &str, clients: u32) -> Option<Sum> {
         let of = |row: &&Row| row.slot.figure == figure && row.slot.system == system && row.slot.clients == clients;
         let rows: Vec<Measurement> = self.rows.iter().filter(of).map(|row| row.measured).collect();
         Sum::of(&rows)
     }
 
-    /// One of the costs in all rounds of a slot; none where it was not looked for.
+    /// Summarizes one cost over all rounds, or returns `None` if that cost was not measured.
     pub(crate) fn cost(
         &self,
         (figure, system, clients): (&str, &str, u32),
@@ -161,31 +160,31 @@ impl Rows {
         Cost::of(self.rows.iter().filter(slot).filter_map(|row| of(&row.measured.costs)).collect())
     }
 
-    /// The most rounds that any slot has.
+    /// Returns the highest round number of any measurement.
     pub(crate) fn rounds(&self) -> u32 {
         self.rows.iter().map(|row| row.slot.round).max().unwrap_or(0)
     }
 
-    /// The run.
+    /// Returns the run that the rows belong to.
     pub(crate) fn run(&self) -> &Run {
         &self.run
     }
 }
 
-/// Several rounds together: the middle one, and how far they lie apart.
+/// The medians and range of a measurement over several rounds.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Sum {
-    /// Median of the rounds.
+    /// The median throughput of the rounds.
     pub(crate) per_second: f64,
-    /// Least and most.
+    /// The lowest and highest throughput.
     pub(crate) spread: (f64, f64),
-    /// Median of the rounds' medians.
+    /// The median of the rounds' median latencies.
     pub(crate) p50_us: u64,
-    /// Median of the rounds' 99th percentiles.
+    /// The median of the rounds' 99th percentile latencies.
     pub(crate) p99_us: u64,
-    /// All failures.
+    /// The total number of failures in all rounds.
     pub(crate) failed: u64,
-    /// Rounds.
+    /// The number of rounds.
     pub(crate) rounds: usize,
 }
 
@@ -198,7 +197,7 @@ impl Sum {
             times.sort_unstable();
             times.get(times.len() / 2).copied()
         };
-        // Of two in the middle the worse one counts.
+        // With an even number of rounds, use the worse of the two middle values.
         Some(Self {
             per_second: *rates.get(rates.len().checked_sub(1)? / 2)?,
             spread: (*rates.first()?, *rates.last()?),
@@ -210,19 +209,19 @@ impl Sum {
     }
 }
 
-/// A cost in several rounds.
+/// The median and range of a cost over several rounds.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Cost {
-    /// Median of the rounds.
+    /// The median cost of the rounds.
     pub(crate) median: f64,
-    /// Least and most.
+    /// The lowest and highest cost.
     pub(crate) spread: (f64, f64),
 }
 
 impl Cost {
     fn of(mut rounds: Vec<f64>) -> Option<Self> {
         rounds.sort_by(f64::total_cmp);
-        // Of two in the middle the worse one counts.
+        // With an even number of rounds, use the worse of the two middle values.
         let median = *rounds.get(rounds.len() / 2)?;
         Some(Self { median, spread: (*rounds.first()?, *rounds.last()?) })
     }
@@ -252,7 +251,7 @@ pub(crate) mod tests {
         let mut rows = Rows::open(&path, run("a")).expect("none yet");
         rows.add(slot("cycle", "etcd", 1, 1), measured(7.0), 5).expect("written");
         drop(rows);
-        // Killed while it wrote the second.
+        // Simulate being killed while writing the second row.
         OpenOptions::new().append(true).open(&path).unwrap().write_all(b"{\"at\":6,\"com").unwrap();
         let mut rows = Rows::open(&path, run("a")).expect("one and a torn one");
         assert!(rows.has(&slot("cycle", "etcd", 1, 1)) && !rows.has(&slot("cycle", "etcd", 1, 2)));

@@ -1,18 +1,16 @@
-//! The rows of a run as tables for people: medians of the rounds, how far these lie apart, and how systems compare.
+//! Formats benchmark results as Markdown tables: one for throughput and latency, and one for costs.
 //!
-//! One has rates and times, the other what operations cost.
-//!
-//! Never here: a number that is in no row.
+//! Each table shows the median and range over all rounds, and how each system compares with Remuda.
 
 use std::fmt::Write as _;
 
 use crate::figure::{Benchmark, BenchmarkCase, REMUDA_SYSTEMS};
 use crate::rows::{Costs, Rows, Sum};
 
-/// A cost: its name, its value, and how people read that.
+/// Describes a cost by its label, a function that extracts it and a function that formats it.
 type Column = (&'static str, fn(&Costs) -> Option<f64>, fn(f64) -> String);
 
-/// All costs.
+/// The costs shown in the cost table.
 const COSTS: [Column; 6] = [
     ("processor time", |costs| Some(costs.processor?.all_us()), micros),
     ("of it the leader", |costs| Some(costs.processor?.leader_us), micros),
@@ -26,7 +24,7 @@ fn micros(micros: f64) -> String {
     format!("{micros:.0} us")
 }
 
-/// The tables, in Markdown.
+/// Formats the results as Markdown tables.
 pub(crate) fn of(rows: &Rows, lines: &[BenchmarkCase]) -> String {
     let run = rows.run();
     let mut text = format!(
@@ -57,7 +55,7 @@ pub(crate) fn of(rows: &Rows, lines: &[BenchmarkCase]) -> String {
     text
 }
 
-/// What operations cost, beside Remuda in plain text.
+/// Formats the table of costs, with each cost relative to Remuda's in plain text.
 fn costs(rows: &Rows, lines: &[BenchmarkCase]) -> String {
     let mut text = String::new();
     for line in lines {
@@ -101,12 +99,12 @@ fn row(figure: Benchmark, clients: u32, system: &str, sum: &Sum, compared: &str)
     )
 }
 
-/// Remuda beside another system, by unary calls and by streams: times as many, at which share of its median time. Beside
-/// unary calls stand the streams.
+/// Formats Remuda's throughput and median latency relative to another system, for unary and streaming calls. In the row
+/// for unary calls, it compares streaming with them.
 fn compared(ours: &[(&str, Option<Sum>)], system: &str, theirs: &Sum) -> String {
     let mut text = Vec::new();
     for (way, ours) in ours {
-        // The streams were compared in the line before.
+        // The previous row already compares streaming with unary calls.
         let same = *way == system || system == REMUDA_SYSTEMS[1];
         if let Some(ours) = ours.as_ref().filter(|_| !same && theirs.per_second > 0.0 && theirs.p50_us > 0) {
             let (rate, time) = (ours.per_second / theirs.per_second, ours.p50_us as f64 / theirs.p50_us as f64);
@@ -117,7 +115,7 @@ fn compared(ours: &[(&str, Option<Sum>)], system: &str, theirs: &Sum) -> String 
     text.join("; ")
 }
 
-/// How near acquires come to the echo with the same callers.
+/// Formats the acquire rate as a percentage of the echo rate with the same number of clients.
 fn ceiling(rows: &Rows) -> String {
     let mut text = String::new();
     for clients in [1, 64, 256] {

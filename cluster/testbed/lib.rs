@@ -1,9 +1,9 @@
-//! The test bed: ports, settings files and processes of a cluster on this machine.
+//! Ports, settings files and processes for running a cluster on the local machine.
 //!
-//! Tests, demonstrations, benchmarks and the chaos harness start their clusters with it where `remuda dev` would hide what they
-//! want to do: stop, move or upgrade one replica.
+//! Tests, demos, benchmarks and the chaos harness use this crate when they need more control than `remuda dev` offers,
+//! such as stopping, moving or upgrading a single replica.
 //!
-//! Never here: code of the product. Settings are text, as operators write it, so that earlier releases are started in the same way.
+//! The crate does not depend on the product's code. It writes settings as text, so it can start earlier releases too.
 
 mod ports;
 mod process;

@@ -1,9 +1,7 @@
-//! A cluster's ports: a block below the range from which the system takes ports for outgoing connections.
+//! Reserves a block of ports for a cluster, below the system's ephemeral port range.
 //!
-//! The block is held by the same lock files as `remuda dev` uses, so that a process which is down for a moment finds
-//! its ports free when it comes back.
-//!
-//! Never here: listening.
+//! Blocks are reserved with the same lock files that `remuda dev` uses, so a process that restarts finds its ports
+//! still free.
 
 use std::fs::{File, OpenOptions};
 use std::hash::{BuildHasher as _, RandomState};
@@ -16,23 +14,23 @@ use rustix::fs::{FlockOperation, flock};
 
 use crate::settings;
 
-/// The shape of a block, the same as that of `remuda dev`.
+/// The layout of a port block, which matches that of `remuda dev`.
 mod limits {
-    /// The first block.
+    /// The first port of the first block.
     pub(super) const LOW: u16 = 10_000;
-    /// Where the system's own range begins.
+    /// The start of the system's ephemeral port range.
     pub(super) const HIGH: u16 = 32_768;
-    /// Ports in a block.
+    /// The number of ports in a block.
     pub(super) const BLOCK: u16 = 200;
-    /// Replica i begins here.
+    /// The number of ports reserved for each replica.
     pub(super) const REPLICA: u16 = 10;
-    /// Agents begin here.
+    /// The offset of the agents' ports within a block.
     pub(super) const AGENTS: u16 = 100;
-    /// Blocks tried before it is given up.
+    /// The number of blocks to try before giving up.
     pub(super) const TRIES: usize = 200;
 }
 
-/// A locked block.
+/// A reserved block of ports, which is released when dropped.
 #[derive(Debug)]
 pub struct Ports {
     base: u16,
@@ -41,7 +39,7 @@ pub struct Ports {
 }
 
 impl Ports {
-    /// A free block.
+    /// Reserves a random free block.
     pub fn take() -> Result<Self> {
         let blocks = (limits::HIGH - limits::LOW) / limits::BLOCK;
         let random = RandomState::new();
@@ -54,13 +52,13 @@ impl Ports {
         bail!("no free block of ports was found")
     }
 
-    /// The block that begins here, if it is free.
+    /// Reserves the block that starts at `base`, or returns `None` if it is in use.
     pub fn block(base: u16) -> Option<Self> {
         let lock = std::env::temp_dir().join(format!("remuda-ports-{base}.lock"));
-        // Another user's, where it cannot be opened.
+        // If the lock file cannot be opened, it belongs to another user.
         let file = OpenOptions::new().create(true).truncate(false).write(true).open(&lock).ok()?;
         flock(&file, FlockOperation::NonBlockingLockExclusive).ok()?;
-        // Its last holder may have removed the file between our opening and locking it.
+        // The previous holder may have removed the file after we opened it but before we locked it.
         let same = std::fs::metadata(&lock).is_ok_and(|there| file.metadata().is_ok_and(|f| f.ino() == there.ino()));
         let free = (base..base + limits::BLOCK).all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok());
         if same && free {
@@ -72,42 +70,42 @@ impl Ports {
         None
     }
 
-    /// Where replica `id` serves clients.
+    /// Returns the client address of replica `id`.
     pub fn client(&self, id: u16) -> String {
         self.at(limits::REPLICA * (id - 1))
     }
 
-    /// Where replica `id` serves peers.
+    /// Returns the peer address of replica `id`.
     pub fn peer(&self, id: u16) -> String {
         self.at(limits::REPLICA * (id - 1) + 1)
     }
 
-    /// Where peers reach replica `id` when a proxy stands in between.
+    /// Returns the address for a proxy in front of the peer port of replica `id`.
     pub fn proxy(&self, id: u16) -> String {
         self.at(limits::REPLICA * (id - 1) + 3)
     }
 
-    /// Where replica `id` serves operators.
+    /// Returns the admin address of replica `id`.
     pub fn admin(&self, id: u16) -> String {
         self.at(limits::REPLICA * (id - 1) + 2)
     }
 
-    /// Where agent `id` serves executions.
+    /// Returns the address on which agent `id` serves executions.
     pub fn executions(&self, id: u16) -> String {
         self.at(limits::AGENTS + id)
     }
 
-    /// Where replica `id` listens: for clients, peers and operators.
+    /// Returns the client, peer and admin addresses of replica `id`.
     pub fn listen(&self, id: u16) -> [String; 3] {
         [self.client(id), self.peer(id), self.admin(id)]
     }
 
-    /// The first so many replicas, as the setting `cluster` names them.
+    /// Returns the entries of the `cluster` setting for the first `count` replicas.
     pub fn founders(&self, count: u16) -> Vec<String> {
         (1..=count).map(|id| settings::founder(id, &self.peer(id), &self.client(id))).collect()
     }
 
-    /// The settings of replica `id` among so many that found a cluster.
+    /// Returns the settings file for replica `id` in a new cluster of `count` replicas.
     pub fn settings(&self, id: u16, count: u16, data: &Path) -> String {
         settings::replica(Some(id.into()), data, &self.founders(count), self.listen(id))
     }

@@ -1,9 +1,9 @@
-//! A replica or an agent as a child process: its settings file, its log, and its end.
+//! Runs a replica or an agent as a child process, with its own settings file and log.
 //!
-//! Its standard input is a pipe that only this process holds, so that it ends when this process dies.
+//! The child's stdin is a pipe that only this process holds, so the child exits when this process dies.
 //!
-//! Invariants
-//! * A process that was started is waited for, also when a test fails.
+//! # Invariants
+//! * Every started process is reaped, even if a test fails.
 
 use std::ffi::OsString;
 use std::fs::OpenOptions;
@@ -14,17 +14,17 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
-/// Between two looks at a process.
+/// How often to check whether a process has exited.
 const LOOK: Duration = Duration::from_millis(5);
-/// Lines of a log that are shown after a failure.
+/// The number of log lines shown after a failure.
 const TAIL: usize = 60;
 
-/// `remuda server` or `remuda agent`, running or not.
+/// A `remuda server` or `remuda agent` process that can be started and stopped repeatedly.
 #[derive(Debug)]
 pub struct Process {
-    /// Such as `replica-1`. Its files have this name.
+    /// The process's name, such as `replica-1`, which is also the stem of its file names.
     pub name: String,
-    /// The executable of its next start.
+    /// The executable to use at the next start.
     pub program: PathBuf,
     word: &'static str,
     folder: PathBuf,
@@ -33,7 +33,8 @@ pub struct Process {
 }
 
 impl Process {
-    /// One that will run `{program} {word}`, with its files in `folder`. Its settings are written at once.
+    /// Writes the settings file for a process that will run `{program} {subcommand}` with its files in `directory`.
+    /// Does not start it.
     pub fn new(program: &Path, word: &'static str, name: &str, folder: &Path, settings: &str) -> Result<Self> {
         let (name, program, folder) = (name.to_owned(), program.to_owned(), folder.to_owned());
         let process = Self { name, program, word, folder, environment: Vec::new(), running: None };
@@ -41,17 +42,18 @@ impl Process {
         Ok(process)
     }
 
-    /// Its file with this extension: `toml` has its settings, `log` what it printed.
+    /// Returns the path of the process's file with this extension: `toml` for its settings, `log` for its output.
     pub fn file(&self, extension: &str) -> PathBuf {
         self.folder.join(format!("{}.{extension}", self.name))
     }
 
-    /// Adds to its environment, from its next start on.
+    /// Adds environment variables, which take effect at the next start.
     pub fn set(&mut self, variables: impl IntoIterator<Item = (&'static str, OsString)>) {
         self.environment.extend(variables);
     }
 
-    /// Starts it. `prepare` may add to its command, before what was [`set`](Self::set).
+    /// Starts the process and returns its id. `prepare` may modify the command before the variables from
+    /// [`set`](Self::set) are applied.
     pub fn start_with(&mut self, prepare: impl FnOnce(&mut Command) -> &mut Command) -> Result<u32> {
         ensure!(self.running.is_none(), "{} runs already", self.name);
         let log = OpenOptions::new().create(true).append(true).open(self.file("log"))?;
@@ -61,7 +63,7 @@ impl Process {
         Ok(self.running.insert(child).id())
     }
 
-    /// The command that starts it.
+    /// Builds the command that starts the process.
     pub fn command(&self) -> Command {
         let mut command = Command::new(&self.program);
         command.args([self.word, "--exit-with-parent", "--config"]).arg(self.file("toml"));
@@ -69,28 +71,28 @@ impl Process {
         command
     }
 
-    /// Its id, from its start until it was seen to end.
+    /// Returns the process id, or `None` if the process has not been started or has been reaped.
     pub fn pid(&self) -> Option<u32> {
         self.running.as_ref().map(Child::id)
     }
 
-    /// Whether it was started and has not ended by itself.
+    /// Returns `true` if the process has been started and has not exited.
     pub fn is_alive(&mut self) -> bool {
         self.running.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(None)))
     }
 
-    /// Sends a signal.
+    /// Sends a signal to the process.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         let child = self.running.as_ref().with_context(|| format!("{} does not run", self.name))?;
         Ok(kill_process(Pid::from_child(child), signal)?)
     }
 
-    /// Closes its standard input, as the death of this process would. An agent then ends its jobs, and itself.
+    /// Closes the child's stdin, as if its parent had died. An agent then stops its jobs and exits.
     pub fn hang_up(&mut self) {
         drop(self.running.as_mut().map(|child| child.stdin.take()));
     }
 
-    /// Waits for its end.
+    /// Waits up to `limit` for the process to exit.
     pub async fn ended(&mut self, limit: Duration) -> Result<ExitStatus> {
         let began = Instant::now();
         loop {
@@ -101,7 +103,7 @@ impl Process {
         }
     }
 
-    /// The same outside a runtime.
+    /// Blocks for up to `limit` until the process exits.
     pub fn ended_blocking(&mut self, limit: Duration) -> Result<ExitStatus> {
         let began = Instant::now();
         loop {
@@ -122,7 +124,7 @@ impl Process {
         Ok(status)
     }
 
-    /// Kills it with -9, and waits.
+    /// Kills the process with SIGKILL and reaps it.
     pub fn kill(&mut self) -> Result<()> {
         if let Some(mut child) = self.running.take() {
             child.kill()?;
@@ -131,12 +133,12 @@ impl Process {
         Ok(())
     }
 
-    /// All that it has logged, since its first start.
+    /// Returns everything that the process has logged since it was first started.
     pub fn log(&self) -> String {
         std::fs::read_to_string(self.file("log")).unwrap_or_default()
     }
 
-    /// The end of its log.
+    /// Returns the last lines of the process's log.
     pub fn tail(&self) -> String {
         let text = self.log();
         let lines: Vec<&str> = text.lines().collect();
