@@ -65,7 +65,7 @@ impl System for Remuda {
             Benchmark::Read => "get",
             Benchmark::Failover => return failover(&mut replicas),
             Benchmark::Connection => return connection(&replicas, clients, time),
-            Benchmark::Echo | Benchmark::Sync => bail!("Remuda has no {figure:?}"),
+            Benchmark::Echo | Benchmark::Sync => bail!("Remuda does not support the {figure:?} benchmark"),
         };
         let leader = replicas.led()?;
         let mut followers = replicas.processes();
@@ -147,7 +147,7 @@ fn connection(like: &Replicas, clients: u32, time: Duration) -> Result<Measureme
                 held(&processes)
             })
         })?;
-        anyhow::Ok((read(&report, "get")?, looked.join().expect("looking does not panic")?))
+        anyhow::Ok((read(&report, "get")?, looked.join().expect("the sampling thread does not panic")?))
     };
     let ((_, few), (measured, many)) = (under_load("1")?, under_load(&clients)?);
     // Their data is disposable, so skip the graceful shutdown.
@@ -161,7 +161,7 @@ fn held(processes: &[u32]) -> Result<(u64, u64)> {
     let (mut bytes, mut files) = (0, 0);
     for id in processes {
         let process = Process::new(i32::try_from(*id)?)?;
-        bytes += process.status()?.vmrss.context("it has ended")? << 10;
+        bytes += process.status()?.vmrss.context("the process has exited")? << 10;
         files += u64::try_from(process.fd_count()?)?;
     }
     Ok((bytes, files))
@@ -180,13 +180,13 @@ pub(crate) fn read(report: &Value, operation: &str) -> Result<Measurement> {
 
 /// Extracts the measurement of `operation` from every leg of a `remuda bench` report.
 pub(crate) fn read_all(report: &Value, operation: &str) -> Result<Vec<Measurement>> {
-    let legs = report["legs"].as_array().with_context(|| format!("no legs: {report}"))?;
+    let legs = report["legs"].as_array().with_context(|| format!("the benchmark report has no legs: {report}"))?;
     legs.iter().map(|leg| read_leg(leg, operation)).collect()
 }
 
 fn figure<'a>(leg: &'a Value, operation: &str) -> Result<&'a Value> {
     let figure = leg["figures"].as_array().and_then(|all| all.iter().find(|it| it["operation"] == operation));
-    figure.with_context(|| format!("no {operation}: {leg}"))
+    figure.with_context(|| format!("the benchmark report has no result for {operation}: {leg}"))
 }
 
 fn read_leg(leg: &Value, operation: &str) -> Result<Measurement> {

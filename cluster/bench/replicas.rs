@@ -166,7 +166,7 @@ impl Replicas {
         let mut text = String::new();
         stream.read_to_string(&mut text)?;
         let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
-        value.with_context(|| format!("replica {} has no figure {name}", replica + 1))
+        value.with_context(|| format!("replica {} has no metric {name}", replica + 1))
     }
 }
 

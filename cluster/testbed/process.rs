@@ -55,7 +55,7 @@ impl Process {
     /// Starts the process and returns its id. `prepare` may modify the command before the variables from
     /// [`set`](Self::set) are applied.
     pub fn start_with(&mut self, prepare: impl FnOnce(&mut Command) -> &mut Command) -> Result<u32> {
-        ensure!(self.running.is_none(), "{} runs already", self.name);
+        ensure!(self.running.is_none(), "{} is already running", self.name);
         let log = OpenOptions::new().create(true).append(true).open(self.file("log"))?;
         let mut command = self.command();
         prepare(command.stdout(log.try_clone()?).stderr(log)).envs(self.environment.iter().cloned());
@@ -83,7 +83,7 @@ impl Process {
 
     /// Sends a signal to the process.
     pub fn signal(&self, signal: Signal) -> Result<()> {
-        let child = self.running.as_ref().with_context(|| format!("{} does not run", self.name))?;
+        let child = self.running.as_ref().with_context(|| format!("{} is not running", self.name))?;
         Ok(kill_process(Pid::from_child(child), signal)?)
     }
 
@@ -115,7 +115,7 @@ impl Process {
     }
 
     fn status(&mut self, began: Instant, limit: Duration) -> Result<Option<ExitStatus>> {
-        let status = self.running.as_mut().with_context(|| format!("{} does not run", self.name))?.try_wait()?;
+        let status = self.running.as_mut().with_context(|| format!("{} is not running", self.name))?.try_wait()?;
         if status.is_some() {
             self.running = None;
         } else if began.elapsed() > limit {
