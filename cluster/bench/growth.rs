@@ -148,7 +148,7 @@ pub(crate) fn measure(wanted: &GrowthArgs, program: &Path, data: &Path, out: &Pa
             let folder = tempfile::tempdir_in(&all)?;
             let row = measure_size(*kind, *size, &run, program, folder.path());
             let row = row.with_context(|| format!("{size} {}", kind.name()))?;
-            rows::keep(&path, &row)?;
+            rows::append(&path, &row)?;
             done.push(row);
         }
     }
@@ -181,7 +181,7 @@ fn steady_state_medians(mut legs: Vec<Measurement>) -> Measurement {
 fn measure_size(kind: Dimension, size: u32, run: &Run, program: &Path, folder: &Path) -> Result<Row> {
     let mut replicas = Replicas::start(program, folder, false)?;
     let (size_arg, time) = (size.to_string(), format!("{}s", run.seconds));
-    let report = replicas.ask(&[&["bench"], &kind.bench_args(&size_arg)[..], &["--duration", &time]].concat())?;
+    let report = replicas.run_cli(&[&["bench"], &kind.bench_args(&size_arg)[..], &["--duration", &time]].concat())?;
     let measured = steady_state_medians(read_all(&report, kind.figure())?);
     let changes = ["leases", "returns", "reports"].map(|what| report["verdict"][what].as_u64().unwrap_or(0));
     let (_, peak) = replicas.memory()?;
@@ -213,7 +213,7 @@ fn measure_restart(replicas: &mut Replicas) -> Result<Restart> {
     let (leader, _) = restart_all(replicas, &FREQUENT_SNAPSHOT_SETTINGS)?;
     let behind = (leader + 1) % 3;
     replicas.kill(behind);
-    replicas.ask(&["bench", "cycle", "--clients", "1", "--count", CYCLES_TO_FORCE_SNAPSHOT, "--duration", "60s", "--workers", "10"])?;
+    replicas.run_cli(&["bench", "cycle", "--clients", "1", "--count", CYCLES_TO_FORCE_SNAPSHOT, "--duration", "60s", "--workers", "10"])?;
     replicas.begin(behind, &FREQUENT_SNAPSHOT_SETTINGS)?;
     let installed = until("a snapshot to be installed", SNAPSHOT_INSTALL_TIMEOUT, || {
         let of = |what| replicas.figure(behind, &format!("remuda_raft_snapshot_install_seconds_{what}"));
@@ -231,7 +231,7 @@ fn restart_all(replicas: &mut Replicas, settings: &[(&str, &str)]) -> Result<(us
     (0..3).for_each(|replica| replicas.kill(replica));
     let began = Instant::now();
     (0..3).try_for_each(|replica| replicas.begin(replica, settings))?;
-    Ok((replicas.led()?, began.elapsed()))
+    Ok((replicas.wait_for_leader()?, began.elapsed()))
 }
 
 /// Formats the results as a Markdown table.

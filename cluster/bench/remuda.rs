@@ -29,9 +29,9 @@ use crate::replicas::Replicas;
 use crate::rows::{Costs, Measurement};
 
 /// The load for the failover benchmark. The rate keeps an acquire pending throughout, without exhausting the workers.
-const FAILOVER: [&str; 9] = ["acquire", "--clients", "1", "--rate", "100", "--duration", "5s", "--workers", "1000"];
+const FAILOVER_ARGS: [&str; 9] = ["acquire", "--clients", "1", "--rate", "100", "--duration", "5s", "--workers", "1000"];
 /// The delay between the start of the load and killing the leader.
-const KILLED_AFTER: Duration = Duration::from_secs(1);
+const KILL_DELAY: Duration = Duration::from_secs(1);
 /// The pool size for the connection benchmark, small enough that the workers' memory is negligible.
 const FEW_WORKERS: &str = "10";
 
@@ -67,20 +67,20 @@ impl System for Remuda {
             Benchmark::Connection => return connection(&replicas, clients, time),
             Benchmark::Echo | Benchmark::Sync => bail!("Remuda does not support the {figure:?} benchmark"),
         };
-        let leader = replicas.led()?;
+        let leader = replicas.wait_for_leader()?;
         let mut followers = replicas.processes();
         let leading = followers.remove(leader);
         let (clients, duration) = (clients.to_string(), format!("{}ms", time.as_millis()));
         let (workers, connections) = (self.workers.to_string(), CONNECTIONS.to_string());
-        let mut words = vec![operation, "--clients", &clients, "--duration", &duration, "--workers", &workers];
-        words.extend(["--connections", &connections]);
-        words.extend(self.streamed.then_some("--stream"));
+        let mut args = vec![operation, "--clients", &clients, "--duration", &duration, "--workers", &workers];
+        args.extend(["--connections", &connections]);
+        args.extend(self.streamed.then_some("--stream"));
         let (report, meter) =
-            load(&replicas, &words, |clients| CpuMeter::begin(MeasuredProcesses { leader: leading, followers, clients }, time))?;
+            run_load(&replicas, &args, |clients| CpuMeter::begin(MeasuredProcesses { leader: leading, followers, clients }, time))?;
         let mut measured = read(&report, operation)?;
         // Skip the CPU time for acquires, which are measured in phases with returns in between, and after a leader
         // change, when the sampled process did not do all of the leader's work.
-        if figure != Benchmark::Change && replicas.led()? == leader {
+        if figure != Benchmark::Change && replicas.wait_for_leader()? == leader {
             measured.costs.processor = Some(meter.end(measured.per_second)?);
         }
         Ok(measured)
@@ -89,9 +89,9 @@ impl System for Remuda {
 
 /// Runs `remuda bench` with `args`, which start with the operation. Calls `begin` with its process id when the load
 /// starts.
-fn load<T>(replicas: &Replicas, words: &[&str], begin: impl FnOnce(u32) -> T) -> Result<(Value, T)> {
-    let (first, mut begin, mut begun) = (format!("{} with ", words[0]), Some(begin), None);
-    let report = replicas.ask_watched(&[&["bench"], words].concat(), |process, line| {
+fn run_load<T>(replicas: &Replicas, args: &[&str], begin: impl FnOnce(u32) -> T) -> Result<(Value, T)> {
+    let (first, mut begin, mut begun) = (format!("{} with ", args[0]), Some(begin), None);
+    let report = replicas.run_cli_with_stderr(&[&["bench"], args].concat(), |process, line| {
         if line.starts_with(&first)
             && let Some(begin) = begin.take()
         {
@@ -105,30 +105,30 @@ fn load<T>(replicas: &Replicas, words: &[&str], begin: impl FnOnce(u32) -> T) ->
 
 /// Measures how long writes are unavailable when the leader is killed.
 fn failover(replicas: &mut Replicas) -> Result<Measurement> {
-    let leader = replicas.in_step()?;
+    let leader = replicas.wait_until_caught_up()?;
     let process = Pid::from_raw(i32::try_from(replicas.processes()[leader])?).context("a process has an id")?;
-    let (report, killed) = load(replicas, &FAILOVER, |_| {
+    let (report, killed) = run_load(replicas, &FAILOVER_ARGS, |_| {
         thread::spawn(move || {
-            thread::sleep(KILLED_AFTER);
+            thread::sleep(KILL_DELAY);
             kill_process(process, Signal::KILL)
         })
     })?;
     killed.join().expect("killing does not panic")?;
     replicas.kill(leader);
     replicas.begin(leader, &[])?;
-    replicas.in_step()?;
-    let gap = figure(&report["legs"][0], FAILOVER[0])?["latency"]["maxUs"].as_f64();
+    replicas.wait_until_caught_up()?;
+    let gap = figure(&report["legs"][0], FAILOVER_ARGS[0])?["latency"]["maxUs"].as_f64();
     let costs = Costs { gap_us: Some(gap.with_context(|| format!("{report}"))?), ..Costs::default() };
-    Ok(Measurement { costs, ..read(&report, FAILOVER[0])? })
+    Ok(Measurement { costs, ..read(&report, FAILOVER_ARGS[0])? })
 }
 
 /// Measures the memory per additional connection, using fresh replicas under a constant load.
-fn connection(like: &Replicas, clients: u32, time: Duration) -> Result<Measurement> {
-    let folder = tempfile::tempdir_in(like.folder())?;
-    let mut replicas = like.anew(folder.path())?;
+fn connection(template: &Replicas, clients: u32, time: Duration) -> Result<Measurement> {
+    let folder = tempfile::tempdir_in(template.folder())?;
+    let mut replicas = template.start_another(folder.path())?;
     let (clients, duration) = (clients.to_string(), format!("{}ms", time.as_millis()));
     let under_load = |connections: &str| {
-        let words = [
+        let args = [
             "get",
             "--clients",
             &clients,
@@ -140,24 +140,24 @@ fn connection(like: &Replicas, clients: u32, time: Duration) -> Result<Measureme
             connections,
         ];
         let processes = replicas.processes();
-        let (report, looked) = load(&replicas, &words, |_| {
+        let (report, sampler) = run_load(&replicas, &args, |_| {
             thread::spawn(move || {
                 // By this time every client has connected.
                 thread::sleep(time * 3 / 4);
-                held(&processes)
+                memory_and_open_files(&processes)
             })
         })?;
-        anyhow::Ok((read(&report, "get")?, looked.join().expect("the sampling thread does not panic")?))
+        anyhow::Ok((read(&report, "get")?, sampler.join().expect("the sampling thread does not panic")?))
     };
     let ((_, few), (measured, many)) = (under_load("1")?, under_load(&clients)?);
     // Their data is disposable, so skip the graceful shutdown.
     (0..replicas.processes().len()).for_each(|replica| replicas.kill(replica));
-    let costs = Costs { connection_bytes: Some(more(few, many)?), ..Costs::default() };
+    let costs = Costs { connection_bytes: Some(bytes_per_connection(few, many)?), ..Costs::default() };
     Ok(Measurement { costs, ..measured })
 }
 
 /// Returns the total resident memory in bytes and the number of open files of `processes`.
-fn held(processes: &[u32]) -> Result<(u64, u64)> {
+fn memory_and_open_files(processes: &[u32]) -> Result<(u64, u64)> {
     let (mut bytes, mut files) = (0, 0);
     for id in processes {
         let process = Process::new(i32::try_from(*id)?)?;
@@ -168,7 +168,7 @@ fn held(processes: &[u32]) -> Result<(u64, u64)> {
 }
 
 /// Returns the additional memory per additional open file. Each connection is one file.
-fn more(few: (u64, u64), many: (u64, u64)) -> Result<f64> {
+fn bytes_per_connection(few: (u64, u64), many: (u64, u64)) -> Result<f64> {
     ensure!(many.1 > few.1, "no connections were added: {few:?}, {many:?}");
     Ok((many.0 as f64 - few.0 as f64) / (many.1 - few.1) as f64)
 }
@@ -207,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_report_of_remuda_bench_is_understood() {
+    fn parses_remuda_bench_report() {
         let latency = serde_json::json!({"p50Us": 900, "p99Us": 2_000});
         let failed = serde_json::json!({"A": 2, "B": 1});
         let figure = serde_json::json!({"operation": "cycle", "perSecond": 7.5, "latency": latency, "failed": failed});
@@ -219,8 +219,8 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_has_its_part_of_what_is_more() {
-        assert_eq!(more((1_000_000, 90), (3_000_000, 490)).expect("400 more"), 5_000.0);
-        assert!(more((1_000_000, 90), (3_000_000, 90)).is_err());
+    fn divides_extra_memory_by_extra_connections() {
+        assert_eq!(bytes_per_connection((1_000_000, 90), (3_000_000, 490)).expect("400 more"), 5_000.0);
+        assert!(bytes_per_connection((1_000_000, 90), (3_000_000, 90)).is_err());
     }
 }

@@ -16,11 +16,11 @@ use serde_json::Value;
 use crate::process::{Process, run_checked, until, run_with_stderr_callback};
 
 /// How long to wait for a leader after a start or restart. With a million workers, each replica has to load a gigabyte.
-const UP: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The address on which all replicas listen.
 const HOST: &str = "127.0.0.1";
 /// Environment variables that the user's shell may have set for another cluster.
-const OTHERS: [&str; 3] = ["REMUDA_CACERT", "REMUDA_TOKEN", "REMUDA_TOKEN_FILE"];
+const INHERITED_VARIABLES: [&str; 3] = ["REMUDA_CACERT", "REMUDA_TOKEN", "REMUDA_TOKEN_FILE"];
 
 /// A local cluster of three replicas.
 pub(crate) struct Replicas {
@@ -43,7 +43,7 @@ impl Replicas {
         for (replica, id) in (1..=3).enumerate() {
             std::fs::write(settings(folder, replica), ports.settings(id, 3, &data(folder, replica)) + &protection)?;
         }
-        let mut made = Self {
+        let mut replicas = Self {
             program: program.to_owned(),
             folder: folder.to_owned(),
             running: vec![None, None, None],
@@ -51,16 +51,16 @@ impl Replicas {
             ports,
             access: Vec::new(),
         };
-        (0..3).try_for_each(|replica| made.begin(replica, &[]))?;
+        (0..3).try_for_each(|replica| replicas.begin(replica, &[]))?;
         if secure {
-            made.access = made.first_account()?;
+            replicas.access = replicas.first_account()?;
         }
-        made.led()?;
-        Ok(made)
+        replicas.wait_for_leader()?;
+        Ok(replicas)
     }
 
     /// Starts a separate cluster with the same configuration in `directory`.
-    pub(crate) fn anew(&self, folder: &Path) -> Result<Self> {
+    pub(crate) fn start_another(&self, folder: &Path) -> Result<Self> {
         Self::start(&self.program, folder, !self.access.is_empty())
     }
 
@@ -68,19 +68,19 @@ impl Replicas {
     fn first_account(&mut self) -> Result<Vec<String>> {
         let socket = format!("unix:{}", data(&self.folder, 0).join("admin.sock").display());
         let token = self.folder.join("admin.token").display().to_string();
-        let words = ["account", "create", "admin", "--role", "admin", "--out", &token, "--endpoints", &socket];
-        until("the first account", UP, || {
+        let args = ["account", "create", "admin", "--role", "admin", "--out", &token, "--endpoints", &socket];
+        until("the first account", STARTUP_TIMEOUT, || {
             self.ensure_running()?;
-            run_checked(command(&self.program).args(words))
+            run_checked(command(&self.program).args(args))
         })?;
         let ca = self.folder.join("certs/ca.pem").display().to_string();
         Ok(["--ca", &ca, "--token-file", &token].map(str::to_owned).to_vec())
     }
 
     /// Starts a stopped replica, overriding its settings with the given environment variables.
-    pub(crate) fn begin(&mut self, replica: usize, other: &[(&str, &str)]) -> Result<()> {
+    pub(crate) fn begin(&mut self, replica: usize, overrides: &[(&str, &str)]) -> Result<()> {
         let mut command = Command::new(&self.program);
-        command.args(["server", "--config"]).arg(settings(&self.folder, replica)).envs(other.iter().copied());
+        command.args(["server", "--config"]).arg(settings(&self.folder, replica)).envs(overrides.iter().copied());
         let name = format!("replica-{}", replica + 1);
         self.running[replica] = Some(Process::start(&name, &mut command, &self.folder.join(format!("{name}.log")))?);
         Ok(())
@@ -99,40 +99,40 @@ impl Replicas {
     }
 
     /// Waits until a leader serves linearizable reads, and returns its index.
-    pub(crate) fn led(&mut self) -> Result<usize> {
-        until("Remuda's leader", UP, || {
+    pub(crate) fn wait_for_leader(&mut self) -> Result<usize> {
+        until("Remuda's leader", STARTUP_TIMEOUT, || {
             self.ensure_running()?;
-            let status = self.ask(&["cluster", "status"])?;
+            let status = self.run_cli(&["cluster", "status"])?;
             let leader = number(&status["leaderId"]).filter(|id| *id > 0).with_context(|| format!("{status}"))?;
-            self.ask(&["pool", "list"])?;
+            self.run_cli(&["pool", "list"])?;
             Ok(usize::try_from(leader)? - 1)
         })
     }
 
     /// Waits until all replicas have applied the same revision, and returns the leader's index.
-    pub(crate) fn in_step(&mut self) -> Result<usize> {
-        until("all replicas to be in step", UP, || {
-            let status = self.ask(&["cluster", "status"])?;
+    pub(crate) fn wait_until_caught_up(&mut self) -> Result<usize> {
+        until("all replicas to be in step", STARTUP_TIMEOUT, || {
+            let status = self.run_cli(&["cluster", "status"])?;
             let replicas = status["replicas"].as_array().with_context(|| format!("{status}"))?;
             let serves = |replica: &Value| replica["role"] == "LEADER" || replica["role"] == "FOLLOWER";
             let same = replicas.windows(2).all(|two| two[0]["applied"] == two[1]["applied"]);
             ensure!(replicas.iter().all(serves) && same, "{status}");
             Ok(())
         })?;
-        self.led()
+        self.wait_for_leader()
     }
 
     /// Runs `remuda` with `args` and returns its JSON output.
-    pub(crate) fn ask(&self, words: &[&str]) -> Result<Value> {
-        self.ask_watched(words, |_, _| {})
+    pub(crate) fn run_cli(&self, args: &[&str]) -> Result<Value> {
+        self.run_cli_with_stderr(args, |_, _| {})
     }
 
     /// Runs `remuda` with `args` and returns its JSON output. Calls `on_stderr` with the process id and each line of
     /// stderr.
-    pub(crate) fn ask_watched(&self, words: &[&str], see: impl FnMut(u32, &str)) -> Result<Value> {
+    pub(crate) fn run_cli_with_stderr(&self, args: &[&str], on_stderr: impl FnMut(u32, &str)) -> Result<Value> {
         let mut command = command(&self.program);
-        command.args(words).args(["-o", "json", "--endpoints", &self.endpoints]).args(&self.access);
-        Ok(serde_json::from_str(&run_with_stderr_callback(&mut command, see)?)?)
+        command.args(args).args(["-o", "json", "--endpoints", &self.endpoints]).args(&self.access);
+        Ok(serde_json::from_str(&run_with_stderr_callback(&mut command, on_stderr)?)?)
     }
 
     /// Returns the directory that holds the replicas' files.
@@ -177,7 +177,7 @@ pub(crate) fn number(value: &Value) -> Option<u64> {
 
 fn command(program: &Path) -> Command {
     let mut command = Command::new(program);
-    OTHERS.iter().for_each(|variable| {
+    INHERITED_VARIABLES.iter().for_each(|variable| {
         command.env_remove(variable);
     });
     command
@@ -186,8 +186,8 @@ fn command(program: &Path) -> Command {
 /// Creates a CA and a certificate that all replicas share, and returns the settings that enable them.
 fn certificates(program: &Path, folder: &Path) -> Result<String> {
     let folder = folder.join("certs");
-    for words in [&["cert", "ca"][..], &["cert", "replica", HOST]] {
-        run_checked(command(program).args(words).arg("--dir").arg(&folder))?;
+    for args in [&["cert", "ca"][..], &["cert", "replica", HOST]] {
+        run_checked(command(program).args(args).arg("--dir").arg(&folder))?;
     }
     let [cert, key, ca] =
         [format!("{HOST}.pem"), format!("{HOST}.key"), "ca.pem".to_owned()].map(|name| folder.join(name));
@@ -207,8 +207,8 @@ fn size(folder: &Path) -> Result<u64> {
     let mut bytes = 0;
     for entry in std::fs::read_dir(folder)? {
         let entry = entry?;
-        let Ok(about) = entry.metadata() else { continue };
-        bytes += if about.is_dir() { size(&entry.path()).unwrap_or(0) } else { about.len() };
+        let Ok(metadata) = entry.metadata() else { continue };
+        bytes += if metadata.is_dir() { size(&entry.path()).unwrap_or(0) } else { metadata.len() };
     }
     Ok(bytes)
 }

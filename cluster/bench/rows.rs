@@ -114,7 +114,7 @@ pub(crate) fn of<T: DeserializeOwned>(path: &Path, wanted: impl Fn(&T) -> bool) 
 }
 
 /// Appends a row to the file and syncs it.
-pub(crate) fn keep(path: &Path, row: &impl Serialize) -> Result<()> {
+pub(crate) fn append(path: &Path, row: &impl Serialize) -> Result<()> {
     let mut line = serde_json::to_string(row)?;
     line.push('\n');
     let mut file: File = OpenOptions::new().create(true).append(true).open(path)?;
@@ -136,16 +136,16 @@ impl Rows {
     /// Saves a measurement to the file.
     pub(crate) fn add(&mut self, slot: Slot, measured: Measurement, at: u64) -> Result<()> {
         let row = Row { at, run: self.run.clone(), slot, measured };
-        keep(&self.path, &row)?;
+        append(&self.path, &row)?;
         self.rows.push(row);
         Ok(())
     }
 
     /// Summarizes all rounds of a measurement, or returns `None` if there are none.
-    pub(crate) fn sum(&self, figure: &str, system: &str, clients: u32) -> Option<Sum> {
+    pub(crate) fn sum(&self, figure: &str, system: &str, clients: u32) -> Option<RoundsSummary> {
         let of = |row: &&Row| row.slot.figure == figure && row.slot.system == system && row.slot.clients == clients;
         let rows: Vec<Measurement> = self.rows.iter().filter(of).map(|row| row.measured).collect();
-        Sum::of(&rows)
+        RoundsSummary::of(&rows)
     }
 
     /// Summarizes one cost over all rounds, or returns `None` if that cost was not measured.
@@ -173,7 +173,7 @@ impl Rows {
 
 /// The medians and range of a measurement over several rounds.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) struct Sum {
+pub(crate) struct RoundsSummary {
     /// The median throughput of the rounds.
     pub(crate) per_second: f64,
     /// The lowest and highest throughput.
@@ -188,7 +188,7 @@ pub(crate) struct Sum {
     pub(crate) rounds: usize,
 }
 
-impl Sum {
+impl RoundsSummary {
     fn of(rows: &[Measurement]) -> Option<Self> {
         let mut rates: Vec<f64> = rows.iter().map(|row| row.per_second).collect();
         rates.sort_by(f64::total_cmp);
@@ -245,7 +245,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_run_goes_on_where_it_was_broken_off() {
+    fn resumes_an_interrupted_run() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("rows.jsonl");
         let mut rows = Rows::open(&path, run("a")).expect("none yet");
@@ -263,7 +263,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_middle_round_counts_and_the_spread_is_told() {
+    fn reports_median_and_spread() {
         let folder = tempfile::tempdir().expect("a folder");
         let mut rows = Rows::open(&folder.path().join("rows.jsonl"), run("a")).expect("none yet");
         for (round, rate) in [(1, 30.0), (2, 10.0), (3, 20.0)] {
@@ -275,7 +275,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_cost_is_that_of_the_rounds_that_have_it() {
+    fn cost_ignores_rounds_that_lack_it() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("rows.jsonl");
         let mut rows = Rows::open(&path, run("a")).expect("none yet");

@@ -5,7 +5,7 @@
 use std::fmt::Write as _;
 
 use crate::figure::{Benchmark, BenchmarkCase, REMUDA_SYSTEMS};
-use crate::rows::{Costs, Rows, Sum};
+use crate::rows::{Costs, Rows, RoundsSummary};
 
 /// Describes a cost by its label, a function that extracts it and a function that formats it.
 type Column = (&'static str, fn(&Costs) -> Option<f64>, fn(f64) -> String);
@@ -41,7 +41,7 @@ pub(crate) fn of(rows: &Rows, lines: &[BenchmarkCase]) -> String {
     text.push_str("|---|---|---|---|---|---|---|---|---|---|\n");
     for line in lines {
         for clients in line.clients {
-            let ours = REMUDA_SYSTEMS.map(|way| (way, rows.sum(line.figure.name(), way, *clients)));
+            let ours = REMUDA_SYSTEMS.map(|variant| (variant, rows.sum(line.figure.name(), variant, *clients)));
             for system in line.systems {
                 if let Some(sum) = rows.sum(line.figure.name(), system, *clients) {
                     let compared = compared(&ours, system, &sum);
@@ -63,7 +63,7 @@ fn costs(rows: &Rows, lines: &[BenchmarkCase]) -> String {
             line.clients.iter().flat_map(|clients| line.systems.iter().map(move |it| (*clients, *it)))
         {
             let ours = if system.ends_with(REMUDA_SYSTEMS[1]) { REMUDA_SYSTEMS[1] } else { REMUDA_SYSTEMS[0] };
-            for (name, of, shown) in COSTS {
+            for (name, of, format_cost) in COSTS {
                 let cost = |system| rows.cost((line.figure.name(), system, clients), of);
                 let Some(found) = cost(system) else { continue };
                 let times = cost(ours).filter(|ours| system != REMUDA_SYSTEMS[0] && system != REMUDA_SYSTEMS[1] && ours.median > 0.0);
@@ -84,7 +84,7 @@ fn costs(rows: &Rows, lines: &[BenchmarkCase]) -> String {
     text
 }
 
-fn row(figure: Benchmark, clients: u32, system: &str, sum: &Sum, compared: &str) -> String {
+fn row(figure: Benchmark, clients: u32, system: &str, sum: &RoundsSummary, compared: &str) -> String {
     let millis = |micros: u64| format!("{:.2} ms", micros as f64 / 1e3);
     format!(
         "| {} | {clients} | {system} | {:.0} | {:.0} to {:.0} | {} | {} | {} | {} | {compared} |",
@@ -101,14 +101,14 @@ fn row(figure: Benchmark, clients: u32, system: &str, sum: &Sum, compared: &str)
 
 /// Formats Remuda's throughput and median latency relative to another system, for unary and streaming calls. In the row
 /// for unary calls, it compares streaming with them.
-fn compared(ours: &[(&str, Option<Sum>)], system: &str, theirs: &Sum) -> String {
+fn compared(ours: &[(&str, Option<RoundsSummary>)], system: &str, theirs: &RoundsSummary) -> String {
     let mut text = Vec::new();
-    for (way, ours) in ours {
+    for (variant, ours) in ours {
         // The previous row already compares streaming with unary calls.
-        let same = *way == system || system == REMUDA_SYSTEMS[1];
+        let same = *variant == system || system == REMUDA_SYSTEMS[1];
         if let Some(ours) = ours.as_ref().filter(|_| !same && theirs.per_second > 0.0 && theirs.p50_us > 0) {
             let (rate, time) = (ours.per_second / theirs.per_second, ours.p50_us as f64 / theirs.p50_us as f64);
-            let how = if *way == REMUDA_SYSTEMS[0] { "" } else { "streamed " };
+            let how = if *variant == REMUDA_SYSTEMS[0] { "" } else { "streamed " };
             text.push(format!("{how}{rate:.2} x the rate, {time:.2} x the p50"));
         }
     }
@@ -138,7 +138,7 @@ mod tests {
     use crate::rows::{Measurement, Run};
 
     #[test]
-    fn each_system_stands_beside_ours() {
+    fn compares_each_system_with_remuda() {
         let folder = tempfile::tempdir().expect("a folder");
         let mut rows = Rows::open(&folder.path().join("rows.jsonl"), run("abc")).expect("none yet");
         for (system, rate) in [("remuda", 600.0), ("etcd", 150.0)] {
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn what_operations_cost_stands_beside_ours() {
+    fn compares_costs_with_remuda() {
         let folder = tempfile::tempdir().expect("a folder");
         let run = Run { choice: " --secure".to_owned(), ..run("abc") };
         let mut rows = Rows::open(&folder.path().join("rows.jsonl"), run).expect("none yet");

@@ -17,17 +17,17 @@ use crate::settings;
 /// The layout of a port block, which matches that of `remuda dev`.
 mod limits {
     /// The first port of the first block.
-    pub(super) const LOW: u16 = 10_000;
+    pub(super) const FIRST_PORT: u16 = 10_000;
     /// The start of the system's ephemeral port range.
-    pub(super) const HIGH: u16 = 32_768;
+    pub(super) const EPHEMERAL_START: u16 = 32_768;
     /// The number of ports in a block.
-    pub(super) const BLOCK: u16 = 200;
+    pub(super) const BLOCK_SIZE: u16 = 200;
     /// The number of ports reserved for each replica.
-    pub(super) const REPLICA: u16 = 10;
+    pub(super) const PORTS_PER_REPLICA: u16 = 10;
     /// The offset of the agents' ports within a block.
-    pub(super) const AGENTS: u16 = 100;
+    pub(super) const AGENT_OFFSET: u16 = 100;
     /// The number of blocks to try before giving up.
-    pub(super) const TRIES: usize = 200;
+    pub(super) const MAX_ATTEMPTS: usize = 200;
 }
 
 /// A reserved block of ports, which is released when dropped.
@@ -41,11 +41,11 @@ pub struct Ports {
 impl Ports {
     /// Reserves a random free block.
     pub fn take() -> Result<Self> {
-        let blocks = (limits::HIGH - limits::LOW) / limits::BLOCK;
+        let blocks = (limits::EPHEMERAL_START - limits::FIRST_PORT) / limits::BLOCK_SIZE;
         let random = RandomState::new();
-        for attempt in 0..limits::TRIES {
+        for attempt in 0..limits::MAX_ATTEMPTS {
             let block = u16::try_from(random.hash_one(attempt) % u64::from(blocks))?;
-            if let Some(ports) = Self::block(limits::LOW + limits::BLOCK * block) {
+            if let Some(ports) = Self::block(limits::FIRST_PORT + limits::BLOCK_SIZE * block) {
                 return Ok(ports);
             }
         }
@@ -60,7 +60,7 @@ impl Ports {
         flock(&file, FlockOperation::NonBlockingLockExclusive).ok()?;
         // The previous holder may have removed the file after we opened it but before we locked it.
         let same = std::fs::metadata(&lock).is_ok_and(|there| file.metadata().is_ok_and(|f| f.ino() == there.ino()));
-        let free = (base..base + limits::BLOCK).all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok());
+        let free = (base..base + limits::BLOCK_SIZE).all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok());
         if same && free {
             return Some(Self { base, lock, _held: file });
         }
@@ -72,27 +72,27 @@ impl Ports {
 
     /// Returns the client address of replica `id`.
     pub fn client(&self, id: u16) -> String {
-        self.at(limits::REPLICA * (id - 1))
+        self.at(limits::PORTS_PER_REPLICA * (id - 1))
     }
 
     /// Returns the peer address of replica `id`.
     pub fn peer(&self, id: u16) -> String {
-        self.at(limits::REPLICA * (id - 1) + 1)
+        self.at(limits::PORTS_PER_REPLICA * (id - 1) + 1)
     }
 
     /// Returns the address for a proxy in front of the peer port of replica `id`.
     pub fn proxy(&self, id: u16) -> String {
-        self.at(limits::REPLICA * (id - 1) + 3)
+        self.at(limits::PORTS_PER_REPLICA * (id - 1) + 3)
     }
 
     /// Returns the admin address of replica `id`.
     pub fn admin(&self, id: u16) -> String {
-        self.at(limits::REPLICA * (id - 1) + 2)
+        self.at(limits::PORTS_PER_REPLICA * (id - 1) + 2)
     }
 
     /// Returns the address on which agent `id` serves executions.
     pub fn executions(&self, id: u16) -> String {
-        self.at(limits::AGENTS + id)
+        self.at(limits::AGENT_OFFSET + id)
     }
 
     /// Returns the client, peer and admin addresses of replica `id`.

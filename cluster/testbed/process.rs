@@ -15,9 +15,9 @@ use anyhow::{Context as _, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// How often to check whether a process has exited.
-const LOOK: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The number of log lines shown after a failure.
-const TAIL: usize = 60;
+const TAIL_LINES: usize = 60;
 
 /// A `remuda server` or `remuda agent` process that can be started and stopped repeatedly.
 #[derive(Debug)]
@@ -26,8 +26,8 @@ pub struct Process {
     pub name: String,
     /// The executable to use at the next start.
     pub program: PathBuf,
-    word: &'static str,
-    folder: PathBuf,
+    subcommand: &'static str,
+    directory: PathBuf,
     environment: Vec<(&'static str, OsString)>,
     running: Option<Child>,
 }
@@ -35,16 +35,16 @@ pub struct Process {
 impl Process {
     /// Writes the settings file for a process that will run `{program} {subcommand}` with its files in `directory`.
     /// Does not start it.
-    pub fn new(program: &Path, word: &'static str, name: &str, folder: &Path, settings: &str) -> Result<Self> {
-        let (name, program, folder) = (name.to_owned(), program.to_owned(), folder.to_owned());
-        let process = Self { name, program, word, folder, environment: Vec::new(), running: None };
+    pub fn new(program: &Path, subcommand: &'static str, name: &str, directory: &Path, settings: &str) -> Result<Self> {
+        let (name, program, directory) = (name.to_owned(), program.to_owned(), directory.to_owned());
+        let process = Self { name, program, subcommand, directory, environment: Vec::new(), running: None };
         std::fs::write(process.file("toml"), settings)?;
         Ok(process)
     }
 
     /// Returns the path of the process's file with this extension: `toml` for its settings, `log` for its output.
     pub fn file(&self, extension: &str) -> PathBuf {
-        self.folder.join(format!("{}.{extension}", self.name))
+        self.directory.join(format!("{}.{extension}", self.name))
     }
 
     /// Adds environment variables, which take effect at the next start.
@@ -66,7 +66,7 @@ impl Process {
     /// Builds the command that starts the process.
     pub fn command(&self) -> Command {
         let mut command = Command::new(&self.program);
-        command.args([self.word, "--exit-with-parent", "--config"]).arg(self.file("toml"));
+        command.args([self.subcommand, "--exit-with-parent", "--config"]).arg(self.file("toml"));
         command.env("NO_COLOR", "1").stdin(Stdio::piped());
         command
     }
@@ -98,7 +98,7 @@ impl Process {
         loop {
             match self.status(began, limit)? {
                 Some(status) => return Ok(status),
-                None => tokio::time::sleep(LOOK).await,
+                None => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
     }
@@ -109,7 +109,7 @@ impl Process {
         loop {
             match self.status(began, limit)? {
                 Some(status) => return Ok(status),
-                None => std::thread::sleep(LOOK),
+                None => std::thread::sleep(POLL_INTERVAL),
             }
         }
     }
@@ -142,7 +142,7 @@ impl Process {
     pub fn tail(&self) -> String {
         let text = self.log();
         let lines: Vec<&str> = text.lines().collect();
-        lines[lines.len().saturating_sub(TAIL)..].join("\n")
+        lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n")
     }
 }
 
