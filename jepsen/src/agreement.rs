@@ -1,11 +1,9 @@
-//! The two judges against each other, on small random histories.
+//! Cross-checks the two linearizability checkers on small random histories.
 //!
-//! The witness needs a log; the search does not. So for a small history the witness is given every log that there can
-//! be: each order of the calls that real time allows is written down as a log, with revisions in that order, and judged.
-//! The history is linearizable by the witness if one of these logs passes. The search must say the same, with another
-//! model in another form. Half of the histories are changed at random, and most of those cannot be true any more.
-//!
-//! Never here: lies that are known to be lies, see `lies.rs`.
+//! The witness checker needs a log, but the search does not. So for each history, every order of calls that real time
+//! allows is turned into a log and given to the witness. The witness accepts the history if any of these logs passes.
+//! The search, which has an independent model, must reach the same verdict. Half of the histories are randomly mutated,
+//! which makes most of those invalid.
 
 use std::num::NonZero;
 use std::thread::{self, available_parallelism};
@@ -21,21 +19,21 @@ use crate::wgl::pool::Pool;
 use crate::wgl::{SearchResult, TimedCall, search};
 use crate::witness;
 
-/// Steps of the search; a history of this size needs some hundred.
+/// The maximum number of search steps. A history of this size needs a few hundred.
 const BUDGET: u64 = 1_000_000;
 
-/// What a comparison came to.
+/// The result of comparing the two checkers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Agreement {
-    /// Histories that both accept.
+    /// The number of histories that both checkers accept.
     pub(crate) accepted: u64,
-    /// Histories that both reject.
+    /// The number of histories that both checkers reject.
     pub(crate) rejected: u64,
-    /// The first seed on which they differ.
+    /// The first seed on which the checkers disagree.
     pub(crate) differs: Option<u64>,
 }
 
-/// Compares the judges on `count` histories, of the seeds from `from` on: each processor has its part of them.
+/// Compares the checkers on `count` histories with consecutive seeds starting at `from`, using all CPUs.
 pub(crate) fn compare(from: u64, count: u64) -> Agreement {
     let (seeds, parts) = (from..from + count, available_parallelism().map_or(1, NonZero::get));
     let found: Vec<Agreement> = thread::scope(|scope| {
@@ -69,7 +67,7 @@ fn compare_all(seeds: impl Iterator<Item = u64>) -> Agreement {
     agreement
 }
 
-/// A history of a few calls; of odd seeds answers and times are changed.
+/// Generates a history of a few calls. For odd seeds, responses and timestamps are mutated.
 fn small(seed: u64) -> Trial {
     let mut stream = Seed(seed).stream("agreement");
     let shape = Shape {
@@ -85,7 +83,7 @@ fn small(seed: u64) -> Trial {
             change(&mut made, &mut stream);
         }
     }
-    // Calls whose answer is not heard within the history are answered after all of it.
+    // Treat calls without a response as returning after the end of the history.
     let last = made.ops.iter().filter_map(|op| op.returned_at).max().unwrap_or(0);
     for op in &mut made.ops {
         op.returned_at.get_or_insert(last + 1);
@@ -93,7 +91,7 @@ fn small(seed: u64) -> Trial {
     Trial::new(&made.events, &made.ops, &[])
 }
 
-/// Changes an answer, or the time of a call.
+/// Randomly mutates the response or the timing of one call.
 fn change(made: &mut SyntheticHistory, stream: &mut Stream) {
     let tokens: Vec<u64> = made.events.iter().map(|event| event.epoch.max(event.run)).collect();
     let place = stream.index(made.ops.len());
@@ -113,7 +111,7 @@ fn change(made: &mut SyntheticHistory, stream: &mut Stream) {
             _ => {}
         },
         1 => {
-            // The answer of another call of the same kind.
+            // Substitute the response of another call of the same kind.
             let fits = std::mem::discriminant(&op.answer) == std::mem::discriminant(&other);
             if fits && same_effect(&op.answer, &other) {
                 op.answer = other;
@@ -152,7 +150,7 @@ fn search_order(calls: &[JudgedCall], workers: usize) -> bool {
     }
 }
 
-/// Whether one of the logs that the calls can have left satisfies the witness.
+/// Returns `true` if the witness accepts any log that the calls could have produced.
 fn some_log_passes(mut trial: Trial) -> bool {
     let setup = trial.workers.len() * 2;
     trial.facts.retain(|fact| fact.revision <= setup as u64);
@@ -161,7 +159,8 @@ fn some_log_passes(mut trial: Trial) -> bool {
     extend(&mut trial, &mut left, &mut order, setup as u64)
 }
 
-/// Tries every next call that no other call still left was answered before.
+/// Recursively extends `order` with each remaining call that real time allows next. Returns `true` if any complete
+/// order passes.
 fn extend(trial: &mut Trial, left: &mut Vec<usize>, order: &mut Vec<usize>, setup: u64) -> bool {
     if left.is_empty() {
         return passes(trial, order, setup);
@@ -184,7 +183,7 @@ fn extend(trial: &mut Trial, left: &mut Vec<usize>, order: &mut Vec<usize>, setu
     false
 }
 
-/// Writes the log of one order, and asks the witness.
+/// Builds the log for one order of calls, and returns `true` if the witness accepts it.
 fn passes(trial: &mut Trial, order: &[usize], setup: u64) -> bool {
     let kept = trial.facts.len();
     let mut revision = setup;
@@ -200,7 +199,7 @@ fn passes(trial: &mut Trial, order: &[usize], setup: u64) -> bool {
     valid
 }
 
-/// What a call with this answer leaves in the log.
+/// Returns the log entries that a call with this reply would produce.
 fn left_by(trial: &Trial, reply: &Reply, revision: u64) -> Vec<Fact> {
     let fact = |worker: u32, from, to| Fact {
         revision,

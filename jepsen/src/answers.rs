@@ -1,6 +1,4 @@
-//! The table of `answers.md` against the protocol: each field has somebody who would object if it were false.
-//!
-//! Never here: whether they would object; every judge has tests of its own.
+//! Tests that the table in `answers.md` names a checker or test for every field of the protocol.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -12,23 +10,23 @@ use crate::generator::{Fault, QUICK, Workload, word};
 use crate::report::is_judge;
 
 const PACKAGE: &str = "remuda.v1";
-/// What means the same wherever it is: a field that holds one of them needs no row.
+/// Messages that mean the same everywhere. Fields of these types need no row in the table.
 const SHARED: [&str; 3] = ["ResponseHeader", "ReadOptions", "RequestOptions"];
-/// The judge of what no program acts on.
+/// The placeholder in the checker column for fields that no program acts on.
 const NOBODY: &str = "nobody";
-/// Workloads and clients that have no part in a quick run. The roles of the other workloads are in `mixed`.
+/// Workloads and clients that a quick run does not include. The `mixed` workload covers the roles of all others.
 const NOT_QUICK: [&str; 5] = ["share", "sharer", "guest", "keeper", "earlier"];
 
-/// A field, by its message and its name.
+/// A protocol field, identified by its message name and field name.
 type Field = (String, String);
 
-/// The top of the repository.
+/// Returns the root directory of the repository.
 fn root() -> PathBuf {
     let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo, or .ci/test, says where the package is");
     Path::new(&package).join("..")
 }
 
-/// Every field that a call asks with or answers with.
+/// Returns every field that can occur in a request or a response.
 fn fields() -> BTreeSet<Field> {
     let services = descriptors().services().filter(|service| service.package_name() == PACKAGE);
     let mut todo: Vec<_> = services
@@ -51,7 +49,7 @@ fn fields() -> BTreeSet<Field> {
     found
 }
 
-/// A row of the table: what stands in code in each cell, and the last cell as it is.
+/// A row of the table: the code spans in each cell, plus the raw text of the last cell.
 struct Row {
     messages: Vec<String>,
     fields: Vec<String>,
@@ -60,7 +58,7 @@ struct Row {
     words: String,
 }
 
-/// All rows; a table's head and the line below it have no code in them.
+/// Parses the table's rows. Header and separator lines are skipped because they contain no code spans.
 fn rows(page: &str) -> Vec<Row> {
     let code = |cell: &str| cell.split('`').skip(1).step_by(2).map(str::to_owned).collect::<Vec<_>>();
     let row = |line: &str| {
@@ -72,7 +70,7 @@ fn rows(page: &str) -> Vec<Row> {
     page.lines().filter(|line| line.starts_with("| `")).map(row).collect()
 }
 
-/// What is wrong with who judges, and with what makes it visible.
+/// Returns the problems with a row, such as checkers, tests or workloads that do not exist.
 fn faults(row: &Row) -> Vec<String> {
     if row.judges == [NOBODY] {
         return if row.words.is_empty() { vec!["it does not say what it is there for".to_owned()] } else { Vec::new() };

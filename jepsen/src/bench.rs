@@ -1,6 +1,4 @@
-//! How fast the judges are: a good history from a seed, judged whole, on one core.
-//!
-//! Never here: making the figures look better; what a judge must do first is timed with it.
+//! Measures the checkers' speed on a valid synthetic history, on one core. Preprocessing is timed too.
 
 use std::time::Instant;
 
@@ -9,22 +7,22 @@ use crate::trial::Trial;
 use crate::verdict::Validity;
 use crate::{wgl, witness};
 
-/// What was measured.
+/// The size of a history and the time taken to check it.
 #[derive(Debug)]
 pub(crate) struct Speed {
-    /// Calls in the history.
+    /// The number of calls in the history.
     pub(crate) calls: usize,
-    /// Facts in its log.
+    /// The number of facts in the history's log.
     pub(crate) facts: usize,
-    /// Seconds for names into numbers, and for putting in order.
+    /// The seconds spent interning names and sorting.
     pub(crate) reading: f64,
-    /// Seconds of the witness.
+    /// The seconds spent in the witness checker.
     pub(crate) witness: f64,
-    /// Seconds of the search, worker by worker.
+    /// The seconds spent in the per-worker linearizability search.
     pub(crate) search: f64,
 }
 
-/// Judges a history of `calls` calls, and says how long that took.
+/// Generates and checks a history of `calls` calls, and returns the timings.
 pub(crate) fn run(seed: u64, calls: usize) -> Result<Speed, String> {
     let made = make(seed, Shape { workers: 200, clients: 48, calls, stale: 50, lost: 5 });
     let began = Instant::now();

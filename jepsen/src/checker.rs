@@ -1,23 +1,21 @@
-//! The checker: all judges over one stored run, and the verdict of the whole.
+//! Runs all checkers over a stored run and combines their findings into a verdict.
 //!
 //! ```text
-//!   history.jsonl ──> ops ─────┬──> witness     every call, by revision
-//!   log-N.jsonl ──> merged ────┼──> wgl         every worker, without revisions
-//!   watch-N, endings ──────────┼──> promises    one judge each, shared with the simulation
-//!                              ├──> receipts    what made each worker count as clean
-//!   details.jsonl ─────────────┼──> details     how long leases last, how workers are shown
+//!   history.jsonl ──> ops ─────┬──> witness     every call, at its revision
+//!   log-N.jsonl ──> merged ────┼──> wgl         every worker, ignoring revisions
+//!   watch-N, endings ──────────┼──> promises    one checker per guarantee, shared with the simulation
+//!                              ├──> receipts    the evidence that each worker was clean
+//!   details.jsonl ─────────────┼──> details     lease durations and reported worker state
 //!                              ├──> acceptance  health checks, cleanup and metrics against the true state of a host
 //!                              ├──> recovers    healthy workers are back in service at the end
 //!   jobs.json ─────────────────┼──> jobs        the list of ended jobs
 //!   work.jsonl ────────────────┼──> resource    tokens and leftovers as the workers' hosts saw them
-//!   members.jsonl ─────────────┼──> members     ids, stores and promotions, in runs that change the members
-//!   successions, cluster-K/ ───┼──> clusters    one after the other, and by `lineage` for what each keeps of them
-//!   test.json ─────────────────┴──> coverage    was enough seen to say "valid"?
+//!   members.jsonl ─────────────┼──> members     ids, stores and promotions, in runs that change the membership
+//!   successions, cluster-K/ ───┼──> clusters    each restored cluster in turn, and `lineage` for what carries over
+//!   test.json ─────────────────┴──> coverage    whether enough happened to call the run valid
 //! ```
 //!
-//! The worst finding is the run's.
-//!
-//! Never here: how any one judge works.
+//! The run's verdict is that of its worst finding.
 
 mod acceptance;
 mod clusters;
@@ -48,43 +46,43 @@ use crate::{dump, edn, wgl, witness};
 pub(crate) use acceptance::CriterionCounts;
 use clusters::Run;
 
-/// What the judging of a run came to.
+/// The results of checking a run, as stored in `results.json`.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Results {
-    /// Of the whole.
+    /// The overall verdict.
     pub(crate) validity: Validity,
-    /// Calls of clients.
+    /// The number of client calls.
     pub(crate) calls: u64,
-    /// Of these, those that the witness judged at a revision.
+    /// The number of calls that the witness checked at a specific revision.
     pub(crate) calls_placed: u64,
-    /// Events of the committed log.
+    /// The number of events in the committed log.
     pub(crate) events: u64,
-    /// Seconds of the judging.
+    /// The time spent checking, in seconds.
     pub(crate) seconds: f64,
-    /// What there was to see.
+    /// Statistics about the run's activity.
     #[serde(default)]
     pub(crate) seen: RunFigures,
     /// How often each acceptance criterion was exercised. It is empty if the run restored a cluster or has no log.
     #[serde(default)]
     pub(crate) criteria: CriterionCounts,
-    /// By checker.
+    /// The finding of each checker.
     pub(crate) findings: Vec<Finding>,
 }
 
-/// Figures of a run, for the rows of many.
+/// Statistics about a run, used in tables that summarize many runs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct RunFigures {
-    /// Acknowledged changes.
+    /// The number of acknowledged changes.
     pub(crate) changes: u64,
-    /// Changes of the leader's term.
+    /// The number of times that the leader's term changed.
     pub(crate) failovers: u64,
-    /// How often each fault was shown to take effect.
+    /// The number of times that each fault had a measured effect.
     pub(crate) faults: BTreeMap<String, u64>,
 }
 
-/// Judges a stored run, and stores what that came to.
+/// Checks a stored run and writes `results.json` and `history.edn`.
 pub(crate) fn check(store: &Store) -> Result<Results> {
     let began = std::time::Instant::now();
     let test = store.test()?;
@@ -109,7 +107,7 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
     let mut ops = first_answers(ops, &logs.events);
     let places = endings.as_ref().map(|endings| &endings.places);
     for op in &mut ops {
-        // A replica that came back with an empty disk has another id; faults name its place.
+        // Faults identify a replica by its slot, so map the new id of a wiped replica back to that slot.
         op.served_by = places.and_then(|places| places.get(&op.served_by)).copied().unwrap_or(op.served_by);
     }
     let seen = coverage::look(&lines, &logs);
@@ -128,7 +126,7 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
         let run = Run { logs, ops, watches, endings, work, details };
         findings.extend(clusters::judge(store, &successions, run)?);
     } else if !dumps.is_empty() {
-        // Without any log nothing that was answered can be judged; coverage has said that all are missing.
+        // Responses cannot be checked without a log. In that case `coverage` has already reported the missing logs.
         let trial = Trial::new(&logs.events, &ops, said.as_deref().unwrap_or_default());
         let planned = |fault: &Fault| test.required_faults.contains_key(&fault.name());
         let guests = Fault::value_variants().iter().any(|fault| fault.family() == Family::Access && planned(fault));
@@ -168,20 +166,20 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
     Ok(results)
 }
 
-/// When the last fault was over, on the history's clock.
+/// Returns the time at which the last fault ended, on the history's clock.
 fn last_fault(lines: &[Line]) -> u64 {
     let faults = lines.iter().filter(|line| line.value["outcome"].is_string());
     faults.map(|line| line.time).next_back().unwrap_or(0)
 }
 
-/// Ids under which replicas vote that have lost their disks.
+/// Returns the ids of replicas that kept their id although their disk was wiped.
 fn kept_ids(lines: &[Line]) -> Vec<u64> {
     let wiped = lines.iter().filter(|line| line.f == Fault::Wipe.name());
     let kept = wiped.filter(|line| line.value["idAfter"] == line.value["idBefore"]);
     kept.filter_map(|line| line.value["idAfter"].as_u64()).collect()
 }
 
-/// The events of a watch's item.
+/// Returns the events in a watch item, or `None` if it is not a batch.
 fn sent(item: &mut WatchItem) -> Option<&mut Vec<Event>> {
     match item {
         WatchItem::Batch(events) => Some(events),
@@ -189,13 +187,16 @@ fn sent(item: &mut WatchItem) -> Option<&mut Vec<Event>> {
     }
 }
 
-/// A return that the library asked for again is answered where the last copy was committed; it happened where its first
-/// was. The log says where that is, by the return's own number.
+/// Moves each retried return to the revision at which it took effect.
+///
+/// The response to a retry carries the revision of the last attempt, but the return happened at the first. That
+/// revision is found in the log by the return's id.
 fn first_answers(mut ops: Vec<Op>, events: &[Event]) -> Vec<Op> {
     let begun = events.iter().filter(|event| event.kind == "WorkerReturning");
     let begun: HashMap<u64, u64> = begun.map(|event| (event.run, event.revision)).collect();
     for op in ops.iter_mut().filter(|op| op.attempt > 1) {
-        // Of an operator's order the answer names the last copy's revision, where it may have been taken back long ago.
+        // A retried operator action reports the revision of its last attempt, by which time the action may have been
+        // undone.
         if let Call::Operate { verb, .. } = &mut op.call {
             verb.insert_str(0, "repeated ");
         }
@@ -208,7 +209,7 @@ fn first_answers(mut ops: Vec<Op>, events: &[Event]) -> Vec<Op> {
     ops
 }
 
-/// The results for people.
+/// Formats the results for the terminal.
 pub(crate) fn show(results: &Results) -> String {
     let mut text = String::new();
     for (criterion, count) in &results.criteria {
