@@ -39,7 +39,7 @@ pub(crate) fn compare(from: u64, count: u64) -> Agreement {
     let found: Vec<Agreement> = thread::scope(|scope| {
         let begin = |first| scope.spawn(move || compare_all((first..from + count).step_by(parts)));
         let begun: Vec<_> = seeds.take(parts).map(begin).collect();
-        begun.into_iter().map(|part| part.join().expect("no judge panics")).collect()
+        begun.into_iter().map(|part| part.join().expect("no checker panics")).collect()
     });
     Agreement {
         accepted: found.iter().map(|part| part.accepted).sum(),

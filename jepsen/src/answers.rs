@@ -63,7 +63,7 @@ fn rows(page: &str) -> Vec<Row> {
     let code = |cell: &str| cell.split('`').skip(1).step_by(2).map(str::to_owned).collect::<Vec<_>>();
     let row = |line: &str| {
         let cells: Vec<&str> = line.trim_matches('|').split('|').map(str::trim).collect();
-        let [messages, fields, judges, last] = cells[..] else { panic!("it has not four cells: {line}") };
+        let [messages, fields, judges, last] = cells[..] else { panic!("expected four cells: {line}") };
         let (messages, fields, judges) = (code(messages), code(fields), code(judges));
         Row { messages, fields, judges, seen: code(last), words: last.to_owned() }
     };
@@ -126,7 +126,7 @@ fn every_field_has_somebody_who_would_object() {
         let used = |message: &String| row.fields.iter().any(|field| fields.contains(&(message.clone(), field.clone())));
         assert!(row.messages.iter().all(used), "one of {:?} has none of {:?}", row.messages, row.fields);
     }
-    assert!(left.is_empty(), "who would object if these were false? Add them to jepsen/answers.md: {left:#?}");
+    assert!(left.is_empty(), "these fields have no checker; add them to jepsen/answers.md: {left:#?}");
 }
 
 #[test]

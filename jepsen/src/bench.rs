@@ -37,7 +37,7 @@ pub(crate) fn run(seed: u64, calls: usize) -> Result<Speed, String> {
     for found in [found, searched] {
         if found.validity != Validity::Valid {
             return Err(format!(
-                "a good history was judged {:?}: {:?} {:?}",
+                "a valid history got the verdict {:?}: {:?} {:?}",
                 found.validity, found.violations, found.missing
             ));
         }

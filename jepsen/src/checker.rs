@@ -234,9 +234,9 @@ pub(crate) fn show(results: &Results) -> String {
         "{calls} calls ({calls_placed} at a revision), {events} events, judged in {seconds:.2} s\n"
     ));
     text.push_str(match validity {
-        Validity::Valid => "Everything that was answered is true.\n",
-        Validity::Unknown => "Nothing was found wrong, but too little was seen to call it valid.\n",
-        Validity::Invalid => "A promise is broken.\n",
+        Validity::Valid => "All responses were correct.\n",
+        Validity::Unknown => "No violation was found, but too little happened to call the run valid.\n",
+        Validity::Invalid => "A guarantee was violated.\n",
     });
     text
 }
