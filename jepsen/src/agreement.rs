@@ -20,7 +20,7 @@ use crate::wgl::{SearchResult, TimedCall, search};
 use crate::witness;
 
 /// The maximum number of search steps. A history of this size needs a few hundred.
-const BUDGET: u64 = 1_000_000;
+const MAX_SEARCH_STEPS: u64 = 1_000_000;
 
 /// The result of comparing the two checkers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -51,7 +51,7 @@ pub(crate) fn compare(from: u64, count: u64) -> Agreement {
 fn compare_all(seeds: impl Iterator<Item = u64>) -> Agreement {
     let mut agreement = Agreement::default();
     for seed in seeds {
-        let trial = small(seed);
+        let trial = small_trial(seed);
         let workers = trial.workers.len();
         let searched = search_order(&trial.calls, workers);
         let witnessed = some_log_passes(trial);
@@ -68,7 +68,7 @@ fn compare_all(seeds: impl Iterator<Item = u64>) -> Agreement {
 }
 
 /// Generates a history of a few calls. For odd seeds, responses and timestamps are mutated.
-fn small(seed: u64) -> Trial {
+fn small_trial(seed: u64) -> Trial {
     let mut stream = Seed(seed).stream("agreement");
     let shape = Shape {
         workers: stream.index(2) + 1,
@@ -77,26 +77,26 @@ fn small(seed: u64) -> Trial {
         stale: 300,
         lost: 0,
     };
-    let mut made = make(seed, shape);
+    let mut history = make(seed, shape);
     if seed % 2 == 1 {
         for _ in 0..3 {
-            change(&mut made, &mut stream);
+            mutate(&mut history, &mut stream);
         }
     }
     // Treat calls without a response as returning after the end of the history.
-    let last = made.ops.iter().filter_map(|op| op.returned_at).max().unwrap_or(0);
-    for op in &mut made.ops {
+    let last = history.ops.iter().filter_map(|op| op.returned_at).max().unwrap_or(0);
+    for op in &mut history.ops {
         op.returned_at.get_or_insert(last + 1);
     }
-    Trial::new(&made.events, &made.ops, &[])
+    Trial::new(&history.events, &history.ops, &[])
 }
 
 /// Randomly mutates the response or the timing of one call.
-fn change(made: &mut SyntheticHistory, stream: &mut Stream) {
-    let tokens: Vec<u64> = made.events.iter().map(|event| event.epoch.max(event.run)).collect();
-    let place = stream.index(made.ops.len());
-    let other = made.ops[stream.index(made.ops.len())].answer.clone();
-    let op = &mut made.ops[place];
+fn mutate(history: &mut SyntheticHistory, stream: &mut Stream) {
+    let tokens: Vec<u64> = history.events.iter().map(|event| event.epoch.max(event.run)).collect();
+    let index = stream.index(history.ops.len());
+    let other = history.ops[stream.index(history.ops.len())].answer.clone();
+    let op = &mut history.ops[index];
     match stream.below(4) {
         0 => match &mut op.answer {
             Answer::Ok {
@@ -143,10 +143,10 @@ fn search_order(calls: &[JudgedCall], workers: usize) -> bool {
         .iter()
         .map(|call| TimedCall { invoked: call.invoked, returned: call.returned, call: call.reply })
         .collect();
-    match search(&Pool { workers, newest: 1_000_000 }, &calls, BUDGET) {
+    match search(&Pool { workers, newest: 1_000_000 }, &calls, MAX_SEARCH_STEPS) {
         SearchResult::Exists => true,
         SearchResult::None { .. } => false,
-        SearchResult::Unknown => unreachable!("{} calls need fewer than {BUDGET} steps", calls.len()),
+        SearchResult::Unknown => unreachable!("{} calls need fewer than {MAX_SEARCH_STEPS} steps", calls.len()),
     }
 }
 
@@ -154,28 +154,28 @@ fn search_order(calls: &[JudgedCall], workers: usize) -> bool {
 fn some_log_passes(mut trial: Trial) -> bool {
     let setup = trial.workers.len() * 2;
     trial.facts.retain(|fact| fact.revision <= setup as u64);
-    let mut left: Vec<usize> = (0..trial.calls.len()).collect();
+    let mut remaining: Vec<usize> = (0..trial.calls.len()).collect();
     let mut order = Vec::new();
-    extend(&mut trial, &mut left, &mut order, setup as u64)
+    extend(&mut trial, &mut remaining, &mut order, setup as u64)
 }
 
 /// Recursively extends `order` with each remaining call that real time allows next. Returns `true` if any complete
 /// order passes.
-fn extend(trial: &mut Trial, left: &mut Vec<usize>, order: &mut Vec<usize>, setup: u64) -> bool {
-    if left.is_empty() {
+fn extend(trial: &mut Trial, remaining: &mut Vec<usize>, order: &mut Vec<usize>, setup: u64) -> bool {
+    if remaining.is_empty() {
         return passes(trial, order, setup);
     }
-    let first_return = left.iter().map(|call| trial.calls[*call].returned).min().unwrap_or(u64::MAX);
-    for place in 0..left.len() {
-        let call = left[place];
+    let first_return = remaining.iter().map(|call| trial.calls[*call].returned).min().unwrap_or(u64::MAX);
+    for index in 0..remaining.len() {
+        let call = remaining[index];
         if trial.calls[call].invoked > first_return {
             continue;
         }
-        left.remove(place);
+        remaining.remove(index);
         order.push(call);
-        let found = extend(trial, left, order, setup);
+        let found = extend(trial, remaining, order, setup);
         order.pop();
-        left.insert(place, call);
+        remaining.insert(index, call);
         if found {
             return true;
         }
@@ -192,7 +192,7 @@ fn passes(trial: &mut Trial, order: &[usize], setup: u64) -> bool {
         revision += u64::from(judged.writes);
         judged.revision = Some(revision);
         let reply = judged.reply;
-        trial.facts.extend(left_by(trial, &reply, revision));
+        trial.facts.extend(facts_for_reply(trial, &reply, revision));
     }
     let valid = witness::judge(trial).validity == Validity::Valid;
     trial.facts.truncate(kept);
@@ -200,7 +200,7 @@ fn passes(trial: &mut Trial, order: &[usize], setup: u64) -> bool {
 }
 
 /// Returns the log entries that a call with this reply would produce.
-fn left_by(trial: &Trial, reply: &Reply, revision: u64) -> Vec<Fact> {
+fn facts_for_reply(trial: &Trial, reply: &Reply, revision: u64) -> Vec<Fact> {
     let fact = |worker: u32, from, to| Fact {
         revision,
         ordinal: 0,
@@ -235,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_judges_say_the_same_of_every_small_history() {
+    fn checkers_agree_on_small_histories() {
         let agreement = compare(0, 100_000);
         assert_eq!(agreement.differs, None, "replay it with this seed");
         assert!(agreement.accepted > 30_000 && agreement.rejected > 10_000, "{agreement:?}");

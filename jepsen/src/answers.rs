@@ -11,9 +11,9 @@ use crate::report::is_judge;
 
 const PACKAGE: &str = "remuda.v1";
 /// Messages that mean the same everywhere. Fields of these types need no row in the table.
-const SHARED: [&str; 3] = ["ResponseHeader", "ReadOptions", "RequestOptions"];
+const SHARED_MESSAGES: [&str; 3] = ["ResponseHeader", "ReadOptions", "RequestOptions"];
 /// The placeholder in the checker column for fields that no program acts on.
-const NOBODY: &str = "nobody";
+const NO_CHECKER: &str = "nobody";
 /// Workloads and clients that a quick run does not include. The `mixed` workload covers the roles of all others.
 const NOT_QUICK: [&str; 5] = ["share", "sharer", "guest", "keeper", "earlier"];
 
@@ -40,7 +40,7 @@ fn fields() -> BTreeSet<Field> {
         for field in message.fields() {
             let kind = field.kind();
             let ours = kind.as_message().filter(|held| held.package_name() == PACKAGE && !held.is_map_entry());
-            if ours.is_none_or(|held| !SHARED.contains(&held.name())) {
+            if ours.is_none_or(|held| !SHARED_MESSAGES.contains(&held.name())) {
                 found.insert((message.name().to_owned(), field.name().to_owned()));
             }
             todo.extend(ours.cloned());
@@ -53,9 +53,9 @@ fn fields() -> BTreeSet<Field> {
 struct Row {
     messages: Vec<String>,
     fields: Vec<String>,
-    judges: Vec<String>,
+    checkers: Vec<String>,
     seen: Vec<String>,
-    words: String,
+    last_cell: String,
 }
 
 /// Parses the table's rows. Header and separator lines are skipped because they contain no code spans.
@@ -63,23 +63,23 @@ fn rows(page: &str) -> Vec<Row> {
     let code = |cell: &str| cell.split('`').skip(1).step_by(2).map(str::to_owned).collect::<Vec<_>>();
     let row = |line: &str| {
         let cells: Vec<&str> = line.trim_matches('|').split('|').map(str::trim).collect();
-        let [messages, fields, judges, last] = cells[..] else { panic!("expected four cells: {line}") };
-        let (messages, fields, judges) = (code(messages), code(fields), code(judges));
-        Row { messages, fields, judges, seen: code(last), words: last.to_owned() }
+        let [messages, fields, checkers, last] = cells[..] else { panic!("expected four cells: {line}") };
+        let (messages, fields, checkers) = (code(messages), code(fields), code(checkers));
+        Row { messages, fields, checkers, seen: code(last), last_cell: last.to_owned() }
     };
     page.lines().filter(|line| line.starts_with("| `")).map(row).collect()
 }
 
 /// Returns the problems with a row, such as checkers, tests or workloads that do not exist.
-fn faults(row: &Row) -> Vec<String> {
-    if row.judges == [NOBODY] {
-        return if row.words.is_empty() { vec!["it does not say what it is there for".to_owned()] } else { Vec::new() };
+fn row_problems(row: &Row) -> Vec<String> {
+    if row.checkers == [NO_CHECKER] {
+        return if row.last_cell.is_empty() { vec!["it does not say what it is there for".to_owned()] } else { Vec::new() };
     }
-    let (tests, ours): (Vec<&String>, Vec<&String>) = row.judges.iter().partition(|judge| judge.contains('/'));
+    let (tests, ours): (Vec<&String>, Vec<&String>) = row.checkers.iter().partition(|judge| judge.contains('/'));
     let tests: Vec<PathBuf> = tests.into_iter().map(|test| root().join(test)).collect();
-    let mut faults: Vec<String> = tests.iter().filter(|test| !test.exists()).map(|test| format!("{test:?}")).collect();
+    let mut row_problems: Vec<String> = tests.iter().filter(|test| !test.exists()).map(|test| format!("{test:?}")).collect();
     let by_harness = !ours.is_empty();
-    faults.extend(ours.into_iter().filter(|judge| !is_judge(judge)).cloned());
+    row_problems.extend(ours.into_iter().filter(|judge| !is_judge(judge)).cloned());
     let has = |test: &PathBuf, name: &str| {
         let function =
             format!("{} {name}(", if test.extension().is_some_and(|end| end == "py") { "def" } else { "fn" });
@@ -97,24 +97,24 @@ fn faults(row: &Row) -> Vec<String> {
             || Fault::value_variants().iter().any(|fault| fault.name() == *name && !QUICK.contains(fault))
     };
     if tests.is_empty() && !row.seen.is_empty() && row.seen.iter().all(is_long) {
-        faults.push("quick run or test that asks".to_owned());
+        row_problems.push("quick run or test that asks".to_owned());
     }
-    faults.extend(row.seen.iter().filter(|name| !exists(name)).cloned());
-    if row.judges.is_empty() || row.seen.is_empty() {
-        faults.push("an empty cell".to_owned());
+    row_problems.extend(row.seen.iter().filter(|name| !exists(name)).cloned());
+    if row.checkers.is_empty() || row.seen.is_empty() {
+        row_problems.push("an empty cell".to_owned());
     }
-    faults
+    row_problems
 }
 
 #[test]
-fn every_field_has_somebody_who_would_object() {
+fn every_protocol_field_has_a_checker() {
     let page = std::fs::read_to_string(root().join("jepsen/answers.md")).unwrap();
     let (fields, rows) = (fields(), rows(&page));
     assert!(fields.len() > 500 && rows.len() > 100, "{} fields, {} rows: the scan is broken", fields.len(), rows.len());
     let mut left = fields.clone();
     for row in &rows {
-        let faults = faults(row);
-        assert!(faults.is_empty(), "{:?} {:?}: there is no {faults:?}", row.messages, row.fields);
+        let row_problems = row_problems(row);
+        assert!(row_problems.is_empty(), "{:?} {:?}: there is no {row_problems:?}", row.messages, row.fields);
         for field in &row.fields {
             let named = row.messages.iter().map(|message| (message.clone(), field.clone()));
             let named: Vec<Field> = named.filter(|field| fields.contains(field)).collect();
@@ -130,14 +130,14 @@ fn every_field_has_somebody_who_would_object() {
 }
 
 #[test]
-fn a_row_without_a_judge_is_a_fault() {
-    let faults = |judge: &str, seen: &str| faults(&rows(&format!("| `Lease` | `epoch` | {judge} | {seen} |"))[0]);
-    assert_eq!(faults("`witness`", "`mixed`"), [""; 0]);
-    assert_eq!(faults("`nobody`", "for people"), [""; 0]);
-    assert_eq!(faults("`jury`", "`mixed`"), ["jury"]);
-    assert_eq!(faults("`witness`", "`quiet`"), ["quiet"]);
-    assert_eq!(faults("`jepsen/src/answers.rs`", "`nothing`"), ["nothing"]);
-    assert_eq!(faults("`witness`", "`kill-leader`"), [""; 0]);
-    assert_eq!(faults("`members`", "`resize`"), ["quick run or test that asks"]);
-    assert_eq!(faults("`witness`", ""), ["an empty cell"]);
+fn reports_rows_without_a_valid_checker() {
+    let row_problems = |judge: &str, seen: &str| row_problems(&rows(&format!("| `Lease` | `epoch` | {judge} | {seen} |"))[0]);
+    assert_eq!(row_problems("`witness`", "`mixed`"), [""; 0]);
+    assert_eq!(row_problems("`nobody`", "for people"), [""; 0]);
+    assert_eq!(row_problems("`jury`", "`mixed`"), ["jury"]);
+    assert_eq!(row_problems("`witness`", "`quiet`"), ["quiet"]);
+    assert_eq!(row_problems("`jepsen/src/answers.rs`", "`nothing`"), ["nothing"]);
+    assert_eq!(row_problems("`witness`", "`kill-leader`"), [""; 0]);
+    assert_eq!(row_problems("`members`", "`resize`"), ["quick run or test that asks"]);
+    assert_eq!(row_problems("`witness`", ""), ["an empty cell"]);
 }

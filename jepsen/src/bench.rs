@@ -9,7 +9,7 @@ use crate::{wgl, witness};
 
 /// The size of a history and the time taken to check it.
 #[derive(Debug)]
-pub(crate) struct Speed {
+pub(crate) struct CheckerTimings {
     /// The number of calls in the history.
     pub(crate) calls: usize,
     /// The number of facts in the history's log.
@@ -23,10 +23,10 @@ pub(crate) struct Speed {
 }
 
 /// Generates and checks a history of `calls` calls, and returns the timings.
-pub(crate) fn run(seed: u64, calls: usize) -> Result<Speed, String> {
-    let made = make(seed, Shape { workers: 200, clients: 48, calls, stale: 50, lost: 5 });
+pub(crate) fn run(seed: u64, calls: usize) -> Result<CheckerTimings, String> {
+    let history = make(seed, Shape { workers: 200, clients: 48, calls, stale: 50, lost: 5 });
     let began = Instant::now();
-    let trial = Trial::new(&made.events, &made.ops, &[]);
+    let trial = Trial::new(&history.events, &history.ops, &[]);
     let reading = began.elapsed().as_secs_f64();
     let began = Instant::now();
     let found = witness::judge(&trial);
@@ -42,5 +42,5 @@ pub(crate) fn run(seed: u64, calls: usize) -> Result<Speed, String> {
             ));
         }
     }
-    Ok(Speed { calls: trial.calls.len(), facts: trial.facts.len(), reading, witness, search })
+    Ok(CheckerTimings { calls: trial.calls.len(), facts: trial.facts.len(), reading, witness, search })
 }

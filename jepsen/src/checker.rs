@@ -62,7 +62,7 @@ pub(crate) struct Results {
     pub(crate) seconds: f64,
     /// Statistics about the run's activity.
     #[serde(default)]
-    pub(crate) seen: RunFigures,
+    pub(crate) seen: RunStats,
     /// How often each acceptance criterion was exercised. It is empty if the run restored a cluster or has no log.
     #[serde(default)]
     pub(crate) criteria: CriterionCounts,
@@ -73,7 +73,7 @@ pub(crate) struct Results {
 /// Statistics about a run, used in tables that summarize many runs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct RunFigures {
+pub(crate) struct RunStats {
     /// The number of acknowledged changes.
     pub(crate) changes: u64,
     /// The number of times that the leader's term changed.
@@ -99,12 +99,12 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
     dump::name_waiters(&mut waiting, logs.events.iter_mut());
     for watch in &mut watches {
         let agents = endings.as_ref().map(|endings| &endings.agents);
-        dump::name_waiters(&mut waiting, watch.items.iter_mut().filter_map(sent).flatten());
+        dump::name_waiters(&mut waiting, watch.items.iter_mut().filter_map(batch_events).flatten());
         if let Some(agents) = agents {
-            dump::name_agents(watch.items.iter_mut().filter_map(sent).flatten(), agents);
+            dump::name_agents(watch.items.iter_mut().filter_map(batch_events).flatten(), agents);
         }
     }
-    let mut ops = first_answers(ops, &logs.events);
+    let mut ops = use_first_attempt_revisions(ops, &logs.events);
     let places = endings.as_ref().map(|endings| &endings.places);
     for op in &mut ops {
         // Faults identify a replica by its slot, so map the new id of a wiped replica back to that slot.
@@ -115,34 +115,34 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
     if let Some(samples) = store.members()? {
         let lost = endings.as_ref().map_or(0, |endings| endings.wiped.len());
         let voters = usize::try_from(test.replicas)?.saturating_sub(lost);
-        findings.push(members::judge(&samples, &kept_ids(&lines), last_fault(&lines), voters));
+        findings.push(members::judge(&samples, &ids_kept_after_wipe(&lines), last_fault(&lines), voters));
     }
     let events = logs.events.len() as u64;
     let (calls, mut placed) = (ops.len() as u64, 0);
-    let (successions, said) = (store.successions()?, store.details()?);
+    let (successions, recorded_details) = (store.successions()?, store.details()?);
     let mut criteria = CriterionCounts::new();
     if !successions.is_empty() {
-        let (work, details) = (store.work()?, said.unwrap_or_default());
+        let (work, details) = (store.work()?, recorded_details.unwrap_or_default());
         let run = Run { logs, ops, watches, endings, work, details };
         findings.extend(clusters::judge(store, &successions, run)?);
     } else if !dumps.is_empty() {
         // Responses cannot be checked without a log. In that case `coverage` has already reported the missing logs.
-        let trial = Trial::new(&logs.events, &ops, said.as_deref().unwrap_or_default());
+        let trial = Trial::new(&logs.events, &ops, recorded_details.as_deref().unwrap_or_default());
         let planned = |fault: &Fault| test.required_faults.contains_key(&fault.name());
         let guests = Fault::value_variants().iter().any(|fault| fault.family() == Family::Access && planned(fault));
-        let removals = guests.then(|| promises::removals(said.as_deref().unwrap_or_default()));
+        let removals = guests.then(|| promises::removals(recorded_details.as_deref().unwrap_or_default()));
         findings.extend([witness::judge(&trial), wgl::lease::judge(&trial)]);
         let input = acceptance::Input {
             events: &logs.events,
             ops: &ops,
-            details: said.as_deref().unwrap_or_default(),
+            details: recorded_details.as_deref().unwrap_or_default(),
             watches: &watches,
         };
         let (acceptance, counts) = acceptance::judge(&input, &test.required_criteria);
         criteria = counts;
         findings.push(acceptance);
         findings.extend(endings.as_ref().map(|endings| recovers::judge(&logs.events, &ops, &endings.workers)));
-        findings.extend(said.map(|said| details::judge(&trial, &said)));
+        findings.extend(recorded_details.map(|recorded_details| details::judge(&trial, &recorded_details)));
         placed = witness::placed(&trial) as u64;
         findings.extend(store.work()?.map(|work| resource::judge(&work, &logs.events)));
         findings.push(receipts::judge(&logs.accepted, &logs.events));
@@ -173,14 +173,14 @@ fn last_fault(lines: &[Line]) -> u64 {
 }
 
 /// Returns the ids of replicas that kept their id although their disk was wiped.
-fn kept_ids(lines: &[Line]) -> Vec<u64> {
+fn ids_kept_after_wipe(lines: &[Line]) -> Vec<u64> {
     let wiped = lines.iter().filter(|line| line.f == Fault::Wipe.name());
     let kept = wiped.filter(|line| line.value["idAfter"] == line.value["idBefore"]);
     kept.filter_map(|line| line.value["idAfter"].as_u64()).collect()
 }
 
 /// Returns the events in a watch item, or `None` if it is not a batch.
-fn sent(item: &mut WatchItem) -> Option<&mut Vec<Event>> {
+fn batch_events(item: &mut WatchItem) -> Option<&mut Vec<Event>> {
     match item {
         WatchItem::Batch(events) => Some(events),
         WatchItem::From(_) | WatchItem::Bookmark(_) | WatchItem::Compacted(_) => None,
@@ -191,7 +191,7 @@ fn sent(item: &mut WatchItem) -> Option<&mut Vec<Event>> {
 ///
 /// The response to a retry carries the revision of the last attempt, but the return happened at the first. That
 /// revision is found in the log by the return's id.
-fn first_answers(mut ops: Vec<Op>, events: &[Event]) -> Vec<Op> {
+fn use_first_attempt_revisions(mut ops: Vec<Op>, events: &[Event]) -> Vec<Op> {
     let begun = events.iter().filter(|event| event.kind == "WorkerReturning");
     let begun: HashMap<u64, u64> = begun.map(|event| (event.run, event.revision)).collect();
     for op in ops.iter_mut().filter(|op| op.attempt > 1) {

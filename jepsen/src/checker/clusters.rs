@@ -7,7 +7,7 @@ use anyhow::Result;
 use remuda_tests::guarantees::history::{Event, Op, Watch};
 
 use super::lineage::Lineage;
-use super::{first_answers, promises, receipts, resource, sent};
+use super::{use_first_attempt_revisions, promises, receipts, resource, sent};
 use crate::client::Work;
 use crate::details::Detail;
 use crate::dump::{self, JobsByWaiter, Logs};
@@ -53,7 +53,7 @@ pub(super) fn judge(store: &Store, successions: &[Succession], run: Run) -> Resu
     findings.extend(work.map(|work| resource::judge(&work, &all)));
     for number in 0..logs.len() {
         let events = lineage.events(number);
-        let ops = first_answers(lineage.ops(number), &events);
+        let ops = use_first_attempt_revisions(lineage.ops(number), &events);
         let mut found = vec![receipts::judge(&logs[number].accepted, &events)];
         let mut endings = endings.clone().unwrap_or_default();
         if number == 0 {

@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::RunFigures;
+use super::RunStats;
 use crate::client::FAILED;
 use crate::dump::{Dump, Logs};
 use crate::history::{Kind, Line, Process};
@@ -19,10 +19,10 @@ use crate::store::{Endings, Test};
 use crate::verdict::Finding;
 
 /// Counts what there was to see.
-pub(super) fn look(lines: &[Line], logs: &Logs) -> RunFigures {
+pub(super) fn look(lines: &[Line], logs: &Logs) -> RunStats {
     let terms: BTreeSet<u64> = logs.events.iter().map(|event| event.term).collect();
     let changes = count_ok(lines).iter().filter(|(f, _)| **f != "read").map(|(_, had)| had).sum();
-    RunFigures { changes, failovers: (terms.len() as u64).saturating_sub(1), faults: count_effects(lines) }
+    RunStats { changes, failovers: (terms.len() as u64).saturating_sub(1), faults: count_effects(lines) }
 }
 
 /// Says what is missing.
@@ -32,7 +32,7 @@ pub(super) fn judge(
     dumps: &[Dump],
     logs: &Logs,
     endings: Option<&Endings>,
-    seen: &RunFigures,
+    seen: &RunStats,
 ) -> Finding {
     let mut missing = Vec::new();
     let successes = count_ok(lines);
@@ -46,7 +46,7 @@ pub(super) fn judge(
     if calls < test.required_calls {
         missing.push(format!("{calls} calls, {} are required", test.required_calls));
     }
-    let RunFigures { changes, failovers, faults } = seen;
+    let RunStats { changes, failovers, faults } = seen;
     if *changes < test.required_changes {
         missing.push(format!("{changes} acknowledged changes, {} are required", test.required_changes));
     }
