@@ -1,7 +1,8 @@
-//! Runs in which one cluster followed another: the first is judged as that of any run, those after it by the promises, and by
-//! `lineage` for what each must keep of the ones before. To the workers' hosts all of them are one.
+//! Checks runs in which a cluster was destroyed and restored.
 //!
-//! Never here: how any one judge works.
+//! The first cluster gets the usual linearizability checks. Every cluster is checked against the guarantees, and
+//! `lineage` checks what each must inherit from its predecessors. `resource` treats all clusters as one, as the
+//! workers' hosts do.
 
 use anyhow::Result;
 use remuda_tests::guarantees::history::{Event, Op, Watch};
@@ -16,23 +17,23 @@ use crate::trial::Trial;
 use crate::verdict::{Finding, Validity};
 use crate::{wgl, witness};
 
-/// What a run left beside the logs of the clusters that were destroyed.
+/// The recorded data of a run, except for the logs of destroyed clusters.
 pub(super) struct Run {
-    /// The last cluster's.
+    /// The logs of the last cluster.
     pub(super) logs: Logs,
-    /// All calls.
+    /// The client calls to all clusters.
     pub(super) ops: Vec<Op>,
-    /// All watches; none outlives the cluster that it began with.
+    /// The watches on all clusters. A watch never outlives the cluster on which it started.
     pub(super) watches: Vec<Watch>,
-    /// The end of the last cluster.
+    /// The final state of the last cluster.
     pub(super) endings: Option<Endings>,
-    /// What workers' hosts were asked for.
+    /// The requests that the workers' simulated hosts received.
     pub(super) work: Option<Vec<Work>>,
-    /// What jobs asked for, and more, of which nothing else is judged here.
+    /// The recorded details. Only the jobs' selectors are used here.
     pub(super) details: Vec<Detail>,
 }
 
-/// Judges all clusters.
+/// Checks every cluster of the run.
 pub(super) fn judge(store: &Store, successions: &[Succession], run: Run) -> Result<Vec<Finding>> {
     let Run { logs: last, ops, mut watches, endings, work, details } = run;
     let mut logs =
@@ -71,7 +72,8 @@ pub(super) fn judge(store: &Store, successions: &[Succession], run: Run) -> Resu
     Ok(findings)
 }
 
-/// A cluster that lived for some seconds need not have shown everything: of those after the first only what is wrong counts.
+/// Filters the findings of restored clusters down to violations. Such a cluster may live for only a few seconds, so
+/// missing coverage is expected.
 fn relevant(number: usize, finding: Finding) -> Option<Finding> {
     if number == 0 {
         return Some(finding);

@@ -1,13 +1,11 @@
-//! Whether enough was seen to say "valid".
+//! Checks whether a run did enough to be called valid.
 //!
-//! A run in which nothing happened breaks no promise. So each run says beforehand what it must show (calls, successes of
-//! each kind, faults that took effect, failovers, every replica's log to its end), and what is missing makes it unknown.
-//! So does a call that no judge can place: every success and every refusal must say at which revision it is true.
+//! A run in which nothing happens violates no guarantee. Each run therefore declares its minimums in advance: calls,
+//! successes of each kind, effective faults, failovers and complete replica logs. If any is missed, the verdict is
+//! unknown. The same applies if a success or refusal lacks a revision, because no checker can place such a call.
 //!
-//! Three things it finds wrong itself: a process that ended without being ended, a cluster that did not come to rest though
-//! nothing was broken any more, and a patient client's call that failed though only planned steps were taken.
-//!
-//! Never here: what answers say.
+//! This checker also reports three violations of its own: a process that exited unexpectedly, a cluster that did not
+//! recover after the faults ended, and a retrying client's call that failed during planned maintenance.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,14 +16,14 @@ use crate::history::{Kind, Line, Process};
 use crate::store::{Endings, Test};
 use crate::verdict::Finding;
 
-/// Counts what there was to see.
+/// Counts the changes, failovers and effective faults of a run.
 pub(super) fn look(lines: &[Line], logs: &Logs) -> RunStats {
     let terms: BTreeSet<u64> = logs.events.iter().map(|event| event.term).collect();
     let changes = count_ok(lines).iter().filter(|(f, _)| **f != "read").map(|(_, had)| had).sum();
     RunStats { changes, failovers: (terms.len() as u64).saturating_sub(1), faults: count_effects(lines) }
 }
 
-/// Says what is missing.
+/// Reports the minimums that the run missed, along with crashes and failures to recover.
 pub(super) fn judge(
     test: &Test,
     lines: &[Line],
@@ -80,7 +78,7 @@ pub(super) fn judge(
     for dump in dumps {
         missing.extend(dump.errors.iter().map(|error| format!("replica {} ended its log with {error}", dump.replica)));
     }
-    // No fault that the harness knows ends a process by itself.
+    // No injected fault should make a process exit on its own.
     let crashed = lines.iter().filter(|line| line.f == "crashed");
     let crashed = crashed.map(|line| format!("{} ended by itself: {}", line.value["process"], line.value["status"]));
     let stuck = lines.iter().filter(|line| line.f == "stuck");
@@ -97,7 +95,7 @@ fn count_ok(lines: &[Line]) -> BTreeMap<&str, u64> {
     counts
 }
 
-/// The nemesis says after each fault whether it was shown to take effect.
+/// Counts, for each fault, how often the nemesis measured an effect.
 fn count_effects(lines: &[Line]) -> BTreeMap<String, u64> {
     let mut counts = BTreeMap::new();
     let faults = lines.iter().filter(|line| matches!(line.process, Process::Nemesis(_)));
@@ -107,8 +105,8 @@ fn count_effects(lines: &[Line]) -> BTreeMap<String, u64> {
     counts
 }
 
-/// Calls that failed in planned steps. That no worker became free in time is an answer, which an acquire that was sent again hears
-/// by another word.
+/// Describes the calls that failed during planned maintenance. `WAITER_EXPIRED` is not a failure: it is how a retried
+/// acquire learns that no worker became free in time.
 fn failed_calls(lines: &[Line]) -> impl Iterator<Item = String> {
     let failed = lines.iter().filter(|line| line.f == FAILED && line.value["reason"] != "WAITER_EXPIRED");
     failed.map(|line| format!("a {} failed in a planned step: {}", line.value["call"], line.value["reason"]))

@@ -1,18 +1,16 @@
-//! Details against the log: what answers say beyond the history's own words has its consequence, or is a lie.
+//! Checks the extra information in responses, such as deadlines and worker state, against the log.
 //!
 //! ```text
-//!   granted until T, renewed until T'    no clock ends the lease before T', in log time
-//!   drained until T                      no renewal goes beyond T, and the drain does not end the lease before
-//!   drained at once                      the drain's deadline is the time of the order
-//!   cancelled at revision R              the job does not wait at R, nor later
-//!   a return ended at R, in a state      there its worker went from Cleaning to that state
-//!   shown at revision R                  each worker is as the model has it there; a list has all of them, in order
+//!   granted until T, renewed until T'    the lease does not expire before T', in log time
+//!   drained until T                      no renewal extends past T, and the drain does not end the lease earlier
+//!   drained immediately                  the drain's deadline is the time of the request
+//!   cancelled at revision R              the job is not waiting at R or later
+//!   a return ended at R, in a state      the worker moved from Cleaning to that state at R
+//!   shown at revision R                  each worker matches the model at R; a list has all workers, in order
 //! ```
 //!
-//! Log time is known where something happened. Between two facts the earlier one's is taken: a lease may then be asked to last
-//! for some milliseconds less than was promised, never for more.
-//!
-//! Never here: what the model does, see [`crate::model`].
+//! Log time is known only at revisions that have events. In between, the time of the earlier event is used, so the
+//! checker may require a lease to last a few milliseconds less than was promised, but never longer.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,37 +23,37 @@ use crate::names::{Id, NONE};
 use crate::trial::{Ending, Fact, Kind, Trial};
 use crate::verdict::Finding;
 
-/// What a lease's holder was told.
+/// The deadlines that a lease's holder was given.
 #[derive(Debug, Clone, Copy)]
 struct Granted {
-    /// Until when with the grant, in log time.
+    /// The deadline in the original grant, in log time.
     first: u64,
-    /// Until when by the latest answer.
+    /// The latest deadline in any response, in log time.
     until: u64,
 }
 
-/// What is known at a revision.
+/// The checker's state while it replays the log.
 struct Judge<'a> {
     trial: &'a Trial,
     model: Model<'a>,
-    /// Leases that are held, by worker and epoch.
+    /// The active leases, by worker and epoch.
     leases: BTreeMap<(Id, u64), Granted>,
-    /// Workers that are drained: the revision of the order, and until when, where the answer to it is known.
+    /// The workers being drained, with the revision of the drain request and its deadline if the response was received.
     drains: BTreeMap<Id, (u64, Option<u64>)>,
-    /// Jobs that wait, and jobs whose acquires were cancelled.
+    /// The jobs that are waiting for a worker.
     waiting: BTreeSet<Id>,
     cancelled: BTreeSet<Id>,
-    /// Returns that have ended: at which revision, and in which state.
+    /// The revision and final worker state of each finished return, by return id.
     returns: BTreeMap<u64, (u64, Condition)>,
-    /// When answers were heard, each with the highest revision up to then.
+    /// The time of each response, paired with the highest revision seen in any response up to then.
     heard: Vec<(u64, u64)>,
     wrong: Vec<String>,
     judged: u64,
-    /// Leases that lasted longer than they were first granted, and lists.
+    /// The number of leases that outlived their first grant, and the number of worker lists checked.
     seen: (u64, u64),
 }
 
-/// Judges all details.
+/// Checks all recorded details against the log.
 pub(super) fn judge(trial: &Trial, details: &[Detail]) -> Finding {
     let mut said: Vec<(u64, &Detail)> = details.iter().filter_map(|detail| Some((revision(detail)?, detail))).collect();
     said.sort_by_key(|(revision, _)| *revision);
@@ -83,7 +81,7 @@ pub(super) fn judge(trial: &Trial, details: &[Detail]) -> Finding {
     Finding::new("details", judged, wrong, missing)
 }
 
-/// Where it is true; `None` of what is no answer.
+/// Returns the revision at which a detail holds, or `None` if the detail does not come from a response.
 fn revision(detail: &Detail) -> Option<u64> {
     match detail {
         Detail::Wanted { .. } | Detail::Guest { .. } | Detail::Removed { .. } | Detail::Observed(_) => None,
@@ -131,7 +129,7 @@ impl<'a> Judge<'a> {
         }
     }
 
-    /// An answer that is true from here on. The facts of its own revision are known.
+    /// Checks and records one response. The events of its revision must already be applied.
     fn hear(&mut self, detail: &Detail) {
         let now = self.model.now();
         match detail {
@@ -147,7 +145,7 @@ impl<'a> Judge<'a> {
             Detail::Renewed { worker, epoch, revision, lasts } => {
                 let until = now + lasts;
                 let drain = self.drains.get(&self.trial.workers.id(worker)).and_then(|(_, until)| *until);
-                // One that comes after the deadline, and before the lease's end, is told that nothing is left.
+                // A renewal that arrives after the drain deadline, but before the lease ends, is granted zero time.
                 self.require(*lasts == 0 || drain.is_none_or(|drain| until <= drain), || {
                     format!(
                         "{worker} epoch {epoch}: renewed at {revision} until {until}, though drained until {drain:?}"
@@ -156,7 +154,7 @@ impl<'a> Judge<'a> {
                 self.grant(worker, *epoch, until);
             }
             Detail::Drained { worker, revision, until } => {
-                // Another order may have followed before this one was answered.
+                // Another drain may have replaced this one before its response arrived.
                 if let Some((ordered, end)) = self.drains.get_mut(&self.trial.workers.id(worker))
                     && ordered == revision
                 {
@@ -186,7 +184,8 @@ impl<'a> Judge<'a> {
         }
     }
 
-    /// A lease that has ended by now cannot be kept any more: its holder gave it back, or the witness has found the lie.
+    /// Records a lease's deadline. Ignores leases that have already ended: either the holder returned the worker, or
+    /// the witness reports the violation.
     fn grant(&mut self, worker: &str, epoch: u64, until: u64) {
         let id = self.trial.workers.id(worker);
         if self.model.worker(id).is_some_and(|worker| worker.epoch == epoch) {
@@ -195,7 +194,7 @@ impl<'a> Judge<'a> {
         }
     }
 
-    /// A fact before the model takes it.
+    /// Updates the checker's state for a fact. Must be called before the model applies it.
     fn watch(&mut self, fact: &Fact) {
         if let (Some(Condition::Cleaning), Some(to), Some(worker)) =
             (fact.from, fact.to, self.model.worker(fact.worker))
@@ -225,17 +224,17 @@ impl<'a> Judge<'a> {
         }
     }
 
-    /// A lease ends.
+    /// Checks that a lease does not end before its promised deadline.
     fn end(&mut self, fact: &Fact, by: Ending) {
         let drain = self.drains.remove(&fact.worker).and_then(|(_, until)| until);
         let Some(granted) = self.leases.remove(&(fact.worker, fact.epoch)) else { return };
         self.seen.0 += u64::from(fact.log_time > granted.first);
-        // What was said to the holder of a job that is gone was said before that.
+        // Deadlines that were promised before the job was interrupted no longer apply.
         let interrupted = self.model.worker(fact.worker).is_some_and(|worker| worker.interrupted);
         let until = match (by, drain) {
             _ if interrupted => return,
             (Ending::Clock, _) => granted.until,
-            // One whose answer is not known may have been ordered to end the lease at once.
+            // Only check drains whose response is known, because any other may have been an immediate drain.
             (Ending::Drain, Some(drain)) => granted.until.max(drain),
             _ => return,
         };
@@ -248,7 +247,7 @@ impl<'a> Judge<'a> {
         });
     }
 
-    /// Workers as a read showed them.
+    /// Checks the workers that a read returned against the model.
     fn look(&mut self, shown: &Shown) {
         let (trial, at) = (self.trial, shown.revisions[0]);
         let floor = self.heard.partition_point(|(returned, _)| *returned < shown.asked).checked_sub(1);
@@ -291,7 +290,7 @@ mod tests {
         assert!(wrong.iter().any(|wrong| wrong.contains(words)), "{words:?} is not in {wrong:#?}");
     }
 
-    /// A lease of two seconds at revision `at`, renewed in the next entry for three.
+    /// Adds a two-second lease to the log, and a three-second renewal in the next entry.
     fn held(log: &mut SampleLog) -> (u64, Vec<Detail>) {
         let (epoch, worker) = (log.lease(WORKER, "j"), WORKER.to_owned());
         let at = log.events.last().unwrap().revision;
@@ -301,7 +300,7 @@ mod tests {
         (epoch, vec![granted, Detail::Renewed { worker, epoch, revision: at + 1, lasts: 3_000 }])
     }
 
-    /// What is wrong with the end of that lease after so many seconds.
+    /// Returns the violations found if that lease ends `after` seconds later with `cause`.
     fn ended(after: u64, cause: &str, interrupted: bool) -> Vec<String> {
         let mut log = SampleLog::new(&[WORKER]);
         let (epoch, details) = held(&mut log);
@@ -401,7 +400,7 @@ mod tests {
         assert_found(&told(clean.revision + 1, Condition::Ready), "while the log has");
     }
 
-    /// The worker as it is while its lease is held.
+    /// Leases the worker, and returns the revision and the state that a correct read would show.
     fn shown(log: &mut SampleLog) -> (u64, ShownWorker) {
         let epoch = log.lease(WORKER, "j");
         let at = log.events.last().unwrap().revision;

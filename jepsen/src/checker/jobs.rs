@@ -1,13 +1,11 @@
-//! The list of ended jobs at the end of a run, against the log and against what clients were told.
+//! Checks the list of ended jobs at the end of a run against the log and the clients' responses.
 //!
 //! ```text
-//!   a lease ends in the log          its job is listed once, as its cause says; nothing else is listed
-//!   a holder's return is answered    the job is listed with that return, and as failed if the holder said so
+//!   a lease ends in the log      its job is listed once, in the state that its cause implies; nothing else is listed
+//!   a holder's return succeeds   the job is listed with that return, and as failed if the holder declared a failure
 //! ```
 //!
-//! A grant that is cancelled before anybody has it ends as a return does, and is no job.
-//!
-//! Never here: whether the log itself is right.
+//! A grant that is cancelled before any client receives it ends like a return, but is not listed as a job.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,21 +14,21 @@ use serde::{Deserialize, Serialize};
 
 use crate::verdict::Finding;
 
-/// The cluster knows so many returns at least: beyond that it may have forgotten a job.
+/// The number of returns that the cluster retains. In a longer run, old jobs may be missing from the list.
 const KEPT: usize = 100_000;
 
-/// A job as the cluster has listed it.
+/// An entry in the cluster's list of ended jobs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ListedJob {
     pub(crate) job: String,
     pub(crate) worker: String,
     pub(crate) epoch: u64,
-    /// Such as `Succeeded`.
+    /// The job's final state, such as `Succeeded`.
     pub(crate) state: String,
     pub(crate) return_id: u64,
 }
 
-/// Judges the list. `revision`: the one that it shows.
+/// Checks the job list, which was read at `revision`.
 pub(super) fn judge((revision, listed): &(u64, Vec<ListedJob>), events: &[Event], ops: &[Op]) -> Finding {
     let by_epoch: BTreeMap<u64, &ListedJob> = listed.iter().map(|job| (job.epoch, job)).collect();
     let mut wrong = Vec::new();

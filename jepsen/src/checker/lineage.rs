@@ -1,17 +1,15 @@
-//! Clusters that followed each other: each was made from a backup of an earlier one, or from the one disk of it that was left.
+//! Checks what a cluster inherits when it is restored from a backup or recovered from the last surviving disk.
 //!
 //! ```text
-//!   cluster 0 ── events ──┬── backup ──> workers that cluster 1 began with ── events of cluster 1 ── ...
-//!                         └── what only cluster 0 knew: undone, but on the workers' hosts it has happened
+//!   cluster 0 ── events ──┬── backup ──> initial workers of cluster 1 ── events of cluster 1 ── ...
+//!                         └── changes after the backup: lost to the cluster, but the workers' hosts saw them
 //! ```
-//! * Each keeps all promises by itself, of what it began with too.
-//! * What was acknowledged before a backup is in it, and nothing of it has gone back in the next cluster.
-//! * Revisions and tokens only grow from one cluster to the next; a request is done in one of them.
-//! * A lease that its worker's agent and its holder both still know goes on; one that the agent has seen superseded does not.
+//! * Each cluster upholds all guarantees on its own, including for the state that it inherited.
+//! * Everything acknowledged before a backup is in the backup, and the next cluster does not roll it back.
+//! * Revisions and tokens only grow from one cluster to the next, and a request takes effect in only one cluster.
+//! * A lease continues if both its holder and the worker's agent still know it. It ends if the agent saw it superseded.
 //!
-//! Hosts that work for two, and workers that come dirty, are found by `resource`, for which all clusters are one.
-//!
-//! Never here: what one cluster promises its clients, see the promises.
+//! The `resource` checker detects hosts that serve two holders and workers that are leased dirty, across all clusters.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,20 +20,20 @@ use crate::dump::Logs;
 use crate::store::{InheritedWorker, Succession};
 use crate::verdict::Finding;
 
-/// The end of a lease by its own time to live, in the words of events.
+/// The event cause of a lease that ended because its time to live ran out.
 const EXPIRED: &str = "LeaseExpired";
 
-/// What a run of several clusters left.
+/// The recorded data of a run with several successive clusters.
 pub(super) struct Lineage<'a> {
-    /// Each one's log.
+    /// The log of each cluster, oldest first.
     pub(super) logs: &'a [Logs],
-    /// What lies between them: one less.
+    /// The restore or recovery between each pair of consecutive clusters.
     pub(super) successions: &'a [Succession],
-    /// All calls.
+    /// The client calls to all clusters.
     pub(super) ops: &'a [Op],
 }
 
-/// A worker as a log has it at some revision.
+/// A worker's state at some revision, reconstructed from the log.
 #[derive(Debug, Clone, Copy)]
 struct WorkerRow<'a> {
     state: Condition,
@@ -43,7 +41,7 @@ struct WorkerRow<'a> {
     lease: Option<(u64, &'a str)>,
 }
 
-/// All workers after these events.
+/// Replays `events` and returns the resulting state of every worker.
 fn known(events: &[Event]) -> BTreeMap<&str, WorkerRow<'_>> {
     let mut workers: BTreeMap<&str, WorkerRow<'_>> = BTreeMap::new();
     for event in events.iter().filter(|event| event.moves()) {
@@ -68,8 +66,8 @@ fn known(events: &[Event]) -> BTreeMap<&str, WorkerRow<'_>> {
     workers
 }
 
-/// What a cluster began with, as events of the revision before its own first one: the judges of the promises read events
-/// only.
+/// Converts a cluster's inherited workers into synthetic events just before its first revision, because the guarantee
+/// checkers read only events.
 fn beginning(workers: &[InheritedWorker], first: &Event) -> Vec<Event> {
     let (revision, term, log_time) = (first.revision.saturating_sub(1), first.term, first.log_time);
     let mut events = Vec::new();
@@ -94,7 +92,7 @@ fn beginning(workers: &[InheritedWorker], first: &Event) -> Vec<Event> {
 }
 
 impl Lineage<'_> {
-    /// The events of a cluster, and before them what it began with.
+    /// Returns a cluster's events, preceded by synthetic events for its inherited state.
     pub(super) fn events(&self, cluster: usize) -> Vec<Event> {
         let own = &self.logs[cluster].events;
         let before = cluster.checked_sub(1).map(|before| &self.successions[before].workers);
@@ -102,7 +100,7 @@ impl Lineage<'_> {
         inherited.into_iter().flatten().chain(own.iter().cloned()).collect()
     }
 
-    /// Leases that earlier clusters granted and this one never knew, since what it was made from is older.
+    /// Returns the epochs of leases that earlier clusters granted after the backup from which `cluster` descends.
     pub(super) fn forgotten(&self, cluster: usize) -> BTreeSet<u64> {
         let granted = |cluster: usize, until: u64| {
             let events = self.logs[cluster].events.iter().filter(move |event| event.revision <= until);
@@ -119,7 +117,8 @@ impl Lineage<'_> {
         all.filter(|epoch| !known.contains(epoch)).collect()
     }
 
-    /// The calls that a cluster answered, by their revisions; those without one that it may have received.
+    /// Returns the calls that `cluster` responded to, identified by revision, plus the calls without a revision that it
+    /// may have received.
     pub(super) fn ops(&self, cluster: usize) -> Vec<Op> {
         let of = |revision: u64| self.logs[..self.successions.len()].iter().filter(|log| log.last < revision).count();
         let from = cluster.checked_sub(1).map_or(0, |before| self.successions[before].began);
@@ -131,7 +130,7 @@ impl Lineage<'_> {
         self.ops.iter().filter(here).cloned().collect()
     }
 
-    /// Judges what one cluster must keep of those before it.
+    /// Checks that each cluster preserves what it must from its predecessors.
     pub(super) fn judge(&self) -> Finding {
         let (mut wrong, mut judged) = (Vec::new(), 0);
         for (place, succession) in self.successions.iter().enumerate() {
@@ -146,7 +145,7 @@ impl Lineage<'_> {
         Finding::new("lineage", judged, wrong, missing)
     }
 
-    /// Nothing is handed out twice, and no client sees a revision fall.
+    /// Checks that revisions and tokens in cluster `next` are higher than in all earlier clusters.
     fn judge_growth(&self, next: usize, wrong: &mut Vec<String>) {
         let before = &self.logs[..next];
         let drawn = |event: &Event| match event.to {
@@ -169,8 +168,8 @@ impl Lineage<'_> {
         }
     }
 
-    /// All that was acknowledged before the backup is in it, and its workers are as they were then, but for those that only their
-    /// agents can speak for.
+    /// Checks that the backup holds everything acknowledged before it, and that cluster `next` starts with the same
+    /// workers. No worker may be offered before its agent has reconnected.
     fn judge_beginning(&self, next: usize, succession: &Succession, wrong: &mut Vec<String>) {
         let Succession { parent, revision, acknowledged, workers, .. } = succession;
         if revision < acknowledged {
@@ -194,7 +193,7 @@ impl Lineage<'_> {
         }
     }
 
-    /// Inherited leases, by what the agents know: they have seen all that the last cluster did.
+    /// Checks that inherited leases continue or end according to what the agents saw in the previous cluster.
     fn judge_leases(&self, next: usize, succession: &Succession, wrong: &mut Vec<String>) {
         let before = self.events(next - 1);
         let before = known(&before);
@@ -228,7 +227,7 @@ impl Lineage<'_> {
                     "{:?} {worker}: the lease of {job} went on until it expired, though the agent had seen its end",
                     event.position()
                 )),
-                // Of one that was soon destroyed as well it is unknown.
+                // Only check the last cluster, because any other may have been destroyed before it could end the lease.
                 None if !agent_knows && next == self.successions.len() => {
                     wrong.push(format!("{worker}: the lease of {job} goes on, though the agent had seen its end"));
                 }
@@ -237,8 +236,10 @@ impl Lineage<'_> {
         }
     }
 
-    /// A job is asked for once, so it is granted once, in whichever cluster. A backup that is restored twice is the exception
-    /// that the manual names: what was asked for between the two may be done in both.
+    /// Checks that no job is granted a worker in two clusters.
+    ///
+    /// The manual documents one exception: if a backup is restored twice, a request made in between may take effect in
+    /// both copies.
     fn judge_requests(&self, next: usize, wrong: &mut Vec<String>) {
         let origin = |cluster: usize| {
             cluster.checked_sub(1).map(|before| (self.successions[before].parent, self.successions[before].revision))
@@ -260,7 +261,7 @@ impl Lineage<'_> {
     }
 }
 
-/// By the holder's own return, or by an operator's order.
+/// Returns `true` if the lease was ended by its holder or by an operator.
 fn ends_rightly(event: &Event) -> bool {
     ["Returned", "Drained", "Revoked"].contains(&event.cause.as_str())
 }

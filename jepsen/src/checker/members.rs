@@ -1,29 +1,27 @@
-//! Members as they were seen several times a second: who they are, when one begins to vote, and who is none any more.
+//! Checks membership changes, using samples of the cluster's members taken several times a second.
 //!
-//! ```text
-//!   one store    an id is never seen with two stores
-//!   another      a replica that has lost its disk votes again only under another id
-//!   in step      a replica that is given a vote has nearly all that its leader has
-//!   out          a replica that was removed, or replaced, does not go on under its id
-//!   whole again  within a minute after the last fault all voters are there and in step
-//! ```
-//!
-//! Never here: how members change.
+//! * A replica id is never seen with two different stores.
+//! * A replica that lost its disk votes again only under a new id.
+//! * A replica is promoted to voter only when it has almost caught up with the leader.
+//! * A replica that was removed or replaced stops serving under its old id.
+//! * Within a minute of the last fault, all voters are present and caught up.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::cluster::{Member, Sample};
 use crate::verdict::Finding;
 
-/// Entries that a replica may lack when it begins to vote.
+/// The number of log entries by which a replica may lag when it is promoted to voter.
 const IN_STEP: u64 = 1_000;
-/// Nanoseconds in which a replica hears that it is no member any more, also one that is started again meanwhile.
+/// How long a removed replica may keep serving, in nanoseconds. This allows for a restart in the meantime.
 const REMOVED_SERVES_MAX: u64 = 30_000_000_000;
-/// Nanoseconds after the last fault in which the members are whole again.
+/// How long after the last fault all voters must have caught up, in nanoseconds.
 const WHOLE: u64 = 60_000_000_000;
 
-/// Judges the samples. `kept`: ids under which replicas vote that have lost their disks; `last_fault`: when the last one was
-/// over; `voters`: how many there must be then.
+/// Checks the membership samples.
+///
+/// `kept` holds the ids of replicas that kept voting under their id after losing their disk. `last_fault` is the time
+/// at which the last fault ended, and `voters` is the number of voters expected after it.
 pub(super) fn judge(samples: &[Sample], kept: &[u64], last_fault: u64, voters: usize) -> Finding {
     let again = |id: &u64| format!("replica {id} has lost its disk, and votes again under its id");
     let mut wrong: Vec<String> = kept.iter().map(again).collect();
@@ -38,7 +36,8 @@ pub(super) fn judge(samples: &[Sample], kept: &[u64], last_fault: u64, voters: u
     Finding::new("members", samples.len() as u64, wrong, missing)
 }
 
-/// One that is not reached may be an empty disk at the place of a member that is gone; it has no id yet.
+/// Checks that no id is seen with two stores. Skips unreachable members, whose address may now belong to an empty
+/// replica without an id.
 fn judge_stores(samples: &[Sample], wrong: &mut Vec<String>) {
     let mut known: BTreeMap<u64, &str> = BTreeMap::new();
     let mut reported = BTreeSet::new();
@@ -53,16 +52,17 @@ fn judge_stores(samples: &[Sample], wrong: &mut Vec<String>) {
     }
 }
 
-/// How many were given a vote. What a replica has of its log only grows: one that was in step then has, by the time of the next
-/// sample, at least what the leader had at the one before, but for what a replica in step may lack. It has something also where
-/// the leader has no more than that.
+/// Checks that replicas were caught up when promoted, and returns the number of promotions.
+///
+/// Logs only grow, so a promoted replica must be within the allowed lag of the longest log in the previous sample. Its
+/// log must also not be empty, even if the leader's log is shorter than the allowed lag.
 fn judge_promotions(samples: &[Sample], wrong: &mut Vec<String>) -> usize {
     let mut promoted = 0;
     for pair in samples.windows(2) {
         let before = pair[0].members.iter().map(|member| member.last).max().unwrap_or(0);
         for member in pair[1].members.iter().filter(|member| pair[1].promoted.contains(&member.id)) {
             promoted += 1;
-            // One that does not answer now did so a moment ago.
+            // An unreachable member reports no progress, so it cannot be checked.
             let is_behind = member.last == 0 || member.last + IN_STEP < before;
             if member.role != "UNREACHABLE" && is_behind {
                 let Member { id, last, .. } = member;
@@ -73,8 +73,8 @@ fn judge_promotions(samples: &[Sample], wrong: &mut Vec<String>) -> usize {
     promoted
 }
 
-/// A replica that answers clients under an id that the leader has not among its members. Before a replica is a member it answers
-/// no client.
+/// Checks that no replica keeps serving clients under an id that is not in the leader's membership. A replica that has
+/// not joined yet serves no clients.
 fn judge_removed(samples: &[Sample], wrong: &mut Vec<String>) {
     let mut since: BTreeMap<u64, u64> = BTreeMap::new();
     let mut reported = BTreeSet::new();
@@ -110,7 +110,7 @@ fn judge_end(samples: &[Sample], last_fault: u64, voters: usize, wrong: &mut Vec
     }
 }
 
-/// A sample's time in words.
+/// Formats the time of a sample.
 fn at(sample: &Sample) -> String {
     format!("{:.1} s", sample.time as f64 / 1e9)
 }
@@ -131,7 +131,8 @@ mod tests {
         Sample { time: seconds * SECOND, term: 1, members, serving, promoted: Vec::new() }
     }
 
-    /// Replica 3 loses its disk at 10 s and is replaced by 1042, which learns and then votes.
+    /// Returns valid samples in which replica 3 loses its disk at 10 s and is replaced by 1042, first as a learner and
+    /// then as a voter.
     fn good() -> Vec<Sample> {
         let with = |last, third| vec![member(1, "LEADER", last, "a"), member(2, "FOLLOWER", last, "b"), third];
         let mut samples = vec![

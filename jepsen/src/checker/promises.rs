@@ -1,8 +1,5 @@
-//! The promises' own judges over a run of the harness.
-//!
-//! They are the files of `tests/guarantees`, the same functions that judge the simulation and the cluster tests.
-//!
-//! Never here: a judgment of its own.
+//! Runs the guarantee checkers from `tests/guarantees` on a harness run. The simulation and the cluster tests use the
+//! same checkers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,19 +13,19 @@ use crate::store::Endings;
 use crate::trial::pool_of;
 use crate::verdict::Finding;
 
-/// A promise that needs what only the simulation has: deeds on workers' hosts.
+/// The guarantee that only the simulation can check, because it needs a record of actions on the workers' hosts.
 const NEEDS_SIMULATION: &str = "observed_clean";
 
-/// A promise of which something is seen only where guests lose their accounts.
+/// The guarantee that is exercised only in runs that remove guests' accounts.
 const NEEDS_GUESTS: &str = "access_ends";
 
-/// A promise whose judge must know whose agent each worker has, which only the end of a run tells.
+/// The guarantee whose checker needs each worker's agent, which is recorded only at the end of a run.
 const NEEDS_AGENTS: &str = "resumed_return";
 
-/// A promise of which something is seen only while a leader is cut off.
+/// The guarantee that is exercised only while a leader is isolated.
 const NEEDS_ISOLATION: &str = "honest_answer";
 
-/// The removals of guests' accounts, by the processes that called under them.
+/// Returns the removal of each guest account, once for every client process that used the account.
 pub(super) fn removals(details: &[Detail]) -> Vec<Removal> {
     let removed = details.iter().filter_map(|detail| match detail {
         Detail::Removed { account, asked, answered } => {
@@ -45,8 +42,10 @@ pub(super) fn removals(details: &[Detail]) -> Vec<Removal> {
     details.iter().filter_map(of_process).collect()
 }
 
-/// Asks every judge. `forgotten`: leases that a restore has undone; `isolated`: a leader was to be cut off; `removals`: of guests'
-/// accounts, where there were to be some.
+/// Runs every guarantee checker.
+///
+/// `forgotten` holds the epochs of leases that a restore rolled back. `isolated` says whether the run planned to
+/// isolate a leader. `removals` is `Some` if the run planned to remove guest accounts.
 pub(super) fn judge(
     logs: Logs,
     ops: Vec<Op>,
@@ -61,7 +60,7 @@ pub(super) fn judge(
     let first = logs.events.first().map_or(0, |event| event.revision);
     let last = logs.last;
     let history = History {
-        // Before the first event there is only the empty registry.
+        // The registry is empty before the first event, so such a log counts as complete.
         from_revision: if first <= FIRST_EVENT_BY { 0 } else { first },
         to_revision: last,
         events: logs.events,
@@ -97,10 +96,10 @@ pub(super) fn judge(
     findings.collect()
 }
 
-/// A log that begins within the first entries of a cluster (membership, bootstrap) is whole.
+/// The highest revision at which a complete log can have its first event. Earlier entries only bootstrap the cluster.
 const FIRST_EVENT_BY: u64 = 8;
 
-/// What was sent after the logs were read is not judged.
+/// Drops the watch items after revision `last`, which arrived after the logs were collected.
 fn until(watch: Watch, last: u64) -> Watch {
     let known = |item: &WatchItem| match item {
         WatchItem::Batch(events) => events.first().is_none_or(|event| event.revision <= last),
@@ -111,7 +110,7 @@ fn until(watch: Watch, last: u64) -> Watch {
     Watch { items, ..watch }
 }
 
-/// A judge that found nothing to judge has not found the promise kept.
+/// Converts a verdict to a finding. If the checker had nothing to check, the finding is unknown.
 fn finding(verdict: Verdict) -> Finding {
     let missing = if verdict.judged == 0 { vec!["it had nothing to judge".to_owned()] } else { Vec::new() };
     Finding::new(verdict.promise, verdict.judged, verdict.violations, missing)

@@ -1,10 +1,8 @@
-//! Cleanings as the log has them: a run that counts as clean has a receipt in which every step was seen to be done and every
-//! health check passed.
+//! Checks that every cleaning run accepted as clean has a receipt in which all steps were observed and all health
+//! checks passed.
 //!
-//! This is the registry's half of `observed_clean`. The agent's half, that the receipt is true, is seen on the workers' hosts;
-//! see `resource`.
-//!
-//! Never here: what a step does.
+//! This covers the registry's half of `observed_clean`. The `resource` checker covers the agent's half, that the
+//! receipt is true.
 
 use std::collections::BTreeMap;
 
@@ -13,14 +11,14 @@ use remuda_tests::guarantees::history::Event;
 use crate::dump::AcceptedRun;
 use crate::verdict::Finding;
 
-/// Judges the receipts that were accepted. A check that is suspended is in them and does not count.
+/// Checks the accepted receipts, ignoring the failures of suspended probes.
 pub(super) fn judge(accepted: &[AcceptedRun], events: &[Event]) -> Finding {
     let suspended: BTreeMap<(u64, u32), bool> = events
         .iter()
         .filter(|event| event.kind == "ProbeSuspended" || event.kind == "ProbeResumed")
         .map(|event| ((event.revision, event.ordinal), event.kind == "ProbeSuspended"))
         .collect();
-    // An entry holds many commands: what was suspended before this one may be resumed by a later one of the same entry.
+    // Compare ordinals too, because a later command in the same log entry may resume a suspended probe.
     let counts = |at: (u64, u32)| !suspended.range(..at).next_back().is_some_and(|(_, suspended)| *suspended);
     let mut wrong = Vec::new();
     for AcceptedRun { revision, ordinal, worker, unseen, failed } in accepted {
