@@ -42,7 +42,7 @@ struct WorkerRow<'a> {
 }
 
 /// Replays `events` and returns the resulting state of every worker.
-fn known(events: &[Event]) -> BTreeMap<&str, WorkerRow<'_>> {
+fn replay_workers(events: &[Event]) -> BTreeMap<&str, WorkerRow<'_>> {
     let mut workers: BTreeMap<&str, WorkerRow<'_>> = BTreeMap::new();
     for event in events.iter().filter(|event| event.moves()) {
         let Some(state) = event.to else {
@@ -178,7 +178,7 @@ impl Lineage<'_> {
         let mut events = self.events(*parent);
         events.retain(|event| event.revision <= *revision);
         let found: BTreeMap<&str, &InheritedWorker> = workers.iter().map(|one| (one.worker.as_str(), one)).collect();
-        for (worker, was) in known(&events) {
+        for (worker, was) in replay_workers(&events) {
             let Some(is) = found.get(worker) else {
                 wrong.push(format!("cluster {next} lacks {worker}, which was {:?}", was.state));
                 continue;
@@ -196,7 +196,7 @@ impl Lineage<'_> {
     /// Checks that inherited leases continue or end according to what the agents saw in the previous cluster.
     fn judge_leases(&self, next: usize, succession: &Succession, wrong: &mut Vec<String>) {
         let before = self.events(next - 1);
-        let before = known(&before);
+        let before = replay_workers(&before);
         let returned: BTreeSet<(&str, u64)> = self
             .ops
             .iter()
