@@ -110,7 +110,7 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
         // Faults identify a replica by its slot, so map the new id of a wiped replica back to that slot.
         op.served_by = places.and_then(|places| places.get(&op.served_by)).copied().unwrap_or(op.served_by);
     }
-    let seen = coverage::look(&lines, &logs);
+    let seen = coverage::collect_stats(&lines, &logs);
     let mut findings = vec![coverage::judge(&test, &lines, &dumps, &logs, endings.as_ref(), &seen)];
     if let Some(samples) = store.members()? {
         let lost = endings.as_ref().map_or(0, |endings| endings.wiped.len());

@@ -8,7 +8,7 @@ use anyhow::Result;
 use remuda_tests::guarantees::history::{Event, Op, Watch};
 
 use super::lineage::Lineage;
-use super::{use_first_attempt_revisions, promises, receipts, resource, sent};
+use super::{use_first_attempt_revisions, promises, receipts, resource, batch_events};
 use crate::client::Work;
 use crate::details::Detail;
 use crate::dump::{self, JobsByWaiter, Logs};
@@ -46,7 +46,7 @@ pub(super) fn judge(store: &Store, successions: &[Succession], run: Run) -> Resu
     let mut waiting = JobsByWaiter::new();
     dump::name_waiters(&mut waiting, logs[0].events.iter_mut());
     for watch in &mut watches {
-        dump::name_waiters(&mut waiting, watch.items.iter_mut().filter_map(sent).flatten());
+        dump::name_waiters(&mut waiting, watch.items.iter_mut().filter_map(batch_events).flatten());
     }
     let lineage = Lineage { logs: &logs, successions, ops: &ops };
     let mut findings = vec![lineage.judge()];
@@ -67,14 +67,14 @@ pub(super) fn judge(store: &Store, successions: &[Succession], run: Run) -> Resu
         let watches = if number == 0 { std::mem::take(&mut watches) } else { Vec::new() };
         let logs = logs[number].with_events(events);
         found.extend(promises::judge(logs, ops, watches, Some(endings), lineage.forgotten(number), false, None));
-        findings.extend(found.into_iter().filter_map(|finding| relevant(number, finding)));
+        findings.extend(found.into_iter().filter_map(|finding| filter_finding(number, finding)));
     }
     Ok(findings)
 }
 
 /// Filters the findings of restored clusters down to violations. Such a cluster may live for only a few seconds, so
 /// missing coverage is expected.
-fn relevant(number: usize, finding: Finding) -> Option<Finding> {
+fn filter_finding(number: usize, finding: Finding) -> Option<Finding> {
     if number == 0 {
         return Some(finding);
     }

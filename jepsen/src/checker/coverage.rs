@@ -17,9 +17,9 @@ use crate::store::{Endings, Test};
 use crate::verdict::Finding;
 
 /// Counts the changes, failovers and effective faults of a run.
-pub(super) fn look(lines: &[Line], logs: &Logs) -> RunStats {
+pub(super) fn collect_stats(lines: &[Line], logs: &Logs) -> RunStats {
     let terms: BTreeSet<u64> = logs.events.iter().map(|event| event.term).collect();
-    let changes = count_ok(lines).iter().filter(|(f, _)| **f != "read").map(|(_, had)| had).sum();
+    let changes = count_ok(lines).iter().filter(|(f, _)| **f != "read").map(|(_, count)| count).sum();
     RunStats { changes, failovers: (terms.len() as u64).saturating_sub(1), faults: count_effects(lines) }
 }
 
@@ -34,10 +34,10 @@ pub(super) fn judge(
 ) -> Finding {
     let mut missing = Vec::new();
     let successes = count_ok(lines);
-    for (f, least) in &test.required_ok {
-        let had = successes.get(f.as_str()).copied().unwrap_or(0);
-        if had < *least {
-            missing.push(format!("{had} successes of {f}, {least} are required"));
+    for (f, minimum) in &test.required_ok {
+        let count = successes.get(f.as_str()).copied().unwrap_or(0);
+        if count < *minimum {
+            missing.push(format!("{count} successes of {f}, {minimum} are required"));
         }
     }
     let calls = lines.iter().filter(|line| line.kind == Kind::Invoke).count() as u64;
@@ -48,14 +48,14 @@ pub(super) fn judge(
     if *changes < test.required_changes {
         missing.push(format!("{changes} acknowledged changes, {} are required", test.required_changes));
     }
-    let placeless = lines.iter().filter(|line| line.refused && line.rev.is_none()).count();
-    if placeless > 0 {
-        missing.push(format!("the revisions of {placeless} refusals: they cannot be judged"));
+    let without_revision = lines.iter().filter(|line| line.refused && line.rev.is_none()).count();
+    if without_revision > 0 {
+        missing.push(format!("the revisions of {without_revision} refusals: they cannot be judged"));
     }
-    for (fault, least) in &test.required_faults {
-        let had = faults.get(fault.as_str()).copied().unwrap_or(0);
-        if had < *least {
-            missing.push(format!("{fault} was shown to take effect {had} times, {least} are required"));
+    for (fault, minimum) in &test.required_faults {
+        let count = faults.get(fault.as_str()).copied().unwrap_or(0);
+        if count < *minimum {
+            missing.push(format!("{fault} was shown to take effect {count} times, {minimum} are required"));
         }
     }
     if *failovers < test.required_failovers {
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_queue_that_ran_out_is_no_failed_call() {
+    fn expired_waiter_is_not_a_failed_call() {
         let line = |reason: &str| -> Line {
             let value = serde_json::json!({ "call": "acquire", "reason": reason });
             let line = serde_json::json!({ "index": 1, "time": 2, "type": "info", "process": "nemesis", "f": FAILED, "value": value });

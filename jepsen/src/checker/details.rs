@@ -33,7 +33,7 @@ struct Granted {
 }
 
 /// The checker's state while it replays the log.
-struct Judge<'a> {
+struct DetailsChecker<'a> {
     trial: &'a Trial,
     model: Model<'a>,
     /// The active leases, by worker and epoch.
@@ -46,31 +46,31 @@ struct Judge<'a> {
     /// The revision and final worker state of each finished return, by return id.
     returns: BTreeMap<u64, (u64, Condition)>,
     /// The time of each response, paired with the highest revision seen in any response up to then.
-    heard: Vec<(u64, u64)>,
-    wrong: Vec<String>,
-    judged: u64,
+    response_times: Vec<(u64, u64)>,
+    violations_found: Vec<String>,
+    checked: u64,
     /// The number of leases that outlived their first grant, and the number of worker lists checked.
     seen: (u64, u64),
 }
 
 /// Checks all recorded details against the log.
 pub(super) fn judge(trial: &Trial, details: &[Detail]) -> Finding {
-    let mut said: Vec<(u64, &Detail)> = details.iter().filter_map(|detail| Some((revision(detail)?, detail))).collect();
-    said.sort_by_key(|(revision, _)| *revision);
-    let mut said = said.into_iter().peekable();
-    let mut judge = Judge::new(trial);
+    let mut pending: Vec<(u64, &Detail)> = details.iter().filter_map(|detail| Some((revision(detail)?, detail))).collect();
+    pending.sort_by_key(|(revision, _)| *revision);
+    let mut pending = pending.into_iter().peekable();
+    let mut judge = DetailsChecker::new(trial);
     for entry in trial.facts.chunk_by(|a, b| a.revision == b.revision) {
-        while let Some((_, detail)) = said.next_if(|(revision, _)| *revision < entry[0].revision) {
-            judge.hear(detail);
+        while let Some((_, detail)) = pending.next_if(|(revision, _)| *revision < entry[0].revision) {
+            judge.check_detail(detail);
         }
         for fact in entry {
-            judge.watch(fact);
+            judge.observe_fact(fact);
             judge.model.apply(fact);
         }
         judge.model.end_revision();
     }
-    said.for_each(|(_, detail)| judge.hear(detail));
-    let Judge { wrong, judged, seen: (outlived, lists), .. } = judge;
+    pending.for_each(|(_, detail)| judge.check_detail(detail));
+    let DetailsChecker { violations_found, checked, seen: (outlived, lists), .. } = judge;
     let mut missing = Vec::new();
     if outlived == 0 {
         missing.push("a lease that lasted longer than it was first granted: no renewal had a consequence".to_owned());
@@ -78,7 +78,7 @@ pub(super) fn judge(trial: &Trial, details: &[Detail]) -> Finding {
     if lists == 0 {
         missing.push("a list of workers".to_owned());
     }
-    Finding::new("details", judged, wrong, missing)
+    Finding::new("details", checked, violations_found, missing)
 }
 
 /// Returns the revision at which a detail holds, or `None` if the detail does not come from a response.
@@ -95,13 +95,13 @@ fn revision(detail: &Detail) -> Option<u64> {
     }
 }
 
-impl<'a> Judge<'a> {
+impl<'a> DetailsChecker<'a> {
     fn new(trial: &'a Trial) -> Self {
-        let mut heard: Vec<(u64, u64)> =
+        let mut response_times: Vec<(u64, u64)> =
             trial.calls.iter().filter_map(|call| Some((call.returned, call.revision?))).collect();
-        heard.sort_unstable();
+        response_times.sort_unstable();
         let mut highest = 0;
-        for (_, revision) in &mut heard {
+        for (_, revision) in &mut response_times {
             highest = highest.max(*revision);
             *revision = highest;
         }
@@ -115,22 +115,22 @@ impl<'a> Judge<'a> {
             waiting,
             cancelled,
             returns,
-            heard,
-            wrong: Vec::new(),
-            judged: 0,
+            response_times,
+            violations_found: Vec::new(),
+            checked: 0,
             seen: (0, 0),
         }
     }
 
-    fn require(&mut self, holds: bool, tell: impl FnOnce() -> String) {
-        self.judged += 1;
+    fn require(&mut self, holds: bool, describe: impl FnOnce() -> String) {
+        self.checked += 1;
         if !holds {
-            self.wrong.push(tell());
+            self.violations_found.push(describe());
         }
     }
 
     /// Checks and records one response. The events of its revision must already be applied.
-    fn hear(&mut self, detail: &Detail) {
+    fn check_detail(&mut self, detail: &Detail) {
         let now = self.model.now();
         match detail {
             Detail::Wanted { .. } | Detail::Guest { .. } | Detail::Removed { .. } | Detail::Observed(_) => {}
@@ -180,7 +180,7 @@ impl<'a> Judge<'a> {
                     format!("return {return_id} is told as {state:?} at {revision}, while the log has {known:?}")
                 });
             }
-            Detail::Shown(shown) => self.look(shown),
+            Detail::Shown(shown) => self.check_read(shown),
         }
     }
 
@@ -195,7 +195,7 @@ impl<'a> Judge<'a> {
     }
 
     /// Updates the checker's state for a fact. Must be called before the model applies it.
-    fn watch(&mut self, fact: &Fact) {
+    fn observe_fact(&mut self, fact: &Fact) {
         if let (Some(Condition::Cleaning), Some(to), Some(worker)) =
             (fact.from, fact.to, self.model.worker(fact.worker))
             && to != Condition::Cleaning
@@ -206,7 +206,7 @@ impl<'a> Judge<'a> {
             Kind::Queued => {
                 let job = self.trial.jobs.name(fact.job);
                 if self.cancelled.contains(&fact.job) {
-                    self.wrong.push(format!("{job} begins to wait at {}, though it was cancelled", fact.revision));
+                    self.violations_found.push(format!("{job} begins to wait at {}, though it was cancelled", fact.revision));
                 }
                 self.waiting.insert(fact.job);
             }
@@ -248,10 +248,10 @@ impl<'a> Judge<'a> {
     }
 
     /// Checks the workers that a read returned against the model.
-    fn look(&mut self, shown: &Shown) {
+    fn check_read(&mut self, shown: &Shown) {
         let (trial, at) = (self.trial, shown.revisions[0]);
-        let floor = self.heard.partition_point(|(returned, _)| *returned < shown.asked).checked_sub(1);
-        let floor = floor.map_or(0, |place| self.heard[place].1);
+        let floor = self.response_times.partition_point(|(returned, _)| *returned < shown.asked).checked_sub(1);
+        let floor = floor.map_or(0, |index| self.response_times[index].1);
         self.require(at >= floor, || format!("a read at {at}, though {floor} had been answered before it was sent"));
         let one = shown.revisions.iter().all(|revision| *revision == at);
         self.require(one, || format!("the pages of a list show the revisions {:?}", shown.revisions));
@@ -286,8 +286,8 @@ mod tests {
         judge(&Trial::new(&log.events, ops, details), details).violations
     }
 
-    fn assert_found(wrong: &[String], words: &str) {
-        assert!(wrong.iter().any(|wrong| wrong.contains(words)), "{words:?} is not in {wrong:#?}");
+    fn assert_found(violations_found: &[String], expected: &str) {
+        assert!(violations_found.iter().any(|violations_found| violations_found.contains(expected)), "{expected:?} is not in {violations_found:#?}");
     }
 
     /// Adds a two-second lease to the log, and a three-second renewal in the next entry.
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_that_is_not_kept_is_found() {
+    fn detects_expiry_before_renewed_deadline() {
         assert_eq!(ended(3, "LeaseExpired", false), [""; 0]);
         assert_found(&ended(2, "LeaseExpired", false), "though granted until");
         assert_eq!(ended(1, "Returned", false), [""; 0], "its holder may end it at any time");
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_that_is_shorter_than_asked_for_is_found() {
+    fn detects_lease_shorter_than_requested() {
         let mut log = SampleLog::new(&[WORKER]);
         let (_, mut details) = held(&mut log);
         assert_eq!(violations(&log, &[], &details), [""; 0]);
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drain_ends_a_lease_at_its_deadline_and_no_renewal_goes_beyond() {
+    fn checks_drain_deadline_against_lease_end_and_renewals() {
         let drained = |known: bool, after: u64, renewed: Option<(u64, u64)>| {
             let mut log = SampleLog::new(&[WORKER]);
             let (epoch, mut details) = held(&mut log);
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drain_at_once_that_lets_the_lease_run_on_is_found() {
+    fn detects_immediate_drain_with_future_deadline() {
         let drained = |later: u64| {
             let mut log = SampleLog::new(&[WORKER]);
             let (_, mut details) = held(&mut log);
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_that_waits_after_its_cancel_is_found() {
+    fn detects_job_waiting_after_cancel() {
         let mut log = SampleLog::new(&[WORKER]);
         let [queued, ended] = ["WaiterQueued", "WaiterEnded"].map(|kind| {
             let revision = log.note("", kind, "");
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn a_return_that_is_told_with_another_end_is_found() {
+    fn detects_misreported_return_outcome() {
         let mut log = SampleLog::new(&[WORKER]);
         let clean = log.events.iter().find(|event| event.to == Some(Condition::Ready)).unwrap().clone();
         log.note(WORKER, "AgentBack", "");
@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_that_is_shown_as_it_is_not_is_found() {
+    fn detects_misreported_worker_state() {
         let changes: [fn(&mut ShownWorker); 6] = [
             |_| {},
             |worker| worker.token += 1,
@@ -428,19 +428,19 @@ mod tests {
             |worker| worker.last_return += 1,
             |worker| worker.entered.0 -= 1,
         ];
-        for (place, change) in changes.iter().enumerate() {
+        for (index, change) in changes.iter().enumerate() {
             let mut log = SampleLog::new(&[WORKER]);
             let (at, mut worker) = shown(&mut log);
             change(&mut worker);
             let workers = vec![worker];
             let read = Shown { asked: 0, revisions: vec![at], list: false, zone: None, workers };
-            let wrong = violations(&log, &[], &[Detail::Shown(read)]);
-            assert_eq!(wrong.len(), usize::from(place > 0), "change {place}: {wrong:#?}");
+            let violations_found = violations(&log, &[], &[Detail::Shown(read)]);
+            assert_eq!(violations_found.len(), usize::from(index > 0), "change {index}: {violations_found:#?}");
         }
     }
 
     #[test]
-    fn a_list_that_lacks_a_worker_or_shows_two_revisions_is_found() {
+    fn detects_incomplete_or_inconsistent_list() {
         let listed = |known: &[&str], revisions: &[u64], zone: Option<usize>| {
             let mut log = SampleLog::new(known);
             let (at, worker) = shown(&mut log);
@@ -456,15 +456,15 @@ mod tests {
     }
 
     #[test]
-    fn a_list_of_the_past_is_found() {
+    fn detects_stale_read() {
         let read = |asked| {
             let mut log = SampleLog::new(&[WORKER]);
             let (at, worker) = shown(&mut log);
             let answer = Answer::Ok { revision: at + 1, effect: Effect::Done };
             let call = Call::Renew { worker: WORKER.into(), epoch: worker.token };
-            let heard = Op { returned_at: Some(5), answer, ..lost(1, call) };
+            let response_times = Op { returned_at: Some(5), answer, ..lost(1, call) };
             let shown = Shown { asked, revisions: vec![at], list: false, zone: None, workers: vec![worker] };
-            violations(&log, &[heard], &[Detail::Shown(shown)])
+            violations(&log, &[response_times], &[Detail::Shown(shown)])
         };
         assert_eq!(read(5), [""; 0]);
         assert_found(&read(6), "had been answered before");

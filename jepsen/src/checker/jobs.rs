@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::verdict::Finding;
 
 /// The number of returns that the cluster retains. In a longer run, old jobs may be missing from the list.
-const KEPT: usize = 100_000;
+const RETAINED_RETURNS: usize = 100_000;
 
 /// An entry in the cluster's list of ended jobs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,11 +31,11 @@ pub(crate) struct ListedJob {
 /// Checks the job list, which was read at `revision`.
 pub(super) fn judge((revision, listed): &(u64, Vec<ListedJob>), events: &[Event], ops: &[Op]) -> Finding {
     let by_epoch: BTreeMap<u64, &ListedJob> = listed.iter().map(|job| (job.epoch, job)).collect();
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     if by_epoch.len() != listed.len() || !listed.is_sorted_by(|newer, older| newer.return_id > older.return_id) {
-        wrong.push("the list has a job twice, or not the last one first".to_owned());
+        violations.push("the list has a job twice, or not the last one first".to_owned());
     }
-    let is_whole = events.iter().filter(|event| event.kind == "ReturnEnded").count() <= KEPT;
+    let is_complete = events.iter().filter(|event| event.kind == "ReturnEnded").count() <= RETAINED_RETURNS;
     let ends = |event: &&Event| event.from == Some(Condition::Busy) && event.to == Some(Condition::Cleaning);
     let mut ended = BTreeSet::new();
     for event in events.iter().filter(ends).filter(|event| event.revision <= *revision) {
@@ -45,29 +45,29 @@ pub(super) fn judge((revision, listed): &(u64, Vec<ListedJob>), events: &[Event]
             "LeaseExpired" => &["Expired", "Lost"],
             _ => &["Stopped"],
         };
-        let is_right = by_epoch.get(&event.epoch).map_or(!is_whole || event.cause == "Returned", |job| {
+        let is_right = by_epoch.get(&event.epoch).map_or(!is_complete || event.cause == "Returned", |job| {
             (&job.job, &job.worker, job.return_id) == (&event.job, &event.worker, event.run)
                 && states.contains(&&*job.state)
         });
         if !is_right {
             let (Event { job, revision, cause, .. }, listed) = (event, by_epoch.get(&event.epoch));
-            wrong.push(format!("{job} ended at {revision} by {cause}, and is listed as {listed:?}"));
+            violations.push(format!("{job} ended at {revision} by {cause}, and is listed as {listed:?}"));
         }
     }
     let last = events.last().map_or(0, |event| event.revision);
     let unknown = listed.iter().filter(|job| last >= *revision && !ended.contains(&job.epoch));
-    wrong.extend(unknown.map(|job| format!("{job:?} is listed, and no such lease has ended")));
+    violations.extend(unknown.map(|job| format!("{job:?} is listed, and no such lease has ended")));
     for op in ops {
         let Call::Return { job, epoch, declared, .. } = &op.call else { continue };
         let Answer::Ok { effect: Effect::Returned { return_id }, .. } = &op.answer else { continue };
         let is_right =
             |listed: &&ListedJob| listed.return_id == *return_id && !(*declared && listed.state == "Succeeded");
-        if !by_epoch.get(epoch).map_or(!is_whole, is_right) {
-            wrong.push(format!("{job} was returned as {return_id}, and is listed as {:?}", by_epoch.get(epoch)));
+        if !by_epoch.get(epoch).map_or(!is_complete, is_right) {
+            violations.push(format!("{job} was returned as {return_id}, and is listed as {:?}", by_epoch.get(epoch)));
         }
     }
     let missing = if listed.is_empty() { vec!["no job is listed".to_owned()] } else { Vec::new() };
-    Finding::new("jobs", listed.len() as u64, wrong, missing)
+    Finding::new("jobs", listed.len() as u64, violations, missing)
 }
 
 #[cfg(test)]
@@ -76,7 +76,7 @@ mod tests {
     use crate::verdict::Validity;
 
     #[test]
-    fn a_job_that_is_missing_made_up_or_told_wrongly_is_rejected() {
+    fn rejects_missing_invented_or_misreported_jobs() {
         let job = |epoch: u64, state: &str| ListedJob {
             job: format!("j{epoch}"),
             worker: "p/w".into(),
@@ -111,7 +111,7 @@ mod tests {
         let judged = |listed: &[ListedJob]| judge(&(4, listed.to_vec()), &events, &ops).validity;
         let (second, first) = (job(4, "Expired"), job(2, "Failed"));
         assert_eq!(judged(&[second.clone(), first.clone()]), Validity::Valid);
-        for lie in [
+        for bad_list in [
             vec![second.clone()],
             vec![first.clone()],
             vec![first.clone(), second.clone()],
@@ -119,7 +119,7 @@ mod tests {
             vec![second.clone(), job(2, "Succeeded")],
             vec![job(6, "Lost"), second, first],
         ] {
-            assert_eq!(judged(&lie), Validity::Invalid, "{lie:?}");
+            assert_eq!(judged(&bad_list), Validity::Invalid, "{bad_list:?}");
         }
     }
 }

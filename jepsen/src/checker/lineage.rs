@@ -55,12 +55,12 @@ fn replay_workers(events: &[Event]) -> BTreeMap<&str, WorkerRow<'_>> {
             Condition::Busy => before.and_then(|known| known.lease),
             _ => None,
         };
-        let drawn = match state {
+        let issued_token = match state {
             Condition::Busy => event.epoch,
             Condition::Cleaning => event.run,
             _ => 0,
         };
-        let token = drawn.max(before.map_or(0, |known| known.token));
+        let token = issued_token.max(before.map_or(0, |known| known.token));
         workers.insert(&event.worker, WorkerRow { state, token, lease });
     }
     workers
@@ -68,7 +68,7 @@ fn replay_workers(events: &[Event]) -> BTreeMap<&str, WorkerRow<'_>> {
 
 /// Converts a cluster's inherited workers into synthetic events just before its first revision, because the guarantee
 /// checkers read only events.
-fn beginning(workers: &[InheritedWorker], first: &Event) -> Vec<Event> {
+fn inherited_events(workers: &[InheritedWorker], first: &Event) -> Vec<Event> {
     let (revision, term, log_time) = (first.revision.saturating_sub(1), first.term, first.log_time);
     let mut events = Vec::new();
     for InheritedWorker { worker, state, token, lease } in workers {
@@ -96,7 +96,7 @@ impl Lineage<'_> {
     pub(super) fn events(&self, cluster: usize) -> Vec<Event> {
         let own = &self.logs[cluster].events;
         let before = cluster.checked_sub(1).map(|before| &self.successions[before].workers);
-        let inherited = own.first().zip(before).map(|(first, workers)| beginning(workers, first));
+        let inherited = own.first().zip(before).map(|(first, workers)| inherited_events(workers, first));
         inherited.into_iter().flatten().chain(own.iter().cloned()).collect()
     }
 
@@ -132,69 +132,69 @@ impl Lineage<'_> {
 
     /// Checks that each cluster preserves what it must from its predecessors.
     pub(super) fn judge(&self) -> Finding {
-        let (mut wrong, mut judged) = (Vec::new(), 0);
-        for (place, succession) in self.successions.iter().enumerate() {
-            let next = place + 1;
-            judged += succession.workers.len() as u64;
-            self.judge_growth(next, &mut wrong);
-            self.judge_beginning(next, succession, &mut wrong);
-            self.judge_leases(next, succession, &mut wrong);
-            self.judge_requests(next, &mut wrong);
+        let (mut violations, mut checked) = (Vec::new(), 0);
+        for (index, succession) in self.successions.iter().enumerate() {
+            let next = index + 1;
+            checked += succession.workers.len() as u64;
+            self.check_monotonicity(next, &mut violations);
+            self.check_initial_state(next, succession, &mut violations);
+            self.check_inherited_leases(next, succession, &mut violations);
+            self.check_duplicate_grants(next, &mut violations);
         }
-        let missing = if judged == 0 { vec!["no cluster was followed by another".to_owned()] } else { Vec::new() };
-        Finding::new("lineage", judged, wrong, missing)
+        let missing = if checked == 0 { vec!["no cluster was followed by another".to_owned()] } else { Vec::new() };
+        Finding::new("lineage", checked, violations, missing)
     }
 
     /// Checks that revisions and tokens in cluster `next` are higher than in all earlier clusters.
-    fn judge_growth(&self, next: usize, wrong: &mut Vec<String>) {
+    fn check_monotonicity(&self, next: usize, violations: &mut Vec<String>) {
         let before = &self.logs[..next];
-        let drawn = |event: &Event| match event.to {
+        let issued_token = |event: &Event| match event.to {
             Some(Condition::Busy) if event.from != Some(Condition::Busy) => event.epoch,
             Some(Condition::Cleaning) => event.run,
             _ => 0,
         };
-        let newest = before.iter().flat_map(|log| &log.events).map(drawn).max().unwrap_or(0);
+        let newest = before.iter().flat_map(|log| &log.events).map(issued_token).max().unwrap_or(0);
         let last = before.iter().map(|log| log.last).max().unwrap_or(0);
         let own = &self.logs[next].events;
         if let Some(first) = own.first().filter(|first| first.revision <= last) {
-            wrong.push(format!(
+            violations.push(format!(
                 "cluster {next} begins with revision {}, though {last} was known before",
                 first.revision
             ));
         }
-        if let Some(event) = own.iter().find(|event| drawn(event) > 0 && drawn(event) <= newest) {
-            let (at, token) = (event.position(), drawn(event));
-            wrong.push(format!("{at:?} {}: token {token} is drawn, though {newest} was before", event.worker));
+        if let Some(event) = own.iter().find(|event| issued_token(event) > 0 && issued_token(event) <= newest) {
+            let (at, token) = (event.position(), issued_token(event));
+            violations.push(format!("{at:?} {}: token {token} is drawn, though {newest} was before", event.worker));
         }
     }
 
     /// Checks that the backup holds everything acknowledged before it, and that cluster `next` starts with the same
     /// workers. No worker may be offered before its agent has reconnected.
-    fn judge_beginning(&self, next: usize, succession: &Succession, wrong: &mut Vec<String>) {
+    fn check_initial_state(&self, next: usize, succession: &Succession, violations: &mut Vec<String>) {
         let Succession { parent, revision, acknowledged, workers, .. } = succession;
         if revision < acknowledged {
-            wrong.push(format!("cluster {next} holds {revision} of what had been acknowledged up to {acknowledged}"));
+            violations.push(format!("cluster {next} holds {revision} of what had been acknowledged up to {acknowledged}"));
         }
         let mut events = self.events(*parent);
         events.retain(|event| event.revision <= *revision);
         let found: BTreeMap<&str, &InheritedWorker> = workers.iter().map(|one| (one.worker.as_str(), one)).collect();
         for (worker, was) in replay_workers(&events) {
             let Some(is) = found.get(worker) else {
-                wrong.push(format!("cluster {next} lacks {worker}, which was {:?}", was.state));
+                violations.push(format!("cluster {next} lacks {worker}, which was {:?}", was.state));
                 continue;
             };
             let same = is.lease.as_ref().map(|(epoch, job)| (*epoch, job.as_str())) == was.lease;
             if is.token < was.token || (is.token == was.token && !same) {
-                wrong.push(format!("cluster {next} begins with {is:?}, which had been {was:?}"));
+                violations.push(format!("cluster {next} begins with {is:?}, which had been {was:?}"));
             }
             if matches!(is.state, Condition::Ready | Condition::Available) {
-                wrong.push(format!("cluster {next} offers {worker} before its agent was heard"));
+                violations.push(format!("cluster {next} offers {worker} before its agent was heard"));
             }
         }
     }
 
     /// Checks that inherited leases continue or end according to what the agents saw in the previous cluster.
-    fn judge_leases(&self, next: usize, succession: &Succession, wrong: &mut Vec<String>) {
+    fn check_inherited_leases(&self, next: usize, succession: &Succession, violations: &mut Vec<String>) {
         let before = self.events(next - 1);
         let before = replay_workers(&before);
         let returned: BTreeSet<(&str, u64)> = self
@@ -218,18 +218,18 @@ impl Lineage<'_> {
                 before.get(worker.as_str()).and_then(|known| known.lease).is_some_and(|known| known.0 == *epoch);
             let holder_knows = job.starts_with(KEPT) && !returned.contains(&(worker.as_str(), *epoch));
             match ended {
-                Some(event) if agent_knows && holder_knows && !ends_rightly(event) => wrong.push(format!(
+                Some(event) if agent_knows && holder_knows && !is_deliberate_end(event) => violations.push(format!(
                     "{:?} {worker}: the lease of {job} ended by {}, though its holder and the agent both knew it",
                     event.position(),
                     event.cause
                 )),
-                Some(event) if !agent_knows && event.cause == EXPIRED => wrong.push(format!(
+                Some(event) if !agent_knows && event.cause == EXPIRED => violations.push(format!(
                     "{:?} {worker}: the lease of {job} went on until it expired, though the agent had seen its end",
                     event.position()
                 )),
                 // Only check the last cluster, because any other may have been destroyed before it could end the lease.
                 None if !agent_knows && next == self.successions.len() => {
-                    wrong.push(format!("{worker}: the lease of {job} goes on, though the agent had seen its end"));
+                    violations.push(format!("{worker}: the lease of {job} goes on, though the agent had seen its end"));
                 }
                 _ => {}
             }
@@ -240,7 +240,7 @@ impl Lineage<'_> {
     ///
     /// The manual documents one exception: if a backup is restored twice, a request made in between may take effect in
     /// both copies.
-    fn judge_requests(&self, next: usize, wrong: &mut Vec<String>) {
+    fn check_duplicate_grants(&self, next: usize, violations: &mut Vec<String>) {
         let origin = |cluster: usize| {
             cluster.checked_sub(1).map(|before| (self.successions[before].parent, self.successions[before].revision))
         };
@@ -254,7 +254,7 @@ impl Lineage<'_> {
             for event in granted(next) {
                 if let Some(first) = before.get(event.job.as_str()) {
                     let at = event.position();
-                    wrong.push(format!("{at:?}: {} is granted, and was at {first} in cluster {earlier}", event.job));
+                    violations.push(format!("{at:?}: {} is granted, and was at {first} in cluster {earlier}", event.job));
                 }
             }
         }
@@ -262,7 +262,7 @@ impl Lineage<'_> {
 }
 
 /// Returns `true` if the lease was ended by its holder or by an operator.
-fn ends_rightly(event: &Event) -> bool {
+fn is_deliberate_end(event: &Event) -> bool {
     ["Returned", "Drained", "Revoked"].contains(&event.cause.as_str())
 }
 

@@ -12,11 +12,11 @@ use crate::cluster::{Member, Sample};
 use crate::verdict::Finding;
 
 /// The number of log entries by which a replica may lag when it is promoted to voter.
-const IN_STEP: u64 = 1_000;
+const MAX_VOTER_LAG: u64 = 1_000;
 /// How long a removed replica may keep serving, in nanoseconds. This allows for a restart in the meantime.
-const REMOVED_SERVES_MAX: u64 = 30_000_000_000;
+const REMOVAL_GRACE_NANOS: u64 = 30_000_000_000;
 /// How long after the last fault all voters must have caught up, in nanoseconds.
-const WHOLE: u64 = 60_000_000_000;
+const RECOVERY_TIMEOUT_NANOS: u64 = 60_000_000_000;
 
 /// Checks the membership samples.
 ///
@@ -24,21 +24,21 @@ const WHOLE: u64 = 60_000_000_000;
 /// at which the last fault ended, and `voters` is the number of voters expected after it.
 pub(super) fn judge(samples: &[Sample], kept: &[u64], last_fault: u64, voters: usize) -> Finding {
     let again = |id: &u64| format!("replica {id} has lost its disk, and votes again under its id");
-    let mut wrong: Vec<String> = kept.iter().map(again).collect();
-    judge_stores(samples, &mut wrong);
-    let promoted = judge_promotions(samples, &mut wrong);
-    judge_removed(samples, &mut wrong);
+    let mut violations: Vec<String> = kept.iter().map(again).collect();
+    check_stores(samples, &mut violations);
+    let promoted = check_promotions(samples, &mut violations);
+    check_removed(samples, &mut violations);
     let mut missing = Vec::new();
-    judge_end(samples, last_fault, voters, &mut wrong, &mut missing);
+    check_recovery(samples, last_fault, voters, &mut violations, &mut missing);
     if promoted == 0 {
         missing.push("no replica was seen to be given a vote".to_owned());
     }
-    Finding::new("members", samples.len() as u64, wrong, missing)
+    Finding::new("members", samples.len() as u64, violations, missing)
 }
 
 /// Checks that no id is seen with two stores. Skips unreachable members, whose address may now belong to an empty
 /// replica without an id.
-fn judge_stores(samples: &[Sample], wrong: &mut Vec<String>) {
+fn check_stores(samples: &[Sample], violations: &mut Vec<String>) {
     let mut known: BTreeMap<u64, &str> = BTreeMap::new();
     let mut reported = BTreeSet::new();
     for sample in samples {
@@ -46,7 +46,7 @@ fn judge_stores(samples: &[Sample], wrong: &mut Vec<String>) {
             let Some(store) = &member.store else { continue };
             let first = *known.entry(member.id).or_insert(store);
             if first != store && reported.insert(member.id) {
-                wrong.push(format!("{}: replica {} has store {store}, and had {first}", at(sample), member.id));
+                violations.push(format!("{}: replica {} has store {store}, and had {first}", at(sample), member.id));
             }
         }
     }
@@ -56,17 +56,17 @@ fn judge_stores(samples: &[Sample], wrong: &mut Vec<String>) {
 ///
 /// Logs only grow, so a promoted replica must be within the allowed lag of the longest log in the previous sample. Its
 /// log must also not be empty, even if the leader's log is shorter than the allowed lag.
-fn judge_promotions(samples: &[Sample], wrong: &mut Vec<String>) -> usize {
+fn check_promotions(samples: &[Sample], violations: &mut Vec<String>) -> usize {
     let mut promoted = 0;
     for pair in samples.windows(2) {
         let before = pair[0].members.iter().map(|member| member.last).max().unwrap_or(0);
         for member in pair[1].members.iter().filter(|member| pair[1].promoted.contains(&member.id)) {
             promoted += 1;
             // An unreachable member reports no progress, so it cannot be checked.
-            let is_behind = member.last == 0 || member.last + IN_STEP < before;
+            let is_behind = member.last == 0 || member.last + MAX_VOTER_LAG < before;
             if member.role != "UNREACHABLE" && is_behind {
                 let Member { id, last, .. } = member;
-                wrong.push(format!("{}: replica {id} is given a vote with {last} of {before} entries", at(&pair[1])));
+                violations.push(format!("{}: replica {id} is given a vote with {last} of {before} entries", at(&pair[1])));
             }
         }
     }
@@ -75,36 +75,36 @@ fn judge_promotions(samples: &[Sample], wrong: &mut Vec<String>) -> usize {
 
 /// Checks that no replica keeps serving clients under an id that is not in the leader's membership. A replica that has
 /// not joined yet serves no clients.
-fn judge_removed(samples: &[Sample], wrong: &mut Vec<String>) {
+fn check_removed(samples: &[Sample], violations: &mut Vec<String>) {
     let mut since: BTreeMap<u64, u64> = BTreeMap::new();
     let mut reported = BTreeSet::new();
     for sample in samples {
         let members: BTreeSet<u64> = sample.members.iter().map(|member| member.id).collect();
-        let strangers: BTreeSet<u64> = sample.serving.iter().copied().filter(|id| !members.contains(id)).collect();
-        since.retain(|id, _| strangers.contains(id));
-        for id in strangers {
+        let non_members: BTreeSet<u64> = sample.serving.iter().copied().filter(|id| !members.contains(id)).collect();
+        since.retain(|id, _| non_members.contains(id));
+        for id in non_members {
             let first = *since.entry(id).or_insert(sample.time);
-            if sample.time - first > REMOVED_SERVES_MAX && reported.insert(id) {
-                wrong.push(format!("{}: replica {id} goes on, and is no member any more", at(sample)));
+            if sample.time - first > REMOVAL_GRACE_NANOS && reported.insert(id) {
+                violations.push(format!("{}: replica {id} goes on, and is no member any more", at(sample)));
             }
         }
     }
 }
 
-fn judge_end(samples: &[Sample], last_fault: u64, voters: usize, wrong: &mut Vec<String>, missing: &mut Vec<String>) {
-    let whole = |sample: &&Sample| {
+fn check_recovery(samples: &[Sample], last_fault: u64, voters: usize, violations: &mut Vec<String>, missing: &mut Vec<String>) {
+    let is_recovered = |sample: &&Sample| {
         let newest = sample.members.iter().map(|member| member.last).max().unwrap_or(0);
-        let in_step = |member: &&Member| member.votes() && member.last + IN_STEP >= newest;
-        sample.members.iter().filter(in_step).count() >= voters
+        let is_caught_up = |member: &&Member| member.votes() && member.last + MAX_VOTER_LAG >= newest;
+        sample.members.iter().filter(is_caught_up).count() >= voters
     };
     let mut after = samples.iter().filter(|sample| sample.time >= last_fault);
-    match after.find(whole) {
-        Some(sample) if sample.time - last_fault > WHOLE => {
-            wrong.push(format!("{}: only then {voters} voters were in step again", at(sample)));
+    match after.find(is_recovered) {
+        Some(sample) if sample.time - last_fault > RECOVERY_TIMEOUT_NANOS => {
+            violations.push(format!("{}: only then {voters} voters were in step again", at(sample)));
         }
         Some(_) => {}
-        None if samples.last().is_some_and(|last| last.time > last_fault + WHOLE) => {
-            wrong.push(format!("{voters} voters were not in step again after the last fault"));
+        None if samples.last().is_some_and(|last| last.time > last_fault + RECOVERY_TIMEOUT_NANOS) => {
+            violations.push(format!("{voters} voters were not in step again after the last fault"));
         }
         None => missing.push(format!("{voters} voters in step: the run ended too soon after its last fault")),
     }
@@ -133,7 +133,7 @@ mod tests {
 
     /// Returns valid samples in which replica 3 loses its disk at 10 s and is replaced by 1042, first as a learner and
     /// then as a voter.
-    fn good() -> Vec<Sample> {
+    fn valid_samples() -> Vec<Sample> {
         let with = |last, third| vec![member(1, "LEADER", last, "a"), member(2, "FOLLOWER", last, "b"), third];
         let mut samples = vec![
             sample(1, with(5_000, member(3, "FOLLOWER", 5_000, "c"))),
@@ -146,77 +146,77 @@ mod tests {
         samples
     }
 
-    fn judged(samples: &[Sample]) -> Finding {
+    fn check_samples(samples: &[Sample]) -> Finding {
         judge(samples, &[], 20 * SECOND, 3)
     }
 
-    fn rejected(samples: &[Sample], words: &str) {
-        let found = judged(samples);
-        assert!(found.violations.iter().any(|wrong| wrong.contains(words)), "{words}: {found:#?}");
+    fn assert_rejected(samples: &[Sample], expected: &str) {
+        let found = check_samples(samples);
+        assert!(found.violations.iter().any(|violations| violations.contains(expected)), "{expected}: {found:#?}");
     }
 
     #[test]
-    fn a_lost_disk_that_is_replaced_is_as_it_must_be() {
-        assert_eq!(judged(&good()).validity, Validity::Valid, "{:#?}", judged(&good()));
-        assert_eq!(judged(&good()[..1]).validity, Validity::Unknown, "nothing was seen");
-        assert_eq!(judged(&[]).validity, Validity::Unknown);
+    fn accepts_replacement_of_lost_disk() {
+        assert_eq!(check_samples(&valid_samples()).validity, Validity::Valid, "{:#?}", check_samples(&valid_samples()));
+        assert_eq!(check_samples(&valid_samples()[..1]).validity, Validity::Unknown, "nothing was seen");
+        assert_eq!(check_samples(&[]).validity, Validity::Unknown);
     }
 
     #[test]
-    fn a_replica_that_votes_without_its_memory_is_rejected() {
-        let mut bad = good();
+    fn rejects_wiped_replica_voting_under_old_id() {
+        let mut bad = valid_samples();
         bad[4].members[2] = member(3, "FOLLOWER", 9_800, "d");
-        rejected(&bad, "replica 3 has store d, and had c");
-        let found = judge(&good(), &[3], 20 * SECOND, 3);
+        assert_rejected(&bad, "replica 3 has store d, and had c");
+        let found = judge(&valid_samples(), &[3], 20 * SECOND, 3);
         assert_eq!(found.violations, ["replica 3 has lost its disk, and votes again under its id"]);
     }
 
     #[test]
-    fn an_id_that_is_given_again_is_rejected() {
-        let mut bad = good();
+    fn rejects_reused_replica_id() {
+        let mut bad = valid_samples();
         let last = bad[4].clone();
         bad.push(Sample { time: 30 * SECOND, ..last });
         bad[5].members[1] = member(1042, "LEARNER", 0, "e");
-        rejected(&bad, "replica 1042 has store e, and had d");
+        assert_rejected(&bad, "replica 1042 has store e, and had d");
     }
 
     #[test]
-    fn a_replica_that_is_given_a_vote_before_it_has_caught_up_is_rejected() {
-        let mut bad = good();
+    fn rejects_promotion_before_catching_up() {
+        let mut bad = valid_samples();
         bad[3].members[2] = member(1042, "LEARNER", 100, "d");
-        rejected(&bad, "replica 1042 is given a vote with 100 of 9500 entries");
+        assert_rejected(&bad, "replica 1042 is given a vote with 100 of 9500 entries");
         bad[3].members[2] = member(1042, "LEARNER", 8_600, "d");
-        assert_eq!(judged(&bad).validity, Validity::Valid, "it lacks no more than a replica in step may");
+        assert_eq!(check_samples(&bad).validity, Validity::Valid, "it lacks no more than a replica in step may");
         bad[2].members.iter_mut().for_each(|member| member.last = 900);
         bad[3].members[2] = member(1042, "LEARNER", 0, "d");
-        rejected(&bad, "replica 1042 is given a vote with 0 of 900 entries");
+        assert_rejected(&bad, "replica 1042 is given a vote with 0 of 900 entries");
     }
 
     #[test]
-    fn a_removed_replica_that_goes_on_is_rejected_once_it_had_time_to_hear_of_it() {
-        let mut bad = good();
+    fn rejects_removed_replica_serving_past_grace_period() {
+        let mut bad = valid_samples();
         let last = bad[4].clone();
         for seconds in [30, 50, 59] {
             let mut later = Sample { time: seconds * SECOND, ..last.clone() };
             later.serving.push(3);
             bad.push(later);
         }
-        assert_eq!(judged(&bad).validity, Validity::Valid);
+        assert_eq!(check_samples(&bad).validity, Validity::Valid);
         bad.push(Sample { time: 61 * SECOND, ..bad[7].clone() });
-        rejected(&bad, "replica 3 goes on");
+        assert_rejected(&bad, "replica 3 goes on");
         bad[6].serving.pop();
-        assert_eq!(judged(&bad).validity, Validity::Valid, "it had stopped in between");
+        assert_eq!(check_samples(&bad).validity, Validity::Valid, "it had stopped in between");
     }
 
     #[test]
-    fn a_cluster_that_is_not_whole_again_in_time_is_rejected() {
-        let mut late = good();
+    fn rejects_late_membership_recovery() {
+        let mut late = valid_samples();
         late[4].members[2] = member(1042, "UNREACHABLE", 0, "");
-        assert_eq!(judged(&late).validity, Validity::Unknown, "the run ended too soon to say");
+        assert_eq!(check_samples(&late).validity, Validity::Unknown, "the run ended too soon to say");
         let last = late[4].clone();
         late.push(Sample { time: 81 * SECOND, ..last });
-        rejected(&late, "were not in step again");
-        late.push(Sample { time: 90 * SECOND, ..good()[4].clone() });
-        rejected(&late, "only then 3 voters");
+        assert_rejected(&late, "were not in step again");
+        late.push(Sample { time: 90 * SECOND, ..valid_samples()[4].clone() });
+        assert_rejected(&late, "only then 3 voters");
     }
 }

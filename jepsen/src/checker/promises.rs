@@ -61,13 +61,13 @@ pub(super) fn judge(
     let last = logs.last;
     let history = History {
         // The registry is empty before the first event, so such a log counts as complete.
-        from_revision: if first <= FIRST_EVENT_BY { 0 } else { first },
+        from_revision: if first <= MAX_FIRST_EVENT_REVISION { 0 } else { first },
         to_revision: last,
         events: logs.events,
         requests: logs.requests,
         requests_from: logs.requests_from,
         ops,
-        watches: watches.into_iter().map(|watch| until(watch, last)).collect(),
+        watches: watches.into_iter().map(|watch| truncate_watch(watch, last)).collect(),
         statements: logs.statements,
         cuts: endings.cuts,
         removals: removals.unwrap_or_default(),
@@ -78,13 +78,13 @@ pub(super) fn judge(
     let mut verdicts = guarantees::judge(&history);
     let is_shared = history.events.iter().any(|event| pool_of(&event.worker) == SHARED);
     verdicts.extend(is_shared.then(|| guarantees::in_turn::judge(&history.events)));
-    let shown = |verdict: &Verdict| match verdict.promise {
+    let applies = |verdict: &Verdict| match verdict.promise {
         NEEDS_SIMULATION => false,
         NEEDS_ISOLATION => isolated || verdict.judged > 0,
         NEEDS_GUESTS => guests || verdict.judged > 0,
         _ => true,
     };
-    let findings = verdicts.into_iter().filter(shown).map(|verdict| match verdict.promise {
+    let findings = verdicts.into_iter().filter(applies).map(|verdict| match verdict.promise {
         NEEDS_AGENTS if !ended => Finding::new(
             NEEDS_AGENTS,
             0,
@@ -97,10 +97,10 @@ pub(super) fn judge(
 }
 
 /// The highest revision at which a complete log can have its first event. Earlier entries only bootstrap the cluster.
-const FIRST_EVENT_BY: u64 = 8;
+const MAX_FIRST_EVENT_REVISION: u64 = 8;
 
 /// Drops the watch items after revision `last`, which arrived after the logs were collected.
-fn until(watch: Watch, last: u64) -> Watch {
+fn truncate_watch(watch: Watch, last: u64) -> Watch {
     let known = |item: &WatchItem| match item {
         WatchItem::Batch(events) => events.first().is_none_or(|event| event.revision <= last),
         WatchItem::Bookmark(revision) => *revision <= last,
