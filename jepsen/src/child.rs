@@ -1,6 +1,4 @@
-//! A run in a process of its own, in a sandbox of its own: one that ends badly ends alone.
-//!
-//! Never here: what is run, and what it means.
+//! Executes a run in a child process with its own sandbox, so that a crash or hang does not affect other runs.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -10,33 +8,35 @@ use anyhow::{Context as _, Result};
 
 use crate::checker::Results;
 
-/// A quick run that has not ended by then never will: it takes 90 s, up to four minutes more on a slow
-/// machine, and two more for a cluster that does not recover.
+/// The time after which a quick run is considered hung. It normally takes 90 s, plus up to four minutes on a slow
+/// machine and two more if the cluster does not recover.
 pub(crate) const QUICK_MAX: Duration = Duration::from_secs(450);
-/// Between two looks whether a run has ended.
+/// How often to check whether the run has finished.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// What came of a run.
+/// The outcome of a run in a child process.
 pub(crate) struct RunOutcome {
-    /// Its folder, if it got as far.
+    /// The run's directory, or `None` if the run failed before creating it.
     pub(crate) folder: Option<PathBuf>,
-    /// Its verdict, if it got as far.
+    /// The checkers' results, or `None` if the run failed before producing them.
     pub(crate) results: Option<Results>,
-    /// How long it took.
+    /// The duration of the run, in seconds.
     pub(crate) seconds: f64,
 }
 
-/// Runs this executable with these words, which end in a run, into a folder that is emptied first, with a bug planted or
-/// none, for as long as `limit`.
+/// Runs this executable with `args`, and kills it after `limit`.
+///
+/// The directory `store` is emptied first and receives the run. `mutant` names the planted bug to enable, and is empty
+/// for none.
 pub(crate) fn run(words: &[&str], store: &Path, mutant: &str, limit: Duration) -> Result<RunOutcome> {
-    // What an earlier, unfinished run left.
+    // Remove the leftovers of an earlier, unfinished run.
     if store.exists() {
         std::fs::remove_dir_all(store)?;
     }
     std::fs::create_dir_all(store)?;
     let out = std::fs::File::create(store.join("output"))?;
     let began = Instant::now();
-    // The run dies with this process, and its sandbox with it.
+    // The parent-death signal kills the run, and with it the sandbox, if this process dies.
     let mut child = Command::new("setpriv")
         .args(["--pdeathsig", "KILL", "--"])
         .arg(std::env::current_exe()?)
@@ -61,7 +61,7 @@ pub(crate) fn run(words: &[&str], store: &Path, mutant: &str, limit: Duration) -
     Ok(RunOutcome { folder, results, seconds })
 }
 
-/// The one run below a folder.
+/// Finds the directory of the only run in `store`.
 fn folder(store: &Path) -> Result<Option<PathBuf>> {
     for entry in std::fs::read_dir(store)? {
         let path = entry?.path();

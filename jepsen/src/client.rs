@@ -1,19 +1,18 @@
-//! Client workers: each does what its stream wishes, through the project's client library, and writes down the answers.
+//! The simulated clients, which perform random actions through the client library and record the responses.
 //!
-//! The library tries again, follows the leader and makes request ids; one of its calls is one call of the history. What it
-//! could not find out is `info`, and the worker goes on as a new process that holds nothing.
+//! The library retries, follows the leader and generates request ids, so one library call is one call in the history. A
+//! call with an unknown outcome is recorded as `info`, and the client then continues as a new process that holds no
+//! lease.
 //!
 //! ```text
-//!   client    acquire, renew, return, read     repeater  requests under ids of the harness's own, sent again or once
-//!   operator  orders for workers               hosts     who may work on them, by token alone, and what is left there
-//!   holder    leases that outlive themselves   keeper    the same for minutes, renewed by the library
-//!   lister    workers in pages                 puppet    an agent that reports late
-//!   guest     calls under accounts that end    earlier   an earlier release's command as one more client
-//!   sharer    teams in a shared pool           quitter   acquires that are cancelled
-//!   scenarios health checks on a defective host
+//!   client     acquire, renew, return, read       repeater  sends requests under the harness's own ids, once or repeatedly
+//!   operator   cordons, drains and resumes        hosts     simulated hosts that check tokens and keep leftovers
+//!   holder     renews short leases many times     keeper    holds leases for long, renewed by the library
+//!   lister     lists workers page by page         puppet    a fake agent that sends stale reports
+//!   guest      calls while its account is removed earlier   runs an earlier release's CLI as another client
+//!   sharer     teams in a shared pool             quitter   cancels its acquires
+//!   scenarios  health checks on a defective host
 //! ```
-//!
-//! Never here: a judgment, and faults.
 
 mod answer;
 mod earlier;
@@ -52,68 +51,71 @@ pub(crate) use hosts::{Hosts, Work};
 pub(crate) use keeper::KEPT;
 pub(crate) use scenarios::ScenarioProgress;
 
-/// Bounds of one call.
+/// Timeouts and limits for client calls.
 mod limits {
     use std::time::Duration;
 
-    /// All attempts of a call: an election and a little more; a longer call would only hide what an operation saw.
+    /// The timeout for all attempts of a call. It covers an election; a longer one would only blur when the call took
+    /// effect.
     pub(super) const CALL: Duration = Duration::from_secs(3);
-    /// For the return of a worker that was held for long: a cluster may have to be restored meanwhile.
+    /// The timeout for returning a long-held worker, which allows for a cluster restore.
     pub(super) const KEEPER: Duration = Duration::from_secs(30);
-    /// For the removal of an account: some elections.
+    /// The timeout for removing an account, which allows for several elections.
     pub(super) const REMOVAL: Duration = Duration::from_secs(10);
-    /// For the one answer to a hasty client: a leader that has lost its quorum says so within a second or so.
+    /// The timeout for a client that sends each request only once. A leader that lost its quorum reports this within
+    /// about a second.
     pub(super) const ONE_ANSWER: Duration = Duration::from_secs(2);
-    /// For an asker or a reader: several calls fit into the time for which its replica is cut off.
+    /// The timeout for single-replica clients, short enough that several calls fit into a partition of their replica.
     pub(super) const SHORT: Duration = Duration::from_millis(400);
-    /// An asker asks this much less often than others: it shall be there when its replica is cut off, not make the load.
+    /// The factor by which single-replica clients pause longer than others. Their job is to be active during
+    /// partitions, not to create load.
     pub(super) const ASKER_PAUSES: u64 = 3;
-    /// And who asks for a whole list, or lives through a worker's life: each time is worth many calls.
+    /// The pause factor for clients whose actions consist of many calls, such as listing all workers.
     pub(super) const LONG_PAUSES: u64 = 20;
-    /// Ended leases that a client remembers, to present them again.
+    /// The number of ended leases that a client keeps in order to replay their stale tokens.
     pub(super) const REMEMBERED: usize = 4;
-    /// Looks at a worker that was returned, and the time between two: a return takes some ten milliseconds.
+    /// How many times a client polls a worker that it has returned. A return takes some tens of milliseconds.
     pub(super) const LOOKS: u32 = 20;
     pub(super) const BETWEEN_LOOKS: Duration = Duration::from_millis(20);
 }
 
-/// What all client workers share.
+/// The state shared by all simulated clients.
 pub(crate) struct Load {
-    /// Where calls are written down.
+    /// The recorder for the call history.
     pub(crate) recorder: Arc<Recorder>,
-    /// Where the rest of what they say is.
+    /// The recorder for response details that the history does not hold.
     pub(crate) details: Details,
-    /// True once they shall end.
+    /// Set to `true` to make the clients stop.
     pub(crate) over: AtomicBool,
     /// The next process number.
     pub(crate) processes: AtomicU64,
-    /// The next job's number.
+    /// The next job number.
     pub(crate) jobs: AtomicU64,
-    /// The workers, by their full names.
+    /// The full resource names of the workers.
     pub(crate) workers: Vec<String>,
-    /// Their hosts.
+    /// The workers' simulated hosts.
     pub(crate) hosts: Hosts,
     /// The longest pause between two calls of one client.
     pub(crate) pause: Duration,
-    /// Only planned steps are taken, in which no patient client's call may fail.
+    /// Whether the run consists only of planned maintenance, during which no call of a retrying client may fail.
     pub(crate) planned: bool,
-    /// When the clients began.
+    /// The time at which the clients started.
     pub(crate) began: std::time::Instant,
     /// The progress of the health scenarios.
     pub(crate) scenarios: ScenarioProgress,
 }
 
 impl Load {
-    /// Notes that a patient client's call failed, where none may.
+    /// Records a retrying client's failed call if this run does not allow failures.
     fn note_failure(&self, f: &str, reason: &str) -> Result<()> {
         if self.planned { self.recorder.nemesis(FAILED, json!({ "call": f, "reason": reason })) } else { Ok(()) }
     }
 }
 
-/// What a failed call is noted as in a run of planned steps.
+/// The history operation that records a failed call during planned maintenance.
 pub(crate) const FAILED: &str = "failed-call";
 
-/// A lease as its holder knows it.
+/// A lease held by a simulated client.
 #[derive(Debug, Clone)]
 struct HeldLease {
     worker: String,
@@ -137,15 +139,15 @@ impl HeldLease {
     }
 }
 
-/// What an acquire asks for.
+/// The parameters of an acquire.
 #[derive(Debug, Clone, Copy)]
 struct Demand<'a> {
     pool: &'a str,
-    /// How long it may wait, in milliseconds.
+    /// How long the acquire may wait for a worker, in milliseconds.
     wait_ms: u64,
-    /// Seconds that the lease lasts without a renewal; zero: as the pool has it.
+    /// The lease's time to live in seconds, or zero for the pool's default.
     ttl: u32,
-    /// In the shared pool.
+    /// The job's team, for acquires in the shared pool.
     team: Option<&'static str>,
 }
 
@@ -155,7 +157,7 @@ impl Demand<'_> {
     }
 }
 
-/// One client worker.
+/// One simulated client.
 struct Worker {
     load: Arc<Load>,
     client: Client,
@@ -164,16 +166,17 @@ struct Worker {
     process: u64,
     held: Option<HeldLease>,
     ended: Vec<HeldLease>,
-    /// The newest revision in its answers.
+    /// The newest revision that this client has read.
     seen: u64,
     repeats: repeater::Repeats,
     puppet: puppet::Puppet,
-    /// The guest's account that it calls under.
+    /// The guest account that this client is currently using, if any.
     account: Option<String>,
 }
 
-/// Works until the load is over; returns what it holds then. `singles`: a client for each replica, to send one request to
-/// several.
+/// Runs one client until the load is over, then returns any worker that it still holds.
+///
+/// `single_replica_clients` has one client per replica, for sending the same request to several of them.
 pub(crate) async fn work(
     load: Arc<Load>,
     client: Client,
@@ -253,13 +256,13 @@ impl Worker {
         }
     }
 
-    /// The zone and the priority that it wants: often none.
+    /// Picks a random zone and priority for an acquire. Most acquires have neither.
     fn wants(&mut self, demand: &Demand<'_>) -> (Option<usize>, u32) {
         if demand.pool != POOL {
             return (None, 0);
         }
         let zone = self.stream.chance(250).then(|| self.stream.index(ZONES.len()));
-        // One step more than there is: it counts as the highest.
+        // Include one priority above the maximum, which the cluster must treat as the highest.
         let steps = if demand.wait_ms > 0 { PRIORITY_MAX + 2 } else { 1 };
         (zone, u32::try_from(self.stream.below(steps.into())).unwrap_or(0))
     }
@@ -272,7 +275,7 @@ impl Worker {
             self.load.details.put(&Detail::Wanted { job: job.clone(), zone, priority })?;
         }
         let Demand { pool, wait_ms, ttl, team } = demand;
-        // The model knows no teams, and so judges no order of their jobs.
+        // The model has no teams, so it must not check the order in which their jobs are served.
         let call =
             Call::Acquire { pool: pool.into(), job: job.clone(), wait_ms, any: zone.is_none() && team.is_none() };
         let secret = Secret::random();
@@ -298,14 +301,15 @@ impl Worker {
         if let Answer::Ok { effect: Effect::Granted { epoch, .. }, .. } = &answer {
             let answered = answered.context("it was granted")?;
             let lease = answered.answer.lease.context("it was granted")?;
-            // A later attempt, or one that waited, is told how long the lease lasts by then.
+            // After a retry or a wait, the response shows only the remaining time, so the exact TTL cannot be checked.
             let exact = answered.attempt == 1 && wait_ms == 0;
             self.note_grant(&lease, if exact { u64::from(ttl) * 1_000 } else { 0 })?;
             let held = HeldLease { worker: lease.worker, job, epoch: *epoch, secret: *secret.bytes() };
             self.work_on(&held)?;
             self.held = Some(held);
             self.complete(&call, node, answer, 1)?;
-            // A grant to one who waited must be claimed; claiming one that need not be is a renewal like any other.
+            // A grant to a waiter must be claimed by renewing it. If the acquire did not have to wait, this is an
+            // ordinary renewal.
             return if wait_ms > 0 { self.fulfil_renewal().await } else { Ok(()) };
         }
         self.complete(&call, node, answer, 1)
@@ -358,7 +362,8 @@ impl Worker {
         Ok(renewed)
     }
 
-    /// Does something on the worker's host, which looks at nothing but the token. A puppet has none.
+    /// Presents the lease's token to the worker's simulated host. Does nothing for workers outside the main pool, which
+    /// have no such host.
     fn work_on(&self, held: &HeldLease) -> Result<()> {
         if pool_of(&held.worker) != POOL {
             return Ok(());
@@ -388,7 +393,7 @@ impl Worker {
         Ok(answer)
     }
 
-    /// Looks at a worker until it is clean, or another client's.
+    /// Polls a returned worker until it leaves the Cleaning state.
     async fn follow(&mut self, worker: &str) -> Result<()> {
         for _ in 0..limits::LOOKS {
             tokio::time::sleep(limits::BETWEEN_LOOKS).await;
@@ -404,12 +409,12 @@ impl Worker {
         self.look_at(name).await.map(drop)
     }
 
-    /// The worker's state, where a replica answered.
+    /// Reads a worker's state. Returns `None` if the read failed.
     async fn look_at(&mut self, name: String) -> Result<Option<Condition>> {
         Ok(self.see(name).await?.map(|(state, _)| state))
     }
 
-    /// The same with its newest token.
+    /// Reads a worker's state and newest token. Returns `None` if the read failed.
     async fn see(&mut self, name: String) -> Result<Option<(Condition, u64)>> {
         let stale = matches!(self.role, Role::Reader(_)) || (self.role == Role::Guest && self.stream.chance(300));
         let call = Call::Read { worker: bare(&name), stale };
@@ -453,7 +458,7 @@ impl Worker {
             | Role::Sharer(_)
             | Role::Scenario(_)
             | Role::Puppet => Patience::within(limits::CALL),
-            // It soon asks another replica: its lease may end meanwhile.
+            // Switch to another replica quickly, or the short lease may expire.
             Role::Holder => Patience { total: limits::CALL, attempt: limits::SHORT, ..Patience::default() },
             Role::Keeper => Patience::within(limits::KEEPER),
         }
@@ -484,7 +489,7 @@ impl Worker {
     }
 
     fn complete(&mut self, call: &Call, node: u64, answer: Answer, attempt: u32) -> Result<()> {
-        // Where no answer names a replica, one that was the only one asked is known all the same.
+        // If the response names no replica but the client only talks to one, attribute the call to that one.
         let node = match self.role {
             Role::Hasty(only) | Role::Asker(only) | Role::Reader(only) if node == 0 => only,
             _ => node,
@@ -502,7 +507,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Goes on as another process.
+    /// Continues under a new process number in the history.
     fn begin_process(&mut self) -> Result<()> {
         self.process = self.load.processes.fetch_add(1, Ordering::Relaxed);
         match self.account.clone() {

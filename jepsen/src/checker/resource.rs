@@ -1,11 +1,13 @@
-//! Leases as the workers' hosts saw them: by the log, every token that they worked for was a lease of that job, and a
-//! holder that was turned away had been followed by another; and each worker came clean.
+//! Checks fencing and cleaning from the point of view of the workers' simulated hosts.
 //!
-//! The hosts know nothing but tokens, so this is what a resource outside of Remuda can rely on. What an earlier job left
-//! had to be gone only if it was there when that job's holder gave the worker back: who hears late of a lease that ran out
-//! works after the cleaning. What the last job left must be there as long as its worker is held for examination.
+//! * Every token that a host saw belongs to a lease of that job in the log.
+//! * Every holder that a host rejected had been superseded by a later lease.
+//! * A new lease finds no files from a lease that its holder returned. Expired leases are exempt, because their holder
+//!   may notice late and write after the cleaning.
+//! * A worker that is held for examination still has the files of its last job.
 //!
-//! Never here: the registry's own fencing, see `fenced`.
+//! The hosts know only tokens, so this is what a resource outside Remuda can rely on. The registry's own fencing is
+//! checked by `fenced`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +16,7 @@ use remuda_tests::guarantees::history::{Condition, Event};
 use crate::client::Work;
 use crate::verdict::Finding;
 
-/// Judges what hosts were asked for, in its order.
+/// Checks the requests that the hosts received, in order.
 pub(super) fn judge(work: &[Work], events: &[Event]) -> Finding {
     let granted = events.iter().filter(|event| event.to == Some(Condition::Busy));
     let leases: BTreeMap<(&str, u64), (u64, &str)> =

@@ -1,8 +1,7 @@
-//! Reads that may be stale, within one client's session: never older than what it has read before.
+//! Checks that a client's stale reads are monotonic: no read is older than one that the same client made before.
 //!
-//! Such a read names the newest revision that its client knows, and waits at its replica until that has come.
-//!
-//! Never here: reads that must be fresh, see `witness`.
+//! Each stale read carries the newest revision that its client has seen, and the replica waits until it has applied
+//! that revision. Linearizable reads are checked by `witness`.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +9,7 @@ use remuda_tests::guarantees::history::{Call, Op};
 
 use crate::verdict::Finding;
 
-/// Judges all stale reads; `None` where there are none.
+/// Checks all stale reads. Returns `None` if the run has none.
 pub(super) fn judge(ops: &[Op]) -> Option<Finding> {
     let stale = ops.iter().filter(|op| matches!(op.call, Call::Read { stale: true, .. }));
     let (mut newest, mut judged, mut wrong): (BTreeMap<&str, (u64, u64)>, _, _) = (BTreeMap::new(), 0, Vec::new());

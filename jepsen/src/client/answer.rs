@@ -1,8 +1,7 @@
-//! Answers of the API in the history's words.
+//! Converts API responses and errors to the history's `Answer` type, paired with the id of the replica that responded.
 //!
-//! A refusal was decided by the replicated log, and says where; an error says that nothing happened, or that this is unknown.
-//!
-//! Never here: sending.
+//! A refusal is decided by the replicated log and carries its revision. Any other error means either that the call had
+//! no effect or that its outcome is unknown.
 
 use anyhow::{Context as _, Result, ensure};
 use remuda_client::{Error, Outcome};
@@ -16,7 +15,7 @@ fn head(header: Option<&v1::ResponseHeader>) -> Result<(u64, u64)> {
     Ok((header.revision, header.served_by))
 }
 
-/// A lease.
+/// Converts the response to an acquire.
 pub(super) fn granted(answer: &v1::AcquireWorkerResponse) -> Result<(Answer, u64)> {
     let (_, node) = head(answer.header.as_ref())?;
     let lease = answer.lease.as_ref().context("an acquire was answered without a lease")?;
@@ -24,11 +23,11 @@ pub(super) fn granted(answer: &v1::AcquireWorkerResponse) -> Result<(Answer, u64
     Ok((Answer::Ok { revision: lease.granted_revision, effect }, node))
 }
 
-/// One renewal.
+/// Converts the response to a single renewal.
 pub(super) fn renewed(answer: &v1::RenewLeasesResponse) -> Result<(Answer, u64)> {
     let (revision, node) = head(answer.header.as_ref())?;
     let result = answer.results.first().context("a renewal without a result")?;
-    // A lease from before a restore waits for the word of its worker's agent. Nothing is written until then.
+    // A lease from before a restore gets no time until its worker's agent confirms it, and the renewal writes nothing.
     if result.granted == Some(prost_types::Duration::default()) {
         return Ok((Answer::Absent { reason: "UNCONFIRMED".to_owned() }, node));
     }
@@ -36,20 +35,20 @@ pub(super) fn renewed(answer: &v1::RenewLeasesResponse) -> Result<(Answer, u64)>
     if refused.is_empty() {
         return Ok((Answer::Ok { revision, effect: Effect::Done }, node));
     }
-    // A renewal's refusal names what superseded the lease in words only; a token is the number in them.
+    // A refused renewal names the superseding token only in its message, so extract the last long number from it.
     let superseded_by = result.detail.split(|letter: char| !letter.is_ascii_digit()).rfind(|part| part.len() > 12);
     let superseded_by = superseded_by.and_then(|part| part.parse().ok());
     Ok((Answer::Refused { revision: Some(revision), reason: refused.to_owned(), superseded_by }, node))
 }
 
-/// The begin of a return.
+/// Converts the response to a return.
 pub(super) fn returned(answer: &v1::ReturnWorkerResponse) -> Result<(Answer, u64)> {
     let (revision, node) = head(answer.header.as_ref())?;
     let return_id = last_number(&answer.return_name).context("a return without a number")?;
     Ok((Answer::Ok { revision, effect: Effect::Returned { return_id } }, node))
 }
 
-/// A worker.
+/// Converts the response to reading a worker.
 pub(super) fn seen(
     answer: &v1::GetWorkerResponse,
     condition: impl Fn(&str) -> Option<Condition>,
@@ -61,19 +60,19 @@ pub(super) fn seen(
     Ok((Answer::Ok { revision, effect: Effect::Seen { state, token: worker.token } }, node))
 }
 
-/// A session.
+/// Converts the response to opening an agent session.
 pub(super) fn opened(answer: &v1::OpenSessionResponse) -> Result<(Answer, u64)> {
     let (revision, node) = head(answer.header.as_ref())?;
     Ok((Answer::Ok { revision, effect: Effect::Opened { session: answer.session } }, node))
 }
 
-/// What was said to a report.
+/// Converts the response to a cleaning report.
 pub(super) fn judged(answer: &v1::ReportCleaningResponse) -> Result<(Answer, u64)> {
     let (revision, node) = head(answer.header.as_ref())?;
     Ok((Answer::Ok { revision, effect: Effect::Judged { accepted: answer.accepted } }, node))
 }
 
-/// What came instead of an answer.
+/// Classifies a failed call as refused, without effect or of unknown outcome.
 pub(super) fn failed(error: &Error) -> (Answer, u64) {
     let number = |fact: &str| error.fact(fact).and_then(|text| text.parse().ok());
     let (reason, node) = (error.reason().to_owned(), number("served_by").unwrap_or(0));
@@ -91,7 +90,8 @@ pub(super) fn failed(error: &Error) -> (Answer, u64) {
     (answer, node)
 }
 
-/// Where it was decided what a refusal says: the first answer's place, where it repeats that. None: the log did not refuse it.
+/// Returns the revision at which a refusal holds, which for a replayed refusal is that of the original. Returns `None`
+/// if the refusal did not come from the log.
 fn decided_at(number: impl Fn(&str) -> Option<u64>) -> Option<u64> {
     number("decided_revision").and_then(|_| number("revision"))
 }

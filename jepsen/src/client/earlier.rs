@@ -1,9 +1,7 @@
-//! Clients of an earlier release: its own `remuda run`, again and again, while replicas and agents are upgraded.
+//! Repeatedly runs an earlier release's `remuda run` while replicas and agents are being upgraded.
 //!
-//! Each is an acquire of the history whose answer only the command knows; its exit status says whether everything it asked for
-//! was done.
-//!
-//! Never here: the library under test.
+//! Each command is recorded as an acquire with an unknown outcome, because only the command sees the response. Its exit
+//! status shows whether it succeeded.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -19,12 +17,12 @@ use super::Load;
 use crate::cluster::POOL;
 use crate::history::RequestInfo;
 
-/// Between two commands.
+/// The pause between two commands.
 const PAUSE: Duration = Duration::from_millis(500);
-/// For a free worker, in seconds.
+/// How long each command waits for a free worker, in seconds.
 const WAIT: u64 = 10;
 
-/// Runs jobs by the command at `remuda` until the load is over.
+/// Runs jobs with the executable at `remuda` until the load is over.
 pub(crate) async fn call_by_command(load: Arc<Load>, remuda: PathBuf, endpoints: String) -> Result<()> {
     while !load.over.load(Ordering::Relaxed) {
         let process = load.processes.fetch_add(1, Ordering::Relaxed);

@@ -1,12 +1,12 @@
-//! Guests: each has an account of its own, which an operator removes while it is at work, and goes on calling. It calls one
-//! replica after the other, so that one that has not heard of the removal is soon asked.
+//! Guest clients, whose accounts are removed while they keep making calls.
+//!
+//! A guest cycles through the replicas, so it soon reaches one that has not yet learned of the removal.
 //!
 //! ```text
-//!   account made ─> calls, none refused for who it is ─> removed, which is answered ─> calls, none accepted
+//!   account created ─> calls, all authenticated ─> removal acknowledged ─> calls, none accepted
 //! ```
-//! Under which account each process called, and when that was removed, stands in the details.
-//!
-//! Never here: a judgment, see `access_ends`.
+//! The details record which account each process used and when it was removed. The `access_ends` checker verifies the
+//! results.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ use super::{Demand, Worker, limits};
 use crate::cluster::{account, trusted};
 use crate::details::Detail;
 
-/// For how long a guest has its account, and for how long it goes on without, in milliseconds.
+/// The range of time for which a guest calls before its account is removed, in milliseconds.
 const HAS: (u64, u64) = (100, 600);
 const LACKS: (u64, u64) = (300, 1_200);
 /// The longest pause between two calls, in microseconds.
@@ -30,7 +30,7 @@ impl Worker {
         let name = format!("guest-{}", self.load.processes.fetch_add(1, Ordering::Relaxed));
         let (token, request) = account(&name, v1::Role::Client);
         if self.client.ask_with(Patience::within(limits::CALL), request).await.is_err() {
-            // Nobody knows whether there is an account.
+            // It is unknown whether the account was created, so skip this guest.
             return Ok(());
         }
         let singles = self.repeats.singles().iter();
@@ -44,7 +44,7 @@ impl Worker {
         self.call_each(&own, LACKS).await?;
         (self.client, self.account) = (operator, None);
         self.begin_process()?;
-        // What the guest holds, or could not give back, would be missing to others until it runs out.
+        // Return the guest's leases as the operator, or their workers would be unavailable until the leases expire.
         for held in std::mem::take(&mut self.ended).into_iter().chain(self.held.take()) {
             self.give_back(held).await?;
         }
@@ -52,13 +52,13 @@ impl Worker {
         Ok(())
     }
 
-    /// An operator removes the account.
+    /// Removes the guest's account as an operator, and records when that was requested and acknowledged.
     async fn remove(&self, operator: &Client, name: String) -> Result<()> {
         let asked = self.load.recorder.now();
         let request = v1::RemoveAccountRequest { name: name.clone() };
         let revision = match operator.ask_with(Patience::within(limits::REMOVAL), request).await {
             Ok(answered) => answered.answer.header.map(|header| header.revision),
-            // An attempt that was not answered has done it.
+            // An earlier attempt, whose response was lost, removed the account.
             Err(error) if error.is("ACCOUNT_NOT_FOUND") => {
                 error.fact("decided_revision").and_then(|revision| revision.parse().ok())
             }
@@ -68,7 +68,7 @@ impl Worker {
         self.load.details.put(&Detail::Removed { account: name, asked, answered })
     }
 
-    /// Calls one replica after the other, for a time between these.
+    /// Calls the replicas in turn for a random duration within the given range of milliseconds.
     async fn call_each(&mut self, own: &[Client], (least, most): (u64, u64)) -> Result<()> {
         let until = Instant::now() + Duration::from_millis(self.stream.between(least, most));
         let first = self.stream.index(own.len());

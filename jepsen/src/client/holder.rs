@@ -1,6 +1,5 @@
-//! Holders whose leases are short and whose jobs are long: what they rely on is that a renewal is kept.
-//!
-//! Never here: whether a lease should have lasted, see `checker/details.rs`.
+//! Clients that run long jobs under short leases, and therefore depend on renewals taking effect. `checker/details.rs`
+//! verifies that they do.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -10,14 +9,14 @@ use anyhow::Result;
 use super::{Demand, Worker};
 use crate::cluster::POOL;
 
-/// For a free worker, in milliseconds.
+/// How long an acquire waits for a free worker, in milliseconds.
 const WAIT: u64 = 1_000;
-/// The shortest and the longest time to live, in seconds.
+/// The range of the lease's time to live, in seconds.
 const TTLS: (u64, u64) = (1, 3);
-/// Renewals within it: one or two may be lost.
+/// The number of renewals per time to live, which tolerates losing one or two.
 const RENEWALS: u32 = 4;
-/// The shortest and the longest time for which a worker is held, in milliseconds. A timed end is held back after an election, but
-/// never by more than 15 s: so a renewal that was not kept shows in the longer ones whatever happens meanwhile.
+/// The range of time for which a worker is held, in milliseconds. An election delays lease expiry by at most 15 s, so
+/// the longer holds expose an ignored renewal even during faults.
 const HOLDS: (u64, u64) = (4_000, 20_000);
 
 impl Worker {

@@ -1,19 +1,18 @@
-//! The workers' own hosts. Each remembers the highest token that it has worked for, and turns lower ones away. That is all
-//! that a resource can do by itself, and enough: the holder of a lease says so to its worker first.
+//! Simulates the workers' hosts as external resources that enforce fencing tokens.
 //!
-//! Each also looks whether its worker comes clean: the first work of a lease leaves a file where jobs may leave some, and
-//! the next lease must not find it.
+//! Each host remembers the highest token that it has seen and rejects lower ones. This suffices because a new holder
+//! contacts the host as soon as it has the lease.
+//!
+//! The hosts also detect missed cleanups. The first request under a lease leaves a file in the worker's directory,
+//! which the next lease must not find. A worker that is held for examination must still have its last job's file.
 //!
 //! ```text
-//!   holder ── token 5 ──> host: works, leaves work-of-5     work.jsonl: worker, token, job, taken, found
-//!   holder ── token 7 ──> host: 7 ≥ 5, works; work-of-5 is still there: found
-//!   zombie ── token 5 ──> host: 5 < 7, turned away
+//!   holder ── token 5 ──> host: accepts, leaves work-of-5     work.jsonl: worker, token, job, taken, found
+//!   holder ── token 7 ──> host: 7 ≥ 5, accepts; records that work-of-5 is still there
+//!   zombie ── token 5 ──> host: 5 < 7, rejects
 //! ```
 //!
-//! A worker that an operator holds for examination must still have what its last job left.
-//!
-//! Never here: what the registry thinks; whether a token was rightly taken or turned away, and whether what was found had
-//! to be gone, is judged later, by the log.
+//! The hosts only record what they see. The `resource` checker compares it with the log afterward.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -24,29 +23,29 @@ use std::sync::{Mutex, PoisonError};
 use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 
-/// What work leaves is named by this and its token.
+/// The name prefix of the marker file that a lease leaves. The token follows it.
 const LEFT: &str = "work-of-";
 
-/// One piece of work that was asked for.
+/// One request to a simulated host, as stored in `work.jsonl`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Work {
-    /// On this worker.
+    /// The worker whose host received the request.
     pub(crate) worker: String,
-    /// With this token.
+    /// The fencing token of the request.
     pub(crate) token: u64,
-    /// For this job.
+    /// The job that made the request.
     pub(crate) job: String,
-    /// It was done.
+    /// Whether the host accepted the token.
     pub(crate) taken: bool,
-    /// Older tokens whose work had left something that was still there as this lease's work began.
+    /// The tokens whose marker files were present at this lease's first request, or at the examination.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) found: Vec<u64>,
-    /// No work: the worker is held, and an operator looks for what the work of this token has left.
+    /// Whether this record is an operator's examination of a held worker rather than a job's request.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) examined: bool,
 }
 
-/// All hosts.
+/// The simulated hosts of all workers.
 pub(crate) struct Hosts {
     inner: Mutex<Inner>,
 }
@@ -63,17 +62,17 @@ impl Inner {
     }
 }
 
-/// What one host remembers.
+/// The state of one simulated host.
 #[derive(Default)]
 struct Host {
-    /// The highest token that it has worked for.
+    /// The highest token that the host has accepted.
     newest: u64,
-    /// Where its worker's jobs may leave something.
+    /// The directory in which the worker's jobs leave their marker files.
     folder: PathBuf,
 }
 
 impl Host {
-    /// The tokens whose work has left something that is still there.
+    /// Returns the tokens whose marker files exist.
     fn left(&self) -> io::Result<Vec<u64>> {
         let mut found = Vec::new();
         for entry in self.folder.read_dir()? {
@@ -83,7 +82,7 @@ impl Host {
         Ok(found)
     }
 
-    /// The first work of a lease.
+    /// Handles the first request of a lease: leaves its marker file, and returns the tokens of existing markers.
     fn begin(&mut self, token: u64) -> io::Result<Vec<u64>> {
         let found = self.left()?;
         self.newest = token;
@@ -93,15 +92,14 @@ impl Host {
 }
 
 impl Hosts {
-    /// Hosts that have not worked yet, by their workers, each with the folder in which its jobs may leave something; what
-    /// they are asked for goes to `path`.
+    /// Creates a host for each pair of worker name and job directory. Requests are recorded in the file at `path`.
     pub(crate) fn create(path: &Path, folders: impl IntoIterator<Item = (String, PathBuf)>) -> Result<Self> {
         let out = BufWriter::new(File::create(path)?);
         let hosts = folders.into_iter().map(|(worker, folder)| (worker, Host { folder, ..Host::default() })).collect();
         Ok(Self { inner: Mutex::new(Inner { hosts, out }) })
     }
 
-    /// Asks a worker's host to work; whether it does.
+    /// Presents a token to a worker's host, and returns `true` if the host accepts it.
     pub(crate) fn work(&self, worker: String, token: u64, job: &str) -> Result<bool> {
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
         let host = inner.hosts.get_mut(&worker).with_context(|| format!("{worker} has no host"))?;
@@ -111,7 +109,7 @@ impl Hosts {
         Ok(taken)
     }
 
-    /// Looks for what the work of this token has left; `None` where it was not done, or was not the last.
+    /// Lists the marker files on a held worker. Returns `None` unless `token` is the newest one that the host has seen.
     pub(crate) fn look(&self, worker: &str, token: u64) -> Result<Option<Work>> {
         let inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
         let host = inner.hosts.get(worker).with_context(|| format!("{worker} has no host"))?;
@@ -122,12 +120,12 @@ impl Hosts {
         Ok(Some(Work { worker, token, job, taken: true, found, examined: true }))
     }
 
-    /// Writes down what was found.
+    /// Appends a record to the file.
     pub(crate) fn note(&self, work: &Work) -> Result<()> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner).note(work)
     }
 
-    /// Everything said so far is in the file.
+    /// Flushes all records to the file.
     pub(crate) fn flush(&self) -> Result<()> {
         Ok(self.inner.lock().unwrap_or_else(PoisonError::into_inner).out.flush()?)
     }

@@ -1,7 +1,7 @@
-//! Holders that keep a worker for long. The library renews their leases in the background, through whatever becomes of the
-//! replicas meanwhile, as it does for a program that runs a job of an hour.
+//! Clients that hold a worker for a long time, as a program with a long job does.
 //!
-//! Never here: whether a lease should have lasted; judges know these jobs by their names.
+//! The client library renews their leases in the background, whatever happens to the replicas. Checkers recognize these
+//! jobs by their name prefix.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -14,13 +14,13 @@ use super::{HeldLease, Worker, answer};
 use crate::cluster::POOL;
 use crate::dump::bare;
 
-/// Their jobs' names begin with this.
+/// The name prefix of the jobs that these clients run.
 pub(crate) const KEPT: &str = "kept-";
-/// For a free worker, in milliseconds.
+/// How long an acquire waits for a free worker, in milliseconds.
 const WAIT: u64 = 2_000;
-/// The shortest and the longest time for which one is kept, in milliseconds.
+/// The range of time for which a worker is held, in milliseconds.
 const HOLDS: (u64, u64) = (10_000, 60_000);
-/// Between two looks whether the run is over.
+/// How often to check whether the run is over.
 const LOOK: Duration = Duration::from_millis(100);
 
 impl Worker {
@@ -45,7 +45,7 @@ impl Worker {
         let mut left = Duration::from_millis(self.stream.between(HOLDS.0, HOLDS.1));
         while !left.is_zero() && !self.load.over.load(Ordering::Relaxed) {
             if tokio::time::timeout(LOOK, lease.ended()).await.is_ok() {
-                // The cluster said so; whether it was right stands in its log.
+                // The cluster ended the lease. The `lineage` checker decides from the log whether that was correct.
                 self.remember(held);
                 return Ok(());
             }

@@ -1,6 +1,4 @@
-//! A client that reads all workers in small pages, and one of them by itself, and writes down how they were shown.
-//!
-//! Never here: whether they are so, see `checker/details.rs`.
+//! A client that lists workers in small pages, reads a single worker, and records the results for `checker/details.rs`.
 
 use anyhow::{Context as _, Result};
 use remuda_client::Patience;
@@ -11,11 +9,12 @@ use crate::cluster::POOL;
 use crate::details::{Detail, Shown, ShownWorker, ZONES, selector};
 use crate::dump::{bare, condition};
 
-/// Workers of a page: several pages for each list.
+/// The page size, small enough that each list has several pages.
 const PAGE: i32 = 7;
 
 impl Worker {
-    /// A list that breaks off shows nothing: its pages are gone with the replica that served them.
+    /// Lists the pool's workers and records them. A list that fails midway is discarded, because only the replica that
+    /// started it can continue it.
     pub(super) async fn list(&mut self) -> Result<()> {
         let zone = self.stream.chance(500).then(|| self.stream.index(ZONES.len()));
         let mut request = v1::ListWorkersRequest {

@@ -1,6 +1,4 @@
-//! Operators: each takes one of its workers out of use, leaves it there for a moment, and puts it back.
-//!
-//! Never here: storms, which are the nemesis'.
+//! Operator clients, each of which briefly takes one of its workers out of service and then restores it.
 
 use std::time::Duration;
 
@@ -14,22 +12,22 @@ use crate::details::Detail;
 use crate::dump::bare;
 use crate::generator::{OPERATORS, Role};
 
-/// Who orders.
+/// The actor name sent with operator actions.
 const ACTOR: &str = "operator";
-/// Orders to put a worker back before it is left to the end of the run, which does it for all.
+/// How many times to try restoring a worker. The end of the run restores any that remain.
 const TRIES: u32 = 5;
-/// The longest time out of use, in milliseconds: longer would leave clients without workers.
+/// The longest time that a worker stays out of service, in milliseconds. More would starve the other clients.
 const REST: u64 = 300;
-/// For a drain: some of the leases that are held for long end by it.
+/// The longest time that a drain stays in place, in milliseconds. This is long enough for drains to end some leases.
 const DRAIN: u64 = 1_500;
-/// Time after which a drain ends a lease, in milliseconds.
+/// The drain deadline, in milliseconds.
 const DEADLINE: i32 = 200;
-/// The reason of a drain at once, by which its answer is told from that of another drain.
+/// The reason attached to an immediate drain, which distinguishes its response from that of other drains.
 const NOW: &str = "now";
-/// What a worker is in Maintenance for that is held for examination.
+/// The maintenance reason of a worker that is held for examination.
 const HELD: &str = "HELD";
 
-/// An order.
+/// An operator action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Verb {
     Cordon,
@@ -41,7 +39,7 @@ enum Verb {
     Resume,
 }
 
-/// What was answered to an order: its revision, and the worker after it.
+/// The result of a successful operator action: its revision and the worker's new state.
 type Ordered = (u64, v1::Worker);
 
 impl Worker {
@@ -78,7 +76,7 @@ impl Worker {
         Ok(())
     }
 
-    /// The end that a drain was said to have, where no other order has followed it already.
+    /// Records a drain's deadline, unless another action has already replaced the drain.
     fn note_drain(&self, revision: u64, worker: &v1::Worker) -> Result<()> {
         let ours = worker.cordon.as_ref().filter(|cordon| cordon.actor == ACTOR && cordon.drain_deadline_ms > 0);
         let Some(cordon) = ours else { return Ok(()) };
@@ -89,7 +87,8 @@ impl Worker {
         })
     }
 
-    /// How a worker's latest return is said to have ended. After an order that is often not in the offer.
+    /// Records how the API says that a worker's latest return ended. After an operator action, the outcome is often not
+    /// Ready.
     async fn note_last_return(&self, name: &str) -> Result<()> {
         use v1::r#return::Result as Told;
         let ended = async {
@@ -110,21 +109,22 @@ impl Worker {
         self.load.details.put(&Detail::ReturnEnded { return_id, revision: ended.ended_revision, state })
     }
 
-    /// Looks on the host for what the job of this epoch has left, if the worker is held before and after that.
+    /// Records which marker files are on a held worker's host, provided that the worker was held throughout the check.
     async fn examine(&self, name: &str, epoch: u64) -> Result<()> {
         let Some(held) = self.held_since(name).await else { return Ok(()) };
         let Some(found) = self.load.hosts.look(&bare(name), epoch)? else { return Ok(()) };
         if self.held_since(name).await == Some(held) { self.load.hosts.note(&found) } else { Ok(()) }
     }
 
-    /// The revision since which a worker is held for examination.
+    /// Returns the revision at which a worker was put on hold, or `None` if it is not held or the read failed.
     async fn held_since(&self, name: &str) -> Option<u64> {
         let request = v1::GetWorkerRequest { name: name.to_owned(), read: None };
         let worker = self.client.ask_with(self.patience(), request).await.ok()?.answer.worker?;
         worker.maintenance.filter(|maintenance| maintenance.reason == HELD).map(|_| worker.revision)
     }
 
-    /// Whether it was answered with a success or a refusal, and not with an error; and what a success said.
+    /// Performs an operator action. Returns whether its outcome is definite (a success or a refusal), and the result if
+    /// it succeeded.
     async fn order(&mut self, verb: Verb, worker: &str) -> Result<(bool, Option<Ordered>)> {
         let name = match verb {
             Verb::Cordon => "cordon",

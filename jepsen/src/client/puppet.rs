@@ -1,16 +1,15 @@
-//! An agent that is a client of the harness. Its workers have no host, and are clean when it says so.
+//! A fake agent that deliberately sends stale cleaning reports. Its workers have no host, and are clean whenever it
+//! says so.
 //!
-//! A real agent reports late only by accident: when its host stands still, or the network does. This one always does. It opens a
-//! new session while a run is open, and reports under the run and the session that were replaced before it reports rightly, twice.
+//! A real agent reports late only if its host or the network stalls. This one opens a new session during every cleaning
+//! run, reports under the replaced run and session, and then sends the correct report twice.
 //!
 //! ```text
-//!   open ─> run 1 ─> open ─> run 2 ─> report run 1: refused ─> report run 2: accepted ─> again: the same ─> lease, return
+//!   open ─> run 1 ─> open ─> run 2 ─> report run 1: refused ─> report run 2: accepted ─> repeat: same result ─> lease, return
 //! ```
 //!
-//! At times it first reports that run 1 has failed. It also returns some workers with `do_not_reuse`, because it can replace a
-//! retired worker and a real agent cannot.
-//!
-//! Never here: what a real agent does.
+//! Sometimes it first reports that run 1 failed. It also returns some workers with `do_not_reuse`, because it can
+//! replace a retired worker and a real agent cannot.
 
 use anyhow::Result;
 use remuda_tests::guarantees::history::{Answer, Call, Condition};
@@ -21,17 +20,17 @@ use crate::cluster::{PUPPET_STEP, PUPPETS};
 use crate::dump::bare;
 use crate::history::RequestInfo;
 
-/// The agent's id.
+/// The fake agent's id.
 const AGENT: &str = "puppet-agent";
-/// One of so many cleanings fails at first.
+/// One in this many cleanings fails on its first attempt.
 const FAILS_EVERY: u64 = 3;
 /// One in this many workers is returned with `do_not_reuse` after its first lease.
 const DECLARES_EVERY: u64 = 4;
 
-/// What it remembers.
+/// The state of the fake agent.
 #[derive(Debug, Default)]
 pub(super) struct Puppet {
-    /// The number of its worker. One that is worn out is followed by the next.
+    /// The number in the current worker's name. It is incremented when that worker is retired.
     number: u64,
     incarnation: u64,
     cleanings: u64,
@@ -39,7 +38,7 @@ pub(super) struct Puppet {
 }
 
 impl Worker {
-    /// A part of its worker's life: from a cleaning to the next.
+    /// Takes the fake agent's worker through one cycle of cleaning, lease and return.
     pub(super) async fn play(&mut self) -> Result<()> {
         let worker = format!("pools/{PUPPETS}/workers/v-{}", self.puppet.number);
         if !self.open(AGENT, std::slice::from_ref(&worker)).await? {
@@ -73,7 +72,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Cleans a worker whose open run is known, by way of a new session and a new run.
+    /// Replaces the open run `old` by opening a new session, then sends stale and correct reports.
     async fn clean(&mut self, worker: &str, old: u64) -> Result<()> {
         let before = self.puppet.session;
         self.puppet.cleanings += 1;
@@ -91,7 +90,7 @@ impl Worker {
         self.report(AGENT, worker, (run, session), 2).await
     }
 
-    /// Opens the next session; whether that was answered.
+    /// Opens a new session. Returns `true` on success.
     pub(super) async fn open(&mut self, agent: &str, workers: &[String]) -> Result<bool> {
         self.puppet.incarnation += 1;
         let incarnation = self.puppet.incarnation;
@@ -123,7 +122,7 @@ impl Worker {
         Ok(answered.is_ok())
     }
 
-    /// Reports a run as clean, for the `attempt`th time.
+    /// Reports a cleaning run as clean. `attempt` is the attempt number to record in the history.
     pub(super) async fn report(&mut self, agent: &str, worker: &str, run: (u64, u64), attempt: u32) -> Result<()> {
         self.report_as(true, agent, worker, run, attempt).await
     }
@@ -148,7 +147,7 @@ impl Worker {
     }
 }
 
-/// The receipt of a cleaning whose step says that it is done. Where that was not `observed`, the worker is not clean.
+/// Builds a receipt with one completed step. Unless the step is `observed`, the worker does not count as clean.
 fn receipt(observed: bool) -> v1::CleaningReceipt {
     let step = v1::StepResult {
         name: PUPPET_STEP.into(),

@@ -1,6 +1,6 @@
-//! A client that cancels its acquires: before they arrive, or while they wait for a label that no worker has.
+//! A client that cancels its acquires, either before they arrive or while they wait for a label that no worker has.
 //!
-//! Never here: whether the waiter is gone then, see `checker/details.rs`.
+//! `checker/details.rs` verifies that the waiter is gone afterward.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -13,9 +13,9 @@ use super::Worker;
 use crate::cluster::POOL;
 use crate::details::Detail;
 
-/// How long the acquire would wait.
+/// How long the acquire waits unless it is cancelled.
 const WAIT: Duration = Duration::from_secs(2);
-/// The longest time until the cancel is sent, in milliseconds.
+/// The longest delay before the cancellation is sent, in milliseconds.
 const CANCEL_WITHIN: u64 = 100;
 
 impl Worker {
