@@ -48,7 +48,7 @@ pub(crate) fn run(words: &[&str], store: &Path, mutant: &str, limit: Duration) -
         .stdout(out.try_clone()?)
         .stderr(out)
         .spawn()
-        .context("cannot run setpriv, of util-linux")?;
+        .context("cannot run setpriv; install util-linux")?;
     while child.try_wait()?.is_none() {
         if began.elapsed() > limit {
             child.kill()?;

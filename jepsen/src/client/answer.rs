@@ -11,14 +11,14 @@ use remuda_wire::v1;
 use crate::dump::bare;
 
 fn head(header: Option<&v1::ResponseHeader>) -> Result<(u64, u64)> {
-    let header = header.context("an answer without a header")?;
+    let header = header.context("the response has no header")?;
     Ok((header.revision, header.served_by))
 }
 
 /// Converts the response to an acquire.
 pub(super) fn granted(answer: &v1::AcquireWorkerResponse) -> Result<(Answer, u64)> {
     let (_, node) = head(answer.header.as_ref())?;
-    let lease = answer.lease.as_ref().context("an acquire was answered without a lease")?;
+    let lease = answer.lease.as_ref().context("the acquire response has no lease")?;
     let effect = Effect::Granted { worker: bare(&lease.worker), epoch: lease.epoch };
     Ok((Answer::Ok { revision: lease.granted_revision, effect }, node))
 }
@@ -26,7 +26,7 @@ pub(super) fn granted(answer: &v1::AcquireWorkerResponse) -> Result<(Answer, u64
 /// Converts the response to a single renewal.
 pub(super) fn renewed(answer: &v1::RenewLeasesResponse) -> Result<(Answer, u64)> {
     let (revision, node) = head(answer.header.as_ref())?;
-    let result = answer.results.first().context("a renewal without a result")?;
+    let result = answer.results.first().context("the renewal response has no result")?;
     // A lease from before a restore gets no time until its worker's agent confirms it, and the renewal writes nothing.
     if result.granted == Some(prost_types::Duration::default()) {
         return Ok((Answer::Absent { reason: "UNCONFIRMED".to_owned() }, node));
@@ -44,7 +44,7 @@ pub(super) fn renewed(answer: &v1::RenewLeasesResponse) -> Result<(Answer, u64)>
 /// Converts the response to a return.
 pub(super) fn returned(answer: &v1::ReturnWorkerResponse) -> Result<(Answer, u64)> {
     let (revision, node) = head(answer.header.as_ref())?;
-    let return_id = last_number(&answer.return_name).context("a return without a number")?;
+    let return_id = last_number(&answer.return_name).context("the return's name does not end in an id")?;
     Ok((Answer::Ok { revision, effect: Effect::Returned { return_id } }, node))
 }
 
@@ -54,9 +54,9 @@ pub(super) fn seen(
     condition: impl Fn(&str) -> Option<Condition>,
 ) -> Result<(Answer, u64)> {
     let (revision, node) = head(answer.header.as_ref())?;
-    let worker = answer.worker.as_ref().context("a read without a worker")?;
-    let state = condition(worker.state().as_str_name()).context("a worker without a state")?;
-    ensure!(revision > 0, "a read at no revision");
+    let worker = answer.worker.as_ref().context("the read response has no worker")?;
+    let state = condition(worker.state().as_str_name()).context("the worker in the response has no state")?;
+    ensure!(revision > 0, "the read response has no revision");
     Ok((Answer::Ok { revision, effect: Effect::Seen { state, token: worker.token } }, node))
 }
 

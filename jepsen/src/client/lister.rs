@@ -27,7 +27,7 @@ impl Worker {
         let (mut revisions, mut workers) = (Vec::new(), Vec::new());
         loop {
             let Ok(answered) = self.client.ask_with(patience, request.clone()).await else { return Ok(()) };
-            revisions.push(answered.answer.header.context("an answer without a header")?.revision);
+            revisions.push(answered.answer.header.context("the response has no header")?.revision);
             workers.extend(answered.answer.workers.iter().map(shown).collect::<Result<Vec<_>>>()?);
             if answered.answer.next_page_token.is_empty() {
                 break;
@@ -43,8 +43,8 @@ impl Worker {
         let request = v1::GetWorkerRequest { name: self.stream.pick(&self.load.workers).clone(), read: None };
         let asked = self.load.recorder.now();
         let Ok(answered) = self.client.ask_with(self.patience(), request).await else { return Ok(()) };
-        let revisions = vec![answered.answer.header.context("an answer without a header")?.revision];
-        let workers = vec![shown(answered.answer.worker.as_ref().context("a read without a worker")?)?];
+        let revisions = vec![answered.answer.header.context("the response has no header")?.revision];
+        let workers = vec![shown(answered.answer.worker.as_ref().context("the read response has no worker")?)?];
         self.load.details.put(&Detail::Shown(Shown { asked, revisions, list: false, zone: None, workers }))
     }
 }
@@ -54,7 +54,7 @@ fn shown(worker: &v1::Worker) -> Result<ShownWorker> {
     let lease = worker.lease.as_ref();
     Ok(ShownWorker {
         name: bare(&worker.name),
-        state: condition(worker.state().as_str_name()).context("a worker without a state")?,
+        state: condition(worker.state().as_str_name()).context("the worker in the response has no state")?,
         entered: (worker.revision, worker.since_log_ms),
         token: worker.token,
         uses: worker.uses,

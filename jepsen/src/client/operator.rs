@@ -105,7 +105,7 @@ impl Worker {
             Told::Maintenance => Condition::Maintenance,
             Told::Lost => Condition::Lost,
         };
-        let return_id = answer::last_number(&ended.name).context("a return without a number")?;
+        let return_id = answer::last_number(&ended.name).context("the return's name does not end in an id")?;
         self.load.details.put(&Detail::ReturnEnded { return_id, revision: ended.ended_revision, state })
     }
 
@@ -180,7 +180,7 @@ fn done<T>(
     match answered {
         Ok(Answered { answer, attempt, .. }) => {
             let (header, worker) = parts(answer);
-            let ResponseHeader { revision, served_by, .. } = header.context("an answer without a header")?;
+            let ResponseHeader { revision, served_by, .. } = header.context("the response has no header")?;
             let ordered = worker.map(|worker| (revision, worker));
             Ok((Answer::Ok { revision, effect: Effect::Done }, served_by, attempt, ordered))
         }

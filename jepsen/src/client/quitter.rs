@@ -46,7 +46,7 @@ impl Worker {
             self.client.write_with(self.patience(), cancel).await
         };
         let (_, Ok(answered)) = tokio::join!(waits, cancels) else { return Ok(()) };
-        let revision = answered.answer.header.context("an answer without a header")?.revision;
+        let revision = answered.answer.header.context("the response has no header")?.revision;
         self.load.details.put(&Detail::Cancelled { job, revision })
     }
 }
