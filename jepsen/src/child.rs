@@ -56,13 +56,13 @@ pub(crate) fn run(words: &[&str], store: &Path, mutant: &str, limit: Duration) -
         std::thread::sleep(LOOK);
     }
     let seconds = began.elapsed().as_secs_f64();
-    let folder = folder(store)?;
+    let folder = find_run_directory(store)?;
     let results = folder.as_deref().map(results).transpose()?.flatten();
     Ok(RunOutcome { folder, results, seconds })
 }
 
 /// Finds the directory of the only run in `store`.
-fn folder(store: &Path) -> Result<Option<PathBuf>> {
+fn find_run_directory(store: &Path) -> Result<Option<PathBuf>> {
     for entry in std::fs::read_dir(store)? {
         let path = entry?.path();
         if path.join("test.json").is_file() {
