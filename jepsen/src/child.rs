@@ -10,9 +10,9 @@ use crate::checker::Results;
 
 /// The time after which a quick run is considered hung. It normally takes 90 s, plus up to four minutes on a slow
 /// machine and two more if the cluster does not recover.
-pub(crate) const QUICK_MAX: Duration = Duration::from_secs(450);
+pub(crate) const QUICK_RUN_TIMEOUT: Duration = Duration::from_secs(450);
 /// How often to check whether the run has finished.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The outcome of a run in a child process.
 pub(crate) struct RunOutcome {
@@ -28,7 +28,7 @@ pub(crate) struct RunOutcome {
 ///
 /// The directory `store` is emptied first and receives the run. `mutant` names the planted bug to enable, and is empty
 /// for none.
-pub(crate) fn run(words: &[&str], store: &Path, mutant: &str, limit: Duration) -> Result<RunOutcome> {
+pub(crate) fn run(args: &[&str], store: &Path, mutant: &str, limit: Duration) -> Result<RunOutcome> {
     // Remove the leftovers of an earlier, unfinished run.
     if store.exists() {
         std::fs::remove_dir_all(store)?;
@@ -40,7 +40,7 @@ pub(crate) fn run(words: &[&str], store: &Path, mutant: &str, limit: Duration) -
     let mut child = Command::new("setpriv")
         .args(["--pdeathsig", "KILL", "--"])
         .arg(std::env::current_exe()?)
-        .args(words)
+        .args(args)
         .arg("--store")
         .arg(store)
         .env("REMUDA_MUTANT", mutant)
@@ -53,7 +53,7 @@ pub(crate) fn run(words: &[&str], store: &Path, mutant: &str, limit: Duration) -
         if began.elapsed() > limit {
             child.kill()?;
         }
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
     let seconds = began.elapsed().as_secs_f64();
     let folder = find_run_directory(store)?;

@@ -46,9 +46,9 @@ use crate::generator::{Role, Wish, wish};
 use crate::history::{Recorder, RequestInfo, name};
 use crate::seed::Stream;
 use crate::trial::pool_of;
-pub(crate) use earlier::call_by_command;
+pub(crate) use earlier::run_cli_client;
 pub(crate) use hosts::{Hosts, Work};
-pub(crate) use keeper::KEPT;
+pub(crate) use keeper::KEEPER_JOB_PREFIX;
 pub(crate) use scenarios::ScenarioProgress;
 
 /// Timeouts and limits for client calls.
@@ -57,26 +57,26 @@ mod limits {
 
     /// The timeout for all attempts of a call. It covers an election; a longer one would only blur when the call took
     /// effect.
-    pub(super) const CALL: Duration = Duration::from_secs(3);
+    pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(3);
     /// The timeout for returning a long-held worker, which allows for a cluster restore.
-    pub(super) const KEEPER: Duration = Duration::from_secs(30);
+    pub(super) const KEEPER_TIMEOUT: Duration = Duration::from_secs(30);
     /// The timeout for removing an account, which allows for several elections.
-    pub(super) const REMOVAL: Duration = Duration::from_secs(10);
+    pub(super) const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
     /// The timeout for a client that sends each request only once. A leader that lost its quorum reports this within
     /// about a second.
-    pub(super) const ONE_ANSWER: Duration = Duration::from_secs(2);
+    pub(super) const SINGLE_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
     /// The timeout for single-replica clients, short enough that several calls fit into a partition of their replica.
-    pub(super) const SHORT: Duration = Duration::from_millis(400);
+    pub(super) const SHORT_TIMEOUT: Duration = Duration::from_millis(400);
     /// The factor by which single-replica clients pause longer than others. Their job is to be active during
     /// partitions, not to create load.
-    pub(super) const ASKER_PAUSES: u64 = 3;
+    pub(super) const SINGLE_REPLICA_PAUSE_FACTOR: u64 = 3;
     /// The pause factor for clients whose actions consist of many calls, such as listing all workers.
-    pub(super) const LONG_PAUSES: u64 = 20;
+    pub(super) const LONG_PAUSE_FACTOR: u64 = 20;
     /// The number of ended leases that a client keeps in order to replay their stale tokens.
-    pub(super) const REMEMBERED: usize = 4;
+    pub(super) const MAX_ENDED_LEASES: usize = 4;
     /// How many times a client polls a worker that it has returned. A return takes some tens of milliseconds.
-    pub(super) const LOOKS: u32 = 20;
-    pub(super) const BETWEEN_LOOKS: Duration = Duration::from_millis(20);
+    pub(super) const MAX_RETURN_POLLS: u32 = 20;
+    pub(super) const RETURN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 }
 
 /// The state shared by all simulated clients.
@@ -107,13 +107,13 @@ pub(crate) struct Load {
 
 impl Load {
     /// Records a retrying client's failed call if this run does not allow failures.
-    fn note_failure(&self, f: &str, reason: &str) -> Result<()> {
-        if self.planned { self.recorder.nemesis(FAILED, json!({ "call": f, "reason": reason })) } else { Ok(()) }
+    fn record_failure(&self, f: &str, reason: &str) -> Result<()> {
+        if self.planned { self.recorder.nemesis(FAILED_CALL, json!({ "call": f, "reason": reason })) } else { Ok(()) }
     }
 }
 
 /// The history operation that records a failed call during planned maintenance.
-pub(crate) const FAILED: &str = "failed-call";
+pub(crate) const FAILED_CALL: &str = "failed-call";
 
 /// A lease held by a simulated client.
 #[derive(Debug, Clone)]
@@ -141,7 +141,7 @@ impl HeldLease {
 
 /// The parameters of an acquire.
 #[derive(Debug, Clone, Copy)]
-struct Demand<'a> {
+struct AcquireParams<'a> {
     pool: &'a str,
     /// How long the acquire may wait for a worker, in milliseconds.
     wait_ms: u64,
@@ -151,7 +151,7 @@ struct Demand<'a> {
     team: Option<&'static str>,
 }
 
-impl Demand<'_> {
+impl AcquireParams<'_> {
     fn waiting(wait_ms: u64) -> Self {
         Self { pool: POOL, wait_ms, ttl: 0, team: None }
     }
@@ -180,33 +180,33 @@ struct Worker {
 pub(crate) async fn work(
     load: Arc<Load>,
     client: Client,
-    singles: Vec<Client>,
+    single_replica_clients: Vec<Client>,
     role: Role,
     stream: Stream,
 ) -> Result<()> {
     let process = load.processes.fetch_add(1, Ordering::Relaxed);
-    let pauses = match role {
-        Role::Asker(_) | Role::Reader(_) => limits::ASKER_PAUSES,
-        Role::Lister | Role::Puppet | Role::Tender | Role::Quitter => limits::LONG_PAUSES,
+    let pause_factor = match role {
+        Role::Asker(_) | Role::Reader(_) => limits::SINGLE_REPLICA_PAUSE_FACTOR,
+        Role::Lister | Role::Puppet | Role::Tender | Role::Quitter => limits::LONG_PAUSE_FACTOR,
         _ => 1,
     };
-    let most = u64::try_from(load.pause.as_micros()).context("a pause is short")? * pauses;
-    let (repeats, puppet) = (repeater::Repeats::new(process, singles), puppet::Puppet::default());
+    let max_pause_us = u64::try_from(load.pause.as_micros()).context("a pause is short")? * pause_factor;
+    let (repeats, puppet) = (repeater::Repeats::new(process, single_replica_clients), puppet::Puppet::default());
     let (held, ended, seen, account) = (None, Vec::new(), 0, None);
     let mut worker = Worker { load, client, role, stream, process, held, ended, seen, repeats, puppet, account };
     while !worker.load.over.load(Ordering::Relaxed) {
         let wish = wish(&mut worker.stream, role, worker.held.is_some(), !worker.ended.is_empty());
-        worker.fulfil(wish).await?;
-        tokio::time::sleep(Duration::from_micros(worker.stream.below(most.max(1)))).await;
+        worker.perform(wish).await?;
+        tokio::time::sleep(Duration::from_micros(worker.stream.below(max_pause_us.max(1)))).await;
     }
     if worker.held.is_some() {
-        worker.fulfil(Wish::Return).await?;
+        worker.perform(Wish::Return).await?;
     }
     Ok(())
 }
 
 impl Worker {
-    async fn fulfil(&mut self, wish: Wish) -> Result<()> {
+    async fn perform(&mut self, wish: Wish) -> Result<()> {
         let old = |ended: &[HeldLease], stream: &mut Stream| ended.get(stream.index(ended.len().max(1))).cloned();
         let own_ids = matches!(self.role, Role::Repeater | Role::Hasty(_));
         match wish {
@@ -215,18 +215,18 @@ impl Worker {
             Wish::Keep => self.keep().await,
             Wish::Hold => self.hold().await,
             Wish::List => self.list().await,
-            Wish::Quit => self.quit().await,
-            Wish::Play => self.play().await,
+            Wish::Quit => self.acquire_and_cancel().await,
+            Wish::Play => self.act_as_fake_agent().await,
             Wish::Tend => self.tend().await,
             Wish::Share(team) => self.share(team).await,
             Wish::Scenario(scenario) => self.run_scenario(scenario).await,
-            Wish::Visit => self.visit().await,
-            Wish::Acquire => self.acquire(Demand::waiting(0)).await,
-            Wish::Wait(millis) => self.acquire(Demand::waiting(millis)).await,
+            Wish::Visit => self.act_as_guest().await,
+            Wish::Acquire => self.acquire(AcquireParams::waiting(0)).await,
+            Wish::Wait(millis) => self.acquire(AcquireParams::waiting(millis)).await,
             Wish::Read => self.read().await,
             Wish::Forget => {
                 if let Some(held) = self.held.take() {
-                    self.remember(held);
+                    self.remember_ended_lease(held);
                 }
                 Ok(())
             }
@@ -236,20 +236,20 @@ impl Worker {
             },
             Wish::Return => match self.held.take() {
                 Some(held) if own_ids => self.return_under_an_id(held).await,
-                Some(held) => self.give_back(held).await,
+                Some(held) => self.return_lease(held).await,
                 None => Ok(()),
             },
             Wish::RenewStale => match old(&self.ended, &mut self.stream) {
                 Some(held) => {
-                    self.work_on(&held)?;
+                    self.use_host(&held)?;
                     self.renew(held, false).await.map(drop)
                 }
                 None => Ok(()),
             },
             Wish::ReturnStale => match old(&self.ended, &mut self.stream) {
                 Some(held) => {
-                    self.work_on(&held)?;
-                    self.give_back(held).await
+                    self.use_host(&held)?;
+                    self.return_lease(held).await
                 }
                 None => Ok(()),
             },
@@ -257,7 +257,7 @@ impl Worker {
     }
 
     /// Picks a random zone and priority for an acquire. Most acquires have neither.
-    fn wants(&mut self, demand: &Demand<'_>) -> (Option<usize>, u32) {
+    fn pick_zone_and_priority(&mut self, demand: &AcquireParams<'_>) -> (Option<usize>, u32) {
         if demand.pool != POOL {
             return (None, 0);
         }
@@ -267,14 +267,14 @@ impl Worker {
         (zone, u32::try_from(self.stream.below(steps.into())).unwrap_or(0))
     }
 
-    async fn acquire(&mut self, demand: Demand<'_>) -> Result<()> {
+    async fn acquire(&mut self, demand: AcquireParams<'_>) -> Result<()> {
         let job = format!("job-{}", self.load.jobs.fetch_add(1, Ordering::Relaxed));
         let job = demand.team.map_or_else(|| job.clone(), |team| in_turn::job(&job, team, true));
-        let (zone, priority) = self.wants(&demand);
+        let (zone, priority) = self.pick_zone_and_priority(&demand);
         if zone.is_some() || priority > 0 {
             self.load.details.put(&Detail::Wanted { job: job.clone(), zone, priority })?;
         }
-        let Demand { pool, wait_ms, ttl, team } = demand;
+        let AcquireParams { pool, wait_ms, ttl, team } = demand;
         // The model has no teams, so it must not check the order in which their jobs are served.
         let call =
             Call::Acquire { pool: pool.into(), job: job.clone(), wait_ms, any: zone.is_none() && team.is_none() };
@@ -303,32 +303,32 @@ impl Worker {
             let lease = answered.answer.lease.context("it was granted")?;
             // After a retry or a wait, the response shows only the remaining time, so the exact TTL cannot be checked.
             let exact = answered.attempt == 1 && wait_ms == 0;
-            self.note_grant(&lease, if exact { u64::from(ttl) * 1_000 } else { 0 })?;
+            self.record_grant(&lease, if exact { u64::from(ttl) * 1_000 } else { 0 })?;
             let held = HeldLease { worker: lease.worker, job, epoch: *epoch, secret: *secret.bytes() };
-            self.work_on(&held)?;
+            self.use_host(&held)?;
             self.held = Some(held);
             self.complete(&call, node, answer, 1)?;
             // A grant to a waiter must be claimed by renewing it. If the acquire did not have to wait, this is an
             // ordinary renewal.
-            return if wait_ms > 0 { self.fulfil_renewal().await } else { Ok(()) };
+            return if wait_ms > 0 { self.renew_held_lease().await } else { Ok(()) };
         }
         self.complete(&call, node, answer, 1)
     }
 
-    async fn fulfil_renewal(&mut self) -> Result<()> {
+    async fn renew_held_lease(&mut self) -> Result<()> {
         match self.held.clone() {
             Some(held) => self.renew(held, true).await.map(drop),
             None => Ok(()),
         }
     }
 
-    fn note_grant(&self, lease: &v1::Lease, ttl: u64) -> Result<()> {
+    fn record_grant(&self, lease: &v1::Lease, ttl: u64) -> Result<()> {
         let (worker, epoch) = (bare(&lease.worker), lease.epoch);
         let (revision, until) = (lease.granted_revision, lease.deadline_ms);
         self.load.details.put(&Detail::Granted { worker, epoch, revision, until, ttl })
     }
 
-    fn note_renewal(&self, answer: &v1::RenewLeasesResponse) -> Result<()> {
+    fn record_renewal(&self, answer: &v1::RenewLeasesResponse) -> Result<()> {
         let (Some(header), Some(result)) = (&answer.header, answer.results.first()) else { return Ok(()) };
         let Some(granted) = result.granted.filter(|_| result.refused.is_empty()) else { return Ok(()) };
         let lasts = u64::try_from(Duration::try_from(granted)?.as_millis())?;
@@ -346,16 +346,16 @@ impl Worker {
         let patience = self.patience().with_effect();
         let (answer, node) = match self.client.ask_with(patience, request).await {
             Ok(answered) => {
-                self.note_renewal(&answered.answer)?;
+                self.record_renewal(&answered.answer)?;
                 answer::renewed(&answered.answer)?
             }
             Err(error) => answer::failed(&error),
         };
         if live && matches!(answer, Answer::Refused { .. }) {
             self.held = None;
-            self.remember(held);
+            self.remember_ended_lease(held);
         } else if live && matches!(answer, Answer::Ok { .. }) {
-            self.work_on(&held)?;
+            self.use_host(&held)?;
         }
         let renewed = matches!(answer, Answer::Ok { .. });
         self.complete(&call, node, answer, 1)?;
@@ -364,17 +364,17 @@ impl Worker {
 
     /// Presents the lease's token to the worker's simulated host. Does nothing for workers outside the main pool, which
     /// have no such host.
-    fn work_on(&self, held: &HeldLease) -> Result<()> {
+    fn use_host(&self, held: &HeldLease) -> Result<()> {
         if pool_of(&held.worker) != POOL {
             return Ok(());
         }
         self.load.hosts.work(bare(&held.worker), held.epoch, &held.job).map(drop)
     }
 
-    async fn give_back(&mut self, held: HeldLease) -> Result<()> {
+    async fn return_lease(&mut self, held: HeldLease) -> Result<()> {
         let worker = held.worker.clone();
         let begun = matches!(self.return_with_outcome(held, v1::JobOutcome::Success).await?, Answer::Ok { .. });
-        if begun && self.role == Role::Follower { self.follow(&worker).await } else { Ok(()) }
+        if begun && self.role == Role::Follower { self.poll_until_cleaned(&worker).await } else { Ok(()) }
     }
 
     /// Returns a worker, records the call, and returns the response.
@@ -388,16 +388,16 @@ impl Worker {
             Ok(answered) => answer::returned(&answered.answer)?,
             Err(error) => answer::failed(error),
         };
-        self.remember(held);
+        self.remember_ended_lease(held);
         self.complete(&call, node, answer.clone(), attempt)?;
         Ok(answer)
     }
 
     /// Polls a returned worker until it leaves the Cleaning state.
-    async fn follow(&mut self, worker: &str) -> Result<()> {
-        for _ in 0..limits::LOOKS {
-            tokio::time::sleep(limits::BETWEEN_LOOKS).await;
-            if self.look_at(worker.to_owned()).await? != Some(Condition::Cleaning) {
+    async fn poll_until_cleaned(&mut self, worker: &str) -> Result<()> {
+        for _ in 0..limits::MAX_RETURN_POLLS {
+            tokio::time::sleep(limits::RETURN_POLL_INTERVAL).await;
+            if self.read_state(worker.to_owned()).await? != Some(Condition::Cleaning) {
                 break;
             }
         }
@@ -406,16 +406,16 @@ impl Worker {
 
     async fn read(&mut self) -> Result<()> {
         let name = self.stream.pick(&self.load.workers).clone();
-        self.look_at(name).await.map(drop)
+        self.read_state(name).await.map(drop)
     }
 
     /// Reads a worker's state. Returns `None` if the read failed.
-    async fn look_at(&mut self, name: String) -> Result<Option<Condition>> {
-        Ok(self.see(name).await?.map(|(state, _)| state))
+    async fn read_state(&mut self, name: String) -> Result<Option<Condition>> {
+        Ok(self.read_state_and_token(name).await?.map(|(state, _)| state))
     }
 
     /// Reads a worker's state and newest token. Returns `None` if the read failed.
-    async fn see(&mut self, name: String) -> Result<Option<(Condition, u64)>> {
+    async fn read_state_and_token(&mut self, name: String) -> Result<Option<(Condition, u64)>> {
         let stale = matches!(self.role, Role::Reader(_)) || (self.role == Role::Guest && self.stream.chance(300));
         let call = Call::Read { worker: bare(&name), stale };
         let consistency = v1::Consistency::Stale.into();
@@ -435,18 +435,18 @@ impl Worker {
         Ok(found)
     }
 
-    fn remember(&mut self, held: HeldLease) {
+    fn remember_ended_lease(&mut self, held: HeldLease) {
         self.ended.retain(|ended| ended.epoch != held.epoch);
         self.ended.push(held);
-        if self.ended.len() > limits::REMEMBERED {
+        if self.ended.len() > limits::MAX_ENDED_LEASES {
             self.ended.remove(0);
         }
     }
 
     fn patience(&self) -> Patience {
         match self.role {
-            Role::Hasty(_) => Patience::once(limits::ONE_ANSWER),
-            Role::Asker(_) | Role::Reader(_) | Role::Guest => Patience::within(limits::SHORT),
+            Role::Hasty(_) => Patience::once(limits::SINGLE_ATTEMPT_TIMEOUT),
+            Role::Asker(_) | Role::Reader(_) | Role::Guest => Patience::within(limits::SHORT_TIMEOUT),
             Role::Patient
             | Role::Crowd
             | Role::Repeater
@@ -457,17 +457,17 @@ impl Worker {
             | Role::Tender
             | Role::Sharer(_)
             | Role::Scenario(_)
-            | Role::Puppet => Patience::within(limits::CALL),
+            | Role::Puppet => Patience::within(limits::CALL_TIMEOUT),
             // Switch to another replica quickly, or the short lease may expire.
-            Role::Holder => Patience { total: limits::CALL, attempt: limits::SHORT, ..Patience::default() },
-            Role::Keeper => Patience::within(limits::KEEPER),
+            Role::Holder => Patience { total: limits::CALL_TIMEOUT, attempt: limits::SHORT_TIMEOUT, ..Patience::default() },
+            Role::Keeper => Patience::within(limits::KEEPER_TIMEOUT),
         }
     }
 
     fn waiting(&self, wait: Duration) -> Patience {
         match self.role {
-            Role::Hasty(_) => Patience::once(wait + limits::ONE_ANSWER),
-            Role::Asker(_) | Role::Reader(_) | Role::Guest => Patience::within(wait + limits::SHORT),
+            Role::Hasty(_) => Patience::once(wait + limits::SINGLE_ATTEMPT_TIMEOUT),
+            Role::Asker(_) | Role::Reader(_) | Role::Guest => Patience::within(wait + limits::SHORT_TIMEOUT),
             Role::Patient
             | Role::Crowd
             | Role::Repeater
@@ -498,7 +498,7 @@ impl Worker {
         if let Answer::Absent { reason } | Answer::Unknown { reason } = &answer
             && matches!(self.role, Role::Patient | Role::Crowd | Role::Follower | Role::Operator(_) | Role::Keeper)
         {
-            self.load.note_failure(name(call), reason)?;
+            self.load.record_failure(name(call), reason)?;
         }
         if matches!(answer, Answer::Unknown { .. }) {
             self.held = None;

@@ -141,7 +141,7 @@ fn one(bug: &Bug, seed: u64, remuda: &Path, options: &Options, version: &str) ->
     });
     words.extend(["--seed", &seed_word, "--remuda", remuda]);
     // After a restore leases may last ten minutes.
-    let limit = if options.full || !bug.faults.is_empty() { child::QUICK_MAX * 4 } else { child::QUICK_MAX };
+    let limit = if options.full || !bug.faults.is_empty() { child::QUICK_RUN_TIMEOUT * 4 } else { child::QUICK_RUN_TIMEOUT };
     let ran = child::run(&words, &store, mutant, limit)?;
     let acted = ran.folder.as_deref().map_or(Ok(false), |run| acted(run, &bug.name))?;
     let (results, seconds) = (ran.results, ran.seconds);

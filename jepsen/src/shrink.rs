@@ -72,7 +72,7 @@ fn broken(options: &Options, kept: &StoredOptions, schedule: &[PlannedFault], ju
     std::fs::write(&file, serde_json::to_vec(schedule)?)?;
     let (run, file) = (text(&options.run)?, text(&file)?);
     let planned: u64 = schedule.iter().map(|planned| planned.lasts + planned.quiet).sum();
-    let limit = child::QUICK_MAX + Duration::from_millis(planned * 2);
+    let limit = child::QUICK_RUN_TIMEOUT + Duration::from_millis(planned * 2);
     let ran = child::run(&["replay", run, "--schedule", file], &options.store.join("run"), &kept.mutant, limit)?;
     let findings = ran.results.iter().flat_map(|results| &results.findings);
     let mut broken = findings.filter(|finding| finding.validity == Validity::Invalid);

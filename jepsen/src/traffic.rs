@@ -11,7 +11,7 @@ use remuda_client::Client;
 use remuda_tests::guarantees::in_turn::TEAMS;
 use tokio::task::JoinSet;
 
-use crate::client::{Hosts, Load, ScenarioProgress, call_by_command, work};
+use crate::client::{Hosts, Load, ScenarioProgress, run_cli_client, work};
 use crate::cluster::Cluster;
 use crate::details::Details;
 use crate::dump::bare;
@@ -90,7 +90,7 @@ impl Traffic {
         });
         let mut clients = JoinSet::new();
         if let Some(remuda) = &options.earlier {
-            clients.spawn(call_by_command(Arc::clone(&load), remuda.clone(), cluster.endpoints()));
+            clients.spawn(run_cli_client(Arc::clone(&load), remuda.clone(), cluster.endpoints()));
         }
         // A cluster that is restored is judged by what it keeps of the one before, of which the others say nothing.
         let restored = options.has(Family::Restore);

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::RunStats;
-use crate::client::FAILED;
+use crate::client::FAILED_CALL;
 use crate::dump::{Dump, Logs};
 use crate::history::{Kind, Line, Process};
 use crate::store::{Endings, Test};
@@ -108,7 +108,7 @@ fn count_effects(lines: &[Line]) -> BTreeMap<String, u64> {
 /// Describes the calls that failed during planned maintenance. `WAITER_EXPIRED` is not a failure: it is how a retried
 /// acquire learns that no worker became free in time.
 fn failed_calls(lines: &[Line]) -> impl Iterator<Item = String> {
-    let failed = lines.iter().filter(|line| line.f == FAILED && line.value["reason"] != "WAITER_EXPIRED");
+    let failed = lines.iter().filter(|line| line.f == FAILED_CALL && line.value["reason"] != "WAITER_EXPIRED");
     failed.map(|line| format!("a {} failed in a planned step: {}", line.value["call"], line.value["reason"]))
 }
 
@@ -120,7 +120,7 @@ mod tests {
     fn expired_waiter_is_not_a_failed_call() {
         let line = |reason: &str| -> Line {
             let value = serde_json::json!({ "call": "acquire", "reason": reason });
-            let line = serde_json::json!({ "index": 1, "time": 2, "type": "info", "process": "nemesis", "f": FAILED, "value": value });
+            let line = serde_json::json!({ "index": 1, "time": 2, "type": "info", "process": "nemesis", "f": FAILED_CALL, "value": value });
             serde_json::from_value(line).unwrap()
         };
         let failed: Vec<_> = failed_calls(&[line("WAITER_EXPIRED"), line("NO_LEADER")]).collect();

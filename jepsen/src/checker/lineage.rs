@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use remuda_tests::guarantees::history::{Answer, Call, Condition, Event, Op};
 
-use crate::client::KEPT;
+use crate::client::KEEPER_JOB_PREFIX;
 use crate::dump::Logs;
 use crate::store::{InheritedWorker, Succession};
 use crate::verdict::Finding;
@@ -216,7 +216,7 @@ impl Lineage<'_> {
                 .find(|event| event.from == Some(Condition::Busy) && event.to != Some(Condition::Busy));
             let agent_knows =
                 before.get(worker.as_str()).and_then(|known| known.lease).is_some_and(|known| known.0 == *epoch);
-            let holder_knows = job.starts_with(KEPT) && !returned.contains(&(worker.as_str(), *epoch));
+            let holder_knows = job.starts_with(KEEPER_JOB_PREFIX) && !returned.contains(&(worker.as_str(), *epoch));
             match ended {
                 Some(event) if agent_knows && holder_knows && !is_deliberate_end(event) => violations.push(format!(
                     "{:?} {worker}: the lease of {job} ended by {}, though its holder and the agent both knew it",

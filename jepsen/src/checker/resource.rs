@@ -21,23 +21,23 @@ pub(super) fn judge(work: &[Work], events: &[Event]) -> Finding {
     let granted = events.iter().filter(|event| event.to == Some(Condition::Busy));
     let leases: BTreeMap<(&str, u64), (u64, &str)> =
         granted.map(|event| ((event.worker.as_str(), event.epoch), (event.revision, event.job.as_str()))).collect();
-    let given_back = events.iter().filter(|event| event.kind == "WorkerReturning" && event.cause == "Returned");
-    let given_back: BTreeSet<(&str, u64)> = given_back.map(|event| (event.worker.as_str(), event.epoch)).collect();
+    let returned_leases = events.iter().filter(|event| event.kind == "WorkerReturning" && event.cause == "Returned");
+    let returned_leases: BTreeSet<(&str, u64)> = returned_leases.map(|event| (event.worker.as_str(), event.epoch)).collect();
     let mut newest: BTreeMap<&str, u64> = BTreeMap::new();
-    let (mut wrong, mut turned_away) = (Vec::new(), 0);
+    let (mut violations, mut rejected) = (Vec::new(), 0);
     for Work { worker, token, job, taken, found, examined } in work {
         if *examined {
             if !found.contains(token) {
-                wrong.push(format!("{worker}: held, and what the work of token {token} had left is gone: {found:?}"));
+                violations.push(format!("{worker}: held, and what the work of token {token} had left is gone: {found:?}"));
             }
             continue;
         }
         let lease = leases.get(&(worker.as_str(), *token));
         if lease.is_none_or(|(_, holder)| holder != job) {
-            wrong.push(format!("{worker}: {job} worked with token {token}, which the log gives to {lease:?}"));
+            violations.push(format!("{worker}: {job} worked with token {token}, which the log gives to {lease:?}"));
         }
-        for older in found.iter().filter(|older| given_back.contains(&(worker.as_str(), **older))) {
-            wrong
+        for older in found.iter().filter(|older| returned_leases.contains(&(worker.as_str(), **older))) {
+            violations
                 .push(format!("{worker}: {job} got it with token {token} and what the work of token {older} had left"));
         }
         let before = newest.entry(worker).or_default();
@@ -45,17 +45,17 @@ pub(super) fn judge(work: &[Work], events: &[Event]) -> Finding {
             *before = *token;
             continue;
         }
-        turned_away += 1;
+        rejected += 1;
         let by = leases.get(&(worker.as_str(), *before));
         if lease.is_some_and(|lease| by.is_none_or(|by| by.0 <= lease.0)) {
-            wrong.push(format!(
+            violations.push(format!(
                 "{worker}: {job} was turned away with token {token} for {before}, which is no later lease"
             ));
         }
     }
     let missing =
-        if turned_away == 0 { vec!["no holder was turned away: no old token was tried".to_owned()] } else { vec![] };
-    Finding::new("resource", work.len() as u64, wrong, missing)
+        if rejected == 0 { vec!["no holder was turned away: no old token was tried".to_owned()] } else { vec![] };
+    Finding::new("resource", work.len() as u64, violations, missing)
 }
 
 #[cfg(test)]
@@ -73,22 +73,22 @@ mod tests {
     }
 
     #[test]
-    fn an_old_token_that_is_turned_away_is_as_it_must_be() {
+    fn accepts_host_rejecting_a_stale_token() {
         let events = [lease(3, 5, "a"), lease(9, 7, "b")];
-        let asked = [work(5, "a", true), work(7, "b", true), work(5, "a", false)];
-        assert_eq!(judge(&asked, &events).validity, Validity::Valid);
-        assert_eq!(judge(&asked[..2], &events).validity, Validity::Unknown, "no old token was tried");
+        let requests = [work(5, "a", true), work(7, "b", true), work(5, "a", false)];
+        assert_eq!(judge(&requests, &events).validity, Validity::Valid);
+        assert_eq!(judge(&requests[..2], &events).validity, Validity::Unknown, "no old token was tried");
     }
 
     #[test]
-    fn a_token_of_nobodys_or_of_two_is_rejected() {
+    fn rejects_unknown_or_shared_token() {
         let events = [lease(3, 5, "a"), lease(9, 7, "b")];
         assert_eq!(judge(&[work(6, "a", true)], &events).validity, Validity::Invalid);
         assert_eq!(judge(&[work(7, "b", true), work(7, "a", true)], &events).validity, Validity::Invalid);
     }
 
     #[test]
-    fn a_later_lease_that_is_turned_away_is_rejected() {
+    fn rejects_host_refusing_a_newer_lease() {
         let events = [lease(3, 7, "a"), lease(9, 5, "b")];
         assert_eq!(judge(&[work(7, "a", true), work(5, "b", false)], &events).validity, Validity::Invalid);
     }
@@ -97,13 +97,13 @@ mod tests {
     fn a_held_worker_that_was_cleaned_is_rejected() {
         let events = [lease(3, 5, "a"), lease(9, 7, "b")];
         let examined = |found| Work { found, examined: true, ..work(7, "", true) };
-        let asked = |found| [work(5, "a", true), work(7, "b", true), examined(found), work(5, "a", false)];
-        assert_eq!(judge(&asked(vec![7]), &events).validity, Validity::Valid);
-        assert_eq!(judge(&asked(vec![]), &events).validity, Validity::Invalid);
+        let requests = |found| [work(5, "a", true), work(7, "b", true), examined(found), work(5, "a", false)];
+        assert_eq!(judge(&requests(vec![7]), &events).validity, Validity::Valid);
+        assert_eq!(judge(&requests(vec![]), &events).validity, Validity::Invalid);
     }
 
     #[test]
-    fn a_worker_that_comes_dirty_is_rejected_if_it_was_given_back() {
+    fn rejects_leftovers_from_a_returned_lease() {
         let returned = |epoch, cause: &str| Event {
             kind: "WorkerReturning".into(),
             cause: cause.into(),
@@ -111,9 +111,9 @@ mod tests {
             ..lease(6, epoch, "a")
         };
         let second = Work { found: vec![5], ..work(7, "b", true) };
-        let asked = [work(5, "a", true), second, work(5, "a", false)];
+        let requests = [work(5, "a", true), second, work(5, "a", false)];
         let events = |cause| [lease(3, 5, "a"), returned(5, cause), lease(9, 7, "b")];
-        assert_eq!(judge(&asked, &events("Returned")).validity, Validity::Invalid);
-        assert_eq!(judge(&asked, &events("Expired")).validity, Validity::Valid, "its work may have come later");
+        assert_eq!(judge(&requests, &events("Returned")).validity, Validity::Invalid);
+        assert_eq!(judge(&requests, &events("Expired")).validity, Validity::Valid, "its work may have come later");
     }
 }

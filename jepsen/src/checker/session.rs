@@ -12,18 +12,18 @@ use crate::verdict::Finding;
 /// Checks all stale reads. Returns `None` if the run has none.
 pub(super) fn judge(ops: &[Op]) -> Option<Finding> {
     let stale = ops.iter().filter(|op| matches!(op.call, Call::Read { stale: true, .. }));
-    let (mut newest, mut judged, mut wrong): (BTreeMap<&str, (u64, u64)>, _, _) = (BTreeMap::new(), 0, Vec::new());
+    let (mut newest, mut checked, mut violations): (BTreeMap<&str, (u64, u64)>, _, _) = (BTreeMap::new(), 0, Vec::new());
     for op in stale {
         let Some((revision, _)) = op.success() else { continue };
-        judged += 1;
+        checked += 1;
         let (before, first) = newest.entry(&op.process).or_default();
         if revision < *before {
-            wrong.push(format!("op {}: read at {revision}, though op {first} had read at {before}", op.id));
+            violations.push(format!("op {}: read at {revision}, though op {first} had read at {before}", op.id));
         } else {
             (*before, *first) = (revision, op.id);
         }
     }
-    (judged > 0).then(|| Finding::new("session", judged, wrong, Vec::new()))
+    (checked > 0).then(|| Finding::new("session", checked, violations, Vec::new()))
 }
 
 #[cfg(test)]
@@ -49,7 +49,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_that_goes_back_is_rejected_and_two_may_differ() {
+    fn reads_must_be_monotonic_per_client() {
         let good = [read(1, "a", 5, true), read(2, "b", 3, true), read(3, "a", 5, true)];
         assert_eq!(judge(&good).unwrap().validity, Validity::Valid);
         assert_eq!(judge(&[read(1, "a", 5, true), read(2, "a", 4, true)]).unwrap().validity, Validity::Invalid);

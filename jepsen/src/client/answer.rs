@@ -10,14 +10,14 @@ use remuda_wire::v1;
 
 use crate::dump::bare;
 
-fn head(header: Option<&v1::ResponseHeader>) -> Result<(u64, u64)> {
+fn revision_and_replica(header: Option<&v1::ResponseHeader>) -> Result<(u64, u64)> {
     let header = header.context("the response has no header")?;
     Ok((header.revision, header.served_by))
 }
 
 /// Converts the response to an acquire.
 pub(super) fn granted(answer: &v1::AcquireWorkerResponse) -> Result<(Answer, u64)> {
-    let (_, node) = head(answer.header.as_ref())?;
+    let (_, node) = revision_and_replica(answer.header.as_ref())?;
     let lease = answer.lease.as_ref().context("the acquire response has no lease")?;
     let effect = Effect::Granted { worker: bare(&lease.worker), epoch: lease.epoch };
     Ok((Answer::Ok { revision: lease.granted_revision, effect }, node))
@@ -25,7 +25,7 @@ pub(super) fn granted(answer: &v1::AcquireWorkerResponse) -> Result<(Answer, u64
 
 /// Converts the response to a single renewal.
 pub(super) fn renewed(answer: &v1::RenewLeasesResponse) -> Result<(Answer, u64)> {
-    let (revision, node) = head(answer.header.as_ref())?;
+    let (revision, node) = revision_and_replica(answer.header.as_ref())?;
     let result = answer.results.first().context("the renewal response has no result")?;
     // A lease from before a restore gets no time until its worker's agent confirms it, and the renewal writes nothing.
     if result.granted == Some(prost_types::Duration::default()) {
@@ -36,14 +36,14 @@ pub(super) fn renewed(answer: &v1::RenewLeasesResponse) -> Result<(Answer, u64)>
         return Ok((Answer::Ok { revision, effect: Effect::Done }, node));
     }
     // A refused renewal names the superseding token only in its message, so extract the last long number from it.
-    let superseded_by = result.detail.split(|letter: char| !letter.is_ascii_digit()).rfind(|part| part.len() > 12);
+    let superseded_by = result.detail.split(|character: char| !character.is_ascii_digit()).rfind(|part| part.len() > 12);
     let superseded_by = superseded_by.and_then(|part| part.parse().ok());
     Ok((Answer::Refused { revision: Some(revision), reason: refused.to_owned(), superseded_by }, node))
 }
 
 /// Converts the response to a return.
 pub(super) fn returned(answer: &v1::ReturnWorkerResponse) -> Result<(Answer, u64)> {
-    let (revision, node) = head(answer.header.as_ref())?;
+    let (revision, node) = revision_and_replica(answer.header.as_ref())?;
     let return_id = last_number(&answer.return_name).context("the return's name does not end in an id")?;
     Ok((Answer::Ok { revision, effect: Effect::Returned { return_id } }, node))
 }
@@ -53,7 +53,7 @@ pub(super) fn seen(
     answer: &v1::GetWorkerResponse,
     condition: impl Fn(&str) -> Option<Condition>,
 ) -> Result<(Answer, u64)> {
-    let (revision, node) = head(answer.header.as_ref())?;
+    let (revision, node) = revision_and_replica(answer.header.as_ref())?;
     let worker = answer.worker.as_ref().context("the read response has no worker")?;
     let state = condition(worker.state().as_str_name()).context("the worker in the response has no state")?;
     ensure!(revision > 0, "the read response has no revision");
@@ -62,13 +62,13 @@ pub(super) fn seen(
 
 /// Converts the response to opening an agent session.
 pub(super) fn opened(answer: &v1::OpenSessionResponse) -> Result<(Answer, u64)> {
-    let (revision, node) = head(answer.header.as_ref())?;
+    let (revision, node) = revision_and_replica(answer.header.as_ref())?;
     Ok((Answer::Ok { revision, effect: Effect::Opened { session: answer.session } }, node))
 }
 
 /// Converts the response to a cleaning report.
-pub(super) fn judged(answer: &v1::ReportCleaningResponse) -> Result<(Answer, u64)> {
-    let (revision, node) = head(answer.header.as_ref())?;
+pub(super) fn reported(answer: &v1::ReportCleaningResponse) -> Result<(Answer, u64)> {
+    let (revision, node) = revision_and_replica(answer.header.as_ref())?;
     Ok((Answer::Ok { revision, effect: Effect::Judged { accepted: answer.accepted } }, node))
 }
 
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_renewal_that_waits_for_an_agent_has_changed_nothing() {
+    fn unconfirmed_renewal_has_no_effect() {
         let renewal = |seconds| {
             let granted = Some(prost_types::Duration { seconds, nanos: 0 });
             let result = v1::RenewalResult { granted, ..Default::default() };
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_placed_where_what_it_says_was_decided() {
+    fn refusal_is_placed_at_its_deciding_revision() {
         let at = |facts: &[(&str, u64)]| {
             decided_at(|name| facts.iter().find(|(known, _)| *known == name).map(|(_, revision)| *revision))
         };

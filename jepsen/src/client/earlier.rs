@@ -20,22 +20,22 @@ use crate::history::RequestInfo;
 /// The pause between two commands.
 const PAUSE: Duration = Duration::from_millis(500);
 /// How long each command waits for a free worker, in seconds.
-const WAIT: u64 = 10;
+const ACQUIRE_WAIT_SECS: u64 = 10;
 
 /// Runs jobs with the executable at `remuda` until the load is over.
-pub(crate) async fn call_by_command(load: Arc<Load>, remuda: PathBuf, endpoints: String) -> Result<()> {
+pub(crate) async fn run_cli_client(load: Arc<Load>, remuda: PathBuf, endpoints: String) -> Result<()> {
     while !load.over.load(Ordering::Relaxed) {
         let process = load.processes.fetch_add(1, Ordering::Relaxed);
         let job = format!("earlier-{process}");
-        let call = Call::Acquire { pool: POOL.into(), job: job.clone(), wait_ms: WAIT * 1_000, any: true };
+        let call = Call::Acquire { pool: POOL.into(), job: job.clone(), wait_ms: ACQUIRE_WAIT_SECS * 1_000, any: true };
         load.recorder.invoke(process, &call, &RequestInfo::default())?;
         let mut command = Command::new(&remuda);
-        command.args(["run", "--pool", POOL, "--job", &job, "--wait", &format!("{WAIT}s"), "--", "true"]);
+        command.args(["run", "--pool", POOL, "--job", &job, "--wait", &format!("{ACQUIRE_WAIT_SECS}s"), "--", "true"]);
         command.env("REMUDA_ENDPOINTS", &endpoints).stdin(Stdio::null()).kill_on_drop(true);
         let output = command.output().await.with_context(|| format!("cannot run {}", remuda.display()))?;
         load.recorder.complete(process, &call, 0, &Answer::Unknown { reason: "NOT_JUDGED".into() }, 1)?;
         if !output.status.success() {
-            load.note_failure("run", String::from_utf8_lossy(&output.stderr).trim())?;
+            load.record_failure("run", String::from_utf8_lossy(&output.stderr).trim())?;
         }
         tokio::time::sleep(PAUSE).await;
     }

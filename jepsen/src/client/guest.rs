@@ -15,38 +15,38 @@ use anyhow::Result;
 use remuda_client::{Client, Patience};
 use remuda_wire::v1;
 
-use super::{Demand, Worker, limits};
+use super::{AcquireParams, Worker, limits};
 use crate::cluster::{account, trusted};
 use crate::details::Detail;
 
 /// The range of time for which a guest calls before its account is removed, in milliseconds.
-const HAS: (u64, u64) = (100, 600);
-const LACKS: (u64, u64) = (300, 1_200);
+const BEFORE_REMOVAL_MS: (u64, u64) = (100, 600);
+const AFTER_REMOVAL_MS: (u64, u64) = (300, 1_200);
 /// The longest pause between two calls, in microseconds.
-const PAUSE: u64 = 5_000;
+const MAX_PAUSE_US: u64 = 5_000;
 
 impl Worker {
-    pub(super) async fn visit(&mut self) -> Result<()> {
+    pub(super) async fn act_as_guest(&mut self) -> Result<()> {
         let name = format!("guest-{}", self.load.processes.fetch_add(1, Ordering::Relaxed));
         let (token, request) = account(&name, v1::Role::Client);
-        if self.client.ask_with(Patience::within(limits::CALL), request).await.is_err() {
+        if self.client.ask_with(Patience::within(limits::CALL_TIMEOUT), request).await.is_err() {
             // It is unknown whether the account was created, so skip this guest.
             return Ok(());
         }
         let singles = self.repeats.singles().iter();
-        let own = singles.map(|one| trusted(Client::builder(one.endpoints().urls()).fixed(), token.clone()).build());
-        let own = own.collect::<Result<Vec<Client>, _>>()?;
+        let guest_clients = singles.map(|one| trusted(Client::builder(one.endpoints().urls()).fixed(), token.clone()).build());
+        let guest_clients = guest_clients.collect::<Result<Vec<Client>, _>>()?;
         let operator = self.client.clone();
         self.account = Some(name.clone());
         self.begin_process()?;
-        self.call_each(&own, HAS).await?;
+        self.call_each(&guest_clients, BEFORE_REMOVAL_MS).await?;
         self.remove(&operator, name).await?;
-        self.call_each(&own, LACKS).await?;
+        self.call_each(&guest_clients, AFTER_REMOVAL_MS).await?;
         (self.client, self.account) = (operator, None);
         self.begin_process()?;
         // Return the guest's leases as the operator, or their workers would be unavailable until the leases expire.
         for held in std::mem::take(&mut self.ended).into_iter().chain(self.held.take()) {
-            self.give_back(held).await?;
+            self.return_lease(held).await?;
         }
         self.ended.clear();
         Ok(())
@@ -56,7 +56,7 @@ impl Worker {
     async fn remove(&self, operator: &Client, name: String) -> Result<()> {
         let asked = self.load.recorder.now();
         let request = v1::RemoveAccountRequest { name: name.clone() };
-        let revision = match operator.ask_with(Patience::within(limits::REMOVAL), request).await {
+        let revision = match operator.ask_with(Patience::within(limits::REMOVAL_TIMEOUT), request).await {
             Ok(answered) => answered.answer.header.map(|header| header.revision),
             // An earlier attempt, whose response was lost, removed the account.
             Err(error) if error.is("ACCOUNT_NOT_FOUND") => {
@@ -69,10 +69,10 @@ impl Worker {
     }
 
     /// Calls the replicas in turn for a random duration within the given range of milliseconds.
-    async fn call_each(&mut self, own: &[Client], (least, most): (u64, u64)) -> Result<()> {
+    async fn call_each(&mut self, guest_clients: &[Client], (least, most): (u64, u64)) -> Result<()> {
         let until = Instant::now() + Duration::from_millis(self.stream.between(least, most));
-        let first = self.stream.index(own.len());
-        for client in own.iter().cycle().skip(first) {
+        let first = self.stream.index(guest_clients.len());
+        for client in guest_clients.iter().cycle().skip(first) {
             if Instant::now() > until || self.load.over.load(Ordering::Relaxed) {
                 break;
             }
@@ -80,14 +80,14 @@ impl Worker {
             let reads = self.stream.chance(300);
             match self.held.take() {
                 None if reads => self.read().await?,
-                None => self.acquire(Demand::waiting(0)).await?,
-                Some(held) if self.stream.chance(500) => self.give_back(held).await?,
+                None => self.acquire(AcquireParams::waiting(0)).await?,
+                Some(held) if self.stream.chance(500) => self.return_lease(held).await?,
                 Some(held) => {
                     self.held = Some(held.clone());
                     self.renew(held, true).await?;
                 }
             }
-            tokio::time::sleep(Duration::from_micros(self.stream.below(PAUSE))).await;
+            tokio::time::sleep(Duration::from_micros(self.stream.below(MAX_PAUSE_US))).await;
         }
         Ok(())
     }

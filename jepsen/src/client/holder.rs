@@ -6,38 +6,38 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
-use super::{Demand, Worker};
+use super::{AcquireParams, Worker};
 use crate::cluster::POOL;
 
 /// How long an acquire waits for a free worker, in milliseconds.
-const WAIT: u64 = 1_000;
+const ACQUIRE_WAIT_MS: u64 = 1_000;
 /// The range of the lease's time to live, in seconds.
-const TTLS: (u64, u64) = (1, 3);
+const TTL_RANGE_SECS: (u64, u64) = (1, 3);
 /// The number of renewals per time to live, which tolerates losing one or two.
-const RENEWALS: u32 = 4;
+const RENEWALS_PER_TTL: u32 = 4;
 /// The range of time for which a worker is held, in milliseconds. An election delays lease expiry by at most 15 s, so
 /// the longer holds expose an ignored renewal even during faults.
-const HOLDS: (u64, u64) = (4_000, 20_000);
+const HOLD_RANGE_MS: (u64, u64) = (4_000, 20_000);
 
 impl Worker {
     pub(super) async fn hold(&mut self) -> Result<()> {
-        let ttl = u32::try_from(self.stream.between(TTLS.0, TTLS.1))?;
-        let wait_ms = if self.stream.chance(500) { WAIT } else { 0 };
-        self.acquire(Demand { pool: POOL, wait_ms, ttl, team: None }).await?;
-        let until = Instant::now() + Duration::from_millis(self.stream.between(HOLDS.0, HOLDS.1));
+        let ttl = u32::try_from(self.stream.between(TTL_RANGE_SECS.0, TTL_RANGE_SECS.1))?;
+        let wait_ms = if self.stream.chance(500) { ACQUIRE_WAIT_MS } else { 0 };
+        self.acquire(AcquireParams { pool: POOL, wait_ms, ttl, team: None }).await?;
+        let until = Instant::now() + Duration::from_millis(self.stream.between(HOLD_RANGE_MS.0, HOLD_RANGE_MS.1));
         while let Some(held) = self.held.clone()
             && Instant::now() < until
             && !self.load.over.load(Ordering::Relaxed)
         {
-            tokio::time::sleep(Duration::from_secs(ttl.into()) / RENEWALS).await;
+            tokio::time::sleep(Duration::from_secs(ttl.into()) / RENEWALS_PER_TTL).await;
             self.renew(held, true).await?;
         }
-        self.fulfil_return().await
+        self.return_held_lease().await
     }
 
-    pub(super) async fn fulfil_return(&mut self) -> Result<()> {
+    pub(super) async fn return_held_lease(&mut self) -> Result<()> {
         match self.held.take() {
-            Some(held) => self.give_back(held).await,
+            Some(held) => self.return_lease(held).await,
             None => Ok(()),
         }
     }

@@ -24,7 +24,7 @@ use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 
 /// The name prefix of the marker file that a lease leaves. The token follows it.
-const LEFT: &str = "work-of-";
+const MARKER_PREFIX: &str = "work-of-";
 
 /// One request to a simulated host, as stored in `work.jsonl`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,7 +56,7 @@ struct Inner {
 }
 
 impl Inner {
-    fn note(&mut self, work: &Work) -> Result<()> {
+    fn record(&mut self, work: &Work) -> Result<()> {
         serde_json::to_writer(&mut self.out, work)?;
         Ok(self.out.write_all(b"\n")?)
     }
@@ -73,20 +73,20 @@ struct Host {
 
 impl Host {
     /// Returns the tokens whose marker files exist.
-    fn left(&self) -> io::Result<Vec<u64>> {
+    fn marker_tokens(&self) -> io::Result<Vec<u64>> {
         let mut found = Vec::new();
         for entry in self.folder.read_dir()? {
             let name = entry?.file_name();
-            found.extend(name.to_str().and_then(|name| name.strip_prefix(LEFT)?.parse::<u64>().ok()));
+            found.extend(name.to_str().and_then(|name| name.strip_prefix(MARKER_PREFIX)?.parse::<u64>().ok()));
         }
         Ok(found)
     }
 
     /// Handles the first request of a lease: leaves its marker file, and returns the tokens of existing markers.
     fn begin(&mut self, token: u64) -> io::Result<Vec<u64>> {
-        let found = self.left()?;
+        let found = self.marker_tokens()?;
         self.newest = token;
-        std::fs::write(self.folder.join(format!("{LEFT}{token}")), "")?;
+        std::fs::write(self.folder.join(format!("{MARKER_PREFIX}{token}")), "")?;
         Ok(found)
     }
 }
@@ -105,24 +105,24 @@ impl Hosts {
         let host = inner.hosts.get_mut(&worker).with_context(|| format!("{worker} has no host"))?;
         let taken = token >= host.newest;
         let found = if token > host.newest { host.begin(token)? } else { Vec::new() };
-        inner.note(&Work { worker, token, job: job.to_owned(), taken, found, examined: false })?;
+        inner.record(&Work { worker, token, job: job.to_owned(), taken, found, examined: false })?;
         Ok(taken)
     }
 
     /// Lists the marker files on a held worker. Returns `None` unless `token` is the newest one that the host has seen.
-    pub(crate) fn look(&self, worker: &str, token: u64) -> Result<Option<Work>> {
+    pub(crate) fn examine(&self, worker: &str, token: u64) -> Result<Option<Work>> {
         let inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
         let host = inner.hosts.get(worker).with_context(|| format!("{worker} has no host"))?;
         if host.newest != token {
             return Ok(None);
         }
-        let (found, worker, job) = (host.left()?, worker.to_owned(), String::new());
+        let (found, worker, job) = (host.marker_tokens()?, worker.to_owned(), String::new());
         Ok(Some(Work { worker, token, job, taken: true, found, examined: true }))
     }
 
     /// Appends a record to the file.
-    pub(crate) fn note(&self, work: &Work) -> Result<()> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner).note(work)
+    pub(crate) fn record(&self, work: &Work) -> Result<()> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner).record(work)
     }
 
     /// Flushes all records to the file.
@@ -136,16 +136,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_that_has_worked_for_a_newer_token_turns_the_older_away() {
+    fn host_rejects_tokens_older_than_its_newest() {
         let (file, folder) = (tempfile::NamedTempFile::new().unwrap(), tempfile::tempdir().unwrap());
         let folders = ["p/a", "p/b"].map(|worker| (worker.to_owned(), folder.path().join(&worker[2..])));
         folders.iter().for_each(|(_, folder)| std::fs::create_dir(folder).unwrap());
         let hosts = Hosts::create(file.path(), folders).unwrap();
-        let asked = [("p/a", 5), ("p/b", 4), ("p/a", 7), ("p/a", 5), ("p/a", 7)];
-        let taken = asked.map(|(worker, token)| hosts.work(worker.to_owned(), token, "j").unwrap());
+        let requests = [("p/a", 5), ("p/b", 4), ("p/a", 7), ("p/a", 5), ("p/a", 7)];
+        let taken = requests.map(|(worker, token)| hosts.work(worker.to_owned(), token, "j").unwrap());
         assert_eq!(taken, [true, true, true, false, true]);
-        assert_eq!(hosts.look("p/a", 5).unwrap(), None);
-        hosts.note(&hosts.look("p/a", 7).unwrap().unwrap()).unwrap();
+        assert_eq!(hosts.examine("p/a", 5).unwrap(), None);
+        hosts.record(&hosts.examine("p/a", 7).unwrap().unwrap()).unwrap();
         hosts.flush().unwrap();
         let text = std::fs::read_to_string(file.path()).unwrap();
         let works: Vec<Work> = text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();

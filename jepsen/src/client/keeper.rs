@@ -15,19 +15,19 @@ use crate::cluster::POOL;
 use crate::dump::bare;
 
 /// The name prefix of the jobs that these clients run.
-pub(crate) const KEPT: &str = "kept-";
+pub(crate) const KEEPER_JOB_PREFIX: &str = "kept-";
 /// How long an acquire waits for a free worker, in milliseconds.
-const WAIT: u64 = 2_000;
+const ACQUIRE_WAIT_MS: u64 = 2_000;
 /// The range of time for which a worker is held, in milliseconds.
-const HOLDS: (u64, u64) = (10_000, 60_000);
+const HOLD_RANGE_MS: (u64, u64) = (10_000, 60_000);
 /// How often to check whether the run is over.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Worker {
     pub(super) async fn keep(&mut self) -> Result<()> {
-        let job = format!("{KEPT}{}", self.load.jobs.fetch_add(1, Ordering::Relaxed));
-        let call = Call::Acquire { pool: POOL.into(), job: job.clone(), wait_ms: WAIT, any: true };
-        let acquire = Acquire::new(format!("pools/{POOL}"), job.parse()?).wait(Duration::from_millis(WAIT));
+        let job = format!("{KEEPER_JOB_PREFIX}{}", self.load.jobs.fetch_add(1, Ordering::Relaxed));
+        let call = Call::Acquire { pool: POOL.into(), job: job.clone(), wait_ms: ACQUIRE_WAIT_MS, any: true };
+        let acquire = Acquire::new(format!("pools/{POOL}"), job.parse()?).wait(Duration::from_millis(ACQUIRE_WAIT_MS));
         self.invoke(&call)?;
         let mut lease = match self.client.acquire(&acquire).await {
             Ok(lease) => lease,
@@ -39,20 +39,20 @@ impl Worker {
         let key = lease.key().clone();
         let (worker, epoch) = (key.worker.to_string(), key.epoch);
         let held = HeldLease { worker, job, epoch, secret: *key.secret.bytes() };
-        self.work_on(&held)?;
+        self.use_host(&held)?;
         let effect = Effect::Granted { worker: bare(&held.worker), epoch };
         self.complete(&call, 0, Answer::Ok { revision: key.granted_revision, effect }, 1)?;
-        let mut left = Duration::from_millis(self.stream.between(HOLDS.0, HOLDS.1));
-        while !left.is_zero() && !self.load.over.load(Ordering::Relaxed) {
-            if tokio::time::timeout(LOOK, lease.ended()).await.is_ok() {
+        let mut remaining = Duration::from_millis(self.stream.between(HOLD_RANGE_MS.0, HOLD_RANGE_MS.1));
+        while !remaining.is_zero() && !self.load.over.load(Ordering::Relaxed) {
+            if tokio::time::timeout(POLL_INTERVAL, lease.ended()).await.is_ok() {
                 // The cluster ended the lease. The `lineage` checker decides from the log whether that was correct.
-                self.remember(held);
+                self.remember_ended_lease(held);
                 return Ok(());
             }
-            left = left.saturating_sub(LOOK);
+            remaining = remaining.saturating_sub(POLL_INTERVAL);
         }
-        self.work_on(&held)?;
-        let returned = self.give_back(held).await;
+        self.use_host(&held)?;
+        let returned = self.return_lease(held).await;
         self.client.let_go(&lease);
         returned
     }

@@ -10,7 +10,7 @@ use crate::details::{Detail, Shown, ShownWorker, ZONES, selector};
 use crate::dump::{bare, condition};
 
 /// The page size, small enough that each list has several pages.
-const PAGE: i32 = 7;
+const PAGE_SIZE: i32 = 7;
 
 impl Worker {
     /// Lists the pool's workers and records them. A list that fails midway is discarded, because only the replica that
@@ -20,7 +20,7 @@ impl Worker {
         let mut request = v1::ListWorkersRequest {
             parent: format!("pools/{POOL}"),
             selector: selector(zone),
-            page_size: PAGE,
+            page_size: PAGE_SIZE,
             ..Default::default()
         };
         let (asked, mut patience) = (self.load.recorder.now(), self.patience());
@@ -28,7 +28,7 @@ impl Worker {
         loop {
             let Ok(answered) = self.client.ask_with(patience, request.clone()).await else { return Ok(()) };
             revisions.push(answered.answer.header.context("the response has no header")?.revision);
-            workers.extend(answered.answer.workers.iter().map(shown).collect::<Result<Vec<_>>>()?);
+            workers.extend(answered.answer.workers.iter().map(to_shown_worker).collect::<Result<Vec<_>>>()?);
             if answered.answer.next_page_token.is_empty() {
                 break;
             }
@@ -36,20 +36,20 @@ impl Worker {
             patience = Patience { first: Some(answered.url), ..self.patience() };
         }
         self.load.details.put(&Detail::Shown(Shown { asked, revisions, list: true, zone, workers }))?;
-        self.look_closely().await
+        self.read_one_worker().await
     }
 
-    async fn look_closely(&mut self) -> Result<()> {
+    async fn read_one_worker(&mut self) -> Result<()> {
         let request = v1::GetWorkerRequest { name: self.stream.pick(&self.load.workers).clone(), read: None };
         let asked = self.load.recorder.now();
         let Ok(answered) = self.client.ask_with(self.patience(), request).await else { return Ok(()) };
         let revisions = vec![answered.answer.header.context("the response has no header")?.revision];
-        let workers = vec![shown(answered.answer.worker.as_ref().context("the read response has no worker")?)?];
+        let workers = vec![to_shown_worker(answered.answer.worker.as_ref().context("the read response has no worker")?)?];
         self.load.details.put(&Detail::Shown(Shown { asked, revisions, list: false, zone: None, workers }))
     }
 }
 
-fn shown(worker: &v1::Worker) -> Result<ShownWorker> {
+fn to_shown_worker(worker: &v1::Worker) -> Result<ShownWorker> {
     let number = |name: &str| name.rsplit('/').next().and_then(|number| number.parse().ok()).unwrap_or(0);
     let lease = worker.lease.as_ref();
     Ok(ShownWorker {

@@ -15,7 +15,7 @@ use anyhow::Result;
 use remuda_tests::guarantees::history::{Answer, Call, Condition};
 use remuda_wire::v1;
 
-use super::{Demand, HeldLease, Worker, answer};
+use super::{AcquireParams, HeldLease, Worker, answer};
 use crate::cluster::{PUPPET_STEP, PUPPETS};
 use crate::dump::bare;
 use crate::history::RequestInfo;
@@ -29,7 +29,7 @@ const DECLARES_EVERY: u64 = 4;
 
 /// The state of the fake agent.
 #[derive(Debug, Default)]
-pub(super) struct Puppet {
+pub(super) struct FakeAgent {
     /// The number in the current worker's name. It is incremented when that worker is retired.
     number: u64,
     incarnation: u64,
@@ -39,20 +39,20 @@ pub(super) struct Puppet {
 
 impl Worker {
     /// Takes the fake agent's worker through one cycle of cleaning, lease and return.
-    pub(super) async fn play(&mut self) -> Result<()> {
+    pub(super) async fn act_as_fake_agent(&mut self) -> Result<()> {
         let worker = format!("pools/{PUPPETS}/workers/v-{}", self.puppet.number);
         if !self.open(AGENT, std::slice::from_ref(&worker)).await? {
             return Ok(());
         }
-        if let Some((Condition::Cleaning, run)) = self.see(worker.clone()).await? {
+        if let Some((Condition::Cleaning, run)) = self.read_state_and_token(worker.clone()).await? {
             self.clean(&worker, run).await?;
         }
-        match self.look_at(worker).await? {
+        match self.read_state(worker).await? {
             Some(Condition::Available) => {
-                self.acquire(Demand { pool: PUPPETS, wait_ms: 0, ttl: 0, team: None }).await?;
+                self.acquire(AcquireParams { pool: PUPPETS, wait_ms: 0, ttl: 0, team: None }).await?;
                 match self.held.take() {
-                    Some(held) if self.puppet.number % DECLARES_EVERY == 1 => self.return_for_good(held).await,
-                    Some(held) => self.give_back(held).await,
+                    Some(held) if self.puppet.number % DECLARES_EVERY == 1 => self.return_without_reuse(held).await,
+                    Some(held) => self.return_lease(held).await,
                     None => Ok(()),
                 }
             }
@@ -65,7 +65,7 @@ impl Worker {
     }
 
     /// Returns a worker with `do_not_reuse`.
-    async fn return_for_good(&mut self, held: HeldLease) -> Result<()> {
+    async fn return_without_reuse(&mut self, held: HeldLease) -> Result<()> {
         if let Answer::Ok { .. } = self.return_with_outcome(held, v1::JobOutcome::DoNotReuse).await? {
             self.load.scenarios.note_declaration();
         }
@@ -82,7 +82,7 @@ impl Worker {
         if !self.open(AGENT, &[worker.to_owned()]).await? {
             return Ok(());
         }
-        let Some((Condition::Cleaning, run)) = self.see(worker.to_owned()).await? else { return Ok(()) };
+        let Some((Condition::Cleaning, run)) = self.read_state_and_token(worker.to_owned()).await? else { return Ok(()) };
         let session = self.puppet.session;
         self.report(AGENT, worker, (old, session), 1).await?;
         self.report(AGENT, worker, (run, before), 1).await?;
@@ -140,7 +140,7 @@ impl Worker {
         let request = v1::ReportCleaningRequest { agent_id, session, worker: worker.into(), run, receipt };
         self.load.recorder.invoke(self.process, &call, &RequestInfo { attempt, ..RequestInfo::default() })?;
         let (answer, node) = match self.client.ask_with(self.patience().with_effect(), request).await {
-            Ok(answered) => answer::judged(&answered.answer)?,
+            Ok(answered) => answer::reported(&answered.answer)?,
             Err(error) => answer::failed(&error),
         };
         self.complete(&call, node, answer, attempt)

@@ -14,12 +14,12 @@ use crate::cluster::POOL;
 use crate::details::Detail;
 
 /// How long the acquire waits unless it is cancelled.
-const WAIT: Duration = Duration::from_secs(2);
+const ACQUIRE_WAIT: Duration = Duration::from_secs(2);
 /// The longest delay before the cancellation is sent, in milliseconds.
-const CANCEL_WITHIN: u64 = 100;
+const MAX_CANCEL_DELAY_MS: u64 = 100;
 
 impl Worker {
-    pub(super) async fn quit(&mut self) -> Result<()> {
+    pub(super) async fn acquire_and_cancel(&mut self) -> Result<()> {
         let Some(options) = self.next_request().await else { return Ok(()) };
         let job = format!("job-{}", self.load.jobs.fetch_add(1, Ordering::Relaxed));
         let cancel = v1::CancelAcquireRequest {
@@ -32,10 +32,10 @@ impl Worker {
             job_id: job.clone(),
             selector: "zone=none".into(),
             secret_sha256: Secret::random().sha256(),
-            wait: Some(WAIT.try_into()?),
+            wait: Some(ACQUIRE_WAIT.try_into()?),
             ..Default::default()
         };
-        let (once, pause) = (Patience::once(WAIT).with_effect(), self.stream.below(CANCEL_WITHIN));
+        let (once, pause) = (Patience::once(ACQUIRE_WAIT).with_effect(), self.stream.below(MAX_CANCEL_DELAY_MS));
         let waits = self.client.call(&once, |attempt| {
             let mut acquire = acquire.clone();
             acquire.stamp(v1::RequestOptions { attempt: attempt.number, ..options.clone() });

@@ -61,9 +61,9 @@ impl Worker {
         let answered = self.repeat(&call, request, answer::granted).await?;
         if let Some((answer, Effect::Granted { epoch, .. })) = answered {
             let lease = answer.lease.context("it was granted")?;
-            self.note_grant(&lease, 0)?;
+            self.record_grant(&lease, 0)?;
             let held = HeldLease { worker: lease.worker, job, epoch, secret: *secret.bytes() };
-            self.work_on(&held)?;
+            self.use_host(&held)?;
             self.held = Some(held);
         }
         Ok(())
@@ -80,7 +80,7 @@ impl Worker {
             outcome: v1::JobOutcome::Success.into(),
             ..Default::default()
         };
-        self.remember(held);
+        self.remember_ended_lease(held);
         self.repeat(&call, request, answer::returned).await.map(drop)
     }
 

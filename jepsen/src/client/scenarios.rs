@@ -14,7 +14,7 @@ use remuda_client::{LeaseKey, Secret};
 use remuda_tests::guarantees::history::{Answer, Condition};
 use remuda_wire::v1::{self, JobOutcome};
 
-use super::{Demand, HeldLease, Worker, answer};
+use super::{AcquireParams, HeldLease, Worker, answer};
 use crate::cluster::{UntidyJob, set_healthy};
 use crate::details::Detail;
 use crate::dump::bare;
@@ -130,7 +130,7 @@ impl Worker {
             }
             // A grant whose response was lost expires, and its worker then fails the probe too.
             for worker in &workers {
-                if self.look_at(worker.clone()).await? == Some(Condition::Maintenance) {
+                if self.read_state(worker.clone()).await? == Some(Condition::Maintenance) {
                     checked.insert(worker.clone());
                 }
             }
@@ -138,7 +138,7 @@ impl Worker {
         }
         let mut tokens = Vec::new();
         for worker in &workers {
-            tokens.extend(self.see(worker.clone()).await?.map(|(_, token)| (worker, token)));
+            tokens.extend(self.read_state_and_token(worker.clone()).await?.map(|(_, token)| (worker, token)));
         }
         for (worker, rejected) in tokens {
             let retried = |state, token| state == Condition::Maintenance && token > rejected;
@@ -260,7 +260,7 @@ impl Worker {
 
     /// Acquires a worker of the scenario's pool. Returns `None` if none is free or the call fails.
     async fn lease_from(&mut self, scenario: Scenario) -> Result<Option<HeldLease>> {
-        self.acquire(Demand { pool: &scenario.pool(), wait_ms: 0, ttl: 0, team: None }).await?;
+        self.acquire(AcquireParams { pool: &scenario.pool(), wait_ms: 0, ttl: 0, team: None }).await?;
         Ok(self.held.take())
     }
 
@@ -284,7 +284,7 @@ impl Worker {
     async fn wait_for(&mut self, worker: &str, is_done: impl Fn(Condition, u64) -> bool) -> Result<Option<Condition>> {
         while self.load.scenarios.is_active() {
             tokio::time::sleep(POLL_INTERVAL).await;
-            if let Some((state, token)) = self.see(worker.to_owned()).await?
+            if let Some((state, token)) = self.read_state_and_token(worker.to_owned()).await?
                 && is_done(state, token)
             {
                 return Ok(Some(state));

@@ -12,7 +12,7 @@ use anyhow::Result;
 use remuda_tests::guarantees::history::Condition;
 use remuda_tests::guarantees::in_turn::{NIGHTLY, TEAMS};
 
-use super::{Demand, Worker};
+use super::{AcquireParams, Worker};
 use crate::cluster::SHARED;
 
 const AGENT: &str = "shared-agent";
@@ -32,7 +32,7 @@ impl Worker {
             return Ok(());
         }
         for worker in workers {
-            if let Some((Condition::Cleaning, run)) = self.see(worker.clone()).await? {
+            if let Some((Condition::Cleaning, run)) = self.read_state_and_token(worker.clone()).await? {
                 self.report(AGENT, &worker, (run, self.puppet.session), 1).await?;
             }
         }
@@ -47,7 +47,7 @@ impl Worker {
             return Ok(());
         }
         let (wait_ms, holds) = if team == NIGHTLY { (2_000, 120_000) } else { (WAIT, self.stream.below(300)) };
-        self.acquire(Demand { pool: SHARED, wait_ms, ttl: 0, team: Some(team) }).await?;
+        self.acquire(AcquireParams { pool: SHARED, wait_ms, ttl: 0, team: Some(team) }).await?;
         let until = Instant::now() + Duration::from_millis(holds);
         while let Some(held) = self.held.clone()
             && Instant::now() < until
@@ -56,6 +56,6 @@ impl Worker {
             tokio::time::sleep(STEP.min(until.saturating_duration_since(Instant::now()))).await;
             self.renew(held, true).await?;
         }
-        self.fulfil_return().await
+        self.return_held_lease().await
     }
 }
