@@ -169,7 +169,7 @@ struct Worker {
     /// The newest revision that this client has read.
     seen: u64,
     repeats: repeater::Repeats,
-    puppet: puppet::Puppet,
+    puppet: puppet::FakeAgent,
     /// The guest account that this client is currently using, if any.
     account: Option<String>,
 }
@@ -191,7 +191,7 @@ pub(crate) async fn work(
         _ => 1,
     };
     let max_pause_us = u64::try_from(load.pause.as_micros()).context("a pause is short")? * pause_factor;
-    let (repeats, puppet) = (repeater::Repeats::new(process, single_replica_clients), puppet::Puppet::default());
+    let (repeats, puppet) = (repeater::Repeats::new(process, single_replica_clients), puppet::FakeAgent::default());
     let (held, ended, seen, account) = (None, Vec::new(), 0, None);
     let mut worker = Worker { load, client, role, stream, process, held, ended, seen, repeats, puppet, account };
     while !worker.load.over.load(Ordering::Relaxed) {

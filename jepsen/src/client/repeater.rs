@@ -98,7 +98,7 @@ impl Worker {
         let mut place = self.stream.index(self.repeats.singles.len());
         for sending in 1..=sendings {
             let dies = sending < sendings / 2 && self.stream.chance(500);
-            let total = if dies { Duration::from_millis(1 + self.stream.below(DIES_AFTER)) } else { limits::SHORT };
+            let total = if dies { Duration::from_millis(1 + self.stream.below(DIES_AFTER)) } else { limits::SHORT_TIMEOUT };
             let patience = Patience { total, attempt: total, ..Patience::default() };
             let patience = if hasty { self.patience() } else { patience }.with_effect();
             let (request_id, not_after) = (Some(options.request_id.clone()), Some(options.not_after_ms));
