@@ -1,15 +1,16 @@
-//! The cluster: replicas and agents as real processes, each in a network namespace of its own, each replica on a disk of
-//! its own.
+//! Runs the cluster under test. Every replica and agent is a real process in its own network namespace, and every
+//! replica has its own disk.
 //!
 //! ```text
-//!   replica i   namespace r{i}   fabric 10.77.0.{i}        disk: ext4 on a loop device, mounted at {room}/disk-{i}
-//!                                side way 10.78.{i}.2      never broken: for its admin port
+//!   replica i   namespace r{i}   fabric 10.77.0.{i}        disk: ext4 on a loop device, mounted at {scratch}/disk-{i}
+//!                                admin link 10.78.{i}.2    serves the admin port and is never affected by faults
 //!   agent j     namespace a{j}   fabric 10.77.0.{50+j}
 //!   health agent, the same with j = 9: see `health_host.rs`
 //!   clients     the harness      fabric 10.77.0.100
 //! ```
 //!
-//! Never here: faults, and calls of clients.
+//! The number `i` is the replica's *slot*. It stays the same when the replica loses its disk and rejoins under a new
+//! id.
 
 mod disk;
 mod health_host;
@@ -47,45 +48,47 @@ use crate::sandbox::tool;
 use crate::scenario::Scenario;
 use crate::trial::pool_of;
 
-/// Bounds on a loaded machine.
+/// Timeouts for operations on the cluster, chosen to suit a busy machine.
 mod limits {
     use std::time::Duration;
 
-    /// For a leader, for every worker's first cleaning, and for everything to come to rest at the end.
+    /// How long to wait for a leader, for the workers' first cleaning, and for the cluster to settle at the end of a
+    /// run.
     pub(super) const REST: Duration = Duration::from_secs(60);
-    /// For a lease that a restore has brought back and whose holder had given it up before, as the manual says.
+    /// How long a lease may last if a restore revived it after its holder had given it up. The manual documents this
+    /// limit.
     pub(super) const INHERITED: Duration = Duration::from_secs(600);
-    /// Between two looks.
+    /// The interval at which the cluster's state is polled.
     pub(super) const LOOK: Duration = Duration::from_millis(20);
-    /// One question of the harness's own.
+    /// The timeout for one of the harness's own requests.
     pub(super) const ASK: Duration = Duration::from_secs(3);
-    /// One question to one replica, which may be down.
+    /// The timeout for a request to a single replica, which may be down.
     pub(super) const GLANCE: Duration = Duration::from_millis(400);
-    /// For the whole log of a replica: ten minutes under load leave some hundred thousand events.
+    /// The timeout for downloading a replica's log. Ten minutes of load produce several hundred thousand events.
     pub(super) const LOG: Duration = Duration::from_secs(300);
 }
 
 /// The time in which a healthy worker must be back in service once faults have stopped.
 pub(crate) const RECOVERY_TIMEOUT: Duration = limits::REST;
 
-/// The clients' port.
+/// The port on which replicas serve clients.
 const CLIENT_PORT: u16 = 7400;
-/// The peers' port.
+/// The port on which replicas serve their peers.
 const PEER_PORT: u16 = 7401;
-/// The operators' port, on the side way.
+/// The admin port, which listens on the admin link.
 const ADMIN_PORT: u16 = 7402;
-/// A replica that has moved serves clients and peers at ports that lie so much further.
+/// The offset added to a replica's client and peer ports when it moves to a new address.
 const MOVED: u16 = 10;
-/// Agents' nodes begin here.
+/// The offset of the agents' node numbers in the fabric.
 const AGENT_NODES: Node = 50;
-/// The pool of all workers that have an agent.
+/// The main pool, whose workers are served by real agents.
 pub(crate) const POOL: &str = "default";
-/// A pool of workers whose agent is a client of the harness.
+/// The pool whose workers are served by the harness's fake agent.
 pub(crate) const PUPPETS: &str = "puppets";
-/// Another such pool, which teams share.
+/// The pool that teams share in the `share` workload. It also has a fake agent.
 pub(crate) const SHARED: &str = "shared";
 
-/// The cluster did not come to what it must come to by itself once nothing is broken any more.
+/// An error indicating that the cluster did not recover by itself after the faults were removed.
 #[derive(Debug)]
 pub(crate) struct StuckError(String);
 
@@ -99,44 +102,44 @@ impl std::error::Error for StuckError {}
 
 /// A running cluster.
 pub(crate) struct Cluster {
-    /// Those who found the cluster, by place. After each fault they are its members again.
+    /// The founding replicas, in slot order. They are the members again after every fault.
     pub(crate) replicas: Vec<Replica>,
-    /// Machines that can take a replica's place for a while.
+    /// Spare machines that can temporarily replace a replica.
     pub(crate) spares: Vec<Replica>,
-    /// Agents' processes.
+    /// The processes of the main pool's agents.
     pub(crate) agents: Vec<Process>,
     /// The agent of the health scenarios, in runs that have them. Agent faults do not target it.
     pub(crate) health_agent: Option<Process>,
-    /// The harness's own client, for questions that are no part of the history.
+    /// The harness's own client, for requests that are not recorded in the history.
     pub(crate) client: Client,
     /// One client for each replica and each spare.
     singles: Vec<Client>,
     shape: Shape,
-    /// Places by the ids that the cluster has for them, as far as they differ.
+    /// A cache that maps the cluster's replica ids to slots.
     places: Mutex<BTreeMap<u64, u64>>,
-    /// It was made from what was left of another one, and its log does not begin with revision 1.
+    /// Whether this cluster was restored from another one, in which case its log does not start at revision 1.
     pub(crate) restored: bool,
-    /// Epochs of the leases that it had then.
+    /// The epochs of the leases that the cluster inherited when it was restored.
     pub(crate) inherited: BTreeSet<u64>,
 }
 
-/// A replica's node.
+/// Returns the fabric node of the replica in the given slot.
 pub(crate) fn node(replica: u64) -> Node {
     Node::try_from(replica).expect("a cluster has few replicas")
 }
 
-/// A replica's address on the side way.
+/// Returns a replica's IP address on the admin link.
 fn side_address(replica: u64) -> String {
     format!("10.78.{replica}.2")
 }
 
-/// Where its admin port is.
+/// Returns the address of a replica's admin port.
 fn admin(replica: u64) -> String {
     format!("{}:{ADMIN_PORT}", side_address(replica))
 }
 
 impl Cluster {
-    /// Builds namespaces, devices, disks and configurations, and starts the replicas.
+    /// Creates the namespaces, network devices, disks and settings, and starts the replicas.
     pub(crate) fn start(shape: Shape, fabric: &mut Fabric) -> Result<Self> {
         std::fs::create_dir_all(&shape.logs)?;
         fabric.attach(CLIENTS, None)?;
@@ -174,13 +177,13 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// A replica or a spare, by its place.
+    /// Returns the replica or spare in slot `id`.
     pub(crate) fn replica(&mut self, id: u64) -> &mut Replica {
         let mut all = self.replicas.iter_mut().chain(&mut self.spares);
         all.find(|replica| replica.id == id).expect("there is a machine at each place")
     }
 
-    /// Starts a replica with the settings that it has by now.
+    /// Rewrites a replica's settings file from its current settings, and starts it.
     pub(crate) fn start_replica(&mut self, id: u64) -> Result<()> {
         let moved: Vec<u64> =
             self.replicas.iter().filter(|replica| replica.settings.moved).map(|replica| replica.id).collect();
@@ -191,33 +194,33 @@ impl Cluster {
         self.replica(id).process.start()
     }
 
-    /// Where a replica that has not moved is reached by the others.
+    /// Returns a replica's peer address, assuming that it has not moved.
     pub(crate) fn peer(&self, id: u64) -> String {
         format!("{}:{PEER_PORT}", address(node(id)))
     }
 
-    /// The nodes of all agents.
+    /// Returns the fabric nodes of the main pool's agents.
     pub(crate) fn agent_nodes(&self) -> impl Iterator<Item = Node> + use<> {
         (1..=self.shape.agents).map(|id| AGENT_NODES + node(id))
     }
 
-    /// The settings file of a replica.
+    /// Returns the path of a replica's settings file.
     pub(crate) fn settings_file(&self, id: u64) -> PathBuf {
         self.shape.config(&format!("replica-{id}"))
     }
 
-    /// Where clients reach replicas, with commas between.
+    /// Returns the replicas' client endpoints as a comma-separated list.
     pub(crate) fn endpoints(&self) -> String {
         (1..=self.shape.replicas).flat_map(|id| self.shape.endpoints(id)).collect::<Vec<_>>().join(",")
     }
 
-    /// The terminal of a replica's machine.
+    /// Returns a terminal for running operator commands on a replica's machine.
     pub(crate) fn terminal(&self, id: u64) -> Terminal {
         let (remuda, log) = (self.shape.remuda.clone(), self.shape.logs.join("operator.log"));
         Terminal { remuda, namespace: format!("r{id}"), endpoints: self.endpoints(), log }
     }
 
-    /// Makes the pools, starts the agents, and waits until every worker can be leased.
+    /// Creates the pools, starts the agents, and waits until every worker is Available.
     pub(crate) async fn ready(&mut self) -> Result<()> {
         if let Some(security) = &self.shape.security {
             security.make_accounts(&self.replicas[0].data().join("admin.sock")).await?;
@@ -256,7 +259,7 @@ impl Cluster {
         tokio::time::timeout(RECOVERY_TIMEOUT, all_available).await.is_ok()
     }
 
-    /// Makes the pool of workload `share`.
+    /// Creates the pool for the `share` workload.
     pub(crate) async fn make_shared_pool(&self) -> Result<()> {
         self.make_pool(SHARED, shape::shared()).await
     }
@@ -275,14 +278,15 @@ impl Cluster {
         }
     }
 
-    /// A client of its own that knows all replicas, beginning with the one of this number.
+    /// Creates a client for all replicas. `number` determines which replica it tries first.
     pub(crate) fn new_client(&self, number: u64) -> Result<Client> {
         let count = self.shape.replicas;
         let endpoints = (0..count).flat_map(|place| self.shape.endpoints((number + place) % count + 1));
         Ok(self.shape.client(endpoints).build()?)
     }
 
-    /// A client that calls one replica only, also where another leads: it hears what that replica says while it is cut off.
+    /// Creates a client that calls only one replica, even if it is not the leader. This exposes what the replica says
+    /// while partitioned.
     pub(crate) fn new_client_of(&self, replica: u64) -> Result<Client> {
         Ok(self.shape.client(self.shape.endpoints(replica)).fixed().build()?)
     }
@@ -293,7 +297,7 @@ impl Cluster {
         found.ok_or_else(|| StuckError(format!("no leader in {:?}", limits::REST)).into())
     }
 
-    /// A leader other than `except`, if there is one in time.
+    /// Waits up to `limit` for a leader other than `except`, and returns its slot.
     pub(crate) async fn successor(&self, except: Option<u64>, limit: Duration) -> Option<u64> {
         let began = Instant::now();
         while began.elapsed() < limit {
@@ -305,13 +309,14 @@ impl Cluster {
         None
     }
 
-    /// Hands leadership over.
+    /// Transfers leadership to another replica and returns the new leader's slot.
     pub(crate) async fn transfer(&self) -> Result<u64> {
         let ask = self.client.ask_with(Patience::within(limits::ASK), v1::TransferLeaderRequest { to: 0 });
         self.place_of(ask.await?.answer.leader_id).context("the new leader is none of ours")
     }
 
-    /// Waits until every worker is Available, and no puppet is leased, and says which they are.
+    /// Waits until all workers of the main pool are Available and no other worker is leased. Returns the main pool's
+    /// workers.
     pub(crate) async fn at_rest(&self) -> Result<Vec<v1::Worker>> {
         let began = Instant::now();
         let wanted = usize::try_from(self.shape.agents * self.shape.workers)?;
@@ -340,10 +345,11 @@ impl Cluster {
             .into())
     }
 
-    /// A replica's own committed log, at least up to `revision`, into a file; the last revision in it.
+    /// Saves a replica's committed log to `file` once it has reached `revision` or the wait times out. Returns the last
+    /// revision saved.
     pub(crate) async fn dump(&self, replica: u64, revision: u64, file: &Path) -> Result<u64> {
         let began = Instant::now();
-        // Of a cluster's own first entries none may be missing.
+        // Ask explicitly for revision 1, so that a log with a missing beginning is an error.
         let path = if self.restored { "/log" } else { "/log?from=1" };
         loop {
             let log = self.page(replica, path, limits::LOG).await;
@@ -360,7 +366,7 @@ impl Cluster {
         }
     }
 
-    /// A page of a replica's admin port.
+    /// Fetches `path` from a replica's admin port.
     async fn page(&self, replica: u64, path: &str, limit: Duration) -> Result<String> {
         match &self.shape.security {
             Some(security) => security.page(&admin(replica), path, limit).await,
@@ -368,7 +374,7 @@ impl Cluster {
         }
     }
 
-    /// The last revision that the cluster acknowledges.
+    /// Returns the cluster's current revision, using a linearizable read.
     pub(crate) async fn revision(&self) -> Result<u64> {
         let request = v1::ListPoolsRequest { page_size: 1, ..Default::default() };
         let answered = self.client.ask_with(Patience::within(limits::ASK), request).await?;
@@ -376,7 +382,7 @@ impl Cluster {
     }
 }
 
-/// Whether a worker has an agent's process behind it.
+/// Returns `true` if the worker belongs to the main pool.
 pub(crate) fn is_ours(worker: &v1::Worker) -> bool {
     pool_of(&worker.name) == POOL
 }
@@ -391,7 +397,7 @@ fn add_namespace(name: &str) -> Result<()> {
     tool(&format!("ip -n {name} link set lo up"))
 }
 
-/// The way to a replica that no fault ever breaks.
+/// Creates a replica's admin link, which bypasses the fabric and therefore all network faults.
 fn add_side_way(id: u64, namespace: &str) -> Result<()> {
     tool(&format!("ip link add side{id} type veth peer name side netns {namespace}"))?;
     tool(&format!("ip addr add 10.78.{id}.1/24 dev side{id}"))?;
@@ -400,7 +406,7 @@ fn add_side_way(id: u64, namespace: &str) -> Result<()> {
     tool(&format!("ip -n {namespace} link set side up"))
 }
 
-/// Whether all workers are free but those whose leases a restored cluster began with.
+/// Returns `true` if every worker is either Available or held under a lease that was inherited in a restore.
 fn only_inherited_are_leased(workers: &[v1::Worker], inherited: &BTreeSet<u64>) -> bool {
     let is_inherited =
         |worker: &v1::Worker| worker.lease.as_ref().is_some_and(|lease| inherited.contains(&lease.epoch));
@@ -408,7 +414,8 @@ fn only_inherited_are_leased(workers: &[v1::Worker], inherited: &BTreeSet<u64>) 
     others.all(|worker| worker.state() == v1::worker::State::Busy && is_inherited(worker))
 }
 
-/// Makes sure that the executable is one.
+/// Returns the absolute path of the `remuda` executable, which defaults to the one next to the harness. Fails if it
+/// does not exist.
 pub(crate) fn executable(path: Option<PathBuf>) -> Result<PathBuf> {
     let beside = std::env::current_exe()?.with_file_name("remuda");
     let path = std::path::absolute(path.unwrap_or(beside))?;

@@ -1,9 +1,10 @@
-//! Requests whose ids the harness makes itself. Clients that die in the middle of a call send the same one to another replica,
-//! until one says what became of it; hasty ones send each once, to their only replica.
+//! Sends requests under ids that the harness generates itself, bypassing the library's retries.
 //!
-//! Each sending is a call of its own in the history; the request's id makes them one, and shows it in the log.
+//! A repeater simulates a client that crashes mid-call: it resends the same request to other replicas until one reports
+//! the outcome. A hasty client sends each request once, to its only replica.
 //!
-//! Never here: the library's own trying again, which every other client relies on.
+//! Every attempt is a separate call in the history. The request id links the attempts and identifies the request in the
+//! log.
 
 use std::time::{Duration, Instant};
 
@@ -18,21 +19,21 @@ use crate::dump::bare;
 use crate::generator::Role;
 use crate::history::RequestInfo;
 
-/// Sendings of one request: some of them meet replicas that are down.
+/// The maximum number of attempts per request. Some of them reach replicas that are down.
 const SENDINGS: u32 = 12;
-/// Milliseconds until a client dies that does: some requests are in the log by then, some are not.
+/// The longest time before a simulated crash, in milliseconds. Some requests are committed by then and others are not.
 const DIES_AFTER: u64 = 25;
-/// Log time in milliseconds for which a request is good.
+/// How long a request stays valid, in milliseconds of log time.
 const WINDOW: u64 = 60_000;
-/// Log time is asked for again after this: a small part of the window is gone by then.
+/// How long the log time is cached. This is a small fraction of the request window.
 const ASKED_AGAIN: Duration = Duration::from_secs(10);
 
-/// What makes requests of one client one after the other.
+/// The state that one client needs to generate request ids and resend requests.
 pub(super) struct Repeats {
     name: String,
     sequence: u64,
     singles: Vec<Client>,
-    /// Log time, and when it was read.
+    /// The time of the last log time query, and its result.
     time: Option<(Instant, u64)>,
 }
 
@@ -41,7 +42,7 @@ impl Repeats {
         Self { name: format!("repeater-{process}"), sequence: 0, singles, time: None }
     }
 
-    /// A client for each replica.
+    /// Returns one client for each replica.
     pub(super) fn singles(&self) -> &[Client] {
         &self.singles
     }
@@ -84,7 +85,7 @@ impl Worker {
         self.repeat(&call, request, answer::returned).await.map(drop)
     }
 
-    /// Sends until it is answered; the answer and the effect of a success.
+    /// Resends a request until it succeeds or is refused. Returns the response and its effect on success.
     async fn repeat<R: Write>(
         &mut self,
         call: &Call,
@@ -123,7 +124,7 @@ impl Worker {
             place = (place + 1) % self.repeats.singles.len();
             if decided && first.is_none() {
                 first = Some(answered.ok().map(|answered| answered.answer).zip(effect));
-                // A repeated request gets the same answer, word for word.
+                // Sometimes resend a completed request, which must produce the same response.
                 if !self.stream.chance(300) {
                     break;
                 }
@@ -134,7 +135,7 @@ impl Worker {
         Ok(first.flatten())
     }
 
-    /// The id and the window of this client's next request.
+    /// Returns the id and validity window for this client's next request, or `None` if the log time is unavailable.
     pub(super) async fn next_request(&mut self) -> Option<RequestOptions> {
         let not_after_ms = self.log_time().await? + WINDOW;
         self.repeats.sequence += 1;
@@ -143,7 +144,7 @@ impl Worker {
         Some(RequestOptions { request_id, not_after_ms, attempt: 0, answered_below: sequence })
     }
 
-    /// Log time as some replica reported it of late.
+    /// Returns a recent log time, querying the cluster if the cached value is too old.
     async fn log_time(&mut self) -> Option<u64> {
         if let Some((_, time)) = self.repeats.time.filter(|(read, _)| read.elapsed() < ASKED_AGAIN) {
             return Some(time);

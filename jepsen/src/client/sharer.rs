@@ -1,9 +1,9 @@
-//! The shared pool of workload `share`: teams that want more workers than it has, and the agent that keeps those clean.
+//! The clients of the `share` workload: teams that compete for a small shared pool, and the fake agent that cleans its
+//! workers.
 //!
-//! Nightlies hold their workers until they are made to give way. The other teams rest together now and then, so that nightlies get
-//! the whole pool and somebody has to wait for them.
-//!
-//! Never here: whose turn it is; `in_turn` judges that.
+//! Nightly jobs hold their workers until they are preempted. The other teams periodically pause together, so that
+//! nightly jobs take the whole pool and preemption becomes necessary. The `in_turn` checker verifies the order of
+//! grants.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -17,15 +17,15 @@ use crate::cluster::SHARED;
 
 const AGENT: &str = "shared-agent";
 const WORKERS: usize = 3;
-/// Between two renewals, and between two looks whether the run is over.
+/// The interval between renewals, and between checks whether the run is over.
 const STEP: Duration = Duration::from_millis(500);
-/// The other teams rest for the first seconds of each period.
+/// The length of the other teams' pause and the period with which it repeats, in seconds.
 const PERIOD: (u64, u64) = (4, 90);
-/// For a worker, in milliseconds: longer than it takes until a job makes way.
+/// How long an acquire waits, in milliseconds. This is longer than a preemption takes.
 const WAIT: u64 = 45_000;
 
 impl Worker {
-    /// Opens a session, and reports each open run as clean.
+    /// Opens an agent session for the shared pool and reports every open cleaning run as clean.
     pub(super) async fn tend(&mut self) -> Result<()> {
         let workers: Vec<_> = (0..WORKERS).map(|number| format!("pools/{SHARED}/workers/s-{number}")).collect();
         if !self.open(AGENT, &workers).await? {
@@ -39,7 +39,7 @@ impl Worker {
         Ok(())
     }
 
-    /// One job of a team.
+    /// Runs one job for the team with the given index.
     pub(super) async fn share(&mut self, team: usize) -> Result<()> {
         let team = TEAMS[team];
         if team != NIGHTLY && self.load.began.elapsed().as_secs() % PERIOD.1 < PERIOD.0 {

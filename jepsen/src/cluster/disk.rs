@@ -1,12 +1,10 @@
-//! One replica's disk: ext4 on a loop device over a sparse file.
+//! A replica's disk: an ext4 file system on a loop device, backed by a sparse file.
 //!
-//! The filesystem commits its journal only when it is asked to or after five minutes, and allocates late, so that what was
-//! not synced is really not there after the power was cut.
+//! The file system uses delayed allocation and commits its journal only on request or after five minutes, so a
+//! simulated power cut really loses unsynced data.
 //!
-//! Invariants
-//! * The loop device is one that goes away with its mount.
-//!
-//! Never here: processes that use it.
+//! # Invariants
+//! * The loop device is released automatically when it is unmounted.
 
 use std::fs::File;
 use std::io::{ErrorKind, Seek as _, SeekFrom, Write as _};
@@ -20,12 +18,12 @@ use rustix::fs::FallocateFlags;
 use crate::kernel;
 use crate::sandbox::{room, tool, undo_at_the_end};
 
-/// Enough for some minutes of log and state.
+/// The size of each disk, which is enough for several minutes of log and state.
 const MEBIBYTES: u64 = 512;
-/// A killed process lets go of its files within this time.
+/// How long to retry an unmount while a killed process releases its files.
 const LET_GO: Duration = Duration::from_secs(10);
 
-/// A disk that neither takes nor refuses anything.
+/// A guard that keeps a disk frozen, blocking all writes, until it is dropped.
 #[derive(Debug)]
 pub(crate) struct FrozenDisk {
     thaw: String,
@@ -39,7 +37,7 @@ impl Drop for FrozenDisk {
     }
 }
 
-/// A disk that takes little.
+/// A guard that throttles a disk's writes until it is dropped.
 #[derive(Debug)]
 pub(crate) struct SlowDisk {
     limits: PathBuf,
@@ -54,7 +52,8 @@ impl Drop for SlowDisk {
     }
 }
 
-/// Where the first version of cgroups takes limits of devices; `None` where there is none. The mount is the sandbox's own.
+/// Mounts the cgroup v1 blkio controller inside the sandbox and returns its write limit file. Returns `None` if the
+/// controller is unavailable.
 pub(crate) fn throttle() -> Option<PathBuf> {
     let folder = room().join("blkio");
     let limits = folder.join("blkio.throttle.write_bps_device");
@@ -73,7 +72,7 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    /// A new, empty disk.
+    /// Creates and mounts an empty disk.
     pub(crate) fn make(id: u64) -> Result<Self> {
         let disk = Self { image: room().join(format!("disk-{id}.img")), mount: room().join(format!("disk-{id}")) };
         std::fs::create_dir_all(&disk.mount)?;
@@ -82,17 +81,17 @@ impl Disk {
         Ok(disk)
     }
 
-    /// Where it is mounted.
+    /// Returns the disk's mount point.
     pub(crate) fn mount(&self) -> &Path {
         &self.mount
     }
 
-    /// From now on nothing reaches it; what was not synced is lost.
+    /// Simulates a power cut: unsynced data is lost, and further writes fail.
     pub(crate) fn cut_power(&self) -> Result<()> {
         kernel::cut_power(&self.mount)
     }
 
-    /// Takes it out and puts it in again, as a reboot does. The processes that used it must have ended.
+    /// Remounts the disk, as a reboot does. All processes that used it must have exited.
     pub(crate) fn reboot(&self) -> Result<()> {
         self.take_out()?;
         self.put_in()
@@ -109,10 +108,11 @@ impl Disk {
         Ok(())
     }
 
-    /// Takes every block that is left. Whether it did: there is no room for another.
+    /// Fills all free space. Returns `true` if a write then failed because the disk was full.
     pub(crate) fn fill(&self) -> Result<bool> {
         let mut file = File::create(self.filler())?;
-        // Allocated without being written, so that the image behind it does not grow; the rest block by block.
+        // Allocate most of the space without writing, so that the backing file stays sparse. The rest is written block
+        // by block.
         let free = rustix::fs::fstatvfs(&file)?;
         let mut size = free.f_bfree * free.f_frsize;
         while size > 0 && rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, size).is_err() {
@@ -127,12 +127,12 @@ impl Disk {
         Ok(full)
     }
 
-    /// Gives back what `fill` took.
+    /// Frees the space that `fill` used.
     pub(crate) fn make_room(&self) -> Result<()> {
         Ok(std::fs::remove_file(self.filler())?)
     }
 
-    /// From now on every writer waits, until what is returned is dropped.
+    /// Blocks all writes until the returned guard is dropped.
     pub(crate) fn freeze(&self) -> Result<FrozenDisk> {
         let thaw = format!("fsfreeze --unfreeze {}", self.mount.display());
         undo_at_the_end(&thaw)?;
@@ -140,13 +140,13 @@ impl Disk {
         Ok(FrozenDisk { thaw })
     }
 
-    /// From now on it takes so many bytes in a second, until what is returned is dropped. `None`: this machine has no
-    /// cgroup that can do it.
+    /// Limits writes to `rate` bytes per second until the returned guard is dropped. Returns `None` if this machine
+    /// lacks the blkio cgroup.
     pub(crate) fn slow_down(&self, rate: u64) -> Result<Option<SlowDisk>> {
         let Some(limits) = throttle() else { return Ok(None) };
         let device = std::fs::metadata(&self.mount)?.dev();
         let device = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
-        // By then the number may be that of another harness's disk, which is to stay as it is.
+        // Check the device number first, because by the end it may belong to the disk of another harness.
         let (mount, limits_file) = (self.mount.display(), limits.display());
         undo_at_the_end(&format!("[ \"$(mountpoint -d {mount})\" != {device} ] || echo {device} 0 >{limits_file}"))?;
         std::fs::write(&limits, format!("{device} {rate}"))?;
@@ -157,7 +157,7 @@ impl Disk {
         self.mount.join("filler")
     }
 
-    /// Puts in a new, empty one in its place. The processes that used it must have ended.
+    /// Replaces the disk with an empty one. All processes that used it must have exited.
     pub(crate) fn wipe(&self) -> Result<()> {
         self.take_out()?;
         self.format()?;

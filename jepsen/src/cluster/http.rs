@@ -1,6 +1,4 @@
-//! One question to an admin port: HTTP/1.0, so that the answer is everything up to the end of the connection.
-//!
-//! Never here: anything that a real client of HTTP would need.
+//! A minimal HTTP client for the admin port. It uses HTTP/1.0, so the response ends when the connection closes.
 
 use std::time::Duration;
 
@@ -8,7 +6,7 @@ use anyhow::{Context as _, Result, bail};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-/// The body of a successful answer.
+/// Sends a GET request and returns the response body. Fails unless the status is 200.
 pub(super) async fn get(address: &str, path: &str, limit: Duration) -> Result<String> {
     let ask = async {
         let mut stream = TcpStream::connect(address).await?;

@@ -1,6 +1,5 @@
-//! Looks at the cluster that are no part of the history: how the nemesis finds whom it wants, and sees what came of it.
-//!
-//! Never here: changing anything.
+//! Read-only queries that the nemesis uses to pick its targets and measure its effects. They are not recorded in the
+//! history.
 
 use std::path::PathBuf;
 use std::time::SystemTime;
@@ -13,18 +12,18 @@ use crate::checker::jobs::ListedJob;
 use crate::dump::bare;
 
 impl Cluster {
-    /// The workers of the agents as they are, whatever they are.
+    /// Lists the workers of the main pool.
     pub(crate) async fn workers(&self) -> Result<Vec<v1::Worker>> {
         Ok(self.all_workers().await?.into_iter().filter(is_ours).collect())
     }
 
-    /// The same with the puppets.
+    /// Lists the workers of all pools.
     pub(crate) async fn all_workers(&self) -> Result<Vec<v1::Worker>> {
         let request = v1::ListWorkersRequest { page_size: 1000, ..Default::default() };
         Ok(self.client.list(request).await?.workers)
     }
 
-    /// All jobs that have ended, and the revision at which that is so.
+    /// Lists all ended jobs, along with the revision at which the list was read.
     pub(crate) async fn ended_jobs(&self) -> Result<(u64, Vec<ListedJob>)> {
         let answer = self.client.list(v1::ListEndedJobsRequest { page_size: 1000, ..Default::default() }).await?;
         let listed = |job: v1::Job| ListedJob {
@@ -37,14 +36,15 @@ impl Cluster {
         Ok((answer.header.map_or(0, |header| header.revision), answer.jobs.into_iter().map(listed).collect()))
     }
 
-    /// How many seconds ahead of the time each worker entered its state, as the leader's wall clock had it.
+    /// Returns, for each worker, how many seconds its last state change is in the future according to the leader's
+    /// timestamp.
     pub(crate) async fn clocks_ahead(&self) -> Result<Vec<i64>> {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).context("the clock is set")?.as_secs();
         let now = i64::try_from(now)?;
         Ok(self.workers().await?.iter().filter_map(|worker| Some(worker.since?.seconds - now)).collect())
     }
 
-    /// How many workers are not served by their agent any more.
+    /// Returns the number of workers that are Lost or whose agent is silent.
     pub(crate) async fn workers_missed(&self) -> Result<usize> {
         let missed = |worker: &&v1::Worker| {
             worker.state() == v1::worker::State::Lost || worker.lease.as_ref().is_some_and(|lease| lease.agent_silent)
@@ -52,13 +52,14 @@ impl Cluster {
         Ok(self.workers().await?.iter().filter(missed).count())
     }
 
-    /// A figure of a replica's own, by its name without the prefix; `None` where the replica does not tell it.
+    /// Returns one of a replica's metrics, named without the `remuda_` prefix. Returns `None` if it is unavailable.
     pub(crate) async fn figure(&self, replica: u64, name: &str) -> Option<f64> {
         let text = self.page(replica, "/metrics", limits::GLANCE).await.ok()?;
         figure(&text, name)
     }
 
-    /// Those who say of themselves that they lead. There may be several: one that is cut off does not know better.
+    /// Returns the slots of the replicas that consider themselves leader. There may be several, because a partitioned
+    /// leader does not know that it was replaced.
     pub(crate) async fn primaries(&self) -> Vec<u64> {
         let mut leads = Vec::new();
         for replica in &self.replicas {
@@ -69,19 +70,19 @@ impl Cluster {
         leads
     }
 
-    /// Whose process serves a worker: the place among the agents.
+    /// Returns the index of the agent that serves `worker`.
     pub(crate) fn agent_of(&self, worker: &str) -> Option<usize> {
         let number: u64 = worker.rsplit_once("/w-")?.1.parse().ok()?;
         usize::try_from(number.checked_sub(1)? / self.shape.workers).ok()
     }
 
-    /// The folder of a worker on its host, by its short name.
+    /// Returns a worker's directory on its host, given the worker's short name.
     pub(crate) fn folder_of(&self, worker: &str) -> Option<PathBuf> {
         let agent = u64::try_from(self.agent_of(worker)?).ok()? + 1;
         Some(shape::worker_folder(agent, worker))
     }
 
-    /// How many health checks passed and failed so far.
+    /// Returns the numbers of passed and failed health checks in the main pool.
     pub(crate) async fn checks(&self) -> Result<(u64, u64)> {
         let request = v1::GetPoolStatsRequest { name: format!("pools/{POOL}"), ..Default::default() };
         let stats = self.client.ask(request).await?.stats.context("a pool has figures")?;
@@ -89,7 +90,7 @@ impl Cluster {
     }
 }
 
-/// The value of an unlabelled figure in the text format of Prometheus.
+/// Extracts the value of an unlabeled metric from Prometheus text output.
 fn figure(text: &str, name: &str) -> Option<f64> {
     let line = text.lines().find_map(|line| line.strip_prefix("remuda_")?.strip_prefix(name)?.strip_prefix(' '))?;
     line.split(' ').next()?.parse().ok()

@@ -1,15 +1,13 @@
-//! Who is a member: as the leader tells it, and as each replica's disk has it.
+//! Observes the cluster's membership, both as the leader reports it and as each replica's disk records it.
 //!
 //! ```text
-//!   leader's status ──> ids, roles, how far each log reaches ──┐
-//!   data folders ─────> id and store at each place ────────────┼──> Sample, several a second ──> members.jsonl
-//!   who answers clients, and under which id ───────────────────┤
-//!   leaders' logs ────> who is given a vote ───────────────────┘
+//!   leader's status ──> ids, roles, last log index of each ────┐
+//!   data directories ─> id and store in each slot ─────────────┼──> Sample, several a second ──> members.jsonl
+//!   which replicas serve clients, and under which id ──────────┤
+//!   leaders' logs ────> which learners are promoted ───────────┘
 //! ```
-//! A replica says itself that it votes only once it has the entry that says so, and with it all before. So what it had when
-//! it was given its vote is known only by asking it then.
-//!
-//! Never here: changing the members, and a judgment.
+//! Promotions are read from the leader's log output. A replica itself reports being a voter only after it has received
+//! the promoting entry and everything before it, which would hide a premature promotion.
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom, Write as _};
@@ -27,50 +25,52 @@ use super::replica::identity;
 use super::{Cluster, StuckError, limits};
 use crate::history::Recorder;
 
-/// Between two samples.
+/// The interval between two membership samples.
 const SAMPLES: Duration = Duration::from_millis(250);
-/// Entries that a replica in step may be behind. Logs keep no more for others, see `Shape::replica_config`: one that lacks more needs a
-/// snapshot first, and meanwhile the cluster cannot do without the next one.
+/// The number of entries by which a caught-up replica may lag.
+///
+/// Logs retain no more than this (see `Shape::replica_config`). A replica that lags further needs a snapshot, and until
+/// it has one the cluster cannot afford to lose another replica.
 const BEHIND: u64 = 50;
 
-/// A member as the leader tells it.
+/// A cluster member, as reported by the leader.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Member {
-    /// The cluster's id for it.
+    /// The replica id that the cluster assigned.
     pub(crate) id: u64,
-    /// LEADER, FOLLOWER, CANDIDATE, LEARNER or UNREACHABLE.
+    /// The member's role: LEADER, FOLLOWER, CANDIDATE, LEARNER or UNREACHABLE.
     pub(crate) role: String,
-    /// The last entry of its log, as it says itself.
+    /// The index of the last entry in the member's log, as the member reports it.
     pub(crate) last: u64,
-    /// The store at its place, where its data folder names the same id.
+    /// The store id in the data directory that has this replica id, if there is one.
     pub(crate) store: Option<String>,
 }
 
 impl Member {
-    /// It votes, and was reached.
+    /// Returns `true` if the member is a reachable voter.
     pub(crate) fn votes(&self) -> bool {
         matches!(self.role.as_str(), "LEADER" | "FOLLOWER" | "CANDIDATE")
     }
 }
 
-/// The members at one moment.
+/// A snapshot of the membership, as stored in `members.jsonl`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Sample {
-    /// On the history's clock.
+    /// The time of the sample, on the history's clock.
     pub(crate) time: u64,
     /// The leader's term.
     pub(crate) term: u64,
-    /// All members that it has, learners included.
+    /// All members known to the leader, including learners.
     pub(crate) members: Vec<Member>,
-    /// Ids under which replicas answered clients, the leader's own included.
+    /// The ids of the replicas that responded to clients, including the leader.
     pub(crate) serving: Vec<u64>,
-    /// Learners that were given a vote since the last sample.
+    /// The ids of the learners that were promoted since the previous sample.
     pub(crate) promoted: Vec<u64>,
 }
 
-/// What every replica said when it was asked for the cluster's state.
+/// Requests the cluster status from every replica, and returns the responses that arrive in time.
 async fn ask_all(clients: &[Client]) -> Vec<v1::GetClusterStatusResponse> {
     let mut asked = JoinSet::new();
     for client in clients {
@@ -85,35 +85,37 @@ async fn ask_all(clients: &[Client]) -> Vec<v1::GetClusterStatusResponse> {
     answers
 }
 
-/// The replica and the term of an answer.
+/// Returns the id and term of the replica that sent a response.
 fn served(answer: &v1::GetClusterStatusResponse) -> (u64, u64) {
     answer.header.as_ref().map_or((0, 0), |header| (header.served_by, header.term))
 }
 
-/// What the leader itself said; of several who take themselves for it, the one of the newest term.
+/// Returns the leader's own response. If several replicas claim to lead, the one with the highest term wins.
 fn of_leader(answers: &[v1::GetClusterStatusResponse]) -> Option<&v1::GetClusterStatusResponse> {
     let leads = |answer: &&v1::GetClusterStatusResponse| answer.leader_id > 0 && served(answer).0 == answer.leader_id;
     answers.iter().filter(leads).max_by_key(|answer| served(answer).1)
 }
 
 impl Cluster {
-    /// Who leads: every replica is asked, and the answer of the newest term counts, since a leader that is cut off goes on
-    /// naming itself. `None` where none is known.
+    /// Returns the leader's slot, or `None` if no leader is known.
+    ///
+    /// Asks every replica and trusts the response with the highest term, because a partitioned leader keeps naming
+    /// itself.
     pub(crate) async fn leader(&self) -> Option<u64> {
         let answers = ask_all(&self.singles).await;
         let newest = answers.iter().map(|answer| (served(answer).1, answer.leader_id)).max()?;
         Some(newest.1).filter(|leader| *leader > 0).and_then(|leader| self.place_of(leader))
     }
 
-    /// The place of the replica that the cluster knows by this id.
+    /// Returns the slot of the replica with the given id.
     pub(crate) fn place_of(&self, id: u64) -> Option<u64> {
         let mut places = self.places.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(place) = places.get(&id) {
             return Some(*place);
         }
-        // A disk may refuse to be read later, so that what is found is kept.
+        // Cache every id found, because a fault may make the disk unreadable later.
         for replica in self.replicas.iter().chain(&self.spares) {
-            // A spare has the number 0 until it is added, and so have answers that name no replica.
+            // Skip id 0, which is used both by spares that have not joined and by responses that name no replica.
             if let Some((id, _)) = replica.identity().filter(|(id, _)| *id > 0) {
                 places.insert(id, replica.id);
             }
@@ -121,18 +123,18 @@ impl Cluster {
         places.get(&id).copied().or_else(|| Some(id).filter(|id| *id <= self.shape.replicas))
     }
 
-    /// The id of the replica at a place, as its disk says.
+    /// Returns the replica id stored on the disk in the given slot.
     pub(crate) fn id_at(&self, place: u64) -> Option<u64> {
         let mut all = self.replicas.iter().chain(&self.spares);
         all.find(|replica| replica.id == place)?.identity().map(|(id, _)| id)
     }
 
-    /// All places by the ids that the cluster has ever had for them, as far as the harness asked.
+    /// Returns every pair of replica id and slot that the harness has seen.
     pub(crate) fn places(&self) -> Vec<(u64, u64)> {
         self.places.lock().unwrap_or_else(PoisonError::into_inner).iter().map(|(id, place)| (*id, *place)).collect()
     }
 
-    /// The places whose replicas vote and are in step; nothing while another member is neither.
+    /// Returns the voters' slots, or `None` unless every member is a caught-up voter.
     async fn voters(&self) -> Option<Vec<u64>> {
         let answers = ask_all(&self.singles).await;
         let members: Vec<Member> = of_leader(&answers)?.replicas.iter().map(member).collect();
@@ -144,8 +146,10 @@ impl Cluster {
         Some(places).filter(|places| !places.is_empty())
     }
 
-    /// Waits until exactly these places vote and are in step. A replica that ended by itself meanwhile is started again, as a
-    /// supervisor does: a replica that learns late that it is no member any more ends.
+    /// Waits until the replicas in exactly these slots are caught-up voters, and returns how long that took.
+    ///
+    /// Restarts replicas that exit in the meantime, as a supervisor would. A replica exits when it learns that it was
+    /// removed.
     pub(crate) async fn await_voters(&mut self, places: &[u64]) -> Result<Duration> {
         let (began, mut last) = (Instant::now(), None);
         while began.elapsed() < limits::REST {
@@ -159,7 +163,7 @@ impl Cluster {
         Err(StuckError(format!("after {:?} the voters are {last:?}, not {places:?}", limits::REST)).into())
     }
 
-    /// Starts again those of these places that ended by themselves.
+    /// Restarts the replicas in these slots that have exited.
     pub(crate) fn revive(&mut self, places: &[u64]) -> Result<()> {
         for place in places {
             let process = &mut self.replica(*place).process;
@@ -171,7 +175,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// What takes samples for the rest of the run.
+    /// Creates a sampler that records the membership for the rest of the run.
     pub(crate) fn census(&self) -> Census {
         let all = || self.replicas.iter().chain(&self.spares);
         let logs = all().map(|replica| (self.shape.logs.join(format!("{}.log", replica.process.name)), 0)).collect();
@@ -179,35 +183,35 @@ impl Cluster {
     }
 }
 
-/// Without its store, which only its disk tells.
+/// Converts a replica's status to a `Member`. The store is left empty, because it has to be read from the disk.
 fn member(replica: &v1::Replica) -> Member {
     Member { id: replica.id, role: replica.role.clone(), last: replica.last_log, store: None }
 }
 
-/// Takes samples of the members.
+/// Periodically records the cluster's membership.
 pub(crate) struct Census {
     clients: Vec<Client>,
     folders: Vec<PathBuf>,
-    /// The processes' logs, each with how far it was read.
+    /// The path of each replica's log file, and the offset up to which it has been read.
     logs: Vec<(PathBuf, u64)>,
 }
 
-/// What a leader says before it gives learners a vote, up to their ids.
+/// The text that precedes the learners' ids when a leader logs a promotion.
 const PROMOTES: &str = "Promote({";
 
-/// The ids that leaders promote by these lines.
+/// Extracts the ids of promoted learners from a leader's log output.
 fn promoted(lines: &str) -> Vec<u64> {
     let ids = lines.split(PROMOTES).skip(1).filter_map(|rest| rest.split('}').next());
     ids.flat_map(|ids| ids.split(", ")).filter_map(|id| id.parse().ok()).collect()
 }
 
 impl Census {
-    /// Ids and stores as the disks have them.
+    /// Reads the replica id and store id from each disk.
     fn stores(&self) -> Vec<(u64, String)> {
         self.folders.iter().filter_map(|data| identity(data)).collect()
     }
 
-    /// Writes samples to a file until it is ended.
+    /// Appends samples to `out` until the task is cancelled.
     pub(crate) async fn take(mut self, recorder: Arc<Recorder>, mut out: File) -> Result<()> {
         let mut votes = Vec::new();
         loop {
@@ -215,7 +219,8 @@ impl Census {
             let before = self.stores();
             let answers = ask_all(&self.clients).await;
             if let Some(leader) = of_leader(&answers) {
-                // A disk may be replaced between an answer and the look at it.
+                // Use only stores that were the same before and after the query, because a disk may have been replaced
+                // in between.
                 let stores: Vec<_> = self.stores().into_iter().filter(|store| before.contains(store)).collect();
                 let store = |id: u64| stores.iter().find(|(of, _)| *of == id).map(|(_, store)| store.clone());
                 let members =
@@ -227,7 +232,7 @@ impl Census {
                     serving: answers.iter().map(|answer| served(answer).0).collect(),
                     promoted: std::mem::take(&mut votes),
                 };
-                // One line at once, so that an end in between leaves whole ones.
+                // Write each line in one call, so that cancellation cannot leave a partial line.
                 out.write_all(format!("{}\n", serde_json::to_string(&sample)?).as_bytes())?;
             }
             tokio::time::sleep(SAMPLES).await;
@@ -235,7 +240,7 @@ impl Census {
     }
 }
 
-/// The whole lines that a log has grown by.
+/// Returns the complete lines added to `log` after the offset `read`, and advances that offset.
 fn read_on(log: &Path, read: &mut u64) -> String {
     let mut text = Vec::new();
     let opened = File::open(log).and_then(|mut file| {

@@ -1,6 +1,5 @@
-//! Operators' orders that are no part of the history.
-//!
-//! Never here: whether they are right; judges see what came of them in the log.
+//! Operator actions that the nemesis performs. They are not recorded in the history, but the checkers see their effects
+//! in the log.
 
 use std::time::Instant;
 
@@ -11,25 +10,24 @@ use remuda_wire::v1;
 use super::shape::PROBE;
 use super::{Cluster, POOL, StuckError, limits};
 
-/// Who gives them.
+/// The actor name sent with the nemesis's operator actions.
 const ACTOR: &str = "nemesis";
 
 impl Cluster {
-    /// Drains a worker: `now`, or when what its holder was granted is over.
+    /// Drains a worker, either immediately or once its holder's current grant runs out.
     pub(crate) async fn drain(&self, name: String, now: bool) -> Result<(), Error> {
         let deadline = (!now).then_some(prost_types::Duration { seconds: 0, nanos: 1_000_000 });
         let request = v1::DrainWorkerRequest { name, actor: ACTOR.into(), deadline, ..Default::default() };
         self.client.write_with(Patience::within(limits::ASK), request).await.map(drop)
     }
 
-    /// Puts a worker into maintenance: `now`, or after its return.
+    /// Puts a worker into maintenance, either immediately or after its return.
     pub(crate) async fn maintain(&self, name: String, now: bool) -> Result<(), Error> {
         let request = v1::SetMaintenanceRequest { name, actor: ACTOR.into(), now, ..Default::default() };
         self.client.write_with(Patience::within(limits::ASK), request).await.map(drop)
     }
 
-    /// A check that many workers failed is suspended by the pool, and no worker is judged by it any more, until an operator
-    /// resumes it.
+    /// Resumes the pool's health probe, which the pool suspends when many workers fail it.
     pub(crate) async fn believe_checks(&self) -> Result<()> {
         let (pool, probe, actor) = (format!("pools/{POOL}"), PROBE.to_owned(), ACTOR.to_owned());
         let request = v1::ResumeProbeRequest { pool, probe, actor, ..Default::default() };
@@ -39,7 +37,7 @@ impl Cluster {
         }
     }
 
-    /// Takes back the nemesis' orders until none is left, or `all`, the workload's too.
+    /// Undoes the nemesis's operator actions until none is left. If `all` is set, also undoes those of the workload.
     pub(crate) async fn back_in_use(&self, all: bool) -> Result<()> {
         let began = Instant::now();
         loop {
@@ -47,7 +45,8 @@ impl Cluster {
             for worker in self.workers().await.unwrap_or_default() {
                 let (name, actor) = (worker.name.clone(), ACTOR.to_owned());
                 let whose = |whose: &str| whose == ACTOR || (all && !whose.is_empty());
-                // What is ordered to come next is not shown before it comes: taking it back may be refused.
+                // A pending maintenance request is not visible on a Busy or Cleaning worker, so try resuming it and
+                // tolerate a refusal.
                 let ordered = worker.maintenance.as_ref().is_some_and(|maintenance| whose(&maintenance.actor));
                 let next = matches!(worker.state(), v1::worker::State::Busy | v1::worker::State::Cleaning);
                 if ordered || next {
