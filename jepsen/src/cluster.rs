@@ -180,7 +180,7 @@ impl Cluster {
     /// Returns the replica or spare in slot `id`.
     pub(crate) fn replica(&mut self, id: u64) -> &mut Replica {
         let mut all = self.replicas.iter_mut().chain(&mut self.spares);
-        all.find(|replica| replica.id == id).expect("there is a machine at each place")
+        all.find(|replica| replica.id == id).expect("every slot has a machine")
     }
 
     /// Rewrites a replica's settings file from its current settings, and starts it.
@@ -272,7 +272,7 @@ impl Cluster {
             match self.client.write_with(Patience::within(limits::ASK), request).await {
                 Ok(_) => return Ok(()),
                 Err(error) if error.is("POOL_EXISTS") => return Ok(()),
-                Err(error) if began.elapsed() > limits::REST => return Err(error).context("no leader made the pool"),
+                Err(error) if began.elapsed() > limits::REST => return Err(error).context("timed out creating a pool"),
                 Err(_) => tokio::time::sleep(limits::LOOK).await,
             }
         }
@@ -312,7 +312,7 @@ impl Cluster {
     /// Transfers leadership to another replica and returns the new leader's slot.
     pub(crate) async fn transfer(&self) -> Result<u64> {
         let ask = self.client.ask_with(Patience::within(limits::ASK), v1::TransferLeaderRequest { to: 0 });
-        self.place_of(ask.await?.answer.leader_id).context("the new leader is none of ours")
+        self.place_of(ask.await?.answer.leader_id).context("the new leader has an unknown replica id")
     }
 
     /// Waits until all workers of the main pool are Available and no other worker is leased. Returns the main pool's
@@ -360,7 +360,7 @@ impl Cluster {
                     return Ok(last);
                 }
             } else if began.elapsed() > limits::REST {
-                log.with_context(|| format!("the log of replica {replica}"))?;
+                log.with_context(|| format!("cannot download the log of replica {replica}"))?;
             }
             tokio::time::sleep(limits::LOOK).await;
         }
@@ -378,7 +378,7 @@ impl Cluster {
     pub(crate) async fn revision(&self) -> Result<u64> {
         let request = v1::ListPoolsRequest { page_size: 1, ..Default::default() };
         let answered = self.client.ask_with(Patience::within(limits::ASK), request).await?;
-        answered.answer.header.map(|header| header.revision).context("every answer has a header")
+        answered.answer.header.map(|header| header.revision).context("the response has no header")
     }
 }
 
@@ -419,7 +419,7 @@ fn only_inherited_are_leased(workers: &[v1::Worker], inherited: &BTreeSet<u64>) 
 pub(crate) fn executable(path: Option<PathBuf>) -> Result<PathBuf> {
     let beside = std::env::current_exe()?.with_file_name("remuda");
     let path = std::path::absolute(path.unwrap_or(beside))?;
-    ensure!(path.is_file(), "{} is not there; give --remuda PATH", path.display());
+    ensure!(path.is_file(), "{} does not exist; build it, or pass --remuda PATH", path.display());
     Ok(path)
 }
 

@@ -47,7 +47,7 @@ pub(crate) struct SlowDisk {
 impl Drop for SlowDisk {
     fn drop(&mut self) {
         if let Err(error) = std::fs::write(&self.limits, format!("{} 0", self.device)) {
-            eprintln!("{} stays slow: {error}", self.device);
+            eprintln!("cannot remove the write limit of device {}: {error}", self.device);
         }
     }
 }

@@ -14,10 +14,10 @@ pub(super) async fn get(address: &str, path: &str, limit: Duration) -> Result<St
         stream.write_all(request.as_bytes()).await?;
         let mut answer = Vec::new();
         stream.read_to_end(&mut answer).await?;
-        String::from_utf8(answer).context("the answer is no text")
+        String::from_utf8(answer).context("the HTTP response is not valid UTF-8")
     };
-    let answer = tokio::time::timeout(limit, ask).await.with_context(|| format!("{address}{path}: no answer"))??;
-    let (head, body) = answer.split_once("\r\n\r\n").context("the answer has no end of its head")?;
+    let answer = tokio::time::timeout(limit, ask).await.with_context(|| format!("{address}{path}: request timed out"))??;
+    let (head, body) = answer.split_once("\r\n\r\n").context("the HTTP response has incomplete headers")?;
     let status = head.lines().next().unwrap_or_default();
     if !status.contains(" 200 ") {
         bail!("{address}{path}: {status}: {body}");

@@ -39,7 +39,7 @@ impl Cluster {
     /// Returns, for each worker, how many seconds its last state change is in the future according to the leader's
     /// timestamp.
     pub(crate) async fn clocks_ahead(&self) -> Result<Vec<i64>> {
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).context("the clock is set")?.as_secs();
+        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).context("the system clock is before 1970")?.as_secs();
         let now = i64::try_from(now)?;
         Ok(self.workers().await?.iter().filter_map(|worker| Some(worker.since?.seconds - now)).collect())
     }
@@ -85,7 +85,7 @@ impl Cluster {
     /// Returns the numbers of passed and failed health checks in the main pool.
     pub(crate) async fn checks(&self) -> Result<(u64, u64)> {
         let request = v1::GetPoolStatsRequest { name: format!("pools/{POOL}"), ..Default::default() };
-        let stats = self.client.ask(request).await?.stats.context("a pool has figures")?;
+        let stats = self.client.ask(request).await?.stats.context("the response has no pool statistics")?;
         Ok((stats.health_passed, stats.health_failed))
     }
 }
