@@ -168,7 +168,7 @@ struct Worker {
     ended: Vec<HeldLease>,
     /// The newest revision that this client has read.
     seen: u64,
-    repeats: repeater::Repeats,
+    repeats: repeater::RepeaterState,
     puppet: puppet::FakeAgent,
     /// The guest account that this client is currently using, if any.
     account: Option<String>,
@@ -191,7 +191,7 @@ pub(crate) async fn work(
         _ => 1,
     };
     let max_pause_us = u64::try_from(load.pause.as_micros()).context("a pause is short")? * pause_factor;
-    let (repeats, puppet) = (repeater::Repeats::new(process, single_replica_clients), puppet::FakeAgent::default());
+    let (repeats, puppet) = (repeater::RepeaterState::new(process, single_replica_clients), puppet::FakeAgent::default());
     let (held, ended, seen, account) = (None, Vec::new(), 0, None);
     let mut worker = Worker { load, client, role, stream, process, held, ended, seen, repeats, puppet, account };
     while !worker.load.over.load(Ordering::Relaxed) {
@@ -210,15 +210,15 @@ impl Worker {
         let old = |ended: &[HeldLease], stream: &mut Stream| ended.get(stream.index(ended.len().max(1))).cloned();
         let own_ids = matches!(self.role, Role::Repeater | Role::Hasty(_));
         match wish {
-            Wish::Acquire if own_ids => self.acquire_under_an_id().await,
+            Wish::Acquire if own_ids => self.acquire_with_request_id().await,
             Wish::Operate => self.operate().await,
             Wish::Keep => self.keep().await,
             Wish::Hold => self.hold().await,
             Wish::List => self.list().await,
             Wish::Quit => self.acquire_and_cancel().await,
             Wish::Play => self.act_as_fake_agent().await,
-            Wish::Tend => self.tend().await,
-            Wish::Share(team) => self.share(team).await,
+            Wish::Tend => self.clean_shared_pool().await,
+            Wish::Share(team) => self.run_team_job(team).await,
             Wish::Scenario(scenario) => self.run_scenario(scenario).await,
             Wish::Visit => self.act_as_guest().await,
             Wish::Acquire => self.acquire(AcquireParams::waiting(0)).await,
@@ -235,7 +235,7 @@ impl Worker {
                 None => Ok(()),
             },
             Wish::Return => match self.held.take() {
-                Some(held) if own_ids => self.return_under_an_id(held).await,
+                Some(held) if own_ids => self.return_with_request_id(held).await,
                 Some(held) => self.return_lease(held).await,
                 None => Ok(()),
             },

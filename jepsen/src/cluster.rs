@@ -40,7 +40,7 @@ pub(crate) use members::{Member, Sample};
 pub(crate) use process::Process;
 pub(crate) use replica::Replica;
 pub(crate) use security::{Security, account, has_curl, trusted};
-pub(crate) use shape::{Gates, Health, PRIORITY_MAX, PUPPET_STEP, PUPPET_USES, Shape, has_failpoints, has_word};
+pub(crate) use shape::{Gates, Health, PRIORITY_MAX, FAKE_AGENT_STEP, FAKE_AGENT_MAX_USES, Shape, has_failpoints, has_word};
 pub(crate) use terminal::Terminal;
 
 use crate::fabric::{CLIENTS, Fabric, Node, address};
@@ -54,22 +54,22 @@ mod limits {
 
     /// How long to wait for a leader, for the workers' first cleaning, and for the cluster to settle at the end of a
     /// run.
-    pub(super) const REST: Duration = Duration::from_secs(60);
+    pub(super) const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
     /// How long a lease may last if a restore revived it after its holder had given it up. The manual documents this
     /// limit.
-    pub(super) const INHERITED: Duration = Duration::from_secs(600);
+    pub(super) const INHERITED_LEASE_TIMEOUT: Duration = Duration::from_secs(600);
     /// The interval at which the cluster's state is polled.
-    pub(super) const LOOK: Duration = Duration::from_millis(20);
+    pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
     /// The timeout for one of the harness's own requests.
-    pub(super) const ASK: Duration = Duration::from_secs(3);
+    pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
     /// The timeout for a request to a single replica, which may be down.
-    pub(super) const GLANCE: Duration = Duration::from_millis(400);
+    pub(super) const REPLICA_QUERY_TIMEOUT: Duration = Duration::from_millis(400);
     /// The timeout for downloading a replica's log. Ten minutes of load produce several hundred thousand events.
-    pub(super) const LOG: Duration = Duration::from_secs(300);
+    pub(super) const LOG_DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(300);
 }
 
 /// The time in which a healthy worker must be back in service once faults have stopped.
-pub(crate) const RECOVERY_TIMEOUT: Duration = limits::REST;
+pub(crate) const RECOVERY_TIMEOUT: Duration = limits::SETTLE_TIMEOUT;
 
 /// The port on which replicas serve clients.
 const CLIENT_PORT: u16 = 7400;
@@ -78,15 +78,15 @@ const PEER_PORT: u16 = 7401;
 /// The admin port, which listens on the admin link.
 const ADMIN_PORT: u16 = 7402;
 /// The offset added to a replica's client and peer ports when it moves to a new address.
-const MOVED: u16 = 10;
+const MOVED_PORT_OFFSET: u16 = 10;
 /// The offset of the agents' node numbers in the fabric.
-const AGENT_NODES: Node = 50;
+const AGENT_NODE_OFFSET: Node = 50;
 /// The main pool, whose workers are served by real agents.
 pub(crate) const POOL: &str = "default";
 /// The pool whose workers are served by the harness's fake agent.
-pub(crate) const PUPPETS: &str = "puppets";
+pub(crate) const FAKE_AGENT_POOL: &str = "puppets";
 /// The pool that teams share in the `share` workload. It also has a fake agent.
-pub(crate) const SHARED: &str = "shared";
+pub(crate) const SHARED_POOL: &str = "shared";
 
 /// An error indicating that the cluster did not recover by itself after the faults were removed.
 #[derive(Debug)]
@@ -113,7 +113,7 @@ pub(crate) struct Cluster {
     /// The harness's own client, for requests that are not recorded in the history.
     pub(crate) client: Client,
     /// One client for each replica and each spare.
-    singles: Vec<Client>,
+    replica_clients: Vec<Client>,
     shape: Shape,
     /// A cache that maps the cluster's replica ids to slots.
     places: Mutex<BTreeMap<u64, u64>>,
@@ -129,13 +129,13 @@ pub(crate) fn node(replica: u64) -> Node {
 }
 
 /// Returns a replica's IP address on the admin link.
-fn side_address(replica: u64) -> String {
+fn admin_link_address(replica: u64) -> String {
     format!("10.78.{replica}.2")
 }
 
 /// Returns the address of a replica's admin port.
 fn admin(replica: u64) -> String {
-    format!("{}:{ADMIN_PORT}", side_address(replica))
+    format!("{}:{ADMIN_PORT}", admin_link_address(replica))
 }
 
 impl Cluster {
@@ -153,7 +153,7 @@ impl Cluster {
         for id in 1..=shape.agents {
             let name = format!("a{id}");
             add_namespace(&name)?;
-            fabric.attach(AGENT_NODES + node(id), Some(&name))?;
+            fabric.attach(AGENT_NODE_OFFSET + node(id), Some(&name))?;
             shape.write(&format!("agent-{id}"), &shape.agent_config(id))?;
             agents.push(shape.process(format!("agent-{id}"), &name, "agent", shape.earlier.is_some()));
         }
@@ -161,16 +161,16 @@ impl Cluster {
         if shape.scenarios {
             let name = format!("a{}", health_host::AGENT);
             add_namespace(&name)?;
-            fabric.attach(AGENT_NODES + node(health_host::AGENT), Some(&name))?;
+            fabric.attach(AGENT_NODE_OFFSET + node(health_host::AGENT), Some(&name))?;
             health_agent = Some(health_host::create(&shape, &name)?);
         }
         fabric.start();
         let all = 1..=shape.replicas + shape.spares;
         let client = shape.client((1..=shape.replicas).flat_map(|id| shape.endpoints(id))).build()?;
-        let singles = all.map(|id| shape.client(shape.endpoints(id)).fixed().build()).collect::<Result<_, _>>()?;
+        let replica_clients = all.map(|id| shape.client(shape.endpoints(id)).fixed().build()).collect::<Result<_, _>>()?;
         let (places, restored, inherited) = (Mutex::default(), false, BTreeSet::new());
         let mut cluster =
-            Self { replicas, spares, agents, health_agent, client, singles, shape, places, restored, inherited };
+            Self { replicas, spares, agents, health_agent, client, replica_clients, shape, places, restored, inherited };
         for id in 1..=cluster.shape.replicas {
             cluster.start_replica(id)?;
         }
@@ -201,7 +201,7 @@ impl Cluster {
 
     /// Returns the fabric nodes of the main pool's agents.
     pub(crate) fn agent_nodes(&self) -> impl Iterator<Item = Node> + use<> {
-        (1..=self.shape.agents).map(|id| AGENT_NODES + node(id))
+        (1..=self.shape.agents).map(|id| AGENT_NODE_OFFSET + node(id))
     }
 
     /// Returns the path of a replica's settings file.
@@ -226,7 +226,7 @@ impl Cluster {
             security.make_accounts(&self.replicas[0].data().join("admin.sock")).await?;
         }
         self.make_pool(POOL, self.shape.pool()).await?;
-        self.make_pool(PUPPETS, shape::puppets()).await?;
+        self.make_pool(FAKE_AGENT_POOL, shape::puppets()).await?;
         if self.shape.scenarios {
             health_host::start_service().await?;
             for scenario in Scenario::all() {
@@ -236,7 +236,7 @@ impl Cluster {
         for agent in self.agents.iter_mut().chain(&mut self.health_agent) {
             agent.start()?;
         }
-        self.at_rest().await?;
+        self.wait_until_settled().await?;
         let available = self.await_scenario_workers().await;
         ensure!(available, "the workers of the health scenarios did not become Available; see nodes/agent-health.log");
         Ok(())
@@ -253,7 +253,7 @@ impl Cluster {
         };
         let all_available = async {
             while self.all_workers().await.unwrap_or_default().iter().filter(is_available).count() < expected {
-                tokio::time::sleep(limits::LOOK).await;
+                tokio::time::sleep(limits::POLL_INTERVAL).await;
             }
         };
         tokio::time::timeout(RECOVERY_TIMEOUT, all_available).await.is_ok()
@@ -261,7 +261,7 @@ impl Cluster {
 
     /// Creates the pool for the `share` workload.
     pub(crate) async fn make_shared_pool(&self) -> Result<()> {
-        self.make_pool(SHARED, shape::shared()).await
+        self.make_pool(SHARED_POOL, shape::shared()).await
     }
 
     async fn make_pool(&self, name: &str, spec: v1::PoolSpec) -> Result<()> {
@@ -269,11 +269,11 @@ impl Cluster {
         loop {
             let request =
                 v1::CreatePoolRequest { pool_id: name.into(), spec: Some(spec.clone()), ..Default::default() };
-            match self.client.write_with(Patience::within(limits::ASK), request).await {
+            match self.client.write_with(Patience::within(limits::REQUEST_TIMEOUT), request).await {
                 Ok(_) => return Ok(()),
                 Err(error) if error.is("POOL_EXISTS") => return Ok(()),
-                Err(error) if began.elapsed() > limits::REST => return Err(error).context("timed out creating a pool"),
-                Err(_) => tokio::time::sleep(limits::LOOK).await,
+                Err(error) if began.elapsed() > limits::SETTLE_TIMEOUT => return Err(error).context("timed out creating a pool"),
+                Err(_) => tokio::time::sleep(limits::POLL_INTERVAL).await,
             }
         }
     }
@@ -287,14 +287,14 @@ impl Cluster {
 
     /// Creates a client that calls only one replica, even if it is not the leader. This exposes what the replica says
     /// while partitioned.
-    pub(crate) fn new_client_of(&self, replica: u64) -> Result<Client> {
+    pub(crate) fn new_client_for_replica(&self, replica: u64) -> Result<Client> {
         Ok(self.shape.client(self.shape.endpoints(replica)).fixed().build()?)
     }
 
     /// Waits for a leader other than `except`.
     pub(crate) async fn await_leader(&self, except: Option<u64>) -> Result<u64> {
-        let found = self.successor(except, limits::REST).await;
-        found.ok_or_else(|| StuckError(format!("no leader in {:?}", limits::REST)).into())
+        let found = self.successor(except, limits::SETTLE_TIMEOUT).await;
+        found.ok_or_else(|| StuckError(format!("no leader in {:?}", limits::SETTLE_TIMEOUT)).into())
     }
 
     /// Waits up to `limit` for a leader other than `except`, and returns its slot.
@@ -303,7 +303,7 @@ impl Cluster {
         while began.elapsed() < limit {
             match self.leader().await {
                 Some(leader) if Some(leader) != except => return Some(leader),
-                _ => tokio::time::sleep(limits::LOOK).await,
+                _ => tokio::time::sleep(limits::POLL_INTERVAL).await,
             }
         }
         None
@@ -311,35 +311,35 @@ impl Cluster {
 
     /// Transfers leadership to another replica and returns the new leader's slot.
     pub(crate) async fn transfer(&self) -> Result<u64> {
-        let ask = self.client.ask_with(Patience::within(limits::ASK), v1::TransferLeaderRequest { to: 0 });
-        self.place_of(ask.await?.answer.leader_id).context("the new leader has an unknown replica id")
+        let ask = self.client.ask_with(Patience::within(limits::REQUEST_TIMEOUT), v1::TransferLeaderRequest { to: 0 });
+        self.slot_of(ask.await?.answer.leader_id).context("the new leader has an unknown replica id")
     }
 
     /// Waits until all workers of the main pool are Available and no other worker is leased. Returns the main pool's
     /// workers.
-    pub(crate) async fn at_rest(&self) -> Result<Vec<v1::Worker>> {
+    pub(crate) async fn wait_until_settled(&self) -> Result<Vec<v1::Worker>> {
         let began = Instant::now();
         let wanted = usize::try_from(self.shape.agents * self.shape.workers)?;
-        let (mut until, mut last) = (began + limits::REST, String::new());
+        let (mut until, mut last) = (began + limits::SETTLE_TIMEOUT, String::new());
         while Instant::now() < until {
             let request = v1::ListWorkersRequest { page_size: 1000, ..Default::default() };
-            match tokio::time::timeout(limits::ASK, self.client.list(request)).await {
+            match tokio::time::timeout(limits::REQUEST_TIMEOUT, self.client.list(request)).await {
                 Ok(Ok(list)) => {
-                    let (ours, puppets): (Vec<_>, Vec<_>) = list.workers.into_iter().partition(is_ours);
-                    let free = ours.iter().filter(|worker| worker.state() == v1::worker::State::Available);
-                    let leased = puppets.iter().any(|worker| worker.state() == v1::worker::State::Busy);
-                    if free.count() == wanted && ours.len() == wanted && !leased {
-                        return Ok(ours);
+                    let (main_workers, other_workers): (Vec<_>, Vec<_>) = list.workers.into_iter().partition(is_in_main_pool);
+                    let free = main_workers.iter().filter(|worker| worker.state() == v1::worker::State::Available);
+                    let leased = other_workers.iter().any(|worker| worker.state() == v1::worker::State::Busy);
+                    if free.count() == wanted && main_workers.len() == wanted && !leased {
+                        return Ok(main_workers);
                     }
-                    last = ours.iter().map(|worker| format!("{:?} ", worker.state())).collect();
-                    if began.elapsed() < limits::INHERITED && only_inherited_are_leased(&ours, &self.inherited) {
-                        until = Instant::now() + limits::REST;
+                    last = main_workers.iter().map(|worker| format!("{:?} ", worker.state())).collect();
+                    if began.elapsed() < limits::INHERITED_LEASE_TIMEOUT && only_inherited_are_leased(&main_workers, &self.inherited) {
+                        until = Instant::now() + limits::SETTLE_TIMEOUT;
                     }
                 }
                 Ok(Err(error)) => last = error.to_string(),
                 Err(_) => last = "no answer".to_owned(),
             }
-            tokio::time::sleep(limits::LOOK).await;
+            tokio::time::sleep(limits::POLL_INTERVAL).await;
         }
         Err(StuckError(format!("after {} s not all of {wanted} workers are free: {last}", began.elapsed().as_secs()))
             .into())
@@ -352,24 +352,24 @@ impl Cluster {
         // Ask explicitly for revision 1, so that a log with a missing beginning is an error.
         let path = if self.restored { "/log" } else { "/log?from=1" };
         loop {
-            let log = self.page(replica, path, limits::LOG).await;
+            let log = self.admin_get(replica, path, limits::LOG_DOWNLOAD_TIMEOUT).await;
             if let Ok(text) = &log {
                 let last = text.lines().last().map_or(0, last_revision);
-                if last >= revision || began.elapsed() > limits::REST {
+                if last >= revision || began.elapsed() > limits::SETTLE_TIMEOUT {
                     std::fs::write(file, text)?;
                     return Ok(last);
                 }
-            } else if began.elapsed() > limits::REST {
+            } else if began.elapsed() > limits::SETTLE_TIMEOUT {
                 log.with_context(|| format!("cannot download the log of replica {replica}"))?;
             }
-            tokio::time::sleep(limits::LOOK).await;
+            tokio::time::sleep(limits::POLL_INTERVAL).await;
         }
     }
 
     /// Fetches `path` from a replica's admin port.
-    async fn page(&self, replica: u64, path: &str, limit: Duration) -> Result<String> {
+    async fn admin_get(&self, replica: u64, path: &str, limit: Duration) -> Result<String> {
         match &self.shape.security {
-            Some(security) => security.page(&admin(replica), path, limit).await,
+            Some(security) => security.admin_get(&admin(replica), path, limit).await,
             None => http::get(&admin(replica), path, limit).await,
         }
     }
@@ -377,13 +377,13 @@ impl Cluster {
     /// Returns the cluster's current revision, using a linearizable read.
     pub(crate) async fn revision(&self) -> Result<u64> {
         let request = v1::ListPoolsRequest { page_size: 1, ..Default::default() };
-        let answered = self.client.ask_with(Patience::within(limits::ASK), request).await?;
+        let answered = self.client.ask_with(Patience::within(limits::REQUEST_TIMEOUT), request).await?;
         answered.answer.header.map(|header| header.revision).context("the response has no header")
     }
 }
 
 /// Returns `true` if the worker belongs to the main pool.
-pub(crate) fn is_ours(worker: &v1::Worker) -> bool {
+pub(crate) fn is_in_main_pool(worker: &v1::Worker) -> bool {
     pool_of(&worker.name) == POOL
 }
 
@@ -398,7 +398,7 @@ fn add_namespace(name: &str) -> Result<()> {
 }
 
 /// Creates a replica's admin link, which bypasses the fabric and therefore all network faults.
-fn add_side_way(id: u64, namespace: &str) -> Result<()> {
+fn add_admin_link(id: u64, namespace: &str) -> Result<()> {
     tool(&format!("ip link add side{id} type veth peer name side netns {namespace}"))?;
     tool(&format!("ip addr add 10.78.{id}.1/24 dev side{id}"))?;
     tool(&format!("ip link set side{id} up"))?;
@@ -417,8 +417,8 @@ fn only_inherited_are_leased(workers: &[v1::Worker], inherited: &BTreeSet<u64>) 
 /// Returns the absolute path of the `remuda` executable, which defaults to the one next to the harness. Fails if it
 /// does not exist.
 pub(crate) fn executable(path: Option<PathBuf>) -> Result<PathBuf> {
-    let beside = std::env::current_exe()?.with_file_name("remuda");
-    let path = std::path::absolute(path.unwrap_or(beside))?;
+    let default_path = std::env::current_exe()?.with_file_name("remuda");
+    let path = std::path::absolute(path.unwrap_or(default_path))?;
     ensure!(path.is_file(), "{} does not exist; build it, or pass --remuda PATH", path.display());
     Ok(path)
 }
@@ -428,7 +428,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_leases_from_before_a_restore_may_last() {
+    fn only_inherited_leases_may_outlast_the_run() {
         let worker = |state: v1::worker::State, epoch| {
             let lease = Some(v1::Lease { epoch, ..Default::default() });
             v1::Worker { state: state.into(), lease, ..Default::default() }

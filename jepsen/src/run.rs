@@ -20,7 +20,7 @@ use serde_json::json;
 use tokio::task::JoinSet;
 
 use crate::checker::{self, Results};
-use crate::cluster::{Cluster, Security, Shape, StuckError, executable, has_failpoints, is_ours};
+use crate::cluster::{Cluster, Security, Shape, StuckError, executable, has_failpoints, is_in_main_pool};
 use crate::dump::{bare, condition};
 use crate::fabric::Fabric;
 use crate::generator::{Family, Fault, PlannedFault, Workload};
@@ -250,9 +250,9 @@ async fn run(options: &Options, shape: Shape, store: &Store) -> Result<()> {
     cluster.ready().await?;
     say("every worker is free");
     let mut traffic = Traffic::begin(options, &cluster, &recorder, store).await?;
-    let mut census = JoinSet::new();
+    let mut membership_sampler = JoinSet::new();
     if !cluster.spares.is_empty() {
-        census.spawn(cluster.census().take(Arc::clone(&recorder), File::create(store.file("members.jsonl"))?));
+        membership_sampler.spawn(cluster.membership_sampler().take(Arc::clone(&recorder), File::create(store.file("members.jsonl"))?));
     }
     tokio::time::sleep(limits::CALM).await;
     let (cuts, gaps, successions) = (Vec::new(), Vec::new(), Vec::new());
@@ -280,8 +280,8 @@ async fn run(options: &Options, shape: Shape, store: &Store) -> Result<()> {
     say("healed");
     tokio::time::sleep(limits::AFTER).await;
     traffic.end_clients().await?;
-    let at_rest = rest(&cluster).await;
-    match &at_rest {
+    let wait_until_settled = rest(&cluster).await;
+    match &wait_until_settled {
         Ok(()) => say("at rest"),
         Err(error) => record_stuck(&recorder, error)?,
     }
@@ -296,7 +296,7 @@ async fn run(options: &Options, shape: Shape, store: &Store) -> Result<()> {
         cluster.dump(replica, revision, &store.file(&format!("log-{replica}.jsonl"))).await?;
     }
     traffic.end().await;
-    census.shutdown().await;
+    membership_sampler.shutdown().await;
     recorder.flush()?;
     let (revision, places) = (Some(revision), cluster.places().into_iter().collect());
     store.write("endings.json", &Endings { wiped, revision, places, ..endings(&workers, cuts) })?;
@@ -305,7 +305,7 @@ async fn run(options: &Options, shape: Shape, store: &Store) -> Result<()> {
     store.write("links.json", &links)?;
     store.write("gaps.json", &gaps)?;
     say("logs read");
-    at_rest
+    wait_until_settled
 }
 
 /// Whether a quick run may end: the rest of what it must show does not depend on the machine's speed.
@@ -316,8 +316,8 @@ fn has_seen_enough(recorder: &Recorder, traffic: &Traffic) -> bool {
 
 /// Every order of an operator is taken back, and every worker free.
 async fn rest(cluster: &Cluster) -> Result<()> {
-    cluster.back_in_use(true).await?;
-    cluster.at_rest().await?;
+    cluster.undo_operator_actions(true).await?;
+    cluster.wait_until_settled().await?;
     // The checker `recovers` reports the workers that do not come back.
     cluster.await_scenario_workers().await;
     Ok(())
@@ -337,7 +337,7 @@ fn endings(workers: &[v1::Worker], cuts: Vec<remuda_tests::guarantees::history::
         state: condition(worker.state().as_str_name()),
         cordoned: worker.cordon.is_some(),
         // A puppet's agent has ended with the clients.
-        agent_alive: is_ours(worker) || Scenario::of_worker(&worker.name).is_some(),
+        agent_alive: is_in_main_pool(worker) || Scenario::of_worker(&worker.name).is_some(),
         holder_alive: false,
     };
     Endings {

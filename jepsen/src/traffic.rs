@@ -61,17 +61,17 @@ impl Traffic {
         store: &Store,
     ) -> Result<Self> {
         let seed = Seed(options.seed);
-        let singles: Vec<Client> = (1..=options.replicas).map(|id| cluster.new_client_of(id)).collect::<Result<_>>()?;
+        let replica_clients: Vec<Client> = (1..=options.replicas).map(|id| cluster.new_client_for_replica(id)).collect::<Result<_>>()?;
         let mut watchers = JoinSet::new();
         watchers.spawn(watcher::patient(cluster.new_client(options.replicas)?, store.file("watch-1.jsonl")));
         for number in 2..2 + restless(options.workload, options.full) {
             let file = store.file(&format!("watch-{number}.jsonl"));
-            watchers.spawn(watcher::restless(singles.clone(), seed.stream(&format!("watcher {number}")), file));
+            watchers.spawn(watcher::restless(replica_clients.clone(), seed.stream(&format!("watcher {number}")), file));
         }
         let workers: Vec<String> = cluster.workers().await?.into_iter().map(|worker| worker.name).collect();
         let folders = workers.iter().map(|worker| {
             let worker = bare(worker);
-            let folder = cluster.folder_of(&worker).with_context(|| format!("{worker} has no agent of ours"))?;
+            let folder = cluster.worker_directory_of(&worker).with_context(|| format!("{worker} has no agent of ours"))?;
             anyhow::Ok((worker, folder))
         });
         let hosts = Hosts::create(&store.file("work.jsonl"), folders.collect::<Result<Vec<_>>>()?)?;
@@ -110,12 +110,12 @@ impl Traffic {
         for (number, role) in (0..).zip(roles.into_iter().chain(others)) {
             let client = match role {
                 Role::Hasty(replica) | Role::Asker(replica) | Role::Reader(replica) => {
-                    cluster.new_client_of(replica)?
+                    cluster.new_client_for_replica(replica)?
                 }
                 _ => cluster.new_client(number)?,
             };
             let stream = seed.stream(&format!("client {number}"));
-            clients.spawn(work(Arc::clone(&load), client, singles.clone(), role, stream));
+            clients.spawn(work(Arc::clone(&load), client, replica_clients.clone(), role, stream));
         }
         Ok(Self { load, clients, watchers })
     }

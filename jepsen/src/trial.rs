@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use remuda_tests::guarantees::history::{Answer, Call, Condition, Effect, Event, Op};
 
-use crate::cluster::PUPPETS;
+use crate::cluster::FAKE_AGENT_POOL;
 use crate::details::{Detail, zone_of};
 use crate::names::{Id, NONE, Names};
 
@@ -230,7 +230,7 @@ impl Trial {
             .collect();
         let zones =
             (0..workers.len()).map(|place| zone_of(workers.name(u32::try_from(place).expect("a number of Names"))));
-        let (zones, puppets) = (zones.collect(), pools.id(PUPPETS));
+        let (zones, puppets) = (zones.collect(), pools.id(FAKE_AGENT_POOL));
         let mut trial = Self { workers, pools, jobs, agents, pool_of, zones, puppets, ..Self::default() };
         trial.wanted_in = ops
             .iter()

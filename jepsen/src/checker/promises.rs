@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use remuda_tests::guarantees::history::{History, Op, Removal, Watch, WatchItem};
 use remuda_tests::guarantees::{self, Verdict};
 
-use crate::cluster::SHARED;
+use crate::cluster::SHARED_POOL;
 use crate::details::Detail;
 use crate::dump::Logs;
 use crate::store::Endings;
@@ -76,7 +76,7 @@ pub(super) fn judge(
         ..History::default()
     };
     let mut verdicts = guarantees::judge(&history);
-    let is_shared = history.events.iter().any(|event| pool_of(&event.worker) == SHARED);
+    let is_shared = history.events.iter().any(|event| pool_of(&event.worker) == SHARED_POOL);
     verdicts.extend(is_shared.then(|| guarantees::in_turn::judge(&history.events)));
     let applies = |verdict: &Verdict| match verdict.promise {
         NEEDS_SIMULATION => false,

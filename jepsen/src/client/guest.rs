@@ -33,8 +33,8 @@ impl Worker {
             // It is unknown whether the account was created, so skip this guest.
             return Ok(());
         }
-        let singles = self.repeats.singles().iter();
-        let guest_clients = singles.map(|one| trusted(Client::builder(one.endpoints().urls()).fixed(), token.clone()).build());
+        let replica_clients = self.repeats.replica_clients().iter();
+        let guest_clients = replica_clients.map(|one| trusted(Client::builder(one.endpoints().urls()).fixed(), token.clone()).build());
         let guest_clients = guest_clients.collect::<Result<Vec<Client>, _>>()?;
         let operator = self.client.clone();
         self.account = Some(name.clone());

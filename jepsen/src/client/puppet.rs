@@ -16,7 +16,7 @@ use remuda_tests::guarantees::history::{Answer, Call, Condition};
 use remuda_wire::v1;
 
 use super::{AcquireParams, HeldLease, Worker, answer};
-use crate::cluster::{PUPPET_STEP, PUPPETS};
+use crate::cluster::{FAKE_AGENT_STEP, FAKE_AGENT_POOL};
 use crate::dump::bare;
 use crate::history::RequestInfo;
 
@@ -40,7 +40,7 @@ pub(super) struct FakeAgent {
 impl Worker {
     /// Takes the fake agent's worker through one cycle of cleaning, lease and return.
     pub(super) async fn act_as_fake_agent(&mut self) -> Result<()> {
-        let worker = format!("pools/{PUPPETS}/workers/v-{}", self.puppet.number);
+        let worker = format!("pools/{FAKE_AGENT_POOL}/workers/v-{}", self.puppet.number);
         if !self.open(AGENT, std::slice::from_ref(&worker)).await? {
             return Ok(());
         }
@@ -49,7 +49,7 @@ impl Worker {
         }
         match self.read_state(worker).await? {
             Some(Condition::Available) => {
-                self.acquire(AcquireParams { pool: PUPPETS, wait_ms: 0, ttl: 0, team: None }).await?;
+                self.acquire(AcquireParams { pool: FAKE_AGENT_POOL, wait_ms: 0, ttl: 0, team: None }).await?;
                 match self.held.take() {
                     Some(held) if self.puppet.number % DECLARES_EVERY == 1 => self.return_without_reuse(held).await,
                     Some(held) => self.return_lease(held).await,
@@ -150,7 +150,7 @@ impl Worker {
 /// Builds a receipt with one completed step. Unless the step is `observed`, the worker does not count as clean.
 fn receipt(observed: bool) -> v1::CleaningReceipt {
     let step = v1::StepResult {
-        name: PUPPET_STEP.into(),
+        name: FAKE_AGENT_STEP.into(),
         outcome: v1::step_result::Outcome::Done.into(),
         observed,
         tries: 1,

@@ -20,36 +20,36 @@ use crate::generator::Role;
 use crate::history::RequestInfo;
 
 /// The maximum number of attempts per request. Some of them reach replicas that are down.
-const SENDINGS: u32 = 12;
+const MAX_ATTEMPTS: u32 = 12;
 /// The longest time before a simulated crash, in milliseconds. Some requests are committed by then and others are not.
-const DIES_AFTER: u64 = 25;
+const MAX_CRASH_DELAY_MS: u64 = 25;
 /// How long a request stays valid, in milliseconds of log time.
-const WINDOW: u64 = 60_000;
+const REQUEST_WINDOW_MS: u64 = 60_000;
 /// How long the log time is cached. This is a small fraction of the request window.
-const ASKED_AGAIN: Duration = Duration::from_secs(10);
+const LOG_TIME_CACHE_TTL: Duration = Duration::from_secs(10);
 
 /// The state that one client needs to generate request ids and resend requests.
-pub(super) struct Repeats {
+pub(super) struct RepeaterState {
     name: String,
     sequence: u64,
-    singles: Vec<Client>,
+    replica_clients: Vec<Client>,
     /// The time of the last log time query, and its result.
     time: Option<(Instant, u64)>,
 }
 
-impl Repeats {
-    pub(super) fn new(process: u64, singles: Vec<Client>) -> Self {
-        Self { name: format!("repeater-{process}"), sequence: 0, singles, time: None }
+impl RepeaterState {
+    pub(super) fn new(process: u64, replica_clients: Vec<Client>) -> Self {
+        Self { name: format!("repeater-{process}"), sequence: 0, replica_clients, time: None }
     }
 
     /// Returns one client for each replica.
-    pub(super) fn singles(&self) -> &[Client] {
-        &self.singles
+    pub(super) fn replica_clients(&self) -> &[Client] {
+        &self.replica_clients
     }
 }
 
 impl Worker {
-    pub(super) async fn acquire_under_an_id(&mut self) -> Result<()> {
+    pub(super) async fn acquire_with_request_id(&mut self) -> Result<()> {
         let job = format!("job-{}", self.load.jobs.fetch_add(1, std::sync::atomic::Ordering::Relaxed));
         let call = Call::Acquire { pool: POOL.into(), job: job.clone(), wait_ms: 0, any: true };
         let secret = Secret::random();
@@ -70,7 +70,7 @@ impl Worker {
         Ok(())
     }
 
-    pub(super) async fn return_under_an_id(&mut self, held: HeldLease) -> Result<()> {
+    pub(super) async fn return_with_request_id(&mut self, held: HeldLease) -> Result<()> {
         let call =
             Call::Return { worker: bare(&held.worker), job: held.job.clone(), epoch: held.epoch, declared: false };
         let request = v1::ReturnWorkerRequest {
@@ -95,16 +95,16 @@ impl Worker {
         let Some(options) = self.next_request().await else { return Ok(None) };
         let (mut sent, mut first) = (0, None);
         let hasty = matches!(self.role, Role::Hasty(_));
-        let sendings = if hasty { 1 } else { SENDINGS };
-        let mut place = self.stream.index(self.repeats.singles.len());
-        for sending in 1..=sendings {
-            let dies = sending < sendings / 2 && self.stream.chance(500);
-            let total = if dies { Duration::from_millis(1 + self.stream.below(DIES_AFTER)) } else { limits::SHORT_TIMEOUT };
+        let max_attempts = if hasty { 1 } else { MAX_ATTEMPTS };
+        let mut index = self.stream.index(self.repeats.replica_clients.len());
+        for attempt_number in 1..=max_attempts {
+            let crashes = attempt_number < max_attempts / 2 && self.stream.chance(500);
+            let total = if crashes { Duration::from_millis(1 + self.stream.below(MAX_CRASH_DELAY_MS)) } else { limits::SHORT_TIMEOUT };
             let patience = Patience { total, attempt: total, ..Patience::default() };
             let patience = if hasty { self.patience() } else { patience }.with_effect();
             let (request_id, not_after) = (Some(options.request_id.clone()), Some(options.not_after_ms));
             self.load.recorder.invoke(self.process, call, &RequestInfo { request_id, not_after, attempt: sent + 1 })?;
-            let client = if hasty { self.client.clone() } else { self.repeats.singles[place].clone() };
+            let client = if hasty { self.client.clone() } else { self.repeats.replica_clients[index].clone() };
             let before = sent;
             let answered = client
                 .call(&patience, |attempt| {
@@ -121,7 +121,7 @@ impl Worker {
             let effect = if let Answer::Ok { effect, .. } = &answer { Some(effect.clone()) } else { None };
             let decided = matches!(answer, Answer::Ok { .. } | Answer::Refused { .. });
             self.complete(call, node, answer, sent.max(1))?;
-            place = (place + 1) % self.repeats.singles.len();
+            index = (index + 1) % self.repeats.replica_clients.len();
             if decided && first.is_none() {
                 first = Some(answered.ok().map(|answered| answered.answer).zip(effect));
                 // Sometimes resend a completed request, which must produce the same response.
@@ -137,7 +137,7 @@ impl Worker {
 
     /// Returns the id and validity window for this client's next request, or `None` if the log time is unavailable.
     pub(super) async fn next_request(&mut self) -> Option<RequestOptions> {
-        let not_after_ms = self.log_time().await? + WINDOW;
+        let not_after_ms = self.log_time().await? + REQUEST_WINDOW_MS;
         self.repeats.sequence += 1;
         let sequence = self.repeats.sequence;
         let request_id = format!("{}/{sequence}", self.repeats.name);
@@ -146,7 +146,7 @@ impl Worker {
 
     /// Returns a recent log time, querying the cluster if the cached value is too old.
     async fn log_time(&mut self) -> Option<u64> {
-        if let Some((_, time)) = self.repeats.time.filter(|(read, _)| read.elapsed() < ASKED_AGAIN) {
+        if let Some((_, time)) = self.repeats.time.filter(|(read, _)| read.elapsed() < LOG_TIME_CACHE_TTL) {
             return Some(time);
         }
         let asked = self.client.ask_with(self.patience(), v1::GetTimeRequest {}).await.ok()?;

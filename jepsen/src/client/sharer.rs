@@ -1,4 +1,4 @@
-//! The clients of the `share` workload: teams that compete for a small shared pool, and the fake agent that cleans its
+//! The clients of the `run_team_job` workload: teams that compete for a small shared pool, and the fake agent that cleans its
 //! workers.
 //!
 //! Nightly jobs hold their workers until they are preempted. The other teams periodically pause together, so that
@@ -13,21 +13,21 @@ use remuda_tests::guarantees::history::Condition;
 use remuda_tests::guarantees::in_turn::{NIGHTLY, TEAMS};
 
 use super::{AcquireParams, Worker};
-use crate::cluster::SHARED;
+use crate::cluster::SHARED_POOL;
 
 const AGENT: &str = "shared-agent";
 const WORKERS: usize = 3;
 /// The interval between renewals, and between checks whether the run is over.
-const STEP: Duration = Duration::from_millis(500);
+const RENEW_INTERVAL: Duration = Duration::from_millis(500);
 /// The length of the other teams' pause and the period with which it repeats, in seconds.
-const PERIOD: (u64, u64) = (4, 90);
+const PAUSE_AND_PERIOD_SECS: (u64, u64) = (4, 90);
 /// How long an acquire waits, in milliseconds. This is longer than a preemption takes.
-const WAIT: u64 = 45_000;
+const ACQUIRE_WAIT_MS: u64 = 45_000;
 
 impl Worker {
     /// Opens an agent session for the shared pool and reports every open cleaning run as clean.
-    pub(super) async fn tend(&mut self) -> Result<()> {
-        let workers: Vec<_> = (0..WORKERS).map(|number| format!("pools/{SHARED}/workers/s-{number}")).collect();
+    pub(super) async fn clean_shared_pool(&mut self) -> Result<()> {
+        let workers: Vec<_> = (0..WORKERS).map(|number| format!("pools/{SHARED_POOL}/workers/s-{number}")).collect();
         if !self.open(AGENT, &workers).await? {
             return Ok(());
         }
@@ -40,20 +40,20 @@ impl Worker {
     }
 
     /// Runs one job for the team with the given index.
-    pub(super) async fn share(&mut self, team: usize) -> Result<()> {
+    pub(super) async fn run_team_job(&mut self, team: usize) -> Result<()> {
         let team = TEAMS[team];
-        if team != NIGHTLY && self.load.began.elapsed().as_secs() % PERIOD.1 < PERIOD.0 {
-            tokio::time::sleep(STEP).await;
+        if team != NIGHTLY && self.load.began.elapsed().as_secs() % PAUSE_AND_PERIOD_SECS.1 < PAUSE_AND_PERIOD_SECS.0 {
+            tokio::time::sleep(RENEW_INTERVAL).await;
             return Ok(());
         }
-        let (wait_ms, holds) = if team == NIGHTLY { (2_000, 120_000) } else { (WAIT, self.stream.below(300)) };
-        self.acquire(AcquireParams { pool: SHARED, wait_ms, ttl: 0, team: Some(team) }).await?;
-        let until = Instant::now() + Duration::from_millis(holds);
+        let (wait_ms, hold_ms) = if team == NIGHTLY { (2_000, 120_000) } else { (ACQUIRE_WAIT_MS, self.stream.below(300)) };
+        self.acquire(AcquireParams { pool: SHARED_POOL, wait_ms, ttl: 0, team: Some(team) }).await?;
+        let until = Instant::now() + Duration::from_millis(hold_ms);
         while let Some(held) = self.held.clone()
             && Instant::now() < until
             && !self.load.over.load(Ordering::Relaxed)
         {
-            tokio::time::sleep(STEP.min(until.saturating_duration_since(Instant::now()))).await;
+            tokio::time::sleep(RENEW_INTERVAL.min(until.saturating_duration_since(Instant::now()))).await;
             self.renew(held, true).await?;
         }
         self.return_held_lease().await

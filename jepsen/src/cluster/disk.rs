@@ -19,9 +19,9 @@ use crate::kernel;
 use crate::sandbox::{room, tool, undo_at_the_end};
 
 /// The size of each disk, which is enough for several minutes of log and state.
-const MEBIBYTES: u64 = 512;
+const DISK_SIZE_MIB: u64 = 512;
 /// How long to retry an unmount while a killed process releases its files.
-const LET_GO: Duration = Duration::from_secs(10);
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A guard that keeps a disk frozen, blocking all writes, until it is dropped.
 #[derive(Debug)]
@@ -77,7 +77,7 @@ impl Disk {
         let disk = Self { image: room().join(format!("disk-{id}.img")), mount: room().join(format!("disk-{id}")) };
         std::fs::create_dir_all(&disk.mount)?;
         disk.format()?;
-        disk.put_in()?;
+        disk.mount_image()?;
         Ok(disk)
     }
 
@@ -93,14 +93,14 @@ impl Disk {
 
     /// Remounts the disk, as a reboot does. All processes that used it must have exited.
     pub(crate) fn reboot(&self) -> Result<()> {
-        self.take_out()?;
-        self.put_in()
+        self.unmount()?;
+        self.mount_image()
     }
 
-    fn take_out(&self) -> Result<()> {
+    fn unmount(&self) -> Result<()> {
         let began = Instant::now();
         while let Err(error) = tool(&format!("umount {}", self.mount.display())) {
-            if began.elapsed() > LET_GO {
+            if began.elapsed() > UNMOUNT_TIMEOUT {
                 return Err(error);
             }
             std::thread::sleep(Duration::from_millis(5));
@@ -128,7 +128,7 @@ impl Disk {
     }
 
     /// Frees the space that `fill` used.
-    pub(crate) fn make_room(&self) -> Result<()> {
+    pub(crate) fn free_space(&self) -> Result<()> {
         Ok(std::fs::remove_file(self.filler())?)
     }
 
@@ -159,17 +159,17 @@ impl Disk {
 
     /// Replaces the disk with an empty one. All processes that used it must have exited.
     pub(crate) fn wipe(&self) -> Result<()> {
-        self.take_out()?;
+        self.unmount()?;
         self.format()?;
-        self.put_in()
+        self.mount_image()
     }
 
     fn format(&self) -> Result<()> {
-        File::create(&self.image)?.set_len(MEBIBYTES << 20)?;
+        File::create(&self.image)?.set_len(DISK_SIZE_MIB << 20)?;
         tool(&format!("mkfs.ext4 -q -F -m 0 -E lazy_itable_init=1,lazy_journal_init=1 {}", self.image.display()))
     }
 
-    fn put_in(&self) -> Result<()> {
+    fn mount_image(&self) -> Result<()> {
         let options = "loop,commit=300,noauto_da_alloc";
         tool(&format!("mount -t ext4 -o {options} {} {}", self.image.display(), self.mount.display()))
     }

@@ -8,16 +8,16 @@ use tokio::net::TcpStream;
 
 /// Sends a GET request and returns the response body. Fails unless the status is 200.
 pub(super) async fn get(address: &str, path: &str, limit: Duration) -> Result<String> {
-    let ask = async {
+    let exchange = async {
         let mut stream = TcpStream::connect(address).await?;
         let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await?;
-        String::from_utf8(answer).context("the HTTP response is not valid UTF-8")
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).await?;
+        String::from_utf8(response).context("the HTTP response is not valid UTF-8")
     };
-    let answer = tokio::time::timeout(limit, ask).await.with_context(|| format!("{address}{path}: request timed out"))??;
-    let (head, body) = answer.split_once("\r\n\r\n").context("the HTTP response has incomplete headers")?;
+    let response = tokio::time::timeout(limit, exchange).await.with_context(|| format!("{address}{path}: request timed out"))??;
+    let (head, body) = response.split_once("\r\n\r\n").context("the HTTP response has incomplete headers")?;
     let status = head.lines().next().unwrap_or_default();
     if !status.contains(" 200 ") {
         bail!("{address}{path}: {status}: {body}");

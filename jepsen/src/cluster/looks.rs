@@ -7,14 +7,14 @@ use std::time::SystemTime;
 use anyhow::{Context as _, Result};
 use remuda_wire::v1;
 
-use super::{Cluster, POOL, is_ours, limits, shape};
+use super::{Cluster, POOL, is_in_main_pool, limits, shape};
 use crate::checker::jobs::ListedJob;
 use crate::dump::bare;
 
 impl Cluster {
     /// Lists the workers of the main pool.
     pub(crate) async fn workers(&self) -> Result<Vec<v1::Worker>> {
-        Ok(self.all_workers().await?.into_iter().filter(is_ours).collect())
+        Ok(self.all_workers().await?.into_iter().filter(is_in_main_pool).collect())
     }
 
     /// Lists the workers of all pools.
@@ -45,7 +45,7 @@ impl Cluster {
     }
 
     /// Returns the number of workers that are Lost or whose agent is silent.
-    pub(crate) async fn workers_missed(&self) -> Result<usize> {
+    pub(crate) async fn count_unserved_workers(&self) -> Result<usize> {
         let missed = |worker: &&v1::Worker| {
             worker.state() == v1::worker::State::Lost || worker.lease.as_ref().is_some_and(|lease| lease.agent_silent)
         };
@@ -53,9 +53,9 @@ impl Cluster {
     }
 
     /// Returns one of a replica's metrics, named without the `remuda_` prefix. Returns `None` if it is unavailable.
-    pub(crate) async fn figure(&self, replica: u64, name: &str) -> Option<f64> {
-        let text = self.page(replica, "/metrics", limits::GLANCE).await.ok()?;
-        figure(&text, name)
+    pub(crate) async fn metric(&self, replica: u64, name: &str) -> Option<f64> {
+        let text = self.admin_get(replica, "/metrics", limits::REPLICA_QUERY_TIMEOUT).await.ok()?;
+        metric(&text, name)
     }
 
     /// Returns the slots of the replicas that consider themselves leader. There may be several, because a partitioned
@@ -63,7 +63,7 @@ impl Cluster {
     pub(crate) async fn primaries(&self) -> Vec<u64> {
         let mut leads = Vec::new();
         for replica in &self.replicas {
-            if self.figure(replica.id, "raft_is_leader").await == Some(1.0) {
+            if self.metric(replica.id, "raft_is_leader").await == Some(1.0) {
                 leads.push(replica.id);
             }
         }
@@ -77,7 +77,7 @@ impl Cluster {
     }
 
     /// Returns a worker's directory on its host, given the worker's short name.
-    pub(crate) fn folder_of(&self, worker: &str) -> Option<PathBuf> {
+    pub(crate) fn worker_directory_of(&self, worker: &str) -> Option<PathBuf> {
         let agent = u64::try_from(self.agent_of(worker)?).ok()? + 1;
         Some(shape::worker_folder(agent, worker))
     }
@@ -91,7 +91,7 @@ impl Cluster {
 }
 
 /// Extracts the value of an unlabeled metric from Prometheus text output.
-fn figure(text: &str, name: &str) -> Option<f64> {
+fn metric(text: &str, name: &str) -> Option<f64> {
     let line = text.lines().find_map(|line| line.strip_prefix("remuda_")?.strip_prefix(name)?.strip_prefix(' '))?;
     line.split(' ').next()?.parse().ok()
 }
@@ -101,10 +101,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_figure_is_found_by_its_whole_name() {
+    fn metric_lookup_matches_the_whole_name() {
         let text =
             "# HELP remuda_raft_term Term\nremuda_raft_terms 9\nremuda_raft_term 4\nremuda_raft_up{peer=\"1\"} 2\n";
-        assert_eq!(figure(text, "raft_term"), Some(4.0));
-        assert_eq!((figure(text, "raft_up"), figure(text, "raft")), (None, None));
+        assert_eq!(metric(text, "raft_term"), Some(4.0));
+        assert_eq!((metric(text, "raft_up"), metric(text, "raft")), (None, None));
     }
 }

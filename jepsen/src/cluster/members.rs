@@ -26,12 +26,12 @@ use super::{Cluster, StuckError, limits};
 use crate::history::Recorder;
 
 /// The interval between two membership samples.
-const SAMPLES: Duration = Duration::from_millis(250);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of entries by which a caught-up replica may lag.
 ///
 /// Logs retain no more than this (see `Shape::replica_config`). A replica that lags further needs a snapshot, and until
 /// it has one the cluster cannot afford to lose another replica.
-const BEHIND: u64 = 50;
+const MAX_LAG: u64 = 50;
 
 /// A cluster member, as reported by the leader.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,29 +71,29 @@ pub(crate) struct Sample {
 }
 
 /// Requests the cluster status from every replica, and returns the responses that arrive in time.
-async fn ask_all(clients: &[Client]) -> Vec<v1::GetClusterStatusResponse> {
+async fn query_all_replicas(clients: &[Client]) -> Vec<v1::GetClusterStatusResponse> {
     let mut asked = JoinSet::new();
     for client in clients {
         let client = client.clone();
-        let patience = Patience { total: limits::GLANCE, attempt: limits::GLANCE, ..Patience::default() };
+        let patience = Patience { total: limits::REPLICA_QUERY_TIMEOUT, attempt: limits::REPLICA_QUERY_TIMEOUT, ..Patience::default() };
         asked.spawn(async move { client.ask_with(patience, v1::GetClusterStatusRequest {}).await });
     }
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     while let Some(answered) = asked.join_next().await {
-        answers.extend(answered.ok().and_then(Result::ok).map(|answered| answered.answer));
+        responses.extend(answered.ok().and_then(Result::ok).map(|answered| answered.answer));
     }
-    answers
+    responses
 }
 
 /// Returns the id and term of the replica that sent a response.
-fn served(answer: &v1::GetClusterStatusResponse) -> (u64, u64) {
-    answer.header.as_ref().map_or((0, 0), |header| (header.served_by, header.term))
+fn replica_and_term(response: &v1::GetClusterStatusResponse) -> (u64, u64) {
+    response.header.as_ref().map_or((0, 0), |header| (header.served_by, header.term))
 }
 
 /// Returns the leader's own response. If several replicas claim to lead, the one with the highest term wins.
-fn of_leader(answers: &[v1::GetClusterStatusResponse]) -> Option<&v1::GetClusterStatusResponse> {
-    let leads = |answer: &&v1::GetClusterStatusResponse| answer.leader_id > 0 && served(answer).0 == answer.leader_id;
-    answers.iter().filter(leads).max_by_key(|answer| served(answer).1)
+fn leader_response(responses: &[v1::GetClusterStatusResponse]) -> Option<&v1::GetClusterStatusResponse> {
+    let leads = |response: &&v1::GetClusterStatusResponse| response.leader_id > 0 && replica_and_term(response).0 == response.leader_id;
+    responses.iter().filter(leads).max_by_key(|response| replica_and_term(response).1)
 }
 
 impl Cluster {
@@ -102,16 +102,16 @@ impl Cluster {
     /// Asks every replica and trusts the response with the highest term, because a partitioned leader keeps naming
     /// itself.
     pub(crate) async fn leader(&self) -> Option<u64> {
-        let answers = ask_all(&self.singles).await;
-        let newest = answers.iter().map(|answer| (served(answer).1, answer.leader_id)).max()?;
-        Some(newest.1).filter(|leader| *leader > 0).and_then(|leader| self.place_of(leader))
+        let responses = query_all_replicas(&self.replica_clients).await;
+        let newest = responses.iter().map(|response| (replica_and_term(response).1, response.leader_id)).max()?;
+        Some(newest.1).filter(|leader| *leader > 0).and_then(|leader| self.slot_of(leader))
     }
 
     /// Returns the slot of the replica with the given id.
-    pub(crate) fn place_of(&self, id: u64) -> Option<u64> {
+    pub(crate) fn slot_of(&self, id: u64) -> Option<u64> {
         let mut places = self.places.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(place) = places.get(&id) {
-            return Some(*place);
+        if let Some(slot) = places.get(&id) {
+            return Some(*slot);
         }
         // Cache every id found, because a fault may make the disk unreadable later.
         for replica in self.replicas.iter().chain(&self.spares) {
@@ -124,24 +124,24 @@ impl Cluster {
     }
 
     /// Returns the replica id stored on the disk in the given slot.
-    pub(crate) fn id_at(&self, place: u64) -> Option<u64> {
+    pub(crate) fn id_at(&self, slot: u64) -> Option<u64> {
         let mut all = self.replicas.iter().chain(&self.spares);
-        all.find(|replica| replica.id == place)?.identity().map(|(id, _)| id)
+        all.find(|replica| replica.id == slot)?.identity().map(|(id, _)| id)
     }
 
     /// Returns every pair of replica id and slot that the harness has seen.
     pub(crate) fn places(&self) -> Vec<(u64, u64)> {
-        self.places.lock().unwrap_or_else(PoisonError::into_inner).iter().map(|(id, place)| (*id, *place)).collect()
+        self.places.lock().unwrap_or_else(PoisonError::into_inner).iter().map(|(id, slot)| (*id, *slot)).collect()
     }
 
     /// Returns the voters' slots, or `None` unless every member is a caught-up voter.
     async fn voters(&self) -> Option<Vec<u64>> {
-        let answers = ask_all(&self.singles).await;
-        let members: Vec<Member> = of_leader(&answers)?.replicas.iter().map(member).collect();
+        let responses = query_all_replicas(&self.replica_clients).await;
+        let members: Vec<Member> = leader_response(&responses)?.replicas.iter().map(member).collect();
         let newest = members.iter().map(|member| member.last).max()?;
-        let in_step = members.iter().all(|member| member.votes() && member.last + BEHIND >= newest);
+        let caught_up = members.iter().all(|member| member.votes() && member.last + MAX_LAG >= newest);
         let mut places: Vec<u64> =
-            members.iter().filter(|_| in_step).map(|member| self.place_of(member.id)).collect::<Option<_>>()?;
+            members.iter().filter(|_| caught_up).map(|member| self.slot_of(member.id)).collect::<Option<_>>()?;
         places.sort_unstable();
         Some(places).filter(|places| !places.is_empty())
     }
@@ -152,21 +152,21 @@ impl Cluster {
     /// removed.
     pub(crate) async fn await_voters(&mut self, places: &[u64]) -> Result<Duration> {
         let (began, mut last) = (Instant::now(), None);
-        while began.elapsed() < limits::REST {
+        while began.elapsed() < limits::SETTLE_TIMEOUT {
             last = self.voters().await.or(last);
             if last.as_deref() == Some(places) {
                 return Ok(began.elapsed());
             }
-            self.revive(places)?;
-            tokio::time::sleep(limits::LOOK * 5).await;
+            self.restart_exited(places)?;
+            tokio::time::sleep(limits::POLL_INTERVAL * 5).await;
         }
-        Err(StuckError(format!("after {:?} the voters are {last:?}, not {places:?}", limits::REST)).into())
+        Err(StuckError(format!("after {:?} the voters are {last:?}, not {places:?}", limits::SETTLE_TIMEOUT)).into())
     }
 
     /// Restarts the replicas in these slots that have exited.
-    pub(crate) fn revive(&mut self, places: &[u64]) -> Result<()> {
-        for place in places {
-            let process = &mut self.replica(*place).process;
+    pub(crate) fn restart_exited(&mut self, places: &[u64]) -> Result<()> {
+        for slot in places {
+            let process = &mut self.replica(*slot).process;
             if process.ended().is_some() {
                 process.kill()?;
                 process.start()?;
@@ -176,10 +176,10 @@ impl Cluster {
     }
 
     /// Creates a sampler that records the membership for the rest of the run.
-    pub(crate) fn census(&self) -> Census {
+    pub(crate) fn membership_sampler(&self) -> MembershipSampler {
         let all = || self.replicas.iter().chain(&self.spares);
         let logs = all().map(|replica| (self.shape.logs.join(format!("{}.log", replica.process.name)), 0)).collect();
-        Census { clients: self.singles.clone(), folders: all().map(super::Replica::data).collect(), logs }
+        MembershipSampler { clients: self.replica_clients.clone(), data_directories: all().map(super::Replica::data).collect(), logs }
     }
 }
 
@@ -189,36 +189,36 @@ fn member(replica: &v1::Replica) -> Member {
 }
 
 /// Periodically records the cluster's membership.
-pub(crate) struct Census {
+pub(crate) struct MembershipSampler {
     clients: Vec<Client>,
-    folders: Vec<PathBuf>,
+    data_directories: Vec<PathBuf>,
     /// The path of each replica's log file, and the offset up to which it has been read.
     logs: Vec<(PathBuf, u64)>,
 }
 
 /// The text that precedes the learners' ids when a leader logs a promotion.
-const PROMOTES: &str = "Promote({";
+const PROMOTION_MARKER: &str = "Promote({";
 
 /// Extracts the ids of promoted learners from a leader's log output.
 fn promoted(lines: &str) -> Vec<u64> {
-    let ids = lines.split(PROMOTES).skip(1).filter_map(|rest| rest.split('}').next());
+    let ids = lines.split(PROMOTION_MARKER).skip(1).filter_map(|rest| rest.split('}').next());
     ids.flat_map(|ids| ids.split(", ")).filter_map(|id| id.parse().ok()).collect()
 }
 
-impl Census {
+impl MembershipSampler {
     /// Reads the replica id and store id from each disk.
     fn stores(&self) -> Vec<(u64, String)> {
-        self.folders.iter().filter_map(|data| identity(data)).collect()
+        self.data_directories.iter().filter_map(|data| identity(data)).collect()
     }
 
     /// Appends samples to `out` until the task is cancelled.
     pub(crate) async fn take(mut self, recorder: Arc<Recorder>, mut out: File) -> Result<()> {
         let mut votes = Vec::new();
         loop {
-            votes.extend(self.logs.iter_mut().flat_map(|(log, read)| promoted(&read_on(log, read))));
+            votes.extend(self.logs.iter_mut().flat_map(|(log, read)| promoted(&read_new_lines(log, read))));
             let before = self.stores();
-            let answers = ask_all(&self.clients).await;
-            if let Some(leader) = of_leader(&answers) {
+            let responses = query_all_replicas(&self.clients).await;
+            if let Some(leader) = leader_response(&responses) {
                 // Use only stores that were the same before and after the query, because a disk may have been replaced
                 // in between.
                 let stores: Vec<_> = self.stores().into_iter().filter(|store| before.contains(store)).collect();
@@ -227,21 +227,21 @@ impl Census {
                     leader.replicas.iter().map(|replica| Member { store: store(replica.id), ..member(replica) });
                 let sample = Sample {
                     time: recorder.now(),
-                    term: served(leader).1,
+                    term: replica_and_term(leader).1,
                     members: members.collect(),
-                    serving: answers.iter().map(|answer| served(answer).0).collect(),
+                    serving: responses.iter().map(|response| replica_and_term(response).0).collect(),
                     promoted: std::mem::take(&mut votes),
                 };
                 // Write each line in one call, so that cancellation cannot leave a partial line.
                 out.write_all(format!("{}\n", serde_json::to_string(&sample)?).as_bytes())?;
             }
-            tokio::time::sleep(SAMPLES).await;
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
     }
 }
 
 /// Returns the complete lines added to `log` after the offset `read`, and advances that offset.
-fn read_on(log: &Path, read: &mut u64) -> String {
+fn read_new_lines(log: &Path, read: &mut u64) -> String {
     let mut text = Vec::new();
     let opened = File::open(log).and_then(|mut file| {
         file.seek(SeekFrom::Start(*read))?;
@@ -261,12 +261,12 @@ mod tests {
     fn promotions_are_read_from_a_log_that_grows() {
         let folder = tempfile::tempdir().unwrap();
         let (log, mut read) = (folder.path().join("replica-1.log"), 0);
-        assert!(read_on(&log, &mut read).is_empty());
+        assert!(read_new_lines(&log, &mut read).is_empty());
         let line = "INFO changing the membership change=Promote({1042, 1077})\n";
         std::fs::write(&log, format!("{line}INFO changing the mem")).unwrap();
-        assert_eq!(promoted(&read_on(&log, &mut read)), [1042, 1077]);
+        assert_eq!(promoted(&read_new_lines(&log, &mut read)), [1042, 1077]);
         std::fs::write(&log, format!("{line}INFO changing the membership change=Remove(3)\n{line}")).unwrap();
-        assert_eq!(promoted(&read_on(&log, &mut read)), [1042, 1077]);
-        assert!(promoted(&read_on(&log, &mut read)).is_empty());
+        assert_eq!(promoted(&read_new_lines(&log, &mut read)), [1042, 1077]);
+        assert!(promoted(&read_new_lines(&log, &mut read)).is_empty());
     }
 }

@@ -11,7 +11,7 @@ use anyhow::Result;
 use remuda_tests::wall::{self, WallClock};
 
 use super::shape::{Gates, Settings, Shape};
-use super::{Disk, Process, add_namespace, add_side_way, node};
+use super::{Disk, Process, add_namespace, add_admin_link, node};
 use crate::fabric::Fabric;
 use crate::sandbox::room;
 
@@ -41,7 +41,7 @@ impl Replica {
         let name = format!("r{id}");
         add_namespace(&name)?;
         fabric.attach(node(id), Some(&name))?;
-        add_side_way(id, &name)?;
+        add_admin_link(id, &name)?;
         let disk = Disk::make(id)?;
         let settings = Settings { earlier: shape.earlier.is_some(), ..Settings::default() };
         let mut process = shape.process(format!("replica-{id}"), &name, "server", settings.earlier);

@@ -14,7 +14,7 @@ use anyhow::{Context as _, Result, ensure};
 use remuda_client::{AccessToken, Client, ClientBuilder, Patience, Secret};
 use remuda_wire::v1;
 
-use super::{limits, node, side_address};
+use super::{limits, node, admin_link_address};
 use crate::fabric::address;
 use crate::sandbox::{room, tool};
 
@@ -69,7 +69,7 @@ impl Security {
         };
         certify(&["ca"])?;
         for id in 1..=replicas {
-            certify(&["replica", &address(node(id)), &side_address(id)])?;
+            certify(&["replica", &address(node(id)), &admin_link_address(id)])?;
         }
         let (token, request) = account("harness", v1::Role::Admin);
         Ok(Self { token, request })
@@ -103,16 +103,16 @@ impl Security {
         std::fs::write(file(JOIN), join.text())?;
         for request in [&self.request, &agents] {
             let began = Instant::now();
-            while let Err(error) = client.ask_with(Patience::within(limits::ASK), request.clone()).await {
-                ensure!(began.elapsed() < limits::REST, "no leader made the account {}: {error}", request.name);
-                tokio::time::sleep(limits::LOOK).await;
+            while let Err(error) = client.ask_with(Patience::within(limits::REQUEST_TIMEOUT), request.clone()).await {
+                ensure!(began.elapsed() < limits::SETTLE_TIMEOUT, "no leader made the account {}: {error}", request.name);
+                tokio::time::sleep(limits::POLL_INTERVAL).await;
             }
         }
         Ok(())
     }
 
     /// The body of a page of an admin port. curl asks for it, as people do.
-    pub(super) async fn page(&self, address: &str, path: &str, limit: Duration) -> Result<String> {
+    pub(super) async fn admin_get(&self, address: &str, path: &str, limit: Duration) -> Result<String> {
         let url = format!("https://{address}{path}");
         let mut curl = tokio::process::Command::new("curl");
         curl.args(["--silent", "--show-error", "--fail", "--cacert"]).arg(file("ca.pem"));

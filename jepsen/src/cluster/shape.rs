@@ -12,7 +12,7 @@ use remuda_client::{Client, ClientBuilder};
 use remuda_testbed::settings;
 use remuda_wire::v1;
 
-use super::{AGENT_NODES, CLIENT_PORT, MOVED, PEER_PORT, POOL, Process, Security, admin, node};
+use super::{AGENT_NODE_OFFSET, CLIENT_PORT, MOVED_PORT_OFFSET, PEER_PORT, POOL, Process, Security, admin, node};
 use crate::details::{ZONES, zone_of};
 use crate::fabric::address;
 use crate::sandbox::room;
@@ -23,9 +23,9 @@ const LEASE: i64 = 3;
 /// The highest priority that an acquire can have; some ask for a higher one.
 pub(crate) const PRIORITY_MAX: u32 = 2;
 /// The one step of a puppet's cleaning.
-pub(crate) const PUPPET_STEP: &str = "stop";
+pub(crate) const FAKE_AGENT_STEP: &str = "stop";
 /// Leases of a puppet before it is retired.
-pub(crate) const PUPPET_USES: u64 = 5;
+pub(crate) const FAKE_AGENT_MAX_USES: u64 = 5;
 
 /// The name of every worker's health check in a full run.
 pub(super) const PROBE: &str = "check";
@@ -204,7 +204,7 @@ impl Shape {
 
     /// Where a replica serves clients: one address, or the two between which it moves.
     pub(super) fn endpoints(&self, replica: u64) -> Vec<String> {
-        let ports = if self.spares > 0 { vec![CLIENT_PORT, CLIENT_PORT + MOVED] } else { vec![CLIENT_PORT] };
+        let ports = if self.spares > 0 { vec![CLIENT_PORT, CLIENT_PORT + MOVED_PORT_OFFSET] } else { vec![CLIENT_PORT] };
         ports.into_iter().map(|port| format!("{}:{port}", address(node(replica)))).collect()
     }
 
@@ -220,7 +220,7 @@ impl Shape {
     /// The settings of a replica, or of a spare, while the replicas at the places `moved` are at their second address.
     pub(super) fn replica_config(&self, id: u64, data: &Path, moved: &[u64], earlier: bool) -> String {
         let ports = |id: u64| {
-            let further = if moved.contains(&id) { MOVED } else { 0 };
+            let further = if moved.contains(&id) { MOVED_PORT_OFFSET } else { 0 };
             (PEER_PORT + further, CLIENT_PORT + further)
         };
         let founder = |id: u64| {
@@ -252,7 +252,7 @@ impl Shape {
     pub(super) fn agent_settings(&self, id: u64) -> String {
         let endpoints: Vec<String> = (1..=self.replicas).flat_map(|id| self.endpoints(id)).collect();
         let security = self.security.as_ref().map(|_| Security::of_agent());
-        let listen = format!("{}:7500", address(AGENT_NODES + node(id)));
+        let listen = format!("{}:7500", address(AGENT_NODE_OFFSET + node(id)));
         let mut text = settings::agent(&endpoints, agent_state(id).as_ref(), &listen);
         let _ = write!(text, "insecure = {}\n{}", security.is_none(), security.unwrap_or_default());
         text
@@ -302,12 +302,12 @@ impl Shape {
 
 /// The pool of workers whose agent is a client: they are clean when it says so, and need not be cleaned soon.
 pub(super) fn puppets() -> v1::PoolSpec {
-    let stop = v1::Step { name: PUPPET_STEP.into(), kind: v1::step::Kind::Stop.into(), ..Default::default() };
+    let stop = v1::Step { name: FAKE_AGENT_STEP.into(), kind: v1::step::Kind::Stop.into(), ..Default::default() };
     // Their agents replace runs all the time, and there is no operator.
     let cleaning =
         v1::CleaningSettings { steps: vec![stop], start_within: seconds(3_600), attempts: 100, ..Default::default() };
     let lease = v1::LeaseSettings { ttl: seconds(LEASE), ..Default::default() };
-    v1::PoolSpec { lease: Some(lease), cleaning: Some(cleaning), max_uses: PUPPET_USES, ..Default::default() }
+    v1::PoolSpec { lease: Some(lease), cleaning: Some(cleaning), max_uses: FAKE_AGENT_MAX_USES, ..Default::default() }
 }
 
 /// The same, with the settings that `in_turn` judges by.

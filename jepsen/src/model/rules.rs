@@ -10,7 +10,7 @@ use remuda_tests::guarantees::history::Condition::{
 };
 
 use super::{Model, NO_JOB, Worker};
-use crate::cluster::PUPPET_USES;
+use crate::cluster::FAKE_AGENT_MAX_USES;
 use crate::names::NONE;
 use crate::trial::{Ending, Fact, Kind};
 
@@ -105,7 +105,7 @@ impl Model<'_> {
                 let (open, run, uses) = (worker.run, fact.run, worker.uses);
                 self.require(open == run, fact, || format!("by run {run}, though {open} is open"));
                 self.require(worker.next.is_none(), fact, || "though it was ordered out of use".to_owned());
-                let worn = fact.pool == self.trial.puppets && uses >= PUPPET_USES;
+                let worn = fact.pool == self.trial.puppets && uses >= FAKE_AGENT_MAX_USES;
                 self.require(!worn, fact, || format!("after {uses} leases, of which it may have no more"));
                 (worker.passed, worker.run) = (fact.run, 0);
             }

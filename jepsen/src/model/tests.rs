@@ -5,7 +5,7 @@ use remuda_tests::guarantees::history::{Call, Event};
 
 use super::Model;
 use super::sample::{SampleLog, lost};
-use crate::cluster::PUPPET_USES;
+use crate::cluster::FAKE_AGENT_MAX_USES;
 use crate::details::Detail;
 use crate::trial::Trial;
 
@@ -109,9 +109,9 @@ fn a_worker_is_not_used_again_after_its_last_lease() {
         }
         wrong(&log, &[], &[])
     };
-    assert_eq!(leased(PUPPET_USES - 1, false), [""; 0]);
-    assert_eq!(leased(PUPPET_USES, true), [""; 0]);
-    assert_found(&leased(PUPPET_USES, false), "of which it may have no more");
+    assert_eq!(leased(FAKE_AGENT_MAX_USES - 1, false), [""; 0]);
+    assert_eq!(leased(FAKE_AGENT_MAX_USES, true), [""; 0]);
+    assert_found(&leased(FAKE_AGENT_MAX_USES, false), "of which it may have no more");
 }
 
 #[test]

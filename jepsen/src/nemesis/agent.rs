@@ -57,7 +57,7 @@ impl Nemesis<'_> {
 
     /// All checks of all workers; then they tell the truth again, and the workers are tried again.
     pub(super) async fn spoil_checks(&mut self, health: Health, lasts: Duration) -> Result<Value> {
-        self.cluster.believe_checks().await?;
+        self.cluster.resume_probe().await?;
         let before = self.cluster.checks().await?;
         health.say()?;
         tokio::time::sleep(lasts).await;
@@ -69,7 +69,7 @@ impl Nemesis<'_> {
             after = self.cluster.checks().await?;
         }
         Health::Well.say()?;
-        self.cluster.believe_checks().await?;
+        self.cluster.resume_probe().await?;
         let (passed, failed) = (after.0 - before.0, after.1 - before.1);
         Ok(json!({ "effective": failed > 0, "checksPassed": passed, "checksFailed": failed }))
     }
@@ -82,7 +82,7 @@ impl Nemesis<'_> {
         agent.pause()?;
         while missed == 0 && began.elapsed() < SILENT {
             tokio::time::sleep(Duration::from_millis(100)).await;
-            missed = self.cluster.workers_missed().await.unwrap_or(0);
+            missed = self.cluster.count_unserved_workers().await.unwrap_or(0);
         }
         let agent = self.cluster.agents.first().context("there is no agent")?;
         let stood = agent.state() == Some('T');

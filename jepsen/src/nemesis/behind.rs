@@ -21,13 +21,13 @@ const SAID: &str = "installed a snapshot";
 
 impl Nemesis<'_> {
     pub(super) async fn fall_behind(&mut self, id: u64) -> Result<Value> {
-        let last = self.cluster.figure(id, "raft_last_log_index").await.unwrap_or(0.0);
+        let last = self.cluster.metric(id, "raft_last_log_index").await.unwrap_or(0.0);
         let alive = self.replica(id).process.kill()?;
         let (began, mut purged) = (Instant::now(), false);
         while !purged && began.elapsed() < PURGED {
             tokio::time::sleep(Duration::from_millis(200)).await;
             let Some(leader) = self.cluster.leader().await else { continue };
-            let snapshot = self.cluster.figure(leader, "raft_snapshot_index").await;
+            let snapshot = self.cluster.metric(leader, "raft_snapshot_index").await;
             purged = snapshot.is_some_and(|snapshot| snapshot > last + KEPT);
         }
         let away = u64::try_from(began.elapsed().as_millis())?;

@@ -70,7 +70,7 @@ impl Nemesis<'_> {
         tokio::time::sleep(lasts.saturating_sub(began.elapsed())).await;
         let replica = self.replica(id);
         let met = replica.process.words_since(filled)?.contains(NO_ROOM);
-        replica.disk.make_room()?;
+        replica.disk.free_space()?;
         let (freed, process) = (Instant::now(), &mut replica.process);
         let ended = loop {
             let ended = process.ended();
@@ -120,7 +120,7 @@ impl Nemesis<'_> {
         let leader = self.cluster.leader().await;
         drop(frozen);
         let written = writes.join().is_ok_and(|written| written.is_ok());
-        let ended = self.revive(id)?;
+        let ended = self.restart_exited(id)?;
         Ok(json!({ "target": id, "effective": waited && written, "leaderThen": leader, "endedByItself": ended }))
     }
 
@@ -138,7 +138,7 @@ impl Nemesis<'_> {
         let leader = self.cluster.leader().await;
         drop(slow);
         let took = tried.await??;
-        let (millis, ended) = (u64::try_from(took.as_millis())?, self.revive(id)?);
+        let (millis, ended) = (u64::try_from(took.as_millis())?, self.restart_exited(id)?);
         Ok(json!({
             "target": id, "effective": took >= TRIED_FOR, "syncMs": millis, "leaderThen": leader, "endedByItself": ended,
         }))
@@ -151,7 +151,7 @@ impl Nemesis<'_> {
         gates.open(Gates::SYNC)?;
         tokio::time::sleep(lasts).await;
         gates.close(Gates::SYNC)?;
-        let (slow, ended) = (gates.acted(Gates::SYNC) - before, self.revive(id)?);
+        let (slow, ended) = (gates.acted(Gates::SYNC) - before, self.restart_exited(id)?);
         let leader = self.cluster.leader().await;
         Ok(json!({
             "target": id, "effective": slow > 0, "slowSyncs": slow, "leaderThen": leader, "endedByItself": ended,
@@ -160,7 +160,7 @@ impl Nemesis<'_> {
 
     /// A replica whose log makes no progress for some seconds ends by itself, so that no client waits for it. That is as it
     /// must be; its supervisor starts it again. Says how it ended.
-    fn revive(&mut self, id: u64) -> Result<Option<String>> {
+    fn restart_exited(&mut self, id: u64) -> Result<Option<String>> {
         let process = &mut self.replica(id).process;
         let ended = process.ended();
         if ended.is_some() {

@@ -117,7 +117,7 @@ impl Nemesis<'_> {
         let mut present = before.clone();
         // The old one is a member until it is replaced, and may be seen as one for a moment.
         while present == before && began.elapsed() < REACHED {
-            self.cluster.revive(&[id])?;
+            self.cluster.restart_exited(&[id])?;
             tokio::time::sleep(Duration::from_millis(50)).await;
             present = self.replica(id).identity().or(present);
         }
@@ -214,7 +214,7 @@ impl Nemesis<'_> {
         let began = Instant::now();
         let mut present = before.clone();
         while present == before && began.elapsed() < REACHED {
-            self.cluster.revive(&[id])?;
+            self.cluster.restart_exited(&[id])?;
             tokio::time::sleep(Duration::from_millis(50)).await;
             present = self.replica(id).identity();
         }

@@ -48,7 +48,7 @@ impl Nemesis<'_> {
             }
             tokio::time::sleep(Duration::from_millis(stream.between(10, 60))).await;
         }
-        self.cluster.back_in_use(false).await?;
+        self.cluster.undo_operator_actions(false).await?;
         Ok(json!({ "effective": done > 0, "orders": done, "refused": refused }))
     }
 }

@@ -203,7 +203,7 @@ impl Nemesis<'_> {
             let mut left = self.cluster.workers().await?;
             left.retain(|worker| worker.lease.as_ref().is_some_and(|lease| abandoned.contains(&lease.epoch)));
             if left.is_empty() {
-                return self.cluster.back_in_use(false).await;
+                return self.cluster.undo_operator_actions(false).await;
             }
             ensure!(began.elapsed() < ENDED, "{} leases of a former cluster do not end", left.len());
             for worker in left {
