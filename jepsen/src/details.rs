@@ -1,9 +1,8 @@
-//! Details: what calls ask for and what answers say beyond the few words that a history has for them.
+//! Records the parts of requests and responses that the call history has no fields for.
 //!
-//! The promises' judges know only these few words, so that they mean the same everywhere. Whatever else somebody may rely on is
-//! written down here, in a line each, and held against the log: see `checker/details.rs`.
-//!
-//! Never here: a judgment.
+//! The history is deliberately minimal, so that the guarantee checkers work the same way in every test setting.
+//! Anything else that a client may rely on is written to `details.jsonl`, and `checker/details.rs` compares it with the
+//! log.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -16,98 +15,101 @@ use serde::{Deserialize, Serialize};
 
 use crate::scenario::Observation;
 
-/// The values of the label `zone`. Every other worker is in each.
+/// The values of the `zone` label. Workers alternate between them.
 pub(crate) const ZONES: [&str; 2] = ["a", "b"];
 
-/// The zone of a worker, by its number; `None` where it has none.
+/// Returns the index of a worker's zone, derived from the number in its name. Returns `None` for workers without a
+/// zone.
 pub(crate) fn zone_of(worker: &str) -> Option<usize> {
     let number: usize = worker.rsplit_once("/w-")?.1.parse().ok()?;
     Some(number % ZONES.len())
 }
 
-/// What to ask for to get workers of a zone.
+/// Returns the label selector for a zone, or an empty selector for `None`.
 pub(crate) fn selector(zone: Option<usize>) -> String {
     zone.map(|zone| format!("zone={}", ZONES[zone])).unwrap_or_default()
 }
 
-/// One of them.
+/// One line of `details.jsonl`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Detail {
-    /// A job wants a worker of this zone, or any, and has this priority.
+    /// A job requested a worker with this priority, optionally in a specific zone.
     Wanted { job: String, zone: Option<usize>, priority: u32 },
-    /// Granted at this revision: the lease lasts until then in log time. `ttl`: for so long at least it was asked for, in
-    /// milliseconds; zero where that is not to be compared.
+    /// A lease was granted at `revision` and lasts until the log time `until`. `ttl` is the requested duration in
+    /// milliseconds, or zero if it should not be checked.
     Granted { worker: String, epoch: u64, revision: u64, until: u64, ttl: u64 },
-    /// Renewed at this revision: the lease lasts for so long from there on, in milliseconds.
+    /// A lease was renewed at `revision` for `lasts` milliseconds.
     Renewed { worker: String, epoch: u64, revision: u64, lasts: u64 },
-    /// An operator's order at this revision: the drain ends the lease then, in log time.
+    /// An operator drained a worker at `revision`, with a deadline at the log time `until`.
     Drained { worker: String, revision: u64, until: u64 },
-    /// The same of a drain that was ordered to end the lease at once.
+    /// An operator drained a worker at `revision`, asking for its lease to end immediately.
     DrainedNow { worker: String, revision: u64, until: u64 },
-    /// The cancel of this job's acquire was answered at this revision.
+    /// The cancellation of a job's acquire was acknowledged at `revision`.
     Cancelled { job: String, revision: u64 },
-    /// A return was said to have ended at this revision, with its worker in this state.
+    /// The API reported that a return ended at `revision`, with its worker in `state`.
     ReturnEnded { return_id: u64, revision: u64, state: Condition },
-    /// Workers as a read showed them that was sent then, on the history's clock.
+    /// A read or list returned these workers.
     Shown(Shown),
-    /// This process calls under a guest's account.
+    /// A client process uses a guest's account.
     Guest { process: u64, account: String },
-    /// An operator asked then to remove a guest's account, on the history's clock. Then it was said to be gone, at this revision.
+    /// An operator requested the removal of a guest's account at the history time `asked`. `answered` holds the time
+    /// and revision of the acknowledgment, if one arrived.
     Removed { account: String, asked: u64, answered: Option<(u64, u64)> },
     /// The client of a health scenario made this observation.
     Observed(Observation),
 }
 
-/// What a read showed.
+/// The result of reading one worker or listing several.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Shown {
-    /// When it was sent.
+    /// The time at which the request was sent, on the history's clock.
     pub(crate) asked: u64,
-    /// The revision of each of its pages.
+    /// The revision of each page of the response.
     pub(crate) revisions: Vec<u64>,
-    /// It was a list of the whole pool, or of one zone of it; else of the one worker that was asked for.
+    /// Whether this was a list of the pool, rather than a read of a single worker.
     pub(crate) list: bool,
-    /// That zone.
+    /// The zone to which the list was restricted, if any.
     pub(crate) zone: Option<usize>,
-    /// The workers.
+    /// The workers in the response.
     pub(crate) workers: Vec<ShownWorker>,
 }
 
-/// A worker, as far as its events say how it must be.
+/// The fields of a worker that can be predicted from its events.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ShownWorker {
-    /// Its name.
+    /// The worker's short name.
     pub(crate) name: String,
-    /// Its state.
+    /// The worker's state.
     pub(crate) state: Condition,
-    /// Revision and log time at which it entered that state.
+    /// The revision and log time at which the worker entered its state.
     pub(crate) entered: (u64, u64),
-    /// Its newest token.
+    /// The worker's newest fencing token.
     pub(crate) token: u64,
-    /// Its leases so far.
+    /// The number of leases that the worker has had.
     pub(crate) uses: u64,
-    /// It is out of the offer, or ordered to somewhere else.
+    /// Whether an operator has cordoned the worker or requested a state change for it.
     pub(crate) ordered: bool,
-    /// The number of its latest return.
+    /// The id of the worker's latest return.
     pub(crate) last_return: u64,
-    /// The lease: epoch, job, revision of the grant, and whether its job is gone.
+    /// The current lease's epoch, job and grant revision, and whether its job was interrupted.
     pub(crate) lease: Option<(u64, String, u64, bool)>,
-    /// The open run and its attempt.
+    /// The token and attempt number of the open cleaning run.
     pub(crate) run: Option<(u64, u32)>,
 }
 
-/// Writes them down.
+/// The writer for `details.jsonl`.
 pub(crate) struct Details {
     out: Mutex<File>,
 }
 
 impl Details {
-    /// None yet; they go to `path`.
+    /// Creates an empty details file at `path`.
     pub(crate) fn create(path: &Path) -> Result<Self> {
         Ok(Self { out: Mutex::new(File::create(path)?) })
     }
 
-    /// One line at once: a harness that dies leaves whole ones, and none that the history has already built upon is missing.
+    /// Appends a detail with a single unbuffered write. If the harness dies, the file has no partial line and lacks
+    /// nothing that the history depends on.
     pub(crate) fn put(&self, detail: &Detail) -> Result<()> {
         let mut line = serde_json::to_vec(detail)?;
         line.push(b'\n');

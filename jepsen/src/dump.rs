@@ -1,12 +1,10 @@
-//! The committed log as each replica tells it on its admin port, in the judges' words.
+//! Parses the committed log that each replica serves on its admin port into the checkers' types.
 //!
-//! A dump is lines of JSON, one `LogEntry` per revision; where the replica no longer knows commands, only those with
-//! events. The dumps of all replicas must be the same as far as they overlap; what is judged is all of them together.
+//! A dump has one JSON `LogEntry` per line and revision. For revisions whose commands the replica has purged, it has
+//! only the entries with events. All replicas' dumps must agree where they overlap, and the checkers use their union.
 //!
-//! Invariants
-//! * Nothing is made up: a dump that begins late or has an error says so.
-//!
-//! Never here: fetching a dump, see the cluster.
+//! # Invariants
+//! * Gaps are never filled in. A dump that starts late or ends with an error records that fact.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,66 +15,67 @@ use serde_json::Value;
 
 use crate::cluster::POOL;
 
-/// The steps of the default plan, by which the workers of [`POOL`] are cleaned.
+/// The steps of the default cleaning plan, which the workers of [`POOL`] use.
 const STEPS: [&str; 8] = ["stop", "strays", "mounts", "files", "temp", "ipc", "sockets", "baseline"];
 
-/// A run that the registry took for clean, and what its receipt says against that.
+/// A cleaning run that the registry accepted as clean, with any contrary evidence from its receipt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct AcceptedRun {
-    /// Where it was reported.
+    /// The revision at which the run was reported.
     pub(crate) revision: u64,
-    /// The ordinal of the first event that came of it.
+    /// The ordinal of the first event that the report caused.
     pub(crate) ordinal: u32,
-    /// Of this worker.
+    /// The worker that was cleaned.
     pub(crate) worker: String,
-    /// Steps that were not seen to be done.
+    /// The names of the steps that were not observed to be done.
     pub(crate) unseen: Vec<String>,
-    /// Health checks that did not pass.
+    /// The names of the health probes that did not pass.
     pub(crate) failed: Vec<String>,
 }
 
-/// What one replica's log says.
+/// The parsed log of one replica.
 #[derive(Debug, Default)]
 pub(crate) struct Dump {
-    /// The replica.
+    /// The replica's slot.
     pub(crate) replica: u64,
     /// Events by revision.
     pub(crate) entries: BTreeMap<u64, Vec<Event>>,
     /// State digests by revision.
     pub(crate) digests: BTreeMap<u64, String>,
-    /// Hashes of the log's entries, as they are replicated, by revision.
+    /// The hashes of the replicated log entries, by revision.
     pub(crate) frames: BTreeMap<u64, String>,
-    /// Requests by revision, from the first on of which it still knows the commands.
+    /// The committed requests by revision, starting at `requests_from`.
     pub(crate) requests: BTreeMap<u64, Vec<Committed>>,
-    /// That revision.
+    /// The first revision for which the replica still has the commands.
     pub(crate) requests_from: u64,
-    /// Runs that count as clean, by revision, as far as it still knows the commands.
+    /// The cleaning runs accepted as clean, by revision, as far back as the replica has the commands.
     pub(crate) accepted: BTreeMap<u64, Vec<AcceptedRun>>,
-    /// The last revision that it has passed.
+    /// The last revision in the dump.
     pub(crate) last: u64,
-    /// Errors in its words.
+    /// The errors that the replica reported in the dump.
     pub(crate) errors: Vec<String>,
 }
 
-/// All of them.
+/// The merged logs of all replicas.
 #[derive(Debug, Default)]
 pub(crate) struct Logs {
     /// The committed events.
     pub(crate) events: Vec<Event>,
-    /// The request ids in it.
+    /// The committed requests that have an id.
     pub(crate) requests: Vec<Committed>,
-    /// From this revision on some replica's log has them all.
+    /// The revision from which at least one replica has all requests.
     pub(crate) requests_from: u64,
-    /// Runs that count as clean.
+    /// The cleaning runs that were accepted as clean.
     pub(crate) accepted: Vec<AcceptedRun>,
-    /// The last revision that any replica has passed.
+    /// The last revision in any replica's dump.
     pub(crate) last: u64,
-    /// Digests, and what each revision holds, as statements of replicas.
+    /// Each replica's digests and entry hashes, for `same_state` to compare.
     pub(crate) statements: Vec<Statement>,
 }
 
 impl Logs {
-    /// The same with other events, and without what only a whole run is judged by: one cluster of several.
+    /// Returns a copy with `events` in place of the original events and without accepted runs. This is used to check
+    /// one cluster of a restore run.
     pub(crate) fn with_events(&self, events: Vec<Event>) -> Self {
         let Self { requests, requests_from, last, statements, .. } = self;
         let (requests, statements) = (requests.clone(), statements.clone());
@@ -84,7 +83,7 @@ impl Logs {
     }
 }
 
-/// Reads one replica's dump. A last line that was cut off by the end of the harness is left out.
+/// Reads one replica's dump, ignoring a final line that was truncated when the harness exited.
 pub(crate) fn read(path: &Path, replica: u64) -> Result<Dump> {
     let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
     let mut dump = Dump { replica, ..Dump::default() };
@@ -130,7 +129,7 @@ impl Dump {
         for event in message["events"].as_array().into_iter().flatten() {
             let event = event_from(event);
             let entry = self.entries.entry(event.revision).or_default();
-            // A dump that was begun again repeats revisions.
+            // A restarted dump repeats revisions, so skip duplicate events.
             if !entry.iter().any(|known| known.ordinal == event.ordinal) {
                 entry.push(event);
             }
@@ -138,8 +137,8 @@ impl Dump {
     }
 }
 
-/// A command's request. It had its effect where it was neither refused nor answered from the record; to wait is none, since
-/// it may still come to nothing.
+/// Extracts a command's request, if it has an id. The request had an effect unless it was refused, was a replay of an
+/// earlier result, or was only queued.
 fn committed(command: &Value, revision: u64, log_time: u64) -> Option<Committed> {
     let request_id = command["request"]["requestId"].as_str()?.to_owned();
     let result = &command["result"];
@@ -148,7 +147,7 @@ fn committed(command: &Value, revision: u64, log_time: u64) -> Option<Committed>
     Some(Committed { revision, log_time, request_id, effect })
 }
 
-/// The receipt of a run that was taken for clean.
+/// Extracts the cleaning run from a command, if the command's verdict is clean.
 fn accepted(command: &Value, revision: u64) -> Option<AcceptedRun> {
     let (receipt, result) = (command["receipt"].as_object()?, &command["result"]);
     if result["verdict"] != "CLEAN" {
@@ -160,7 +159,8 @@ fn accepted(command: &Value, revision: u64) -> Option<AcceptedRun> {
     };
     let worker = bare(result["worker"].as_str().unwrap_or_default());
     let mut unseen: Vec<String> = of("steps", |step| step["observed"] == true && step["outcome"] == "OUTCOME_DONE");
-    // A run that only stops a job has a good receipt, too, and has cleaned nothing.
+    // Also require every step of the plan, because a run that only stops the job has a flawless receipt but has cleaned
+    // nothing.
     let named = of("steps", |_| false);
     if worker.split('/').next() == Some(POOL) {
         unseen.extend(STEPS.map(str::to_owned).into_iter().filter(|step| !named.contains(step)));
@@ -174,7 +174,7 @@ fn accepted(command: &Value, revision: u64) -> Option<AcceptedRun> {
     })
 }
 
-/// Puts the dumps together. Where replicas contradict each other, `same_state` will find it in the statements.
+/// Merges the replicas' dumps. Contradictions are preserved in the statements, where `same_state` detects them.
 pub(crate) fn merge(dumps: &[Dump]) -> Logs {
     let requests_from = dumps.iter().map(|dump| dump.requests_from).min().unwrap_or(0);
     let mut logs = Logs { requests_from, ..Logs::default() };
@@ -197,7 +197,7 @@ pub(crate) fn merge(dumps: &[Dump]) -> Logs {
             }
         }
     }
-    // A revision that one replica has passed and another has events of must be in both logs.
+    // If one replica has events at a revision that another has passed without any, record that as a contradiction.
     for dump in dumps {
         let from = dump.entries.keys().next().copied().unwrap_or(u64::MAX);
         for revision in entries.range(from.min(dump.last)..=dump.last).map(|(revision, _)| *revision) {
@@ -208,25 +208,27 @@ pub(crate) fn merge(dumps: &[Dump]) -> Logs {
         }
     }
     logs.events = entries.into_values().flatten().cloned().collect();
-    // Not in each dump: one that begins late knows less, and would seem to contradict the others.
+    // Name the waiters only after merging. A dump that starts late knows fewer jobs, and would appear to contradict the
+    // others.
     name_waiters(&mut JobsByWaiter::new(), logs.events.iter_mut());
     logs.requests = requests.into_values().flatten().cloned().collect();
     logs.accepted = accepted.into_values().flatten().cloned().collect();
     logs
 }
 
-/// FNV-1a over the events as JSON.
+/// Hashes the JSON encoding of `events` with FNV-1a.
 fn hash(events: &[Event]) -> u64 {
     let text = serde_json::to_vec(events).expect("events are plain data");
     text.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
-/// Canonical JSON writes 64-bit numbers as strings.
+/// Reads a number that may be encoded as a string, as 64-bit integers are in protobuf JSON. Returns zero if it is
+/// absent.
 pub(crate) fn number(value: &Value) -> u64 {
     value.as_u64().or_else(|| value.as_str().and_then(|text| text.parse().ok())).unwrap_or(0)
 }
 
-/// Events about a worker that change neither its state nor its run have equal states on both sides.
+/// The event kinds that change neither a worker's state nor its cleaning run. Their `from` and `to` states are equal.
 const NOTES: [&str; 18] = [
     "RUN_ASSIGNED",
     "RUN_QUEUED",
@@ -248,7 +250,7 @@ const NOTES: [&str; 18] = [
     "WORKER_SUSPECTED",
 ];
 
-/// An event of the public API in the judges' words.
+/// Converts a JSON event from the public API to the checkers' `Event`.
 pub(crate) fn event_from(event: &Value) -> Event {
     let text = |key: &str| event[key].as_str().unwrap_or_default();
     let kind = text("kind");
@@ -276,7 +278,7 @@ pub(crate) fn event_from(event: &Value) -> Event {
         job: text("jobId").to_owned(),
         agent: agent.to_owned(),
         actor: if kind == "WORKER_DRAINING" { text("actor") } else { "" }.to_owned(),
-        // Waiters are followed by their number until the whole dump is read.
+        // Waiter events keep the waiter's id here, so that `name_waiters` can match them up later.
         verdict: if waiter.is_empty() {
             camel(detail.split("; ").next().unwrap_or_default())
         } else {
@@ -286,11 +288,12 @@ pub(crate) fn event_from(event: &Value) -> Event {
     }
 }
 
-/// Jobs by their waiters.
+/// A map from waiter id to job id.
 pub(crate) type JobsByWaiter = BTreeMap<String, String>;
 
-/// The end of a wait names only the waiter; its begin said for which job. A watcher that begins in between needs what the
-/// log says: `known`, to which the begins among `events` are added.
+/// Fills in the job of each `WaiterEnded` event from the matching `WaiterQueued` event.
+///
+/// `known` accumulates the queued waiters across calls, so a watch that starts mid-wait can use those from the log.
 pub(crate) fn name_waiters<'a>(known: &mut JobsByWaiter, events: impl Iterator<Item = &'a mut Event>) {
     for event in events {
         match event.kind.as_str() {
@@ -303,7 +306,7 @@ pub(crate) fn name_waiters<'a>(known: &mut JobsByWaiter, events: impl Iterator<I
     }
 }
 
-/// Workers that belong to agents: sessions name agents, transitions do not, so each worker's agent is looked up.
+/// Fills in the agent of each worker event from `agents`, because only session events name their agent.
 pub(crate) fn name_agents<'a>(events: impl Iterator<Item = &'a mut Event>, agents: &BTreeMap<String, String>) {
     for event in events {
         if let Some(agent) = agents.get(&event.worker).filter(|_| event.agent.is_empty()) {
@@ -312,7 +315,7 @@ pub(crate) fn name_agents<'a>(events: impl Iterator<Item = &'a mut Event>, agent
     }
 }
 
-/// `p/w` of `pools/p/workers/w`.
+/// Shortens `pools/p/workers/w` to `p/w`.
 pub(crate) fn bare(worker: &str) -> String {
     worker.strip_prefix("pools/").unwrap_or(worker).replacen("/workers/", "/", 1)
 }
@@ -322,7 +325,7 @@ fn between<'a>(text: &'a str, before: &str, after: &str) -> &'a str {
     rest.split_once(after).map_or(rest, |(found, _)| found)
 }
 
-/// `SESSION_OPENED` as `SessionOpened`.
+/// Converts a name such as `SESSION_OPENED` to `SessionOpened`.
 fn camel(word: &str) -> String {
     let mut made = String::with_capacity(word.len());
     for part in word.split('_') {
@@ -333,7 +336,7 @@ fn camel(word: &str) -> String {
     made
 }
 
-/// A state by its public name.
+/// Parses a worker state from its protobuf name, such as `STATE_BUSY`.
 pub(crate) fn condition(state: &str) -> Option<Condition> {
     Some(match state.strip_prefix("STATE_")? {
         "CLEANING" => Condition::Cleaning,
@@ -413,7 +416,7 @@ mod tests {
         name_waiters(&mut waiting, log.iter_mut());
         let mut seen = dumped(2, LINES).entries.remove(&7).unwrap();
         assert_eq!(seen[0].job, "");
-        // Twice: a watcher that begins anew may be sent the same again.
+        // Run it twice, because a restarted watch may receive the same events again.
         for _ in 0..2 {
             name_waiters(&mut waiting, seen.iter_mut());
             assert_eq!(seen[0], log[2]);

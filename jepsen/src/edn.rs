@@ -1,6 +1,4 @@
-//! Histories as EDN, one map per line, for Jepsen's own tools.
-//!
-//! Never here: reading EDN.
+//! Exports histories as EDN, one map per line, for use with Jepsen's own tools.
 
 use std::fmt::Write as _;
 use std::io::Write;
@@ -10,7 +8,7 @@ use serde_json::Value;
 
 use crate::history::Line;
 
-/// Writes each line as a map.
+/// Writes each history line as an EDN map.
 pub(crate) fn write(lines: &[Line], out: &mut impl Write) -> Result<()> {
     for line in lines {
         let value = serde_json::to_value(line)?;
@@ -21,7 +19,7 @@ pub(crate) fn write(lines: &[Line], out: &mut impl Write) -> Result<()> {
     Ok(())
 }
 
-/// Keys that Jepsen's tools want as keywords in their values, too.
+/// The keys whose values Jepsen's tools expect to be keywords rather than strings.
 const WORDS: [&str; 2] = ["type", "f"];
 
 fn put(text: &mut String, value: &Value, word: bool) {
@@ -51,7 +49,7 @@ fn put(text: &mut String, value: &Value, word: bool) {
     }
 }
 
-/// EDN's strings know these escapes and no others.
+/// Writes a string literal, using only the escapes that EDN supports.
 fn put_string(text: &mut String, string: &str) {
     text.push('"');
     for letter in string.chars() {

@@ -1,18 +1,16 @@
-//! The fabric: every packet between replicas, agents and clients passes through this process.
+//! The simulated network, which routes every packet between replicas, agents and clients through this process.
 //!
-//! Each node has a TUN device in its network namespace; all of them end here. The kernel here has no `netem`, and this
-//! does more: every link has a policy of its own in each direction, and counts what it did.
+//! Each node has a TUN device in its network namespace, and the harness holds the other end. This works on kernels
+//! without `netem`, and gives each direction of each link its own policy and counters.
 //!
 //! ```text
-//!   replica 1 ── TUN ──┐                 policy (1 → 2): cut, loss, delay, jitter, doubling, rate
+//!   replica 1 ── TUN ──┐                 policy (1 → 2): cut, loss, delay, jitter, duplication, rate
 //!   replica 2 ── TUN ──┼── router ──>    counters        carried, cut, lost, doubled, late, …
 //!   clients   ── TUN ──┘
 //! ```
 //!
-//! Invariants
-//! * A link draws only from its own stream, so that what happens on one does not change another.
-//!
-//! Never here: what packets say.
+//! # Invariants
+//! * Each link has its own random stream, so traffic on one link does not change the decisions on another.
 
 mod link;
 mod router;
@@ -30,12 +28,12 @@ use crate::kernel;
 use crate::sandbox::tool;
 use crate::seed::Seed;
 
-/// A node's number: the last part of its address.
+/// A node of the fabric, identified by the last octet of its IP address.
 pub(crate) type Node = u8;
 
 /// The clients' node, which is the harness itself.
 pub(crate) const CLIENTS: Node = 100;
-/// Room for our headers in every packet on the way, as in a tunnel.
+/// The MTU of the fabric's devices. It leaves room for encapsulation headers, as a tunnel's would.
 const MTU: u32 = 1400;
 
 /// All links, shared by the router and the nemesis.
@@ -45,26 +43,26 @@ pub(crate) struct Links {
     links: BTreeMap<(Node, Node), Link>,
 }
 
-/// The fabric.
+/// The simulated network that connects all nodes.
 #[derive(Debug)]
 pub(crate) struct Fabric {
     links: Arc<Mutex<Links>>,
     devices: Vec<(Node, File)>,
 }
 
-/// A node's address on the fabric.
+/// Returns a node's IP address on the fabric.
 pub(crate) fn address(node: Node) -> String {
     format!("10.77.0.{node}")
 }
 
 impl Fabric {
-    /// A fabric without nodes.
+    /// Creates a fabric without any nodes.
     pub(crate) fn new(seed: Seed) -> Self {
         let links = Links { seed, links: BTreeMap::new() };
         Self { links: Arc::new(Mutex::new(links)), devices: Vec::new() }
     }
 
-    /// Gives a node its device, in the network namespace of this name, or in the harness's own.
+    /// Creates a node's TUN device in the named network namespace, or in the harness's own if `namespace` is `None`.
     pub(crate) fn attach(&mut self, node: Node, namespace: Option<&str>) -> Result<()> {
         let device = format!("fabric{node}");
         let tun = kernel::open_tun(&device)?;
@@ -81,33 +79,33 @@ impl Fabric {
         Ok(())
     }
 
-    /// Carries packets from now on, in a thread that ends with the process.
+    /// Starts routing packets on a thread that runs until the process exits.
     pub(crate) fn start(&mut self) {
         let (devices, links) = (std::mem::take(&mut self.devices), Arc::clone(&self.links));
         let router = move || router::run(&devices, &links);
         std::thread::Builder::new().name("fabric".into()).spawn(router).expect("a thread can be made");
     }
 
-    /// Sets the policy from one node to another.
+    /// Sets the policy for packets from one node to another.
     pub(crate) fn set(&self, from: Node, to: Node, policy: Policy) {
         self.lock().link(from, to).policy = policy;
     }
 
-    /// Every link is as good as new.
+    /// Resets the policy of every link, removing all network faults.
     pub(crate) fn heal(&self) {
         for link in self.lock().links.values_mut() {
             link.policy = Policy::default();
         }
     }
 
-    /// What all links did so far, added up over those that `fits` chooses.
+    /// Sums the counters of the links that `filter` accepts.
     pub(crate) fn counted(&self, fits: impl Fn(Node, Node) -> bool) -> Counters {
         let links = self.lock();
         let chosen = links.links.iter().filter(|((from, to), _)| fits(*from, *to));
         chosen.fold(Counters::default(), |sum, (_, link)| sum + link.counters)
     }
 
-    /// Every link with its counters.
+    /// Returns the source, destination and counters of every link.
     pub(crate) fn all(&self) -> Vec<(Node, Node, Counters)> {
         self.lock().links.iter().map(|((from, to), link)| (*from, *to, link.counters)).collect()
     }
@@ -118,7 +116,7 @@ impl Fabric {
 }
 
 impl Links {
-    /// A link, made when it is first used.
+    /// Returns the link from one node to another, creating it on first use.
     fn link(&mut self, from: Node, to: Node) -> &mut Link {
         let seed = self.seed;
         self.links.entry((from, to)).or_insert_with(|| Link::new(seed.stream(&format!("link {from} {to}"))))

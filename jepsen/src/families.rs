@@ -1,8 +1,6 @@
-//! `test-all`: one run for each family of faults, and the table of what came of them.
+//! The `test-all` command, which does one run for each fault family and prints a table of the results.
 //!
-//! A family that has a row is not run again, so that the table may be filled in parts.
-//!
-//! Never here: the faults.
+//! Families that already have a result are skipped, so the table can be filled in over several invocations.
 
 use std::path::PathBuf;
 
@@ -13,25 +11,25 @@ use crate::generator::{Family, Workload, word};
 use crate::rows::{self, Row, RunOptions};
 use crate::verdict::Validity;
 
-/// What to run.
+/// The options of the `test-all` command.
 pub(crate) struct Options {
     /// The executable under test.
     pub(crate) remuda: Option<PathBuf>,
-    /// Where rows and runs are stored.
+    /// The directory in which results and runs are stored.
     pub(crate) store: PathBuf,
     /// The seed of the runs.
     pub(crate) seed: u64,
-    /// Replicas.
+    /// The number of replicas.
     pub(crate) replicas: u64,
-    /// What clients are there for.
+    /// The client workload.
     pub(crate) workload: Workload,
-    /// Seconds of faults for each.
+    /// The duration of the fault phase of each run, in seconds.
     pub(crate) faults_for: u64,
-    /// These families.
+    /// The fault families to run.
     pub(crate) families: Vec<Family>,
 }
 
-/// Runs those that have no row yet, and shows all.
+/// Runs the families that have no result yet, prints all results, and returns the worst verdict.
 pub(crate) fn run(options: &Options) -> Result<Validity> {
     let remuda = executable(options.remuda.clone())?;
     let store = std::path::absolute(&options.store)?;

@@ -1,9 +1,7 @@
-//! One process of the cluster, in its network namespace.
+//! Runs a replica or an agent in its network namespace.
 //!
-//! Its standard input is a pipe that only the harness holds, and it lives in the harness's pid namespace: it cannot outlive
-//! it.
-//!
-//! Never here: what the process is for.
+//! The process cannot outlive the harness: its stdin is a pipe that only the harness holds, and it lives in the
+//! harness's PID namespace.
 
 use std::ffi::OsString;
 use std::fs::{File, OpenOptions};
@@ -15,38 +13,39 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
-/// A replica hands over and ends within 15 s.
+/// How long to wait for a graceful shutdown. A replica hands over leadership and exits within 15 s.
 const STOPPED: Duration = Duration::from_secs(20);
 
-/// A process, running or not.
+/// A replica or agent process that can be started and stopped repeatedly.
 #[derive(Debug)]
 pub(crate) struct Process {
-    /// `replica-1`, `agent-1`.
+    /// The process's name, such as `replica-1` or `agent-1`.
     pub(crate) name: String,
     namespace: String,
     program: PathBuf,
     arguments: Vec<String>,
     log: PathBuf,
-    /// Beside the harness's own.
+    /// Environment variables to set in addition to those inherited from the harness.
     pub(crate) environment: Vec<(&'static str, OsString)>,
     running: Option<(Child, ChildStdin)>,
-    /// How often it was started.
+    /// The number of times that the process has been started.
     pub(crate) starts: u32,
 }
 
 impl Process {
-    /// A process that will run `program` with `arguments` in the network namespace of that name.
+    /// Describes a process that runs `program` with `arguments` in the network namespace `namespace`. Does not start
+    /// it.
     pub(crate) fn new(name: String, namespace: &str, program: &Path, arguments: Vec<String>, logs: &Path) -> Self {
         let log = logs.join(format!("{name}.log"));
         let (namespace, program) = (namespace.to_owned(), program.to_owned());
         Self { name, namespace, program, arguments, log, environment: Vec::new(), running: None, starts: 0 }
     }
 
-    /// Starts it.
+    /// Starts the process, appending its output to its log file.
     pub(crate) fn start(&mut self) -> Result<()> {
         ensure!(self.running.is_none(), "{} runs already", self.name);
         let log = OpenOptions::new().create(true).append(true).open(&self.log)?;
-        // nsenter becomes the program, so that the pid is the program's.
+        // nsenter execs the program, so the child's PID is the program's.
         let mut child = Command::new("nsenter")
             .arg(format!("--net=/run/netns/{}", self.namespace))
             .arg(&self.program)
@@ -64,19 +63,19 @@ impl Process {
         Ok(())
     }
 
-    /// The executable that it runs.
+    /// Returns the path of the process's executable.
     pub(crate) fn program(&self) -> &Path {
         &self.program
     }
 
-    /// From its next start on another executable runs.
+    /// Sets the executable to use at the next start.
     pub(crate) fn replace_program(&mut self, program: &Path) {
         program.clone_into(&mut self.program);
     }
 
-    /// TERM, and waits for the end, as an operator does. How it ended; nothing where it did not run.
+    /// Stops the process gracefully with SIGTERM. Returns its exit status, or `None` if it was not running.
     pub(crate) async fn stop(&mut self) -> Result<Option<String>> {
-        // Held until then: an agent would take its end for ours.
+        // Keep stdin open until the process exits, or an agent would conclude that the harness has died.
         let Some((mut child, _stdin)) = self.running.take() else { return Ok(None) };
         kill_process(Pid::from_child(&child), Signal::TERM)?;
         let began = Instant::now();
@@ -91,7 +90,7 @@ impl Process {
         bail!("{} did not stop within {STOPPED:?}", self.name)
     }
 
-    /// Kill -9, and waits for the end. Whether it was alive.
+    /// Kills the process with SIGKILL and reaps it. Returns `true` if it was alive.
     pub(crate) fn kill(&mut self) -> Result<bool> {
         let Some((mut child, _stdin)) = self.running.take() else { return Ok(false) };
         let alive = child.try_wait()?.is_none();
@@ -100,29 +99,29 @@ impl Process {
         Ok(alive)
     }
 
-    /// Stops it where it stands; whether it stands.
+    /// Suspends the process with SIGSTOP.
     pub(crate) fn pause(&self) -> Result<()> {
         self.signal(Signal::STOP)
     }
 
-    /// Lets it go on.
+    /// Resumes the process with SIGCONT.
     pub(crate) fn go_on(&self) -> Result<()> {
         self.signal(Signal::CONT)
     }
 
-    /// Its state as /proc tells it: `T` where it stands still.
+    /// Returns the process's state letter from /proc, which is `T` while it is suspended.
     pub(crate) fn state(&self) -> Option<char> {
         let (child, _) = self.running.as_ref()?;
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", child.id())).ok()?;
         stat.rsplit_once(") ")?.1.chars().next()
     }
 
-    /// How much it, and those before it of this name, have written to their log.
+    /// Returns the size of the process's log file in bytes, including the output of earlier starts.
     pub(crate) fn said(&self) -> u64 {
         std::fs::metadata(&self.log).map_or(0, |log| log.len())
     }
 
-    /// What was written to its log since then.
+    /// Returns the log output written after the byte offset `offset`.
     pub(crate) fn words_since(&self, said: u64) -> Result<String> {
         let mut log = File::open(&self.log)?;
         log.seek(SeekFrom::Start(said))?;
@@ -131,7 +130,7 @@ impl Process {
         Ok(String::from_utf8_lossy(&words).into_owned())
     }
 
-    /// How it ended, if it did so by itself.
+    /// Returns the exit status if the process has exited on its own.
     pub(crate) fn ended(&mut self) -> Option<String> {
         let (child, _) = self.running.as_mut()?;
         child.try_wait().ok().flatten().map(|status| status.to_string())

@@ -1,9 +1,8 @@
-//! One replica: its machine with an address and a disk of its own, and the process on it.
+//! A replica's simulated machine: its network address, its disk and its process.
 //!
-//! The harness knows a replica by its place, which is also its node on the fabric. The cluster knows it by an id, which is the
-//! same number for those who founded it. One that comes back with an empty disk has another id at the same place.
-//!
-//! Never here: what is done to it.
+//! The harness identifies a replica by its slot, which is also its node in the fabric. The cluster identifies it by a
+//! replica id. For founding members the two are equal, but a replica that rejoins with an empty disk gets a new id in
+//! the same slot.
 
 use std::path::{Path, PathBuf};
 
@@ -15,28 +14,28 @@ use super::{Disk, Process, add_namespace, add_admin_link, node};
 use crate::fabric::Fabric;
 use crate::sandbox::room;
 
-/// One replica.
+/// A replica or spare, together with its simulated machine.
 pub(crate) struct Replica {
-    /// Its place, from 1 on; also its node.
+    /// The replica's slot, starting at 1. This is also its fabric node.
     pub(crate) id: u64,
-    /// Its process.
+    /// The server process.
     pub(crate) process: Process,
-    /// Its disk.
+    /// The disk that holds the replica's data.
     pub(crate) disk: Disk,
-    /// Its wall clock, where it can be moved.
+    /// The replica's adjustable wall clock, if clock faults are available.
     pub(crate) clock: Option<WallClock>,
-    /// Its failpoints, where it has some.
+    /// The replica's failpoints, if the executable supports them.
     pub(crate) gates: Option<Gates>,
-    /// What it is started with.
+    /// The settings to use at the next start.
     pub(crate) settings: Settings,
-    /// Something on its disk is not what it wrote: it may end by itself, now or later.
+    /// Whether a fault corrupted the replica's files, in which case it is allowed to exit at any time.
     pub(crate) damaged: bool,
-    /// It has lost its data for good, and must not run.
+    /// Whether the replica has permanently lost its data and must not be started.
     pub(crate) lost: bool,
 }
 
 impl Replica {
-    /// A machine with an empty disk; nothing runs there yet.
+    /// Creates a machine with an empty disk, without starting the replica.
     pub(super) fn make(id: u64, shape: &Shape, fabric: &mut Fabric) -> Result<Self> {
         let name = format!("r{id}");
         add_namespace(&name)?;
@@ -55,18 +54,18 @@ impl Replica {
         Ok(Self { id, process, disk, clock, gates, settings, damaged: false, lost: false })
     }
 
-    /// Where its data is.
+    /// Returns the replica's data directory.
     pub(crate) fn data(&self) -> PathBuf {
         self.disk.mount().join("data")
     }
 
-    /// Its id and its store, as its data folder says; `None` where there is none, or where it cannot be read.
+    /// Reads the replica id and store id from the data directory. Returns `None` if they are missing or unreadable.
     pub(crate) fn identity(&self) -> Option<(u64, String)> {
         identity(&self.data())
     }
 }
 
-/// Whose a data folder is.
+/// Reads the replica id and store id from the data directory `data`.
 pub(super) fn identity(data: &Path) -> Option<(u64, String)> {
     let text = std::fs::read_to_string(data.join("replica/store")).ok()?;
     let named = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));

@@ -1,10 +1,7 @@
-//! What a cluster has that takes nobody without TLS and an account: certificates, and the tokens of those who belong to the
-//! harness.
+//! Sets up certificates and the harness's accounts for a cluster that requires TLS and authentication.
 //!
-//! The executable under test makes the certificates, as operators have it do. The first accounts are made at a replica's own
-//! socket, where root needs none.
-//!
-//! Never here: accounts that are removed again, see `client/guest.rs`.
+//! The executable under test creates the certificates, as it does for operators. The first accounts are created through
+//! a replica's admin socket, where root needs no account.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -18,25 +15,25 @@ use super::{limits, node, admin_link_address};
 use crate::fabric::address;
 use crate::sandbox::{room, tool};
 
-/// Where its files are. All processes of a run see the same folders.
+/// Returns the path of a file in the certificate directory, which all processes of a run share.
 fn file(name: &str) -> PathBuf {
     room().join("certs").join(name)
 }
 
-/// The file with the token by which agents join.
+/// The name of the agents' account, and of the file that holds its token.
 const JOIN: &str = "join";
 
-/// Whether the pages of admin ports can be read over TLS.
+/// Returns `true` if curl is installed. It is needed to read admin ports over TLS.
 pub(crate) fn has_curl() -> bool {
     tool("curl --version").is_ok()
 }
 
-/// Adds an access token to a client in the making, and the CA of the cluster's certificates.
+/// Configures a client builder with an access token and the cluster's CA.
 pub(crate) fn trusted(client: ClientBuilder, token: AccessToken) -> ClientBuilder {
     client.ca_file(file("ca.pem")).token(token)
 }
 
-/// A new access token, and the request for its account, which has all pools.
+/// Generates an access token, and the request that creates its account with access to all pools.
 pub(crate) fn account(name: &str, role: v1::Role) -> (AccessToken, v1::CreateAccountRequest) {
     let token = AccessToken::new(name.into(), *Secret::random().bytes());
     let request = v1::CreateAccountRequest {
@@ -49,7 +46,7 @@ pub(crate) fn account(name: &str, role: v1::Role) -> (AccessToken, v1::CreateAcc
     (token, request)
 }
 
-/// The harness's own account, under which all its clients call but the guests.
+/// The harness's admin account, which all clients except the guests use.
 #[derive(Debug, Clone)]
 pub(crate) struct Security {
     token: AccessToken,
@@ -57,7 +54,7 @@ pub(crate) struct Security {
 }
 
 impl Security {
-    /// Makes a CA, and certificates for so many replicas.
+    /// Creates a CA and a certificate for each of the replicas.
     pub(crate) fn make(remuda: &Path, replicas: u64) -> Result<Self> {
         let certify = |words: &[&str]| {
             let mut command = Command::new(remuda);
@@ -75,7 +72,7 @@ impl Security {
         Ok(Self { token, request })
     }
 
-    /// What the settings of a replica say of it.
+    /// Returns the TLS and access settings for a replica.
     pub(super) fn of_replica(id: u64) -> String {
         let own = |ending: &str| file(&format!("{}.{ending}", address(node(id))));
         format!(
@@ -86,17 +83,17 @@ impl Security {
         )
     }
 
-    /// What those of an agent say.
+    /// Returns the TLS and access settings for an agent.
     pub(super) fn of_agent() -> String {
         format!("ca = {:?}\njoin_file = {:?}\n", file("ca.pem"), file(JOIN))
     }
 
-    /// Lets a client in.
+    /// Configures a client builder with the harness's credentials.
     pub(super) fn admit(&self, client: ClientBuilder) -> ClientBuilder {
         trusted(client, self.token.clone())
     }
 
-    /// Makes the first accounts: the harness's own, and that by which agents join.
+    /// Creates the harness's account and the account with which agents join.
     pub(super) async fn make_accounts(&self, socket: &Path) -> Result<()> {
         let client = Client::new([format!("unix:{}", socket.display())])?;
         let (join, agents) = account(JOIN, v1::Role::Join);
@@ -111,13 +108,13 @@ impl Security {
         Ok(())
     }
 
-    /// The body of a page of an admin port. curl asks for it, as people do.
+    /// Fetches `path` from an admin port over TLS with curl, as an operator would.
     pub(super) async fn admin_get(&self, address: &str, path: &str, limit: Duration) -> Result<String> {
         let url = format!("https://{address}{path}");
         let mut curl = tokio::process::Command::new("curl");
         curl.args(["--silent", "--show-error", "--fail", "--cacert"]).arg(file("ca.pem"));
         curl.args(["--header", &format!("authorization: {}", self.token.header()), &url]);
-        // A proxy of this machine's is none of the sandbox.
+        // The machine's HTTP proxy, if any, is not reachable from the sandbox.
         curl.env("no_proxy", "*").stdin(Stdio::null()).kill_on_drop(true);
         let output =
             tokio::time::timeout(limit, curl.output()).await.with_context(|| format!("{url}: no answer"))??;

@@ -1,6 +1,5 @@
-//! What a cluster is made of: its configurations, its pool, and what of it can be broken from outside.
-//!
-//! Never here: a running process.
+//! Describes the cluster under test: its settings files, its pools, and the health check and failpoints through which
+//! faults are injected.
 
 use std::ffi::OsString;
 use std::fmt::Write as _;
@@ -17,19 +16,19 @@ use crate::details::{ZONES, zone_of};
 use crate::fabric::address;
 use crate::sandbox::room;
 
-/// Seconds of a lease: long for a holder that lives, short for those who wait for what a dead one held.
+/// The default lease TTL in seconds. It is ample for a live holder, yet soon frees the worker of a dead one.
 const LEASE: i64 = 3;
 
-/// The highest priority that an acquire can have; some ask for a higher one.
+/// The pool's highest acquire priority. Some clients deliberately ask for more.
 pub(crate) const PRIORITY_MAX: u32 = 2;
-/// The one step of a puppet's cleaning.
+/// The name of the only cleaning step in the fake agent's pools.
 pub(crate) const FAKE_AGENT_STEP: &str = "stop";
-/// Leases of a puppet before it is retired.
+/// The number of leases after which a fake agent's worker is retired.
 pub(crate) const FAKE_AGENT_MAX_USES: u64 = 5;
 
-/// The name of every worker's health check in a full run.
+/// The name of the main pool's health probe in a full run.
 pub(super) const PROBE: &str = "check";
-/// The script by which every worker's health is checked in a full run.
+/// The file name of the script that the health probe runs.
 const CHECK: &str = "check";
 
 pub(super) fn seconds(seconds: i64) -> Option<prost_types::Duration> {
@@ -40,21 +39,21 @@ pub(super) fn millis(millis: i32) -> Option<prost_types::Duration> {
     Some(prost_types::Duration { seconds: 0, nanos: millis * 1_000_000 })
 }
 
-/// What health checks say, of every worker.
+/// The behavior of the health probe on all workers of the main pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Health {
-    /// It is well.
+    /// The probe succeeds.
     Well,
-    /// It is sick.
+    /// The probe fails.
     Sick,
-    /// Nothing, for ever.
+    /// The probe hangs.
     Silent,
-    /// Now this, now that.
+    /// The probe succeeds or fails at random.
     Changing,
 }
 
 impl Health {
-    /// From now on every check says this.
+    /// Replaces the probe script, so that all later health checks behave this way.
     pub(crate) fn say(self) -> Result<()> {
         let script = match self {
             Self::Well => "exit 0",
@@ -68,22 +67,23 @@ impl Health {
     }
 }
 
-/// A replica's failpoints: what each would do stands in its environment; it does so only while its gate is open.
+/// Controls a replica's failpoints. Their actions are set in its environment, and each fires only while its gate file
+/// exists.
 #[derive(Debug, Clone)]
 pub(crate) struct Gates {
     folder: PathBuf,
 }
 
 impl Gates {
-    /// A sync of the log that takes long.
+    /// The failpoint that delays each sync of the log.
     pub(crate) const SYNC: &'static str = "log.sync";
-    /// An agent's report is here, and not yet on its way into the log.
+    /// The failpoint after an agent's report has arrived but before it is proposed.
     pub(crate) const REPORT: &'static str = "report.before_propose";
-    /// The first of the two entries by which the members change is in the log, and not the second.
+    /// The failpoint between the two log entries of a membership change.
     pub(crate) const JOINT: &'static str = "members.joint";
-    /// A snapshot was received, and is about to be installed, which takes long.
+    /// The failpoint that delays the installation of a received snapshot.
     pub(crate) const COPY: &'static str = "state.install.before_keep";
-    /// The steps of an entry on its leader, from the proposal to the answer.
+    /// The failpoints along a log entry's path on the leader, from proposal to response.
     pub(crate) const STEPS: [&'static str; 8] = [
         "propose.before_write",
         "log.append.before_write",
@@ -95,7 +95,7 @@ impl Gates {
         "propose.after_commit",
     ];
 
-    /// Closed gates for a replica of this name.
+    /// Creates the gate directory for the named replica, with all failpoints disabled.
     pub(super) fn new(name: &str) -> Result<Self> {
         let folder = room().join(format!("gates-{name}"));
         std::fs::create_dir_all(&folder)?;
@@ -117,72 +117,72 @@ impl Gates {
         ]
     }
 
-    /// From now on this place does what it would.
+    /// Enables a failpoint.
     pub(crate) fn open(&self, place: &str) -> Result<()> {
         Ok(std::fs::write(self.folder.join(place), "")?)
     }
 
-    /// And no more.
+    /// Disables a failpoint.
     pub(crate) fn close(&self, place: &str) -> Result<()> {
         Ok(std::fs::remove_file(self.folder.join(place))?)
     }
 
-    /// How often this place did it, in all lives of the replica.
+    /// Returns how many times a failpoint has fired, across all restarts of the replica.
     pub(crate) fn acted(&self, place: &str) -> usize {
         let text = std::fs::read_to_string(self.marks()).unwrap_or_default();
         text.lines().filter(|line| line.split(' ').next() == Some(place)).count()
     }
 }
 
-/// What of a replica's settings changes during a run.
+/// The replica settings that faults change during a run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Settings {
-    /// It listens at its second address.
+    /// Whether the replica listens on its alternate address.
     pub(crate) moved: bool,
-    /// It runs the earlier release.
+    /// Whether the replica runs the earlier release.
     pub(crate) earlier: bool,
 }
 
-/// What a cluster is made of.
+/// The configuration of the cluster under test.
 #[derive(Debug, Clone)]
 pub(crate) struct Shape {
-    /// How many replicas.
+    /// The number of replicas.
     pub(crate) replicas: u64,
-    /// Further machines that can take a replica's place. Where there are some, replicas may also move.
+    /// The number of spare machines that can replace a replica. Replicas may change address only if there are spares.
     pub(crate) spares: u64,
-    /// How many agents.
+    /// The number of agents in the main pool.
     pub(crate) agents: u64,
-    /// Workers of each agent.
+    /// The number of workers per agent.
     pub(crate) workers: u64,
-    /// The executable.
+    /// The `remuda` executable under test.
     pub(crate) remuda: PathBuf,
-    /// That of an earlier release, with which everything begins.
+    /// The executable of an earlier release. If set, all processes start with it.
     pub(crate) earlier: Option<PathBuf>,
-    /// Where the processes' logs go.
+    /// The directory for the processes' logs and settings files.
     pub(crate) logs: PathBuf,
-    /// Everything that a full run breaks can be broken: wall clocks, where this machine has libfaketime, and health checks;
-    /// and there are snapshots.
+    /// Whether to enable what a full run needs: health probes, frequent snapshots and, if libfaketime is installed,
+    /// adjustable clocks.
     pub(crate) full: bool,
-    /// The executable has failpoints, and replicas get theirs.
+    /// Whether the executable supports failpoints and the replicas should be configured with them.
     pub(crate) failpoints: bool,
     /// Whether the cluster has the pools and the agent of the health scenarios.
     pub(crate) scenarios: bool,
-    /// All ports have TLS, and take nobody without an account; else all is in plain text and for everybody.
+    /// The credentials of a cluster that requires TLS and accounts, or `None` for plain text without authentication.
     pub(crate) security: Option<Security>,
 }
 
-/// Where an agent has its state.
+/// Returns an agent's state directory.
 pub(super) fn agent_state(id: u64) -> PathBuf {
     room().join(format!("agent-{id}"))
 }
 
-/// The folder of a worker on its host, by the worker's name and its agent: what a job leaves there is the agent's to remove.
+/// Returns a worker's directory on its host. The agent must remove whatever a job leaves there.
 pub(super) fn worker_folder(agent: u64, worker: &str) -> PathBuf {
     agent_state(agent).join("workers").join(worker.replacen('/', ".", 1))
 }
 
 impl Shape {
-    /// Writes the settings of the process of this name.
+    /// Writes the settings file of the named process.
     pub(super) fn write(&self, name: &str, text: &str) -> Result<()> {
         Ok(std::fs::write(self.config(name), text)?)
     }
@@ -191,7 +191,7 @@ impl Shape {
         self.logs.join(format!("{name}.toml"))
     }
 
-    /// The executable of the release under test, or of the earlier one.
+    /// Returns the executable of the earlier release if `earlier` is set, and otherwise the one under test.
     pub(crate) fn program(&self, earlier: bool) -> &Path {
         self.earlier.as_deref().filter(|_| earlier).unwrap_or(&self.remuda)
     }
@@ -202,13 +202,13 @@ impl Shape {
         Process::new(name, namespace, self.program(earlier), arguments.to_vec(), &self.logs)
     }
 
-    /// Where a replica serves clients: one address, or the two between which it moves.
+    /// Returns a replica's client endpoints, including its alternate address if it may move.
     pub(super) fn endpoints(&self, replica: u64) -> Vec<String> {
         let ports = if self.spares > 0 { vec![CLIENT_PORT, CLIENT_PORT + MOVED_PORT_OFFSET] } else { vec![CLIENT_PORT] };
         ports.into_iter().map(|port| format!("{}:{port}", address(node(replica)))).collect()
     }
 
-    /// A client in the making, with what this cluster asks of one.
+    /// Returns a client builder with the credentials that this cluster requires.
     pub(super) fn client(&self, endpoints: impl IntoIterator<Item = String>) -> ClientBuilder {
         let client = Client::builder(endpoints);
         match &self.security {
@@ -217,7 +217,8 @@ impl Shape {
         }
     }
 
-    /// The settings of a replica, or of a spare, while the replicas at the places `moved` are at their second address.
+    /// Returns the settings of a replica or spare. `moved` lists the slots whose replicas are at their alternate
+    /// address.
     pub(super) fn replica_config(&self, id: u64, data: &Path, moved: &[u64], earlier: bool) -> String {
         let ports = |id: u64| {
             let further = if moved.contains(&id) { MOVED_PORT_OFFSET } else { 0 };
@@ -228,12 +229,13 @@ impl Shape {
             settings::founder(id, &format!("{}:{peer}", address(node(id))), &client.to_string())
         };
         let founders: Vec<String> = (1..=self.replicas).map(founder).collect();
-        // A spare founds nothing: it has no id before it is added.
+        // A spare is not a founding member, and has no id until it is added.
         let number = (id <= self.replicas).then_some(id);
         let (own, (peer, client)) = (address(node(id)), ports(id));
         let listen = [format!("{own}:{client}"), format!("{own}:{peer}"), admin(id)];
-        // A snapshot every few seconds, and a log that soon has not what a dead replica lacks. A leader of release 0.1.0 gives up entries
-        // also while it sends a snapshot, and so would go on sending snapshots for as long as there is load.
+        // Take a snapshot every few seconds and keep a short log, so that a stopped replica soon needs a snapshot.
+        // Release 0.1.0 needs a longer log: its leader purges entries even while sending a snapshot, and would keep
+        // sending new ones for as long as there is load.
         let raft = match (self.full, earlier) {
             (false, _) => "",
             (true, false) => "snapshot_entries = 200\nlog_keep_entries = 50\n",
@@ -268,10 +270,11 @@ impl Shape {
         text
     }
 
-    /// The pool of all workers.
+    /// Returns the settings of the main pool.
     pub(super) fn pool(&self) -> v1::PoolSpec {
         let lease = Some(v1::LeaseSettings { ttl: seconds(LEASE), ..Default::default() });
-        // No operator is here who could look after a worker that the faults send to Maintenance again and again.
+        // Disable the limits that would leave a repeatedly failing worker in Maintenance, because no operator would
+        // resume it.
         let alone = v1::MaintenanceSettings { probation: Some(0), flaps: Some(0), ..Default::default() };
         let priority_max = PRIORITY_MAX;
         if !self.full {
@@ -300,29 +303,32 @@ impl Shape {
     }
 }
 
-/// The pool of workers whose agent is a client: they are clean when it says so, and need not be cleaned soon.
+/// Returns the settings of the fake agent's pool, which has a single cleaning step and a long deadline for starting it.
 pub(super) fn puppets() -> v1::PoolSpec {
     let stop = v1::Step { name: FAKE_AGENT_STEP.into(), kind: v1::step::Kind::Stop.into(), ..Default::default() };
-    // Their agents replace runs all the time, and there is no operator.
+    // Allow many attempts, because the fake agent constantly replaces cleaning runs and no operator would resume a
+    // worker.
     let cleaning =
         v1::CleaningSettings { steps: vec![stop], start_within: seconds(3_600), attempts: 100, ..Default::default() };
     let lease = v1::LeaseSettings { ttl: seconds(LEASE), ..Default::default() };
     v1::PoolSpec { lease: Some(lease), cleaning: Some(cleaning), max_uses: FAKE_AGENT_MAX_USES, ..Default::default() }
 }
 
-/// The same, with the settings that `in_turn` judges by.
+/// Returns the settings of the shared pool: those of the fake agent's pool, plus the sharing rules that `in_turn`
+/// checks.
 pub(super) fn shared() -> v1::PoolSpec {
     use remuda_tests::guarantees::in_turn::{LABEL, LIMIT, LIMITED, NIGHTLY};
     let limits = vec![v1::Limit { jobs: format!("{LABEL}={LIMITED}"), workers: LIMIT, ..Default::default() }];
     v1::PoolSpec { share_by: LABEL.into(), make_way: format!("{LABEL}={NIGHTLY}"), limits, max_uses: 0, ..puppets() }
 }
 
-/// Whether an executable has failpoints. A release build does not even have the variable's name in it.
+/// Returns `true` if the executable supports failpoints. A release build does not contain the name of their environment
+/// variable.
 pub(crate) fn has_failpoints(remuda: &Path) -> Result<bool> {
     has_word(remuda, "REMUDA_FAILPOINTS")
 }
 
-/// Whether an executable has this word among its bytes.
+/// Returns `true` if the executable's bytes contain `needle`.
 pub(crate) fn has_word(remuda: &Path, word: &str) -> Result<bool> {
     let found = Command::new("grep").args(["--quiet", "--text", "--fixed-strings", word]).arg(remuda).status()?;
     Ok(found.success())

@@ -1,6 +1,5 @@
-//! Commands as an operator types them at a replica's machine, whatever becomes of the way between clients and replicas.
-//!
-//! Never here: what a command means.
+//! Runs operator commands in a replica's network namespace, so that faults between clients and replicas do not affect
+//! them.
 
 use std::fs::OpenOptions;
 use std::io::Write as _;
@@ -11,27 +10,28 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use tokio::process::Command;
 
-/// For a command that waits until a replica answers and then until it votes, and a little more: it gives up by itself.
+/// The timeout for a command. It slightly exceeds the time after which a command that adds a replica gives up by
+/// itself.
 const LIMIT: Duration = Duration::from_secs(150);
 
-/// A machine's terminal.
+/// A way to run `remuda` commands on one replica's machine.
 #[derive(Debug, Clone)]
 pub(crate) struct Terminal {
-    /// The command under test.
+    /// The `remuda` executable under test.
     pub(super) remuda: PathBuf,
     /// The machine's network namespace.
     pub(super) namespace: String,
-    /// Clients' endpoints of all replicas, with commas between.
+    /// The client endpoints of all replicas, separated by commas.
     pub(super) endpoints: String,
-    /// Where commands and what they say on standard error are noted.
+    /// The file to which commands, their stderr and their exit status are appended.
     pub(super) log: PathBuf,
 }
 
 impl Terminal {
-    /// Runs `remuda` with these words; what it printed.
+    /// Runs `remuda` with `args` and returns its stdout.
     ///
     /// # Errors
-    /// What it said on standard error, where it failed.
+    /// Fails if the command times out or exits unsuccessfully, in which case the error includes its stderr.
     pub(crate) async fn run(&self, words: &[&str]) -> Result<String> {
         let mut command = Command::new("nsenter");
         command.arg(format!("--net=/run/netns/{}", self.namespace)).arg(&self.remuda).args(words);

@@ -1,6 +1,4 @@
-//! One direction between two nodes: what it does to packets, and how often it did.
-//!
-//! Never here: packets.
+//! A one-way link between two nodes, which decides the fate of each packet and counts its decisions.
 
 use std::ops::{Add, Sub};
 use std::time::{Duration, Instant};
@@ -9,42 +7,42 @@ use serde::Serialize;
 
 use crate::seed::Stream;
 
-/// A narrow link holds packets back for no longer than this; then its queue is full, and they are lost.
+/// The longest time that a rate-limited link queues a packet. Packets that would wait longer are dropped.
 const QUEUE: Duration = Duration::from_millis(500);
 
-/// What a link does to each packet.
+/// The faults that a link applies to packets.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Policy {
-    /// Nothing passes.
+    /// Whether the link drops all packets.
     pub(crate) cut: bool,
-    /// So many of 1000 are lost.
+    /// The probability that a packet is lost, in parts per thousand.
     pub(crate) loss: u32,
-    /// So many of 1000 arrive twice.
+    /// The probability that a packet is duplicated, in parts per thousand.
     pub(crate) double: u32,
-    /// Each arrives this much later.
+    /// The fixed delay added to every packet.
     pub(crate) delay: Duration,
-    /// And up to this much more, drawn for each, so that packets overtake each other.
+    /// The maximum random delay added to each packet, which reorders packets.
     pub(crate) jitter: Duration,
-    /// So many bytes pass in a second, and the rest waits; zero: as many as come.
+    /// The bandwidth limit in bytes per second, or zero for no limit.
     pub(crate) rate: u64,
 }
 
-/// What a link did.
+/// Packet statistics for a link.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct Counters {
-    /// Packets that arrived, copies included.
+    /// The number of packets delivered, including duplicates.
     pub(crate) carried: u64,
-    /// Packets that met a cut.
+    /// The number of packets dropped because the link was cut.
     pub(crate) cut: u64,
-    /// Packets that were lost by chance.
+    /// The number of packets dropped at random or because the queue was full.
     pub(crate) lost: u64,
-    /// Packets that arrived twice.
+    /// The number of packets that were duplicated.
     pub(crate) doubled: u64,
-    /// Packets that were held back.
+    /// The number of packets that were delayed.
     pub(crate) late: u64,
-    /// Packets that waited for others to pass a narrow link.
+    /// The number of packets that queued behind others on a rate-limited link.
     pub(crate) queued: u64,
-    /// Packets that overtook an earlier one.
+    /// The number of packets that overtook an earlier one.
     pub(crate) overtook: u64,
 }
 
@@ -67,7 +65,7 @@ impl Add for Counters {
 impl Sub for Counters {
     type Output = Self;
 
-    /// What was done since `before`.
+    /// Returns the increase in each counter since `before`.
     fn sub(self, before: Self) -> Self {
         Self {
             carried: self.carried - before.carried,
@@ -81,15 +79,15 @@ impl Sub for Counters {
     }
 }
 
-/// A link.
+/// The policy and state of a one-way link.
 #[derive(Debug)]
 pub(super) struct Link {
     pub(super) policy: Policy,
     pub(super) counters: Counters,
     stream: Stream,
-    /// When a narrow link has passed on all that it was given.
+    /// The time at which a rate-limited link will have sent everything in its queue.
     free_at: Option<Instant>,
-    /// The latest time at which a packet arrives.
+    /// The latest arrival time of any packet so far.
     latest: Option<Instant>,
 }
 
@@ -98,7 +96,8 @@ impl Link {
         Self { policy: Policy::default(), counters: Counters::default(), stream, free_at: None, latest: None }
     }
 
-    /// When the copies of the next packet, of this length, arrive, counted from now; none: it is lost.
+    /// Applies the policy to a packet of `length` bytes. Returns the delay of each copy to deliver, which is empty if
+    /// the packet is dropped.
     pub(super) fn next(&mut self, now: Instant, length: usize) -> Vec<Duration> {
         let Policy { cut, loss, double, .. } = self.policy;
         if cut {
@@ -125,7 +124,7 @@ impl Link {
         arrivals
     }
 
-    /// How long a packet needs for a narrow link, behind those before it; none: there are too many.
+    /// Returns a packet's delay due to the rate limit, or `None` if the queue is full.
     fn pass(&mut self, now: Instant, length: usize) -> Option<Duration> {
         if self.policy.rate == 0 {
             return Some(Duration::ZERO);

@@ -1,8 +1,7 @@
-//! The router: takes each packet from its sender's device, asks the link, and puts it into the receiver's when it is due.
+//! The router thread, which reads packets from the senders' devices, applies each link's policy and delivers them when
+//! they are due.
 //!
-//! One thread. Packets that are held back wait in a heap; the wait for the devices lasts no longer than the first of them.
-//!
-//! Never here: decisions about packets, see `link.rs`.
+//! Delayed packets wait in a heap, and the earliest of them bounds the timeout for polling the devices.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -15,15 +14,15 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::{Links, Node};
 
-/// The longest packet that a device gives.
+/// The maximum size of a packet read from a device.
 const PACKET: usize = 65_536;
-/// Packets that are held back; more are lost, as in any queue.
+/// The maximum number of delayed packets. Any more are dropped.
 const HELD: usize = 100_000;
 
-/// A packet that waits, ordered by when it is due and then as it came.
+/// A delayed packet, ordered by delivery time and then by arrival order.
 type DelayedPacket = Reverse<(Instant, u64, Node, Vec<u8>)>;
 
-/// Carries packets until the process ends.
+/// Routes packets until the process exits.
 pub(super) fn run(devices: &[(Node, File)], links: &Mutex<Links>) {
     let mut held: BinaryHeap<DelayedPacket> = BinaryHeap::new();
     let mut buffer = vec![0; PACKET];
@@ -56,14 +55,14 @@ pub(super) fn run(devices: &[(Node, File)], links: &Mutex<Links>) {
     }
 }
 
-/// Devices with something to read.
+/// Waits until some devices are readable or `timeout` elapses, and returns their indexes.
 fn wait(devices: &[(Node, File)], timeout: Option<Duration>) -> Vec<usize> {
     let mut fds: Vec<_> = devices.iter().map(|(_, tun)| PollFd::new(tun, PollFlags::IN)).collect();
     let timeout = timeout.map(|after| Timespec {
         tv_sec: i64::try_from(after.as_secs()).unwrap_or(i64::MAX),
         tv_nsec: i64::from(after.subsec_nanos()),
     });
-    // An interrupted wait is a short one.
+    // Treat an interrupted poll as an early timeout.
     if poll(&mut fds, timeout.as_ref()).is_err() {
         return Vec::new();
     }
@@ -79,7 +78,7 @@ fn read(mut tun: &File, buffer: &mut [u8]) -> Option<usize> {
     }
 }
 
-/// The last part of an IPv4 packet's destination; other packets have none.
+/// Returns the destination node of an IPv4 packet, or `None` for any other packet.
 fn receiver(packet: &[u8]) -> Option<Node> {
     let version = packet.first()? >> 4;
     (version == 4).then(|| packet.get(19).copied()).flatten()
@@ -87,7 +86,7 @@ fn receiver(packet: &[u8]) -> Option<Node> {
 
 fn deliver(devices: &[(Node, File)], to: Node, packet: &[u8]) {
     if let Some((_, tun)) = devices.iter().find(|(node, _)| *node == to) {
-        // A device that is full or down loses packets, as networks do.
+        // Ignore errors: a device that is full or down drops packets, as a real network would.
         let _ = (&mut &*tun).write(packet);
     }
 }
