@@ -26,8 +26,8 @@ fn put(text: &mut String, value: &Value, word: bool) {
     match value {
         Value::Null => text.push_str("nil"),
         Value::Bool(truth) => text.push_str(if *truth { "true" } else { "false" }),
-        Value::Number(number) => write!(text, "{number}").expect("a string takes all"),
-        Value::String(name) if word || name == "nemesis" => write!(text, ":{name}").expect("a string takes all"),
+        Value::Number(number) => write!(text, "{number}").expect("writing to a String cannot fail"),
+        Value::String(name) if word || name == "nemesis" => write!(text, ":{name}").expect("writing to a String cannot fail"),
         Value::String(string) => put_string(text, string),
         Value::Array(items) => {
             text.push('[');
@@ -41,7 +41,7 @@ fn put(text: &mut String, value: &Value, word: bool) {
             text.push('{');
             for (place, (key, field)) in fields.iter().enumerate() {
                 text.push_str(if place > 0 { ", " } else { "" });
-                write!(text, ":{} ", key.replace('_', "-")).expect("a string takes all");
+                write!(text, ":{} ", key.replace('_', "-")).expect("writing to a String cannot fail");
                 put(text, field, WORDS.contains(&key.as_str()));
             }
             text.push('}');

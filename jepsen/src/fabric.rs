@@ -83,7 +83,7 @@ impl Fabric {
     pub(crate) fn start(&mut self) {
         let (devices, links) = (std::mem::take(&mut self.devices), Arc::clone(&self.links));
         let router = move || router::run(&devices, &links);
-        std::thread::Builder::new().name("fabric".into()).spawn(router).expect("a thread can be made");
+        std::thread::Builder::new().name("fabric".into()).spawn(router).expect("failed to spawn the router thread");
     }
 
     /// Sets the policy for packets from one node to another.

@@ -43,7 +43,7 @@ impl Process {
 
     /// Starts the process, appending its output to its log file.
     pub(crate) fn start(&mut self) -> Result<()> {
-        ensure!(self.running.is_none(), "{} runs already", self.name);
+        ensure!(self.running.is_none(), "{} is already running", self.name);
         let log = OpenOptions::new().create(true).append(true).open(&self.log)?;
         // nsenter execs the program, so the child's PID is the program's.
         let mut child = Command::new("nsenter")

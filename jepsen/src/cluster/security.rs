@@ -101,7 +101,7 @@ impl Security {
         for request in [&self.request, &agents] {
             let began = Instant::now();
             while let Err(error) = client.ask_with(Patience::within(limits::REQUEST_TIMEOUT), request.clone()).await {
-                ensure!(began.elapsed() < limits::SETTLE_TIMEOUT, "no leader made the account {}: {error}", request.name);
+                ensure!(began.elapsed() < limits::SETTLE_TIMEOUT, "timed out creating the account {}: {error}", request.name);
                 tokio::time::sleep(limits::POLL_INTERVAL).await;
             }
         }
@@ -117,8 +117,8 @@ impl Security {
         // The machine's HTTP proxy, if any, is not reachable from the sandbox.
         curl.env("no_proxy", "*").stdin(Stdio::null()).kill_on_drop(true);
         let output =
-            tokio::time::timeout(limit, curl.output()).await.with_context(|| format!("{url}: no answer"))??;
+            tokio::time::timeout(limit, curl.output()).await.with_context(|| format!("{url}: request timed out"))??;
         ensure!(output.status.success(), "{url}: {}", String::from_utf8_lossy(&output.stderr).trim());
-        String::from_utf8(output.stdout).context("the answer is no text")
+        String::from_utf8(output.stdout).context("the HTTP response is not valid UTF-8")
     }
 }

@@ -38,7 +38,7 @@ impl Terminal {
         command.env("REMUDA_ENDPOINTS", &self.endpoints).env("NO_COLOR", "1").stdin(Stdio::null()).kill_on_drop(true);
         let typed = words.join(" ");
         let output = tokio::time::timeout(LIMIT, command.output()).await;
-        let output = output.with_context(|| format!("remuda {typed}: no end after {LIMIT:?}"))??;
+        let output = output.with_context(|| format!("remuda {typed}: timed out after {LIMIT:?}"))??;
         let said = String::from_utf8_lossy(&output.stderr);
         let mut log = OpenOptions::new().create(true).append(true).open(&self.log)?;
         write!(log, "{}$ remuda {typed}\n{said}{}\n", self.namespace, output.status)?;

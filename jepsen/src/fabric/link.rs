@@ -141,7 +141,7 @@ impl Link {
     }
 
     fn arrival(&mut self) -> Duration {
-        let most = u64::try_from(self.policy.jitter.as_micros()).expect("less than an age");
+        let most = u64::try_from(self.policy.jitter.as_micros()).expect("the jitter fits in 64 bits");
         let more = if most == 0 { 0 } else { self.stream.between(0, most) };
         self.policy.delay + Duration::from_micros(more)
     }

@@ -74,7 +74,7 @@ fn read(mut tun: &File, buffer: &mut [u8]) -> Option<usize> {
     match tun.read(buffer) {
         Ok(length) => Some(length),
         Err(error) if matches!(error.kind(), ErrorKind::Interrupted | ErrorKind::WouldBlock) => None,
-        Err(error) => panic!("a device of the fabric cannot be read: {error}"),
+        Err(error) => panic!("cannot read from a fabric device: {error}"),
     }
 }
 
