@@ -137,7 +137,7 @@ impl Process {
     }
 
     fn signal(&self, signal: Signal) -> Result<()> {
-        let (child, _) = self.running.as_ref().with_context(|| format!("{} does not run", self.name))?;
+        let (child, _) = self.running.as_ref().with_context(|| format!("{} is not running", self.name))?;
         Ok(kill_process(Pid::from_child(child), signal)?)
     }
 }
