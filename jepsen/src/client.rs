@@ -41,7 +41,7 @@ use serde_json::json;
 
 use crate::cluster::{POOL, PRIORITY_MAX};
 use crate::details::{Detail, Details, ZONES, selector};
-use crate::dump::{bare, condition};
+use crate::dump::{short_name, condition};
 use crate::generator::{Role, Wish, wish};
 use crate::history::{Recorder, RequestInfo, name};
 use crate::seed::Stream;
@@ -323,7 +323,7 @@ impl Worker {
     }
 
     fn record_grant(&self, lease: &v1::Lease, ttl: u64) -> Result<()> {
-        let (worker, epoch) = (bare(&lease.worker), lease.epoch);
+        let (worker, epoch) = (short_name(&lease.worker), lease.epoch);
         let (revision, until) = (lease.granted_revision, lease.deadline_ms);
         self.load.details.put(&Detail::Granted { worker, epoch, revision, until, ttl })
     }
@@ -332,13 +332,13 @@ impl Worker {
         let (Some(header), Some(result)) = (&answer.header, answer.results.first()) else { return Ok(()) };
         let Some(granted) = result.granted.filter(|_| result.refused.is_empty()) else { return Ok(()) };
         let lasts = u64::try_from(Duration::try_from(granted)?.as_millis())?;
-        let (worker, epoch, revision) = (bare(&result.worker), result.epoch, header.revision);
+        let (worker, epoch, revision) = (short_name(&result.worker), result.epoch, header.revision);
         self.load.details.put(&Detail::Renewed { worker, epoch, revision, lasts })
     }
 
     /// Renews a lease. Returns `true` if it was granted more time.
     async fn renew(&mut self, held: HeldLease, live: bool) -> Result<bool> {
-        let call = Call::Renew { worker: bare(&held.worker), epoch: held.epoch };
+        let call = Call::Renew { worker: short_name(&held.worker), epoch: held.epoch };
         let renewal =
             v1::Renewal { worker: held.worker.clone(), epoch: held.epoch, secret: held.secret.to_vec(), ttl: None };
         let request = v1::RenewLeasesRequest { renewals: vec![renewal] };
@@ -368,7 +368,7 @@ impl Worker {
         if pool_of(&held.worker) != POOL {
             return Ok(());
         }
-        self.load.hosts.work(bare(&held.worker), held.epoch, &held.job).map(drop)
+        self.load.hosts.work(short_name(&held.worker), held.epoch, &held.job).map(drop)
     }
 
     async fn return_lease(&mut self, held: HeldLease) -> Result<()> {
@@ -380,7 +380,7 @@ impl Worker {
     /// Returns a worker, records the call, and returns the response.
     async fn return_with_outcome(&mut self, held: HeldLease, outcome: v1::JobOutcome) -> Result<Answer> {
         let declared = matches!(outcome, v1::JobOutcome::DoNotReuse | v1::JobOutcome::Broken);
-        let call = Call::Return { worker: bare(&held.worker), job: held.job.clone(), epoch: held.epoch, declared };
+        let call = Call::Return { worker: short_name(&held.worker), job: held.job.clone(), epoch: held.epoch, declared };
         self.invoke(&call)?;
         let answered = self.client.write_with(self.patience(), held.return_request(outcome)).await;
         let attempt = answered.as_ref().map_or(1, |answered| answered.attempt);
@@ -417,7 +417,7 @@ impl Worker {
     /// Reads a worker's state and newest token. Returns `None` if the read failed.
     async fn read_state_and_token(&mut self, name: String) -> Result<Option<(Condition, u64)>> {
         let stale = matches!(self.role, Role::Reader(_)) || (self.role == Role::Guest && self.stream.chance(300));
-        let call = Call::Read { worker: bare(&name), stale };
+        let call = Call::Read { worker: short_name(&name), stale };
         let consistency = v1::Consistency::Stale.into();
         let read = stale.then_some(v1::ReadOptions { consistency, min_revision: self.seen });
         self.invoke(&call)?;

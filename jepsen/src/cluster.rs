@@ -39,8 +39,8 @@ pub(crate) use health_host::{UntidyJob, set_healthy};
 pub(crate) use members::{Member, Sample};
 pub(crate) use process::Process;
 pub(crate) use replica::Replica;
-pub(crate) use security::{Security, account, has_curl, trusted};
-pub(crate) use shape::{Gates, Health, PRIORITY_MAX, FAKE_AGENT_STEP, FAKE_AGENT_MAX_USES, Shape, has_failpoints, has_word};
+pub(crate) use security::{Security, account, has_curl, with_credentials};
+pub(crate) use shape::{Failpoints, ProbeBehavior, PRIORITY_MAX, FAKE_AGENT_STEP, FAKE_AGENT_MAX_USES, ClusterConfig, has_failpoints, binary_contains};
 pub(crate) use terminal::Terminal;
 
 use crate::fabric::{CLIENTS, Fabric, Node, address};
@@ -114,7 +114,7 @@ pub(crate) struct Cluster {
     pub(crate) client: Client,
     /// One client for each replica and each spare.
     replica_clients: Vec<Client>,
-    shape: Shape,
+    shape: ClusterConfig,
     /// A cache that maps the cluster's replica ids to slots.
     places: Mutex<BTreeMap<u64, u64>>,
     /// Whether this cluster was restored from another one, in which case its log does not start at revision 1.
@@ -140,10 +140,10 @@ fn admin(replica: u64) -> String {
 
 impl Cluster {
     /// Creates the namespaces, network devices, disks and settings, and starts the replicas.
-    pub(crate) fn start(shape: Shape, fabric: &mut Fabric) -> Result<Self> {
+    pub(crate) fn start(shape: ClusterConfig, fabric: &mut Fabric) -> Result<Self> {
         std::fs::create_dir_all(&shape.logs)?;
         fabric.attach(CLIENTS, None)?;
-        Health::Well.say()?;
+        ProbeBehavior::Passing.say()?;
         let mut replicas = Vec::new();
         for id in 1..=shape.replicas + shape.spares {
             replicas.push(Replica::make(id, &shape, fabric)?);
@@ -226,7 +226,7 @@ impl Cluster {
             security.make_accounts(&self.replicas[0].data().join("admin.sock")).await?;
         }
         self.make_pool(POOL, self.shape.pool()).await?;
-        self.make_pool(FAKE_AGENT_POOL, shape::puppets()).await?;
+        self.make_pool(FAKE_AGENT_POOL, shape::fake_agent_pool()).await?;
         if self.shape.scenarios {
             health_host::start_service().await?;
             for scenario in Scenario::all() {

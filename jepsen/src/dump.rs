@@ -16,7 +16,7 @@ use serde_json::Value;
 use crate::cluster::POOL;
 
 /// The steps of the default cleaning plan, which the workers of [`POOL`] use.
-const STEPS: [&str; 8] = ["stop", "strays", "mounts", "files", "temp", "ipc", "sockets", "baseline"];
+const DEFAULT_CLEANING_STEPS: [&str; 8] = ["stop", "strays", "mounts", "files", "temp", "ipc", "sockets", "baseline"];
 
 /// A cleaning run that the registry accepted as clean, with any contrary evidence from its receipt.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub(crate) struct AcceptedRun {
     /// The worker that was cleaned.
     pub(crate) worker: String,
     /// The names of the steps that were not observed to be done.
-    pub(crate) unseen: Vec<String>,
+    pub(crate) unobserved_steps: Vec<String>,
     /// The names of the health probes that did not pass.
     pub(crate) failed: Vec<String>,
 }
@@ -153,23 +153,23 @@ fn accepted(command: &Value, revision: u64) -> Option<AcceptedRun> {
     if result["verdict"] != "CLEAN" {
         return None;
     }
-    let of = |part: &str, is_well: fn(&Value) -> bool| {
+    let of = |part: &str, is_ok: fn(&Value) -> bool| {
         let all = receipt.get(part).and_then(Value::as_array).into_iter().flatten();
-        all.filter(|one| !is_well(one)).map(|one| one["name"].as_str().unwrap_or_default().to_owned()).collect()
+        all.filter(|one| !is_ok(one)).map(|one| one["name"].as_str().unwrap_or_default().to_owned()).collect()
     };
-    let worker = bare(result["worker"].as_str().unwrap_or_default());
-    let mut unseen: Vec<String> = of("steps", |step| step["observed"] == true && step["outcome"] == "OUTCOME_DONE");
+    let worker = short_name(result["worker"].as_str().unwrap_or_default());
+    let mut unobserved_steps: Vec<String> = of("steps", |step| step["observed"] == true && step["outcome"] == "OUTCOME_DONE");
     // Also require every step of the plan, because a run that only stops the job has a flawless receipt but has cleaned
     // nothing.
     let named = of("steps", |_| false);
     if worker.split('/').next() == Some(POOL) {
-        unseen.extend(STEPS.map(str::to_owned).into_iter().filter(|step| !named.contains(step)));
+        unobserved_steps.extend(DEFAULT_CLEANING_STEPS.map(str::to_owned).into_iter().filter(|step| !named.contains(step)));
     }
     Some(AcceptedRun {
         revision,
         ordinal: u32::try_from(number(&command["firstEvent"])).unwrap_or(0),
         worker,
-        unseen,
+        unobserved_steps,
         failed: of("probes", |probe| probe["passed"] == true),
     })
 }
@@ -229,7 +229,7 @@ pub(crate) fn number(value: &Value) -> u64 {
 }
 
 /// The event kinds that change neither a worker's state nor its cleaning run. Their `from` and `to` states are equal.
-const NOTES: [&str; 18] = [
+const NON_TRANSITION_KINDS: [&str; 18] = [
     "RUN_ASSIGNED",
     "RUN_QUEUED",
     "RUN_STARTED",
@@ -254,7 +254,7 @@ const NOTES: [&str; 18] = [
 pub(crate) fn event_from(event: &Value) -> Event {
     let text = |key: &str| event[key].as_str().unwrap_or_default();
     let kind = text("kind");
-    let moves = !NOTES.contains(&kind);
+    let moves = !NON_TRANSITION_KINDS.contains(&kind);
     let small = |key: &str| u32::try_from(number(&event[key])).unwrap_or(u32::MAX);
     let detail = text("detail");
     let agent = match kind {
@@ -267,11 +267,11 @@ pub(crate) fn event_from(event: &Value) -> Event {
         ordinal: small("ordinal"),
         term: number(&event["term"]),
         log_time: number(&event["logTimeMs"]),
-        kind: camel(kind),
-        worker: bare(text("worker")),
+        kind: to_camel_case(kind),
+        worker: short_name(text("worker")),
         from: moves.then(|| condition(text("from"))).flatten(),
         to: moves.then(|| condition(text("to"))).flatten(),
-        cause: camel(text("cause")),
+        cause: to_camel_case(text("cause")),
         epoch: number(&event["epoch"]),
         run: number(&event["run"]),
         attempt: small("attempt"),
@@ -280,7 +280,7 @@ pub(crate) fn event_from(event: &Value) -> Event {
         actor: if kind == "WORKER_DRAINING" { text("actor") } else { "" }.to_owned(),
         // Waiter events keep the waiter's id here, so that `name_waiters` can match them up later.
         verdict: if waiter.is_empty() {
-            camel(detail.split("; ").next().unwrap_or_default())
+            to_camel_case(detail.split("; ").next().unwrap_or_default())
         } else {
             waiter.to_owned()
         },
@@ -316,7 +316,7 @@ pub(crate) fn name_agents<'a>(events: impl Iterator<Item = &'a mut Event>, agent
 }
 
 /// Shortens `pools/p/workers/w` to `p/w`.
-pub(crate) fn bare(worker: &str) -> String {
+pub(crate) fn short_name(worker: &str) -> String {
     worker.strip_prefix("pools/").unwrap_or(worker).replacen("/workers/", "/", 1)
 }
 
@@ -326,14 +326,14 @@ fn between<'a>(text: &'a str, before: &str, after: &str) -> &'a str {
 }
 
 /// Converts a name such as `SESSION_OPENED` to `SessionOpened`.
-fn camel(word: &str) -> String {
-    let mut made = String::with_capacity(word.len());
-    for part in word.split('_') {
-        let mut letters = part.chars();
-        made.extend(letters.next().map(|first| first.to_ascii_uppercase()));
-        made.extend(letters.map(|letter| letter.to_ascii_lowercase()));
+fn to_camel_case(name: &str) -> String {
+    let mut result = String::with_capacity(name.len());
+    for part in name.split('_') {
+        let mut characters = part.chars();
+        result.extend(characters.next().map(|first| first.to_ascii_uppercase()));
+        result.extend(characters.map(|character| character.to_ascii_lowercase()));
     }
-    made
+    result
 }
 
 /// Parses a worker state from its protobuf name, such as `STATE_BUSY`.
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dump_is_read_up_to_where_it_was_cut_off() {
+    fn ignores_truncated_last_line() {
         let dump = dumped(1, LINES);
         assert_eq!((dump.last, dump.entries.len(), dump.digests[&4].as_str()), (9, 3, "aa"));
         let leased = &dump.entries[&4][0];
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn a_receipt_that_was_believed_is_read_with_what_speaks_against_it() {
+    fn extracts_failures_from_accepted_receipt() {
         let text = concat!(
             r#"{"revision":"5","commands":[{"kind":"COMPLETE_CLEANING","result":{"verdict":"CLEAN","worker":"pools/p/workers/w"},"#,
             r#""receipt":{"steps":[{"name":"stop","observed":true,"outcome":"OUTCOME_DONE"},{"name":"files","outcome":"OUTCOME_DONE"}],"#,
@@ -392,25 +392,25 @@ mod tests {
             r#"{"kind":"COMPLETE_CLEANING","result":{"verdict":"UNCLEAN"},"receipt":{"steps":[{"name":"files"}]}}]}"#,
             "\n"
         );
-        let (worker, unseen, failed) = ("p/w".to_owned(), vec!["files".to_owned()], vec!["check".to_owned()]);
+        let (worker, unobserved_steps, failed) = ("p/w".to_owned(), vec!["files".to_owned()], vec!["check".to_owned()]);
         assert_eq!(
             merge(&[dumped(1, text)]).accepted,
-            [AcceptedRun { revision: 5, ordinal: 0, worker, unseen, failed }]
+            [AcceptedRun { revision: 5, ordinal: 0, worker, unobserved_steps, failed }]
         );
     }
 
     #[test]
-    fn a_step_that_a_receipt_leaves_out_was_not_seen() {
+    fn missing_step_counts_as_unobserved() {
         let text = concat!(
             r#"{"revision":"5","commands":[{"result":{"verdict":"CLEAN","worker":"pools/default/workers/w"},"#,
             r#""receipt":{"steps":[{"name":"stop","observed":true,"outcome":"OUTCOME_DONE"}]}}]}"#,
             "\n"
         );
-        assert_eq!(merge(&[dumped(1, text)]).accepted[0].unseen, STEPS[1..]);
+        assert_eq!(merge(&[dumped(1, text)]).accepted[0].unobserved_steps, DEFAULT_CLEANING_STEPS[1..]);
     }
 
     #[test]
-    fn who_begins_to_watch_during_a_wait_is_told_for_which_job_it_was() {
+    fn names_job_for_watch_that_starts_mid_wait() {
         let mut log = merge(&[dumped(1, LINES)]).events;
         let mut waiting = JobsByWaiter::new();
         name_waiters(&mut waiting, log.iter_mut());
@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_told_with_their_effect_as_far_back_as_commands_are_known() {
+    fn extracts_requests_while_commands_are_retained() {
         let line = |revision: u64, id: &str, result: Value| {
             let command = serde_json::json!({ "request": { "requestId": id }, "result": result });
             serde_json::json!({ "revision": revision.to_string(), "logTimeMs": "70", "commands": [command] })
@@ -445,25 +445,25 @@ mod tests {
     }
 
     #[test]
-    fn damage_in_the_middle_is_no_cut_off_end() {
+    fn rejects_corrupt_line_before_the_end() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), format!("{{\"x\n{LINES}")).unwrap();
         assert!(read(file.path(), 1).is_err());
     }
 
     #[test]
-    fn replicas_that_differ_or_leave_something_out_contradict_each_other() {
+    fn differing_or_missing_entries_violate_same_state() {
         use remuda_tests::guarantees::{history::History, same_state};
-        let judged = |logs: Logs| same_state::judge(&History { statements: logs.statements, ..History::default() });
+        let verdict = |logs: Logs| same_state::judge(&History { statements: logs.statements, ..History::default() });
         let same = merge(&[dumped(1, LINES), dumped(2, LINES)]);
         assert_eq!((same.events.len(), same.last), (3, 9));
-        assert!(judged(same).holds());
+        assert!(verdict(same).holds());
         let other = LINES.replacen(r#""epoch":"9""#, r#""epoch":"8""#, 1);
-        assert!(!judged(merge(&[dumped(1, LINES), dumped(2, &other)])).holds());
+        assert!(!verdict(merge(&[dumped(1, LINES), dumped(2, &other)])).holds());
         let other = LINES.replacen(r#""entryHash":"f4""#, r#""entryHash":"f5""#, 1);
-        assert!(!judged(merge(&[dumped(1, LINES), dumped(2, &other)])).holds(), "the same events of another entry");
+        assert!(!verdict(merge(&[dumped(1, LINES), dumped(2, &other)])).holds(), "the same events of another entry");
         let lines: Vec<&str> = LINES.lines().collect();
         let without = [lines[0], lines[2], lines[3], ""].join("\n");
-        assert!(!judged(merge(&[dumped(1, LINES), dumped(2, &without)])).holds());
+        assert!(!verdict(merge(&[dumped(1, LINES), dumped(2, &without)])).holds());
     }
 }

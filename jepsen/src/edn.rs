@@ -13,36 +13,36 @@ pub(crate) fn write(lines: &[Line], out: &mut impl Write) -> Result<()> {
     for line in lines {
         let value = serde_json::to_value(line)?;
         let mut text = String::new();
-        put(&mut text, &value, false);
+        write_value(&mut text, &value, false);
         writeln!(out, "{text}")?;
     }
     Ok(())
 }
 
 /// The keys whose values Jepsen's tools expect to be keywords rather than strings.
-const WORDS: [&str; 2] = ["type", "f"];
+const KEYWORD_KEYS: [&str; 2] = ["type", "f"];
 
-fn put(text: &mut String, value: &Value, word: bool) {
+fn write_value(text: &mut String, value: &Value, as_keyword: bool) {
     match value {
         Value::Null => text.push_str("nil"),
-        Value::Bool(truth) => text.push_str(if *truth { "true" } else { "false" }),
+        Value::Bool(flag) => text.push_str(if *flag { "true" } else { "false" }),
         Value::Number(number) => write!(text, "{number}").expect("writing to a String cannot fail"),
-        Value::String(name) if word || name == "nemesis" => write!(text, ":{name}").expect("writing to a String cannot fail"),
-        Value::String(string) => put_string(text, string),
+        Value::String(name) if as_keyword || name == "nemesis" => write!(text, ":{name}").expect("writing to a String cannot fail"),
+        Value::String(string) => write_string(text, string),
         Value::Array(items) => {
             text.push('[');
-            for (place, item) in items.iter().enumerate() {
-                text.push_str(if place > 0 { " " } else { "" });
-                put(text, item, false);
+            for (index, item) in items.iter().enumerate() {
+                text.push_str(if index > 0 { " " } else { "" });
+                write_value(text, item, false);
             }
             text.push(']');
         }
         Value::Object(fields) => {
             text.push('{');
-            for (place, (key, field)) in fields.iter().enumerate() {
-                text.push_str(if place > 0 { ", " } else { "" });
+            for (index, (key, field)) in fields.iter().enumerate() {
+                text.push_str(if index > 0 { ", " } else { "" });
                 write!(text, ":{} ", key.replace('_', "-")).expect("writing to a String cannot fail");
-                put(text, field, WORDS.contains(&key.as_str()));
+                write_value(text, field, KEYWORD_KEYS.contains(&key.as_str()));
             }
             text.push('}');
         }
@@ -50,10 +50,10 @@ fn put(text: &mut String, value: &Value, word: bool) {
 }
 
 /// Writes a string literal, using only the escapes that EDN supports.
-fn put_string(text: &mut String, string: &str) {
+fn write_string(text: &mut String, string: &str) {
     text.push('"');
-    for letter in string.chars() {
-        match letter {
+    for character in string.chars() {
+        match character {
             '"' => text.push_str("\\\""),
             '\\' => text.push_str("\\\\"),
             '\n' => text.push_str("\\n"),
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_is_the_map_that_jepsen_reads() {
+    fn writes_lines_in_jepsen_format() {
         let line: Line = serde_json::from_str(
             r#"{"index":3,"time":17,"type":"fail","process":2,"f":"renew","value":null,
                 "rev":5,"error":"STALE \"L\"","refused":true,"superseded-by":9}"#,

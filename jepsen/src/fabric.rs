@@ -66,15 +66,15 @@ impl Fabric {
     pub(crate) fn attach(&mut self, node: Node, namespace: Option<&str>) -> Result<()> {
         let device = format!("fabric{node}");
         let tun = kernel::open_tun(&device)?;
-        let within = match namespace {
+        let namespace_flag = match namespace {
             Some(name) => {
                 tool(&format!("ip link set dev {device} netns {name}"))?;
                 format!("-n {name} ")
             }
             None => String::new(),
         };
-        tool(&format!("ip {within}addr add {}/24 dev {device}", address(node)))?;
-        tool(&format!("ip {within}link set dev {device} mtu {MTU} up"))?;
+        tool(&format!("ip {namespace_flag}addr add {}/24 dev {device}", address(node)))?;
+        tool(&format!("ip {namespace_flag}link set dev {device} mtu {MTU} up"))?;
         self.devices.push((node, tun));
         Ok(())
     }
@@ -99,9 +99,9 @@ impl Fabric {
     }
 
     /// Sums the counters of the links that `filter` accepts.
-    pub(crate) fn counted(&self, fits: impl Fn(Node, Node) -> bool) -> Counters {
+    pub(crate) fn sum_counters(&self, filter: impl Fn(Node, Node) -> bool) -> Counters {
         let links = self.lock();
-        let chosen = links.links.iter().filter(|((from, to), _)| fits(*from, *to));
+        let chosen = links.links.iter().filter(|((from, to), _)| filter(*from, *to));
         chosen.fold(Counters::default(), |sum, (_, link)| sum + link.counters)
     }
 

@@ -47,7 +47,7 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
             continue;
         }
         eprintln!("{family}, seed {}, {} replicas, {} s", options.seed, options.replicas, options.faults_for);
-        let asked = RunOptions {
+        let run_options = RunOptions {
             remuda: Some(&remuda),
             family: family.clone(),
             seed: options.seed,
@@ -57,7 +57,7 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
             at_a_time: 1,
         };
         let folder = store.join(format!("{family}-{}-{}", options.replicas, options.seed));
-        let row = rows::run(&asked, &folder, &version)?;
+        let row = rows::run(&run_options, &folder, &version)?;
         eprintln!("  {} in {:.0} s {}", row.verdict(), row.seconds, row.because.join("; "));
         rows::add(&file, &row)?;
         rows.push(row);

@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::checker::Results;
 use crate::child;
-use crate::cluster::{executable, has_word};
+use crate::cluster::{executable, binary_contains};
 use crate::verdict::Validity;
 use bugs::{BUGS, Bug, CLEAN};
 
@@ -91,7 +91,7 @@ struct Row {
 /// Runs what has no row yet, and shows the matrix.
 pub(crate) fn run(options: &Options) -> Result<Validity> {
     let remuda = executable(options.remuda.clone())?;
-    ensure!(has_word(&remuda, "REMUDA_MUTANT")?, "{} has no planted bugs; `make bugs` builds them", remuda.display());
+    ensure!(binary_contains(&remuda, "REMUDA_MUTANT")?, "{} has no planted bugs; `make bugs` builds them", remuda.display());
     for name in &options.only {
         ensure!(BUGS.iter().any(|bug| bug.name == *name), "there is no mutant {name}");
     }

@@ -33,7 +33,7 @@ use anyhow::{Context as _, Result, ensure};
 use remuda_tests::guarantees::history::Cut;
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, Health, Replica};
+use crate::cluster::{Cluster, ProbeBehavior, Replica};
 use crate::fabric::Fabric;
 use crate::generator::{Fault, PlannedFault};
 use crate::history::Recorder;
@@ -123,9 +123,9 @@ impl Nemesis<'_> {
             Fault::KillAgent => self.kill_agent(lasts).await,
             Fault::KillCleaning => self.kill_cleaning(lasts).await,
             Fault::ZombieAgent => self.zombie_agent().await,
-            Fault::ChecksLie => self.spoil_checks(Health::Sick, lasts).await,
-            Fault::ChecksHang => self.spoil_checks(Health::Silent, lasts).await,
-            Fault::ChecksFlap => self.spoil_checks(Health::Changing, lasts).await,
+            Fault::ChecksLie => self.spoil_checks(ProbeBehavior::Failing, lasts).await,
+            Fault::ChecksHang => self.spoil_checks(ProbeBehavior::Hanging, lasts).await,
+            Fault::ChecksFlap => self.spoil_checks(ProbeBehavior::Flapping, lasts).await,
             Fault::Transfer => self.transfer(leader).await,
             Fault::DrainStorm | Fault::MaintenanceStorm => self.storm(planned).await,
             Fault::FallBehind => self.fall_behind(follower).await,

@@ -20,8 +20,8 @@ use serde_json::json;
 use tokio::task::JoinSet;
 
 use crate::checker::{self, Results};
-use crate::cluster::{Cluster, Security, Shape, StuckError, executable, has_failpoints, is_in_main_pool};
-use crate::dump::{bare, condition};
+use crate::cluster::{Cluster, Security, ClusterConfig, StuckError, executable, has_failpoints, is_in_main_pool};
+use crate::dump::{short_name, condition};
 use crate::fabric::Fabric;
 use crate::generator::{Family, Fault, PlannedFault, Workload};
 use crate::history::Recorder;
@@ -173,7 +173,7 @@ pub(crate) fn test(options: &Options) -> Result<(Results, PathBuf)> {
     std::fs::write(folder.join("test.json"), serde_json::to_vec_pretty(&test)?)?;
     let store = Store::open(&folder)?;
     let changes = options.schedule.iter().any(|planned| planned.fault.changes_members());
-    let shape = Shape {
+    let shape = ClusterConfig {
         replicas: options.replicas,
         spares: if changes { SPARES } else { 0 },
         agents: AGENTS,
@@ -241,7 +241,7 @@ fn required(options: &Options, remuda: &Path) -> Result<Test> {
     })
 }
 
-async fn run(options: &Options, shape: Shape, store: &Store) -> Result<()> {
+async fn run(options: &Options, shape: ClusterConfig, store: &Store) -> Result<()> {
     let began = Instant::now();
     let say = |what: &str| eprintln!("{:>6.1} s  {what}", began.elapsed().as_secs_f64());
     let recorder = Arc::new(Recorder::create(&store.file("history.jsonl"))?);
@@ -333,7 +333,7 @@ pub(crate) fn record_stuck(recorder: &Recorder, error: &anyhow::Error) -> Result
 
 fn endings(workers: &[v1::Worker], cuts: Vec<remuda_tests::guarantees::history::Cut>) -> Endings {
     let ending = |worker: &v1::Worker| Ending {
-        worker: bare(&worker.name),
+        worker: short_name(&worker.name),
         state: condition(worker.state().as_str_name()),
         cordoned: worker.cordon.is_some(),
         // A puppet's agent has ended with the clients.
@@ -342,7 +342,7 @@ fn endings(workers: &[v1::Worker], cuts: Vec<remuda_tests::guarantees::history::
     };
     Endings {
         workers: workers.iter().map(ending).collect(),
-        agents: workers.iter().map(|worker| (bare(&worker.name), worker.agent.clone())).collect(),
+        agents: workers.iter().map(|worker| (short_name(&worker.name), worker.agent.clone())).collect(),
         cuts,
         ..Endings::default()
     }

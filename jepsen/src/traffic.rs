@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use crate::client::{Hosts, Load, ScenarioProgress, run_cli_client, work};
 use crate::cluster::Cluster;
 use crate::details::Details;
-use crate::dump::bare;
+use crate::dump::short_name;
 use crate::generator::{Family, Role, Workload, roles, standing};
 use crate::history::Recorder;
 use crate::run::Options;
@@ -70,7 +70,7 @@ impl Traffic {
         }
         let workers: Vec<String> = cluster.workers().await?.into_iter().map(|worker| worker.name).collect();
         let folders = workers.iter().map(|worker| {
-            let worker = bare(worker);
+            let worker = short_name(worker);
             let folder = cluster.worker_directory_of(&worker).with_context(|| format!("{worker} has no agent of ours"))?;
             anyhow::Ok((worker, folder))
         });

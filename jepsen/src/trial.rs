@@ -184,7 +184,7 @@ pub(crate) fn pool_of(worker: &str) -> &str {
     name.split_once('/').map_or("", |(pool, _)| pool)
 }
 
-fn bare(pool: &str) -> &str {
+fn short_name(pool: &str) -> &str {
     pool.strip_prefix("pools/").unwrap_or(pool)
 }
 
@@ -221,7 +221,7 @@ impl Trial {
         let known = ops.iter().map(worker_in);
         let workers = Names::of(events.iter().map(|event| event.worker.as_str()).chain(known));
         let asked =
-            ops.iter().filter_map(|op| if let Call::Acquire { pool, .. } = &op.call { Some(bare(pool)) } else { None });
+            ops.iter().filter_map(|op| if let Call::Acquire { pool, .. } = &op.call { Some(short_name(pool)) } else { None });
         let pools = Names::of(events.iter().map(|event| pool_of(&event.worker)).chain(asked));
         let jobs = Names::of(events.iter().map(|event| event.job.as_str()).chain(ops.iter().map(job_in)));
         let agents = Names::of(events.iter().map(|event| event.agent.as_str()));
@@ -235,7 +235,7 @@ impl Trial {
         trial.wanted_in = ops
             .iter()
             .filter_map(|op| match &op.call {
-                Call::Acquire { job, pool, .. } => Some((trial.jobs.id(job), trial.pools.id(bare(pool)))),
+                Call::Acquire { job, pool, .. } => Some((trial.jobs.id(job), trial.pools.id(short_name(pool)))),
                 _ => None,
             })
             .collect();
@@ -399,7 +399,7 @@ impl Trial {
             Answer::Ok { effect: Effect::Granted { epoch, .. }, .. } => Reply::Granted { worker, epoch: *epoch, job },
             Answer::Ok { .. } => Reply::Placed,
             Answer::Refused { reason, revision: Some(_), .. } if reason == "NO_AVAILABLE_WORKER" && wants.is_some() => {
-                Reply::Empty { pool: self.pools.id(bare(pool)), zone: wants.and_then(|wants| wants.zone) }
+                Reply::Empty { pool: self.pools.id(short_name(pool)), zone: wants.and_then(|wants| wants.zone) }
             }
             Answer::Refused { reason, revision: Some(_), .. } if reason == "LEASE_ENDED" => Reply::GrantEnded { job },
             Answer::Refused { .. } | Answer::Absent { .. } => Reply::Denied { job },

@@ -213,7 +213,7 @@ impl<'a> Checker<'a> {
     fn check_failing_jobs(&mut self) {
         let mut streaks = Vec::new();
         for worker in Scenario::FailingJobs.worker_names() {
-            let worker = crate::dump::bare(&worker);
+            let worker = crate::dump::short_name(&worker);
             let transitions = self.transitions.get(worker.as_str()).map_or(&[][..], Vec::as_slice);
             if let Some(event) = transitions.iter().find(|event| is_rejection(event, JOBS_FAILED)) {
                 self.violations.push(format!(

@@ -21,8 +21,8 @@ pub(super) fn judge(accepted: &[AcceptedRun], events: &[Event]) -> Finding {
     // Compare ordinals too, because a later command in the same log entry may resume a suspended probe.
     let probes_apply = |at: (u64, u32)| !suspended.range(..at).next_back().is_some_and(|(_, suspended)| *suspended);
     let mut violations = Vec::new();
-    for AcceptedRun { revision, ordinal, worker, unseen, failed } in accepted {
-        let problems = unseen.iter().chain(failed.iter().filter(|_| probes_apply((*revision, *ordinal))));
+    for AcceptedRun { revision, ordinal, worker, unobserved_steps, failed } in accepted {
+        let problems = unobserved_steps.iter().chain(failed.iter().filter(|_| probes_apply((*revision, *ordinal))));
         let problems: Vec<&str> = problems.map(String::as_str).collect();
         if !problems.is_empty() {
             violations.push(format!(
@@ -40,9 +40,9 @@ mod tests {
     use super::*;
     use crate::verdict::Validity;
 
-    fn accepted(revision: u64, unseen: &[&str], failed: &[&str]) -> AcceptedRun {
+    fn accepted(revision: u64, unobserved_steps: &[&str], failed: &[&str]) -> AcceptedRun {
         let owned = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect();
-        AcceptedRun { revision, ordinal: 2, worker: "p/w".into(), unseen: owned(unseen), failed: owned(failed) }
+        AcceptedRun { revision, ordinal: 2, worker: "p/w".into(), unobserved_steps: owned(unobserved_steps), failed: owned(failed) }
     }
 
     fn event_at(revision: u64, kind: &str) -> Event {
@@ -60,7 +60,7 @@ mod tests {
     #[test]
     fn suspension_excuses_checks_but_not_steps() {
         let events = [event_at(4, "ProbeSuspended"), event_at(8, "ProbeResumed")];
-        let at = |revision, unseen: &[&str]| judge(&[accepted(revision, unseen, &["check"])], &events).validity;
+        let at = |revision, unobserved_steps: &[&str]| judge(&[accepted(revision, unobserved_steps, &["check"])], &events).validity;
         assert_eq!([at(3, &[]), at(5, &[]), at(9, &[])], [Validity::Invalid, Validity::Valid, Validity::Invalid]);
         assert_eq!(at(5, &["files"]), Validity::Invalid);
     }

@@ -8,7 +8,7 @@ use remuda_client::{Error, Outcome};
 use remuda_tests::guarantees::history::{Answer, Condition, Effect};
 use remuda_wire::v1;
 
-use crate::dump::bare;
+use crate::dump::short_name;
 
 fn revision_and_replica(header: Option<&v1::ResponseHeader>) -> Result<(u64, u64)> {
     let header = header.context("the response has no header")?;
@@ -19,7 +19,7 @@ fn revision_and_replica(header: Option<&v1::ResponseHeader>) -> Result<(u64, u64
 pub(super) fn granted(answer: &v1::AcquireWorkerResponse) -> Result<(Answer, u64)> {
     let (_, node) = revision_and_replica(answer.header.as_ref())?;
     let lease = answer.lease.as_ref().context("the acquire response has no lease")?;
-    let effect = Effect::Granted { worker: bare(&lease.worker), epoch: lease.epoch };
+    let effect = Effect::Granted { worker: short_name(&lease.worker), epoch: lease.epoch };
     Ok((Answer::Ok { revision: lease.granted_revision, effect }, node))
 }
 

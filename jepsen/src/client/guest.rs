@@ -16,7 +16,7 @@ use remuda_client::{Client, Patience};
 use remuda_wire::v1;
 
 use super::{AcquireParams, Worker, limits};
-use crate::cluster::{account, trusted};
+use crate::cluster::{account, with_credentials};
 use crate::details::Detail;
 
 /// The range of time for which a guest calls before its account is removed, in milliseconds.
@@ -34,7 +34,7 @@ impl Worker {
             return Ok(());
         }
         let replica_clients = self.repeats.replica_clients().iter();
-        let guest_clients = replica_clients.map(|one| trusted(Client::builder(one.endpoints().urls()).fixed(), token.clone()).build());
+        let guest_clients = replica_clients.map(|one| with_credentials(Client::builder(one.endpoints().urls()).fixed(), token.clone()).build());
         let guest_clients = guest_clients.collect::<Result<Vec<Client>, _>>()?;
         let operator = self.client.clone();
         self.account = Some(name.clone());

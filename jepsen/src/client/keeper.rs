@@ -12,7 +12,7 @@ use remuda_tests::guarantees::history::{Answer, Call, Effect};
 
 use super::{HeldLease, Worker, answer};
 use crate::cluster::POOL;
-use crate::dump::bare;
+use crate::dump::short_name;
 
 /// The name prefix of the jobs that these clients run.
 pub(crate) const KEEPER_JOB_PREFIX: &str = "kept-";
@@ -40,7 +40,7 @@ impl Worker {
         let (worker, epoch) = (key.worker.to_string(), key.epoch);
         let held = HeldLease { worker, job, epoch, secret: *key.secret.bytes() };
         self.use_host(&held)?;
-        let effect = Effect::Granted { worker: bare(&held.worker), epoch };
+        let effect = Effect::Granted { worker: short_name(&held.worker), epoch };
         self.complete(&call, 0, Answer::Ok { revision: key.granted_revision, effect }, 1)?;
         let mut remaining = Duration::from_millis(self.stream.between(HOLD_RANGE_MS.0, HOLD_RANGE_MS.1));
         while !remaining.is_zero() && !self.load.over.load(Ordering::Relaxed) {

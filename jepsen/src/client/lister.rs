@@ -7,7 +7,7 @@ use remuda_wire::v1;
 use super::Worker;
 use crate::cluster::POOL;
 use crate::details::{Detail, Shown, ShownWorker, ZONES, selector};
-use crate::dump::{bare, condition};
+use crate::dump::{short_name, condition};
 
 /// The page size, small enough that each list has several pages.
 const PAGE_SIZE: i32 = 7;
@@ -53,7 +53,7 @@ fn to_shown_worker(worker: &v1::Worker) -> Result<ShownWorker> {
     let number = |name: &str| name.rsplit('/').next().and_then(|number| number.parse().ok()).unwrap_or(0);
     let lease = worker.lease.as_ref();
     Ok(ShownWorker {
-        name: bare(&worker.name),
+        name: short_name(&worker.name),
         state: condition(worker.state().as_str_name()).context("the worker in the response has no state")?,
         entered: (worker.revision, worker.since_log_ms),
         token: worker.token,

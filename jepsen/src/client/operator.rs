@@ -9,7 +9,7 @@ use remuda_wire::v1::{self, ResponseHeader};
 
 use super::{Worker, answer};
 use crate::details::Detail;
-use crate::dump::bare;
+use crate::dump::short_name;
 use crate::generator::{OPERATORS, Role};
 
 /// The actor name sent with operator actions.
@@ -80,7 +80,7 @@ impl Worker {
     fn record_drain(&self, revision: u64, worker: &v1::Worker) -> Result<()> {
         let ours = worker.cordon.as_ref().filter(|cordon| cordon.actor == ACTOR && cordon.drain_deadline_ms > 0);
         let Some(cordon) = ours else { return Ok(()) };
-        let (worker, until) = (bare(&worker.name), cordon.drain_deadline_ms);
+        let (worker, until) = (short_name(&worker.name), cordon.drain_deadline_ms);
         self.load.details.put(&match cordon.reason.as_str() {
             IMMEDIATE_DRAIN_REASON => Detail::DrainedNow { worker, revision, until },
             _ => Detail::Drained { worker, revision, until },
@@ -112,7 +112,7 @@ impl Worker {
     /// Records which marker files are on a held worker's host, provided that the worker was held throughout the check.
     async fn examine(&self, name: &str, epoch: u64) -> Result<()> {
         let Some(held) = self.held_since(name).await else { return Ok(()) };
-        let Some(found) = self.load.hosts.examine(&bare(name), epoch)? else { return Ok(()) };
+        let Some(found) = self.load.hosts.examine(&short_name(name), epoch)? else { return Ok(()) };
         if self.held_since(name).await == Some(held) { self.load.hosts.record(&found) } else { Ok(()) }
     }
 
@@ -134,7 +134,7 @@ impl Worker {
             OperatorAction::Hold => "hold",
             OperatorAction::Resume => "resume",
         };
-        let call = Call::Operate { worker: bare(worker), verb: name.to_owned() };
+        let call = Call::Operate { worker: short_name(worker), verb: name.to_owned() };
         let (name, actor) = (worker.to_owned(), ACTOR.to_owned());
         self.invoke(&call)?;
         let patience = self.patience();

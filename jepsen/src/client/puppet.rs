@@ -17,7 +17,7 @@ use remuda_wire::v1;
 
 use super::{AcquireParams, HeldLease, Worker, answer};
 use crate::cluster::{FAKE_AGENT_STEP, FAKE_AGENT_POOL};
-use crate::dump::bare;
+use crate::dump::short_name;
 use crate::history::RequestInfo;
 
 /// The fake agent's id.
@@ -135,7 +135,7 @@ impl Worker {
         (run, session): (u64, u64),
         attempt: u32,
     ) -> Result<()> {
-        let call = Call::Report { worker: bare(worker), run, session, clean, declared: false };
+        let call = Call::Report { worker: short_name(worker), run, session, clean, declared: false };
         let (agent_id, receipt) = (agent.into(), Some(receipt(clean)));
         let request = v1::ReportCleaningRequest { agent_id, session, worker: worker.into(), run, receipt };
         self.load.recorder.invoke(self.process, &call, &RequestInfo { attempt, ..RequestInfo::default() })?;

@@ -15,7 +15,7 @@ use remuda_wire::v1::{self, RequestOptions};
 
 use super::{HeldLease, Worker, answer, limits};
 use crate::cluster::POOL;
-use crate::dump::bare;
+use crate::dump::short_name;
 use crate::generator::Role;
 use crate::history::RequestInfo;
 
@@ -72,7 +72,7 @@ impl Worker {
 
     pub(super) async fn return_with_request_id(&mut self, held: HeldLease) -> Result<()> {
         let call =
-            Call::Return { worker: bare(&held.worker), job: held.job.clone(), epoch: held.epoch, declared: false };
+            Call::Return { worker: short_name(&held.worker), job: held.job.clone(), epoch: held.epoch, declared: false };
         let request = v1::ReturnWorkerRequest {
             worker: held.worker.clone(),
             job_id: held.job.clone(),

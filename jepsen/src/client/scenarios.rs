@@ -17,7 +17,7 @@ use remuda_wire::v1::{self, JobOutcome};
 use super::{AcquireParams, HeldLease, Worker, answer};
 use crate::cluster::{UntidyJob, set_healthy};
 use crate::details::Detail;
-use crate::dump::bare;
+use crate::dump::short_name;
 use crate::scenario::{LEASE_MAX, Observation, QUARANTINE_STREAK, ReturnMetrics, Scenario};
 
 /// The pause between two reads of a worker whose return is in progress.
@@ -155,7 +155,7 @@ impl Worker {
     async fn run_untidy_job(&mut self) -> Result<bool> {
         let Some(lease) = self.lease_from(Scenario::Leftovers).await? else { return Ok(false) };
         let job = UntidyJob { epoch: lease.epoch };
-        let worker = bare(&lease.worker);
+        let worker = short_name(&lease.worker);
         // A fault may keep the job from starting. The host shows whether it did.
         let started = Instant::now();
         let _ = tokio::time::timeout(UntidyJob::START_TIMEOUT, self.start_job(&lease, job.command())).await;
@@ -211,7 +211,7 @@ impl Worker {
         };
         if let Some((accepted, revision)) = decision {
             self.observe(Observation::WrongJobId {
-                worker: bare(&lease.worker),
+                worker: short_name(&lease.worker),
                 epoch: lease.epoch,
                 accepted,
                 revision,
@@ -295,7 +295,7 @@ impl Worker {
 
     /// Records the host's health since the return of `lease`. It must be called before that health changes.
     fn observe_health(&self, lease: &HeldLease, healthy: bool) -> Result<()> {
-        self.observe(Observation::Health { worker: bare(&lease.worker), epoch: lease.epoch, healthy, until: self.seen })
+        self.observe(Observation::Health { worker: short_name(&lease.worker), epoch: lease.epoch, healthy, until: self.seen })
     }
 
     async fn observe_metrics(&self, scenario: Scenario) -> Result<()> {

@@ -15,8 +15,8 @@ use remuda_wire::v1;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::shape::{agent_state, millis, seconds, worker_folder};
-use super::{Process, Shape};
+use super::shape::{agent_state, millis, seconds, worker_directory};
+use super::{Process, ClusterConfig};
 use crate::fabric::{CLIENTS, address};
 use crate::sandbox::{room, tool};
 use crate::scenario::{LEASE_MAX, Leftovers, QUARANTINE_STREAK, Scenario};
@@ -66,7 +66,7 @@ fn control_file(name: &str) -> PathBuf {
 }
 
 /// Creates the healthy host and returns its agent, which is not started yet.
-pub(super) fn create(shape: &Shape, namespace: &str) -> Result<Process> {
+pub(super) fn create(shape: &ClusterConfig, namespace: &str) -> Result<Process> {
     let state = agent_state(AGENT);
     fs::create_dir_all(&state)?;
     fs::create_dir_all(control_directory())?;
@@ -242,7 +242,7 @@ impl UntidyJob {
                 leftovers.processes.push(pid);
             }
         }
-        let mut directories = vec![worker_folder(AGENT, worker)];
+        let mut directories = vec![worker_directory(AGENT, worker)];
         while let Some(directory) = directories.pop() {
             // The agent may remove a directory at any moment.
             for entry in fs::read_dir(directory).into_iter().flatten().flatten() {

@@ -9,7 +9,7 @@ use remuda_wire::v1;
 
 use super::{Cluster, POOL, is_in_main_pool, limits, shape};
 use crate::checker::jobs::ListedJob;
-use crate::dump::bare;
+use crate::dump::short_name;
 
 impl Cluster {
     /// Lists the workers of the main pool.
@@ -28,7 +28,7 @@ impl Cluster {
         let answer = self.client.list(v1::ListEndedJobsRequest { page_size: 1000, ..Default::default() }).await?;
         let listed = |job: v1::Job| ListedJob {
             state: format!("{:?}", job.state()),
-            worker: bare(&job.worker),
+            worker: short_name(&job.worker),
             return_id: job.return_name.rsplit('/').next().and_then(|id| id.parse().ok()).unwrap_or(0),
             epoch: job.epoch,
             job: job.job_id,
@@ -79,7 +79,7 @@ impl Cluster {
     /// Returns a worker's directory on its host, given the worker's short name.
     pub(crate) fn worker_directory_of(&self, worker: &str) -> Option<PathBuf> {
         let agent = u64::try_from(self.agent_of(worker)?).ok()? + 1;
-        Some(shape::worker_folder(agent, worker))
+        Some(shape::worker_directory(agent, worker))
     }
 
     /// Returns the numbers of passed and failed health checks in the main pool.

@@ -29,7 +29,7 @@ use crate::history::Recorder;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of entries by which a caught-up replica may lag.
 ///
-/// Logs retain no more than this (see `Shape::replica_config`). A replica that lags further needs a snapshot, and until
+/// Logs retain no more than this (see `ClusterConfig::replica_config`). A replica that lags further needs a snapshot, and until
 /// it has one the cluster cannot afford to lose another replica.
 const MAX_LAG: u64 = 50;
 

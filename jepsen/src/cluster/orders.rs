@@ -7,7 +7,7 @@ use anyhow::Result;
 use remuda_client::{Error, Patience};
 use remuda_wire::v1;
 
-use super::shape::PROBE;
+use super::shape::PROBE_NAME;
 use super::{Cluster, POOL, StuckError, limits};
 
 /// The actor name sent with the nemesis's operator actions.
@@ -29,7 +29,7 @@ impl Cluster {
 
     /// Resumes the pool's health probe, which the pool suspends when many workers fail it.
     pub(crate) async fn resume_probe(&self) -> Result<()> {
-        let (pool, probe, actor) = (format!("pools/{POOL}"), PROBE.to_owned(), ACTOR.to_owned());
+        let (pool, probe, actor) = (format!("pools/{POOL}"), PROBE_NAME.to_owned(), ACTOR.to_owned());
         let request = v1::ResumeProbeRequest { pool, probe, actor, ..Default::default() };
         match self.client.write_with(Patience::within(limits::REQUEST_TIMEOUT), request).await {
             Err(error) if !error.is("PROBE_NOT_SUSPENDED") => Err(error.into()),

@@ -14,7 +14,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// How long to wait for a graceful shutdown. A replica hands over leadership and exits within 15 s.
-const STOPPED: Duration = Duration::from_secs(20);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A replica or agent process that can be started and stopped repeatedly.
 #[derive(Debug)]
@@ -79,7 +79,7 @@ impl Process {
         let Some((mut child, _stdin)) = self.running.take() else { return Ok(None) };
         kill_process(Pid::from_child(&child), Signal::TERM)?;
         let began = Instant::now();
-        while began.elapsed() < STOPPED {
+        while began.elapsed() < SHUTDOWN_TIMEOUT {
             if let Some(status) = child.try_wait()? {
                 return Ok(Some(status.to_string()));
             }
@@ -87,7 +87,7 @@ impl Process {
         }
         child.kill()?;
         child.wait()?;
-        bail!("{} did not stop within {STOPPED:?}", self.name)
+        bail!("{} did not stop within {SHUTDOWN_TIMEOUT:?}", self.name)
     }
 
     /// Kills the process with SIGKILL and reaps it. Returns `true` if it was alive.
@@ -105,7 +105,7 @@ impl Process {
     }
 
     /// Resumes the process with SIGCONT.
-    pub(crate) fn go_on(&self) -> Result<()> {
+    pub(crate) fn resume(&self) -> Result<()> {
         self.signal(Signal::CONT)
     }
 
@@ -122,12 +122,12 @@ impl Process {
     }
 
     /// Returns the log output written after the byte offset `offset`.
-    pub(crate) fn words_since(&self, said: u64) -> Result<String> {
+    pub(crate) fn log_since(&self, offset: u64) -> Result<String> {
         let mut log = File::open(&self.log)?;
-        log.seek(SeekFrom::Start(said))?;
-        let mut words = Vec::new();
-        log.read_to_end(&mut words)?;
-        Ok(String::from_utf8_lossy(&words).into_owned())
+        log.seek(SeekFrom::Start(offset))?;
+        let mut output = Vec::new();
+        log.read_to_end(&mut output)?;
+        Ok(String::from_utf8_lossy(&output).into_owned())
     }
 
     /// Returns the exit status if the process has exited on its own.

@@ -12,7 +12,7 @@ impl Cluster {
     }
 
     /// Gracefully restarts a replica with the earlier release or the release under test.
-    pub(crate) async fn change_replica(&mut self, id: u64, earlier: bool) -> Result<()> {
+    pub(crate) async fn switch_replica_release(&mut self, id: u64, earlier: bool) -> Result<()> {
         let program = self.shape.program(earlier).to_owned();
         let replica = self.replica(id);
         replica.process.stop().await?;
@@ -23,8 +23,8 @@ impl Cluster {
 
     /// Gracefully restarts the agent at `index` with the chosen release, or with the other release if `earlier` is
     /// `None`. Returns `true` if it now runs the earlier release.
-    pub(crate) async fn change_agent(&mut self, place: usize, earlier: Option<bool>) -> Result<bool> {
-        let agent = self.agents.get_mut(place).context("there is no such agent")?;
+    pub(crate) async fn switch_agent_release(&mut self, index: usize, earlier: Option<bool>) -> Result<bool> {
+        let agent = self.agents.get_mut(index).context("there is no such agent")?;
         let earlier = earlier.unwrap_or_else(|| agent.program() == self.shape.program(false));
         agent.stop().await?;
         agent.replace_program(self.shape.program(earlier));

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use remuda_tests::wall::{self, WallClock};
 
-use super::shape::{Gates, Settings, Shape};
+use super::shape::{Failpoints, Settings, ClusterConfig};
 use super::{Disk, Process, add_namespace, add_admin_link, node};
 use crate::fabric::Fabric;
 use crate::sandbox::room;
@@ -25,7 +25,7 @@ pub(crate) struct Replica {
     /// The replica's adjustable wall clock, if clock faults are available.
     pub(crate) clock: Option<WallClock>,
     /// The replica's failpoints, if the executable supports them.
-    pub(crate) gates: Option<Gates>,
+    pub(crate) gates: Option<Failpoints>,
     /// The settings to use at the next start.
     pub(crate) settings: Settings,
     /// Whether a fault corrupted the replica's files, in which case it is allowed to exit at any time.
@@ -36,7 +36,7 @@ pub(crate) struct Replica {
 
 impl Replica {
     /// Creates a machine with an empty disk, without starting the replica.
-    pub(super) fn make(id: u64, shape: &Shape, fabric: &mut Fabric) -> Result<Self> {
+    pub(super) fn make(id: u64, shape: &ClusterConfig, fabric: &mut Fabric) -> Result<Self> {
         let name = format!("r{id}");
         add_namespace(&name)?;
         fabric.attach(node(id), Some(&name))?;
@@ -49,8 +49,8 @@ impl Replica {
         if let (Some(library), Some(clock)) = (library, &clock) {
             process.environment = clock.environment(&library);
         }
-        let gates = shape.failpoints.then(|| Gates::new(&name)).transpose()?;
-        process.environment.extend(gates.iter().flat_map(Gates::environment));
+        let gates = shape.failpoints.then(|| Failpoints::new(&name)).transpose()?;
+        process.environment.extend(gates.iter().flat_map(Failpoints::environment));
         Ok(Self { id, process, disk, clock, gates, settings, damaged: false, lost: false })
     }
 
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_data_folder_says_whose_it_is() {
+    fn reads_identity_from_data_directory() {
         let folder = tempfile::tempdir().unwrap();
         assert_eq!(identity(folder.path()), None);
         std::fs::create_dir(folder.path().join("replica")).unwrap();

@@ -21,7 +21,7 @@ fn file(name: &str) -> PathBuf {
 }
 
 /// The name of the agents' account, and of the file that holds its token.
-const JOIN: &str = "join";
+const JOIN_ACCOUNT: &str = "join";
 
 /// Returns `true` if curl is installed. It is needed to read admin ports over TLS.
 pub(crate) fn has_curl() -> bool {
@@ -29,7 +29,7 @@ pub(crate) fn has_curl() -> bool {
 }
 
 /// Configures a client builder with an access token and the cluster's CA.
-pub(crate) fn trusted(client: ClientBuilder, token: AccessToken) -> ClientBuilder {
+pub(crate) fn with_credentials(client: ClientBuilder, token: AccessToken) -> ClientBuilder {
     client.ca_file(file("ca.pem")).token(token)
 }
 
@@ -56,12 +56,12 @@ pub(crate) struct Security {
 impl Security {
     /// Creates a CA and a certificate for each of the replicas.
     pub(crate) fn make(remuda: &Path, replicas: u64) -> Result<Self> {
-        let certify = |words: &[&str]| {
+        let certify = |args: &[&str]| {
             let mut command = Command::new(remuda);
-            command.arg("cert").args(words).arg("--dir").arg(file("")).stdin(Stdio::null());
+            command.arg("cert").args(args).arg("--dir").arg(file("")).stdin(Stdio::null());
             let output = command.output().with_context(|| format!("cannot run {}", remuda.display()))?;
-            let said = String::from_utf8_lossy(&output.stderr);
-            ensure!(output.status.success(), "remuda cert {}: {}", words.join(" "), said.trim());
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            ensure!(output.status.success(), "remuda cert {}: {}", args.join(" "), stderr.trim());
             anyhow::Ok(())
         };
         certify(&["ca"])?;
@@ -73,7 +73,7 @@ impl Security {
     }
 
     /// Returns the TLS and access settings for a replica.
-    pub(super) fn of_replica(id: u64) -> String {
+    pub(super) fn replica_settings(id: u64) -> String {
         let own = |ending: &str| file(&format!("{}.{ending}", address(node(id))));
         format!(
             "[tls]\ncert = {:?}\nkey = {:?}\nca = {:?}\n[access]\nrequired = true\n",
@@ -84,20 +84,20 @@ impl Security {
     }
 
     /// Returns the TLS and access settings for an agent.
-    pub(super) fn of_agent() -> String {
-        format!("ca = {:?}\njoin_file = {:?}\n", file("ca.pem"), file(JOIN))
+    pub(super) fn agent_settings() -> String {
+        format!("ca = {:?}\njoin_file = {:?}\n", file("ca.pem"), file(JOIN_ACCOUNT))
     }
 
     /// Configures a client builder with the harness's credentials.
-    pub(super) fn admit(&self, client: ClientBuilder) -> ClientBuilder {
-        trusted(client, self.token.clone())
+    pub(super) fn authenticate(&self, client: ClientBuilder) -> ClientBuilder {
+        with_credentials(client, self.token.clone())
     }
 
     /// Creates the harness's account and the account with which agents join.
     pub(super) async fn make_accounts(&self, socket: &Path) -> Result<()> {
         let client = Client::new([format!("unix:{}", socket.display())])?;
-        let (join, agents) = account(JOIN, v1::Role::Join);
-        std::fs::write(file(JOIN), join.text())?;
+        let (join, agents) = account(JOIN_ACCOUNT, v1::Role::Join);
+        std::fs::write(file(JOIN_ACCOUNT), join.text())?;
         for request in [&self.request, &agents] {
             let began = Instant::now();
             while let Err(error) = client.ask_with(Patience::within(limits::REQUEST_TIMEOUT), request.clone()).await {

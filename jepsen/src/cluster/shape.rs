@@ -17,7 +17,7 @@ use crate::fabric::address;
 use crate::sandbox::room;
 
 /// The default lease TTL in seconds. It is ample for a live holder, yet soon frees the worker of a dead one.
-const LEASE: i64 = 3;
+const LEASE_TTL_SECS: i64 = 3;
 
 /// The pool's highest acquire priority. Some clients deliberately ask for more.
 pub(crate) const PRIORITY_MAX: u32 = 2;
@@ -27,9 +27,9 @@ pub(crate) const FAKE_AGENT_STEP: &str = "stop";
 pub(crate) const FAKE_AGENT_MAX_USES: u64 = 5;
 
 /// The name of the main pool's health probe in a full run.
-pub(super) const PROBE: &str = "check";
+pub(super) const PROBE_NAME: &str = "check";
 /// The file name of the script that the health probe runs.
-const CHECK: &str = "check";
+const PROBE_SCRIPT: &str = "check";
 
 pub(super) fn seconds(seconds: i64) -> Option<prost_types::Duration> {
     Some(prost_types::Duration { seconds, nanos: 0 })
@@ -41,40 +41,40 @@ pub(super) fn millis(millis: i32) -> Option<prost_types::Duration> {
 
 /// The behavior of the health probe on all workers of the main pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Health {
+pub(crate) enum ProbeBehavior {
     /// The probe succeeds.
-    Well,
+    Passing,
     /// The probe fails.
-    Sick,
+    Failing,
     /// The probe hangs.
-    Silent,
+    Hanging,
     /// The probe succeeds or fails at random.
-    Changing,
+    Flapping,
 }
 
-impl Health {
+impl ProbeBehavior {
     /// Replaces the probe script, so that all later health checks behave this way.
     pub(crate) fn say(self) -> Result<()> {
         let script = match self {
-            Self::Well => "exit 0",
-            Self::Sick => "echo sick; exit 1",
-            Self::Silent => "exec sleep 3600",
-            Self::Changing => "exit $(($$ % 2))",
+            Self::Passing => "exit 0",
+            Self::Failing => "echo sick; exit 1",
+            Self::Hanging => "exec sleep 3600",
+            Self::Flapping => "exit $(($$ % 2))",
         };
         let fresh = room().join("check-new");
         std::fs::write(&fresh, script)?;
-        Ok(std::fs::rename(fresh, room().join(CHECK))?)
+        Ok(std::fs::rename(fresh, room().join(PROBE_SCRIPT))?)
     }
 }
 
 /// Controls a replica's failpoints. Their actions are set in its environment, and each fires only while its gate file
 /// exists.
 #[derive(Debug, Clone)]
-pub(crate) struct Gates {
+pub(crate) struct Failpoints {
     folder: PathBuf,
 }
 
-impl Gates {
+impl Failpoints {
     /// The failpoint that delays each sync of the log.
     pub(crate) const SYNC: &'static str = "log.sync";
     /// The failpoint after an agent's report has arrived but before it is proposed.
@@ -107,30 +107,30 @@ impl Gates {
     }
 
     pub(super) fn environment(&self) -> Vec<(&'static str, OsString)> {
-        let deaths = Self::STEPS.iter().chain([&Self::REPORT, &Self::JOINT]).map(|place| format!("{place}=abort"));
+        let aborts = Self::STEPS.iter().chain([&Self::REPORT, &Self::JOINT]).map(|failpoint| format!("{failpoint}=abort"));
         let delays = [format!("{}=sleep(100)", Self::SYNC), format!("{}=sleep(4000)", Self::COPY)];
-        let orders: Vec<String> = deaths.chain(delays).collect();
+        let actions: Vec<String> = aborts.chain(delays).collect();
         vec![
-            ("REMUDA_FAILPOINTS", orders.join(";").into()),
+            ("REMUDA_FAILPOINTS", actions.join(";").into()),
             ("REMUDA_FAILPOINT_GATE", self.folder.clone().into()),
             ("REMUDA_FAILPOINT_MARKS", self.marks().into()),
         ]
     }
 
     /// Enables a failpoint.
-    pub(crate) fn open(&self, place: &str) -> Result<()> {
-        Ok(std::fs::write(self.folder.join(place), "")?)
+    pub(crate) fn open(&self, failpoint: &str) -> Result<()> {
+        Ok(std::fs::write(self.folder.join(failpoint), "")?)
     }
 
     /// Disables a failpoint.
-    pub(crate) fn close(&self, place: &str) -> Result<()> {
-        Ok(std::fs::remove_file(self.folder.join(place))?)
+    pub(crate) fn close(&self, failpoint: &str) -> Result<()> {
+        Ok(std::fs::remove_file(self.folder.join(failpoint))?)
     }
 
     /// Returns how many times a failpoint has fired, across all restarts of the replica.
-    pub(crate) fn acted(&self, place: &str) -> usize {
+    pub(crate) fn times_fired(&self, failpoint: &str) -> usize {
         let text = std::fs::read_to_string(self.marks()).unwrap_or_default();
-        text.lines().filter(|line| line.split(' ').next() == Some(place)).count()
+        text.lines().filter(|line| line.split(' ').next() == Some(failpoint)).count()
     }
 }
 
@@ -145,7 +145,7 @@ pub(crate) struct Settings {
 
 /// The configuration of the cluster under test.
 #[derive(Debug, Clone)]
-pub(crate) struct Shape {
+pub(crate) struct ClusterConfig {
     /// The number of replicas.
     pub(crate) replicas: u64,
     /// The number of spare machines that can replace a replica. Replicas may change address only if there are spares.
@@ -177,11 +177,11 @@ pub(super) fn agent_state(id: u64) -> PathBuf {
 }
 
 /// Returns a worker's directory on its host. The agent must remove whatever a job leaves there.
-pub(super) fn worker_folder(agent: u64, worker: &str) -> PathBuf {
+pub(super) fn worker_directory(agent: u64, worker: &str) -> PathBuf {
     agent_state(agent).join("workers").join(worker.replacen('/', ".", 1))
 }
 
-impl Shape {
+impl ClusterConfig {
     /// Writes the settings file of the named process.
     pub(super) fn write(&self, name: &str, text: &str) -> Result<()> {
         Ok(std::fs::write(self.config(name), text)?)
@@ -196,9 +196,9 @@ impl Shape {
         self.earlier.as_deref().filter(|_| earlier).unwrap_or(&self.remuda)
     }
 
-    pub(super) fn process(&self, name: String, namespace: &str, word: &str, earlier: bool) -> Process {
+    pub(super) fn process(&self, name: String, namespace: &str, subcommand: &str, earlier: bool) -> Process {
         let config = self.config(&name).display().to_string();
-        let arguments = [word, "--config", &config, "--exit-with-parent"].map(str::to_owned);
+        let arguments = [subcommand, "--config", &config, "--exit-with-parent"].map(str::to_owned);
         Process::new(name, namespace, self.program(earlier), arguments.to_vec(), &self.logs)
     }
 
@@ -212,7 +212,7 @@ impl Shape {
     pub(super) fn client(&self, endpoints: impl IntoIterator<Item = String>) -> ClientBuilder {
         let client = Client::builder(endpoints);
         match &self.security {
-            Some(security) => security.admit(client),
+            Some(security) => security.authenticate(client),
             None => client,
         }
     }
@@ -221,8 +221,8 @@ impl Shape {
     /// address.
     pub(super) fn replica_config(&self, id: u64, data: &Path, moved: &[u64], earlier: bool) -> String {
         let ports = |id: u64| {
-            let further = if moved.contains(&id) { MOVED_PORT_OFFSET } else { 0 };
-            (PEER_PORT + further, CLIENT_PORT + further)
+            let port_offset = if moved.contains(&id) { MOVED_PORT_OFFSET } else { 0 };
+            (PEER_PORT + port_offset, CLIENT_PORT + port_offset)
         };
         let founder = |id: u64| {
             let (peer, client) = ports(id);
@@ -241,7 +241,7 @@ impl Shape {
             (true, false) => "snapshot_entries = 200\nlog_keep_entries = 50\n",
             (true, true) => "snapshot_entries = 200\nlog_keep_entries = 5000\n",
         };
-        let security = self.security.as_ref().map(|_| Security::of_replica(id));
+        let security = self.security.as_ref().map(|_| Security::replica_settings(id));
         format!(
             "insecure = {}\n{}[storage]\ndisk_reserve_bytes = 0\n[raft]\n{raft}{}",
             security.is_none(),
@@ -253,7 +253,7 @@ impl Shape {
     /// Returns an agent's settings without its workers.
     pub(super) fn agent_settings(&self, id: u64) -> String {
         let endpoints: Vec<String> = (1..=self.replicas).flat_map(|id| self.endpoints(id)).collect();
-        let security = self.security.as_ref().map(|_| Security::of_agent());
+        let security = self.security.as_ref().map(|_| Security::agent_settings());
         let listen = format!("{}:7500", address(AGENT_NODE_OFFSET + node(id)));
         let mut text = settings::agent(&endpoints, agent_state(id).as_ref(), &listen);
         let _ = write!(text, "insecure = {}\n{}", security.is_none(), security.unwrap_or_default());
@@ -272,20 +272,20 @@ impl Shape {
 
     /// Returns the settings of the main pool.
     pub(super) fn pool(&self) -> v1::PoolSpec {
-        let lease = Some(v1::LeaseSettings { ttl: seconds(LEASE), ..Default::default() });
+        let lease = Some(v1::LeaseSettings { ttl: seconds(LEASE_TTL_SECS), ..Default::default() });
         // Disable the limits that would leave a repeatedly failing worker in Maintenance, because no operator would
         // resume it.
-        let alone = v1::MaintenanceSettings { probation: Some(0), flaps: Some(0), ..Default::default() };
+        let unattended = v1::MaintenanceSettings { probation: Some(0), flaps: Some(0), ..Default::default() };
         let priority_max = PRIORITY_MAX;
         if !self.full {
-            return v1::PoolSpec { lease, maintenance: Some(alone), priority_max, ..Default::default() };
+            return v1::PoolSpec { lease, maintenance: Some(unattended), priority_max, ..Default::default() };
         }
         let cleaning = v1::CleaningSettings { backoff: millis(200), backoff_max: millis(500), ..Default::default() };
         let (retry_after, retry_after_max) = (seconds(1), seconds(2));
-        let maintenance = v1::MaintenanceSettings { retry_after, retry_after_max, retries: Some(100), ..alone };
-        let command = vec!["sh".to_owned(), room().join(CHECK).display().to_string()];
+        let maintenance = v1::MaintenanceSettings { retry_after, retry_after_max, retries: Some(100), ..unattended };
+        let command = vec!["sh".to_owned(), room().join(PROBE_SCRIPT).display().to_string()];
         let probe = v1::Probe {
-            name: PROBE.into(),
+            name: PROBE_NAME.into(),
             action: Some(v1::probe::Action::Exec(v1::ExecProbe { command, plugin: false })),
             timeout: seconds(1),
             failure_threshold: 1,
@@ -304,13 +304,13 @@ impl Shape {
 }
 
 /// Returns the settings of the fake agent's pool, which has a single cleaning step and a long deadline for starting it.
-pub(super) fn puppets() -> v1::PoolSpec {
+pub(super) fn fake_agent_pool() -> v1::PoolSpec {
     let stop = v1::Step { name: FAKE_AGENT_STEP.into(), kind: v1::step::Kind::Stop.into(), ..Default::default() };
     // Allow many attempts, because the fake agent constantly replaces cleaning runs and no operator would resume a
     // worker.
     let cleaning =
         v1::CleaningSettings { steps: vec![stop], start_within: seconds(3_600), attempts: 100, ..Default::default() };
-    let lease = v1::LeaseSettings { ttl: seconds(LEASE), ..Default::default() };
+    let lease = v1::LeaseSettings { ttl: seconds(LEASE_TTL_SECS), ..Default::default() };
     v1::PoolSpec { lease: Some(lease), cleaning: Some(cleaning), max_uses: FAKE_AGENT_MAX_USES, ..Default::default() }
 }
 
@@ -319,18 +319,18 @@ pub(super) fn puppets() -> v1::PoolSpec {
 pub(super) fn shared() -> v1::PoolSpec {
     use remuda_tests::guarantees::in_turn::{LABEL, LIMIT, LIMITED, NIGHTLY};
     let limits = vec![v1::Limit { jobs: format!("{LABEL}={LIMITED}"), workers: LIMIT, ..Default::default() }];
-    v1::PoolSpec { share_by: LABEL.into(), make_way: format!("{LABEL}={NIGHTLY}"), limits, max_uses: 0, ..puppets() }
+    v1::PoolSpec { share_by: LABEL.into(), make_way: format!("{LABEL}={NIGHTLY}"), limits, max_uses: 0, ..fake_agent_pool() }
 }
 
 /// Returns `true` if the executable supports failpoints. A release build does not contain the name of their environment
 /// variable.
 pub(crate) fn has_failpoints(remuda: &Path) -> Result<bool> {
-    has_word(remuda, "REMUDA_FAILPOINTS")
+    binary_contains(remuda, "REMUDA_FAILPOINTS")
 }
 
 /// Returns `true` if the executable's bytes contain `needle`.
-pub(crate) fn has_word(remuda: &Path, word: &str) -> Result<bool> {
-    let found = Command::new("grep").args(["--quiet", "--text", "--fixed-strings", word]).arg(remuda).status()?;
+pub(crate) fn binary_contains(remuda: &Path, needle: &str) -> Result<bool> {
+    let found = Command::new("grep").args(["--quiet", "--text", "--fixed-strings", needle]).arg(remuda).status()?;
     Ok(found.success())
 }
 
@@ -338,11 +338,11 @@ pub(crate) fn has_word(remuda: &Path, word: &str) -> Result<bool> {
 mod tests {
     use super::*;
 
-    fn shape(spares: u64) -> Shape {
+    fn shape(spares: u64) -> ClusterConfig {
         let (remuda, logs) = (PathBuf::from("/new/remuda"), PathBuf::new());
         let earlier = Some(PathBuf::from("/old/remuda"));
         let (full, failpoints, security) = (false, false, None);
-        Shape {
+        ClusterConfig {
             replicas: 3,
             spares,
             agents: 1,
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_has_moved_is_named_where_it_is_and_a_spare_by_nobody() {
+    fn settings_use_moved_addresses_and_omit_spares() {
         let text = |id, moved: &[u64]| shape(2).replica_config(id, Path::new("/d"), moved, false);
         let moved = text(2, &[2]);
         assert!(moved.contains(r#"["1=10.77.0.1:7401,7400", "2=10.77.0.2:7411,7410", "#), "{moved}");

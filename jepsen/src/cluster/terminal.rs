@@ -12,7 +12,7 @@ use tokio::process::Command;
 
 /// The timeout for a command. It slightly exceeds the time after which a command that adds a replica gives up by
 /// itself.
-const LIMIT: Duration = Duration::from_secs(150);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// A way to run `remuda` commands on one replica's machine.
 #[derive(Debug, Clone)]
@@ -32,18 +32,18 @@ impl Terminal {
     ///
     /// # Errors
     /// Fails if the command times out or exits unsuccessfully, in which case the error includes its stderr.
-    pub(crate) async fn run(&self, words: &[&str]) -> Result<String> {
+    pub(crate) async fn run(&self, args: &[&str]) -> Result<String> {
         let mut command = Command::new("nsenter");
-        command.arg(format!("--net=/run/netns/{}", self.namespace)).arg(&self.remuda).args(words);
+        command.arg(format!("--net=/run/netns/{}", self.namespace)).arg(&self.remuda).args(args);
         command.env("REMUDA_ENDPOINTS", &self.endpoints).env("NO_COLOR", "1").stdin(Stdio::null()).kill_on_drop(true);
-        let typed = words.join(" ");
-        let output = tokio::time::timeout(LIMIT, command.output()).await;
-        let output = output.with_context(|| format!("remuda {typed}: timed out after {LIMIT:?}"))??;
-        let said = String::from_utf8_lossy(&output.stderr);
+        let command_line = args.join(" ");
+        let output = tokio::time::timeout(COMMAND_TIMEOUT, command.output()).await;
+        let output = output.with_context(|| format!("remuda {command_line}: timed out after {COMMAND_TIMEOUT:?}"))??;
+        let stderr = String::from_utf8_lossy(&output.stderr);
         let mut log = OpenOptions::new().create(true).append(true).open(&self.log)?;
-        write!(log, "{}$ remuda {typed}\n{said}{}\n", self.namespace, output.status)?;
+        write!(log, "{}$ remuda {command_line}\n{stderr}{}\n", self.namespace, output.status)?;
         if !output.status.success() {
-            bail!("remuda {typed}: {}: {}", output.status, said.trim());
+            bail!("remuda {command_line}: {}: {}", output.status, stderr.trim());
         }
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }

@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::seed::Stream;
 
 /// The longest time that a rate-limited link queues a packet. Packets that would wait longer are dropped.
-const QUEUE: Duration = Duration::from_millis(500);
+const MAX_QUEUE_DELAY: Duration = Duration::from_millis(500);
 
 /// The faults that a link applies to packets.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -108,14 +108,14 @@ impl Link {
             self.counters.lost += 1;
             return Vec::new();
         }
-        let Some(passed) = self.pass(now, length) else {
+        let Some(passed) = self.rate_limit_delay(now, length) else {
             self.counters.lost += 1;
             return Vec::new();
         };
         let copies = 1 + u64::from(self.stream.chance(double));
         self.counters.doubled += copies - 1;
         self.counters.carried += copies;
-        let arrivals: Vec<Duration> = (0..copies).map(|_| passed + self.arrival()).collect();
+        let arrivals: Vec<Duration> = (0..copies).map(|_| passed + self.random_delay()).collect();
         self.counters.late += u64::from(arrivals.iter().any(|after| !after.is_zero()));
         if let Some(first) = arrivals.iter().min() {
             self.counters.overtook += u64::from(self.latest.is_some_and(|latest| now + *first < latest));
@@ -125,13 +125,13 @@ impl Link {
     }
 
     /// Returns a packet's delay due to the rate limit, or `None` if the queue is full.
-    fn pass(&mut self, now: Instant, length: usize) -> Option<Duration> {
+    fn rate_limit_delay(&mut self, now: Instant, length: usize) -> Option<Duration> {
         if self.policy.rate == 0 {
             return Some(Duration::ZERO);
         }
         let free_at = self.free_at.map_or(now, |free_at| free_at.max(now));
         let waits = free_at - now;
-        if waits > QUEUE {
+        if waits > MAX_QUEUE_DELAY {
             return None;
         }
         self.counters.queued += u64::from(!waits.is_zero());
@@ -140,10 +140,10 @@ impl Link {
         Some(waits + takes)
     }
 
-    fn arrival(&mut self) -> Duration {
-        let most = u64::try_from(self.policy.jitter.as_micros()).expect("the jitter fits in 64 bits");
-        let more = if most == 0 { 0 } else { self.stream.between(0, most) };
-        self.policy.delay + Duration::from_micros(more)
+    fn random_delay(&mut self) -> Duration {
+        let max_jitter_us = u64::try_from(self.policy.jitter.as_micros()).expect("the jitter fits in 64 bits");
+        let jitter_us = if max_jitter_us == 0 { 0 } else { self.stream.between(0, max_jitter_us) };
+        self.policy.delay + Duration::from_micros(jitter_us)
     }
 }
 
@@ -157,21 +157,21 @@ mod tests {
     }
 
     #[test]
-    fn a_good_link_carries_everything_at_once() {
+    fn default_link_delivers_without_delay() {
         let mut link = link(Policy::default());
         assert!((0..100).all(|_| link.next(Instant::now(), 100) == [Duration::ZERO]));
         assert_eq!(link.counters, Counters { carried: 100, ..Counters::default() });
     }
 
     #[test]
-    fn a_cut_link_carries_nothing_and_counts_it() {
+    fn cut_link_drops_and_counts_packets() {
         let mut link = link(Policy { cut: true, ..Policy::default() });
         assert!((0..100).all(|_| link.next(Instant::now(), 100).is_empty()));
         assert_eq!(link.counters, Counters { cut: 100, ..Counters::default() });
     }
 
     #[test]
-    fn a_bad_link_is_bad_to_its_measure_and_the_same_again() {
+    fn lossy_link_follows_policy_deterministically() {
         let (delay, jitter) = (Duration::from_millis(20), Duration::from_millis(10));
         let policy = Policy { loss: 200, double: 100, delay, jitter, ..Policy::default() };
         let now = Instant::now();
@@ -186,7 +186,7 @@ mod tests {
         assert_eq!(run(), (arrivals, counters));
     }
     #[test]
-    fn a_narrow_link_passes_its_measure_and_loses_what_does_not_fit_its_queue() {
+    fn rate_limited_link_queues_and_drops_overflow() {
         let mut link = link(Policy { rate: 10_000, ..Policy::default() });
         let now = Instant::now();
         let arrivals: Vec<_> = (0..10).map(|_| link.next(now, 1_000)).collect();
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn packets_overtake_each_other_where_their_delays_differ() {
+    fn jitter_reorders_packets() {
         let mut link = link(Policy { jitter: Duration::from_millis(50), ..Policy::default() });
         let now = Instant::now();
         (0..100).for_each(|_| drop(link.next(now, 100)));

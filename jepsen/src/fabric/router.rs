@@ -15,20 +15,20 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use super::{Links, Node};
 
 /// The maximum size of a packet read from a device.
-const PACKET: usize = 65_536;
+const MAX_PACKET_BYTES: usize = 65_536;
 /// The maximum number of delayed packets. Any more are dropped.
-const HELD: usize = 100_000;
+const MAX_DELAYED_PACKETS: usize = 100_000;
 
 /// A delayed packet, ordered by delivery time and then by arrival order.
 type DelayedPacket = Reverse<(Instant, u64, Node, Vec<u8>)>;
 
 /// Routes packets until the process exits.
 pub(super) fn run(devices: &[(Node, File)], links: &Mutex<Links>) {
-    let mut held: BinaryHeap<DelayedPacket> = BinaryHeap::new();
-    let mut buffer = vec![0; PACKET];
-    let mut came = 0;
+    let mut delayed: BinaryHeap<DelayedPacket> = BinaryHeap::new();
+    let mut buffer = vec![0; MAX_PACKET_BYTES];
+    let mut sequence = 0;
     loop {
-        let timeout = held.peek().map(|Reverse((due, ..))| due.saturating_duration_since(Instant::now()));
+        let timeout = delayed.peek().map(|Reverse((due, ..))| due.saturating_duration_since(Instant::now()));
         let ready = wait(devices, timeout);
         for device in ready {
             let (from, tun) = &devices[device];
@@ -40,15 +40,15 @@ pub(super) fn run(devices: &[(Node, File)], links: &Mutex<Links>) {
             for after in arrivals {
                 if after.is_zero() {
                     deliver(devices, to, packet);
-                } else if held.len() < HELD {
-                    came += 1;
-                    held.push(Reverse((Instant::now() + after, came, to, packet.to_vec())));
+                } else if delayed.len() < MAX_DELAYED_PACKETS {
+                    sequence += 1;
+                    delayed.push(Reverse((Instant::now() + after, sequence, to, packet.to_vec())));
                 }
             }
         }
         let now = Instant::now();
-        while held.peek().is_some_and(|Reverse((due, ..))| *due <= now) {
-            if let Some(Reverse((_, _, to, packet))) = held.pop() {
+        while delayed.peek().is_some_and(|Reverse((due, ..))| *due <= now) {
+            if let Some(Reverse((_, _, to, packet))) = delayed.pop() {
                 deliver(devices, to, &packet);
             }
         }
@@ -67,7 +67,7 @@ fn wait(devices: &[(Node, File)], timeout: Option<Duration>) -> Vec<usize> {
         return Vec::new();
     }
     let ready = fds.iter().enumerate().filter(|(_, fd)| fd.revents().contains(PollFlags::IN));
-    ready.map(|(place, _)| place).collect()
+    ready.map(|(index, _)| index).collect()
 }
 
 fn read(mut tun: &File, buffer: &mut [u8]) -> Option<usize> {

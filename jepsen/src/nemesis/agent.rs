@@ -10,7 +10,7 @@ use remuda_wire::v1;
 use serde_json::{Value, json};
 
 use super::Nemesis;
-use crate::cluster::Health;
+use crate::cluster::ProbeBehavior;
 
 /// An agent is silent after five seconds of log time, which stands still in elections and is held back after them: half a
 /// minute was seen.
@@ -43,7 +43,7 @@ impl Nemesis<'_> {
             let workers = self.cluster.workers().await.unwrap_or_default().into_iter().filter_map(cleaned);
             let left: Vec<_> = workers.filter(|(worker, _)| self.cluster.agent_of(worker) == Some(place)).collect();
             if left.is_empty() {
-                self.cluster.agents[place].go_on()?;
+                self.cluster.agents[place].resume()?;
                 continue;
             }
             let alive = self.cluster.agents[place].kill()?;
@@ -56,7 +56,7 @@ impl Nemesis<'_> {
     }
 
     /// All checks of all workers; then they tell the truth again, and the workers are tried again.
-    pub(super) async fn spoil_checks(&mut self, health: Health, lasts: Duration) -> Result<Value> {
+    pub(super) async fn spoil_checks(&mut self, health: ProbeBehavior, lasts: Duration) -> Result<Value> {
         self.cluster.resume_probe().await?;
         let before = self.cluster.checks().await?;
         health.say()?;
@@ -68,7 +68,7 @@ impl Nemesis<'_> {
             tokio::time::sleep(Duration::from_millis(100)).await;
             after = self.cluster.checks().await?;
         }
-        Health::Well.say()?;
+        ProbeBehavior::Passing.say()?;
         self.cluster.resume_probe().await?;
         let (passed, failed) = (after.0 - before.0, after.1 - before.1);
         Ok(json!({ "effective": failed > 0, "checksPassed": passed, "checksFailed": failed }))
@@ -86,7 +86,7 @@ impl Nemesis<'_> {
         }
         let agent = self.cluster.agents.first().context("there is no agent")?;
         let stood = agent.state() == Some('T');
-        agent.go_on()?;
+        agent.resume()?;
         Ok(json!({ "target": name, "effective": stood && missed > 0, "workersGivenUp": missed }))
     }
 }

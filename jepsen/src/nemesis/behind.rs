@@ -36,7 +36,7 @@ impl Nemesis<'_> {
         let (began, mut installed) = (Instant::now(), false);
         while purged && !installed && began.elapsed() < INSTALLED {
             tokio::time::sleep(Duration::from_millis(50)).await;
-            installed = self.replica(id).process.words_since(said)?.contains(SAID);
+            installed = self.replica(id).process.log_since(said)?.contains(SAID);
         }
         Ok(json!({ "target": id, "effective": alive && installed, "awayMs": away, "snapshotInstalled": installed }))
     }

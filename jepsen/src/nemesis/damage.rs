@@ -96,7 +96,7 @@ impl Nemesis<'_> {
         let said = self.replica(id).process.said();
         self.replica(id).process.start()?;
         let outcome = self.decided(id, said).await?;
-        let words = self.replica(id).process.words_since(said)?;
+        let words = self.replica(id).process.log_since(said)?;
         if outcome == "stopped" {
             let process = &mut self.replica(id).process;
             process.kill()?;
@@ -132,7 +132,7 @@ impl Nemesis<'_> {
             if process.ended().is_some() {
                 return Ok("stopped");
             }
-            if process.words_since(said)?.contains(SERVES) {
+            if process.log_since(said)?.contains(SERVES) {
                 return Ok("serves");
             }
             tokio::time::sleep(Duration::from_millis(50)).await;

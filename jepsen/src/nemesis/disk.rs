@@ -8,7 +8,7 @@ use anyhow::Result;
 use serde_json::{Value, json};
 
 use super::{Nemesis, SUCCESSOR, skipped};
-use crate::cluster::Gates;
+use crate::cluster::Failpoints;
 use crate::generator::Fault;
 
 /// A process that met the end of its disk is gone within this time.
@@ -69,12 +69,12 @@ impl Nemesis<'_> {
         let next = self.cluster.successor(Some(id), SUCCESSOR).await;
         tokio::time::sleep(lasts.saturating_sub(began.elapsed())).await;
         let replica = self.replica(id);
-        let met = replica.process.words_since(filled)?.contains(NO_ROOM);
+        let met = replica.process.log_since(filled)?.contains(NO_ROOM);
         replica.disk.free_space()?;
         let (freed, process) = (Instant::now(), &mut replica.process);
         let ended = loop {
             let ended = process.ended();
-            let patience = if process.words_since(killed)?.contains(FAILED) { NOTICED } else { ENDING };
+            let patience = if process.log_since(killed)?.contains(FAILED) { NOTICED } else { ENDING };
             if ended.is_some() || freed.elapsed() > patience {
                 break ended;
             }
@@ -147,11 +147,11 @@ impl Nemesis<'_> {
     /// The leader's own syncs take a tenth of a second more.
     pub(super) async fn slow_syncs(&mut self, id: u64, lasts: Duration) -> Result<Value> {
         let Some(gates) = self.replica(id).gates.clone() else { return Ok(skipped(id, "it has no failpoints")) };
-        let before = gates.acted(Gates::SYNC);
-        gates.open(Gates::SYNC)?;
+        let before = gates.times_fired(Failpoints::SYNC);
+        gates.open(Failpoints::SYNC)?;
         tokio::time::sleep(lasts).await;
-        gates.close(Gates::SYNC)?;
-        let (slow, ended) = (gates.acted(Gates::SYNC) - before, self.restart_exited(id)?);
+        gates.close(Failpoints::SYNC)?;
+        let (slow, ended) = (gates.times_fired(Failpoints::SYNC) - before, self.restart_exited(id)?);
         let leader = self.cluster.leader().await;
         Ok(json!({
             "target": id, "effective": slow > 0, "slowSyncs": slow, "leaderThen": leader, "endedByItself": ended,

@@ -53,7 +53,7 @@ impl Nemesis<'_> {
     /// What links between replicas did so far.
     fn between(&self) -> Counters {
         let replicas = u8::try_from(self.cluster.replicas.len()).expect("a cluster has few replicas");
-        self.fabric.counted(|from, to| from <= replicas && to <= replicas)
+        self.fabric.sum_counters(|from, to| from <= replicas && to <= replicas)
     }
 
     /// Parts these pairs for so long. `deposed`: that leader is in a minority, so that another must follow.
@@ -73,10 +73,10 @@ impl Nemesis<'_> {
             facts["gapMs"] = self.gap(planned.fault, began, next);
         }
         tokio::time::sleep(Duration::from_millis(planned.lasts).saturating_sub(began.elapsed())).await;
-        let counted = self.between() - before;
+        let sum_counters = self.between() - before;
         self.fabric.heal();
-        facts["effective"] = json!(counted.cut > 0 && (deposed.is_none() || next.is_some()));
-        facts["packets"] = json!(counted);
+        facts["effective"] = json!(sum_counters.cut > 0 && (deposed.is_none() || next.is_some()));
+        facts["packets"] = json!(sum_counters);
         Ok(facts)
     }
 
@@ -135,12 +135,12 @@ impl Nemesis<'_> {
             alone(self, next);
         }
         tokio::time::sleep(lasts).await;
-        let counted = self.between() - before;
+        let sum_counters = self.between() - before;
         self.fabric.heal();
-        let effective = counted.cut > 0 && claims.len() > 1;
+        let effective = sum_counters.cut > 0 && claims.len() > 1;
         Ok(json!({
             "target": leader, "effective": effective, "newLeader": next, "gapMs": gap, "saidTheyLead": claims,
-            "packets": counted,
+            "packets": sum_counters,
         }))
     }
 
@@ -163,8 +163,8 @@ impl Nemesis<'_> {
             }
             tokio::time::sleep(if place < back.len() { step } else { Duration::ZERO }).await;
         }
-        let counted = self.between() - before;
-        Ok(json!({ "targets": clogged, "back": back, "effective": counted.cut > 0, "packets": counted }))
+        let sum_counters = self.between() - before;
+        Ok(json!({ "targets": clogged, "back": back, "effective": sum_counters.cut > 0, "packets": sum_counters }))
     }
 
     pub(super) async fn cut(&mut self, id: u64, lasts: Duration, fault: Fault) -> Result<Value> {
@@ -172,7 +172,7 @@ impl Nemesis<'_> {
         let me = node(id);
         let (hears, speaks) = (fault == Fault::MuteLeader, fault == Fault::DeafLeader);
         let met = |from: Node, to: Node| (from == me && others.contains(&to)) || (to == me && others.contains(&from));
-        let before = self.fabric.counted(met);
+        let before = self.fabric.sum_counters(met);
         let (began, from) = (Instant::now(), self.recorder.now());
         for other in &others {
             self.fabric.set(me, *other, Policy { cut: !speaks, ..Policy::default() });
@@ -183,14 +183,14 @@ impl Nemesis<'_> {
         let gap = self.gap(fault, began, next);
         tokio::time::sleep(lasts.saturating_sub(began.elapsed())).await;
         let until = self.recorder.now();
-        let counted = self.fabric.counted(met) - before;
+        let sum_counters = self.fabric.sum_counters(met) - before;
         self.fabric.heal();
         let from = from + u64::try_from(ON_THE_WAY.as_nanos()).expect("short");
         if fault == Fault::IsolateLeader && from < until {
             self.cuts.push(Cut { replica: id, from, until });
         }
-        let effective = counted.cut > 0 && next.is_some();
-        Ok(json!({ "target": id, "effective": effective, "packets": counted, "newLeader": next, "gapMs": gap }))
+        let effective = sum_counters.cut > 0 && next.is_some();
+        Ok(json!({ "target": id, "effective": effective, "packets": sum_counters, "newLeader": next, "gapMs": gap }))
     }
 
     pub(super) async fn part_clients(&mut self, reached: u64, lasts: Duration) -> Result<Value> {
@@ -198,15 +198,15 @@ impl Nemesis<'_> {
         let met = |from: Node, to: Node| {
             (from == CLIENTS && others.contains(&to)) || (to == CLIENTS && others.contains(&from))
         };
-        let before = self.fabric.counted(met);
+        let before = self.fabric.sum_counters(met);
         for other in &others {
             self.fabric.set(CLIENTS, *other, NOTHING);
             self.fabric.set(*other, CLIENTS, NOTHING);
         }
         tokio::time::sleep(lasts).await;
-        let counted = self.fabric.counted(met) - before;
+        let sum_counters = self.fabric.sum_counters(met) - before;
         self.fabric.heal();
-        Ok(json!({ "reached": reached, "effective": counted.cut > 0, "packets": counted }))
+        Ok(json!({ "reached": reached, "effective": sum_counters.cut > 0, "packets": sum_counters }))
     }
 
     /// Every link between replicas is bad in the same way.
@@ -224,14 +224,14 @@ impl Nemesis<'_> {
             }
         }
         tokio::time::sleep(lasts).await;
-        let counted = self.between() - before;
+        let sum_counters = self.between() - before;
         self.fabric.heal();
         let effective = match fault {
-            Fault::Reorder => counted.overtook > 0,
-            Fault::NarrowLinks => counted.queued > 0,
-            _ => counted.lost > 0 && counted.late > 0 && counted.doubled > 0,
+            Fault::Reorder => sum_counters.overtook > 0,
+            Fault::NarrowLinks => sum_counters.queued > 0,
+            _ => sum_counters.lost > 0 && sum_counters.late > 0 && sum_counters.doubled > 0,
         };
-        Ok(json!({ "effective": effective, "packets": counted }))
+        Ok(json!({ "effective": effective, "packets": sum_counters }))
     }
 }
 

@@ -17,7 +17,7 @@ use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
 
 use super::{Nemesis, SUCCESSOR};
-use crate::cluster::{Gates, Terminal};
+use crate::cluster::{Failpoints, Terminal};
 use crate::generator::{Fault, PlannedFault};
 use crate::sandbox::tool;
 
@@ -152,12 +152,12 @@ impl Nemesis<'_> {
             self.cluster.start_replica(spare)?;
         }
         let slow = self.replica(spares[0]).gates.clone();
-        slow.as_ref().map_or(Ok(()), |gates| gates.open(Gates::COPY))?;
+        slow.as_ref().map_or(Ok(()), |gates| gates.open(Failpoints::COPY))?;
         let began = Instant::now();
         let mut refused = self.add(leader, &spares).await?;
         self.cluster.await_voters(&self.with(&spares)).await?;
         let grown = began.elapsed();
-        slow.as_ref().map_or(Ok(()), |gates| gates.close(Gates::COPY))?;
+        slow.as_ref().map_or(Ok(()), |gates| gates.close(Failpoints::COPY))?;
         for spare in spares {
             refused += self.remove(leader, spare).await?;
             self.retire(spare)?;
@@ -233,7 +233,7 @@ impl Nemesis<'_> {
         let mut moment = *planned.stream().pick(moments);
         self.cluster.start_replica(spare)?;
         let gates = gates.filter(|_| moment == "between");
-        gates.as_ref().map_or(Ok(()), |gates| gates.open(Gates::JOINT))?;
+        gates.as_ref().map_or(Ok(()), |gates| gates.open(Failpoints::JOINT))?;
         let (terminal, peer) = (self.cluster.terminal(at), self.cluster.peer(spare));
         let mut added = tokio::spawn(async move { insist(&terminal, &["cluster", "add", &peer]).await });
         let mut refused = None;
@@ -252,7 +252,7 @@ impl Nemesis<'_> {
             }
             _ => refused = Some((&mut added).await??),
         }
-        gates.as_ref().map_or(Ok(()), |gates| gates.close(Gates::JOINT))?;
+        gates.as_ref().map_or(Ok(()), |gates| gates.close(Failpoints::JOINT))?;
         let died = moment != "between" || self.replica(leader).process.ended().is_some();
         let began = Instant::now();
         let killed = self.replica(leader).process.kill()?;

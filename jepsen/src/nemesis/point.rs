@@ -9,7 +9,7 @@ use anyhow::Result;
 use serde_json::{Value, json};
 
 use super::{Nemesis, SUCCESSOR, skipped};
-use crate::cluster::Gates;
+use crate::cluster::Failpoints;
 use crate::generator::{Fault, PlannedFault};
 
 /// Under load a leader is at every such line within this time.
@@ -19,11 +19,11 @@ impl Nemesis<'_> {
     /// An agent has reported that a worker is clean, and the leader dies before that is in the log: the next one must hear it
     /// again.
     pub(super) async fn kill_between(&mut self, leader: u64) -> Result<Value> {
-        self.die_at(Fault::KillBetween, leader, Gates::REPORT).await
+        self.die_at(Fault::KillBetween, leader, Failpoints::REPORT).await
     }
 
     pub(super) async fn kill_writing(&mut self, planned: &PlannedFault, leader: u64) -> Result<Value> {
-        let place = *planned.stream().pick(&Gates::STEPS);
+        let place = *planned.stream().pick(&Failpoints::STEPS);
         self.die_at(Fault::KillWriting, leader, place).await
     }
 
@@ -31,7 +31,7 @@ impl Nemesis<'_> {
         let Some(gates) = self.replica(leader).gates.clone() else {
             return Ok(skipped(leader, "it has no failpoints"));
         };
-        let before = gates.acted(place);
+        let before = gates.times_fired(place);
         gates.open(place)?;
         let mut began = Instant::now();
         while self.replica(leader).process.ended().is_none() && began.elapsed() < REACHED {
@@ -43,7 +43,7 @@ impl Nemesis<'_> {
             return Ok(json!({ "target": leader, "effective": false, "place": place }));
         }
         began = Instant::now();
-        let died = gates.acted(place) > before;
+        let died = gates.times_fired(place) > before;
         let next = self.cluster.successor(Some(leader), SUCCESSOR).await;
         let gap = self.gap(fault, began, next);
         self.replica(leader).process.kill()?;

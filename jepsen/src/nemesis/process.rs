@@ -82,7 +82,7 @@ impl Nemesis<'_> {
         let gap = self.gap(fault, began, next);
         tokio::time::sleep(lasts.saturating_sub(began.elapsed())).await;
         let stood = self.replica(id).process.state() == Some('T');
-        self.replica(id).process.go_on()?;
+        self.replica(id).process.resume()?;
         Ok(json!({ "target": id, "effective": stood && next.is_some(), "newLeader": next, "gapMs": gap }))
     }
 
@@ -92,7 +92,7 @@ impl Nemesis<'_> {
         self.replica(id).process.pause()?;
         tokio::time::sleep(lasts).await;
         let stood = self.replica(id).process.state() == Some('T');
-        self.replica(id).process.go_on()?;
+        self.replica(id).process.resume()?;
         let stood_for = u64::try_from(began.elapsed().as_millis())?;
         Ok(json!({ "target": id, "effective": stood, "stoodMs": stood_for }))
     }
@@ -107,7 +107,7 @@ impl Nemesis<'_> {
         let mut stood = 0;
         for id in &targets {
             stood += usize::from(self.replica(*id).process.state() == Some('T'));
-            self.replica(*id).process.go_on()?;
+            self.replica(*id).process.resume()?;
         }
         let next = self.cluster.await_leader(None).await?;
         let gap = self.gap(Fault::PauseAll, began, Some(next));

@@ -24,7 +24,7 @@ use super::links::NOTHING;
 use super::members::insist;
 use crate::client::KEPT;
 use crate::cluster::{POOL, node};
-use crate::dump::{bare, condition, number};
+use crate::dump::{short_name, condition, number};
 use crate::fabric::{CLIENTS, Node};
 use crate::history::RequestInfo;
 use crate::sandbox::room;
@@ -265,7 +265,7 @@ impl Nemesis<'_> {
 fn inherited(worker: &Value) -> Option<InheritedWorker> {
     let lease = &worker["lease"];
     Some(InheritedWorker {
-        worker: bare(worker["name"].as_str()?),
+        worker: short_name(worker["name"].as_str()?),
         state: condition(worker["state"].as_str()?)?,
         token: number(&worker["token"]),
         lease: lease

@@ -17,7 +17,7 @@ impl Nemesis<'_> {
     pub(super) async fn swap_replica(&mut self, planned: &PlannedFault, lasts: Duration) -> Result<Value> {
         let (founders, id) = (self.founders(), *planned.stream().pick(&self.living()));
         let earlier = !self.cluster.is_earlier(id);
-        self.cluster.change_replica(id, earlier).await?;
+        self.cluster.switch_replica_release(id, earlier).await?;
         let took = u64::try_from(self.cluster.await_voters(&founders).await?.as_millis())?;
         tokio::time::sleep(lasts).await;
         Ok(json!({ "target": id, "effective": true, "earlier": earlier, "tookMs": took }))
@@ -26,7 +26,7 @@ impl Nemesis<'_> {
     /// One agent does.
     pub(super) async fn swap_agent(&mut self, planned: &PlannedFault, lasts: Duration) -> Result<Value> {
         let place = planned.stream().index(self.cluster.agents.len());
-        let earlier = self.cluster.change_agent(place, None).await?;
+        let earlier = self.cluster.switch_agent_release(place, None).await?;
         tokio::time::sleep(lasts).await;
         Ok(json!({ "target": self.cluster.agents[place].name, "effective": true, "earlier": earlier }))
     }
@@ -45,7 +45,7 @@ impl Nemesis<'_> {
         order.retain(|id| self.cluster.is_earlier(*id) != earlier);
         order.sort_by_key(|id| *id == leader);
         for id in &order {
-            self.cluster.change_replica(*id, earlier).await?;
+            self.cluster.switch_replica_release(*id, earlier).await?;
             self.cluster.await_voters(&founders).await?;
         }
         Ok(order)
@@ -55,7 +55,7 @@ impl Nemesis<'_> {
     pub(super) async fn finish_upgrade(&mut self, leader: u64) -> Result<Value> {
         self.roll_to(false, leader).await?;
         for place in 0..self.cluster.agents.len() {
-            self.cluster.change_agent(place, Some(false)).await?;
+            self.cluster.switch_agent_release(place, Some(false)).await?;
         }
         let before = self.cluster.level().await?;
         let refused = insist(&self.cluster.terminal(leader), &["cluster", "finish-upgrade"]).await?;
