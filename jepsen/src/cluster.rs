@@ -143,7 +143,7 @@ impl Cluster {
     pub(crate) fn start(shape: ClusterConfig, fabric: &mut Fabric) -> Result<Self> {
         std::fs::create_dir_all(&shape.logs)?;
         fabric.attach(CLIENTS, None)?;
-        ProbeBehavior::Passing.say()?;
+        ProbeBehavior::Passing.install()?;
         let mut replicas = Vec::new();
         for id in 1..=shape.replicas + shape.spares {
             replicas.push(Replica::make(id, &shape, fabric)?);

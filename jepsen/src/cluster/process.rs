@@ -117,7 +117,7 @@ impl Process {
     }
 
     /// Returns the size of the process's log file in bytes, including the output of earlier starts.
-    pub(crate) fn said(&self) -> u64 {
+    pub(crate) fn log_size(&self) -> u64 {
         std::fs::metadata(&self.log).map_or(0, |log| log.len())
     }
 

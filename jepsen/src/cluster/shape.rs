@@ -54,7 +54,7 @@ pub(crate) enum ProbeBehavior {
 
 impl ProbeBehavior {
     /// Replaces the probe script, so that all later health checks behave this way.
-    pub(crate) fn say(self) -> Result<()> {
+    pub(crate) fn install(self) -> Result<()> {
         let script = match self {
             Self::Passing => "exit 0",
             Self::Failing => "echo sick; exit 1",

@@ -59,7 +59,7 @@ impl Nemesis<'_> {
     pub(super) async fn spoil_checks(&mut self, health: ProbeBehavior, lasts: Duration) -> Result<Value> {
         self.cluster.resume_probe().await?;
         let before = self.cluster.checks().await?;
-        health.say()?;
+        health.install()?;
         tokio::time::sleep(lasts).await;
         // What hangs is ended by the check's own timeout, which is longer than some.
         let began = Instant::now();
@@ -68,7 +68,7 @@ impl Nemesis<'_> {
             tokio::time::sleep(Duration::from_millis(100)).await;
             after = self.cluster.checks().await?;
         }
-        ProbeBehavior::Passing.say()?;
+        ProbeBehavior::Passing.install()?;
         self.cluster.resume_probe().await?;
         let (passed, failed) = (after.0 - before.0, after.1 - before.1);
         Ok(json!({ "effective": failed > 0, "checksPassed": passed, "checksFailed": failed }))

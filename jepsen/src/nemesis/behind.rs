@@ -31,7 +31,7 @@ impl Nemesis<'_> {
             purged = snapshot.is_some_and(|snapshot| snapshot > last + KEPT);
         }
         let away = u64::try_from(began.elapsed().as_millis())?;
-        let said = self.replica(id).process.said();
+        let said = self.replica(id).process.log_size();
         self.replica(id).process.start()?;
         let (began, mut installed) = (Instant::now(), false);
         while purged && !installed && began.elapsed() < INSTALLED {

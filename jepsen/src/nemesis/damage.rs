@@ -93,7 +93,7 @@ impl Nemesis<'_> {
             Harm::Old => before.iter().find(|part| is_written_on(part)).map_or(Ok(None), set_back)?,
             Harm::Flip | Harm::Cut => spoil(&data, harm, place, &mut stream)?,
         };
-        let said = self.replica(id).process.said();
+        let said = self.replica(id).process.log_size();
         self.replica(id).process.start()?;
         let outcome = self.decided(id, said).await?;
         let words = self.replica(id).process.log_since(said)?;

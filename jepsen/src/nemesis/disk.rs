@@ -59,12 +59,12 @@ impl Nemesis<'_> {
     pub(super) async fn fill_disk(&mut self, id: u64, lasts: Duration) -> Result<Value> {
         let began = Instant::now();
         let full = self.replica(id).disk.fill()?;
-        let filled = self.replica(id).process.said();
+        let filled = self.replica(id).process.log_size();
         tokio::time::sleep(lasts / 2).await;
         let process = &mut self.replica(id).process;
         let alone = process.ended();
         process.kill()?;
-        let killed = process.said();
+        let killed = process.log_size();
         process.start()?;
         let next = self.cluster.successor(Some(id), SUCCESSOR).await;
         tokio::time::sleep(lasts.saturating_sub(began.elapsed())).await;
