@@ -1,9 +1,8 @@
-//! The generator: from a seed, what clients will want and what the nemesis will do, before anything runs.
+//! Derives the clients' actions and the nemesis's fault schedule from a seed.
 //!
-//! What clients do depends on the answers, so a client's stream is asked step by step; the nemesis' schedule is
-//! made whole. The same seed gives the same streams and the same schedule; what the machine makes of them is another matter.
-//!
-//! Never here: doing any of it.
+//! The schedule is generated up front. A client's actions depend on the responses that it gets, so they are drawn one
+//! at a time from its random stream. The same seed always gives the same streams and schedule, although timing still
+//! varies between runs.
 
 mod faults;
 mod wishes;
@@ -17,13 +16,15 @@ pub(crate) use wishes::{OPERATORS, Role, Wish, Workload, roles, standing, wish};
 
 use crate::seed::{Seed, Stream};
 
-/// The word for a choice on the command line, and in files.
+/// Returns the name of an enum value as it appears on the command line and in stored files.
 pub(crate) fn word(choice: impl clap::ValueEnum) -> String {
     choice.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
 
-/// The faults to draw from: these, or those of these families, or all, without what `lacks` has a reason against. That reason
-/// is printed, and no more: what cannot be done here is not missed here.
+/// Selects the faults for a run: `faults` if any are given, otherwise those of `families`, otherwise the default set.
+///
+/// A fault is skipped with a message if `unsupported` returns a reason for it. Fails if no fault remains or the
+/// selection combines incompatible families.
 pub(crate) fn kinds(
     families: &[Family],
     faults: &[Fault],
@@ -47,13 +48,13 @@ pub(crate) fn kinds(
     ensure!(!has(Family::Restore) || alone, "a cluster that is restored can be judged only without other faults");
     ensure!(!has(Family::Upgrade) || !has(Family::Member), "members can change only once an upgrade is finished");
     ensure!(!families.contains(&Family::Access) || has(Family::Access), "accounts cannot be tried here");
-    // Its operators have no accounts, and no earlier release knows any.
+    // The nemesis runs these faults' commands without an account, and earlier releases do not support accounts.
     let changes = kinds.iter().any(|fault| fault.must_be_named() && fault.family() != Family::Access);
     ensure!(!has(Family::Access) || !changes, "accounts are tried only while members and releases stay the same");
     Ok(kinds)
 }
 
-/// What a run of these is called.
+/// Returns the name of a run with this selection of faults.
 pub(crate) fn name(families: &[Family], faults: &[Fault]) -> String {
     match (families, faults) {
         ([], []) => "full".to_owned(),
@@ -63,33 +64,32 @@ pub(crate) fn name(families: &[Family], faults: &[Fault]) -> String {
     }
 }
 
-/// A fault in its time.
+/// A fault in the schedule, with its timing and random seed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct PlannedFault {
-    /// What.
+    /// The kind of fault.
     pub(crate) fault: Fault,
-    /// How long it lasts, in milliseconds.
+    /// The duration of the fault, in milliseconds.
     pub(crate) lasts: u64,
-    /// How long it is quiet afterwards.
+    /// The length of the quiet period after the fault, in milliseconds.
     pub(crate) quiet: u64,
-    /// The seed of whatever it has to choose: who, where, in which order.
+    /// The seed for the fault's random choices, such as its targets and their order.
     #[serde(default)]
     pub(crate) draw: u64,
 }
 
 impl PlannedFault {
-    /// What it chooses by.
+    /// Returns the random stream for the fault's choices.
     pub(crate) fn stream(&self) -> Stream {
         Seed(self.draw).stream(&self.fault.name())
     }
 }
 
-/// Each of these faults once, in an order of the seed's, then again and again until `for_ms` is filled. Where not the `whole`
-/// list must have its turn, a short time has only the first of them; another seed has others.
+/// Builds a schedule that repeats `kinds` in shuffled rounds until it fills `for_ms`.
 ///
-/// A replica that is lost for good is one less for the others, which then cannot do without another. So what may cost one comes
-/// late, and what nothing leads back from at the very end.
+/// If `every_fault` is set, each fault occurs at least once even if that takes longer. Faults that may permanently lose
+/// a replica come late, because the cluster cannot tolerate another failure afterward. Irreversible faults come last.
 pub(crate) fn schedule(seed: Seed, for_ms: u64, kinds: &[Fault], whole: bool) -> Vec<PlannedFault> {
     let (last, kinds): (Vec<Fault>, Vec<Fault>) = kinds.iter().partition(|fault| fault.is_last());
     let (costly, cheap): (Vec<Fault>, Vec<Fault>) = kinds.into_iter().partition(|fault| fault.costs_a_replica());
@@ -100,21 +100,22 @@ pub(crate) fn schedule(seed: Seed, for_ms: u64, kinds: &[Fault], whole: bool) ->
     planned
 }
 
-/// How long faults go on before there is a rest, and how long that is, in milliseconds. Each election holds back what ends
-/// leases, by up to 15 s: where faults follow each other without a rest, workers of clients that are gone are never free again,
-/// and nothing is acquired that could be judged. A quick run is over before its first.
+/// How long faults are injected before each rest period, in milliseconds.
+///
+/// Every election delays lease expiry by up to 15 s. Without rests, the workers of dead clients would never become
+/// free, leaving no acquires to check. A quick run ends before its first rest.
 const WORK: u64 = 60_000;
 const REST: u64 = 20_000;
 
 struct Draws {
     times: Stream,
-    /// Apart from the times, so that these are what they were before faults had anything to choose.
+    /// A stream separate from `times`, so that a fault's choices do not change the timing that a seed produces.
     targets: Stream,
     whole: bool,
 }
 
 impl Draws {
-    /// At least one fault, or one round.
+    /// Schedules faults to fill `for_ms`, but always at least one fault, or one full round if `every_fault` is set.
     fn fill(&mut self, kinds: &[Fault], for_ms: u64) -> Vec<PlannedFault> {
         let (mut planned, mut filled, mut rounds, mut rested) = (Vec::new(), 0, 0, 0);
         while !kinds.is_empty() && (filled < for_ms || rounds == 0) {
@@ -154,7 +155,7 @@ mod tests {
         planned.iter().map(|planned| planned.fault).collect()
     }
 
-    /// What a run draws from that names nothing.
+    /// Returns the faults of a run that selects none explicitly.
     fn everything() -> Vec<Fault> {
         super::kinds(&[], &[], |_| None).unwrap()
     }
@@ -180,7 +181,7 @@ mod tests {
         assert_eq!(kinds(&planned).len(), all.len());
     }
 
-    /// What a seed means is what people tell each other; a schedule that is another tells them something wrong.
+    /// People share seeds to reproduce runs, so the schedule of a given seed must not change.
     #[test]
     fn the_quick_run_of_seed_1_is_what_it_always_was() {
         let planned = schedule(Seed(1), 1_000, &QUICK, true);

@@ -1,20 +1,18 @@
-//! A run's history in Jepsen's words: who invoked what when, and how it ended.
+//! Records and reads a run's history in Jepsen's format.
 //!
-//! Each call is two lines: `invoke`, then `ok` (it happened), `fail` (it did not and will not) or `info` (unknown).
-//! A process whose call ended `info` calls nothing ever again; its client goes on under a new number. Faults are lines of
-//! the process `nemesis`, both `info`.
+//! Each call has two lines: `invoke`, followed by `ok` (it took effect), `fail` (it never will) or `info` (unknown). A
+//! process whose call ended with `info` makes no more calls, and its client continues under a new process number.
+//! Faults are recorded as `info` lines of the process `nemesis`.
 //!
 //! ```text
-//!   calls ──> Recorder ──> history.jsonl ──> read ──> Vec<Line> ──> ops: Vec<Op>   the judges' form
-//!                                                         └──────> edn.rs          for outsiders' tools
+//!   calls ──> Recorder ──> history.jsonl ──> read ──> Vec<Line> ──> ops: Vec<Op>   input to the checkers
+//!                                                         └──────> edn.rs          export for external tools
 //! ```
 //!
-//! Lines are written as they happen, so that a harness that dies leaves what it knew.
+//! Lines are written as events happen, so that a harness that dies still leaves a partial history.
 //!
-//! Invariants
-//! * Indices grow by one; times never fall; a process has at most one call open.
-//!
-//! Never here: a judgment.
+//! # Invariants
+//! * Indexes increase by one, timestamps never decrease, and a process has at most one call in flight.
 
 mod pairs;
 
@@ -31,93 +29,93 @@ use serde_json::Value;
 
 pub(crate) use pairs::{name, ops};
 
-/// What a line says of its call.
+/// The type of a history line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Kind {
-    /// It begins.
+    /// The call started.
     Invoke,
-    /// It happened.
+    /// The call took effect.
     Ok,
-    /// It did not happen and will not.
+    /// The call did not take effect and never will.
     Fail,
-    /// It is unknown; of the nemesis: a remark.
+    /// The call's outcome is unknown. The nemesis uses this type for all of its lines.
     Info,
 }
 
-/// Who calls.
+/// The process that a history line belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(untagged)]
 pub(crate) enum Process {
-    /// A client's number, used until a call of its ends `info`.
+    /// A client's process number, which is retired when one of its calls ends with `info`.
     Client(u64),
-    /// The source of faults.
+    /// The nemesis, which injects the faults.
     Nemesis(NemesisName),
 }
 
-/// The one name that is no number.
+/// The process name of the nemesis. All other processes are numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum NemesisName {
-    /// As Jepsen writes it.
+    /// Serialized as `nemesis`, as in Jepsen.
     Nemesis,
 }
 
-/// One line.
+/// One line of `history.jsonl`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) struct Line {
-    /// Its place.
+    /// The line's position in the history, starting at zero.
     pub(crate) index: u64,
-    /// Nanoseconds of the run's monotonic clock.
+    /// The time since the start of the run, in nanoseconds on a monotonic clock.
     pub(crate) time: u64,
-    /// What it says.
+    /// Whether the line starts a call, or how it ends one.
     #[serde(rename = "type")]
     pub(crate) kind: Kind,
-    /// Who says it.
+    /// The process that made the call.
     pub(crate) process: Process,
-    /// The call's name: `acquire`, `renew`, `kill`.
+    /// The name of the operation, such as `acquire`, `renew` or `kill-leader`.
     pub(crate) f: String,
-    /// What was asked, or what was answered.
+    /// The call's arguments or its result.
     pub(crate) value: Value,
-    /// The replica that answered.
+    /// The id of the replica that responded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) node: Option<u64>,
-    /// The revision that the answer names.
+    /// The revision in the response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) rev: Option<u64>,
     /// The request's id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) request_id: Option<String>,
-    /// Log time after which the request is never executed.
+    /// The log time after which the request may no longer be executed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) not_after: Option<u64>,
-    /// Which sending of the request it is; absent for the first.
+    /// The attempt number of the request. Omitted for the first attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) attempt: Option<u32>,
-    /// The typed reason of `fail` and `info`.
+    /// The reason code of a `fail` or `info` result.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) error: Option<String>,
-    /// Of `fail`: the replicated log said no; without it the request never reached the log.
+    /// Whether a `fail` result was decided by the replicated log. If not, the request never reached the log.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) refused: bool,
-    /// Of a refusal: what is newer than what was presented.
+    /// The newer token or session that caused a refusal, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) superseded_by: Option<u64>,
 }
 
-/// What an invocation says beside its call.
+/// Request metadata that is recorded with an invocation.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RequestInfo {
-    /// The request's id, where the caller chose one.
+    /// The request id, if the caller chose one.
     pub(crate) request_id: Option<String>,
-    /// And until when it may be executed.
+    /// The log time after which the request may no longer be executed.
     pub(crate) not_after: Option<u64>,
-    /// Which sending it is, from 1; zero counts as the first.
+    /// The attempt number, starting at 1. Zero also means the first attempt.
     pub(crate) attempt: u32,
 }
 
-/// Writes lines as they happen. Shared by all clients and the nemesis.
+/// Appends lines to the history. It is shared by all clients and the nemesis.
 pub(crate) struct Recorder {
     began: Instant,
     out: Mutex<HistoryFile>,
@@ -129,17 +127,17 @@ struct HistoryFile {
     progress: Progress,
 }
 
-/// What clients did up to a moment.
+/// Counts of the clients' activity so far.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Progress {
-    /// Calls that began.
+    /// The number of calls started.
     pub(crate) calls: u64,
-    /// Changes that were acknowledged.
+    /// The number of acknowledged changes.
     pub(crate) changes: u64,
 }
 
 impl Recorder {
-    /// A new history at `path`; its clock begins now.
+    /// Creates an empty history at `path` and starts its clock.
     pub(crate) fn create(path: &Path) -> Result<Self> {
         let file = File::create(path).with_context(|| format!("cannot write {}", path.display()))?;
         Ok(Self {
@@ -148,41 +146,41 @@ impl Recorder {
         })
     }
 
-    /// Nanoseconds since the history began.
+    /// Returns the nanoseconds since the history started.
     pub(crate) fn now(&self) -> u64 {
         u64::try_from(self.began.elapsed().as_nanos()).expect("a run is shorter than five centuries")
     }
 
-    /// A client's call begins.
+    /// Records the start of a client's call.
     pub(crate) fn invoke(&self, process: u64, call: &Call, asked: &RequestInfo) -> Result<()> {
         let line = pairs::invocation(Process::Client(process), call, asked);
         self.write(line)
     }
 
-    /// A client's call ended, at this attempt of its library.
+    /// Records the result of a client's call, which came from the library's attempt number `attempt`.
     pub(crate) fn complete(&self, process: u64, call: &Call, node: u64, answer: &Answer, attempt: u32) -> Result<()> {
         let line = pairs::completion(Process::Client(process), call, node, answer);
         self.write(Line { attempt: (attempt > 1).then_some(attempt), ..line })
     }
 
-    /// The nemesis says something.
+    /// Records a line for the nemesis.
     pub(crate) fn nemesis(&self, f: &str, value: Value) -> Result<()> {
         let process = Process::Nemesis(NemesisName::Nemesis);
         self.write(Line { value, ..pairs::blank(process, Kind::Info, f) })
     }
 
-    /// How much was seen so far.
+    /// Returns how many calls and changes have been recorded so far.
     pub(crate) fn progress(&self) -> Progress {
         self.out.lock().unwrap_or_else(PoisonError::into_inner).progress
     }
 
-    /// Everything said so far is in the file.
+    /// Flushes all recorded lines to the file.
     pub(crate) fn flush(&self) -> Result<()> {
         let mut out = self.out.lock().unwrap_or_else(PoisonError::into_inner);
         Ok(out.file.flush()?)
     }
 
-    /// The clock is read under the lock, so that times never fall along the file.
+    /// Appends a line. The clock is read under the lock, so timestamps never decrease within the file.
     fn write(&self, line: Line) -> Result<()> {
         let mut out = self.out.lock().unwrap_or_else(PoisonError::into_inner);
         let line = Line { index: out.index, time: self.now(), ..line };

@@ -1,18 +1,16 @@
-//! `hours`: so many hours of faults of each family, in runs side by side, each with a seed of its own.
+//! The `hours` command, which accumulates a given number of hours of faults per family over many parallel runs.
 //!
-//! A run has at most twenty minutes of faults. A machine with processors enough carries several at a time: each has a sandbox of its own,
-//! and shares nothing with the others but processors, memory and the kernel.
+//! Each run has its own seed and sandbox, and at most twenty minutes of faults. Runs share only CPUs, memory and the
+//! kernel.
 //!
 //! ```text
-//!   goals: member=2 upgrade=1 ──> next part: family, seed, seconds ──> a run, N at a time ──> rows.jsonl, table.md
-//!                                       └── what has a row in the store is not run again ──────────┘
+//!   goals: member=2 upgrade=1 ──> next run: family, seed, seconds ──> N runs at a time ──> rows.jsonl, table.md
+//!                                       └── runs with a stored row are not repeated ───────────┘
 //! ```
 //!
-//! Invariants
-//! * Only the time of runs counts that were judged; one that ends unknown is made up for by another seed.
-//! * Of a run that was not valid everything is kept.
-//!
-//! Never here: a judgment over several runs.
+//! # Invariants
+//! * Only runs with a definite verdict count toward a goal. An unknown run is replaced by one with another seed.
+//! * All files of a run that was not valid are kept.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -28,36 +26,37 @@ use crate::generator::{self, Family, Workload};
 use crate::rows::{self, Row, RunOptions};
 use crate::verdict::Validity;
 
-/// Runs of a family in a row that may end without a verdict: more, and the machine cannot carry them.
+/// The number of consecutive runs without a verdict after which a family is abandoned, because the machine evidently
+/// cannot handle it.
 const FAILURES: usize = 3;
 
-/// What to run.
+/// The options of the `hours` command.
 pub(crate) struct Options {
     /// The executable under test.
     pub(crate) remuda: Option<PathBuf>,
-    /// Where rows, the table and runs that were not valid are stored.
+    /// The directory for the results, the table and the files of runs that were not valid.
     pub(crate) store: PathBuf,
-    /// The first run's seed, of each family.
+    /// The seed of each family's first run.
     pub(crate) seed: u64,
-    /// Runs at a time.
+    /// The number of concurrent runs.
     pub(crate) side_by_side: u64,
-    /// What is to be reached.
+    /// The fault time to accumulate for each family.
     pub(crate) goals: Vec<Goal>,
 }
 
-/// How long a family is to be tried, or several whose faults strike the same clusters.
+/// The amount of fault time to accumulate for a family, or for several families combined in the same runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Goal {
-    /// Their names, with commas between.
+    /// The family names, separated by commas.
     family: String,
-    /// Seconds of faults.
+    /// The fault time to accumulate, in seconds.
     seconds: u64,
 }
 
 impl FromStr for Goal {
     type Err = anyhow::Error;
 
-    /// `member=2`, `member,kill=0.5`.
+    /// Parses a goal such as `member=2` or `member,kill=0.5`, in hours.
     fn from_str(text: &str) -> Result<Self> {
         let (family, hours) = text.split_once('=').context("say for how many hours, as in member=2")?;
         let families = family.split(',').map(|name| Family::from_str(name, false)).collect::<Result<Vec<_>, _>>();
@@ -69,7 +68,7 @@ impl FromStr for Goal {
     }
 }
 
-/// One run.
+/// One run that counts toward a goal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Part {
     family: String,
@@ -78,23 +77,23 @@ struct Part {
 }
 
 impl Part {
-    /// The name of its folder.
+    /// Returns the name of the run's directory.
     fn name(&self) -> String {
         format!("{}-{}", self.family.replace(',', "+"), self.seed)
     }
 }
 
-/// What there is to do, and what came of what is done.
+/// The goals, along with the finished and in-progress runs.
 struct Plan {
     goals: Vec<Goal>,
     seed: u64,
     rows: Vec<Row>,
     under_way: Vec<Part>,
-    /// Runs without a verdict since the last one that had one.
+    /// The number of consecutive runs without a verdict, by family.
     failures: BTreeMap<String, usize>,
 }
 
-/// Runs what is missing, and shows all. Invalid: a run was, and is kept.
+/// Performs the missing runs and prints all results. The verdict is invalid if any run was invalid.
 pub(crate) fn run(options: &Options) -> Result<Validity> {
     let remuda = executable(options.remuda.clone())?;
     let upgrades = |goal: &Goal| goal.family.split(',').any(|name| name == generator::word(Family::Upgrade));
@@ -120,7 +119,7 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
     Ok(plan.verdict())
 }
 
-/// Has so many runs at a time until the plan has no more.
+/// Executes the plan's runs on `count` threads until none is left.
 fn side_by_side(
     plan: Plan,
     count: u64,
@@ -133,7 +132,7 @@ fn side_by_side(
             let Some(part) = lock(&plan).next_part() else { return Ok(()) };
             eprintln!("{}: {} s of faults", part.name(), part.faults_for);
             let folder = store.join(part.name());
-            // This thread must live as long as the run, which dies with whoever started it.
+            // This thread must outlive the run, because the parent-death signal is tied to the spawning thread.
             let row = run(&part, &folder)?;
             eprintln!("{}: {} in {:.0} s {}", part.name(), row.verdict(), row.seconds, row.because.join("; "));
             if row.validity == Some(Validity::Valid) {
@@ -149,7 +148,7 @@ fn side_by_side(
     };
     std::thread::scope(|scope| {
         let workers: Vec<_> = (0..count).map(|_| scope.spawn(work)).collect();
-        // All go on to their end, whatever becomes of one.
+        // Wait for all threads, even if one fails.
         let ends: Vec<Result<()>> = workers
             .into_iter()
             .map(|worker| worker.join().unwrap_or_else(|_| Err(anyhow!("a thread that watched a run has panicked"))))
@@ -169,7 +168,7 @@ impl Plan {
         Self { goals, seed, rows, under_way: Vec::new(), failures: BTreeMap::new() }
     }
 
-    /// Seconds of faults of a family that were judged.
+    /// Returns the seconds of fault time in a family's runs that reached a verdict.
     fn judged(&self, family: &str) -> u64 {
         let rows = self.rows.iter().filter(|row| row.family == family);
         rows.filter(|row| matches!(row.validity, Some(Validity::Valid | Validity::Invalid)))
@@ -177,13 +176,13 @@ impl Plan {
             .sum()
     }
 
-    /// Seconds that no run has had or is having.
+    /// Returns the seconds of a goal that no finished or in-progress run covers.
     fn left(&self, goal: &Goal) -> u64 {
         let under_way = self.under_way.iter().filter(|part| part.family == goal.family);
         goal.seconds.saturating_sub(self.judged(&goal.family) + under_way.map(|part| part.faults_for).sum::<u64>())
     }
 
-    /// The next run, of the goal that is furthest away; none where nothing is left that can be reached.
+    /// Plans the next run, for the goal with the most time left. Returns `None` if no reachable goal needs one.
     fn next_part(&mut self) -> Option<Part> {
         let given_up = |goal: &&Goal| self.failures.get(&goal.family).is_some_and(|failures| *failures >= FAILURES);
         let goals = self.goals.iter().filter(|goal| !given_up(goal));
@@ -201,7 +200,7 @@ impl Plan {
         Some(part)
     }
 
-    /// What came of a run.
+    /// Records the result of a run.
     fn take(&mut self, part: &Part, row: Row) {
         self.under_way.retain(|other| other != part);
         let failures = self.failures.entry(part.family.clone()).or_default();
@@ -210,7 +209,7 @@ impl Plan {
         self.rows.push(row);
     }
 
-    /// Of the whole: unknown as long as a goal is not reached.
+    /// Returns the overall verdict: invalid if any run was, otherwise unknown until every goal is reached.
     fn verdict(&self) -> Validity {
         let wanted = |row: &&Row| self.goals.iter().any(|goal| goal.family == row.family);
         if self.rows.iter().filter(wanted).any(|row| row.validity == Some(Validity::Invalid)) {
@@ -220,7 +219,7 @@ impl Plan {
         if reached { Validity::Valid } else { Validity::Unknown }
     }
 
-    /// All runs, and how far each goal is reached, for people.
+    /// Formats all runs and the progress toward each goal.
     fn table(&self) -> String {
         let mut text = rows::table(&self.rows);
         for goal in &self.goals {
@@ -266,7 +265,7 @@ mod tests {
         }
     }
 
-    /// What a run leaves, and its row.
+    /// Creates a fake run directory and returns the run's row.
     fn ended(part: &Part, folder: &Path, validity: Option<Validity>) -> Result<Row> {
         std::fs::create_dir_all(folder)?;
         std::fs::write(folder.join("history.jsonl"), "")?;
@@ -289,7 +288,7 @@ mod tests {
         let (now, most) = (AtomicUsize::new(0), AtomicUsize::new(0));
         let run = |part: &Part, folder: &Path| {
             most.fetch_max(now.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
-            // Until the others have begun as well, or never will.
+            // Wait for the other runs to start, with a timeout.
             for _ in 0..500 {
                 if most.load(Ordering::SeqCst) >= 3 {
                     break;
@@ -339,7 +338,7 @@ mod tests {
         assert_eq!(plan.next_part(), Some(part(6)));
         assert_eq!(plan.next_part(), Some(Part { faults_for: 720, ..part(8) }));
         assert_eq!(plan.next_part(), None);
-        // Broken off again, with neither at its end.
+        // Simulate another interruption before either run has finished.
         let again = Plan::new(&options, rows::read(&file).unwrap());
         let run = |part: &Part, folder: &Path| ended(part, folder, Some(Validity::Valid));
         let plan = side_by_side(again, 1, store.path(), run).unwrap();

@@ -1,9 +1,9 @@
-//! The two things that only the kernel can do and no safe interface offers: a TUN device, and cutting a filesystem's power.
+//! Wraps the two ioctls that have no safe interface: creating a TUN device and shutting down a file system.
 //!
-//! Invariants
-//! * Each request's argument has the size and the form that the kernel's header gives it.
+//! This is the only module of the crate that may use unsafe code.
 //!
-//! Never here: anything else that is unsafe; nowhere else in this crate is it allowed.
+//! # Invariants
+//! * Each ioctl's argument has the size and layout that the kernel's header defines.
 #![allow(unsafe_code, reason = "ioctl has no safe form for these two requests")]
 
 use std::fs::{File, OpenOptions};
@@ -12,18 +12,18 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use rustix::ioctl::{Opcode, Setter, ioctl};
 
-/// `TUNSETIFF` of linux/if_tun.h: `_IOW('T', 202, int)`.
+/// `TUNSETIFF` from linux/if_tun.h: `_IOW('T', 202, int)`.
 const TUN_SET_INTERFACE: Opcode = 0x4004_54ca;
-/// `IFF_TUN | IFF_NO_PI`: packets as they are, without a header in front.
+/// `IFF_TUN | IFF_NO_PI`, which selects raw IP packets without an extra header.
 const TUN_PACKETS: u16 = 0x0001 | 0x1000;
-/// `EXT4_IOC_SHUTDOWN` of fs/ext4/ext4.h: `_IOR('X', 125, __u32)`.
+/// `EXT4_IOC_SHUTDOWN` from fs/ext4/ext4.h: `_IOR('X', 125, __u32)`.
 const EXT4_SHUTDOWN: Opcode = 0x8004_587d;
-/// `EXT4_GOING_FLAGS_NOLOGFLUSH`: what is not on the disk yet never will be, the journal included.
+/// `EXT4_GOING_FLAGS_NOLOGFLUSH`, which discards all unwritten data, including the journal's.
 const WITHOUT_FLUSH: u32 = 2;
-/// Bytes of an interface's name with its closing zero.
+/// The size of an interface name, including its terminating NUL.
 const NAME: usize = 16;
 
-/// `struct ifreq`, 40 bytes: a name, then a union of which the flags are used.
+/// The kernel's 40-byte `struct ifreq`: a name followed by a union, of which only the flags are used.
 #[repr(C)]
 struct InterfaceRequest {
     name: [u8; NAME],
@@ -31,7 +31,7 @@ struct InterfaceRequest {
     rest: [u8; 22],
 }
 
-/// A new TUN device with this name, in the network namespace of this thread. It is gone when the file is closed.
+/// Creates a TUN device in the current thread's network namespace. The device is removed when the file is closed.
 pub(crate) fn open_tun(name: &str) -> Result<File> {
     ensure!(name.len() < NAME, "{name} is too long for an interface");
     let tun = OpenOptions::new().read(true).write(true).open("/dev/net/tun").context("cannot open /dev/net/tun")?;
@@ -43,7 +43,7 @@ pub(crate) fn open_tun(name: &str) -> Result<File> {
     Ok(tun)
 }
 
-/// Stops the ext4 filesystem mounted at `mount` at once, as if its power were cut: nothing more reaches the disk.
+/// Shuts down the ext4 file system at `mount` without flushing, as in a power cut.
 pub(crate) fn cut_power(mount: &Path) -> Result<()> {
     let root = File::open(mount).with_context(|| format!("cannot open {}", mount.display()))?;
     // SAFETY: EXT4_IOC_SHUTDOWN reads one __u32 and keeps no pointer to it.

@@ -1,19 +1,17 @@
-//! Lies: changes to a good history that make it a bad one.
+//! Mutations that turn a valid history into an invalid one, used to test the checkers.
 //!
-//! Each changes one answer or one event so that the whole can no longer be true, and says whether it found a place to do
-//! so. A judge that accepts a lie is broken.
-//!
-//! Never here: changes that may be true, such as dropping a call.
+//! Each mutation changes one response or event so that the history becomes impossible. A checker that accepts the
+//! result has a bug.
 
 use remuda_tests::guarantees::history::{Answer, Call, Condition, Effect};
 
 use crate::seed::Stream;
 use crate::synthetic::SyntheticHistory;
 
-/// A way to lie.
+/// A mutation of a history. It returns `false` if the history has nothing to apply it to.
 pub(crate) type Lie = fn(&mut SyntheticHistory, &mut Stream) -> bool;
 
-/// All ways, by name.
+/// All mutations, with their descriptions.
 pub(crate) const ALL: [(&str, Lie); 17] = [
     ("a grant names another worker", other_worker),
     ("a grant names another epoch", other_epoch),
@@ -34,7 +32,7 @@ pub(crate) const ALL: [(&str, Lie); 17] = [
     ("an answer comes before its time", before_its_time),
 ];
 
-/// A place among those that fit.
+/// Returns the index of a random element that matches `predicate`.
 fn find<T>(from: &[T], stream: &mut Stream, fits: impl Fn(&T) -> bool) -> Option<usize> {
     let places: Vec<usize> = (0..from.len()).filter(|place| fits(&from[*place])).collect();
     (!places.is_empty()).then(|| *stream.pick(&places))
@@ -100,7 +98,7 @@ fn live_refused(made: &mut SyntheticHistory, stream: &mut Stream) -> bool {
     true
 }
 
-/// A read is answered at the revision before the last change that had been answered when it was sent.
+/// Moves a read to a revision older than one that was already acknowledged when the read was sent.
 fn read_past(made: &mut SyntheticHistory, stream: &mut Stream) -> bool {
     let heard_before = |invoked: u64| {
         let heard = made.ops.iter().filter(|op| op.returned_at.is_some_and(|at| at < invoked));
@@ -149,7 +147,7 @@ fn denied_granted(made: &mut SyntheticHistory, stream: &mut Stream) -> bool {
     true
 }
 
-/// What hears at this revision who asks again and too late.
+/// Returns the refusal that a retried acquire gets at `revision` if its lease has already ended.
 fn lease_ended(revision: u64) -> Answer {
     Answer::Refused { revision: Some(revision), reason: "LEASE_ENDED".into(), superseded_by: None }
 }
@@ -193,7 +191,7 @@ fn newer_than_newest(made: &mut SyntheticHistory, stream: &mut Stream) -> bool {
     true
 }
 
-/// A write's revision had been passed by answers that were heard before it was sent.
+/// Delays a write's invocation until after responses with higher revisions were received.
 fn before_its_time(made: &mut SyntheticHistory, stream: &mut Stream) -> bool {
     let last = made.ops.iter().filter_map(|op| op.returned_at).max().unwrap_or(0);
     let first_half = |op: &remuda_tests::guarantees::history::Op| {
@@ -239,7 +237,7 @@ mod tests {
             };
             let ended = made.ops.iter().enumerate().find_map(|(place, op)| Some((place, end_of(op)?)));
             let (place, end) = ended.expect("a lease ends");
-            // Nobody is told of the end before it is there.
+            // Delay the response, because a client cannot learn of the lease's end before it happens.
             let last = made.ops.iter().filter_map(|op| op.returned_at).max().unwrap_or(0);
             (made.ops[place].answer, made.ops[place].returned_at) = (lease_ended(end), Some(last + 1));
             let found = witness::judge(&Trial::new(&made.events, &made.ops, &[]));

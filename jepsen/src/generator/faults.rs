@@ -1,195 +1,194 @@
-//! The faults by name: what each does, which family it belongs to, how long it lasts, and what it needs.
-//!
-//! Never here: doing any of it, see the nemesis.
+//! The catalog of faults, with each one's family, duration and requirements. The nemesis implements them.
 
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-/// A fault by what it does; who it meets is found when it happens.
+/// A kind of fault. Its target is chosen when it is injected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Fault {
-    /// Kill -9 of the leader, and a start anew.
+    /// Kill the leader with SIGKILL and restart it.
     KillLeader,
-    /// Kill -9 of a follower, and a start anew.
+    /// Kill a follower with SIGKILL and restart it.
     KillFollower,
-    /// Kill -9 of the leader and of so many others that no majority is left.
+    /// Kill the leader and enough followers to lose the majority.
     KillMajority,
-    /// Kill -9 of a leader that was cut off and still takes itself for one, while another leads.
+    /// Isolate the leader, then kill it while it still believes that it leads.
     KillOldLeader,
-    /// The leader stands still for a heartbeat or two: nothing may come of it.
+    /// Suspend the leader for a heartbeat or two, which must have no consequences.
     PauseBrief,
-    /// The leader stands still for longer than an election.
+    /// Suspend the leader for longer than an election takes.
     PauseLeader,
-    /// The leader stands still for longer than a lease.
+    /// Suspend the leader for longer than a lease lasts.
     PauseLong,
-    /// All replicas stand still for longer than a lease: none may end meanwhile.
+    /// Suspend all replicas for longer than a lease lasts; no lease may expire meanwhile.
     PauseAll,
-    /// The leader hears no other replica and none hears it; clients reach all.
+    /// Cut the leader off from the other replicas, but not from clients.
     IsolateLeader,
-    /// The leader is heard, and hears no other replica.
+    /// Drop all packets from other replicas to the leader.
     DeafLeader,
-    /// The leader hears, and is not heard by others.
+    /// Drop all packets from the leader to other replicas.
     MuteLeader,
-    /// Clients reach only a minority.
+    /// Let clients reach only a minority of the replicas.
     PartClients,
-    /// Two halves that hear nothing of each other.
+    /// Partition the replicas into two halves.
     Halves,
-    /// Two halves, and one replica that both hear.
+    /// Partition the replicas into two halves, with one replica connected to both.
     Bridge,
-    /// Each replica hears a majority, and no two the same.
+    /// Partition the replicas so that each one sees a different majority.
     Ring,
-    /// Each replica that says that it leads is cut off, the leader and then its successor.
+    /// Isolate the leader, and then its successor.
     Primaries,
-    /// Replicas are cut off one by one, and come back one by one in another order.
+    /// Isolate replicas one by one, and reconnect them in a different order.
     Clog,
-    /// All packets between replicas are late, some are lost, some come twice.
+    /// Delay, drop and duplicate packets between replicas.
     BadLinks,
-    /// Packets between replicas overtake each other.
+    /// Reorder packets between replicas.
     Reorder,
-    /// Links between replicas carry little, and hold back the rest.
+    /// Limit the bandwidth between replicas.
     NarrowLinks,
-    /// The leader's wall clock is an hour ahead, and then not any more.
+    /// Set the leader's wall clock an hour ahead, then reset it.
     ClockJump,
-    /// The leader's wall clock is now an hour ahead, now an hour behind.
+    /// Alternate the leader's wall clock between an hour ahead and an hour behind.
     ClockStrobe,
-    /// The leader's wall clock goes twenty times too fast.
+    /// Run the leader's wall clock twenty times too fast.
     ClockDrift,
-    /// One replica's power is cut.
+    /// Cut the power of one replica.
     PowerOne,
-    /// The leader's power is cut, and that of so many others that no majority is left.
+    /// Cut the power of the leader and enough followers to lose the majority.
     PowerMajority,
-    /// Every replica's power is cut at once.
+    /// Cut the power of all replicas at once.
     PowerAll,
-    /// The leader's disk is full.
+    /// Fill the leader's disk.
     DiskFull,
-    /// The leader's disk refuses every write, and the process lives on.
+    /// Make every write to the leader's disk fail while its process keeps running.
     DiskDead,
-    /// The leader's disk neither takes nor refuses a write.
+    /// Make every write to the leader's disk block.
     DiskFrozen,
-    /// The leader's disk takes little in a second.
+    /// Throttle writes to the leader's disk.
     DiskSlow,
-    /// Each sync of the leader's log takes long.
+    /// Delay every sync of the leader's log.
     SlowSync,
-    /// A bit of a replica's log is another.
+    /// Flip a bit in a replica's log.
     FlipLog,
-    /// A bit of a replica's state is another.
+    /// Flip a bit in a replica's state.
     FlipState,
-    /// A bit of a replica's snapshot is another.
+    /// Flip a bit in a replica's snapshot.
     FlipSnapshot,
-    /// The end of a file of a replica's log is gone.
+    /// Truncate a file of a replica's log.
     CutLog,
-    /// The end of a file of a replica's state is gone.
+    /// Truncate a file of a replica's state.
     CutState,
-    /// The end of a file of a replica's snapshot is gone.
+    /// Truncate a file of a replica's snapshot.
     CutSnapshot,
-    /// A part of a replica's log is what it was before.
+    /// Revert part of a replica's log to an earlier version.
     OldLog,
-    /// A part of a replica's state is what it was before.
+    /// Revert part of a replica's state to an earlier version.
     OldState,
-    /// An agent is killed, and started anew.
+    /// Kill an agent and restart it.
     KillAgent,
-    /// An agent is killed while it cleans a worker, and started anew.
+    /// Kill an agent while it is cleaning a worker, and restart it.
     KillCleaning,
-    /// An agent stands still until it is given up, and goes on.
+    /// Suspend an agent until the cluster gives up on it, then resume it.
     ZombieAgent,
-    /// Every health check says that its worker is sick.
+    /// Make every health check fail.
     ChecksLie,
-    /// No health check ends.
+    /// Make every health check hang.
     ChecksHang,
-    /// Health checks say now this, now that.
+    /// Make health checks pass and fail at random.
     ChecksFlap,
-    /// Leadership is handed over.
+    /// Transfer leadership to another replica.
     Transfer,
-    /// Operators drain workers, one after the other, and take it back.
+    /// Drain workers one after another, then undo the drains.
     DrainStorm,
-    /// Operators put workers into maintenance, one after the other, and take it back.
+    /// Put workers into maintenance one after another, then resume them.
     MaintenanceStorm,
-    /// A replica comes back after the log that it lacks is gone, and needs a snapshot.
+    /// Stop a replica until the entries that it missed are purged, so that it needs a snapshot.
     FallBehind,
-    /// The leader dies with an agent's report in its hands that is not in the log yet.
+    /// Crash the leader after it receives an agent's report but before it commits it.
     KillBetween,
-    /// The leader dies at one of the steps by which an entry comes into the log and into the state.
+    /// Crash the leader at one of the steps of appending and applying a log entry.
     KillWriting,
-    /// A replica comes back with an empty disk: another one must vote in its place.
+    /// Restart a replica with an empty disk, so that it must rejoin under a new id.
     Wipe,
-    /// A replica's disk is put back from an image that lacks what it has acknowledged since.
+    /// Roll a replica's disk back to an image that lacks acknowledged writes.
     OldDisk,
-    /// Another machine takes the place of a follower that is well, and gives it back.
+    /// Replace a healthy follower with another machine, then swap back.
     ReplaceFollower,
-    /// Another machine takes the place of the leader, and gives it back.
+    /// Replace the leader with another machine, then swap back.
     ReplaceLeader,
-    /// Two replicas are added and removed again.
+    /// Add two replicas, then remove them.
     Resize,
-    /// Two operators add and remove replicas at the same time.
+    /// Have two operators add and remove replicas concurrently.
     TwoOperators,
-    /// A replica moves to another address, and back.
+    /// Move a replica to another address and back.
     MoveOne,
-    /// All replicas move at once, and back.
+    /// Move all replicas to other addresses at once, and back.
     MoveAll,
-    /// A replica that was removed while it was off comes back with its disk.
+    /// Remove a stopped replica from the cluster, then restart it with its old disk.
     ReturnRemoved,
-    /// The leader dies while a replica is added: before, between or after the two entries of the change.
+    /// Crash the leader before, between or after the two log entries that add a replica.
     KillChanging,
-    /// A replica gets the other release's executable.
+    /// Restart one replica with the other release.
     SwapReplica,
-    /// An agent gets the other release's executable.
+    /// Restart one agent with the other release.
     SwapAgent,
-    /// All replicas get the other release's executable, one after the other.
+    /// Restart all replicas with the other release, one at a time.
     Roll,
-    /// Every replica gets the release under test, and an operator raises the level.
+    /// Move every replica to the release under test and raise the feature level.
     FinishUpgrade,
-    /// All disks are destroyed, and a backup is restored.
+    /// Destroy all disks and restore a backup.
     Restore,
-    /// The same, and some seconds later once more, from the same backup.
+    /// Destroy all disks and restore a backup twice, a few seconds apart.
     RestoreAgain,
-    /// All disks but one are destroyed, and its replica goes on alone until others are added.
+    /// Destroy all disks but one, recover the cluster from it and add the other replicas.
     Recover,
-    /// A follower hears no other replica and none hears it; clients reach all.
+    /// Cut a follower off from the other replicas, but not from clients.
     IsolateFollower,
-    /// A follower stands still, and then answers by what it knew.
+    /// Suspend a follower, so that it has stale state when it resumes.
     PauseFollower,
 }
 
-/// Faults that are tried together.
+/// A group of related faults that can be selected together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Family {
-    /// Processes of replicas that die.
+    /// Killed replica processes.
     Kill,
-    /// Processes of replicas that stand still.
+    /// Suspended replica processes.
     Pause,
-    /// Links that carry nothing.
+    /// Network partitions.
     Partition,
-    /// Links that carry badly.
+    /// Delayed, lost, duplicated and reordered packets.
     Packets,
-    /// Wall clocks.
+    /// Wall clocks that jump or drift.
     Clock,
-    /// Power that is cut.
+    /// Power cuts, which lose unsynced data.
     Power,
-    /// Disks that are full, dead, hung or slow.
+    /// Full, failing, frozen and slow disks.
     Disk,
-    /// Files that are not what was written.
+    /// Corrupted files.
     Damage,
-    /// Agents, and what they say of health.
+    /// Failing agents and health checks.
     Agent,
-    /// What operators may do at any time.
+    /// Routine operator actions.
     Operator,
-    /// Deaths at one certain line; they need a debug build.
+    /// Crashes at specific points in the code; requires a debug build.
     Failpoint,
-    /// Replicas that miss more than the log can give back.
+    /// Replicas that fall so far behind that they need a snapshot.
     Loss,
-    /// Members that are lost, replaced, added, removed and moved.
+    /// Replicas that are wiped, replaced, added, removed or moved.
     Member,
-    /// Two releases beside each other.
+    /// Clusters that run two releases at once.
     Upgrade,
-    /// Clusters of which nothing is left but a backup, or one disk.
+    /// Clusters that are rebuilt from a backup or a single disk.
     Restore,
-    /// Accounts that are removed while some replica cannot hear of it.
+    /// Accounts that are removed while some replica cannot learn of it.
     Access,
 }
 
-/// Every fault with its family and how long it lasts at most, in milliseconds; zero: until it has had its effect.
+/// The family and maximum duration in milliseconds of each fault. Zero means that the fault lasts until it has taken
+/// effect.
 const ALL: [(Fault, Family, u64); 68] = [
     (Fault::KillLeader, Family::Kill, 500),
     (Fault::KillFollower, Family::Kill, 1_000),
@@ -261,11 +260,11 @@ const ALL: [(Fault, Family, u64); 68] = [
     (Fault::PauseFollower, Family::Access, 2_000),
 ];
 
-/// Deaths at a line of the code, by the same rule.
+/// The family and maximum duration of the failpoint faults, in the same format as the table above.
 const AT_A_LINE: [(Fault, Family, u64); 2] =
     [(Fault::KillBetween, Family::Failpoint, 0), (Fault::KillWriting, Family::Failpoint, 0)];
 
-/// The faults of every run, a quick one's too. Their order is a part of what a seed means.
+/// The faults of a quick run. Changing their order would change the schedule that each seed produces.
 pub(crate) const QUICK: [Fault; 12] = [
     Fault::KillLeader,
     Fault::KillFollower,
@@ -282,7 +281,7 @@ pub(crate) const QUICK: [Fault; 12] = [
 ];
 
 impl Fault {
-    /// Its name in a history.
+    /// Returns the fault's name in histories and on the command line.
     pub(crate) fn name(self) -> String {
         super::word(self)
     }
@@ -292,25 +291,26 @@ impl Fault {
         *rows.clone().find(|(fault, ..)| *fault == self).expect("a test looks for every fault")
     }
 
-    /// What it is tried together with.
+    /// Returns the family that the fault belongs to.
     pub(crate) fn family(self) -> Family {
         self.row().1
     }
 
-    /// Whether runs of this family have it. To that of accounts belong others' faults too, by which a replica is behind, or
-    /// takes itself for the leader.
+    /// Returns `true` if runs of `family` include this fault. The `access` family also borrows faults that leave a
+    /// replica stale or falsely leading.
     pub(crate) fn is_of(self, family: Family) -> bool {
         let borrowed = matches!(self, Self::IsolateLeader | Self::PauseLeader | Self::BadLinks | Self::ClockStrobe);
         self.family() == family || (family == Family::Access && borrowed)
     }
 
-    /// How long it lasts at most, in milliseconds.
+    /// Returns the fault's maximum duration, in milliseconds.
     pub(crate) fn longest(self) -> u64 {
         self.row().2
     }
 
-    /// What it usually takes beyond that, in milliseconds, where it ends only with its effect, or its traces are long to remove.
-    /// A run is filled with that in mind; else one of `fall-behind` alone would take six times as long as it was asked to.
+    /// Returns the typical extra time that the fault needs to take effect or be cleaned up, in milliseconds.
+    ///
+    /// The schedule accounts for this. Otherwise a run of only `fall-behind` would take six times as long as requested.
     pub(crate) fn beyond(self) -> u64 {
         match self {
             Self::FallBehind => 20_000,
@@ -328,38 +328,40 @@ impl Fault {
         }
     }
 
-    /// It acts at a line of the code, where only a debug build can be stopped.
+    /// Returns `true` if the fault needs failpoints, which only a debug build has.
     pub(crate) fn needs_failpoints(self) -> bool {
         self.family() == Family::Failpoint || self == Self::SlowSync
     }
 
-    /// The least number of replicas for which it means something: of three, each hears the two others or is alone.
+    /// Returns the smallest cluster for which the fault is meaningful. A ring of three replicas is fully connected.
     pub(crate) fn least_replicas(self) -> u64 {
         if self == Self::Ring { 5 } else { 3 }
     }
 
-    /// It may cost a replica for good.
+    /// Returns `true` if the fault may permanently disable a replica.
     pub(crate) fn costs_a_replica(self) -> bool {
         self.family() == Family::Damage
     }
 
-    /// Only runs that name it or its family have it. It takes as long as many others together, or its run begins in another way.
+    /// Returns `true` if the fault runs only when it or its family is selected explicitly, because it is very slow or
+    /// needs a special setup.
     pub(crate) fn must_be_named(self) -> bool {
         let apart = matches!(self.family(), Family::Member | Family::Upgrade | Family::Restore | Family::Access);
         apart && self != Self::Wipe
     }
 
-    /// Replicas are added, removed or moved, for which there must be further machines and addresses.
+    /// Returns `true` if the fault adds, removes or moves replicas, which requires spare machines and addresses.
     pub(crate) fn changes_members(self) -> bool {
         self.family() == Family::Member && self != Self::Wipe
     }
 
-    /// Nothing leads back from it.
+    /// Returns `true` if the fault is irreversible and must therefore come last.
     pub(crate) fn is_last(self) -> bool {
         self == Self::FinishUpgrade
     }
 
-    /// An operator does it in the way that the manual shows, at a time of their choice: no patient client's call may fail.
+    /// Returns `true` if the fault is planned maintenance done as the manual describes, during which no call of a
+    /// retrying client may fail.
     pub(crate) fn is_planned(self) -> bool {
         matches!(
             self,
@@ -376,7 +378,7 @@ impl Fault {
         )
     }
 
-    /// Another leader follows it for certain.
+    /// Returns `true` if the fault always causes a leader change.
     pub(crate) fn deposes(self) -> bool {
         matches!(
             self,

@@ -1,6 +1,4 @@
-//! What clients will want: workloads, the roles in them, and each role's next wish.
-//!
-//! Never here: calls.
+//! Defines the workloads, the client roles in each, and how each role picks its next action.
 
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
@@ -8,78 +6,82 @@ use serde::{Deserialize, Serialize};
 use crate::scenario::Scenario;
 use crate::seed::Stream;
 
-/// What clients are mostly there for.
+/// The mix of clients in a run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Workload {
-    /// A little of everything.
+    /// A mix of the other workloads.
     #[default]
     Mixed,
-    /// Acquire, renew, return, read.
+    /// Clients acquire, renew, return and read.
     Lease,
-    /// More clients than workers: an empty pool, and queues before it.
+    /// More clients than workers, so that the pool is empty and acquires queue.
     Pool,
-    /// Clients that die in the middle of a call; the same request then goes to another replica.
+    /// Clients that crash mid-call and resend the same request to another replica.
     Retry,
-    /// Whole returns, which are followed until the worker is on offer again.
+    /// Clients that follow each return until the worker is clean.
     Cycle,
-    /// Watchers that break off and begin again, here and there, also far back.
+    /// Watchers that disconnect and resume at other replicas, sometimes from far back.
     Watch,
-    /// Operators that cordon, drain and maintain while others work.
+    /// Operators that cordon, drain and maintain workers while other clients use them.
     Drain,
-    /// Reads that may be stale, at every replica.
+    /// Stale reads at every replica.
     FollowerRead,
-    /// Beside the others, teams in a pool with `share_by`, a limit and `make_way`.
+    /// Adds teams that compete in a pool with `share_by`, a limit and `make_way`.
     Share,
 }
 
-/// What a client is there for.
+/// The behavior of one simulated client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// It speaks to any replica, and stays with a call until it knows what became of it.
+    /// Calls any replica, and retries until it knows the outcome.
     Patient,
-    /// The same at one replica only, and it sends each request once: it takes that replica at its word.
+    /// Calls only the given replica, sends each request once and trusts the response.
     Hasty(u64),
-    /// It asks one replica, again and again, and soon gives up: a replica that is cut off must not answer it.
+    /// Reads repeatedly from the given replica with a short timeout. The reads must fail while that replica is
+    /// partitioned.
     Asker(u64),
-    /// It wants a worker more often than there is one, and soon gives it back.
+    /// Acquires workers more often than they are free, and returns them quickly.
     Crowd,
-    /// It gives up in the middle of a call, and sends the same request to another replica.
+    /// Abandons calls midway and resends the same request to another replica.
     Repeater,
-    /// Patient; after a return it looks at the worker until that is over.
+    /// Retries its calls, and polls each worker that it returns until the cleaning ends.
     Follower,
-    /// It asks one replica for what it has, however old, but never older than what it has read before.
+    /// Makes stale reads at the given replica, which must never be older than its previous read.
     Reader(u64),
-    /// It takes workers out of the offer and puts them back: those whose place, divided by [`OPERATORS`], leaves this.
+    /// Takes workers out of service and restores them. It handles the workers whose index modulo [`OPERATORS`] is the
+    /// given number.
     Operator(u64),
-    /// It holds a worker for long, and the library renews its lease, whatever becomes of the cluster.
+    /// Holds a worker for a long time while the client library renews the lease.
     Keeper,
-    /// It holds a worker for several times to live, and renews its lease.
+    /// Holds a worker for several TTLs and renews the lease itself.
     Holder,
-    /// It lists workers, page by page.
+    /// Lists workers page by page.
     Lister,
-    /// It cancels its acquires.
+    /// Cancels its own acquires.
     Quitter,
-    /// It is an agent, whose reports come late.
+    /// Acts as an agent that sends stale reports.
     Puppet,
-    /// It has an account of its own, which is removed while it is at work.
+    /// Calls under its own account, which is removed in the meantime.
     Guest,
-    /// It is the agent of the shared pool.
+    /// Acts as the agent of the shared pool.
     Tender,
-    /// It runs jobs of this team there.
+    /// Runs the given team's jobs in the shared pool.
     Sharer(usize),
     /// The client runs this health scenario.
     Scenario(Scenario),
 }
 
-/// Operators at most. Each has workers of its own, so that none undoes what another has just done.
+/// The maximum number of operator clients. Each has its own workers, so that they do not undo each other's actions.
 pub(crate) const OPERATORS: u64 = 4;
 
-/// Hasty clients of each replica: a replica that is cut off has some of their requests in its hands by then.
+/// The number of send-once clients per replica, enough that a replica has requests in flight when it is partitioned.
 const HASTY: usize = 3;
 
-/// The roles of so many clients: for each replica an asker and some hasty ones, the others by the workload. A quick run has
-/// patient ones only.
+/// Assigns roles to `clients` clients.
+///
+/// Each replica gets one reader and several send-once clients, and the workload determines the rest. In a quick run,
+/// the rest are ordinary retrying clients.
 pub(crate) fn roles(workload: Workload, quick: bool, clients: u64, replicas: u64) -> Vec<Role> {
     let askers = (1..=replicas).map(Role::Asker);
     let hasty = std::iter::repeat_n(1..=replicas, HASTY).flatten().map(Role::Hasty);
@@ -87,10 +89,10 @@ pub(crate) fn roles(workload: Workload, quick: bool, clients: u64, replicas: u64
     askers.chain(hasty).chain(others).take(usize::try_from(clients).unwrap_or(0)).collect()
 }
 
-/// Those who are there in every run beside the clients: for what few calls show, and no workload is about.
+/// Returns the roles that are added to every workload, to cover calls that no workload exercises.
 pub(crate) fn standing(quick: bool) -> Vec<Role> {
     let mut roles = vec![Role::Holder, Role::Holder, Role::Holder, Role::Lister, Role::Puppet, Role::Quitter];
-    // Other runs have operators where their workload has them.
+    // Other runs have operators only if their workload includes them.
     roles.extend(quick.then_some(Role::Operator(0)));
     roles
 }
@@ -116,48 +118,48 @@ fn role(workload: Workload, place: u64, replicas: u64) -> Role {
     }
 }
 
-/// What a client wants next.
+/// The next thing that a client does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Wish {
-    /// A worker now, or none.
+    /// Acquire a worker without waiting.
     Acquire,
-    /// A worker, and to wait for it for so many milliseconds.
+    /// Acquire a worker, waiting up to this many milliseconds.
     Wait(u64),
-    /// More time for the lease that it holds.
+    /// Renew the current lease.
     Renew,
-    /// To return what it holds.
+    /// Return the current worker.
     Return,
-    /// More time for a lease that it knows to have ended.
+    /// Try to renew a lease that has ended.
     RenewStale,
-    /// To return what it has returned before.
+    /// Try to return a lease that has ended.
     ReturnStale,
-    /// To see some worker.
+    /// Read a random worker.
     Read,
-    /// To leave what it holds to its end, as a holder does that dies.
+    /// Abandon the current lease and let it expire, as a crashed holder would.
     Forget,
-    /// To take a worker out of the offer, and to put it back.
+    /// Take a worker out of service, then restore it.
     Operate,
-    /// To hold a worker for a long time.
+    /// Hold a worker for a long time, with renewals by the library.
     Keep,
-    /// To hold one for several times to live.
+    /// Hold a worker for several TTLs, renewing it explicitly.
     Hold,
-    /// To see all workers.
+    /// List all workers.
     List,
-    /// To wait for a worker, and to cancel that.
+    /// Start an acquire, then cancel it.
     Quit,
-    /// To clean a worker, and to report it in every wrong way first.
+    /// Clean a worker as the fake agent, sending stale reports first.
     Play,
-    /// To call under an account until that is removed, and some time longer.
+    /// Make calls under a guest account, both before and after its removal.
     Visit,
-    /// To clean the workers of the shared pool.
+    /// Clean the workers of the shared pool.
     Tend,
-    /// To run a job of this team there.
+    /// Run a job of the given team in the shared pool.
     Share(usize),
-    /// To run one round of this health scenario.
+    /// Run one round of the given health scenario.
     Scenario(Scenario),
 }
 
-/// What a client that holds a worker wants next; `had`: it remembers an ended lease.
+/// Picks a client's next action at random, depending on whether it holds a lease and whether it remembers an ended one.
 pub(crate) fn wish(stream: &mut Stream, role: Role, holds: bool, had: bool) -> Wish {
     let stale = u32::from(had) * 30;
     match (role, holds) {
@@ -185,7 +187,7 @@ pub(crate) fn wish(stream: &mut Stream, role: Role, holds: bool, had: bool) -> W
             (100, Wish::Read),
             (stale, Wish::RenewStale),
             (stale, Wish::ReturnStale),
-            // One lease of some hundred: its worker is kept from the others until the lease runs out.
+            // Abandon only one lease in several hundred, because it blocks its worker until it expires.
             (1, Wish::Forget),
         ]),
         (_, false) => *stream.weighted(&[

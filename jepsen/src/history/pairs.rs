@@ -1,9 +1,7 @@
-//! Between a call with its answer, as the judges have it, and two lines of a history.
+//! Converts between the checkers' `Op` type and the pair of history lines that records a call.
 //!
-//! Invariants
-//! * `ops(lines of calls) == calls`: nothing that a judge reads is lost on the way through the file.
-//!
-//! Never here: files.
+//! # Invariants
+//! * The conversion is lossless: `ops(lines of calls) == calls`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::{Kind, Line, Process, RequestInfo};
 
-/// A line that says nothing but who, what and how.
+/// Creates a line with only its process, type and operation name set.
 pub(super) fn blank(process: Process, kind: Kind, f: &str) -> Line {
     Line {
         index: 0,
@@ -33,7 +31,7 @@ pub(super) fn blank(process: Process, kind: Kind, f: &str) -> Line {
     }
 }
 
-/// A call's name, as a history has it.
+/// Returns a call's operation name in the history.
 pub(crate) fn name(call: &Call) -> &'static str {
     match call {
         Call::Acquire { .. } => "acquire",
@@ -47,9 +45,9 @@ pub(crate) fn name(call: &Call) -> &'static str {
     }
 }
 
-/// The line that begins a call.
+/// Builds the line that starts a call.
 pub(super) fn invocation(process: Process, call: &Call, asked: &RequestInfo) -> Line {
-    // The judges' types are tagged by their variant; its fields are the value.
+    // `Call` serializes as an externally tagged enum. Keep only the variant's fields.
     let value = serde_json::to_value(call).expect("a call is plain data");
     let value = value.as_object().and_then(|tagged| tagged.values().next().cloned()).unwrap_or(Value::Null);
     Line {
@@ -61,7 +59,7 @@ pub(super) fn invocation(process: Process, call: &Call, asked: &RequestInfo) -> 
     }
 }
 
-/// The line that ends a call.
+/// Builds the line that ends a call.
 pub(super) fn completion(process: Process, call: &Call, node: u64, answer: &Answer) -> Line {
     let line = |kind| Line { node: (node > 0).then_some(node), ..blank(process, kind, name(call)) };
     match answer {
@@ -81,7 +79,7 @@ pub(super) fn completion(process: Process, call: &Call, node: u64, answer: &Answ
     }
 }
 
-/// The variant's tag for a call's name.
+/// Returns the name of the `Call` variant for an operation name.
 fn tag(f: &str) -> Option<&'static str> {
     Some(match f {
         "acquire" => "Acquire",
@@ -96,7 +94,7 @@ fn tag(f: &str) -> Option<&'static str> {
     })
 }
 
-/// The calls of a history. One that never ended is unknown.
+/// Pairs up a history's lines into calls. A call without a completion has an unknown outcome.
 pub(crate) fn ops(lines: &[Line]) -> Result<Vec<Op>> {
     let mut open: BTreeMap<u64, Op> = BTreeMap::new();
     let mut gone: BTreeSet<u64> = BTreeSet::new();
