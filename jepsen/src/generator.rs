@@ -38,19 +38,19 @@ pub(crate) fn kinds(
     let mut kinds = Vec::new();
     for fault in Fault::value_variants().iter().filter(wanted) {
         match lacks(*fault) {
-            Some(why) => eprintln!("{} is left out: {why}", fault.name()),
+            Some(why) => eprintln!("skipping the fault {}: {why}", fault.name()),
             None => kinds.push(*fault),
         }
     }
-    ensure!(!kinds.is_empty(), "none of these faults can be done here");
+    ensure!(!kinds.is_empty(), "none of the selected faults is supported on this machine or by this build");
     let has = |family: Family| kinds.iter().any(|fault| fault.family() == family);
     let alone = kinds.iter().all(|fault| fault.family() == Family::Restore);
-    ensure!(!has(Family::Restore) || alone, "a cluster that is restored can be judged only without other faults");
-    ensure!(!has(Family::Upgrade) || !has(Family::Member), "members can change only once an upgrade is finished");
-    ensure!(!families.contains(&Family::Access) || has(Family::Access), "accounts cannot be tried here");
+    ensure!(!has(Family::Restore) || alone, "the restore family cannot be combined with other faults");
+    ensure!(!has(Family::Upgrade) || !has(Family::Member), "the member and upgrade families cannot be combined, because members can change only after an upgrade is finished");
+    ensure!(!families.contains(&Family::Access) || has(Family::Access), "the access family is not supported on this machine or by this build");
     // The nemesis runs these faults' commands without an account, and earlier releases do not support accounts.
     let changes = kinds.iter().any(|fault| fault.must_be_named() && fault.family() != Family::Access);
-    ensure!(!has(Family::Access) || !changes, "accounts are tried only while members and releases stay the same");
+    ensure!(!has(Family::Access) || !changes, "the access family cannot be combined with membership changes, upgrades or restores");
     Ok(kinds)
 }
 

@@ -58,12 +58,12 @@ impl FromStr for Goal {
 
     /// Parses a goal such as `member=2` or `member,kill=0.5`, in hours.
     fn from_str(text: &str) -> Result<Self> {
-        let (family, hours) = text.split_once('=').context("say for how many hours, as in member=2")?;
+        let (family, hours) = text.split_once('=').context("expected FAMILY=HOURS, such as member=2")?;
         let families = family.split(',').map(|name| Family::from_str(name, false)).collect::<Result<Vec<_>, _>>();
-        let families = families.map_err(|_| anyhow!("{family} is no family of faults; the README lists them"))?;
+        let families = families.map_err(|_| anyhow!("unknown fault family {family}; jepsen/README.md lists the families"))?;
         generator::kinds(&families, &[], |_| None)?;
-        let hours: f64 = hours.parse().with_context(|| format!("{hours} is no number of hours"))?;
-        ensure!(hours > 0.0 && hours <= 1_000.0, "{hours} hours are too few or too many");
+        let hours: f64 = hours.parse().with_context(|| format!("invalid number of hours: {hours}"))?;
+        ensure!(hours > 0.0 && hours <= 1_000.0, "the number of hours must be above 0 and at most 1000, but is {hours}");
         Ok(Self { family: family.to_owned(), seconds: (hours * 3_600.0).round().max(1.0) as u64 })
     }
 }
@@ -151,7 +151,7 @@ fn side_by_side(
         // Wait for all threads, even if one fails.
         let ends: Vec<Result<()>> = workers
             .into_iter()
-            .map(|worker| worker.join().unwrap_or_else(|_| Err(anyhow!("a thread that watched a run has panicked"))))
+            .map(|worker| worker.join().unwrap_or_else(|_| Err(anyhow!("a thread that supervised a run panicked"))))
             .collect();
         ends.into_iter().collect::<Result<()>>()
     })?;

@@ -39,7 +39,7 @@ pub(crate) fn open_tun(name: &str) -> Result<File> {
     request.name[..name.len()].copy_from_slice(name.as_bytes());
     // SAFETY: TUNSETIFF reads a struct ifreq, which `InterfaceRequest` is, and keeps no pointer to it.
     let set = unsafe { ioctl(&tun, Setter::<TUN_SET_INTERFACE, _>::new(request)) };
-    set.with_context(|| format!("cannot make the TUN device {name}"))?;
+    set.with_context(|| format!("cannot create the TUN device {name}"))?;
     Ok(tun)
 }
 
@@ -48,5 +48,5 @@ pub(crate) fn cut_power(mount: &Path) -> Result<()> {
     let root = File::open(mount).with_context(|| format!("cannot open {}", mount.display()))?;
     // SAFETY: EXT4_IOC_SHUTDOWN reads one __u32 and keeps no pointer to it.
     let cut = unsafe { ioctl(&root, Setter::<EXT4_SHUTDOWN, u32>::new(WITHOUT_FLUSH)) };
-    cut.with_context(|| format!("{} cannot be shut down", mount.display()))
+    cut.with_context(|| format!("cannot shut down the file system at {}", mount.display()))
 }

@@ -257,7 +257,7 @@ mod tests {
                 }
                 lies += 1;
                 let found = witness::judge(&Trial::new(&made.events, &made.ops, &[]));
-                assert_eq!(found.validity, Validity::Invalid, "{name}, seed {seed}, was believed");
+                assert_eq!(found.validity, Validity::Invalid, "{name}, seed {seed}, was not detected");
             }
             assert!(lies >= 50, "{name} was made only {lies} times");
         }

@@ -288,7 +288,7 @@ impl Fault {
 
     fn row(self) -> (Fault, Family, u64) {
         let rows = ALL.iter().chain(&AT_A_LINE);
-        *rows.clone().find(|(fault, ..)| *fault == self).expect("a test looks for every fault")
+        *rows.clone().find(|(fault, ..)| *fault == self).expect("every fault has a row in the table")
     }
 
     /// Returns the family that the fault belongs to.

@@ -102,16 +102,16 @@ pub(crate) fn ops(lines: &[Line]) -> Result<Vec<Op>> {
     let mut time = 0;
     for (place, line) in (0..).zip(lines) {
         ensure!(line.index == place, "line {place} has index {}", line.index);
-        ensure!(line.time >= time, "line {place}: time falls from {time} to {}", line.time);
+        ensure!(line.time >= time, "line {place}: time goes backward from {time} to {}", line.time);
         time = line.time;
         let Process::Client(process) = line.process else { continue };
         if line.kind == Kind::Invoke {
-            ensure!(!gone.contains(&process), "line {place}: process {process} calls after its call ended info");
+            ensure!(!gone.contains(&process), "line {place}: process {process} starts a call after an earlier one ended with info");
             let other = open.insert(process, begun(line, process)?);
             ensure!(other.is_none(), "line {place}: process {process} has a call open");
         } else {
             let mut op =
-                open.remove(&process).with_context(|| format!("line {place}: process {process} calls nothing"))?;
+                open.remove(&process).with_context(|| format!("line {place}: process {process} completes a call that it never started"))?;
             ensure!(name(&op.call) == line.f, "line {place}: {} ends {:?}", line.f, op.call);
             if line.kind == Kind::Info {
                 gone.insert(process);
@@ -129,7 +129,7 @@ pub(crate) fn ops(lines: &[Line]) -> Result<Vec<Op>> {
 }
 
 fn begun(line: &Line, process: u64) -> Result<Op> {
-    let tag = tag(&line.f).with_context(|| format!("line {}: {} is no call", line.index, line.f))?;
+    let tag = tag(&line.f).with_context(|| format!("line {}: unknown operation {}", line.index, line.f))?;
     let call = serde_json::from_value(json!({ tag: line.value })).with_context(|| format!("line {}", line.index))?;
     Ok(Op {
         id: line.index,
@@ -159,7 +159,7 @@ fn answer(line: &Line) -> Result<Answer> {
         }
         Kind::Fail => Answer::Absent { reason: reason() },
         Kind::Info => Answer::Unknown { reason: reason() },
-        Kind::Invoke => bail!("line {}: an invocation is no answer", line.index),
+        Kind::Invoke => bail!("line {}: expected a completion, but found an invocation", line.index),
     })
 }
 
@@ -216,7 +216,7 @@ mod tests {
             recorder.complete(1, &renew, 0, &Answer::Unknown { reason: "TIMEOUT".into() }, 1)?;
             recorder.invoke(1, &renew, &RequestInfo::default())
         });
-        assert!(ops(&lines).unwrap_err().to_string().contains("after its call ended info"));
+        assert!(ops(&lines).unwrap_err().to_string().contains("after an earlier one ended with info"));
     }
 
     #[test]
