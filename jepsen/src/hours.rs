@@ -169,7 +169,7 @@ impl Plan {
     }
 
     /// Returns the seconds of fault time in a family's runs that reached a verdict.
-    fn judged(&self, family: &str) -> u64 {
+    fn completed_seconds(&self, family: &str) -> u64 {
         let rows = self.rows.iter().filter(|row| row.family == family);
         rows.filter(|row| matches!(row.validity, Some(Validity::Valid | Validity::Invalid)))
             .map(|row| row.faults_for)
@@ -177,16 +177,16 @@ impl Plan {
     }
 
     /// Returns the seconds of a goal that no finished or in-progress run covers.
-    fn left(&self, goal: &Goal) -> u64 {
+    fn remaining_seconds(&self, goal: &Goal) -> u64 {
         let under_way = self.under_way.iter().filter(|part| part.family == goal.family);
-        goal.seconds.saturating_sub(self.judged(&goal.family) + under_way.map(|part| part.faults_for).sum::<u64>())
+        goal.seconds.saturating_sub(self.completed_seconds(&goal.family) + under_way.map(|part| part.faults_for).sum::<u64>())
     }
 
     /// Plans the next run, for the goal with the most time left. Returns `None` if no reachable goal needs one.
     fn next_part(&mut self) -> Option<Part> {
         let given_up = |goal: &&Goal| self.failures.get(&goal.family).is_some_and(|failures| *failures >= FAILURES);
         let goals = self.goals.iter().filter(|goal| !given_up(goal));
-        let (left, goal) = goals.map(|goal| (self.left(goal), goal)).max_by_key(|(left, _)| *left)?;
+        let (left, goal) = goals.map(|goal| (self.remaining_seconds(goal), goal)).max_by_key(|(left, _)| *left)?;
         if left == 0 {
             return None;
         }
@@ -215,7 +215,7 @@ impl Plan {
         if self.rows.iter().filter(wanted).any(|row| row.validity == Some(Validity::Invalid)) {
             return Validity::Invalid;
         }
-        let reached = self.goals.iter().all(|goal| self.judged(&goal.family) >= goal.seconds);
+        let reached = self.goals.iter().all(|goal| self.completed_seconds(&goal.family) >= goal.seconds);
         if reached { Validity::Valid } else { Validity::Unknown }
     }
 
@@ -225,7 +225,7 @@ impl Plan {
         for goal in &self.goals {
             let runs = self.rows.iter().filter(|row| row.family == goal.family);
             let broken = runs.filter(|row| row.validity == Some(Validity::Invalid)).count();
-            let (judged, wanted) = (self.judged(&goal.family) as f64 / 3_600.0, goal.seconds as f64 / 3_600.0);
+            let (judged, wanted) = (self.completed_seconds(&goal.family) as f64 / 3_600.0, goal.seconds as f64 / 3_600.0);
             text.push_str(&format!(
                 "\n{}: {judged:.2} of {wanted:.2} hours were judged, {broken} run(s) broken\n",
                 goal.family

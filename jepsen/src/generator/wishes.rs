@@ -160,7 +160,7 @@ pub(crate) enum Wish {
 }
 
 /// Picks a client's next action at random, depending on whether it holds a lease and whether it remembers an ended one.
-pub(crate) fn wish(stream: &mut Stream, role: Role, holds: bool, had: bool) -> Wish {
+pub(crate) fn next_action(stream: &mut Stream, role: Role, holds: bool, had: bool) -> Wish {
     let stale = u32::from(had) * 30;
     match (role, holds) {
         (Role::Asker(_) | Role::Reader(_), _) => Wish::Read,
@@ -209,7 +209,7 @@ mod tests {
     fn a_seed_gives_the_same_wishes_again() {
         let wishes = |seed: u64| {
             let mut stream = Seed(seed).stream("client 1");
-            (0..50).map(|step| wish(&mut stream, Role::Patient, step % 3 == 0, step > 9)).collect::<Vec<_>>()
+            (0..50).map(|step| next_action(&mut stream, Role::Patient, step % 3 == 0, step > 9)).collect::<Vec<_>>()
         };
         assert_eq!(wishes(7), wishes(7));
         assert_ne!(wishes(7), wishes(8));
