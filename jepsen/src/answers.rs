@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::ValueEnum as _;
 use remuda_wire::json::descriptors;
 
-use crate::generator::{Fault, QUICK, Workload, word};
+use crate::generator::{Fault, QUICK_FAULTS, Workload, value_name};
 use crate::report::is_judge;
 
 const PACKAGE: &str = "remuda.v1";
@@ -88,13 +88,13 @@ fn row_problems(row: &Row) -> Vec<String> {
     let in_a_run = |name: &str| {
         let client = root().join("jepsen/src/client").join(format!("{name}.rs"));
         client.exists()
-            || Workload::value_variants().iter().any(|known| word(*known) == name)
+            || Workload::value_variants().iter().any(|known| value_name(*known) == name)
             || Fault::value_variants().iter().any(|known| known.name() == name)
     };
     let exists = |name: &str| (by_harness && in_a_run(name)) || tests.iter().any(|test| has(test, name));
     let is_long = |name: &String| {
         NOT_QUICK.contains(&name.as_str())
-            || Fault::value_variants().iter().any(|fault| fault.name() == *name && !QUICK.contains(fault))
+            || Fault::value_variants().iter().any(|fault| fault.name() == *name && !QUICK_FAULTS.contains(fault))
     };
     if tests.is_empty() && !row.seen.is_empty() && row.seen.iter().all(is_long) {
         row_problems.push("quick run or test that asks".to_owned());

@@ -37,7 +37,7 @@ use clap::ValueEnum as _;
 use remuda_tests::guarantees::history::{Answer, Call, Effect, Event, Op, WatchItem};
 use serde::{Deserialize, Serialize};
 
-use crate::generator::{Family, Fault, word};
+use crate::generator::{Family, Fault, value_name};
 use crate::history::{self, Line};
 use crate::store::Store;
 use crate::trial::Trial;
@@ -213,15 +213,15 @@ fn use_first_attempt_revisions(mut ops: Vec<Op>, events: &[Event]) -> Vec<Op> {
 pub(crate) fn show(results: &Results) -> String {
     let mut text = String::new();
     for (criterion, count) in &results.criteria {
-        text.push_str(&format!("covered  {:<18} {count:>9} times\n", word(*criterion)));
+        text.push_str(&format!("covered  {:<18} {count:>9} times\n", value_name(*criterion)));
     }
     for finding in &results.findings {
-        let word = match finding.validity {
+        let value_name = match finding.validity {
             Validity::Valid => "valid  ",
             Validity::Unknown => "UNKNOWN",
             Validity::Invalid => "INVALID",
         };
-        text.push_str(&format!("{word}  {:<18} {:>9} judged\n", finding.checker, finding.judged));
+        text.push_str(&format!("{value_name}  {:<18} {:>9} judged\n", finding.checker, finding.judged));
         let reasons = finding.violations.iter().chain(&finding.missing);
         text.extend(reasons.take(10).map(|what| format!("         {what}\n")));
         if finding.more > 0 || finding.violations.len() > 10 {

@@ -42,7 +42,7 @@ use serde_json::json;
 use crate::cluster::{POOL, PRIORITY_MAX};
 use crate::details::{Detail, Details, ZONES, selector};
 use crate::dump::{short_name, condition};
-use crate::generator::{Role, Wish, wish};
+use crate::generator::{Role, Action, wish};
 use crate::history::{Recorder, RequestInfo, name};
 use crate::seed::Stream;
 use crate::trial::pool_of;
@@ -186,8 +186,8 @@ pub(crate) async fn work(
 ) -> Result<()> {
     let process = load.processes.fetch_add(1, Ordering::Relaxed);
     let pause_factor = match role {
-        Role::Asker(_) | Role::Reader(_) => limits::SINGLE_REPLICA_PAUSE_FACTOR,
-        Role::Lister | Role::Puppet | Role::Tender | Role::Quitter => limits::LONG_PAUSE_FACTOR,
+        Role::PinnedReader(_) | Role::StaleReader(_) => limits::SINGLE_REPLICA_PAUSE_FACTOR,
+        Role::Lister | Role::FakeAgent | Role::SharedPoolAgent | Role::Canceller => limits::LONG_PAUSE_FACTOR,
         _ => 1,
     };
     let max_pause_us = u64::try_from(load.pause.as_micros()).context("a pause is short")? * pause_factor;
@@ -200,53 +200,53 @@ pub(crate) async fn work(
         tokio::time::sleep(Duration::from_micros(worker.stream.below(max_pause_us.max(1)))).await;
     }
     if worker.held.is_some() {
-        worker.perform(Wish::Return).await?;
+        worker.perform(Action::Return).await?;
     }
     Ok(())
 }
 
 impl Worker {
-    async fn perform(&mut self, wish: Wish) -> Result<()> {
+    async fn perform(&mut self, wish: Action) -> Result<()> {
         let old = |ended: &[HeldLease], stream: &mut Stream| ended.get(stream.index(ended.len().max(1))).cloned();
-        let own_ids = matches!(self.role, Role::Repeater | Role::Hasty(_));
+        let own_ids = matches!(self.role, Role::Repeater | Role::SendOnce(_));
         match wish {
-            Wish::Acquire if own_ids => self.acquire_with_request_id().await,
-            Wish::Operate => self.operate().await,
-            Wish::Keep => self.keep().await,
-            Wish::Hold => self.hold().await,
-            Wish::List => self.list().await,
-            Wish::Quit => self.acquire_and_cancel().await,
-            Wish::Play => self.act_as_fake_agent().await,
-            Wish::Tend => self.clean_shared_pool().await,
-            Wish::Share(team) => self.run_team_job(team).await,
-            Wish::Scenario(scenario) => self.run_scenario(scenario).await,
-            Wish::Visit => self.act_as_guest().await,
-            Wish::Acquire => self.acquire(AcquireParams::waiting(0)).await,
-            Wish::Wait(millis) => self.acquire(AcquireParams::waiting(millis)).await,
-            Wish::Read => self.read().await,
-            Wish::Forget => {
+            Action::Acquire if own_ids => self.acquire_with_request_id().await,
+            Action::Operate => self.operate().await,
+            Action::Keep => self.keep().await,
+            Action::Hold => self.hold().await,
+            Action::List => self.list().await,
+            Action::AcquireAndCancel => self.acquire_and_cancel().await,
+            Action::ActAsFakeAgent => self.act_as_fake_agent().await,
+            Action::CleanSharedPool => self.clean_shared_pool().await,
+            Action::Share(team) => self.run_team_job(team).await,
+            Action::Scenario(scenario) => self.run_scenario(scenario).await,
+            Action::ActAsGuest => self.act_as_guest().await,
+            Action::Acquire => self.acquire(AcquireParams::waiting(0)).await,
+            Action::Wait(millis) => self.acquire(AcquireParams::waiting(millis)).await,
+            Action::Read => self.read().await,
+            Action::Forget => {
                 if let Some(held) = self.held.take() {
                     self.remember_ended_lease(held);
                 }
                 Ok(())
             }
-            Wish::Renew => match self.held.clone() {
+            Action::Renew => match self.held.clone() {
                 Some(held) => self.renew(held, true).await.map(drop),
                 None => Ok(()),
             },
-            Wish::Return => match self.held.take() {
+            Action::Return => match self.held.take() {
                 Some(held) if own_ids => self.return_with_request_id(held).await,
                 Some(held) => self.return_lease(held).await,
                 None => Ok(()),
             },
-            Wish::RenewStale => match old(&self.ended, &mut self.stream) {
+            Action::RenewStale => match old(&self.ended, &mut self.stream) {
                 Some(held) => {
                     self.use_host(&held)?;
                     self.renew(held, false).await.map(drop)
                 }
                 None => Ok(()),
             },
-            Wish::ReturnStale => match old(&self.ended, &mut self.stream) {
+            Action::ReturnStale => match old(&self.ended, &mut self.stream) {
                 Some(held) => {
                     self.use_host(&held)?;
                     self.return_lease(held).await
@@ -374,7 +374,7 @@ impl Worker {
     async fn return_lease(&mut self, held: HeldLease) -> Result<()> {
         let worker = held.worker.clone();
         let begun = matches!(self.return_with_outcome(held, v1::JobOutcome::Success).await?, Answer::Ok { .. });
-        if begun && self.role == Role::Follower { self.poll_until_cleaned(&worker).await } else { Ok(()) }
+        if begun && self.role == Role::ReturnPoller { self.poll_until_cleaned(&worker).await } else { Ok(()) }
     }
 
     /// Returns a worker, records the call, and returns the response.
@@ -416,7 +416,7 @@ impl Worker {
 
     /// Reads a worker's state and newest token. Returns `None` if the read failed.
     async fn read_state_and_token(&mut self, name: String) -> Result<Option<(Condition, u64)>> {
-        let stale = matches!(self.role, Role::Reader(_)) || (self.role == Role::Guest && self.stream.chance(300));
+        let stale = matches!(self.role, Role::StaleReader(_)) || (self.role == Role::Guest && self.stream.chance(300));
         let call = Call::Read { worker: short_name(&name), stale };
         let consistency = v1::Consistency::Stale.into();
         let read = stale.then_some(v1::ReadOptions { consistency, min_revision: self.seen });
@@ -445,19 +445,19 @@ impl Worker {
 
     fn patience(&self) -> Patience {
         match self.role {
-            Role::Hasty(_) => Patience::once(limits::SINGLE_ATTEMPT_TIMEOUT),
-            Role::Asker(_) | Role::Reader(_) | Role::Guest => Patience::within(limits::SHORT_TIMEOUT),
-            Role::Patient
+            Role::SendOnce(_) => Patience::once(limits::SINGLE_ATTEMPT_TIMEOUT),
+            Role::PinnedReader(_) | Role::StaleReader(_) | Role::Guest => Patience::within(limits::SHORT_TIMEOUT),
+            Role::Retrying
             | Role::Crowd
             | Role::Repeater
-            | Role::Follower
+            | Role::ReturnPoller
             | Role::Operator(_)
             | Role::Lister
-            | Role::Quitter
-            | Role::Tender
+            | Role::Canceller
+            | Role::SharedPoolAgent
             | Role::Sharer(_)
             | Role::Scenario(_)
-            | Role::Puppet => Patience::within(limits::CALL_TIMEOUT),
+            | Role::FakeAgent => Patience::within(limits::CALL_TIMEOUT),
             // Switch to another replica quickly, or the short lease may expire.
             Role::Holder => Patience { total: limits::CALL_TIMEOUT, attempt: limits::SHORT_TIMEOUT, ..Patience::default() },
             Role::Keeper => Patience::within(limits::KEEPER_TIMEOUT),
@@ -466,18 +466,18 @@ impl Worker {
 
     fn waiting(&self, wait: Duration) -> Patience {
         match self.role {
-            Role::Hasty(_) => Patience::once(wait + limits::SINGLE_ATTEMPT_TIMEOUT),
-            Role::Asker(_) | Role::Reader(_) | Role::Guest => Patience::within(wait + limits::SHORT_TIMEOUT),
-            Role::Patient
+            Role::SendOnce(_) => Patience::once(wait + limits::SINGLE_ATTEMPT_TIMEOUT),
+            Role::PinnedReader(_) | Role::StaleReader(_) | Role::Guest => Patience::within(wait + limits::SHORT_TIMEOUT),
+            Role::Retrying
             | Role::Crowd
             | Role::Repeater
-            | Role::Follower
+            | Role::ReturnPoller
             | Role::Operator(_)
             | Role::Holder
             | Role::Lister
-            | Role::Quitter
-            | Role::Puppet
-            | Role::Tender
+            | Role::Canceller
+            | Role::FakeAgent
+            | Role::SharedPoolAgent
             | Role::Sharer(_)
             | Role::Scenario(_)
             | Role::Keeper => Patience::waiting(wait),
@@ -491,12 +491,12 @@ impl Worker {
     fn complete(&mut self, call: &Call, node: u64, answer: Answer, attempt: u32) -> Result<()> {
         // If the response names no replica but the client only talks to one, attribute the call to that one.
         let node = match self.role {
-            Role::Hasty(only) | Role::Asker(only) | Role::Reader(only) if node == 0 => only,
+            Role::SendOnce(only) | Role::PinnedReader(only) | Role::StaleReader(only) if node == 0 => only,
             _ => node,
         };
         self.load.recorder.complete(self.process, call, node, &answer, attempt)?;
         if let Answer::Absent { reason } | Answer::Unknown { reason } = &answer
-            && matches!(self.role, Role::Patient | Role::Crowd | Role::Follower | Role::Operator(_) | Role::Keeper)
+            && matches!(self.role, Role::Retrying | Role::Crowd | Role::ReturnPoller | Role::Operator(_) | Role::Keeper)
         {
             self.load.record_failure(name(call), reason)?;
         }

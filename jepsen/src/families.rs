@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 
 use crate::cluster::executable;
-use crate::generator::{Family, Workload, word};
+use crate::generator::{Family, Workload, value_name};
 use crate::rows::{self, Row, RunOptions};
 use crate::verdict::Validity;
 
@@ -36,7 +36,7 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
     std::fs::create_dir_all(&store)?;
     let (file, version) = (store.join("rows.jsonl"), rows::version(&remuda)?);
     let mut rows: Vec<Row> = rows::read(&file)?;
-    for family in options.families.iter().map(|family| word(*family)) {
+    for family in options.families.iter().map(|family| value_name(*family)) {
         let same = |row: &&Row| {
             row.validity.is_some()
                 && row.family == family

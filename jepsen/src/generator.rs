@@ -11,13 +11,13 @@ use anyhow::{Result, ensure};
 use clap::ValueEnum as _;
 use serde::{Deserialize, Serialize};
 
-pub(crate) use faults::{Family, Fault, QUICK};
-pub(crate) use wishes::{OPERATORS, Role, Wish, Workload, roles, standing, wish};
+pub(crate) use faults::{Family, Fault, QUICK_FAULTS};
+pub(crate) use wishes::{OPERATORS, Role, Action, Workload, roles, common_roles, wish};
 
 use crate::seed::{Seed, Stream};
 
 /// Returns the name of an enum value as it appears on the command line and in stored files.
-pub(crate) fn word(choice: impl clap::ValueEnum) -> String {
+pub(crate) fn value_name(choice: impl clap::ValueEnum) -> String {
     choice.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
 
@@ -28,17 +28,17 @@ pub(crate) fn word(choice: impl clap::ValueEnum) -> String {
 pub(crate) fn kinds(
     families: &[Family],
     faults: &[Fault],
-    lacks: impl Fn(Fault) -> Option<&'static str>,
+    unsupported: impl Fn(Fault) -> Option<&'static str>,
 ) -> Result<Vec<Fault>> {
     let wanted = |fault: &&Fault| match (faults, families) {
-        ([], []) => !fault.must_be_named(),
-        ([], _) => families.iter().any(|family| fault.is_of(*family)),
+        ([], []) => !fault.is_opt_in(),
+        ([], _) => families.iter().any(|family| fault.belongs_to(*family)),
         _ => faults.contains(fault),
     };
     let mut kinds = Vec::new();
     for fault in Fault::value_variants().iter().filter(wanted) {
-        match lacks(*fault) {
-            Some(why) => eprintln!("skipping the fault {}: {why}", fault.name()),
+        match unsupported(*fault) {
+            Some(reason) => eprintln!("skipping the fault {}: {reason}", fault.name()),
             None => kinds.push(*fault),
         }
     }
@@ -49,7 +49,7 @@ pub(crate) fn kinds(
     ensure!(!has(Family::Upgrade) || !has(Family::Member), "the member and upgrade families cannot be combined, because members can change only after an upgrade is finished");
     ensure!(!families.contains(&Family::Access) || has(Family::Access), "the access family is not supported on this machine or by this build");
     // The nemesis runs these faults' commands without an account, and earlier releases do not support accounts.
-    let changes = kinds.iter().any(|fault| fault.must_be_named() && fault.family() != Family::Access);
+    let changes = kinds.iter().any(|fault| fault.is_opt_in() && fault.family() != Family::Access);
     ensure!(!has(Family::Access) || !changes, "the access family cannot be combined with membership changes, upgrades or restores");
     Ok(kinds)
 }
@@ -58,7 +58,7 @@ pub(crate) fn kinds(
 pub(crate) fn name(families: &[Family], faults: &[Fault]) -> String {
     match (families, faults) {
         ([], []) => "full".to_owned(),
-        ([family], _) => word(*family),
+        ([family], _) => value_name(*family),
         (_, [fault]) => fault.name(),
         _ => "some".to_owned(),
     }
@@ -90,13 +90,13 @@ impl PlannedFault {
 ///
 /// If `every_fault` is set, each fault occurs at least once even if that takes longer. Faults that may permanently lose
 /// a replica come late, because the cluster cannot tolerate another failure afterward. Irreversible faults come last.
-pub(crate) fn schedule(seed: Seed, for_ms: u64, kinds: &[Fault], whole: bool) -> Vec<PlannedFault> {
+pub(crate) fn schedule(seed: Seed, for_ms: u64, kinds: &[Fault], every_fault: bool) -> Vec<PlannedFault> {
     let (last, kinds): (Vec<Fault>, Vec<Fault>) = kinds.iter().partition(|fault| fault.is_last());
-    let (costly, cheap): (Vec<Fault>, Vec<Fault>) = kinds.into_iter().partition(|fault| fault.costs_a_replica());
-    let mut draws = Draws { times: seed.stream("nemesis"), targets: seed.stream("targets"), whole };
-    let mut planned = draws.fill(&cheap, for_ms);
-    planned.extend(draws.fill(&costly, if cheap.is_empty() { for_ms } else { 0 }));
-    planned.extend(draws.fill(&last, 0));
+    let (costly, cheap): (Vec<Fault>, Vec<Fault>) = kinds.into_iter().partition(|fault| fault.may_lose_a_replica());
+    let mut builder = ScheduleBuilder { times: seed.stream("nemesis"), targets: seed.stream("targets"), every_fault };
+    let mut planned = builder.fill(&cheap, for_ms);
+    planned.extend(builder.fill(&costly, if cheap.is_empty() { for_ms } else { 0 }));
+    planned.extend(builder.fill(&last, 0));
     planned
 }
 
@@ -104,36 +104,36 @@ pub(crate) fn schedule(seed: Seed, for_ms: u64, kinds: &[Fault], whole: bool) ->
 ///
 /// Every election delays lease expiry by up to 15 s. Without rests, the workers of dead clients would never become
 /// free, leaving no acquires to check. A quick run ends before its first rest.
-const WORK: u64 = 60_000;
-const REST: u64 = 20_000;
+const ACTIVE_PERIOD_MS: u64 = 60_000;
+const REST_PERIOD_MS: u64 = 20_000;
 
-struct Draws {
+struct ScheduleBuilder {
     times: Stream,
     /// A stream separate from `times`, so that a fault's choices do not change the timing that a seed produces.
     targets: Stream,
-    whole: bool,
+    every_fault: bool,
 }
 
-impl Draws {
+impl ScheduleBuilder {
     /// Schedules faults to fill `for_ms`, but always at least one fault, or one full round if `every_fault` is set.
     fn fill(&mut self, kinds: &[Fault], for_ms: u64) -> Vec<PlannedFault> {
         let (mut planned, mut filled, mut rounds, mut rested) = (Vec::new(), 0, 0, 0);
         while !kinds.is_empty() && (filled < for_ms || rounds == 0) {
             let mut round = kinds.to_vec();
-            for place in (1..round.len()).rev() {
-                round.swap(place, self.times.index(place + 1));
+            for index in (1..round.len()).rev() {
+                round.swap(index, self.times.index(index + 1));
             }
             for fault in round {
-                let enough = rounds > 0 || (!self.whole && !planned.is_empty());
+                let enough = rounds > 0 || (!self.every_fault && !planned.is_empty());
                 if enough && filled >= for_ms {
                     break;
                 }
-                let most = fault.longest();
-                let lasts = if most == 0 { 0 } else { self.times.between(most * 3 / 4, most) };
+                let max_duration = fault.max_duration_ms();
+                let lasts = if max_duration == 0 { 0 } else { self.times.between(max_duration * 3 / 4, max_duration) };
                 let mut quiet = self.times.between(2_500, 3_500);
-                let takes = lasts + fault.beyond();
-                if filled + takes + quiet >= rested + WORK {
-                    quiet += REST;
+                let takes = lasts + fault.overhead_ms();
+                if filled + takes + quiet >= rested + ACTIVE_PERIOD_MS {
+                    quiet += REST_PERIOD_MS;
                     rested = filled + takes + quiet;
                 }
                 planned.push(PlannedFault { fault, lasts, quiet, draw: self.targets.next() });
@@ -156,7 +156,7 @@ mod tests {
     }
 
     /// Returns the faults of a run that selects none explicitly.
-    fn everything() -> Vec<Fault> {
+    fn default_faults() -> Vec<Fault> {
         super::kinds(&[], &[], |_| None).unwrap()
     }
 
@@ -164,16 +164,16 @@ mod tests {
     fn the_readme_has_every_fault_family_and_workload() {
         let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo, or .ci/test, says where the package is");
         let text = std::fs::read_to_string(std::path::Path::new(&package).join("README.md")).unwrap();
-        let faults = Fault::value_variants().iter().copied().map(word);
-        let families = Family::value_variants().iter().copied().map(word);
-        let workloads = Workload::value_variants().iter().copied().map(word);
+        let faults = Fault::value_variants().iter().copied().map(value_name);
+        let families = Family::value_variants().iter().copied().map(value_name);
+        let workloads = Workload::value_variants().iter().copied().map(value_name);
         let missing: Vec<String> =
             faults.chain(families).chain(workloads).filter(|name| !text.contains(&format!("`{name}`"))).collect();
         assert!(missing.is_empty(), "jepsen/README.md lacks {missing:?}");
     }
 
     #[test]
-    fn a_seed_gives_its_schedule_again_and_every_fault_is_in_it() {
+    fn schedule_is_deterministic_and_has_every_fault() {
         let all = Fault::value_variants();
         let planned = schedule(Seed(7), 30_000, all, true);
         assert_eq!(planned, schedule(Seed(7), 30_000, all, true));
@@ -183,8 +183,8 @@ mod tests {
 
     /// People share seeds to reproduce runs, so the schedule of a given seed must not change.
     #[test]
-    fn the_quick_run_of_seed_1_is_what_it_always_was() {
-        let planned = schedule(Seed(1), 1_000, &QUICK, true);
+    fn quick_schedule_of_seed_1_is_stable() {
+        let planned = schedule(Seed(1), 1_000, &QUICK_FAULTS, true);
         let drawn: Vec<(String, u64, u64)> =
             planned.iter().map(|planned| (planned.fault.name(), planned.lasts, planned.quiet)).collect();
         let known = [
@@ -205,10 +205,10 @@ mod tests {
     }
 
     #[test]
-    fn a_run_ends_with_what_may_cost_a_replica() {
-        let planned = schedule(Seed(7), 400_000, &everything(), true);
-        let first = planned.iter().position(|planned| planned.fault.costs_a_replica()).unwrap();
-        assert!(planned[first..].iter().all(|planned| planned.fault.costs_a_replica()));
+    fn replica_damage_is_scheduled_last() {
+        let planned = schedule(Seed(7), 400_000, &default_faults(), true);
+        let first = planned.iter().position(|planned| planned.fault.may_lose_a_replica()).unwrap();
+        assert!(planned[first..].iter().all(|planned| planned.fault.may_lose_a_replica()));
         assert!(planned[..first].iter().any(|planned| planned.fault == Fault::Wipe), "another replica takes its place");
         let again = schedule(Seed(7), 100_000, &[Fault::FlipLog, Fault::CutLog], true);
         assert!(again.len() > 10, "a family of these alone fills its time: {}", again.len());
@@ -216,21 +216,21 @@ mod tests {
 
     #[test]
     fn a_long_run_rests_once_a_minute_and_a_quick_one_never() {
-        let rests = |planned: &[PlannedFault]| planned.iter().filter(|one| one.quiet > REST).count();
+        let rests = |planned: &[PlannedFault]| planned.iter().filter(|one| one.quiet > REST_PERIOD_MS).count();
         let planned = schedule(Seed(7), 600_000, &[Fault::PowerAll], true);
         assert!((6..=9).contains(&rests(&planned)), "{}", rests(&planned));
         assert!(planned.len() > 100, "{}", planned.len());
         for seed in 0..100 {
-            assert_eq!(rests(&schedule(Seed(seed), 1_000, &QUICK, true)), 0);
+            assert_eq!(rests(&schedule(Seed(seed), 1_000, &QUICK_FAULTS, true)), 0);
         }
     }
 
     #[test]
-    fn a_short_run_of_everything_has_some_of_it_and_ends_with_one_damage() {
-        let planned = schedule(Seed(7), 60_000, &everything(), false);
+    fn short_run_has_a_subset_and_ends_with_one_damage_fault() {
+        let planned = schedule(Seed(7), 60_000, &default_faults(), false);
         assert!((10..25).contains(&planned.len()), "{}", planned.len());
-        let costly = planned.iter().filter(|planned| planned.fault.costs_a_replica()).count();
-        assert!(costly == 1 && planned.last().unwrap().fault.costs_a_replica(), "{planned:?}");
+        let costly = planned.iter().filter(|planned| planned.fault.may_lose_a_replica()).count();
+        assert!(costly == 1 && planned.last().unwrap().fault.may_lose_a_replica(), "{planned:?}");
     }
 
     #[test]
@@ -238,19 +238,19 @@ mod tests {
         let kinds = super::kinds(&[Family::Upgrade, Family::Kill], &[], |_| None).unwrap();
         let planned = schedule(Seed(7), 200_000, &kinds, true);
         let finished: Vec<usize> =
-            (0..planned.len()).filter(|place| planned[*place].fault == Fault::FinishUpgrade).collect();
+            (0..planned.len()).filter(|index| planned[*index].fault == Fault::FinishUpgrade).collect();
         assert_eq!(finished, [planned.len() - 1]);
     }
 
     #[test]
-    fn families_that_cannot_be_tried_together_are_refused() {
+    fn rejects_incompatible_families() {
         let kinds = |families: &[Family]| super::kinds(families, &[], |_| None);
-        assert!(everything().iter().all(|fault| !fault.must_be_named()));
+        assert!(default_faults().iter().all(|fault| !fault.is_opt_in()));
         assert!(kinds(&[Family::Member, Family::Partition]).is_ok() && kinds(&[Family::Restore]).is_ok());
         assert!(kinds(&[Family::Restore, Family::Kill]).is_err());
         assert!(kinds(&[Family::Upgrade, Family::Member]).is_err());
         assert!(kinds(&[Family::Access, Family::Kill]).is_ok() && kinds(&[Family::Access, Family::Member]).is_err());
-        let lacks = |fault: Fault| (fault.family() == Family::Access).then_some("it needs curl");
-        assert!(super::kinds(&[Family::Access], &[], lacks).is_err(), "a cluster without accounts would show nothing");
+        let unsupported = |fault: Fault| (fault.family() == Family::Access).then_some("it needs curl");
+        assert!(super::kinds(&[Family::Access], &[], unsupported).is_err(), "a cluster without accounts would show nothing");
     }
 }

@@ -152,8 +152,8 @@ impl Recorder {
     }
 
     /// Records the start of a client's call.
-    pub(crate) fn invoke(&self, process: u64, call: &Call, asked: &RequestInfo) -> Result<()> {
-        let line = pairs::invocation(Process::Client(process), call, asked);
+    pub(crate) fn invoke(&self, process: u64, call: &Call, request: &RequestInfo) -> Result<()> {
+        let line = pairs::invocation(Process::Client(process), call, request);
         self.write(line)
     }
 

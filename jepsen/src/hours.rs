@@ -28,7 +28,7 @@ use crate::verdict::Validity;
 
 /// The number of consecutive runs without a verdict after which a family is abandoned, because the machine evidently
 /// cannot handle it.
-const FAILURES: usize = 3;
+const MAX_INCONCLUSIVE_RUNS: usize = 3;
 
 /// The options of the `hours` command.
 pub(crate) struct Options {
@@ -70,13 +70,13 @@ impl FromStr for Goal {
 
 /// One run that counts toward a goal.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Part {
+struct PlannedRun {
     family: String,
     seed: u64,
     faults_for: u64,
 }
 
-impl Part {
+impl PlannedRun {
     /// Returns the name of the run's directory.
     fn name(&self) -> String {
         format!("{}-{}", self.family.replace(',', "+"), self.seed)
@@ -88,7 +88,7 @@ struct Plan {
     goals: Vec<Goal>,
     seed: u64,
     rows: Vec<Row>,
-    under_way: Vec<Part>,
+    in_progress: Vec<PlannedRun>,
     /// The number of consecutive runs without a verdict, by family.
     failures: BTreeMap<String, usize>,
 }
@@ -96,7 +96,7 @@ struct Plan {
 /// Performs the missing runs and prints all results. The verdict is invalid if any run was invalid.
 pub(crate) fn run(options: &Options) -> Result<Validity> {
     let remuda = executable(options.remuda.clone())?;
-    let upgrades = |goal: &Goal| goal.family.split(',').any(|name| name == generator::word(Family::Upgrade));
+    let upgrades = |goal: &Goal| goal.family.split(',').any(|name| name == generator::value_name(Family::Upgrade));
     let earlier = std::env::var_os("REMUDA_EARLIER").is_some();
     ensure!(earlier || !options.goals.iter().any(upgrades), "set REMUDA_EARLIER to the `remuda` of an earlier release");
     let store = std::path::absolute(&options.store)?;
@@ -104,7 +104,7 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
     let version = rows::version(&remuda)?;
     let plan = Plan::new(options, rows::read(&store.join("rows.jsonl"))?);
     let plan = side_by_side(plan, options.side_by_side, &store, |part, folder| {
-        let asked = RunOptions {
+        let run_options = RunOptions {
             remuda: Some(&remuda),
             family: part.family.clone(),
             seed: part.seed,
@@ -113,7 +113,7 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
             faults_for: part.faults_for,
             at_a_time: options.side_by_side,
         };
-        rows::run(&asked, folder, &version)
+        rows::run(&run_options, folder, &version)
     })?;
     print!("{}", plan.table());
     Ok(plan.verdict())
@@ -124,12 +124,12 @@ fn side_by_side(
     plan: Plan,
     count: u64,
     store: &Path,
-    run: impl Fn(&Part, &Path) -> Result<Row> + Sync,
+    run: impl Fn(&PlannedRun, &Path) -> Result<Row> + Sync,
 ) -> Result<Plan> {
     let plan = Mutex::new(plan);
     let work = || -> Result<()> {
         loop {
-            let Some(part) = lock(&plan).next_part() else { return Ok(()) };
+            let Some(part) = lock(&plan).next_run() else { return Ok(()) };
             eprintln!("{}: {} s of faults", part.name(), part.faults_for);
             let folder = store.join(part.name());
             // This thread must outlive the run, because the parent-death signal is tied to the spawning thread.
@@ -142,7 +142,7 @@ fn side_by_side(
             }
             let mut plan = lock(&plan);
             rows::add(&store.join("rows.jsonl"), &row)?;
-            plan.take(&part, row);
+            plan.record_result(&part, row);
             std::fs::write(store.join("table.md"), plan.table())?;
         }
     };
@@ -165,7 +165,7 @@ fn lock(plan: &Mutex<Plan>) -> MutexGuard<'_, Plan> {
 impl Plan {
     fn new(options: &Options, rows: Vec<Row>) -> Self {
         let (goals, seed) = (options.goals.clone(), options.seed);
-        Self { goals, seed, rows, under_way: Vec::new(), failures: BTreeMap::new() }
+        Self { goals, seed, rows, in_progress: Vec::new(), failures: BTreeMap::new() }
     }
 
     /// Returns the seconds of fault time in a family's runs that reached a verdict.
@@ -178,13 +178,13 @@ impl Plan {
 
     /// Returns the seconds of a goal that no finished or in-progress run covers.
     fn remaining_seconds(&self, goal: &Goal) -> u64 {
-        let under_way = self.under_way.iter().filter(|part| part.family == goal.family);
-        goal.seconds.saturating_sub(self.completed_seconds(&goal.family) + under_way.map(|part| part.faults_for).sum::<u64>())
+        let in_progress = self.in_progress.iter().filter(|part| part.family == goal.family);
+        goal.seconds.saturating_sub(self.completed_seconds(&goal.family) + in_progress.map(|part| part.faults_for).sum::<u64>())
     }
 
     /// Plans the next run, for the goal with the most time left. Returns `None` if no reachable goal needs one.
-    fn next_part(&mut self) -> Option<Part> {
-        let given_up = |goal: &&Goal| self.failures.get(&goal.family).is_some_and(|failures| *failures >= FAILURES);
+    fn next_run(&mut self) -> Option<PlannedRun> {
+        let given_up = |goal: &&Goal| self.failures.get(&goal.family).is_some_and(|failures| *failures >= MAX_INCONCLUSIVE_RUNS);
         let goals = self.goals.iter().filter(|goal| !given_up(goal));
         let (left, goal) = goals.map(|goal| (self.remaining_seconds(goal), goal)).max_by_key(|(left, _)| *left)?;
         if left == 0 {
@@ -192,17 +192,17 @@ impl Plan {
         }
         let family = goal.family.clone();
         let had = self.rows.iter().filter(|row| row.family == family).map(|row| row.seed);
-        let has = self.under_way.iter().filter(|part| part.family == family).map(|part| part.seed);
+        let has = self.in_progress.iter().filter(|part| part.family == family).map(|part| part.seed);
         let taken: Vec<u64> = had.chain(has).collect();
         let seed = (self.seed..).find(|seed| !taken.contains(seed))?;
-        let part = Part { family, seed, faults_for: left.min(FAULTS_MAX) };
-        self.under_way.push(part.clone());
+        let part = PlannedRun { family, seed, faults_for: left.min(FAULTS_MAX) };
+        self.in_progress.push(part.clone());
         Some(part)
     }
 
     /// Records the result of a run.
-    fn take(&mut self, part: &Part, row: Row) {
-        self.under_way.retain(|other| other != part);
+    fn record_result(&mut self, part: &PlannedRun, row: Row) {
+        self.in_progress.retain(|other| other != part);
         let failures = self.failures.entry(part.family.clone()).or_default();
         let judged = matches!(row.validity, Some(Validity::Valid | Validity::Invalid));
         *failures = if judged { 0 } else { *failures + 1 };
@@ -247,7 +247,7 @@ mod tests {
         Options { remuda: None, store: PathBuf::new(), seed: 5, side_by_side: 3, goals }
     }
 
-    fn row(part: &Part, validity: Option<Validity>) -> Row {
+    fn row(part: &PlannedRun, validity: Option<Validity>) -> Row {
         Row {
             family: part.family.clone(),
             seed: part.seed,
@@ -266,14 +266,14 @@ mod tests {
     }
 
     /// Creates a fake run directory and returns the run's row.
-    fn ended(part: &Part, folder: &Path, validity: Option<Validity>) -> Result<Row> {
+    fn ended(part: &PlannedRun, folder: &Path, validity: Option<Validity>) -> Result<Row> {
         std::fs::create_dir_all(folder)?;
         std::fs::write(folder.join("history.jsonl"), "")?;
         Ok(row(part, validity))
     }
 
     #[test]
-    fn a_goal_is_a_family_or_some_that_go_together_and_its_hours() {
+    fn parses_goals() {
         let goal = |text: &str| text.parse::<Goal>();
         assert_eq!(goal("member=2").unwrap(), Goal { family: "member".into(), seconds: 7_200 });
         assert_eq!(goal("member,kill=0.5").unwrap(), Goal { family: "member,kill".into(), seconds: 1_800 });
@@ -283,10 +283,10 @@ mod tests {
     }
 
     #[test]
-    fn runs_go_on_side_by_side_until_each_goal_is_reached_and_what_is_not_valid_is_kept() {
+    fn runs_in_parallel_until_goals_are_reached_and_keeps_failed_runs() {
         let store = tempfile::tempdir().unwrap();
         let (now, most) = (AtomicUsize::new(0), AtomicUsize::new(0));
-        let run = |part: &Part, folder: &Path| {
+        let run = |part: &PlannedRun, folder: &Path| {
             most.fetch_max(now.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
             // Wait for the other runs to start, with a timeout.
             for _ in 0..500 {
@@ -325,38 +325,38 @@ mod tests {
     }
 
     #[test]
-    fn what_was_broken_off_goes_on_with_the_seeds_that_are_missing() {
+    fn resumes_with_missing_seeds() {
         let store = tempfile::tempdir().unwrap();
         let file = store.path().join("rows.jsonl");
-        let part = |seed| Part { family: "member".into(), seed, faults_for: 1_200 };
+        let part = |seed| PlannedRun { family: "member".into(), seed, faults_for: 1_200 };
         for seed in [5, 7] {
             rows::add(&file, &row(&part(seed), Some(Validity::Valid))).unwrap();
         }
         let options = options(&["member=1.2"]);
         let mut plan = Plan::new(&options, rows::read(&file).unwrap());
         assert_eq!(plan.verdict(), Validity::Unknown, "it is not done");
-        assert_eq!(plan.next_part(), Some(part(6)));
-        assert_eq!(plan.next_part(), Some(Part { faults_for: 720, ..part(8) }));
-        assert_eq!(plan.next_part(), None);
+        assert_eq!(plan.next_run(), Some(part(6)));
+        assert_eq!(plan.next_run(), Some(PlannedRun { faults_for: 720, ..part(8) }));
+        assert_eq!(plan.next_run(), None);
         // Simulate another interruption before either run has finished.
         let again = Plan::new(&options, rows::read(&file).unwrap());
-        let run = |part: &Part, folder: &Path| ended(part, folder, Some(Validity::Valid));
+        let run = |part: &PlannedRun, folder: &Path| ended(part, folder, Some(Validity::Valid));
         let plan = side_by_side(again, 1, store.path(), run).unwrap();
         assert_eq!(plan.rows.iter().map(|row| row.seed).collect::<Vec<_>>(), [5, 7, 6, 8]);
         assert_eq!((plan.verdict(), rows::read::<Row>(&file).unwrap()), (Validity::Valid, plan.rows));
     }
 
     #[test]
-    fn a_machine_that_cannot_carry_a_family_is_not_asked_for_ever() {
+    fn abandons_family_after_repeated_inconclusive_runs() {
         let store = tempfile::tempdir().unwrap();
-        let run = |part: &Part, folder: &Path| {
+        let run = |part: &PlannedRun, folder: &Path| {
             let validity = if part.family == "member" { Validity::Unknown } else { Validity::Valid };
             ended(part, folder, Some(validity))
         };
         let plan = Plan::new(&options(&["member=1", "restore=1"]), vec![]);
         let plan = side_by_side(plan, 1, store.path(), run).unwrap();
         let runs = |family: &str| plan.rows.iter().filter(|row| row.family == family).count();
-        assert_eq!((runs("member"), runs("restore")), (FAILURES, 3));
+        assert_eq!((runs("member"), runs("restore")), (MAX_INCONCLUSIVE_RUNS, 3));
         assert_eq!(plan.verdict(), Validity::Unknown);
     }
 }

@@ -21,21 +21,21 @@ const EXT4_SHUTDOWN: Opcode = 0x8004_587d;
 /// `EXT4_GOING_FLAGS_NOLOGFLUSH`, which discards all unwritten data, including the journal's.
 const WITHOUT_FLUSH: u32 = 2;
 /// The size of an interface name, including its terminating NUL.
-const NAME: usize = 16;
+const INTERFACE_NAME_SIZE: usize = 16;
 
 /// The kernel's 40-byte `struct ifreq`: a name followed by a union, of which only the flags are used.
 #[repr(C)]
 struct InterfaceRequest {
-    name: [u8; NAME],
+    name: [u8; INTERFACE_NAME_SIZE],
     flags: u16,
     rest: [u8; 22],
 }
 
 /// Creates a TUN device in the current thread's network namespace. The device is removed when the file is closed.
 pub(crate) fn open_tun(name: &str) -> Result<File> {
-    ensure!(name.len() < NAME, "{name} is too long for an interface");
+    ensure!(name.len() < INTERFACE_NAME_SIZE, "{name} is too long for an interface");
     let tun = OpenOptions::new().read(true).write(true).open("/dev/net/tun").context("cannot open /dev/net/tun")?;
-    let mut request = InterfaceRequest { name: [0; NAME], flags: TUN_PACKETS, rest: [0; 22] };
+    let mut request = InterfaceRequest { name: [0; INTERFACE_NAME_SIZE], flags: TUN_PACKETS, rest: [0; 22] };
     request.name[..name.len()].copy_from_slice(name.as_bytes());
     // SAFETY: TUNSETIFF reads a struct ifreq, which `InterfaceRequest` is, and keeps no pointer to it.
     let set = unsafe { ioctl(&tun, Setter::<TUN_SET_INTERFACE, _>::new(request)) };

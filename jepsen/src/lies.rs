@@ -9,10 +9,10 @@ use crate::seed::Stream;
 use crate::synthetic::SyntheticHistory;
 
 /// A mutation of a history. It returns `false` if the history has nothing to apply it to.
-pub(crate) type Lie = fn(&mut SyntheticHistory, &mut Stream) -> bool;
+pub(crate) type Mutation = fn(&mut SyntheticHistory, &mut Stream) -> bool;
 
 /// All mutations, with their descriptions.
-pub(crate) const ALL: [(&str, Lie); 17] = [
+pub(crate) const ALL: [(&str, Mutation); 17] = [
     ("a grant names another worker", other_worker),
     ("a grant names another epoch", other_epoch),
     ("a lease is granted twice", granted_twice),
@@ -25,125 +25,125 @@ pub(crate) const ALL: [(&str, Lie); 17] = [
     ("an acknowledged return is not in the log", return_lost),
     ("a denied acquire is in the log", denied_granted),
     ("a live lease is said to have ended", live_ended),
-    ("a token is used again", token_again),
-    ("the door is gone round", round_the_door),
+    ("a token is used again", reuse_token),
+    ("the door is gone round", skip_ready_state),
     ("two events are swapped", swapped),
-    ("a refusal names the future", newer_than_newest),
-    ("an answer comes before its time", before_its_time),
+    ("a refusal names the future", refusal_names_future_token),
+    ("an answer comes before its time", write_before_invocation),
 ];
 
 /// Returns the index of a random element that matches `predicate`.
-fn find<T>(from: &[T], stream: &mut Stream, fits: impl Fn(&T) -> bool) -> Option<usize> {
-    let places: Vec<usize> = (0..from.len()).filter(|place| fits(&from[*place])).collect();
-    (!places.is_empty()).then(|| *stream.pick(&places))
+fn find<T>(from: &[T], stream: &mut Stream, predicate: impl Fn(&T) -> bool) -> Option<usize> {
+    let indexes: Vec<usize> = (0..from.len()).filter(|index| predicate(&from[*index])).collect();
+    (!indexes.is_empty()).then(|| *stream.pick(&indexes))
 }
 
-fn other_worker(made: &mut SyntheticHistory, stream: &mut Stream) -> bool {
-    change_grant(made, stream, |worker, _| worker.replace_range(worker.len() - 1.., "x"))
+fn other_worker(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+    change_grant(history, stream, |worker, _| worker.replace_range(worker.len() - 1.., "x"))
 }
 
-fn other_epoch(made: &mut SyntheticHistory, stream: &mut Stream) -> bool {
-    change_grant(made, stream, |_, epoch| *epoch += 1_000_000_000)
+fn other_epoch(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+    change_grant(history, stream, |_, epoch| *epoch += 1_000_000_000)
 }
 
-fn change_grant(made: &mut SyntheticHistory, stream: &mut Stream, change: impl Fn(&mut String, &mut u64)) -> bool {
-    let fits = |op: &remuda_tests::guarantees::history::Op| matches!(op.success(), Some((_, Effect::Granted { .. })));
-    let Some(place) = find(&made.ops, stream, fits) else { return false };
-    if let Answer::Ok { effect: Effect::Granted { worker, epoch }, .. } = &mut made.ops[place].answer {
+fn change_grant(history: &mut SyntheticHistory, stream: &mut Stream, change: impl Fn(&mut String, &mut u64)) -> bool {
+    let predicate = |op: &remuda_tests::guarantees::history::Op| matches!(op.success(), Some((_, Effect::Granted { .. })));
+    let Some(index) = find(&history.ops, stream, predicate) else { return false };
+    if let Answer::Ok { effect: Effect::Granted { worker, epoch }, .. } = &mut history.ops[index].answer {
         change(worker, epoch);
     }
     true
 }
 
-fn granted_twice(made: &mut SyntheticHistory, stream: &mut Stream) -> bool {
-    let Some(place) = find(&made.events, stream, |event| event.to == Some(Condition::Busy)) else { return false };
-    let mut again = made.events[place].clone();
+fn granted_twice(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+    let Some(index) = find(&history.events, stream, |event| event.to == Some(Condition::Busy)) else { return false };
+    let mut again = history.events[index].clone();
     again.ordinal += 1;
     again.epoch += 1_000_000_000;
     again.job = "thief".into();
-    made.events.insert(place + 1, again);
+    history.events.insert(index + 1, again);
     true
 }
 
-fn refused_though_free(made: &mut SyntheticHistory, stream: &mut Stream) -> bool {
-    let fits = |op: &remuda_tests::guarantees::history::Op| matches!(op.success(), Some((_, Effect::Granted { .. })));
-    let Some(place) = find(&made.ops, stream, fits) else { return false };
-    let Some((revision, _)) = made.ops[place].success() else { return false };
-    made.events.retain(|event| event.revision != revision);
+fn refused_though_free(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+    let predicate = |op: &remuda_tests::guarantees::history::Op| matches!(op.success(), Some((_, Effect::Granted { .. })));
+    let Some(index) = find(&history.ops, stream, predicate) else { return false };
+    let Some((revision, _)) = history.ops[index].success() else { return false };
+    history.events.retain(|event| event.revision != revision);
     let reason = "NO_AVAILABLE_WORKER".to_owned();
-    made.ops[place].answer = Answer::Refused { revision: Some(revision), reason, superseded_by: None };
+    history.ops[index].answer = Answer::Refused { revision: Some(revision), reason, superseded_by: None };
     true
 }
 
-fn stale_renewed(made: &mut SyntheticHistory, stream: &mut Stream) -> bool {
-    let fits = |op: &remuda_tests::guarantees::history::Op| {
+fn stale_renewed(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+    let predicate = |op: &remuda_tests::guarantees::history::Op| {
         matches!((&op.call, &op.answer), (Call::Renew { .. }, Answer::Refused { .. }))
     };
-    let Some(place) = find(&made.ops, stream, fits) else { return false };
-    if let Answer::Refused { revision: Some(revision), .. } = made.ops[place].answer {
-        made.ops[place].answer = Answer::Ok { revision, effect: Effect::Done };
+    let Some(index) = find(&history.ops, stream, predicate) else { return false };
+    if let Answer::Refused { revision: Some(revision), .. } = history.ops[index].answer {
+        history.ops[index].answer = Answer::Ok { revision, effect: Effect::Done };
     }
     true
 }
 
-fn live_refused(made: &mut SyntheticHistory, stream: &mut Stream) -> bool {
-    let fits = |op: &remuda_tests::guarantees::history::Op| {
+fn live_refused(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+    let predicate = |op: &remuda_tests::guarantees::history::Op| {
         matches!((&op.call, &op.answer), (Call::Renew { .. }, Answer::Ok { .. }))
     };
-    let Some(place) = find(&made.ops, stream, fits) else { return false };
-    if let Answer::Ok { revision, .. } = made.ops[place].answer {
+    let Some(index) = find(&history.ops, stream, predicate) else { return false };
+    if let Answer::Ok { revision, .. } = history.ops[index].answer {
         let reason = "STALE_LEASE".to_owned();
-        made.ops[place].answer = Answer::Refused { revision: Some(revision), reason, superseded_by: None };
+        history.ops[index].answer = Answer::Refused { revision: Some(revision), reason, superseded_by: None };
     }
     true
 }
 
 /// Moves a read to a revision older than one that was already acknowledged when the read was sent.
-fn read_past(made: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+fn read_past(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
     let heard_before = |invoked: u64| {
-        let heard = made.ops.iter().filter(|op| op.returned_at.is_some_and(|at| at < invoked));
+        let heard = history.ops.iter().filter(|op| op.returned_at.is_some_and(|at| at < invoked));
         heard.filter_map(|op| Some(op.success()?.0)).max().unwrap_or(0)
     };
-    let fits = |op: &remuda_tests::guarantees::history::Op| {
+    let predicate = |op: &remuda_tests::guarantees::history::Op| {
         matches!(op.success(), Some((_, Effect::Seen { .. }))) && heard_before(op.invoked_at) > 1
     };
-    let Some(place) = find(&made.ops, stream, fits) else { return false };
-    let floor = heard_before(made.ops[place].invoked_at);
-    if let Answer::Ok { revision, .. } = &mut made.ops[place].answer {
+    let Some(index) = find(&history.ops, stream, predicate) else { return false };
+    let floor = heard_before(history.ops[index].invoked_at);
+    if let Answer::Ok { revision, .. } = &mut history.ops[index].answer {
         *revision = floor - 1;
     }
     true
 }
 
-fn read_token(made: &mut SyntheticHistory, stream: &mut Stream) -> bool {
-    let fits = |op: &remuda_tests::guarantees::history::Op| matches!(op.success(), Some((_, Effect::Seen { .. })));
-    let Some(place) = find(&made.ops, stream, fits) else { return false };
-    if let Answer::Ok { effect: Effect::Seen { token, .. }, .. } = &mut made.ops[place].answer {
+fn read_token(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+    let predicate = |op: &remuda_tests::guarantees::history::Op| matches!(op.success(), Some((_, Effect::Seen { .. })));
+    let Some(index) = find(&history.ops, stream, predicate) else { return false };
+    if let Answer::Ok { effect: Effect::Seen { token, .. }, .. } = &mut history.ops[index].answer {
         *token += 1;
     }
     true
 }
 
-fn grant_lost(made: &mut SyntheticHistory, stream: &mut Stream) -> bool {
-    lose(made, stream, |effect| matches!(effect, Effect::Granted { .. }))
+fn grant_lost(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+    drop_event_of(history, stream, |effect| matches!(effect, Effect::Granted { .. }))
 }
 
-fn return_lost(made: &mut SyntheticHistory, stream: &mut Stream) -> bool {
-    lose(made, stream, |effect| matches!(effect, Effect::Returned { .. }))
+fn return_lost(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+    drop_event_of(history, stream, |effect| matches!(effect, Effect::Returned { .. }))
 }
 
-fn lose(made: &mut SyntheticHistory, stream: &mut Stream, which: fn(&Effect) -> bool) -> bool {
-    let fits = |op: &remuda_tests::guarantees::history::Op| op.success().is_some_and(|(_, effect)| which(effect));
-    let Some(place) = find(&made.ops, stream, fits) else { return false };
-    let Some((revision, _)) = made.ops[place].success() else { return false };
-    made.events.retain(|event| event.revision != revision);
+fn drop_event_of(history: &mut SyntheticHistory, stream: &mut Stream, which: fn(&Effect) -> bool) -> bool {
+    let predicate = |op: &remuda_tests::guarantees::history::Op| op.success().is_some_and(|(_, effect)| which(effect));
+    let Some(index) = find(&history.ops, stream, predicate) else { return false };
+    let Some((revision, _)) = history.ops[index].success() else { return false };
+    history.events.retain(|event| event.revision != revision);
     true
 }
 
-fn denied_granted(made: &mut SyntheticHistory, stream: &mut Stream) -> bool {
-    let fits = |op: &remuda_tests::guarantees::history::Op| matches!(op.success(), Some((_, Effect::Granted { .. })));
-    let Some(place) = find(&made.ops, stream, fits) else { return false };
-    made.ops[place].answer = Answer::Absent { reason: "NO_LEADER".into() };
+fn denied_granted(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+    let predicate = |op: &remuda_tests::guarantees::history::Op| matches!(op.success(), Some((_, Effect::Granted { .. })));
+    let Some(index) = find(&history.ops, stream, predicate) else { return false };
+    history.ops[index].answer = Answer::Absent { reason: "NO_LEADER".into() };
     true
 }
 
@@ -152,54 +152,54 @@ fn lease_ended(revision: u64) -> Answer {
     Answer::Refused { revision: Some(revision), reason: "LEASE_ENDED".into(), superseded_by: None }
 }
 
-fn live_ended(made: &mut SyntheticHistory, stream: &mut Stream) -> bool {
-    let fits = |op: &remuda_tests::guarantees::history::Op| matches!(op.success(), Some((_, Effect::Granted { .. })));
-    let Some(place) = find(&made.ops, stream, fits) else { return false };
-    let Some((revision, _)) = made.ops[place].success() else { return false };
-    made.ops[place].answer = lease_ended(revision);
+fn live_ended(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+    let predicate = |op: &remuda_tests::guarantees::history::Op| matches!(op.success(), Some((_, Effect::Granted { .. })));
+    let Some(index) = find(&history.ops, stream, predicate) else { return false };
+    let Some((revision, _)) = history.ops[index].success() else { return false };
+    history.ops[index].answer = lease_ended(revision);
     true
 }
 
-fn token_again(made: &mut SyntheticHistory, stream: &mut Stream) -> bool {
-    let fits = |event: &remuda_tests::guarantees::history::Event| event.to == Some(Condition::Busy);
-    let Some(place) = find(&made.events, stream, fits) else { return false };
-    made.events[place].epoch = 1;
+fn reuse_token(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+    let predicate = |event: &remuda_tests::guarantees::history::Event| event.to == Some(Condition::Busy);
+    let Some(index) = find(&history.events, stream, predicate) else { return false };
+    history.events[index].epoch = 1;
     true
 }
 
-fn round_the_door(made: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+fn skip_ready_state(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
     let ready = |event: &remuda_tests::guarantees::history::Event| event.to == Some(Condition::Ready);
-    let Some(place) = find(&made.events, stream, ready) else { return false };
-    made.events.remove(place);
-    made.events[place].from = Some(Condition::Cleaning);
-    made.events[place].ordinal = 0;
+    let Some(index) = find(&history.events, stream, ready) else { return false };
+    history.events.remove(index);
+    history.events[index].from = Some(Condition::Cleaning);
+    history.events[index].ordinal = 0;
     true
 }
 
-fn swapped(made: &mut SyntheticHistory, stream: &mut Stream) -> bool {
-    let place = stream.index(made.events.len() - 1);
-    made.events.swap(place, place + 1);
+fn swapped(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+    let index = stream.index(history.events.len() - 1);
+    history.events.swap(index, index + 1);
     true
 }
 
-fn newer_than_newest(made: &mut SyntheticHistory, stream: &mut Stream) -> bool {
-    let fits = |op: &remuda_tests::guarantees::history::Op| matches!(&op.answer, Answer::Refused { reason, .. } if reason == "STALE_LEASE");
-    let Some(place) = find(&made.ops, stream, fits) else { return false };
-    if let Answer::Refused { superseded_by, .. } = &mut made.ops[place].answer {
+fn refusal_names_future_token(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+    let predicate = |op: &remuda_tests::guarantees::history::Op| matches!(&op.answer, Answer::Refused { reason, .. } if reason == "STALE_LEASE");
+    let Some(index) = find(&history.ops, stream, predicate) else { return false };
+    if let Answer::Refused { superseded_by, .. } = &mut history.ops[index].answer {
         *superseded_by = Some(1_000_000_000);
     }
     true
 }
 
 /// Delays a write's invocation until after responses with higher revisions were received.
-fn before_its_time(made: &mut SyntheticHistory, stream: &mut Stream) -> bool {
-    let last = made.ops.iter().filter_map(|op| op.returned_at).max().unwrap_or(0);
+fn write_before_invocation(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+    let last = history.ops.iter().filter_map(|op| op.returned_at).max().unwrap_or(0);
     let first_half = |op: &remuda_tests::guarantees::history::Op| {
         op.writes() && op.success().is_some() && op.returned_at.is_some_and(|at| at < last / 2)
     };
-    let Some(place) = find(&made.ops, stream, first_half) else { return false };
-    made.ops[place].invoked_at = last + 1;
-    made.ops[place].returned_at = Some(last + 2);
+    let Some(index) = find(&history.ops, stream, first_half) else { return false };
+    history.ops[index].invoked_at = last + 1;
+    history.ops[index].returned_at = Some(last + 2);
     true
 }
 
@@ -219,47 +219,47 @@ mod tests {
     #[test]
     fn good_histories_are_accepted() {
         for seed in 0..200 {
-            let made = make(seed, SHAPE);
-            let found = witness::judge(&Trial::new(&made.events, &made.ops, &[]));
+            let history = make(seed, SHAPE);
+            let found = witness::judge(&Trial::new(&history.events, &history.ops, &[]));
             assert_eq!(found.validity, Validity::Valid, "seed {seed}: {:#?}", found.violations);
             assert!(found.judged > 300, "seed {seed}: only {} judged", found.judged);
         }
     }
 
     #[test]
-    fn an_answer_that_came_after_the_end_of_the_lease_is_believed() {
+    fn accepts_lease_ended_response_after_the_lease_ends() {
         for seed in 0..60 {
-            let mut made = make(seed, SHAPE);
+            let mut history = make(seed, SHAPE);
             let end_of = |op: &Op| {
                 let Some((_, Effect::Granted { epoch, .. })) = op.success() else { return None };
-                let end = made.events.iter().find(|event| event.from == Some(Condition::Busy) && event.epoch == *epoch);
+                let end = history.events.iter().find(|event| event.from == Some(Condition::Busy) && event.epoch == *epoch);
                 end.map(|event| event.revision)
             };
-            let ended = made.ops.iter().enumerate().find_map(|(place, op)| Some((place, end_of(op)?)));
-            let (place, end) = ended.expect("a lease ends");
+            let ended = history.ops.iter().enumerate().find_map(|(index, op)| Some((index, end_of(op)?)));
+            let (index, end) = ended.expect("a lease ends");
             // Delay the response, because a client cannot learn of the lease's end before it happens.
-            let last = made.ops.iter().filter_map(|op| op.returned_at).max().unwrap_or(0);
-            (made.ops[place].answer, made.ops[place].returned_at) = (lease_ended(end), Some(last + 1));
-            let found = witness::judge(&Trial::new(&made.events, &made.ops, &[]));
+            let last = history.ops.iter().filter_map(|op| op.returned_at).max().unwrap_or(0);
+            (history.ops[index].answer, history.ops[index].returned_at) = (lease_ended(end), Some(last + 1));
+            let found = witness::judge(&Trial::new(&history.events, &history.ops, &[]));
             assert_eq!(found.validity, Validity::Valid, "seed {seed}: {:#?}", found.violations);
         }
     }
 
     #[test]
-    fn every_lie_is_found_every_time() {
-        for (name, lie) in ALL {
-            let mut lies = 0;
+    fn witness_detects_every_mutation() {
+        for (name, mutation) in ALL {
+            let mut applied = 0;
             for seed in 0..60 {
-                let mut made = make(seed, SHAPE);
+                let mut history = make(seed, SHAPE);
                 let mut stream = Seed(seed).stream(name);
-                if !lie(&mut made, &mut stream) {
+                if !lie(&mut history, &mut stream) {
                     continue;
                 }
-                lies += 1;
-                let found = witness::judge(&Trial::new(&made.events, &made.ops, &[]));
+                applied += 1;
+                let found = witness::judge(&Trial::new(&history.events, &history.ops, &[]));
                 assert_eq!(found.validity, Validity::Invalid, "{name}, seed {seed}, was not detected");
             }
-            assert!(lies >= 50, "{name} was made only {lies} times");
+            assert!(applied >= 50, "{name} was made only {applied} times");
         }
     }
 }

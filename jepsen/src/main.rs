@@ -293,7 +293,7 @@ fn obey(word: Command) -> Result<Validity> {
         } => {
             sandbox::enter(!quick)?;
             let (name, kinds) = if quick {
-                ("quick".to_owned(), generator::QUICK.to_vec())
+                ("quick".to_owned(), generator::QUICK_FAULTS.to_vec())
             } else {
                 let lacks = lacks(&cluster::executable(remuda.clone())?, earlier.is_some(), replicas)?;
                 (generator::name(&family, &fault), generator::kinds(&family, &fault, lacks)?)
@@ -361,7 +361,7 @@ fn lacks(remuda: &Path, earlier: bool, replicas: u64) -> Result<impl Fn(Fault) -
     let (clocks, curl) = (remuda_tests::wall::library().is_some(), cluster::has_curl());
     Ok(move |fault: Fault| match fault {
         _ if fault.needs_failpoints() && !failpoints => Some("it needs a debug build of remuda"),
-        _ if fault.least_replicas() > replicas => Some("it needs five replicas"),
+        _ if fault.min_replicas() > replicas => Some("it needs five replicas"),
         _ if fault.family() == Family::Clock && !clocks => Some("it needs libfaketime"),
         _ if fault.family() == Family::Access && !curl => Some("it needs curl"),
         _ if fault.family() == Family::Upgrade && !earlier => Some("it needs an earlier release: --earlier"),

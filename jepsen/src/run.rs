@@ -213,12 +213,12 @@ fn required(options: &Options, remuda: &Path) -> Result<Test> {
         *planned.entry(*fault).or_default() += 1;
     }
     // A fault that may cost a replica may be the last that can be tried.
-    let shown = |fault: Fault, n: u64| if fault.costs_a_replica() { 1 } else { (n * floors::EFFECTIVE / 10).max(1) };
+    let shown = |fault: Fault, n: u64| if fault.may_lose_a_replica() { 1 } else { (n * floors::EFFECTIVE / 10).max(1) };
     let millis: u64 = options.schedule.iter().map(|planned| planned.lasts + planned.quiet).sum();
     let share = if options.full { (millis as f64 / 60_000.0 * floors::PER_MINUTE).min(1.0) } else { 1.0 };
     let least = |floor: u64| (floor as f64 * share) as u64;
     let failovers = if options.full {
-        let deposing = options.schedule.iter().filter(|planned| planned.fault.deposes()).count() as u64;
+        let deposing = options.schedule.iter().filter(|planned| planned.fault.forces_failover()).count() as u64;
         (deposing * floors::EFFECTIVE / 10).min(floors::FAILOVERS)
     } else {
         floors::FAILOVERS

@@ -14,7 +14,7 @@ use remuda_tests::guarantees::history::Condition::{Available, Busy, Cleaning, Ma
 use remuda_tests::guarantees::history::{Call, Event, Op, Watch, WatchItem};
 
 use crate::details::Detail;
-use crate::generator::word;
+use crate::generator::value_name;
 use crate::scenario::{Criterion, LEASE_MAX, Leftovers, Observation, QUARANTINE_STREAK, Scenario};
 use crate::verdict::Finding;
 
@@ -49,7 +49,7 @@ pub(super) fn judge(input: &Input<'_>, required: &CriterionCounts) -> (Finding, 
     let Checker { counts, violations, .. } = checker;
     let missing =
         required.iter().filter(|(criterion, least)| counts[*criterion] < **least).map(|(criterion, least)| {
-            format!("{} was exercised {} times, and the minimum is {least}", word(*criterion), counts[criterion])
+            format!("{} was exercised {} times, and the minimum is {least}", value_name(*criterion), counts[criterion])
         });
     (Finding::new("acceptance", counts.values().sum(), violations, missing.collect()), counts)
 }

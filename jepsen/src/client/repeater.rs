@@ -94,7 +94,7 @@ impl Worker {
     ) -> Result<Option<(R::Answer, Effect)>> {
         let Some(options) = self.next_request().await else { return Ok(None) };
         let (mut sent, mut first) = (0, None);
-        let hasty = matches!(self.role, Role::Hasty(_));
+        let hasty = matches!(self.role, Role::SendOnce(_));
         let max_attempts = if hasty { 1 } else { MAX_ATTEMPTS };
         let mut index = self.stream.index(self.repeats.replica_clients.len());
         for attempt_number in 1..=max_attempts {

@@ -189,7 +189,7 @@ pub(crate) enum Family {
 
 /// The family and maximum duration in milliseconds of each fault. Zero means that the fault lasts until it has taken
 /// effect.
-const ALL: [(Fault, Family, u64); 68] = [
+const FAULT_TABLE: [(Fault, Family, u64); 68] = [
     (Fault::KillLeader, Family::Kill, 500),
     (Fault::KillFollower, Family::Kill, 1_000),
     (Fault::KillMajority, Family::Kill, 500),
@@ -261,11 +261,11 @@ const ALL: [(Fault, Family, u64); 68] = [
 ];
 
 /// The family and maximum duration of the failpoint faults, in the same format as the table above.
-const AT_A_LINE: [(Fault, Family, u64); 2] =
+const FAILPOINT_FAULT_TABLE: [(Fault, Family, u64); 2] =
     [(Fault::KillBetween, Family::Failpoint, 0), (Fault::KillWriting, Family::Failpoint, 0)];
 
 /// The faults of a quick run. Changing their order would change the schedule that each seed produces.
-pub(crate) const QUICK: [Fault; 12] = [
+pub(crate) const QUICK_FAULTS: [Fault; 12] = [
     Fault::KillLeader,
     Fault::KillFollower,
     Fault::PauseLeader,
@@ -283,11 +283,11 @@ pub(crate) const QUICK: [Fault; 12] = [
 impl Fault {
     /// Returns the fault's name in histories and on the command line.
     pub(crate) fn name(self) -> String {
-        super::word(self)
+        super::value_name(self)
     }
 
     fn row(self) -> (Fault, Family, u64) {
-        let rows = ALL.iter().chain(&AT_A_LINE);
+        let rows = FAULT_TABLE.iter().chain(&FAILPOINT_FAULT_TABLE);
         *rows.clone().find(|(fault, ..)| *fault == self).expect("every fault has a row in the table")
     }
 
@@ -298,20 +298,20 @@ impl Fault {
 
     /// Returns `true` if runs of `family` include this fault. The `access` family also borrows faults that leave a
     /// replica stale or falsely leading.
-    pub(crate) fn is_of(self, family: Family) -> bool {
+    pub(crate) fn belongs_to(self, family: Family) -> bool {
         let borrowed = matches!(self, Self::IsolateLeader | Self::PauseLeader | Self::BadLinks | Self::ClockStrobe);
         self.family() == family || (family == Family::Access && borrowed)
     }
 
     /// Returns the fault's maximum duration, in milliseconds.
-    pub(crate) fn longest(self) -> u64 {
+    pub(crate) fn max_duration_ms(self) -> u64 {
         self.row().2
     }
 
     /// Returns the typical extra time that the fault needs to take effect or be cleaned up, in milliseconds.
     ///
     /// The schedule accounts for this. Otherwise a run of only `fall-behind` would take six times as long as requested.
-    pub(crate) fn beyond(self) -> u64 {
+    pub(crate) fn overhead_ms(self) -> u64 {
         match self {
             Self::FallBehind => 20_000,
             Self::DrainStorm | Self::MaintenanceStorm => 15_000,
@@ -334,20 +334,20 @@ impl Fault {
     }
 
     /// Returns the smallest cluster for which the fault is meaningful. A ring of three replicas is fully connected.
-    pub(crate) fn least_replicas(self) -> u64 {
+    pub(crate) fn min_replicas(self) -> u64 {
         if self == Self::Ring { 5 } else { 3 }
     }
 
     /// Returns `true` if the fault may permanently disable a replica.
-    pub(crate) fn costs_a_replica(self) -> bool {
+    pub(crate) fn may_lose_a_replica(self) -> bool {
         self.family() == Family::Damage
     }
 
     /// Returns `true` if the fault runs only when it or its family is selected explicitly, because it is very slow or
     /// needs a special setup.
-    pub(crate) fn must_be_named(self) -> bool {
-        let apart = matches!(self.family(), Family::Member | Family::Upgrade | Family::Restore | Family::Access);
-        apart && self != Self::Wipe
+    pub(crate) fn is_opt_in(self) -> bool {
+        let needs_special_run = matches!(self.family(), Family::Member | Family::Upgrade | Family::Restore | Family::Access);
+        needs_special_run && self != Self::Wipe
     }
 
     /// Returns `true` if the fault adds, removes or moves replicas, which requires spare machines and addresses.
@@ -379,7 +379,7 @@ impl Fault {
     }
 
     /// Returns `true` if the fault always causes a leader change.
-    pub(crate) fn deposes(self) -> bool {
+    pub(crate) fn forces_failover(self) -> bool {
         matches!(
             self,
             Self::KillLeader
@@ -409,7 +409,7 @@ mod tests {
 
     #[test]
     fn every_fault_has_one_row() {
-        let rows: Vec<Fault> = ALL.iter().chain(&AT_A_LINE).map(|(fault, ..)| *fault).collect();
+        let rows: Vec<Fault> = FAULT_TABLE.iter().chain(&FAILPOINT_FAULT_TABLE).map(|(fault, ..)| *fault).collect();
         for fault in Fault::value_variants() {
             assert_eq!(rows.iter().filter(|row| *row == fault).count(), 1, "{fault:?}");
             let stored = serde_json::to_value(fault).unwrap();

@@ -35,20 +35,20 @@ pub(crate) enum Workload {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
     /// Calls any replica, and retries until it knows the outcome.
-    Patient,
+    Retrying,
     /// Calls only the given replica, sends each request once and trusts the response.
-    Hasty(u64),
+    SendOnce(u64),
     /// Reads repeatedly from the given replica with a short timeout. The reads must fail while that replica is
     /// partitioned.
-    Asker(u64),
+    PinnedReader(u64),
     /// Acquires workers more often than they are free, and returns them quickly.
     Crowd,
     /// Abandons calls midway and resends the same request to another replica.
     Repeater,
     /// Retries its calls, and polls each worker that it returns until the cleaning ends.
-    Follower,
+    ReturnPoller,
     /// Makes stale reads at the given replica, which must never be older than its previous read.
-    Reader(u64),
+    StaleReader(u64),
     /// Takes workers out of service and restores them. It handles the workers whose index modulo [`OPERATORS`] is the
     /// given number.
     Operator(u64),
@@ -59,13 +59,13 @@ pub(crate) enum Role {
     /// Lists workers page by page.
     Lister,
     /// Cancels its own acquires.
-    Quitter,
+    Canceller,
     /// Acts as an agent that sends stale reports.
-    Puppet,
+    FakeAgent,
     /// Calls under its own account, which is removed in the meantime.
     Guest,
     /// Acts as the agent of the shared pool.
-    Tender,
+    SharedPoolAgent,
     /// Runs the given team's jobs in the shared pool.
     Sharer(usize),
     /// The client runs this health scenario.
@@ -76,51 +76,51 @@ pub(crate) enum Role {
 pub(crate) const OPERATORS: u64 = 4;
 
 /// The number of send-once clients per replica, enough that a replica has requests in flight when it is partitioned.
-const HASTY: usize = 3;
+const SEND_ONCE_CLIENTS_PER_REPLICA: usize = 3;
 
 /// Assigns roles to `clients` clients.
 ///
 /// Each replica gets one reader and several send-once clients, and the workload determines the rest. In a quick run,
 /// the rest are ordinary retrying clients.
 pub(crate) fn roles(workload: Workload, quick: bool, clients: u64, replicas: u64) -> Vec<Role> {
-    let askers = (1..=replicas).map(Role::Asker);
-    let hasty = std::iter::repeat_n(1..=replicas, HASTY).flatten().map(Role::Hasty);
-    let others = (0..).map(|place| if quick { Role::Patient } else { role(workload, place, replicas) });
+    let askers = (1..=replicas).map(Role::PinnedReader);
+    let hasty = std::iter::repeat_n(1..=replicas, SEND_ONCE_CLIENTS_PER_REPLICA).flatten().map(Role::SendOnce);
+    let others = (0..).map(|index| if quick { Role::Retrying } else { role(workload, index, replicas) });
     askers.chain(hasty).chain(others).take(usize::try_from(clients).unwrap_or(0)).collect()
 }
 
 /// Returns the roles that are added to every workload, to cover calls that no workload exercises.
-pub(crate) fn standing(quick: bool) -> Vec<Role> {
-    let mut roles = vec![Role::Holder, Role::Holder, Role::Holder, Role::Lister, Role::Puppet, Role::Quitter];
+pub(crate) fn common_roles(quick: bool) -> Vec<Role> {
+    let mut roles = vec![Role::Holder, Role::Holder, Role::Holder, Role::Lister, Role::FakeAgent, Role::Canceller];
     // Other runs have operators only if their workload includes them.
     roles.extend(quick.then_some(Role::Operator(0)));
     roles
 }
 
-fn role(workload: Workload, place: u64, replicas: u64) -> Role {
-    let one_of_two = |role: Role| if place.is_multiple_of(2) { role } else { Role::Patient };
+fn role(workload: Workload, index: u64, replicas: u64) -> Role {
+    let one_of_two = |role: Role| if index.is_multiple_of(2) { role } else { Role::Retrying };
     match workload {
-        Workload::Lease | Workload::Watch | Workload::Share => Role::Patient,
+        Workload::Lease | Workload::Watch | Workload::Share => Role::Retrying,
         Workload::Pool => Role::Crowd,
-        Workload::Cycle => Role::Follower,
+        Workload::Cycle => Role::ReturnPoller,
         Workload::Retry => one_of_two(Role::Repeater),
-        Workload::FollowerRead => one_of_two(Role::Reader(place / 2 % replicas + 1)),
-        Workload::Drain if place < OPERATORS => Role::Operator(place),
-        Workload::Drain => Role::Patient,
-        Workload::Mixed => match place % 10 {
-            0 if place == 0 => Role::Operator(0),
+        Workload::FollowerRead => one_of_two(Role::StaleReader(index / 2 % replicas + 1)),
+        Workload::Drain if index < OPERATORS => Role::Operator(index),
+        Workload::Drain => Role::Retrying,
+        Workload::Mixed => match index % 10 {
+            0 if index == 0 => Role::Operator(0),
             1 | 2 => Role::Repeater,
-            3 => Role::Follower,
-            4 => Role::Reader(place / 10 % replicas + 1),
+            3 => Role::ReturnPoller,
+            4 => Role::StaleReader(index / 10 % replicas + 1),
             5 => Role::Crowd,
-            _ => Role::Patient,
+            _ => Role::Retrying,
         },
     }
 }
 
 /// The next thing that a client does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Wish {
+pub(crate) enum Action {
     /// Acquire a worker without waiting.
     Acquire,
     /// Acquire a worker, waiting up to this many milliseconds.
@@ -146,13 +146,13 @@ pub(crate) enum Wish {
     /// List all workers.
     List,
     /// Start an acquire, then cancel it.
-    Quit,
+    AcquireAndCancel,
     /// Clean a worker as the fake agent, sending stale reports first.
-    Play,
+    ActAsFakeAgent,
     /// Make calls under a guest account, both before and after its removal.
-    Visit,
+    ActAsGuest,
     /// Clean the workers of the shared pool.
-    Tend,
+    CleanSharedPool,
     /// Run a job of the given team in the shared pool.
     Share(usize),
     /// Run one round of the given health scenario.
@@ -160,42 +160,42 @@ pub(crate) enum Wish {
 }
 
 /// Picks a client's next action at random, depending on whether it holds a lease and whether it remembers an ended one.
-pub(crate) fn next_action(stream: &mut Stream, role: Role, holds: bool, had: bool) -> Wish {
-    let stale = u32::from(had) * 30;
-    match (role, holds) {
-        (Role::Asker(_) | Role::Reader(_), _) => Wish::Read,
-        (Role::Operator(_), _) => Wish::Operate,
-        (Role::Keeper, _) => Wish::Keep,
-        (Role::Holder, _) => Wish::Hold,
-        (Role::Lister, _) => Wish::List,
-        (Role::Quitter, _) => Wish::Quit,
-        (Role::Puppet, _) => Wish::Play,
-        (Role::Guest, _) => Wish::Visit,
-        (Role::Tender, _) => Wish::Tend,
-        (Role::Sharer(team), _) => Wish::Share(team),
-        (Role::Scenario(scenario), _) => Wish::Scenario(scenario),
-        (Role::Crowd, true) => *stream.weighted(&[(200, Wish::Renew), (700, Wish::Return), (stale, Wish::RenewStale)]),
+pub(crate) fn next_action(stream: &mut Stream, role: Role, holds_lease: bool, has_ended_lease: bool) -> Action {
+    let stale = u32::from(has_ended_lease) * 30;
+    match (role, holds_lease) {
+        (Role::PinnedReader(_) | Role::StaleReader(_), _) => Action::Read,
+        (Role::Operator(_), _) => Action::Operate,
+        (Role::Keeper, _) => Action::Keep,
+        (Role::Holder, _) => Action::Hold,
+        (Role::Lister, _) => Action::List,
+        (Role::Canceller, _) => Action::AcquireAndCancel,
+        (Role::FakeAgent, _) => Action::ActAsFakeAgent,
+        (Role::Guest, _) => Action::ActAsGuest,
+        (Role::SharedPoolAgent, _) => Action::CleanSharedPool,
+        (Role::Sharer(team), _) => Action::Share(team),
+        (Role::Scenario(scenario), _) => Action::Scenario(scenario),
+        (Role::Crowd, true) => *stream.weighted(&[(200, Action::Renew), (700, Action::Return), (stale, Action::RenewStale)]),
         (Role::Crowd, false) => *stream.weighted(&[
-            (500, Wish::Acquire),
-            (400, Wish::Wait(500)),
-            (50, Wish::Read),
-            (stale, Wish::ReturnStale),
+            (500, Action::Acquire),
+            (400, Action::Wait(500)),
+            (50, Action::Read),
+            (stale, Action::ReturnStale),
         ]),
         (_, true) => *stream.weighted(&[
-            (300, Wish::Renew),
-            (300, Wish::Return),
-            (100, Wish::Read),
-            (stale, Wish::RenewStale),
-            (stale, Wish::ReturnStale),
+            (300, Action::Renew),
+            (300, Action::Return),
+            (100, Action::Read),
+            (stale, Action::RenewStale),
+            (stale, Action::ReturnStale),
             // Abandon only one lease in several hundred, because it blocks its worker until it expires.
-            (1, Wish::Forget),
+            (1, Action::Forget),
         ]),
         (_, false) => *stream.weighted(&[
-            (400, Wish::Acquire),
-            (80, Wish::Wait(1_000)),
-            (200, Wish::Read),
-            (stale, Wish::RenewStale),
-            (stale, Wish::ReturnStale),
+            (400, Action::Acquire),
+            (80, Action::Wait(1_000)),
+            (200, Action::Read),
+            (stale, Action::RenewStale),
+            (stale, Action::ReturnStale),
         ]),
     }
 }
@@ -206,24 +206,24 @@ mod tests {
     use crate::seed::Seed;
 
     #[test]
-    fn a_seed_gives_the_same_wishes_again() {
-        let wishes = |seed: u64| {
+    fn actions_are_deterministic_per_seed() {
+        let actions = |seed: u64| {
             let mut stream = Seed(seed).stream("client 1");
-            (0..50).map(|step| next_action(&mut stream, Role::Patient, step % 3 == 0, step > 9)).collect::<Vec<_>>()
+            (0..50).map(|step| next_action(&mut stream, Role::Retrying, step % 3 == 0, step > 9)).collect::<Vec<_>>()
         };
-        assert_eq!(wishes(7), wishes(7));
-        assert_ne!(wishes(7), wishes(8));
+        assert_eq!(actions(7), actions(7));
+        assert_ne!(actions(7), actions(8));
     }
 
     #[test]
-    fn each_replica_has_clients_that_speak_to_no_other() {
+    fn each_replica_has_dedicated_clients() {
         for (workload, quick) in [(Workload::Mixed, true), (Workload::Pool, false)] {
             let roles = roles(workload, quick, 40, 3);
             assert_eq!(roles.len(), 40);
             for replica in 1..=3 {
-                assert!(roles.contains(&Role::Asker(replica)) && roles.contains(&Role::Hasty(replica)));
+                assert!(roles.contains(&Role::PinnedReader(replica)) && roles.contains(&Role::SendOnce(replica)));
             }
-            let others = if quick { Role::Patient } else { Role::Crowd };
+            let others = if quick { Role::Retrying } else { Role::Crowd };
             assert_eq!(roles.iter().filter(|role| **role == others).count(), 28);
         }
     }
@@ -231,9 +231,9 @@ mod tests {
     #[test]
     fn a_mixed_run_has_every_role() {
         let roles = roles(Workload::Mixed, false, 40, 3);
-        for role in [Role::Patient, Role::Crowd, Role::Repeater, Role::Follower, Role::Operator(0)] {
+        for role in [Role::Retrying, Role::Crowd, Role::Repeater, Role::ReturnPoller, Role::Operator(0)] {
             assert!(roles.contains(&role), "{role:?}");
         }
-        assert!((1..=3).all(|replica| roles.contains(&Role::Reader(replica))));
+        assert!((1..=3).all(|replica| roles.contains(&Role::StaleReader(replica))));
     }
 }

@@ -46,15 +46,15 @@ pub(crate) fn name(call: &Call) -> &'static str {
 }
 
 /// Builds the line that starts a call.
-pub(super) fn invocation(process: Process, call: &Call, asked: &RequestInfo) -> Line {
+pub(super) fn invocation(process: Process, call: &Call, request: &RequestInfo) -> Line {
     // `Call` serializes as an externally tagged enum. Keep only the variant's fields.
     let value = serde_json::to_value(call).expect("a call is plain data");
     let value = value.as_object().and_then(|tagged| tagged.values().next().cloned()).unwrap_or(Value::Null);
     Line {
         value,
-        request_id: asked.request_id.clone(),
-        not_after: asked.not_after,
-        attempt: (asked.attempt > 1).then_some(asked.attempt),
+        request_id: request.request_id.clone(),
+        not_after: request.not_after,
+        attempt: (request.attempt > 1).then_some(request.attempt),
         ..blank(process, Kind::Invoke, name(call))
     }
 }
@@ -97,24 +97,24 @@ fn tag(f: &str) -> Option<&'static str> {
 /// Pairs up a history's lines into calls. A call without a completion has an unknown outcome.
 pub(crate) fn ops(lines: &[Line]) -> Result<Vec<Op>> {
     let mut open: BTreeMap<u64, Op> = BTreeMap::new();
-    let mut gone: BTreeSet<u64> = BTreeSet::new();
+    let mut retired: BTreeSet<u64> = BTreeSet::new();
     let mut ops = Vec::new();
     let mut time = 0;
-    for (place, line) in (0..).zip(lines) {
-        ensure!(line.index == place, "line {place} has index {}", line.index);
-        ensure!(line.time >= time, "line {place}: time goes backward from {time} to {}", line.time);
+    for (index, line) in (0..).zip(lines) {
+        ensure!(line.index == index, "line {index} has index {}", line.index);
+        ensure!(line.time >= time, "line {index}: time goes backward from {time} to {}", line.time);
         time = line.time;
         let Process::Client(process) = line.process else { continue };
         if line.kind == Kind::Invoke {
-            ensure!(!gone.contains(&process), "line {place}: process {process} starts a call after an earlier one ended with info");
-            let other = open.insert(process, begun(line, process)?);
-            ensure!(other.is_none(), "line {place}: process {process} has a call open");
+            ensure!(!retired.contains(&process), "line {index}: process {process} starts a call after an earlier one ended with info");
+            let other = open.insert(process, op_from_invocation(line, process)?);
+            ensure!(other.is_none(), "line {index}: process {process} has a call open");
         } else {
             let mut op =
-                open.remove(&process).with_context(|| format!("line {place}: process {process} completes a call that it never started"))?;
-            ensure!(name(&op.call) == line.f, "line {place}: {} ends {:?}", line.f, op.call);
+                open.remove(&process).with_context(|| format!("line {index}: process {process} completes a call that it never started"))?;
+            ensure!(name(&op.call) == line.f, "line {index}: {} ends {:?}", line.f, op.call);
             if line.kind == Kind::Info {
-                gone.insert(process);
+                retired.insert(process);
             }
             op.returned_at = (line.kind != Kind::Info).then_some(line.time);
             op.served_by = line.node.unwrap_or(0);
@@ -128,7 +128,7 @@ pub(crate) fn ops(lines: &[Line]) -> Result<Vec<Op>> {
     Ok(ops)
 }
 
-fn begun(line: &Line, process: u64) -> Result<Op> {
+fn op_from_invocation(line: &Line, process: u64) -> Result<Op> {
     let tag = tag(&line.f).with_context(|| format!("line {}: unknown operation {}", line.index, line.f))?;
     let call = serde_json::from_value(json!({ tag: line.value })).with_context(|| format!("line {}", line.index))?;
     Ok(Op {
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_come_back_from_the_file_as_they_were() {
+    fn calls_round_trip_through_the_file() {
         let acquire = Call::Acquire { pool: "p".into(), job: "j".into(), wait_ms: 5, any: true };
         let renew = Call::Renew { worker: "p/w".into(), epoch: 7 };
         let answers = [
@@ -187,11 +187,11 @@ mod tests {
             Answer::Absent { reason: "NO_LEADER".into() },
             Answer::Unknown { reason: "UNREACHABLE".into() },
         ];
-        let asked = RequestInfo { request_id: Some("c/1".into()), not_after: Some(60_000), attempt: 2 };
+        let request = RequestInfo { request_id: Some("c/1".into()), not_after: Some(60_000), attempt: 2 };
         let lines = written(|recorder| {
             for (process, answer) in (0..).zip(&answers) {
                 let call = if process == 0 { &acquire } else { &renew };
-                recorder.invoke(process, call, &asked)?;
+                recorder.invoke(process, call, &request)?;
                 recorder.nemesis("kill", json!({ "replica": 1 }))?;
                 recorder.complete(process, call, 2, answer, 1)?;
             }
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_goes_on_after_info_is_a_malformed_history() {
+    fn rejects_process_reused_after_info() {
         let renew = Call::Renew { worker: "p/w".into(), epoch: 7 };
         let lines = written(|recorder| {
             recorder.invoke(1, &renew, &RequestInfo::default())?;
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn two_open_calls_of_one_process_are_a_malformed_history() {
+    fn rejects_concurrent_calls_of_one_process() {
         let renew = Call::Renew { worker: "p/w".into(), epoch: 7 };
         let lines = written(|recorder| {
             recorder.invoke(1, &renew, &RequestInfo::default())?;
