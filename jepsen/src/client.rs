@@ -42,7 +42,7 @@ use serde_json::json;
 use crate::cluster::{POOL, PRIORITY_MAX};
 use crate::details::{Detail, Details, ZONES, selector};
 use crate::dump::{short_name, condition};
-use crate::generator::{Role, Action, wish};
+use crate::generator::{Role, Action, next_action};
 use crate::history::{Recorder, RequestInfo, name};
 use crate::seed::Stream;
 use crate::trial::pool_of;
@@ -195,8 +195,8 @@ pub(crate) async fn work(
     let (held, ended, seen, account) = (None, Vec::new(), 0, None);
     let mut worker = Worker { load, client, role, stream, process, held, ended, seen, repeats, puppet, account };
     while !worker.load.over.load(Ordering::Relaxed) {
-        let wish = wish(&mut worker.stream, role, worker.held.is_some(), !worker.ended.is_empty());
-        worker.perform(wish).await?;
+        let action = next_action(&mut worker.stream, role, worker.held.is_some(), !worker.ended.is_empty());
+        worker.perform(action).await?;
         tokio::time::sleep(Duration::from_micros(worker.stream.below(max_pause_us.max(1)))).await;
     }
     if worker.held.is_some() {
@@ -206,10 +206,10 @@ pub(crate) async fn work(
 }
 
 impl Worker {
-    async fn perform(&mut self, wish: Action) -> Result<()> {
+    async fn perform(&mut self, action: Action) -> Result<()> {
         let old = |ended: &[HeldLease], stream: &mut Stream| ended.get(stream.index(ended.len().max(1))).cloned();
         let own_ids = matches!(self.role, Role::Repeater | Role::SendOnce(_));
-        match wish {
+        match action {
             Action::Acquire if own_ids => self.acquire_with_request_id().await,
             Action::Operate => self.operate().await,
             Action::Keep => self.keep().await,

@@ -12,7 +12,7 @@ use clap::ValueEnum as _;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use faults::{Family, Fault, QUICK_FAULTS};
-pub(crate) use wishes::{OPERATORS, Role, Action, Workload, roles, common_roles, wish};
+pub(crate) use wishes::{OPERATORS, Role, Action, Workload, roles, common_roles, next_action};
 
 use crate::seed::{Seed, Stream};
 
