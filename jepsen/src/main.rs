@@ -72,7 +72,7 @@ use verdict::Validity;
 
 /// Seconds of faults that a quick run asks for: every kind has its turn once, however long that takes, which is less
 /// than a minute.
-const QUICK_FAULTS: u64 = 1;
+const QUICK_FAULT_SECONDS: u64 = 1;
 /// The most seconds of faults that a run can have: replicas keep a million events, and a run is judged by all of them.
 const FAULTS_MAX: u64 = 1_200;
 /// Clients of a run that is alone on its machine.
@@ -298,7 +298,7 @@ fn obey(word: Command) -> Result<Validity> {
                 let lacks = lacks(&cluster::executable(remuda.clone())?, earlier.is_some(), replicas)?;
                 (generator::name(&family, &fault), generator::kinds(&family, &fault, lacks)?)
             };
-            let faults_for = if quick { QUICK_FAULTS } else { faults_for };
+            let faults_for = if quick { QUICK_FAULT_SECONDS } else { faults_for };
             // Who names faults wants them all; of everything there is a run has as many as fit.
             let whole = quick || !family.is_empty() || !fault.is_empty();
             let schedule = generator::schedule(seed::Seed(seed), faults_for * 1_000, &kinds, whole);

@@ -102,7 +102,7 @@ pub(crate) fn run(asked: &RunOptions<'_>, store: &Path, version: &str) -> Result
     give("--faults-for", asked.faults_for.to_string());
     // Together as many as one run has by itself: a machine that is too busy shows nothing.
     give("--clients", (CLIENTS / asked.at_a_time).max(CLIENTS_MIN).to_string());
-    give("--workload", crate::generator::word(asked.workload));
+    give("--workload", crate::generator::value_name(asked.workload));
     if !asked.family.is_empty() {
         give("--family", asked.family.clone());
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-use crate::generator::word;
+use crate::generator::value_name;
 use crate::trial::pool_of;
 
 /// The value of `lease.max` in the pool of [`Scenario::LeaseRules`].
@@ -60,7 +60,7 @@ impl Scenario {
 
     /// Returns the id of the scenario's pool.
     pub(crate) fn pool(self) -> String {
-        format!("{POOL_PREFIX}{}", word(self))
+        format!("{POOL_PREFIX}{}", value_name(self))
     }
 
     /// Returns the ids of the workers in the scenario's pool. An agent requires them to be unique across its pools.
@@ -70,7 +70,7 @@ impl Scenario {
             Self::Outage => 3,
             _ => 2,
         };
-        (1..=count).map(|number| format!("{}-{number}", word(self))).collect()
+        (1..=count).map(|number| format!("{}-{number}", value_name(self))).collect()
     }
 
     /// Returns the resource names of those workers.

@@ -15,7 +15,7 @@ use anyhow::{Result, ensure};
 use clap::ValueEnum as _;
 
 use crate::cluster::executable;
-use crate::generator::{Workload, word};
+use crate::generator::{Workload, value_name};
 use crate::rows::{self, Row, RunOptions};
 use crate::verdict::Validity;
 
@@ -50,7 +50,7 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
         // Goes on after the last epoch of any soak into this store.
         let number = rows::read::<Row>(&file)?.len() as u64;
         let asked = asked(options, &remuda, number);
-        eprintln!("epoch {number}: seed {}, {} replicas, {}", asked.seed, asked.replicas, word(asked.workload));
+        eprintln!("epoch {number}: seed {}, {} replicas, {}", asked.seed, asked.replicas, value_name(asked.workload));
         let folder = store.join("epoch");
         let row = rows::run(&asked, &folder, &version)?;
         eprintln!("  {} in {:.0} s {}", row.verdict(), row.seconds, row.because.join("; "));
@@ -103,7 +103,7 @@ fn note(table: &Path, row: &Row) -> Result<()> {
         "| {} | {} | {} | {} | {cuts} | {} | {} | {} | {} | {:.1} | {} |\n",
         row.seed,
         row.replicas,
-        word(row.workload),
+        value_name(row.workload),
         row.effective(),
         row.failovers,
         row.calls,
@@ -126,7 +126,7 @@ mod tests {
         let options =
             Options { remuda: None, store: PathBuf::new(), table: PathBuf::new(), seed: 10, lasts: 1, epoch: 60 };
         let asked: Vec<_> = (0..16).map(|number| asked(&options, Path::new("remuda"), number)).collect();
-        let kinds: BTreeSet<(u64, String)> = asked.iter().map(|asked| (asked.replicas, word(asked.workload))).collect();
+        let kinds: BTreeSet<(u64, String)> = asked.iter().map(|asked| (asked.replicas, value_name(asked.workload))).collect();
         assert_eq!(kinds.len(), 16);
         assert_eq!((asked[0].seed, asked[15].seed), (10, 25));
     }

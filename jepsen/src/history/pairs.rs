@@ -108,7 +108,7 @@ pub(crate) fn ops(lines: &[Line]) -> Result<Vec<Op>> {
         if line.kind == Kind::Invoke {
             ensure!(!retired.contains(&process), "line {index}: process {process} starts a call after an earlier one ended with info");
             let other = open.insert(process, op_from_invocation(line, process)?);
-            ensure!(other.is_none(), "line {index}: process {process} has a call open");
+            ensure!(other.is_none(), "line {index}: process {process} already has a call in flight");
         } else {
             let mut op =
                 open.remove(&process).with_context(|| format!("line {index}: process {process} completes a call that it never started"))?;
@@ -226,6 +226,6 @@ mod tests {
             recorder.invoke(1, &renew, &RequestInfo::default())?;
             recorder.invoke(1, &renew, &RequestInfo::default())
         });
-        assert!(ops(&lines).unwrap_err().to_string().contains("has a call open"));
+        assert!(ops(&lines).unwrap_err().to_string().contains("already has a call in flight"));
     }
 }

@@ -203,7 +203,7 @@ pub(super) fn required(stored: &StoredRun, faults: &[Fault]) -> String {
     lines.extend(ok.into_iter().map(|(f, had)| (format!("successes of {f}"), had, 0)));
     for (criterion, had) in stored.results.iter().flat_map(|results| &results.criteria) {
         let least = test.required_criteria.get(criterion).copied().unwrap_or(0);
-        lines.push((format!("criterion {}", generator::word(*criterion)), *had, least));
+        lines.push((format!("criterion {}", generator::value_name(*criterion)), *had, least));
     }
     let mut rows = String::new();
     for (what, had, least) in lines {
