@@ -1,22 +1,23 @@
-//! `remuda-jepsen`: breaks a cluster of real processes on purpose and judges everything that it answered.
+//! `remuda-jepsen` injects faults into a cluster of real processes and checks every response that the cluster gives.
 //!
 //! ```text
-//!   generator (seed) ──> clients ──> fabric ──> replicas, agents      while the nemesis breaks what it may
+//!   generator (seed) ──> clients ──> fabric ──> replicas, agents      while the nemesis injects faults
 //!                           └──> history.jsonl      └──> log-N.jsonl ──┐
 //!                                     └───────────── checker ──────────┴──> results.json, exit code
 //! ```
 //!
-//! Exit codes: 0 valid, 1 a promise is broken, 2 unknown, or the harness itself failed: never "valid" by default.
+//! The exit code is 0 if the run is valid and 1 if a guarantee was violated. It is 2 if the verdict is unknown or the
+//! harness itself failed, so a run is never valid by default.
 //!
-//! ```text
-//!   environment   sandbox, kernel, fabric, cluster         judging       trial, model, witness, wgl, dump, checker, verdict
-//!   one run       seed, generator, client, details,        its proof     synthetic, lies, agreement, bench, answers
-//!                 traffic, watcher, nemesis, run, child,   many runs     rows, families, soak, mutants, shrink
-//!                 probe, scenario                                      hours
-//!   its folder    history, edn, store                      for people    report
-//! ```
-//!
-//! Never here: anything but the words of the command line.
+//! | Purpose | Modules |
+//! |---|---|
+//! | Environment | `sandbox`, `kernel`, `fabric`, `cluster` |
+//! | Executing a run | `run`, `seed`, `generator`, `client`, `scenario`, `traffic`, `watcher`, `nemesis`, `probe` |
+//! | Storing a run | `history`, `details`, `edn`, `store` |
+//! | Checking a run | `checker`, `dump`, `trial`, `names`, `model`, `witness`, `wgl`, `verdict` |
+//! | Testing the checkers | `synthetic`, `lies`, `agreement`, `bench`, `answers` |
+//! | Series of runs | `child`, `rows`, `families`, `soak`, `hours`, `mutants`, `shrink` |
+//! | Reporting | `report` |
 
 mod agreement;
 #[cfg(test)]
@@ -70,15 +71,15 @@ use run::Options;
 use store::Store;
 use verdict::Validity;
 
-/// Seconds of faults that a quick run asks for: every kind has its turn once, however long that takes, which is less
-/// than a minute.
+/// The requested fault duration of a quick run, in seconds. The schedule still includes every quick fault once, which
+/// takes less than a minute.
 const QUICK_FAULT_SECONDS: u64 = 1;
-/// The most seconds of faults that a run can have: replicas keep a million events, and a run is judged by all of them.
+/// The maximum fault duration of a run, in seconds. The checkers need every event, and replicas retain only a million.
 const FAULTS_MAX: u64 = 1_200;
-/// Clients of a run that is alone on its machine.
+/// The number of clients in a run that has the machine to itself.
 const CLIENTS: u64 = 40;
 
-/// Breaks a Remuda cluster on purpose, and judges everything that it answered.
+/// Inject faults into a Remuda cluster and check every response that it gives.
 #[derive(Parser)]
 #[command(name = "remuda-jepsen", version)]
 struct Args {
@@ -88,179 +89,184 @@ struct Args {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Runs a cluster under faults and judges it. Exit 0: valid, 1: a promise is broken, 2: unknown.
+    /// Run a cluster under faults and check the results. Exits with 0 if valid, 1 if a guarantee was violated, 2 if
+    /// unknown.
     Test {
-        /// The seed of everything; the same seed gives the same schedule.
+        /// Random seed; the same seed gives the same fault schedule.
         #[arg(long, default_value_t = 1)]
         seed: u64,
-        /// The executable under test; by default the `remuda` beside this one.
+        /// The `remuda` executable to test; defaults to the one next to this program.
         #[arg(long)]
         remuda: Option<PathBuf>,
-        /// An earlier release's `remuda`, for the family `upgrade`.
+        /// The `remuda` executable of an earlier release, required by the `upgrade` family.
         #[arg(long, env = "REMUDA_EARLIER")]
         earlier: Option<PathBuf>,
-        /// Where runs are stored.
+        /// Directory in which to store runs.
         #[arg(long, default_value = "store")]
         store: PathBuf,
-        /// Each kind of fault once, in less than a minute.
+        /// Inject each of the twelve basic faults once, which takes about a minute.
         #[arg(long)]
         quick: bool,
-        /// How long faults go on, in seconds, where it is not the quick run; for longer, run several seeds.
+        /// Duration of the fault phase in seconds; to test for longer, run several seeds.
         #[arg(long, default_value_t = 300, conflicts_with = "quick")]
         #[arg(value_parser = clap::value_parser!(u64).range(..=FAULTS_MAX))]
         faults_for: u64,
-        /// Client workers.
+        /// Number of concurrent clients.
         #[arg(long, default_value_t = CLIENTS)]
         clients: u64,
-        /// Replicas: with five, one can be lost for good and the run goes on.
+        /// Number of replicas; with five, the run can continue after permanently losing one.
         #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(3..=9))]
         replicas: u64,
-        /// What clients are there for.
+        /// The mix of clients to run.
         #[arg(long, value_enum, default_value_t, conflicts_with = "quick")]
         workload: Workload,
-        /// Only faults of these families, with commas between.
+        /// Inject only faults of these families (comma-separated).
         #[arg(long, value_enum, value_delimiter = ',', conflicts_with = "quick")]
         family: Vec<Family>,
-        /// Only these faults, with commas between.
+        /// Inject only these faults (comma-separated).
         #[arg(long, value_enum, value_delimiter = ',', conflicts_with_all = ["quick", "family"])]
         fault: Vec<Fault>,
     },
-    /// Runs each family of faults by itself. Goes on where it was left.
+    /// Do one run per fault family, skipping families that already have a result.
     TestAll {
-        /// The executable under test; by default the `remuda` beside this one.
+        /// The `remuda` executable to test; defaults to the one next to this program.
         #[arg(long)]
         remuda: Option<PathBuf>,
-        /// Where rows and runs are stored.
+        /// Directory in which to store results and runs.
         #[arg(long, default_value = "store/families")]
         store: PathBuf,
-        /// The seed of the runs.
+        /// Random seed for all runs.
         #[arg(long, default_value_t = 1)]
         seed: u64,
-        /// Replicas.
+        /// Number of replicas.
         #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(3..=9))]
         replicas: u64,
-        /// What clients are there for.
+        /// The mix of clients to run.
         #[arg(long, value_enum, default_value_t)]
         workload: Workload,
-        /// Seconds of faults for each family.
+        /// Duration of each family's fault phase, in seconds.
         #[arg(long = "for", default_value_t = 600, value_parser = clap::value_parser!(u64).range(..=FAULTS_MAX))]
         faults_for: u64,
-        /// Only these families, with commas between.
+        /// Run only these families (comma-separated).
         #[arg(long, value_enum, value_delimiter = ',')]
         family: Vec<Family>,
     },
-    /// Runs all faults for hours, in epochs that are judged one by one, and stops at the first that is not valid. Exit 0:
-    /// all were, 1: one is broken and kept, 2: some showed too little.
+    /// Run all faults for hours, in separately checked epochs, and stop at the first invalid one. Exits with 0 if all
+    /// were valid, 1 if one was invalid (its files are kept), 2 if some were inconclusive.
     Soak {
-        /// The executable under test; by default the `remuda` beside this one.
+        /// The `remuda` executable to test; defaults to the one next to this program.
         #[arg(long)]
         remuda: Option<PathBuf>,
-        /// Where rows and the last run are stored.
+        /// Directory in which to store results and the last run.
         #[arg(long, default_value = "store/soak")]
         store: PathBuf,
-        /// The table that gets a line per epoch.
+        /// Markdown file to which a table row is appended for each epoch.
         #[arg(long, default_value = "SOAK.md")]
         table: PathBuf,
-        /// The first epoch's seed.
+        /// Random seed for the first epoch.
         #[arg(long, default_value_t = 1)]
         seed: u64,
-        /// Seconds of all epochs together.
+        /// Total duration of all epochs, in seconds.
         #[arg(long = "for", default_value_t = 7_200)]
         lasts: u64,
-        /// Seconds of faults of one epoch.
+        /// Duration of each epoch's fault phase, in seconds.
         #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u64).range(..=FAULTS_MAX))]
         epoch: u64,
     },
-    /// Has several runs at a time until there were so many hours of faults of each family. Goes on where it was left. Exit 0: all
-    /// were valid, 1: some are broken and kept, 2: too little was shown.
+    /// Accumulate hours of faults per family in parallel runs, resuming from earlier results. Exits with 0 if all runs
+    /// were valid, 1 if some were invalid (their files are kept), 2 if a goal was not reached.
     Hours {
-        /// A family and its hours, such as `member=2`; with commas between, several whose faults strike the same clusters.
+        /// A family and its hours of faults, such as `member=2`; separate several families with commas to combine them
+        /// in the same runs.
         #[arg(required = true, value_name = "FAMILY=HOURS")]
         goals: Vec<hours::Goal>,
-        /// The executable under test; by default the `remuda` beside this one.
+        /// The `remuda` executable to test; defaults to the one next to this program.
         #[arg(long)]
         remuda: Option<PathBuf>,
-        /// Where the table, and runs that are not valid, are stored.
+        /// Directory in which to store the results table and the runs that were not valid.
         #[arg(long, default_value = "store/hours")]
         store: PathBuf,
-        /// The first seed of each family.
+        /// Random seed for the first run of each family.
         #[arg(long, default_value_t = 1)]
         seed: u64,
-        /// Runs at a time.
+        /// Number of runs to execute concurrently.
         #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=16))]
         side_by_side: u64,
     },
-    /// Tries whether this machine can carry the harness. Exit 0: it can, 2: it cannot.
+    /// Check whether this machine can run the harness. Exits with 0 if it can, 2 if it cannot.
     Probe,
-    /// Runs a stored run's schedule again, with the same clients and the same executable.
+    /// Repeat a stored run with the same schedule, clients and executable.
     Replay {
-        /// The run's folder.
+        /// Directory of the stored run.
         run: PathBuf,
-        /// Another schedule than the run's own, as JSON.
+        /// JSON file with a schedule to use instead of the run's own.
         #[arg(long)]
         schedule: Option<PathBuf>,
-        /// Where runs are stored.
+        /// Directory in which to store runs.
         #[arg(long, default_value = "store")]
         store: PathBuf,
     },
-    /// Finds the fewest faults of a broken run that still break it. Exit 0: found, 2: it does not break again.
+    /// Find the smallest set of faults that reproduces an invalid run. Exits with 0 if found, 2 if the failure does not
+    /// reproduce.
     Shrink {
-        /// The run's folder.
+        /// Directory of the stored run.
         run: PathBuf,
-        /// Where runs of shorter schedules go, and the shortest one.
+        /// Directory in which to store the trial runs and the shortest schedule.
         #[arg(long, default_value = "store/shrink")]
         store: PathBuf,
-        /// Runs of a schedule before it is taken for one that breaks nothing.
+        /// Number of times to run a schedule before concluding that it does not reproduce the failure.
         #[arg(long, default_value_t = 3)]
         tries: u32,
     },
-    /// Plants known bugs, one per quick run, and shows which were found. Goes on where it was left.
+    /// Enable each planted bug in a run of its own and report which ones the checkers catch, resuming from earlier
+    /// results.
     Mutants {
-        /// The executable with planted bugs, which `.ci/mutants bugs` builds; by default the `remuda` beside this one.
+        /// The executable with planted bugs, built by `.ci/mutants bugs`; defaults to the `remuda` next to this
+        /// program.
         #[arg(long)]
         remuda: Option<PathBuf>,
-        /// Where rows and runs are stored.
+        /// Directory in which to store results and runs.
         #[arg(long, default_value = "store/mutants")]
         store: PathBuf,
-        /// The file of rows that is gone on with; by default `rows.jsonl` in the store.
+        /// Results file to resume from and append to; defaults to `rows.jsonl` in the store.
         #[arg(long)]
         rows: Option<PathBuf>,
-        /// The seed of the runs; of several runs for a bug, the first one's.
+        /// Random seed; with --full, the seed of each bug's first run.
         #[arg(long, default_value_t = 1)]
         seed: u64,
-        /// For each bug that no run has found yet up to five runs with faults of all families, until one finds it.
+        /// Try each bug that has not been caught yet in up to five longer runs with faults of all families.
         #[arg(long)]
         full: bool,
-        /// Only these bugs, with commas between.
+        /// Test only these bugs (comma-separated).
         #[arg(long, value_delimiter = ',')]
         only: Vec<String>,
     },
-    /// Judges a stored run again. Exit 0: valid, 1: a promise is broken, 2: unknown.
+    /// Check a stored run again. Exits with 0 if valid, 1 if a guarantee was violated, 2 if unknown.
     Check {
-        /// The run's folder.
+        /// Directory of the stored run.
         run: PathBuf,
     },
-    /// Writes the reports of stored runs anew, and the longest times without a write by kind of fault.
+    /// Regenerate the reports of stored runs, and print the longest write outage for each kind of fault.
     Report {
-        /// The runs' folders.
+        /// Directories of the stored runs.
         #[arg(required = true)]
         runs: Vec<PathBuf>,
     },
-    /// Compares the two judges on small random histories.
+    /// Compare the two linearizability checkers on small random histories.
     Agree {
-        /// How many.
+        /// Number of histories to generate.
         #[arg(long, default_value_t = 100_000)]
         histories: u64,
-        /// The first seed.
+        /// Random seed for the first history.
         #[arg(long, default_value_t = 0)]
         seed: u64,
     },
-    /// Measures how many calls the judges judge per second, on one core.
+    /// Measure how many calls per second the checkers process on one core.
     Bench {
-        /// Calls in the history.
+        /// Number of calls in the generated history.
         #[arg(long, default_value_t = 1_000_000)]
         calls: usize,
-        /// Its seed.
+        /// Random seed for the generated history.
         #[arg(long, default_value_t = 1)]
         seed: u64,
     },
@@ -299,10 +305,10 @@ fn obey(word: Command) -> Result<Validity> {
                 (generator::name(&family, &fault), generator::kinds(&family, &fault, lacks)?)
             };
             let faults_for = if quick { QUICK_FAULT_SECONDS } else { faults_for };
-            // Who names faults wants them all; of everything there is a run has as many as fit.
+            // Explicitly selected faults must all occur. Without a selection, the run has as many as fit.
             let whole = quick || !family.is_empty() || !fault.is_empty();
             let schedule = generator::schedule(seed::Seed(seed), faults_for * 1_000, &kinds, whole);
-            // Only an upgrade begins with it.
+            // Only upgrade runs start with the earlier release.
             let upgrades = schedule.iter().any(|planned| planned.fault.family() == Family::Upgrade);
             let earlier = earlier.filter(|_| upgrades).map(std::path::absolute).transpose()?;
             test(&Options { name, full: !quick, seed, remuda, earlier, store, schedule, clients, replicas, workload })
@@ -355,7 +361,7 @@ fn obey(word: Command) -> Result<Validity> {
     }
 }
 
-/// Why a fault cannot be done here, where it cannot.
+/// Returns a function that gives the reason why a fault is unsupported in this setup, or `None` if it is supported.
 fn lacks(remuda: &Path, earlier: bool, replicas: u64) -> Result<impl Fn(Fault) -> Option<&'static str> + use<>> {
     let (failpoints, throttle) = (cluster::has_failpoints(remuda)?, cluster::throttle().is_some());
     let (clocks, curl) = (remuda_tests::wall::library().is_some(), cluster::has_curl());

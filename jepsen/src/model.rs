@@ -1,17 +1,16 @@
-//! The reference model: what a registry of workers must do, written anew from the design's words.
+//! The reference model: an independent implementation of the registry's rules.
 //!
-//! It follows the committed facts one by one, says which of them the design does not allow, and answers what was true
-//! at each place. It shares no decision with the registry: where both have the same fault, two people made it.
+//! The model replays the committed events, called facts, and reports those that the rules do not allow. It can also
+//! tell whether a response was correct at the current revision. It shares no logic with the registry, so a bug goes
+//! unnoticed only if it was made in both.
 //!
 //! ```text
-//!   fact ──> apply ──> allowed? (edge, tokens, choice, queue, door, sessions)
+//!   fact ──> apply ──> allowed? (transition, tokens, worker choice, queue order, cleaning, sessions)
 //!                └──> state ──> holds(reply)?
 //! ```
 //!
-//! Invariants
-//! * A fact that is not allowed is taken all the same, so that one fault is one finding and not a thousand.
-//!
-//! Never here: calls and their times.
+//! # Invariants
+//! * An invalid fact is still applied, so that one bug causes one violation rather than a cascade.
 
 mod queue;
 mod rules;
@@ -29,71 +28,72 @@ use crate::names::{Id, NONE};
 use crate::trial::{Fact, Kind, Reply, Trial};
 use queue::Queue;
 
-/// A worker as the model knows it.
+/// The model's state of a worker.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Worker {
-    /// Its state.
+    /// The worker's lifecycle state.
     pub(crate) state: Condition,
-    /// Revision and log time at which it entered that state.
+    /// The revision and log time at which the worker entered its state.
     pub(crate) entered: (u64, u64),
-    /// Its newest epoch or run.
+    /// The worker's newest fencing token, from either a lease or a cleaning run.
     pub(crate) token: u64,
-    /// The live lease's epoch, else zero.
+    /// The epoch of the current lease, or zero if there is none.
     pub(crate) epoch: u64,
-    /// The live lease's job.
+    /// The job of the current lease.
     pub(crate) job: Id,
-    /// Revision of the live lease's grant.
+    /// The revision at which the current lease was granted.
     pub(crate) granted: u64,
-    /// The live lease's job is lost.
+    /// Whether the current lease's job was interrupted.
     pub(crate) interrupted: bool,
-    /// The open run, else zero.
+    /// The token of the open cleaning run, or zero if there is none.
     pub(crate) run: u64,
-    /// Its attempt.
+    /// The attempt number of the open cleaning run.
     pub(crate) attempt: u32,
-    /// The last run that passed.
+    /// The token of the last cleaning run that passed.
     pub(crate) passed: u64,
-    /// How the last lease ended: its epoch, the run that followed, the revision.
+    /// The epoch of the last ended lease, the cleaning run that followed it, and the revision at which it ended.
     pub(crate) ended: (u64, u64, u64),
-    /// Log time at the end of its last lease; before the first, of its registration.
+    /// The log time at which the worker's last lease ended, or at which it registered if it has had none.
     pub(crate) last_used: u64,
-    /// Leases so far.
+    /// The number of leases that the worker has had.
     pub(crate) uses: u64,
-    /// The run with which its latest return began.
+    /// The token of the cleaning run that started the worker's latest return.
     pub(crate) last_return: u64,
-    /// Out of the offer.
+    /// Whether the worker is cordoned.
     pub(crate) cordoned: bool,
-    /// It was ordered out of use once its lease or its cleaning is over; whether by a drain.
+    /// `Some` if the worker must leave service after its current lease or cleaning. The value is `true` if a drain
+    /// requested that.
     pub(crate) next: Option<bool>,
-    /// Who serves it.
+    /// The agent that serves the worker.
     pub(crate) agent: Id,
 }
 
-/// The registry as the facts so far make it.
+/// The state that the registry should have after the facts applied so far.
 #[derive(Debug)]
 pub(crate) struct Model<'a> {
     trial: &'a Trial,
     workers: Vec<Option<Worker>>,
-    /// Free workers of each pool, the next to be chosen first.
+    /// The free workers of each pool, in the order in which they should be chosen.
     free: Vec<BTreeSet<(u64, Id)>>,
-    /// Waiting acquires of each pool.
+    /// The waiting acquires of each pool.
     queues: Vec<Queue>,
-    /// The newest token of all.
+    /// The highest token issued so far.
     newest: u64,
     at: (u64, u32),
     term: u64,
     log_time: u64,
-    /// Agents with a session opened in this revision.
+    /// The agents that opened a session in the current revision.
     opened: Vec<Id>,
-    /// Leases that ended, with the revision and whether their holder asked for it.
+    /// The ended leases by worker and epoch, with the revision of the end and whether the holder requested it.
     pub(crate) returns: BTreeMap<(Id, u64), (u64, bool)>,
-    /// Each job's grant: revision, worker, epoch.
+    /// The revision, worker and epoch of each job's grant, indexed by job id.
     pub(crate) grants: Vec<Option<(u64, Id, u64)>>,
-    /// What was not allowed.
+    /// The violations found so far.
     pub(crate) wrong: Vec<String>,
 }
 
 impl<'a> Model<'a> {
-    /// The empty registry.
+    /// Creates a model of an empty registry.
     pub(crate) fn new(trial: &'a Trial) -> Self {
         Self {
             trial,
@@ -111,7 +111,7 @@ impl<'a> Model<'a> {
         }
     }
 
-    /// Takes the next fact.
+    /// Applies the next fact, recording a violation if it is not allowed.
     pub(crate) fn apply(&mut self, fact: &Fact) {
         self.judge_place(fact);
         match fact.kind {
@@ -126,7 +126,7 @@ impl<'a> Model<'a> {
         }
     }
 
-    /// A revision is complete.
+    /// Runs the checks that apply once all facts of a revision have been applied.
     pub(crate) fn end_revision(&mut self) {
         self.opened.clear();
         for pool in 0..self.queues.len() {
@@ -144,29 +144,29 @@ impl<'a> Model<'a> {
         }
     }
 
-    /// A worker, while it has a row.
+    /// Returns a worker, or `None` if it is not registered.
     pub(crate) fn worker(&self, id: Id) -> Option<&Worker> {
         self.workers.get(id as usize).and_then(Option::as_ref)
     }
 
-    /// The first worker that a pool would lend: of any zone, or of this one.
+    /// Returns the free worker that the pool should lease next, optionally restricted to a zone.
     pub(crate) fn first_free(&self, pool: Id, zone: Option<usize>) -> Option<Id> {
         let mut free = self.free.get(pool as usize)?.iter().map(|(_, worker)| *worker);
         free.find(|worker| self.trial.fits(*worker, zone))
     }
 
-    /// All workers of a pool, or of a zone of it, by name.
+    /// Returns the workers of a pool in name order, optionally restricted to a zone.
     pub(crate) fn workers_of(&self, pool: Id, zone: Option<usize>) -> impl Iterator<Item = Id> {
         let all = (0..).zip(&self.workers).filter(|(_, worker)| worker.is_some()).map(|(id, _)| id);
         all.filter(move |id| self.trial.pool_of[*id as usize] == pool && self.trial.fits(*id, zone))
     }
 
-    /// Log time, as far as the facts tell it.
+    /// Returns the log time of the latest fact.
     pub(crate) fn now(&self) -> u64 {
         self.log_time
     }
 
-    /// A worker as a read must show it.
+    /// Returns what a correct read of the worker would show.
     pub(crate) fn shown(&self, id: Id) -> Option<ShownWorker> {
         let worker = self.worker(id)?;
         let job = self.trial.jobs.name(worker.job).to_owned();
@@ -184,7 +184,8 @@ impl<'a> Model<'a> {
         })
     }
 
-    /// Whether an answer with this revision is true here. `None`: it says nothing about a state.
+    /// Returns whether a response with this revision matches the model's state, or `None` if it makes no claim about
+    /// the state.
     pub(crate) fn holds(&self, reply: &Reply, revision: u64) -> Option<bool> {
         let held = |id: Id, epoch: u64| self.worker(id).is_some_and(|worker| worker.epoch == epoch && epoch > 0);
         let newest = |id: Id| self.worker(id).map_or(0, |worker| worker.token);
@@ -246,7 +247,8 @@ impl<'a> Model<'a> {
 }
 
 impl Worker {
-    /// An order for what follows the lease or the cleaning, or its withdrawal; a drain takes back only what a drain ordered.
+    /// Records or withdraws a request to leave service after the current lease or cleaning. A drain can withdraw only a
+    /// drain's request.
     fn order(&mut self, away: bool, drain: bool) {
         self.cordoned |= drain;
         if away && matches!(self.state, Condition::Busy | Condition::Cleaning) {
@@ -262,5 +264,5 @@ impl Worker {
     }
 }
 
-/// No job.
+/// The job id of a worker without a lease.
 pub(crate) const NO_JOB: Id = NONE;

@@ -1,17 +1,16 @@
-//! The kill matrix: bugs planted on purpose, one short run each, and which judge found them. That is a quick run, or one of the
-//! faults that a bug needs. Those that no run has found have up to five longer runs with faults of all families, and the clean
-//! build has as many.
+//! The `mutants` command, which tests the harness by enabling planted bugs and recording which checkers catch them.
 //!
-//! The build of `.ci/mutants bugs` holds all of them, and its environment chooses one. Each run is a process of its own in a
-//! sandbox of its own, so that one that ends badly ends alone. A row is stored as its run ends, and a run that has a row is
-//! not done again: a matrix can be begun, left and gone on with.
+//! Each bug gets a quick run, or a short run with the faults that it needs. With `--full`, bugs that are still uncaught
+//! get up to five longer runs with faults of all families, and so does the clean build.
 //!
-//! Invariants
-//! * A bug counts as caught only if a process said that it acted and a judge found something wrong.
-//! * The clean build has rows with the same seeds; whatever is found wrong there is a false alarm, and so is what is found in a run
-//!   whose bug never acted.
+//! The executable from `.ci/mutants bugs` contains all bugs in `bugs.toml`, and an environment variable enables one.
+//! Each run has its own process and sandbox. Results are stored as runs finish, so an interrupted series can be
+//! resumed.
 //!
-//! Never here: how a bug is planted, see `bugs.toml`; judging.
+//! # Invariants
+//! * A bug counts as caught only if a process logged that it triggered and a checker found a violation.
+//! * The clean build runs with the same seeds. A violation there, or in a run whose bug never triggered, is a false
+//!   alarm.
 
 mod bugs;
 
@@ -30,48 +29,48 @@ use crate::cluster::{executable, binary_contains};
 use crate::verdict::Validity;
 use bugs::{BUGS, Bug, CLEAN};
 
-/// Longer runs for a bug that none has found.
+/// The maximum number of longer runs for a bug that has not been caught.
 const FULL_RUNS: u64 = 5;
-/// What they are: a minute of faults, drawn from all families.
+/// The flag for a longer run, which has one minute of faults.
 const FULL: &str = "--faults-for=60";
-/// A run of a bug's own faults: each once.
+/// The flag for a run that injects each of a bug's required faults once.
 const SHORT: &str = "--faults-for=1";
 
-/// What to run.
+/// The options of the `mutants` command.
 pub(crate) struct Options {
     /// The executable with planted bugs.
     pub(crate) remuda: Option<PathBuf>,
-    /// The folder of runs.
+    /// The directory in which runs are stored.
     pub(crate) store: PathBuf,
-    /// The file of rows.
+    /// The results file.
     pub(crate) rows: PathBuf,
-    /// The runs' seed, or the first one's.
+    /// The seed of the runs, or of each bug's first run if `full` is set.
     pub(crate) seed: u64,
-    /// Longer runs for what no run has found.
+    /// Whether to do longer runs for the bugs that have not been caught.
     pub(crate) full: bool,
-    /// Only these, if any.
+    /// The bugs to test, or empty for all.
     pub(crate) only: Vec<String>,
 }
 
-/// What came of a run.
+/// The outcome of a run with a planted bug.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 enum Detection {
-    /// The bug acted, and was found.
+    /// The bug triggered and a checker found a violation.
     Caught,
-    /// It acted, and nothing was found.
+    /// The bug triggered, but no checker found a violation.
     Missed,
-    /// It never acted, and nothing was found.
+    /// The bug never triggered and no checker found a violation.
     Dormant,
-    /// The clean build, and nothing was found.
+    /// No bug was enabled and no checker found a violation.
     Clean,
-    /// Something was found where no bug acted.
+    /// A checker found a violation although no bug triggered.
     FalseAlarm,
     /// The run ended without a verdict.
     Failed,
 }
 
-/// A row of the matrix.
+/// The stored result of one run with a planted bug.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Row {
@@ -81,14 +80,14 @@ struct Row {
     #[serde(default)]
     full: bool,
     detection: Detection,
-    /// The judges that found something wrong.
+    /// The checkers that found a violation.
     found_by: Vec<String>,
     seconds: f64,
-    /// The version that the executable tells of itself.
+    /// The output of the executable's `--version`.
     version: String,
 }
 
-/// Runs what has no row yet, and shows the matrix.
+/// Performs the runs that have no result yet, and prints all results.
 pub(crate) fn run(options: &Options) -> Result<Validity> {
     let remuda = executable(options.remuda.clone())?;
     ensure!(binary_contains(&remuda, "REMUDA_MUTANT")?, "{} has no planted bugs; `make bugs` builds them", remuda.display());
@@ -128,7 +127,7 @@ fn version(remuda: &Path) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
-/// One run with one bug.
+/// Performs one run with `bug` enabled.
 fn one(bug: &Bug, seed: u64, remuda: &Path, options: &Options, version: &str) -> Result<Row> {
     let store = options.store.join(format!("{}-{seed}", bug.name));
     let mutant = if bug.name == CLEAN { "" } else { &bug.name };
@@ -140,7 +139,7 @@ fn one(bug: &Bug, seed: u64, remuda: &Path, options: &Options, version: &str) ->
         (full, faults) => vec![if full { FULL } else { SHORT }, "--fault", faults],
     });
     words.extend(["--seed", &seed_word, "--remuda", remuda]);
-    // After a restore leases may last ten minutes.
+    // Allow more time for these runs, because leases may last ten minutes after a restore.
     let limit = if options.full || !bug.faults.is_empty() { child::QUICK_RUN_TIMEOUT * 4 } else { child::QUICK_RUN_TIMEOUT };
     let ran = child::run(&words, &store, mutant, limit)?;
     let acted = ran.folder.as_deref().map_or(Ok(false), |run| acted(run, &bug.name))?;
@@ -167,7 +166,7 @@ fn detection(bug: &Bug, acted: bool, validity: Option<Validity>) -> Detection {
     }
 }
 
-/// Whether some process of the run said that the bug acted.
+/// Returns `true` if any process of the run logged that the bug triggered.
 fn acted(run: &Path, name: &str) -> Result<bool> {
     let said = format!("the planted bug {name} acts");
     for entry in std::fs::read_dir(run.join("nodes"))? {
@@ -182,7 +181,7 @@ fn acted(run: &Path, name: &str) -> Result<bool> {
     Ok(false)
 }
 
-/// The matrix as a table for people.
+/// Formats the results as a Markdown table with a summary line.
 fn matrix(rows: &[Row]) -> String {
     let mut text =
         String::from("| bug | what it breaks | run | outcome | found by | seconds |\n|---|---|---|---|---|---|\n");
@@ -212,7 +211,8 @@ fn matrix(rows: &[Row]) -> String {
     text
 }
 
-/// Invalid where a judge has failed: a false alarm, or a bug that acted, that a quick run should find, and that none did.
+/// Returns the overall verdict. It is invalid if there was a false alarm, or if a bug triggered but was never caught
+/// and is not a known miss.
 fn verdict(rows: &[Row]) -> Validity {
     let known = |row: &Row| {
         let hidden = BUGS.iter().find(|bug| bug.name == row.bug).is_some_and(|bug| bug.missed.is_some());

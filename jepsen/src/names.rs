@@ -1,19 +1,16 @@
-//! Names as small numbers, in the order of the names.
+//! Interns names as small integers, so that checkers can compare a million calls without comparing strings.
 //!
-//! A judge that looks at a million calls compares numbers, not strings. Because the numbers are in the names' order,
-//! "ties go to the lower name" needs no name either.
-//!
-//! Never here: what a name means.
+//! Ids are assigned in sorted order, so comparing two ids is the same as comparing their names.
 
 use std::collections::{HashMap, HashSet};
 
-/// A name's number.
+/// The id of an interned name.
 pub(crate) type Id = u32;
 
-/// No name.
+/// The id that stands for an empty or unknown name.
 pub(crate) const NONE: Id = u32::MAX;
 
-/// A set of names, each with its place.
+/// A set of interned names.
 #[derive(Debug, Default)]
 pub(crate) struct Names {
     sorted: Vec<String>,
@@ -21,7 +18,7 @@ pub(crate) struct Names {
 }
 
 impl Names {
-    /// Numbers these names.
+    /// Interns the given names, ignoring duplicates and empty ones.
     pub(crate) fn of<'a>(names: impl IntoIterator<Item = &'a str>) -> Self {
         let distinct: HashSet<&str> = names.into_iter().filter(|name| !name.is_empty()).collect();
         assert!(distinct.len() < NONE as usize, "a run has fewer names than that");
@@ -31,17 +28,17 @@ impl Names {
         Self { sorted, places }
     }
 
-    /// A name's number; [`NONE`] for one that is not here, and for the empty one.
+    /// Returns a name's id, or [`NONE`] if the name is empty or unknown.
     pub(crate) fn id(&self, name: &str) -> Id {
         if name.is_empty() { NONE } else { self.places.get(name).copied().unwrap_or(NONE) }
     }
 
-    /// The name of a number.
+    /// Returns the name with the given id.
     pub(crate) fn name(&self, id: Id) -> &str {
         self.sorted.get(id as usize).map_or("(none)", String::as_str)
     }
 
-    /// How many there are.
+    /// Returns the number of names.
     pub(crate) fn len(&self) -> usize {
         self.sorted.len()
     }

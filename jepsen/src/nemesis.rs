@@ -1,17 +1,17 @@
-//! The nemesis: does what the schedule says, to whom it finds, and shows what came of it.
+//! The nemesis, which injects the scheduled faults and measures their effects.
 //!
-//! Each fault is two lines of the history: what is meant and whom it meets, then what it did. A fault counts only with an
-//! effect that was measured: a process that was alive and is gone, packets that met a cut, a disk that refuses writes, a
-//! leader that is another one.
+//! Each fault adds two lines to the history: one when it starts and one with its effect. A fault counts only if its
+//! effect was measured, for example as a killed process, dropped packets, a failed write or a new leader.
 //!
-//! ```text
-//!   process  replicas that die or stand still     links   who hears whom, and how well     clock   wall clocks
-//!   disk     power, room, no answer, speed        damage  files that are not as written    agent   agents, health checks
-//!   point    deaths at a line of the code         operator  drains, maintenance, transfer  behind  snapshots
-//!   members  replicas that come, go and move      upgrade   executables of two releases    restore what a backup holds
-//! ```
-//!
-//! Never here: when what happens, see `generator.rs`.
+//! | Module | Faults |
+//! |---|---|
+//! | `process`, `point` | Killed and suspended replicas, and crashes at failpoints |
+//! | `links`, `clock` | Partitions, degraded links and wall clock changes |
+//! | `disk`, `damage` | Power cuts, full or slow disks, and corrupted files |
+//! | `agent` | Failing agents and health checks |
+//! | `operator` | Drains, maintenance and leadership transfer |
+//! | `behind` | Replicas that need a snapshot |
+//! | `members`, `upgrade`, `restore` | Membership changes, rolling upgrades and restores |
 
 mod agent;
 mod behind;
@@ -41,31 +41,32 @@ use crate::run::record_stuck;
 use crate::store::{Store, Succession};
 use damage::{Harm, Place};
 
-/// A fault that takes the leader away has a successor within this time, or is not shown to have taken effect.
+/// How long to wait for a new leader after a fault removes the old one. Without one, the fault does not count as
+/// effective.
 const SUCCESSOR: Duration = Duration::from_secs(10);
 
-/// What the nemesis works with.
+/// Injects faults into a cluster and records their effects.
 pub(crate) struct Nemesis<'a> {
-    /// What it breaks.
+    /// The cluster under test.
     pub(crate) cluster: &'a mut Cluster,
-    /// What it cuts.
+    /// The simulated network.
     pub(crate) fabric: &'a Fabric,
-    /// Where it says so.
+    /// The recorder to which faults are written.
     pub(crate) recorder: Arc<Recorder>,
-    /// Times in which a replica certainly had no quorum.
+    /// The intervals during which a replica definitely had no quorum.
     pub(crate) cuts: Vec<Cut>,
-    /// From a leader's end to its successor's first answer, in milliseconds, by fault.
+    /// The name of each fault that caused a failover, and the milliseconds until a new leader responded.
     pub(crate) gaps: Vec<(String, u64)>,
-    /// Where the logs of clusters go that are destroyed.
+    /// The run's directory, in which the logs of destroyed clusters are saved.
     pub(crate) store: &'a Store,
-    /// Clusters that were destroyed, and what the next ones began with.
+    /// The restores and recoveries so far, with the state that each new cluster inherited.
     pub(crate) successions: Vec<Succession>,
 }
 
 impl Nemesis<'_> {
-    /// Does one planned fault from its begin to its end, and then is quiet.
+    /// Injects one planned fault, undoes it, and waits for its quiet period.
     pub(crate) async fn strike(&mut self, planned: &PlannedFault) -> Result<()> {
-        // Damage may end a replica some time after it was done.
+        // A replica may exit some time after its files were corrupted.
         self.notice_deaths()?;
         let f = planned.fault.name();
         let leader = self.cluster.await_leader(None).await?;
@@ -153,14 +154,15 @@ impl Nemesis<'_> {
         }
     }
 
-    /// A replica that ended by itself is a finding of its own, whatever the fault was; one whose disk was damaged may.
+    /// Records processes that have exited unexpectedly, and restarts them. An exit counts as a crash unless the
+    /// replica's files were corrupted.
     pub(crate) fn notice_deaths(&mut self) -> Result<()> {
         for replica in self.cluster.replicas.iter_mut().filter(|replica| !replica.lost) {
             let Some(status) = replica.process.ended() else { continue };
             replica.process.kill()?;
             let what = if replica.damaged { "stopped" } else { "crashed" };
             self.recorder.nemesis(what, json!({ "process": replica.process.name, "status": status }))?;
-            // What it has seen of its damage it will see again.
+            // Do not restart a damaged replica, because it would hit the same corruption again.
             replica.lost = replica.damaged;
             if !replica.lost {
                 replica.process.start()?;
@@ -180,24 +182,24 @@ impl Nemesis<'_> {
         self.cluster.replica(id)
     }
 
-    /// Those that are not lost for good.
+    /// Returns the slots of the replicas that are not permanently lost.
     fn living(&self) -> Vec<u64> {
         self.cluster.replicas.iter().filter(|replica| !replica.lost).map(|replica| replica.id).collect()
     }
 
-    /// The one after the leader.
+    /// Returns the slot of the next live replica after the leader.
     fn follower(&self, leader: u64) -> u64 {
         let living = self.living();
         living.iter().chain(&living).copied().find(|id| *id > leader).unwrap_or(living[0])
     }
 
-    /// The leader, and so many others that the rest is no majority.
+    /// Returns the slots of a majority of the replicas, including the leader.
     fn majority(&self, leader: u64) -> Vec<u64> {
         let others = self.living().into_iter().filter(|id| *id != leader);
         std::iter::once(leader).chain(others).take(self.cluster.replicas.len() / 2 + 1).collect()
     }
 
-    /// How long it took until a replica led again; nothing where none did.
+    /// Records and returns the milliseconds from `began` until a new leader was found. Returns null if there is none.
     fn gap(&mut self, fault: Fault, began: Instant, next: Option<u64>) -> Value {
         if next.is_none() {
             return Value::Null;
@@ -207,14 +209,14 @@ impl Nemesis<'_> {
         json!(millis)
     }
 
-    /// Says what is known when a fault could not be brought to its end.
+    /// Records the cluster's state after a fault failed with `error`.
     pub(crate) fn give_up(&mut self, error: &anyhow::Error) -> Result<()> {
         self.notice_deaths()?;
         record_stuck(&self.recorder, error)?;
         self.recorder.flush()
     }
 
-    /// Ends whatever is left of all faults.
+    /// Heals the network and verifies that every replica that is not lost is running.
     pub(crate) fn end(&mut self) -> Result<()> {
         self.fabric.heal();
         self.notice_deaths()?;
@@ -225,7 +227,7 @@ impl Nemesis<'_> {
     }
 }
 
-/// What became of a fault: it did what it should, it cannot be done here, or this is unknown.
+/// Classifies a fault's effect as `installed`, `skipped` or `indeterminate`.
 fn outcome(effect: &Value) -> &'static str {
     match (&effect["effective"], &effect["skipped"]) {
         (Value::Bool(true), _) => "installed",
@@ -234,7 +236,7 @@ fn outcome(effect: &Value) -> &'static str {
     }
 }
 
-/// The effect of a fault that this machine, or this executable, cannot do.
+/// Builds the effect of a fault that this machine or executable does not support.
 fn skipped(target: u64, why: &str) -> Value {
     json!({ "target": target, "effective": false, "skipped": why })
 }

@@ -1,61 +1,59 @@
-//! One pool's waiting acquires: by priority, then first come, first served.
+//! Models a pool's queue of waiting acquires, ordered by priority and arrival time.
 //!
-//! A priority is worth a head start: each step of it as much as having begun to wait half a minute earlier. So none waits for ever.
-//!
-//! Never here: workers.
+//! Each priority level counts as having waited 30 seconds longer, so low-priority acquires cannot starve.
 
 use crate::cluster::PRIORITY_MAX;
 use crate::names::Id;
 use crate::trial::Wants;
 
-/// What one step of priority is worth, in milliseconds of log time.
+/// The head start that each priority level gives, in milliseconds of log time.
 const HEAD_START: u64 = 30_000;
 
-/// One that waits.
+/// An acquire that is waiting for a worker.
 #[derive(Debug)]
 struct Waiting {
     job: Id,
-    /// `None`: it wants certain workers, and which is not known.
+    /// The zone and priority that the acquire asked for, or `None` if its requirements are unknown.
     wants: Option<Wants>,
-    /// The lower one goes first, of equal ones the one that came first.
+    /// The position in the queue. Lower ranks go first, and ties are broken by arrival.
     rank: u64,
 }
 
-/// Waiting acquires of one pool, by job.
+/// The waiting acquires of one pool.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
     waiting: Vec<Waiting>,
-    /// A grant made while acquires waited, until the event of its waiter's end.
+    /// The job that was just granted a worker while others waited, until the event that ends its wait.
     open: Option<Id>,
-    /// Waiters granted in this revision.
+    /// The number of waiters granted a worker in the current revision.
     pub(crate) granted: u32,
 }
 
 impl Queue {
-    /// An acquire begins to wait at this log time.
+    /// Adds an acquire that starts waiting at the log time `now`.
     pub(crate) fn push(&mut self, job: Id, wants: Option<Wants>, now: u64) {
         let priority = wants.unwrap_or_default().priority.min(PRIORITY_MAX);
         let rank = now + u64::from(PRIORITY_MAX - priority) * HEAD_START;
         self.waiting.push(Waiting { job, wants, rank });
     }
 
-    /// The first that would take a worker of a zone that `fits`.
+    /// Returns the first waiting job whose zone satisfies `fits`.
     pub(crate) fn first(&self, fits: impl Fn(Option<usize>) -> bool) -> Option<Id> {
         let those = self.waiting.iter().filter(|waiting| waiting.wants.is_some_and(|wants| fits(wants.zone)));
         those.min_by_key(|waiting| waiting.rank).map(|waiting| waiting.job)
     }
 
-    /// Whether this job waits.
+    /// Returns `true` if `job` is waiting.
     pub(crate) fn has(&self, job: Id) -> bool {
         self.waiting.iter().any(|waiting| waiting.job == job)
     }
 
-    /// A job is granted a worker while acquires wait.
+    /// Records that `job` was granted a worker while acquires were waiting.
     pub(crate) fn open_grant(&mut self, job: Id) {
         self.open = Some(job);
     }
 
-    /// A waiter is over; whether it was there.
+    /// Removes a job from the queue. Returns `true` if it was waiting.
     pub(crate) fn end(&mut self, job: Id) -> bool {
         if self.open == Some(job) {
             self.open = None;
@@ -65,7 +63,7 @@ impl Queue {
         place.map(|place| self.waiting.remove(place)).is_some()
     }
 
-    /// A grant that no waiter's end explained.
+    /// Takes the job that was granted a worker without having been a waiter, which means that it jumped the queue.
     pub(crate) fn unanswered_grant(&mut self) -> Option<Id> {
         self.open.take()
     }

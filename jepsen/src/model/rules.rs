@@ -1,9 +1,8 @@
-//! What the design allows a fact to be.
+//! The rules that the model checks each fact against.
 //!
-//! The edges are those of the picture in the design, section 3. A worker is chosen by the log time at which its last
-//! lease ended (before its first lease: at which it was registered), ties by name; tokens come from one counter and so grow over all workers.
-//!
-//! Never here: what answers say.
+//! Workers may make only the allowed state transitions. The free worker whose last lease ended earliest (or that
+//! registered earliest, if it has had none) is chosen first, with ties broken by name. All tokens come from one
+//! counter, so they increase across workers.
 
 use remuda_tests::guarantees::history::Condition::{
     self, Available, Busy, Cleaning, Lost, Maintenance, Ready, Retired,
@@ -14,7 +13,7 @@ use crate::cluster::FAKE_AGENT_MAX_USES;
 use crate::names::NONE;
 use crate::trial::{Ending, Fact, Kind};
 
-/// Whether the picture has this edge.
+/// Returns `true` if a worker may move from `from` to `to`. `None` means that the worker is not registered.
 fn allowed(from: Option<Condition>, to: Option<Condition>) -> bool {
     match (from, to) {
         (None, Some(Cleaning | Lost)) | (Some(Retired), None | Some(Cleaning)) => true,
@@ -36,7 +35,7 @@ fn allowed(from: Option<Condition>, to: Option<Condition>) -> bool {
 }
 
 impl Model<'_> {
-    /// Positions, terms and log time go on.
+    /// Checks that events are numbered consecutively, and that terms and log time never decrease.
     pub(super) fn judge_place(&mut self, fact: &Fact) {
         let (revision, ordinal) = self.at;
         let follows = if fact.revision == revision { fact.ordinal == ordinal + 1 } else { fact.ordinal == 0 };
@@ -48,7 +47,7 @@ impl Model<'_> {
         (self.at, self.term, self.log_time) = ((fact.revision, fact.ordinal), fact.term, fact.log_time);
     }
 
-    /// An acquire begins or ends to wait.
+    /// Applies a fact in which an acquire starts or stops waiting.
     pub(super) fn wait(&mut self, fact: &Fact) {
         let Some(queue) = self.queues.get_mut(fact.pool as usize) else { return };
         match fact.kind {
@@ -60,7 +59,7 @@ impl Model<'_> {
         }
     }
 
-    /// A worker's transition.
+    /// Checks and applies a worker's state transition.
     pub(super) fn step(&mut self, fact: &Fact) {
         let place = fact.worker as usize;
         if fact.worker == NONE {
@@ -115,7 +114,7 @@ impl Model<'_> {
             }
             Ready | Lost => worker.run = 0,
             Maintenance | Retired => {
-                // One that is retired for its age or its uses has passed.
+                // A worker that is retired because of its age or use count has still passed this cleaning run.
                 let passed = if to == Retired { fact.run } else { worker.passed };
                 (worker.passed, worker.run, worker.next) = (passed, 0, None);
             }
@@ -128,7 +127,7 @@ impl Model<'_> {
         self.workers[place] = Some(worker);
     }
 
-    /// A token is drawn.
+    /// Checks that a newly issued token is higher than all earlier ones.
     fn draw(&mut self, fact: &Fact, token: u64) {
         let newest = self.newest;
         self.require(token > newest, fact, || format!("draws token {token}, though {newest} was drawn before"));
@@ -175,7 +174,7 @@ impl Model<'_> {
             let (before, attempt) = (worker.attempt, fact.attempt);
             let session = fact.agent == NONE || self.opened.contains(&fact.agent);
             let replaced = matches!(fact.kind, Kind::Replaced { ordered } if ordered || session);
-            // A replaced run keeps its attempt; every tenth replacement counts as a failure.
+            // A replaced run keeps its attempt number, except that every tenth replacement counts as a failed attempt.
             let counted = attempt == before + 1 || (replaced && attempt == before);
             self.require(counted, fact, || format!("attempt {attempt} after {before}"));
         } else {
@@ -198,7 +197,7 @@ impl Model<'_> {
         worker.attempt = fact.attempt;
     }
 
-    /// Keeps the free workers in the order in which they would be chosen.
+    /// Updates the pool's ordered set of free workers after a transition.
     fn offer(&mut self, fact: &Fact, before: Option<Worker>, after: Option<&Worker>) {
         let Some(free) = self.free.get_mut(fact.pool as usize) else { return };
         if let Some(worker) = before.filter(|worker| worker.state == Available) {

@@ -1,20 +1,20 @@
-//! Small logs for judges that must find what no synthetic history has: orders, queues, leases that run out.
-//!
-//! Never here: a judgment.
+//! Builds small logs for checker tests that need what synthetic histories lack, such as operator actions, queues and
+//! lease expiry.
 
 use remuda_tests::guarantees::history::Condition::{self, Available, Busy, Cleaning, Ready};
 use remuda_tests::guarantees::history::{Answer, Call, Event, Op};
 
-/// A log in the making. Each event is an entry of its own and takes a second of log time, unless it is joined to the one before.
+/// A builder for a test log. Each event is a separate entry and advances log time by a second, unless it is joined to
+/// the previous one.
 #[derive(Debug, Default)]
 pub(crate) struct SampleLog {
-    /// The events.
+    /// The events added so far.
     pub(crate) events: Vec<Event>,
     token: u64,
 }
 
 impl SampleLog {
-    /// These workers are free.
+    /// Creates a log in which the given workers are registered and Available.
     pub(crate) fn new(workers: &[&str]) -> Self {
         let mut log = Self::default();
         for worker in workers {
@@ -31,7 +31,7 @@ impl SampleLog {
         self.token
     }
 
-    /// Any event; its revision.
+    /// Appends an arbitrary event and returns its revision.
     pub(crate) fn put(
         &mut self,
         worker: &str,
@@ -45,23 +45,23 @@ impl SampleLog {
         revision
     }
 
-    /// The last event is one of the entry before it.
+    /// Moves the last event into the previous event's log entry.
     pub(crate) fn join(&mut self) {
         let [.., before, last] = self.events.as_mut_slice() else { panic!("there is nothing to join") };
         (last.revision, last.ordinal, last.log_time) = (before.revision, before.ordinal + 1, before.log_time);
     }
 
-    /// An event about a worker that is no transition; its revision.
+    /// Appends an event about a worker that does not change its state, and returns its revision.
     pub(crate) fn note(&mut self, worker: &str, kind: &str, cause: &str) -> u64 {
         self.put(worker, kind, (None, None), Event { cause: cause.into(), ..Event::default() })
     }
 
-    /// An acquire begins to wait, or ends to.
+    /// Appends an event in which a job starts or stops waiting, depending on `kind`.
     pub(crate) fn wait(&mut self, job: &str, kind: &str) {
         self.put("", kind, (None, None), Event { job: job.into(), cause: "Granted".into(), ..Event::default() });
     }
 
-    /// A lease begins; its epoch.
+    /// Leases a worker to a job and returns the epoch.
     pub(crate) fn lease(&mut self, worker: &str, job: &str) -> u64 {
         let epoch = self.draw();
         let lease = Event { epoch, job: job.into(), ..Event::default() };
@@ -69,7 +69,7 @@ impl SampleLog {
         epoch
     }
 
-    /// It ends; the run that follows.
+    /// Ends a lease and returns the token of the cleaning run that follows.
     pub(crate) fn end(&mut self, worker: &str, epoch: u64, cause: &str) -> u64 {
         let run = self.draw();
         let end = Event { epoch, run, attempt: 1, cause: cause.into(), ..Event::default() };
@@ -77,19 +77,19 @@ impl SampleLog {
         run
     }
 
-    /// The worker is clean.
+    /// Completes a cleaning run successfully, making the worker Ready.
     pub(crate) fn pass(&mut self, worker: &str, run: u64) {
         let passed = Event { run, attempt: 1, ..Event::default() };
         self.put(worker, "WorkerCleaned", (Some(Cleaning), Some(Ready)), passed);
     }
 
-    /// It is offered.
+    /// Moves a worker from Ready to Available.
     pub(crate) fn admit(&mut self, worker: &str) {
         self.put(worker, "WorkerAdmitted", (Some(Ready), Some(Available)), Event::default());
     }
 }
 
-/// A call whose answer was not heard.
+/// Creates a call that never got a response.
 pub(crate) fn lost(id: u64, call: Call) -> Op {
     Op {
         id,

@@ -1,10 +1,10 @@
-//! The planted bugs of `bugs.toml`: what each breaks, and which run it needs. `.ci/mutants bugs` builds them.
+//! Loads the planted bugs from `bugs.toml`. `.ci/mutants bugs` builds an executable that contains them.
 
 use std::sync::LazyLock;
 
 use serde::Deserialize;
 
-/// A bug, as the head of `bugs.toml` explains it.
+/// A planted bug. The comment at the top of `bugs.toml` describes the fields.
 #[derive(Default, Deserialize)]
 pub(super) struct Bug {
     pub(super) name: String,
@@ -21,10 +21,10 @@ struct List<T> {
 
 const LIST: &str = include_str!("../../bugs.toml");
 
-/// No bug.
+/// The bug name that stands for the clean build.
 pub(super) const CLEAN: &str = "none";
 
-/// The clean build first, then all bugs.
+/// All planted bugs, preceded by an entry for the clean build.
 pub(super) static BUGS: LazyLock<Vec<Bug>> = LazyLock::new(|| {
     let clean = Bug { name: CLEAN.into(), breaks: "nothing".into(), ..Bug::default() };
     let list: List<Bug> = toml::from_str(LIST).expect("a test reads it");

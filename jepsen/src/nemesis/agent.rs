@@ -1,7 +1,4 @@
-//! Faults of agents: one that dies, one that was taken for dead and comes back with what it knew, and health checks that
-//! say what is not so, or nothing.
-//!
-//! Never here: what workers do with it.
+//! Agent faults: killing an agent, suspending one until its session ends, and making health checks fail or hang.
 
 use std::time::{Duration, Instant};
 
@@ -12,12 +9,12 @@ use serde_json::{Value, json};
 use super::Nemesis;
 use crate::cluster::ProbeBehavior;
 
-/// An agent is silent after five seconds of log time, which stands still in elections and is held back after them: half a
-/// minute was seen.
+/// How long to wait for the cluster to declare an agent silent. That takes five seconds of log time, but elections can
+/// stretch it to half a minute.
 const SILENT: Duration = Duration::from_secs(90);
-/// Under load some worker is being cleaned most of the time.
+/// How long to wait for a cleaning or health check to occur. Under load, some worker is almost always being cleaned.
 const CLEANS: Duration = Duration::from_secs(5);
-/// A report of an agent that stands still is in the log by then, or lost.
+/// The time within which a suspended agent's in-flight report is either committed or lost.
 const ON_THE_WAY: Duration = Duration::from_millis(50);
 
 impl Nemesis<'_> {
@@ -30,15 +27,17 @@ impl Nemesis<'_> {
         Ok(json!({ "target": name, "effective": alive }))
     }
 
-    /// It dies with a cleaning begun. A cleaning is over within a few hundredths of a second: the agent is made to stand
-    /// still first, and goes on if nothing was left to find.
+    /// Kills an agent in the middle of a cleaning.
+    ///
+    /// A cleaning takes only tens of milliseconds, so this suspends the agent first and resumes it if none is in
+    /// progress.
     pub(super) async fn kill_cleaning(&mut self, lasts: Duration) -> Result<Value> {
         let (began, mut tries) = (Instant::now(), 0);
         while began.elapsed() < CLEANS {
             tries += 1;
             let place = tries % self.cluster.agents.len();
             self.cluster.agents[place].pause()?;
-            // What it had sent before has its effect.
+            // Let the reports that the agent has already sent take effect.
             tokio::time::sleep(ON_THE_WAY).await;
             let workers = self.cluster.workers().await.unwrap_or_default().into_iter().filter_map(cleaned);
             let left: Vec<_> = workers.filter(|(worker, _)| self.cluster.agent_of(worker) == Some(place)).collect();
@@ -55,13 +54,13 @@ impl Nemesis<'_> {
         Ok(json!({ "effective": false, "tries": tries }))
     }
 
-    /// All checks of all workers; then they tell the truth again, and the workers are tried again.
+    /// Makes the health checks of all workers misbehave for a while, then restores them.
     pub(super) async fn spoil_checks(&mut self, health: ProbeBehavior, lasts: Duration) -> Result<Value> {
         self.cluster.resume_probe().await?;
         let before = self.cluster.checks().await?;
         health.install()?;
         tokio::time::sleep(lasts).await;
-        // What hangs is ended by the check's own timeout, which is longer than some.
+        // Keep waiting for a failure, because a hanging check fails only at its timeout, which may outlast the fault.
         let began = Instant::now();
         let mut after = self.cluster.checks().await?;
         while after.1 == before.1 && began.elapsed() < CLEANS {
@@ -74,8 +73,7 @@ impl Nemesis<'_> {
         Ok(json!({ "effective": failed > 0, "checksPassed": passed, "checksFailed": failed }))
     }
 
-    /// Stands still until its session was ended for it, and goes on as if nothing had been: with the session, the runs
-    /// and the epochs of before.
+    /// Suspends an agent until the cluster ends its session, then resumes it with its stale session, runs and epochs.
     pub(super) async fn zombie_agent(&mut self) -> Result<Value> {
         let agent = self.cluster.agents.first().context("there is no agent")?;
         let (name, began, mut missed) = (agent.name.clone(), Instant::now(), 0);
@@ -91,7 +89,7 @@ impl Nemesis<'_> {
     }
 }
 
-/// The worker and the run, where an agent has begun to clean it.
+/// Returns the worker's name and run token if its agent has started cleaning it.
 fn cleaned(worker: v1::Worker) -> Option<(String, u64)> {
     let run = worker.run.filter(|run| run.phase == "STARTED")?;
     Some((worker.name, run.run))

@@ -1,6 +1,5 @@
-//! A replica that falls behind: what it lacks is in no log any more when it comes back, and it needs a snapshot.
-//!
-//! Never here: damage to snapshots.
+//! The `fall-behind` fault, which stops a replica until the entries that it missed are purged, so that it needs a
+//! snapshot.
 
 use std::time::{Duration, Instant};
 
@@ -9,14 +8,17 @@ use serde_json::{Value, json};
 
 use super::Nemesis;
 
-/// The log gives up what lies 50 entries before a snapshot, by the replicas' own setting, but not at once: a replica that is
-/// back in that moment finds what it lacks. After another 200 entries there is another snapshot, and by then it is gone.
+/// How many entries the leader's snapshot must be ahead of the stopped replica before the missed entries are certainly
+/// purged.
+///
+/// Replicas keep 50 entries before a snapshot, but do not purge immediately. The next snapshot comes 200 entries later,
+/// and by then they have.
 const KEPT: f64 = 300.0;
-/// Entries hold what came together, so that there may be as few as ten in a second.
+/// How long to wait for the entries to be purged. Batching can limit the log to about ten entries per second.
 const PURGED: Duration = Duration::from_secs(90);
-/// A snapshot of some megabytes is sent and installed within this time on a loaded machine.
+/// How long to wait for a snapshot of several megabytes to be sent and installed on a busy machine.
 const INSTALLED: Duration = Duration::from_secs(30);
-/// What a replica says then.
+/// The message that a replica logs after installing a snapshot.
 const SAID: &str = "installed a snapshot";
 
 impl Nemesis<'_> {

@@ -1,10 +1,7 @@
-//! Faults of wall clocks: the leader's jumps by an hour and back, flickers between an hour ahead and an hour
-//! behind, or goes too fast.
+//! Clock faults, which make the leader's wall clock jump, oscillate or run fast. The monotonic clock is not affected.
 //!
-//! Nothing but what people read may follow it. That it took effect is seen where the leader tells the time of day: when
-//! workers entered their states, which they do all the time.
-//!
-//! Never here: the monotonic clock, which stays the system's.
+//! Only informational timestamps may depend on the wall clock. The faults' effect is measured through the timestamps
+//! that the leader puts on workers' state changes, which happen constantly.
 
 use std::time::{Duration, Instant};
 
@@ -13,19 +10,20 @@ use serde_json::{Value, json};
 
 use super::{Nemesis, skipped};
 
-/// Seconds of a jump: longer than every lease, window and timeout of a run.
+/// The size of a clock jump in seconds, which exceeds every lease, window and timeout in a run.
 const JUMP: i64 = 3_600;
-/// What is seen of a jump is as late as the worker that shows it.
+/// The skew in seconds that counts as evidence of a jump. It is less than the jump, because timestamps age before they
+/// are read.
 const SEEN: i64 = JUMP / 2;
-/// Between two flickers: an entry or two are stamped in between.
+/// The interval between clock changes, long enough for an entry or two to be timestamped.
 const FLICKER: Duration = Duration::from_millis(50);
-/// How many times too fast a clock goes.
+/// The factor by which a drifting clock runs too fast.
 const DRIFT: i64 = 20;
 
-/// What a machine lacks on which clocks cannot be moved.
+/// The reason why clock faults are skipped on a machine that does not support them.
 const LACKING: &str = "libfaketime is not installed";
 
-/// The least and the most that workers' times were ahead of the time, in seconds.
+/// The smallest and largest observed offset of workers' timestamps from the true time, in seconds.
 #[derive(Default)]
 struct Skew {
     least: i64,
@@ -68,7 +66,7 @@ impl Nemesis<'_> {
             ahead = i64::try_from(began.elapsed().as_millis())? * DRIFT / 1_000;
             clock.jump(ahead)?;
             tokio::time::sleep(FLICKER).await;
-            // A worker that has not moved since an earlier jump still shows that one.
+            // Ignore workers that still have a timestamp from an earlier clock jump.
             let shown = self.cluster.clocks_ahead().await.unwrap_or_default();
             seen.push(shown.into_iter().filter(|ahead| *ahead < SEEN).max().unwrap_or(0));
         }
@@ -78,7 +76,7 @@ impl Nemesis<'_> {
         Ok(json!({ "target": leader, "effective": late > early && late > ahead / 2, "shown": shown }))
     }
 
-    /// A look without an answer shows nothing.
+    /// Widens `seen` to include the workers' current timestamps. A failed query is ignored.
     async fn look(&self, seen: &mut Skew) {
         for ahead in self.cluster.clocks_ahead().await.unwrap_or_default() {
             seen.least = seen.least.min(ahead);
