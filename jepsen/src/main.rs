@@ -327,7 +327,7 @@ fn obey(word: Command) -> Result<Validity> {
             sandbox::enter(true)?;
             let mut kept = run::StoredOptions::of(&Store::open(&run)?.test()?)?;
             if let Some(file) = schedule {
-                kept.schedule = serde_json::from_slice(&std::fs::read(&file)?).context("this is no schedule")?;
+                kept.schedule = serde_json::from_slice(&std::fs::read(&file)?).context("the --schedule file is not a valid schedule")?;
             }
             test(&kept.again(store)?)
         }
@@ -342,7 +342,7 @@ fn obey(word: Command) -> Result<Validity> {
         }
         Command::Check { run } => {
             let store = Store::open(&run)?;
-            let results = checker::check(&store).with_context(|| format!("judging {}", run.display()))?;
+            let results = checker::check(&store).with_context(|| format!("cannot check the run in {}", run.display()))?;
             report::beside(&store);
             print!("{}", checker::show(&results));
             Ok(results.validity)
@@ -370,9 +370,9 @@ fn lacks(remuda: &Path, earlier: bool, replicas: u64) -> Result<impl Fn(Fault) -
         _ if fault.min_replicas() > replicas => Some("it needs five replicas"),
         _ if fault.family() == Family::Clock && !clocks => Some("it needs libfaketime"),
         _ if fault.family() == Family::Access && !curl => Some("it needs curl"),
-        _ if fault.family() == Family::Upgrade && !earlier => Some("it needs an earlier release: --earlier"),
-        _ if fault.changes_members() && replicas > 5 => Some("a cluster has seven voters at most"),
-        Fault::DiskSlow if !throttle => Some("it needs the blkio cgroup; slow-sync is near it"),
+        _ if fault.family() == Family::Upgrade && !earlier => Some("it needs an earlier release; pass --earlier"),
+        _ if fault.changes_members() && replicas > 5 => Some("adding replicas would exceed the limit of seven voters"),
+        Fault::DiskSlow if !throttle => Some("it needs the blkio cgroup; slow-sync is a similar fault"),
         _ => None,
     })
 }
@@ -389,7 +389,7 @@ fn probe() -> Validity {
         match tried.showed {
             Ok(showed) => println!("yes  {:<26} {showed}", tried.what),
             Err(error) if !tried.needed => {
-                println!("no   {:<26} {error:#}; faults that need it are left out", tried.what)
+                println!("no   {:<26} {error:#}; faults that need it will be skipped", tried.what)
             }
             Err(error) => {
                 println!("NO   {:<26} {error:#}", tried.what);
@@ -405,7 +405,7 @@ fn agree(seed: u64, histories: u64) -> Validity {
     println!("accepted by both {}, rejected by both {}", found.accepted, found.rejected);
     match found.differs {
         Some(seed) => {
-            println!("the judges differ on seed {seed}: remuda-jepsen agree --seed {seed} --histories 1");
+            println!("the checkers disagree on seed {seed}; reproduce it with: remuda-jepsen agree --seed {seed} --histories 1");
             Validity::Invalid
         }
         None => Validity::Valid,

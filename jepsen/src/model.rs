@@ -134,7 +134,7 @@ impl<'a> Model<'a> {
                 let job = self.trial.jobs.name(job);
                 self.wrong.push(format!("{:?}: {job} was granted past the waiters", self.at));
             }
-            let id = u32::try_from(pool).expect("a number of Names");
+            let id = u32::try_from(pool).expect("pool ids fit in 32 bits");
             let waits = self.queues[pool].first(|zone| self.first_free(id, zone).is_some());
             if waits.is_some() && self.queues[pool].granted < 256 {
                 let pool = self.trial.pools.name(id);

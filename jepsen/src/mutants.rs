@@ -92,7 +92,7 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
     let remuda = executable(options.remuda.clone())?;
     ensure!(binary_contains(&remuda, "REMUDA_MUTANT")?, "{} has no planted bugs; `make bugs` builds them", remuda.display());
     for name in &options.only {
-        ensure!(BUGS.iter().any(|bug| bug.name == *name), "there is no mutant {name}");
+        ensure!(BUGS.iter().any(|bug| bug.name == *name), "unknown bug {name}; jepsen/bugs.toml lists the bugs");
     }
     std::fs::create_dir_all(&options.store)?;
     let file = &options.rows;
@@ -131,7 +131,7 @@ fn version(remuda: &Path) -> Result<String> {
 fn one(bug: &Bug, seed: u64, remuda: &Path, options: &Options, version: &str) -> Result<Row> {
     let store = options.store.join(format!("{}-{seed}", bug.name));
     let mutant = if bug.name == CLEAN { "" } else { &bug.name };
-    let remuda = remuda.to_str().with_context(|| format!("{} is no text", remuda.display()))?;
+    let remuda = remuda.to_str().with_context(|| format!("the path {} is not valid UTF-8", remuda.display()))?;
     let (seed_word, mut words) = (seed.to_string(), vec!["test"]);
     words.extend(match (options.full, bug.faults.as_str()) {
         (false, "") => vec!["--quick"],

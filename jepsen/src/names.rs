@@ -21,7 +21,7 @@ impl Names {
     /// Interns the given names, ignoring duplicates and empty ones.
     pub(crate) fn of<'a>(names: impl IntoIterator<Item = &'a str>) -> Self {
         let distinct: HashSet<&str> = names.into_iter().filter(|name| !name.is_empty()).collect();
-        assert!(distinct.len() < NONE as usize, "a run has fewer names than that");
+        assert!(distinct.len() < NONE as usize, "too many names to intern");
         let mut sorted: Vec<String> = distinct.into_iter().map(str::to_owned).collect();
         sorted.sort_unstable();
         let places = (0..).zip(&sorted).map(|(place, name)| (name.clone(), place)).collect();

@@ -75,7 +75,7 @@ impl Nemesis<'_> {
         effect["outcome"] = json!(outcome(&effect));
         let shown = effect["effective"] == true;
         if !shown {
-            eprintln!("{f} was not shown to take effect: {effect}");
+            eprintln!("{f} had no measurable effect: {effect}");
         }
         self.recorder.nemesis(&f, effect)?;
         self.notice_deaths()?;

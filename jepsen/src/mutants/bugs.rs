@@ -27,7 +27,7 @@ pub(super) const CLEAN: &str = "none";
 /// All planted bugs, preceded by an entry for the clean build.
 pub(super) static BUGS: LazyLock<Vec<Bug>> = LazyLock::new(|| {
     let clean = Bug { name: CLEAN.into(), breaks: "nothing".into(), ..Bug::default() };
-    let list: List<Bug> = toml::from_str(LIST).expect("a test reads it");
+    let list: List<Bug> = toml::from_str(LIST).expect("bugs.toml is valid");
     std::iter::once(clean).chain(list.bug).collect()
 });
 
@@ -50,7 +50,7 @@ mod tests {
             for change in bug["change"].as_array().unwrap() {
                 let [file, find] = ["file", "find"].map(|key| change[key].as_str().unwrap());
                 let found = read(file).matches(find).count();
-                assert_eq!(found, 1, "jepsen/bugs.toml, {}: {find:?} must stand once in {file}", bug["name"]);
+                assert_eq!(found, 1, "jepsen/bugs.toml, {}: {find:?} must occur exactly once in {file}", bug["name"]);
             }
         }
     }
