@@ -84,7 +84,7 @@ const CLIENTS: u64 = 40;
 #[command(name = "remuda-jepsen", version)]
 struct Args {
     #[command(subcommand)]
-    word: Command,
+    command: Command,
 }
 
 #[derive(Subcommand)]
@@ -273,7 +273,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    match obey(Args::parse().word) {
+    match obey(Args::parse().command) {
         Ok(validity) => ExitCode::from(validity.exit_code()),
         Err(error) => {
             eprintln!("error: {error:#}");
@@ -282,8 +282,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn obey(word: Command) -> Result<Validity> {
-    match word {
+fn obey(command: Command) -> Result<Validity> { match command {
         Command::Test {
             seed,
             remuda,
@@ -301,8 +300,8 @@ fn obey(word: Command) -> Result<Validity> {
             let (name, kinds) = if quick {
                 ("quick".to_owned(), generator::QUICK_FAULTS.to_vec())
             } else {
-                let lacks = lacks(&cluster::executable(remuda.clone())?, earlier.is_some(), replicas)?;
-                (generator::name(&family, &fault), generator::kinds(&family, &fault, lacks)?)
+                let unsupported = unsupported_faults(&cluster::executable(remuda.clone())?, earlier.is_some(), replicas)?;
+                (generator::name(&family, &fault), generator::kinds(&family, &fault, unsupported)?)
             };
             let faults_for = if quick { QUICK_FAULT_SECONDS } else { faults_for };
             // Explicitly selected faults must all occur. Without a selection, the run has as many as fit.
@@ -362,7 +361,7 @@ fn obey(word: Command) -> Result<Validity> {
 }
 
 /// Returns a function that gives the reason why a fault is unsupported in this setup, or `None` if it is supported.
-fn lacks(remuda: &Path, earlier: bool, replicas: u64) -> Result<impl Fn(Fault) -> Option<&'static str> + use<>> {
+fn unsupported_faults(remuda: &Path, earlier: bool, replicas: u64) -> Result<impl Fn(Fault) -> Option<&'static str> + use<>> {
     let (failpoints, throttle) = (cluster::has_failpoints(remuda)?, cluster::throttle().is_some());
     let (clocks, curl) = (remuda_tests::wall::library().is_some(), cluster::has_curl());
     Ok(move |fault: Fault| match fault {

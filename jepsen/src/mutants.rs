@@ -142,7 +142,7 @@ fn one(bug: &Bug, seed: u64, remuda: &Path, options: &Options, version: &str) ->
     // Allow more time for these runs, because leases may last ten minutes after a restore.
     let limit = if options.full || !bug.faults.is_empty() { child::QUICK_RUN_TIMEOUT * 4 } else { child::QUICK_RUN_TIMEOUT };
     let ran = child::run(&words, &store, mutant, limit)?;
-    let acted = ran.folder.as_deref().map_or(Ok(false), |run| acted(run, &bug.name))?;
+    let acted = ran.folder.as_deref().map_or(Ok(false), |run| has_triggered(run, &bug.name))?;
     let (results, seconds) = (ran.results, ran.seconds);
     let found_by = found_by(results.as_ref());
     let detection = detection(bug, acted, results.map(|results| results.validity));
@@ -167,7 +167,7 @@ fn detection(bug: &Bug, acted: bool, validity: Option<Validity>) -> Detection {
 }
 
 /// Returns `true` if any process of the run logged that the bug triggered.
-fn acted(run: &Path, name: &str) -> Result<bool> {
+fn has_triggered(run: &Path, name: &str) -> Result<bool> {
     let said = format!("the planted bug {name} acts");
     for entry in std::fs::read_dir(run.join("nodes"))? {
         let path = entry?.path();

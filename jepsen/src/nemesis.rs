@@ -221,7 +221,7 @@ impl Nemesis<'_> {
         self.fabric.heal();
         self.notice_deaths()?;
         for replica in self.cluster.replicas.iter_mut().filter(|replica| !replica.lost) {
-            ensure!(replica.process.state().is_some(), "{} does not run", replica.process.name);
+            ensure!(replica.process.state().is_some(), "{} is not running", replica.process.name);
         }
         Ok(())
     }
