@@ -20,7 +20,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use clap::ValueEnum as _;
 
-use crate::FAULTS_MAX;
+use crate::MAX_FAULT_SECONDS;
 use crate::cluster::executable;
 use crate::generator::{self, Family, Workload};
 use crate::rows::{self, Row, RunOptions};
@@ -195,7 +195,7 @@ impl Plan {
         let has = self.in_progress.iter().filter(|part| part.family == family).map(|part| part.seed);
         let taken: Vec<u64> = had.chain(has).collect();
         let seed = (self.seed..).find(|seed| !taken.contains(seed))?;
-        let part = PlannedRun { family, seed, faults_for: left.min(FAULTS_MAX) };
+        let part = PlannedRun { family, seed, faults_for: left.min(MAX_FAULT_SECONDS) };
         self.in_progress.push(part.clone());
         Some(part)
     }

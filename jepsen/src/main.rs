@@ -75,9 +75,9 @@ use verdict::Validity;
 /// takes less than a minute.
 const QUICK_FAULT_SECONDS: u64 = 1;
 /// The maximum fault duration of a run, in seconds. The checkers need every event, and replicas retain only a million.
-const FAULTS_MAX: u64 = 1_200;
+const MAX_FAULT_SECONDS: u64 = 1_200;
 /// The number of clients in a run that has the machine to itself.
-const CLIENTS: u64 = 40;
+const DEFAULT_CLIENTS: u64 = 40;
 
 /// Inject faults into a Remuda cluster and check every response that it gives.
 #[derive(Parser)]
@@ -109,10 +109,10 @@ enum Command {
         quick: bool,
         /// Duration of the fault phase in seconds; to test for longer, run several seeds.
         #[arg(long, default_value_t = 300, conflicts_with = "quick")]
-        #[arg(value_parser = clap::value_parser!(u64).range(..=FAULTS_MAX))]
+        #[arg(value_parser = clap::value_parser!(u64).range(..=MAX_FAULT_SECONDS))]
         faults_for: u64,
         /// Number of concurrent clients.
-        #[arg(long, default_value_t = CLIENTS)]
+        #[arg(long, default_value_t = DEFAULT_CLIENTS)]
         clients: u64,
         /// Number of replicas; with five, the run can continue after permanently losing one.
         #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(3..=9))]
@@ -145,7 +145,7 @@ enum Command {
         #[arg(long, value_enum, default_value_t)]
         workload: Workload,
         /// Duration of each family's fault phase, in seconds.
-        #[arg(long = "for", default_value_t = 600, value_parser = clap::value_parser!(u64).range(..=FAULTS_MAX))]
+        #[arg(long = "for", default_value_t = 600, value_parser = clap::value_parser!(u64).range(..=MAX_FAULT_SECONDS))]
         faults_for: u64,
         /// Run only these families (comma-separated).
         #[arg(long, value_enum, value_delimiter = ',')]
@@ -170,7 +170,7 @@ enum Command {
         #[arg(long = "for", default_value_t = 7_200)]
         lasts: u64,
         /// Duration of each epoch's fault phase, in seconds.
-        #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u64).range(..=FAULTS_MAX))]
+        #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u64).range(..=MAX_FAULT_SECONDS))]
         epoch: u64,
     },
     /// Accumulate hours of faults per family in parallel runs, resuming from earlier results. Exits with 0 if all runs
@@ -273,7 +273,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    match obey(Args::parse().command) {
+    match run_command(Args::parse().command) {
         Ok(validity) => ExitCode::from(validity.exit_code()),
         Err(error) => {
             eprintln!("error: {error:#}");
@@ -282,7 +282,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn obey(command: Command) -> Result<Validity> { match command {
+fn run_command(command: Command) -> Result<Validity> { match command {
         Command::Test {
             seed,
             remuda,
@@ -305,8 +305,8 @@ fn obey(command: Command) -> Result<Validity> { match command {
             };
             let faults_for = if quick { QUICK_FAULT_SECONDS } else { faults_for };
             // Explicitly selected faults must all occur. Without a selection, the run has as many as fit.
-            let whole = quick || !family.is_empty() || !fault.is_empty();
-            let schedule = generator::schedule(seed::Seed(seed), faults_for * 1_000, &kinds, whole);
+            let every_fault = quick || !family.is_empty() || !fault.is_empty();
+            let schedule = generator::schedule(seed::Seed(seed), faults_for * 1_000, &kinds, every_fault);
             // Only upgrade runs start with the earlier release.
             let upgrades = schedule.iter().any(|planned| planned.fault.family() == Family::Upgrade);
             let earlier = earlier.filter(|_| upgrades).map(std::path::absolute).transpose()?;
@@ -324,11 +324,11 @@ fn obey(command: Command) -> Result<Validity> { match command {
         }
         Command::Replay { run, schedule, store } => {
             sandbox::enter(true)?;
-            let mut kept = run::StoredOptions::of(&Store::open(&run)?.test()?)?;
+            let mut stored = run::StoredOptions::of(&Store::open(&run)?.test()?)?;
             if let Some(file) = schedule {
-                kept.schedule = serde_json::from_slice(&std::fs::read(&file)?).context("the --schedule file is not a valid schedule")?;
+                stored.schedule = serde_json::from_slice(&std::fs::read(&file)?).context("the --schedule file is not a valid schedule")?;
             }
-            test(&kept.again(store)?)
+            test(&stored.again(store)?)
         }
         Command::Shrink { run, store, tries } => shrink::run(&shrink::Options { run, store, tries }),
         Command::Mutants { remuda, store, rows, seed, full, only } => {

@@ -113,7 +113,7 @@ impl<'a> Model<'a> {
 
     /// Applies the next fact, recording a violation if it is not allowed.
     pub(crate) fn apply(&mut self, fact: &Fact) {
-        self.judge_place(fact);
+        self.check_position(fact);
         match fact.kind {
             Kind::SessionOpened => self.opened.push(fact.agent),
             Kind::Queued | Kind::WaiterEnded { .. } => self.wait(fact),
@@ -121,7 +121,7 @@ impl<'a> Model<'a> {
             Kind::Ordered { away, drain } => self.change(fact, |worker| worker.order(away, drain)),
             Kind::Uncordoned => self.change(fact, Worker::uncordon),
             Kind::Interrupted => self.change(fact, |worker| worker.interrupted = true),
-            Kind::Moved | Kind::Returning { .. } | Kind::Replaced { .. } => self.step(fact),
+            Kind::Moved | Kind::Returning { .. } | Kind::Replaced { .. } => self.apply_transition(fact),
             Kind::Other => {}
         }
     }
@@ -130,7 +130,7 @@ impl<'a> Model<'a> {
     pub(crate) fn end_revision(&mut self) {
         self.opened.clear();
         for pool in 0..self.queues.len() {
-            if let Some(job) = self.queues[pool].unanswered_grant() {
+            if let Some(job) = self.queues[pool].take_unmatched_grant() {
                 let job = self.trial.jobs.name(job);
                 self.wrong.push(format!("{:?}: {job} was granted past the waiters", self.at));
             }
@@ -228,11 +228,11 @@ impl<'a> Model<'a> {
     fn change(&mut self, fact: &Fact, change: impl FnOnce(&mut Worker)) {
         match self.workers.get_mut(fact.worker as usize) {
             Some(Some(worker)) => change(worker),
-            _ => self.deny(fact, "is about a worker that has no row"),
+            _ => self.report_violation(fact, "is about a worker that has no row"),
         }
     }
 
-    fn deny(&mut self, fact: &Fact, what: &str) {
+    fn report_violation(&mut self, fact: &Fact, what: &str) {
         let worker = self.trial.workers.name(fact.worker);
         let at = (fact.revision, fact.ordinal);
         self.wrong.push(format!("{at:?} {worker}: {:?} to {:?} {what}", fact.from, fact.to));
@@ -241,7 +241,7 @@ impl<'a> Model<'a> {
     fn require(&mut self, holds: bool, fact: &Fact, what: impl FnOnce() -> String) {
         if !holds {
             let what = what();
-            self.deny(fact, &what);
+            self.report_violation(fact, &what);
         }
     }
 }

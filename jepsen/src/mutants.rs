@@ -27,14 +27,14 @@ use crate::checker::Results;
 use crate::child;
 use crate::cluster::{executable, binary_contains};
 use crate::verdict::Validity;
-use bugs::{BUGS, Bug, CLEAN};
+use bugs::{BUGS, Bug, NO_BUG};
 
 /// The maximum number of longer runs for a bug that has not been caught.
 const FULL_RUNS: u64 = 5;
 /// The flag for a longer run, which has one minute of faults.
-const FULL: &str = "--faults-for=60";
+const FULL_RUN_FLAG: &str = "--faults-for=60";
 /// The flag for a run that injects each of a bug's required faults once.
-const SHORT: &str = "--faults-for=1";
+const SHORT_RUN_FLAG: &str = "--faults-for=1";
 
 /// The options of the `mutants` command.
 pub(crate) struct Options {
@@ -106,7 +106,7 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
                 continue;
             }
             eprintln!("{}, seed {seed}", bug.name);
-            let row = one(bug, seed, &remuda, options, &version)?;
+            let row = run_with_bug(bug, seed, &remuda, options, &version)?;
             eprintln!("  {:?} in {:.0} s {}", row.detection, row.seconds, row.found_by.join(", "));
             let mut out = OpenOptions::new().create(true).append(true).open(file)?;
             out.write_all(format!("{}\n", serde_json::to_string(&row)?).as_bytes())?;
@@ -128,24 +128,24 @@ fn version(remuda: &Path) -> Result<String> {
 }
 
 /// Performs one run with `bug` enabled.
-fn one(bug: &Bug, seed: u64, remuda: &Path, options: &Options, version: &str) -> Result<Row> {
+fn run_with_bug(bug: &Bug, seed: u64, remuda: &Path, options: &Options, version: &str) -> Result<Row> {
     let store = options.store.join(format!("{}-{seed}", bug.name));
-    let mutant = if bug.name == CLEAN { "" } else { &bug.name };
+    let mutant = if bug.name == NO_BUG { "" } else { &bug.name };
     let remuda = remuda.to_str().with_context(|| format!("the path {} is not valid UTF-8", remuda.display()))?;
-    let (seed_word, mut words) = (seed.to_string(), vec!["test"]);
-    words.extend(match (options.full, bug.faults.as_str()) {
+    let (seed_arg, mut args) = (seed.to_string(), vec!["test"]);
+    args.extend(match (options.full, bug.faults.as_str()) {
         (false, "") => vec!["--quick"],
-        (true, "") => vec![FULL],
-        (full, faults) => vec![if full { FULL } else { SHORT }, "--fault", faults],
+        (true, "") => vec![FULL_RUN_FLAG],
+        (full, faults) => vec![if full { FULL_RUN_FLAG } else { SHORT_RUN_FLAG }, "--fault", faults],
     });
-    words.extend(["--seed", &seed_word, "--remuda", remuda]);
+    args.extend(["--seed", &seed_arg, "--remuda", remuda]);
     // Allow more time for these runs, because leases may last ten minutes after a restore.
     let limit = if options.full || !bug.faults.is_empty() { child::QUICK_RUN_TIMEOUT * 4 } else { child::QUICK_RUN_TIMEOUT };
-    let ran = child::run(&words, &store, mutant, limit)?;
-    let acted = ran.folder.as_deref().map_or(Ok(false), |run| has_triggered(run, &bug.name))?;
-    let (results, seconds) = (ran.results, ran.seconds);
+    let outcome = child::run(&args, &store, mutant, limit)?;
+    let triggered = outcome.folder.as_deref().map_or(Ok(false), |run| has_triggered(run, &bug.name))?;
+    let (results, seconds) = (outcome.results, outcome.seconds);
     let found_by = found_by(results.as_ref());
-    let detection = detection(bug, acted, results.map(|results| results.validity));
+    let detection = detection(bug, triggered, results.map(|results| results.validity));
     let bug = bug.name.clone();
     Ok(Row { bug, seed, full: options.full, detection, found_by, seconds, version: version.to_owned() })
 }
@@ -155,25 +155,25 @@ fn found_by(results: Option<&Results>) -> Vec<String> {
     findings.filter(|finding| finding.validity == Validity::Invalid).map(|finding| finding.checker.clone()).collect()
 }
 
-fn detection(bug: &Bug, acted: bool, validity: Option<Validity>) -> Detection {
+fn detection(bug: &Bug, triggered: bool, validity: Option<Validity>) -> Detection {
     match validity {
         None => Detection::Failed,
-        Some(Validity::Invalid) if acted => Detection::Caught,
+        Some(Validity::Invalid) if triggered => Detection::Caught,
         Some(Validity::Invalid) => Detection::FalseAlarm,
-        Some(Validity::Valid | Validity::Unknown) if bug.name == CLEAN => Detection::Clean,
-        Some(Validity::Valid | Validity::Unknown) if acted => Detection::Missed,
+        Some(Validity::Valid | Validity::Unknown) if bug.name == NO_BUG => Detection::Clean,
+        Some(Validity::Valid | Validity::Unknown) if triggered => Detection::Missed,
         Some(Validity::Valid | Validity::Unknown) => Detection::Dormant,
     }
 }
 
 /// Returns `true` if any process of the run logged that the bug triggered.
 fn has_triggered(run: &Path, name: &str) -> Result<bool> {
-    let said = format!("the planted bug {name} acts");
+    let marker = format!("the planted bug {name} acts");
     for entry in std::fs::read_dir(run.join("nodes"))? {
         let path = entry?.path();
         if path.extension().is_some_and(|end| end == "log") {
             let text = std::fs::read(&path)?;
-            if String::from_utf8_lossy(&text).contains(&said) {
+            if String::from_utf8_lossy(&text).contains(&marker) {
                 return Ok(true);
             }
         }
@@ -200,7 +200,7 @@ fn matrix(rows: &[Row]) -> String {
         }
     }
     let names = |rows: &mut dyn Iterator<Item = &Row>| rows.map(|row| row.bug.clone()).collect::<BTreeSet<_>>();
-    let planted = names(&mut rows.iter().filter(|row| row.bug != CLEAN)).len();
+    let planted = names(&mut rows.iter().filter(|row| row.bug != NO_BUG)).len();
     let caught = names(&mut rows.iter().filter(|row| row.detection == Detection::Caught)).len();
     let quickly = names(&mut rows.iter().filter(|row| row.detection == Detection::Caught && !row.full)).len();
     let alarms = rows.iter().filter(|row| row.detection == Detection::FalseAlarm).count();
@@ -215,8 +215,8 @@ fn matrix(rows: &[Row]) -> String {
 /// and is not a known miss.
 fn verdict(rows: &[Row]) -> Validity {
     let known = |row: &Row| {
-        let hidden = BUGS.iter().find(|bug| bug.name == row.bug).is_some_and(|bug| bug.missed.is_some());
-        hidden || rows.iter().any(|other| other.bug == row.bug && other.detection == Detection::Caught)
+        let is_known_miss = BUGS.iter().find(|bug| bug.name == row.bug).is_some_and(|bug| bug.missed.is_some());
+        is_known_miss || rows.iter().any(|other| other.bug == row.bug && other.detection == Detection::Caught)
     };
     let worst = rows.iter().map(|row| match row.detection {
         Detection::Caught | Detection::Clean => Validity::Valid,
@@ -244,9 +244,9 @@ mod tests {
     }
 
     #[test]
-    fn only_a_bug_that_acted_can_be_caught() {
+    fn only_a_triggered_bug_counts_as_caught() {
         let bug = BUGS.iter().find(|bug| bug.name == "drop-event").unwrap();
-        let clean = BUGS.iter().find(|bug| bug.name == CLEAN).unwrap();
+        let clean = BUGS.iter().find(|bug| bug.name == NO_BUG).unwrap();
         assert_eq!(detection(bug, true, Some(Validity::Invalid)), Detection::Caught);
         assert_eq!(detection(bug, false, Some(Validity::Invalid)), Detection::FalseAlarm);
         assert_eq!(detection(bug, true, Some(Validity::Unknown)), Detection::Missed);
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_miss_and_a_false_alarm_fail_the_matrix_and_a_known_miss_does_not() {
+    fn unexpected_misses_and_false_alarms_are_invalid() {
         let known = &BUGS.iter().find(|bug| bug.missed.is_some()).unwrap().name;
         assert_eq!(verdict(&[row("drop-event", Detection::Caught), row(known, Detection::Missed)]), Validity::Valid);
         assert_eq!(verdict(&[row("drop-event", Detection::Missed)]), Validity::Invalid);
@@ -267,17 +267,17 @@ mod tests {
             Validity::Valid,
             "a longer run has found it"
         );
-        assert_eq!(verdict(&[row(CLEAN, Detection::FalseAlarm)]), Validity::Invalid);
+        assert_eq!(verdict(&[row(NO_BUG, Detection::FalseAlarm)]), Validity::Invalid);
         assert_eq!(verdict(&[row("drop-event", Detection::Failed)]), Validity::Unknown);
         assert_eq!(verdict(&[]), Validity::Unknown);
     }
 
     #[test]
-    fn rows_come_back_from_their_file() {
+    fn rows_round_trip_through_the_file() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("rows.jsonl");
         assert!(read(&file).unwrap().is_empty());
-        let rows = [row("drop-event", Detection::Caught), row(CLEAN, Detection::Clean)];
+        let rows = [row("drop-event", Detection::Caught), row(NO_BUG, Detection::Clean)];
         let lines: String = rows.iter().map(|row| serde_json::to_string(row).unwrap() + "\n").collect();
         std::fs::write(&file, lines).unwrap();
         assert_eq!(read(&file).unwrap(), rows);

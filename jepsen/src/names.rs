@@ -14,7 +14,7 @@ pub(crate) const NONE: Id = u32::MAX;
 #[derive(Debug, Default)]
 pub(crate) struct Names {
     sorted: Vec<String>,
-    places: HashMap<String, Id>,
+    ids: HashMap<String, Id>,
 }
 
 impl Names {
@@ -24,13 +24,13 @@ impl Names {
         assert!(distinct.len() < NONE as usize, "too many names to intern");
         let mut sorted: Vec<String> = distinct.into_iter().map(str::to_owned).collect();
         sorted.sort_unstable();
-        let places = (0..).zip(&sorted).map(|(place, name)| (name.clone(), place)).collect();
-        Self { sorted, places }
+        let ids = (0..).zip(&sorted).map(|(id, name)| (name.clone(), id)).collect();
+        Self { sorted, ids }
     }
 
     /// Returns a name's id, or [`NONE`] if the name is empty or unknown.
     pub(crate) fn id(&self, name: &str) -> Id {
-        if name.is_empty() { NONE } else { self.places.get(name).copied().unwrap_or(NONE) }
+        if name.is_empty() { NONE } else { self.ids.get(name).copied().unwrap_or(NONE) }
     }
 
     /// Returns the name with the given id.
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_in_the_order_of_the_names() {
+    fn ids_follow_name_order() {
         let names = Names::of(["p/w-2", "p/w-10", "", "p/w-1", "p/w-2"]);
         assert_eq!(names.len(), 3);
         assert!(names.id("p/w-1") < names.id("p/w-10") && names.id("p/w-10") < names.id("p/w-2"));

@@ -39,11 +39,11 @@ use crate::generator::{Fault, PlannedFault};
 use crate::history::Recorder;
 use crate::run::record_stuck;
 use crate::store::{Store, Succession};
-use damage::{Harm, Place};
+use damage::{Corruption, DamageTarget};
 
 /// How long to wait for a new leader after a fault removes the old one. Without one, the fault does not count as
 /// effective.
-const SUCCESSOR: Duration = Duration::from_secs(10);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Injects faults into a cluster and records their effects.
 pub(crate) struct Nemesis<'a> {
@@ -65,98 +65,98 @@ pub(crate) struct Nemesis<'a> {
 
 impl Nemesis<'_> {
     /// Injects one planned fault, undoes it, and waits for its quiet period.
-    pub(crate) async fn strike(&mut self, planned: &PlannedFault) -> Result<()> {
+    pub(crate) async fn run_fault(&mut self, planned: &PlannedFault) -> Result<()> {
         // A replica may exit some time after its files were corrupted.
-        self.notice_deaths()?;
+        self.record_exits()?;
         let f = planned.fault.name();
         let leader = self.cluster.await_leader(None).await?;
         self.recorder.nemesis(&f, json!({ "begins": true, "leader": leader, "lastsMs": planned.lasts }))?;
-        let mut effect = self.inflict(planned, leader).await.with_context(|| f.clone())?;
+        let mut effect = self.inject(planned, leader).await.with_context(|| f.clone())?;
         effect["outcome"] = json!(outcome(&effect));
-        let shown = effect["effective"] == true;
-        if !shown {
+        let is_effective = effect["effective"] == true;
+        if !is_effective {
             eprintln!("{f} had no measurable effect: {effect}");
         }
         self.recorder.nemesis(&f, effect)?;
-        self.notice_deaths()?;
+        self.record_exits()?;
         tokio::time::sleep(Duration::from_millis(planned.quiet)).await;
         Ok(())
     }
 
-    async fn inflict(&mut self, planned: &PlannedFault, leader: u64) -> Result<Value> {
-        let (fault, lasts) = (planned.fault, Duration::from_millis(planned.lasts));
+    async fn inject(&mut self, planned: &PlannedFault, leader: u64) -> Result<Value> {
+        let (fault, duration) = (planned.fault, Duration::from_millis(planned.lasts));
         let follower = self.follower(leader);
         match fault {
-            Fault::KillLeader => self.kill(leader, Some(leader), lasts, fault).await,
-            Fault::KillFollower => self.kill(follower, None, lasts, fault).await,
-            Fault::KillMajority => self.kill_majority(leader, lasts).await,
-            Fault::KillOldLeader => self.kill_old_leader(leader, lasts).await,
-            Fault::PauseBrief => self.pause_briefly(leader, lasts).await,
-            Fault::PauseLeader | Fault::PauseLong => self.pause(leader, lasts, fault).await,
-            Fault::PauseAll => self.pause_all(lasts).await,
-            Fault::IsolateLeader | Fault::DeafLeader | Fault::MuteLeader => self.cut(leader, lasts, fault).await,
-            Fault::PartClients => self.part_clients(follower, lasts).await,
+            Fault::KillLeader => self.kill(leader, Some(leader), duration, fault).await,
+            Fault::KillFollower => self.kill(follower, None, duration, fault).await,
+            Fault::KillMajority => self.kill_majority(leader, duration).await,
+            Fault::KillOldLeader => self.kill_old_leader(leader, duration).await,
+            Fault::PauseBrief => self.pause_briefly(leader, duration).await,
+            Fault::PauseLeader | Fault::PauseLong => self.pause(leader, duration, fault).await,
+            Fault::PauseAll => self.pause_all(duration).await,
+            Fault::IsolateLeader | Fault::DeafLeader | Fault::MuteLeader => self.cut(leader, duration, fault).await,
+            Fault::PartClients => self.partition_clients(follower, duration).await,
             Fault::Halves => self.halve(planned, leader).await,
             Fault::Bridge => self.bridge(planned, leader).await,
             Fault::Ring => self.ring(planned).await,
-            Fault::Primaries => self.cut_primaries(leader, lasts).await,
+            Fault::Primaries => self.cut_primaries(leader, duration).await,
             Fault::Clog => self.clog(planned).await,
-            Fault::BadLinks | Fault::Reorder | Fault::NarrowLinks => self.worsen(fault, lasts).await,
-            Fault::ClockJump => self.jump_clock(leader, lasts).await,
-            Fault::ClockStrobe => self.flicker_clock(leader, lasts).await,
-            Fault::ClockDrift => self.drift_clock(leader, lasts).await,
-            Fault::PowerOne => self.power(vec![follower], lasts, fault).await,
-            Fault::PowerMajority => self.power(self.majority(leader), lasts, fault).await,
-            Fault::PowerAll => self.power(self.living(), lasts, fault).await,
-            Fault::DiskFull => self.fill_disk(leader, lasts).await,
-            Fault::DiskDead => self.kill_disk(leader, lasts).await,
-            Fault::DiskFrozen => self.freeze_disk(leader, lasts).await,
-            Fault::DiskSlow => self.slow_disk(leader, lasts).await,
-            Fault::SlowSync => self.slow_syncs(leader, lasts).await,
-            Fault::FlipLog => self.damage(planned, leader, Harm::Flip, Place::Log).await,
-            Fault::FlipState => self.damage(planned, leader, Harm::Flip, Place::State).await,
-            Fault::FlipSnapshot => self.damage(planned, leader, Harm::Flip, Place::Snapshot).await,
-            Fault::CutLog => self.damage(planned, leader, Harm::Cut, Place::Log).await,
-            Fault::CutState => self.damage(planned, leader, Harm::Cut, Place::State).await,
-            Fault::CutSnapshot => self.damage(planned, leader, Harm::Cut, Place::Snapshot).await,
-            Fault::OldLog => self.damage(planned, leader, Harm::Old, Place::Log).await,
-            Fault::OldState => self.damage(planned, leader, Harm::Old, Place::State).await,
-            Fault::KillAgent => self.kill_agent(lasts).await,
-            Fault::KillCleaning => self.kill_cleaning(lasts).await,
+            Fault::BadLinks | Fault::Reorder | Fault::NarrowLinks => self.degrade_links(fault, duration).await,
+            Fault::ClockJump => self.jump_clock(leader, duration).await,
+            Fault::ClockStrobe => self.flicker_clock(leader, duration).await,
+            Fault::ClockDrift => self.drift_clock(leader, duration).await,
+            Fault::PowerOne => self.power(vec![follower], duration, fault).await,
+            Fault::PowerMajority => self.power(self.majority(leader), duration, fault).await,
+            Fault::PowerAll => self.power(self.live_replicas(), duration, fault).await,
+            Fault::DiskFull => self.fill_disk(leader, duration).await,
+            Fault::DiskDead => self.kill_disk(leader, duration).await,
+            Fault::DiskFrozen => self.freeze_disk(leader, duration).await,
+            Fault::DiskSlow => self.slow_disk(leader, duration).await,
+            Fault::SlowSync => self.slow_syncs(leader, duration).await,
+            Fault::FlipLog => self.damage(planned, leader, Corruption::Flip, DamageTarget::Log).await,
+            Fault::FlipState => self.damage(planned, leader, Corruption::Flip, DamageTarget::State).await,
+            Fault::FlipSnapshot => self.damage(planned, leader, Corruption::Flip, DamageTarget::Snapshot).await,
+            Fault::CutLog => self.damage(planned, leader, Corruption::Cut, DamageTarget::Log).await,
+            Fault::CutState => self.damage(planned, leader, Corruption::Cut, DamageTarget::State).await,
+            Fault::CutSnapshot => self.damage(planned, leader, Corruption::Cut, DamageTarget::Snapshot).await,
+            Fault::OldLog => self.damage(planned, leader, Corruption::Old, DamageTarget::Log).await,
+            Fault::OldState => self.damage(planned, leader, Corruption::Old, DamageTarget::State).await,
+            Fault::KillAgent => self.kill_agent(duration).await,
+            Fault::KillCleaning => self.kill_agent_while_cleaning(duration).await,
             Fault::ZombieAgent => self.zombie_agent().await,
-            Fault::ChecksLie => self.spoil_checks(ProbeBehavior::Failing, lasts).await,
-            Fault::ChecksHang => self.spoil_checks(ProbeBehavior::Hanging, lasts).await,
-            Fault::ChecksFlap => self.spoil_checks(ProbeBehavior::Flapping, lasts).await,
+            Fault::ChecksLie => self.break_health_checks(ProbeBehavior::Failing, duration).await,
+            Fault::ChecksHang => self.break_health_checks(ProbeBehavior::Hanging, duration).await,
+            Fault::ChecksFlap => self.break_health_checks(ProbeBehavior::Flapping, duration).await,
             Fault::Transfer => self.transfer(leader).await,
             Fault::DrainStorm | Fault::MaintenanceStorm => self.storm(planned).await,
             Fault::FallBehind => self.fall_behind(follower).await,
-            Fault::KillBetween => self.kill_between(leader).await,
-            Fault::KillWriting => self.kill_writing(planned, leader).await,
+            Fault::KillBetween => self.crash_before_proposing_report(leader).await,
+            Fault::KillWriting => self.crash_while_writing(planned, leader).await,
             Fault::Wipe => self.wipe(follower).await,
-            Fault::OldDisk => self.set_disk_back(follower, lasts).await,
+            Fault::OldDisk => self.roll_back_disk(follower, duration).await,
             Fault::ReplaceFollower => self.replace(follower).await,
             Fault::ReplaceLeader => self.replace(leader).await,
             Fault::Resize => self.resize(leader).await,
-            Fault::TwoOperators => self.let_two_operate(leader).await,
-            Fault::MoveOne => self.relocate(vec![follower], lasts).await,
-            Fault::MoveAll => self.relocate(self.living(), lasts).await,
-            Fault::ReturnRemoved => self.bring_removed_back(follower, lasts).await,
-            Fault::KillChanging => self.kill_changing(planned, leader).await,
-            Fault::SwapReplica => self.swap_replica(planned, lasts).await,
-            Fault::SwapAgent => self.swap_agent(planned, lasts).await,
+            Fault::TwoOperators => self.change_members_concurrently(leader).await,
+            Fault::MoveOne => self.relocate(vec![follower], duration).await,
+            Fault::MoveAll => self.relocate(self.live_replicas(), duration).await,
+            Fault::ReturnRemoved => self.restart_removed_replica(follower, duration).await,
+            Fault::KillChanging => self.crash_during_member_change(planned, leader).await,
+            Fault::SwapReplica => self.swap_replica(planned, duration).await,
+            Fault::SwapAgent => self.swap_agent(planned, duration).await,
             Fault::Roll => self.roll(leader).await,
             Fault::FinishUpgrade => self.finish_upgrade(leader).await,
-            Fault::Restore => self.restore(lasts, false).await,
-            Fault::RestoreAgain => self.restore(lasts, true).await,
-            Fault::Recover => self.recover(leader, lasts).await,
+            Fault::Restore => self.restore(duration, false).await,
+            Fault::RestoreAgain => self.restore(duration, true).await,
+            Fault::Recover => self.recover(leader, duration).await,
             Fault::IsolateFollower => self.isolate(planned, follower).await,
-            Fault::PauseFollower => self.pause_briefly(follower, lasts).await,
+            Fault::PauseFollower => self.pause_briefly(follower, duration).await,
         }
     }
 
     /// Records processes that have exited unexpectedly, and restarts them. An exit counts as a crash unless the
     /// replica's files were corrupted.
-    pub(crate) fn notice_deaths(&mut self) -> Result<()> {
+    pub(crate) fn record_exits(&mut self) -> Result<()> {
         for replica in self.cluster.replicas.iter_mut().filter(|replica| !replica.lost) {
             let Some(status) = replica.process.ended() else { continue };
             replica.process.kill()?;
@@ -183,24 +183,24 @@ impl Nemesis<'_> {
     }
 
     /// Returns the slots of the replicas that are not permanently lost.
-    fn living(&self) -> Vec<u64> {
+    fn live_replicas(&self) -> Vec<u64> {
         self.cluster.replicas.iter().filter(|replica| !replica.lost).map(|replica| replica.id).collect()
     }
 
     /// Returns the slot of the next live replica after the leader.
     fn follower(&self, leader: u64) -> u64 {
-        let living = self.living();
-        living.iter().chain(&living).copied().find(|id| *id > leader).unwrap_or(living[0])
+        let live_replicas = self.live_replicas();
+        live_replicas.iter().chain(&live_replicas).copied().find(|id| *id > leader).unwrap_or(live_replicas[0])
     }
 
     /// Returns the slots of a majority of the replicas, including the leader.
     fn majority(&self, leader: u64) -> Vec<u64> {
-        let others = self.living().into_iter().filter(|id| *id != leader);
+        let others = self.live_replicas().into_iter().filter(|id| *id != leader);
         std::iter::once(leader).chain(others).take(self.cluster.replicas.len() / 2 + 1).collect()
     }
 
     /// Records and returns the milliseconds from `began` until a new leader was found. Returns null if there is none.
-    fn gap(&mut self, fault: Fault, began: Instant, next: Option<u64>) -> Value {
+    fn record_failover_time(&mut self, fault: Fault, began: Instant, next: Option<u64>) -> Value {
         if next.is_none() {
             return Value::Null;
         }
@@ -210,8 +210,8 @@ impl Nemesis<'_> {
     }
 
     /// Records the cluster's state after a fault failed with `error`.
-    pub(crate) fn give_up(&mut self, error: &anyhow::Error) -> Result<()> {
-        self.notice_deaths()?;
+    pub(crate) fn record_failure(&mut self, error: &anyhow::Error) -> Result<()> {
+        self.record_exits()?;
         record_stuck(&self.recorder, error)?;
         self.recorder.flush()
     }
@@ -219,7 +219,7 @@ impl Nemesis<'_> {
     /// Heals the network and verifies that every replica that is not lost is running.
     pub(crate) fn end(&mut self) -> Result<()> {
         self.fabric.heal();
-        self.notice_deaths()?;
+        self.record_exits()?;
         for replica in self.cluster.replicas.iter_mut().filter(|replica| !replica.lost) {
             ensure!(replica.process.state().is_some(), "{} is not running", replica.process.name);
         }

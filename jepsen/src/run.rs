@@ -269,8 +269,8 @@ async fn run(options: &Options, shape: ClusterConfig, store: &Store) -> Result<(
             }
         }
         say(&planned.fault.name());
-        if let Err(error) = nemesis.strike(planned).await {
-            nemesis.give_up(&error)?;
+        if let Err(error) = nemesis.run_fault(planned).await {
+            nemesis.record_failure(&error)?;
             return Err(error);
         }
     }

@@ -7,7 +7,7 @@ use crate::names::Id;
 use crate::trial::Wants;
 
 /// The head start that each priority level gives, in milliseconds of log time.
-const HEAD_START: u64 = 30_000;
+const PRIORITY_HEAD_START_MS: u64 = 30_000;
 
 /// An acquire that is waiting for a worker.
 #[derive(Debug)]
@@ -33,14 +33,14 @@ impl Queue {
     /// Adds an acquire that starts waiting at the log time `now`.
     pub(crate) fn push(&mut self, job: Id, wants: Option<Wants>, now: u64) {
         let priority = wants.unwrap_or_default().priority.min(PRIORITY_MAX);
-        let rank = now + u64::from(PRIORITY_MAX - priority) * HEAD_START;
+        let rank = now + u64::from(PRIORITY_MAX - priority) * PRIORITY_HEAD_START_MS;
         self.waiting.push(Waiting { job, wants, rank });
     }
 
     /// Returns the first waiting job whose zone satisfies `fits`.
     pub(crate) fn first(&self, fits: impl Fn(Option<usize>) -> bool) -> Option<Id> {
-        let those = self.waiting.iter().filter(|waiting| waiting.wants.is_some_and(|wants| fits(wants.zone)));
-        those.min_by_key(|waiting| waiting.rank).map(|waiting| waiting.job)
+        let candidates = self.waiting.iter().filter(|waiting| waiting.wants.is_some_and(|wants| fits(wants.zone)));
+        candidates.min_by_key(|waiting| waiting.rank).map(|waiting| waiting.job)
     }
 
     /// Returns `true` if `job` is waiting.
@@ -59,12 +59,12 @@ impl Queue {
             self.open = None;
             self.granted += 1;
         }
-        let place = self.waiting.iter().position(|waiting| waiting.job == job);
-        place.map(|place| self.waiting.remove(place)).is_some()
+        let index = self.waiting.iter().position(|waiting| waiting.job == job);
+        index.map(|index| self.waiting.remove(index)).is_some()
     }
 
     /// Takes the job that was granted a worker without having been a waiter, which means that it jumped the queue.
-    pub(crate) fn unanswered_grant(&mut self) -> Option<Id> {
+    pub(crate) fn take_unmatched_grant(&mut self) -> Option<Id> {
         self.open.take()
     }
 }

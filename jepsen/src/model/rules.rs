@@ -14,7 +14,7 @@ use crate::names::NONE;
 use crate::trial::{Ending, Fact, Kind};
 
 /// Returns `true` if a worker may move from `from` to `to`. `None` means that the worker is not registered.
-fn allowed(from: Option<Condition>, to: Option<Condition>) -> bool {
+fn is_valid_transition(from: Option<Condition>, to: Option<Condition>) -> bool {
     match (from, to) {
         (None, Some(Cleaning | Lost)) | (Some(Retired), None | Some(Cleaning)) => true,
         (Some(Cleaning), Some(Cleaning | Ready | Maintenance | Lost | Retired)) => true,
@@ -36,7 +36,7 @@ fn allowed(from: Option<Condition>, to: Option<Condition>) -> bool {
 
 impl Model<'_> {
     /// Checks that events are numbered consecutively, and that terms and log time never decrease.
-    pub(super) fn judge_place(&mut self, fact: &Fact) {
+    pub(super) fn check_position(&mut self, fact: &Fact) {
         let (revision, ordinal) = self.at;
         let follows = if fact.revision == revision { fact.ordinal == ordinal + 1 } else { fact.ordinal == 0 };
         let first = self.at == (0, 0);
@@ -60,18 +60,18 @@ impl Model<'_> {
     }
 
     /// Checks and applies a worker's state transition.
-    pub(super) fn step(&mut self, fact: &Fact) {
-        let place = fact.worker as usize;
+    pub(super) fn apply_transition(&mut self, fact: &Fact) {
+        let index = fact.worker as usize;
         if fact.worker == NONE {
-            return self.deny(fact, "moves no worker");
+            return self.report_violation(fact, "moves no worker");
         }
-        let before = self.workers[place];
+        let before = self.workers[index];
         let state = before.map(|worker| worker.state);
         self.require(state == fact.from, fact, || format!("though it was {state:?}"));
-        self.require(allowed(fact.from, fact.to), fact, || "is not in the picture".to_owned());
+        self.require(is_valid_transition(fact.from, fact.to), fact, || "is not in the picture".to_owned());
         let Some(to) = fact.to else {
-            self.offer(fact, before, None);
-            self.workers[place] = None;
+            self.update_free_set(fact, before, None);
+            self.workers[index] = None;
             return;
         };
         let entered = (fact.revision, fact.log_time);
@@ -104,13 +104,13 @@ impl Model<'_> {
                 let (open, run, uses) = (worker.run, fact.run, worker.uses);
                 self.require(open == run, fact, || format!("by run {run}, though {open} is open"));
                 self.require(worker.next.is_none(), fact, || "though it was ordered out of use".to_owned());
-                let worn = fact.pool == self.trial.puppets && uses >= FAKE_AGENT_MAX_USES;
-                self.require(!worn, fact, || format!("after {uses} leases, of which it may have no more"));
+                let is_worn_out = fact.pool == self.trial.puppets && uses >= FAKE_AGENT_MAX_USES;
+                self.require(!is_worn_out, fact, || format!("after {uses} leases, of which it may have no more"));
                 (worker.passed, worker.run) = (fact.run, 0);
             }
             Available => {
-                let resting = worker.cordoned;
-                self.require(!resting, fact, || "though it is cordoned".to_owned());
+                let is_cordoned = worker.cordoned;
+                self.require(!is_cordoned, fact, || "though it is cordoned".to_owned());
             }
             Ready | Lost => worker.run = 0,
             Maintenance | Retired => {
@@ -123,19 +123,19 @@ impl Model<'_> {
             worker.entered = entered;
         }
         worker.state = to;
-        self.offer(fact, before, Some(&worker));
-        self.workers[place] = Some(worker);
+        self.update_free_set(fact, before, Some(&worker));
+        self.workers[index] = Some(worker);
     }
 
     /// Checks that a newly issued token is higher than all earlier ones.
-    fn draw(&mut self, fact: &Fact, token: u64) {
+    fn check_new_token(&mut self, fact: &Fact, token: u64) {
         let newest = self.newest;
         self.require(token > newest, fact, || format!("draws token {token}, though {newest} was drawn before"));
         self.newest = newest.max(token);
     }
 
     fn lease(&mut self, fact: &Fact, worker: &mut Worker) {
-        self.draw(fact, fact.epoch);
+        self.check_new_token(fact, fact.epoch);
         let trial = self.trial;
         let (name, wants) = (|id| trial.workers.name(id), trial.wants(fact.job));
         if let Some(wants) = wants {
@@ -168,7 +168,7 @@ impl Model<'_> {
     }
 
     fn clean(&mut self, fact: &Fact, worker: &mut Worker) {
-        self.draw(fact, fact.run);
+        self.check_new_token(fact, fact.run);
         let rerun = worker.state == Cleaning && fact.from == Some(Cleaning);
         if rerun {
             let (before, attempt) = (worker.attempt, fact.attempt);
@@ -185,8 +185,8 @@ impl Model<'_> {
             let (epoch, job) = (worker.epoch, worker.job);
             self.require(fact.epoch == epoch, fact, || format!("ends epoch {}, though {epoch} is held", fact.epoch));
             self.require(fact.job == job || fact.job == NONE, fact, || "ends another job's lease".to_owned());
-            let asked = fact.kind == Kind::Returning { by: Ending::Holder };
-            let other = self.returns.insert((fact.worker, fact.epoch), (fact.revision, asked));
+            let by_holder = fact.kind == Kind::Returning { by: Ending::Holder };
+            let other = self.returns.insert((fact.worker, fact.epoch), (fact.revision, by_holder));
             self.require(other.is_none(), fact, || format!("ends epoch {epoch} again"));
             worker.ended = (fact.epoch, fact.run, fact.revision);
             worker.last_used = fact.log_time;
@@ -198,7 +198,7 @@ impl Model<'_> {
     }
 
     /// Updates the pool's ordered set of free workers after a transition.
-    fn offer(&mut self, fact: &Fact, before: Option<Worker>, after: Option<&Worker>) {
+    fn update_free_set(&mut self, fact: &Fact, before: Option<Worker>, after: Option<&Worker>) {
         let Some(free) = self.free.get_mut(fact.pool as usize) else { return };
         if let Some(worker) = before.filter(|worker| worker.state == Available) {
             free.remove(&(worker.last_used, fact.worker));

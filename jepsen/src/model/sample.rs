@@ -18,7 +18,7 @@ impl SampleLog {
     pub(crate) fn new(workers: &[&str]) -> Self {
         let mut log = Self::default();
         for worker in workers {
-            let run = log.draw();
+            let run = log.next_token();
             log.put(worker, "WorkerRegistered", (None, Some(Cleaning)), Event { run, attempt: 1, ..Event::default() });
             log.pass(worker, run);
             log.admit(worker);
@@ -26,7 +26,7 @@ impl SampleLog {
         log
     }
 
-    fn draw(&mut self) -> u64 {
+    fn next_token(&mut self) -> u64 {
         self.token += 1;
         self.token
     }
@@ -63,7 +63,7 @@ impl SampleLog {
 
     /// Leases a worker to a job and returns the epoch.
     pub(crate) fn lease(&mut self, worker: &str, job: &str) -> u64 {
-        let epoch = self.draw();
+        let epoch = self.next_token();
         let lease = Event { epoch, job: job.into(), ..Event::default() };
         self.put(worker, "WorkerLeased", (Some(Available), Some(Busy)), lease);
         epoch
@@ -71,7 +71,7 @@ impl SampleLog {
 
     /// Ends a lease and returns the token of the cleaning run that follows.
     pub(crate) fn end(&mut self, worker: &str, epoch: u64, cause: &str) -> u64 {
-        let run = self.draw();
+        let run = self.next_token();
         let end = Event { epoch, run, attempt: 1, cause: cause.into(), ..Event::default() };
         self.put(worker, "WorkerReturning", (Some(Busy), Some(Cleaning)), end);
         run

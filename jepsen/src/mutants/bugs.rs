@@ -19,15 +19,15 @@ struct List<T> {
     bug: Vec<T>,
 }
 
-const LIST: &str = include_str!("../../bugs.toml");
+const BUGS_TOML: &str = include_str!("../../bugs.toml");
 
 /// The bug name that stands for the clean build.
-pub(super) const CLEAN: &str = "none";
+pub(super) const NO_BUG: &str = "none";
 
 /// All planted bugs, preceded by an entry for the clean build.
 pub(super) static BUGS: LazyLock<Vec<Bug>> = LazyLock::new(|| {
-    let clean = Bug { name: CLEAN.into(), breaks: "nothing".into(), ..Bug::default() };
-    let list: List<Bug> = toml::from_str(LIST).expect("bugs.toml is valid");
+    let clean = Bug { name: NO_BUG.into(), breaks: "nothing".into(), ..Bug::default() };
+    let list: List<Bug> = toml::from_str(BUGS_TOML).expect("bugs.toml is valid");
     std::iter::once(clean).chain(list.bug).collect()
 });
 
@@ -43,8 +43,8 @@ mod tests {
     }
 
     #[test]
-    fn every_bug_still_has_its_place_in_the_sources() {
-        let list: List<toml::Table> = toml::from_str(LIST).unwrap();
+    fn every_bug_matches_the_sources_exactly_once() {
+        let list: List<toml::Table> = toml::from_str(BUGS_TOML).unwrap();
         assert!(list.bug.len() > 30, "only {} bugs", list.bug.len());
         for bug in &list.bug {
             for change in bug["change"].as_array().unwrap() {
@@ -58,7 +58,7 @@ mod tests {
     #[test]
     fn every_bug_has_a_row_in_the_docs() {
         let page = read("docs/testing.md");
-        let names = BUGS.iter().map(|bug| &bug.name).filter(|name| *name != CLEAN);
+        let names = BUGS.iter().map(|bug| &bug.name).filter(|name| *name != NO_BUG);
         let missing: Vec<_> = names.filter(|name| !page.contains(&format!("| `{name}` |"))).collect();
         assert!(missing.is_empty(), "docs/testing.md lacks {missing:?}");
     }

@@ -11,17 +11,17 @@ use crate::cluster::ProbeBehavior;
 
 /// How long to wait for the cluster to declare an agent silent. That takes five seconds of log time, but elections can
 /// stretch it to half a minute.
-const SILENT: Duration = Duration::from_secs(90);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long to wait for a cleaning or health check to occur. Under load, some worker is almost always being cleaned.
-const CLEANS: Duration = Duration::from_secs(5);
+const CLEANING_WAIT: Duration = Duration::from_secs(5);
 /// The time within which a suspended agent's in-flight report is either committed or lost.
-const ON_THE_WAY: Duration = Duration::from_millis(50);
+const IN_FLIGHT_DELAY: Duration = Duration::from_millis(50);
 
 impl Nemesis<'_> {
-    pub(super) async fn kill_agent(&mut self, lasts: Duration) -> Result<Value> {
+    pub(super) async fn kill_agent(&mut self, duration: Duration) -> Result<Value> {
         let agent = self.cluster.agents.first_mut().context("there is no agent")?;
         let (name, alive) = (agent.name.clone(), agent.kill()?);
-        tokio::time::sleep(lasts).await;
+        tokio::time::sleep(duration).await;
         let agent = self.cluster.agents.first_mut().context("there is no agent")?;
         agent.start()?;
         Ok(json!({ "target": name, "effective": alive }))
@@ -31,39 +31,39 @@ impl Nemesis<'_> {
     ///
     /// A cleaning takes only tens of milliseconds, so this suspends the agent first and resumes it if none is in
     /// progress.
-    pub(super) async fn kill_cleaning(&mut self, lasts: Duration) -> Result<Value> {
+    pub(super) async fn kill_agent_while_cleaning(&mut self, duration: Duration) -> Result<Value> {
         let (began, mut tries) = (Instant::now(), 0);
-        while began.elapsed() < CLEANS {
+        while began.elapsed() < CLEANING_WAIT {
             tries += 1;
-            let place = tries % self.cluster.agents.len();
-            self.cluster.agents[place].pause()?;
+            let index = tries % self.cluster.agents.len();
+            self.cluster.agents[index].pause()?;
             // Let the reports that the agent has already sent take effect.
-            tokio::time::sleep(ON_THE_WAY).await;
-            let workers = self.cluster.workers().await.unwrap_or_default().into_iter().filter_map(cleaned);
-            let left: Vec<_> = workers.filter(|(worker, _)| self.cluster.agent_of(worker) == Some(place)).collect();
-            if left.is_empty() {
-                self.cluster.agents[place].resume()?;
+            tokio::time::sleep(IN_FLIGHT_DELAY).await;
+            let workers = self.cluster.workers().await.unwrap_or_default().into_iter().filter_map(started_cleaning);
+            let cleaning: Vec<_> = workers.filter(|(worker, _)| self.cluster.agent_of(worker) == Some(index)).collect();
+            if cleaning.is_empty() {
+                self.cluster.agents[index].resume()?;
                 continue;
             }
-            let alive = self.cluster.agents[place].kill()?;
-            tokio::time::sleep(lasts).await;
-            self.cluster.agents[place].start()?;
-            let name = &self.cluster.agents[place].name;
-            return Ok(json!({ "target": name, "effective": alive, "tries": tries, "leftCleaning": left }));
+            let alive = self.cluster.agents[index].kill()?;
+            tokio::time::sleep(duration).await;
+            self.cluster.agents[index].start()?;
+            let name = &self.cluster.agents[index].name;
+            return Ok(json!({ "target": name, "effective": alive, "tries": tries, "leftCleaning": cleaning }));
         }
         Ok(json!({ "effective": false, "tries": tries }))
     }
 
     /// Makes the health checks of all workers misbehave for a while, then restores them.
-    pub(super) async fn spoil_checks(&mut self, health: ProbeBehavior, lasts: Duration) -> Result<Value> {
+    pub(super) async fn break_health_checks(&mut self, health: ProbeBehavior, duration: Duration) -> Result<Value> {
         self.cluster.resume_probe().await?;
         let before = self.cluster.checks().await?;
         health.install()?;
-        tokio::time::sleep(lasts).await;
+        tokio::time::sleep(duration).await;
         // Keep waiting for a failure, because a hanging check fails only at its timeout, which may outlast the fault.
         let began = Instant::now();
         let mut after = self.cluster.checks().await?;
-        while after.1 == before.1 && began.elapsed() < CLEANS {
+        while after.1 == before.1 && began.elapsed() < CLEANING_WAIT {
             tokio::time::sleep(Duration::from_millis(100)).await;
             after = self.cluster.checks().await?;
         }
@@ -78,19 +78,19 @@ impl Nemesis<'_> {
         let agent = self.cluster.agents.first().context("there is no agent")?;
         let (name, began, mut missed) = (agent.name.clone(), Instant::now(), 0);
         agent.pause()?;
-        while missed == 0 && began.elapsed() < SILENT {
+        while missed == 0 && began.elapsed() < SILENCE_TIMEOUT {
             tokio::time::sleep(Duration::from_millis(100)).await;
             missed = self.cluster.count_unserved_workers().await.unwrap_or(0);
         }
         let agent = self.cluster.agents.first().context("there is no agent")?;
-        let stood = agent.state() == Some('T');
+        let was_suspended = agent.state() == Some('T');
         agent.resume()?;
-        Ok(json!({ "target": name, "effective": stood && missed > 0, "workersGivenUp": missed }))
+        Ok(json!({ "target": name, "effective": was_suspended && missed > 0, "workersGivenUp": missed }))
     }
 }
 
 /// Returns the worker's name and run token if its agent has started cleaning it.
-fn cleaned(worker: v1::Worker) -> Option<(String, u64)> {
+fn started_cleaning(worker: v1::Worker) -> Option<(String, u64)> {
     let run = worker.run.filter(|run| run.phase == "STARTED")?;
     Some((worker.name, run.run))
 }

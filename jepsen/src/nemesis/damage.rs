@@ -25,7 +25,7 @@ use crate::seed::Stream;
 
 /// What is done to a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Harm {
+pub(super) enum Corruption {
     /// One bit is another.
     Flip,
     /// Its end is gone.
@@ -36,7 +36,7 @@ pub(super) enum Harm {
 
 /// Whose file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum DamageTarget {
     /// The log's.
     Log,
     /// The state's database.
@@ -68,8 +68,8 @@ impl Nemesis<'_> {
         &mut self,
         planned: &PlannedFault,
         leader: u64,
-        harm: Harm,
-        place: Place,
+        harm: Corruption,
+        place: DamageTarget,
     ) -> Result<Value> {
         let Some(id) = self.patient(leader) else {
             return Ok(skipped(leader, "one more damaged replica would be one too many"));
@@ -82,16 +82,16 @@ impl Nemesis<'_> {
         while files(&data, place).unwrap_or_default().is_empty() && began.elapsed() < SNAPSHOT {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        let before = if harm == Harm::Old { ends(&data, place).unwrap_or_default() } else { Vec::new() };
+        let before = if harm == Corruption::Old { ends(&data, place).unwrap_or_default() } else { Vec::new() };
         tokio::time::sleep(Duration::from_millis(planned.lasts)).await;
-        while harm == Harm::Old && !before.iter().any(is_written_on) && began.elapsed() < SNAPSHOT {
+        while harm == Corruption::Old && !before.iter().any(is_written_on) && began.elapsed() < SNAPSHOT {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         self.replica(id).process.kill()?;
         tool(&format!("cp -a {} {}", data.display(), sound.display()))?;
         let spoilt = match harm {
-            Harm::Old => before.iter().find(|part| is_written_on(part)).map_or(Ok(None), set_back)?,
-            Harm::Flip | Harm::Cut => spoil(&data, harm, place, &mut stream)?,
+            Corruption::Old => before.iter().find(|part| is_written_on(part)).map_or(Ok(None), set_back)?,
+            Corruption::Flip | Corruption::Cut => spoil(&data, harm, place, &mut stream)?,
         };
         let said = self.replica(id).process.log_size();
         self.replica(id).process.start()?;
@@ -142,11 +142,11 @@ impl Nemesis<'_> {
 }
 
 /// The files that matter: databases have notes for people beside them.
-fn files(data: &Path, place: Place) -> Result<Vec<PathBuf>> {
+fn files(data: &Path, place: DamageTarget) -> Result<Vec<PathBuf>> {
     let folder = match place {
-        Place::Log => data.join("log"),
-        Place::State => newest(&data.join("state"), "db-")?,
-        Place::Snapshot => newest(&data.join("state"), "snap-")?,
+        DamageTarget::Log => data.join("log"),
+        DamageTarget::State => newest(&data.join("state"), "db-")?,
+        DamageTarget::Snapshot => newest(&data.join("state"), "snap-")?,
     };
     if !folder.is_dir() {
         return Ok(Vec::new());
@@ -200,7 +200,7 @@ fn named(file: &Path) -> String {
 }
 
 /// Does it to some file; nothing where there is none.
-fn spoil(data: &Path, harm: Harm, place: Place, stream: &mut Stream) -> Result<Option<Value>> {
+fn spoil(data: &Path, harm: Corruption, place: DamageTarget, stream: &mut Stream) -> Result<Option<Value>> {
     let mut files = files(data, place)?;
     while !files.is_empty() {
         let file = files.swap_remove(stream.index(files.len()));
@@ -210,7 +210,7 @@ fn spoil(data: &Path, harm: Harm, place: Place, stream: &mut Stream) -> Result<O
         }
         let at = stream.below(bytes.len() as u64);
         let open = OpenOptions::new().write(true).open(&file)?;
-        if harm == Harm::Cut {
+        if harm == Corruption::Cut {
             open.set_len(at)?;
             let gone = bytes.len() as u64 - at;
             return Ok(Some(json!({ "file": named(&file), "bytesGone": gone })));
@@ -223,7 +223,7 @@ fn spoil(data: &Path, harm: Harm, place: Place, stream: &mut Stream) -> Result<O
 }
 
 /// The end of each file, and what is after it: nothing yet.
-fn ends(data: &Path, place: Place) -> Result<Vec<Part>> {
+fn ends(data: &Path, place: DamageTarget) -> Result<Vec<Part>> {
     let end = |file: PathBuf| {
         let length = written(&file)?.len();
         let from = (length - length.min(PART / 4)) as u64;
@@ -279,11 +279,11 @@ mod tests {
             let folder = folder();
             let (data, file) = (folder.path(), folder.path().join("log/000001.log"));
             let mut stream = Seed(seed).stream("damage");
-            assert!(spoil(data, Harm::Flip, Place::Log, &mut stream).unwrap().is_some());
+            assert!(spoil(data, Corruption::Flip, DamageTarget::Log, &mut stream).unwrap().is_some());
             let bytes = std::fs::read(&file).unwrap();
             let bits: u32 = bytes[..1000].iter().map(|byte| (byte ^ 7).count_ones()).sum();
             assert_eq!((bits, bytes.len()), (1, 2000));
-            assert!(spoil(data, Harm::Cut, Place::Log, &mut stream).unwrap().is_some());
+            assert!(spoil(data, Corruption::Cut, DamageTarget::Log, &mut stream).unwrap().is_some());
             assert!(std::fs::metadata(&file).unwrap().len() < 1000);
             assert_eq!(std::fs::read(data.join("log/LOG")).unwrap(), b"for people");
         }
@@ -293,7 +293,7 @@ mod tests {
     fn a_part_that_is_set_back_loses_what_was_written_since() {
         let folder = folder();
         let file = folder.path().join("log/000001.log");
-        let part = ends(folder.path(), Place::Log).unwrap().remove(0);
+        let part = ends(folder.path(), DamageTarget::Log).unwrap().remove(0);
         assert!(!is_written_on(&part) && set_back(&part).unwrap().is_none(), "nothing was written since");
         std::fs::write(&file, [[7; 1000], [8; 1000]].concat()).unwrap();
         assert!(is_written_on(&part));

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use serde_json::{Value, json};
 
-use super::{Nemesis, SUCCESSOR, skipped};
+use super::{Nemesis, FAILOVER_TIMEOUT, skipped};
 use crate::cluster::Failpoints;
 use crate::generator::Fault;
 
@@ -27,7 +27,7 @@ const TRIED_FOR: Duration = Duration::from_millis(250);
 
 impl Nemesis<'_> {
     /// Stands still, loses its power, dies, and finds on its disk what had been synced.
-    pub(super) async fn power(&mut self, targets: Vec<u64>, lasts: Duration, fault: Fault) -> Result<Value> {
+    pub(super) async fn power(&mut self, targets: Vec<u64>, duration: Duration, fault: Fault) -> Result<Value> {
         let began = Instant::now();
         for id in &targets {
             self.replica(*id).process.pause()?;
@@ -41,33 +41,33 @@ impl Nemesis<'_> {
         for id in &targets {
             self.replica(*id).process.kill()?;
         }
-        tokio::time::sleep(lasts).await;
+        tokio::time::sleep(duration).await;
         for id in &targets {
             self.replica(*id).disk.reboot()?;
             self.replica(*id).process.start()?;
         }
         let leader = self.cluster.await_leader(None).await?;
-        let gap = self.gap(fault, began, Some(leader));
+        let record_failover_time = self.record_failover_time(fault, began, Some(leader));
         let effective = refused == targets.len();
         Ok(
-            json!({ "targets": targets, "effective": effective, "disksThatRefused": refused, "leader": leader, "gapMs": gap }),
+            json!({ "targets": targets, "effective": effective, "disksThatRefused": refused, "leader": leader, "gapMs": record_failover_time }),
         )
     }
 
     /// The leader's disk has no block left. It goes on for a while, since RocksDB allocates its logs ahead; then it is
     /// killed, and must not come back before there is room.
-    pub(super) async fn fill_disk(&mut self, id: u64, lasts: Duration) -> Result<Value> {
+    pub(super) async fn fill_disk(&mut self, id: u64, duration: Duration) -> Result<Value> {
         let began = Instant::now();
         let full = self.replica(id).disk.fill()?;
         let filled = self.replica(id).process.log_size();
-        tokio::time::sleep(lasts / 2).await;
+        tokio::time::sleep(duration / 2).await;
         let process = &mut self.replica(id).process;
         let alone = process.ended();
         process.kill()?;
         let killed = process.log_size();
         process.start()?;
-        let next = self.cluster.successor(Some(id), SUCCESSOR).await;
-        tokio::time::sleep(lasts.saturating_sub(began.elapsed())).await;
+        let next = self.cluster.successor(Some(id), FAILOVER_TIMEOUT).await;
+        tokio::time::sleep(duration.saturating_sub(began.elapsed())).await;
         let replica = self.replica(id);
         let met = replica.process.log_since(filled)?.contains(NO_ROOM);
         replica.disk.free_space()?;
@@ -91,31 +91,31 @@ impl Nemesis<'_> {
 
     /// From one moment on every write fails, and what was not synced is gone; the process lives on and must not go on as if
     /// nothing were.
-    pub(super) async fn kill_disk(&mut self, id: u64, lasts: Duration) -> Result<Value> {
+    pub(super) async fn kill_disk(&mut self, id: u64, duration: Duration) -> Result<Value> {
         let began = Instant::now();
         let replica = self.replica(id);
         replica.disk.cut_power()?;
         let refused = std::fs::write(replica.disk.mount().join("after-the-end"), b"x").is_err();
-        let next = self.cluster.successor(Some(id), SUCCESSOR).await;
-        let gap = self.gap(Fault::DiskDead, began, next);
-        tokio::time::sleep(lasts.saturating_sub(began.elapsed())).await;
+        let next = self.cluster.successor(Some(id), FAILOVER_TIMEOUT).await;
+        let record_failover_time = self.record_failover_time(Fault::DiskDead, began, next);
+        tokio::time::sleep(duration.saturating_sub(began.elapsed())).await;
         let replica = self.replica(id);
         let ended = replica.process.ended();
         replica.process.kill()?;
         replica.disk.reboot()?;
         replica.process.start()?;
         Ok(json!({
-            "target": id, "effective": refused && next.is_some(), "endedByItself": ended, "newLeader": next, "gapMs": gap,
+            "target": id, "effective": refused && next.is_some(), "endedByItself": ended, "newLeader": next, "gapMs": record_failover_time,
         }))
     }
 
     /// Writers wait. A leader that cannot sync may lead on for a while, but can acknowledge nothing alone.
-    pub(super) async fn freeze_disk(&mut self, id: u64, lasts: Duration) -> Result<Value> {
+    pub(super) async fn freeze_disk(&mut self, id: u64, duration: Duration) -> Result<Value> {
         let disk = self.replica(id).disk.clone();
         let frozen = disk.freeze()?;
         let file = disk.mount().join("while-frozen");
         let writes = std::thread::spawn(move || std::fs::write(file, b"x"));
-        tokio::time::sleep(lasts).await;
+        tokio::time::sleep(duration).await;
         let waited = !writes.is_finished();
         let leader = self.cluster.leader().await;
         drop(frozen);
@@ -124,7 +124,7 @@ impl Nemesis<'_> {
         Ok(json!({ "target": id, "effective": waited && written, "leaderThen": leader, "endedByItself": ended }))
     }
 
-    pub(super) async fn slow_disk(&mut self, id: u64, lasts: Duration) -> Result<Value> {
+    pub(super) async fn slow_disk(&mut self, id: u64, duration: Duration) -> Result<Value> {
         let disk = self.replica(id).disk.clone();
         let Some(slow) = disk.slow_down(SLOW)? else { return Ok(skipped(id, "there is no blkio cgroup")) };
         let file = disk.mount().join("while-slow");
@@ -134,7 +134,7 @@ impl Nemesis<'_> {
             file.sync_data()?;
             Ok(began.elapsed())
         });
-        tokio::time::sleep(lasts).await;
+        tokio::time::sleep(duration).await;
         let leader = self.cluster.leader().await;
         drop(slow);
         let took = tried.await??;
@@ -145,11 +145,11 @@ impl Nemesis<'_> {
     }
 
     /// The leader's own syncs take a tenth of a second more.
-    pub(super) async fn slow_syncs(&mut self, id: u64, lasts: Duration) -> Result<Value> {
+    pub(super) async fn slow_syncs(&mut self, id: u64, duration: Duration) -> Result<Value> {
         let Some(gates) = self.replica(id).gates.clone() else { return Ok(skipped(id, "it has no failpoints")) };
         let before = gates.times_fired(Failpoints::SYNC);
         gates.open(Failpoints::SYNC)?;
-        tokio::time::sleep(lasts).await;
+        tokio::time::sleep(duration).await;
         gates.close(Failpoints::SYNC)?;
         let (slow, ended) = (gates.times_fired(Failpoints::SYNC) - before, self.restart_exited(id)?);
         let leader = self.cluster.leader().await;

@@ -8,7 +8,7 @@ use anyhow::Result;
 use remuda_tests::guarantees::history::Cut;
 use serde_json::{Value, json};
 
-use super::{Nemesis, SUCCESSOR};
+use super::{Nemesis, FAILOVER_TIMEOUT};
 use crate::cluster::node;
 use crate::fabric::{CLIENTS, Counters, Node, Policy};
 use crate::generator::{Fault, PlannedFault};
@@ -39,7 +39,7 @@ impl Nemesis<'_> {
     }
 
     fn living_others(&self, id: u64) -> Vec<u64> {
-        self.living().into_iter().filter(|other| *other != id).collect()
+        self.live_replicas().into_iter().filter(|other| *other != id).collect()
     }
 
     /// None of these pairs hears the other from now on.
@@ -68,9 +68,9 @@ impl Nemesis<'_> {
         self.part(pairs);
         let mut next = None;
         if deposed.is_some() {
-            next = self.cluster.successor(deposed, SUCCESSOR).await;
+            next = self.cluster.successor(deposed, FAILOVER_TIMEOUT).await;
             facts["newLeader"] = json!(next);
-            facts["gapMs"] = self.gap(planned.fault, began, next);
+            facts["gapMs"] = self.record_failover_time(planned.fault, began, next);
         }
         tokio::time::sleep(Duration::from_millis(planned.lasts).saturating_sub(began.elapsed())).await;
         let sum_counters = self.between() - before;
@@ -124,22 +124,22 @@ impl Nemesis<'_> {
     }
 
     /// Two at once say that they lead, and neither has a majority in the end: of three none has.
-    pub(super) async fn cut_primaries(&mut self, leader: u64, lasts: Duration) -> Result<Value> {
+    pub(super) async fn cut_primaries(&mut self, leader: u64, duration: Duration) -> Result<Value> {
         let (before, began) = (self.between(), Instant::now());
         let alone = |nemesis: &Self, id| nemesis.part(&nemesis.others(id).map(|other| (id, other)).collect::<Vec<_>>());
         alone(self, leader);
-        let next = self.cluster.successor(Some(leader), SUCCESSOR).await;
-        let gap = self.gap(Fault::Primaries, began, next);
+        let next = self.cluster.successor(Some(leader), FAILOVER_TIMEOUT).await;
+        let record_failover_time = self.record_failover_time(Fault::Primaries, began, next);
         let claims = self.cluster.primaries().await;
         if let Some(next) = next {
             alone(self, next);
         }
-        tokio::time::sleep(lasts).await;
+        tokio::time::sleep(duration).await;
         let sum_counters = self.between() - before;
         self.fabric.heal();
         let effective = sum_counters.cut > 0 && claims.len() > 1;
         Ok(json!({
-            "target": leader, "effective": effective, "newLeader": next, "gapMs": gap, "saidTheyLead": claims,
+            "target": leader, "effective": effective, "newLeader": next, "gapMs": record_failover_time, "saidTheyLead": claims,
             "packets": sum_counters,
         }))
     }
@@ -147,7 +147,7 @@ impl Nemesis<'_> {
     /// Some are cut off one after the other, and let back in another order.
     pub(super) async fn clog(&mut self, planned: &PlannedFault) -> Result<Value> {
         let mut stream = planned.stream();
-        let all = shuffled(self.living(), &mut stream);
+        let all = shuffled(self.live_replicas(), &mut stream);
         let clogged = all[..1 + stream.index(all.len())].to_vec();
         let back = shuffled(clogged.clone(), &mut stream);
         let step = Duration::from_millis(planned.lasts) / u32::try_from(2 * clogged.len())?;
@@ -167,7 +167,7 @@ impl Nemesis<'_> {
         Ok(json!({ "targets": clogged, "back": back, "effective": sum_counters.cut > 0, "packets": sum_counters }))
     }
 
-    pub(super) async fn cut(&mut self, id: u64, lasts: Duration, fault: Fault) -> Result<Value> {
+    pub(super) async fn cut(&mut self, id: u64, duration: Duration, fault: Fault) -> Result<Value> {
         let others: Vec<Node> = self.others(id).map(node).collect();
         let me = node(id);
         let (hears, speaks) = (fault == Fault::MuteLeader, fault == Fault::DeafLeader);
@@ -179,9 +179,9 @@ impl Nemesis<'_> {
             self.fabric.set(*other, me, Policy { cut: !hears, ..Policy::default() });
         }
         // A leader that is not heard is followed by another; one that is only deaf has to find out itself.
-        let next = self.cluster.successor(Some(id), SUCCESSOR).await;
-        let gap = self.gap(fault, began, next);
-        tokio::time::sleep(lasts.saturating_sub(began.elapsed())).await;
+        let next = self.cluster.successor(Some(id), FAILOVER_TIMEOUT).await;
+        let record_failover_time = self.record_failover_time(fault, began, next);
+        tokio::time::sleep(duration.saturating_sub(began.elapsed())).await;
         let until = self.recorder.now();
         let sum_counters = self.fabric.sum_counters(met) - before;
         self.fabric.heal();
@@ -190,10 +190,10 @@ impl Nemesis<'_> {
             self.cuts.push(Cut { replica: id, from, until });
         }
         let effective = sum_counters.cut > 0 && next.is_some();
-        Ok(json!({ "target": id, "effective": effective, "packets": sum_counters, "newLeader": next, "gapMs": gap }))
+        Ok(json!({ "target": id, "effective": effective, "packets": sum_counters, "newLeader": next, "gapMs": record_failover_time }))
     }
 
-    pub(super) async fn part_clients(&mut self, reached: u64, lasts: Duration) -> Result<Value> {
+    pub(super) async fn partition_clients(&mut self, reached: u64, duration: Duration) -> Result<Value> {
         let others: Vec<Node> = self.others(reached).map(node).collect();
         let met = |from: Node, to: Node| {
             (from == CLIENTS && others.contains(&to)) || (to == CLIENTS && others.contains(&from))
@@ -203,14 +203,14 @@ impl Nemesis<'_> {
             self.fabric.set(CLIENTS, *other, NOTHING);
             self.fabric.set(*other, CLIENTS, NOTHING);
         }
-        tokio::time::sleep(lasts).await;
+        tokio::time::sleep(duration).await;
         let sum_counters = self.fabric.sum_counters(met) - before;
         self.fabric.heal();
         Ok(json!({ "reached": reached, "effective": sum_counters.cut > 0, "packets": sum_counters }))
     }
 
     /// Every link between replicas is bad in the same way.
-    pub(super) async fn worsen(&mut self, fault: Fault, lasts: Duration) -> Result<Value> {
+    pub(super) async fn degrade_links(&mut self, fault: Fault, duration: Duration) -> Result<Value> {
         let millis = Duration::from_millis;
         let policy = match fault {
             Fault::Reorder => Policy { jitter: millis(40), ..Policy::default() },
@@ -223,7 +223,7 @@ impl Nemesis<'_> {
                 self.fabric.set(node(replica.id), node(other), policy);
             }
         }
-        tokio::time::sleep(lasts).await;
+        tokio::time::sleep(duration).await;
         let sum_counters = self.between() - before;
         self.fabric.heal();
         let effective = match fault {

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
 
-use super::{Nemesis, SUCCESSOR};
+use super::{Nemesis, FAILOVER_TIMEOUT};
 use crate::cluster::{Failpoints, Terminal};
 use crate::generator::{Fault, PlannedFault};
 use crate::sandbox::tool;
@@ -96,13 +96,13 @@ impl Nemesis<'_> {
     }
 
     /// A disk is put back from an image that lacks what its replica has acknowledged since. It must not vote with that.
-    pub(super) async fn set_disk_back(&mut self, id: u64, lasts: Duration) -> Result<Value> {
+    pub(super) async fn roll_back_disk(&mut self, id: u64, duration: Duration) -> Result<Value> {
         let (data, image) = (self.replica(id).data(), self.replica(id).disk.mount().join("image"));
         self.replica(id).process.kill()?;
         tool(&format!("cp -a {} {}", data.display(), image.display()))?;
         self.replica(id).process.start()?;
         self.cluster.await_voters(&self.founders()).await?;
-        tokio::time::sleep(lasts).await;
+        tokio::time::sleep(duration).await;
         let (before, alive) = (self.replica(id).identity(), self.replica(id).process.kill()?);
         std::fs::remove_dir_all(&data)?;
         std::fs::rename(&image, &data)?;
@@ -168,7 +168,7 @@ impl Nemesis<'_> {
     }
 
     /// Two operators change the members at the same time, each at a machine of its own.
-    pub(super) async fn let_two_operate(&mut self, leader: u64) -> Result<Value> {
+    pub(super) async fn change_members_concurrently(&mut self, leader: u64) -> Result<Value> {
         let (spares, other) = ([self.spare(0)?, self.spare(1)?], self.follower(leader));
         for spare in spares {
             self.cluster.start_replica(spare)?;
@@ -186,7 +186,7 @@ impl Nemesis<'_> {
     }
 
     /// Replicas move to other addresses, all at once or one, and back.
-    pub(super) async fn relocate(&mut self, places: Vec<u64>, lasts: Duration) -> Result<Value> {
+    pub(super) async fn relocate(&mut self, places: Vec<u64>, duration: Duration) -> Result<Value> {
         let (founders, mut took) = (self.founders(), Vec::new());
         for moved in [true, false] {
             for place in &places {
@@ -197,13 +197,13 @@ impl Nemesis<'_> {
                 self.cluster.start_replica(*place)?;
             }
             took.push(u64::try_from(self.cluster.await_voters(&founders).await?.as_millis())?);
-            tokio::time::sleep(lasts).await;
+            tokio::time::sleep(duration).await;
         }
         Ok(json!({ "targets": places, "effective": true, "foundMs": took[0], "foundAgainMs": took[1] }))
     }
 
     /// A replica is removed while its machine is off, and comes back with what it had.
-    pub(super) async fn bring_removed_back(&mut self, id: u64, lasts: Duration) -> Result<Value> {
+    pub(super) async fn restart_removed_replica(&mut self, id: u64, duration: Duration) -> Result<Value> {
         let (spare, at) = (self.spare(0)?, self.founders().into_iter().find(|founder| *founder != id));
         let at = at.context("there are others")?;
         self.cluster.start_replica(spare)?;
@@ -219,14 +219,14 @@ impl Nemesis<'_> {
             present = self.replica(id).identity();
         }
         let set_aside = present != before;
-        tokio::time::sleep(lasts).await;
+        tokio::time::sleep(duration).await;
         self.retire(id)?;
         refused += self.bring_back(id, spare).await?;
         Ok(json!({ "target": id, "effective": alive && set_aside, "refused": refused }))
     }
 
     /// The leader dies while a replica is added: before the first of the two entries, between them, or after the second.
-    pub(super) async fn kill_changing(&mut self, planned: &PlannedFault, leader: u64) -> Result<Value> {
+    pub(super) async fn crash_during_member_change(&mut self, planned: &PlannedFault, leader: u64) -> Result<Value> {
         let (spare, at) = (self.spare(0)?, self.follower(leader));
         let gates = self.replica(leader).gates.clone();
         let moments: &[&str] = if gates.is_some() { &["before", "between", "after"] } else { &["before", "after"] };
@@ -256,8 +256,8 @@ impl Nemesis<'_> {
         let died = moment != "between" || self.replica(leader).process.ended().is_some();
         let began = Instant::now();
         let killed = self.replica(leader).process.kill()?;
-        let next = self.cluster.successor(Some(leader), SUCCESSOR).await;
-        let gap = self.gap(Fault::KillChanging, began, next);
+        let next = self.cluster.successor(Some(leader), FAILOVER_TIMEOUT).await;
+        let record_failover_time = self.record_failover_time(Fault::KillChanging, began, next);
         self.replica(leader).process.start()?;
         let refused = match refused {
             Some(refused) => refused,
@@ -269,7 +269,7 @@ impl Nemesis<'_> {
         self.cluster.await_voters(&self.founders()).await?;
         let effective = died && (killed || moment == "between") && next.is_some();
         Ok(json!({
-            "target": leader, "effective": effective, "moment": moment, "newLeader": next, "gapMs": gap, "refused": refused,
+            "target": leader, "effective": effective, "moment": moment, "newLeader": next, "gapMs": record_failover_time, "refused": refused,
         }))
     }
 }

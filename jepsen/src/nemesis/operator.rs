@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use serde_json::{Value, json};
 
-use super::{Nemesis, SUCCESSOR};
+use super::{Nemesis, FAILOVER_TIMEOUT};
 use crate::generator::{Fault, PlannedFault};
 
 /// Before an order that was refused is given again.
@@ -21,12 +21,12 @@ impl Nemesis<'_> {
             let began = Instant::now();
             match self.cluster.transfer().await {
                 Ok(next) => break (began, next),
-                Err(_) if asked.elapsed() < SUCCESSOR => tokio::time::sleep(AGAIN).await,
+                Err(_) if asked.elapsed() < FAILOVER_TIMEOUT => tokio::time::sleep(AGAIN).await,
                 Err(error) => return Ok(json!({ "target": leader, "effective": false, "error": error.to_string() })),
             }
         };
-        let gap = self.gap(Fault::Transfer, began, Some(next));
-        Ok(json!({ "target": leader, "effective": next != leader, "newLeader": next, "gapMs": gap }))
+        let record_failover_time = self.record_failover_time(Fault::Transfer, began, Some(next));
+        Ok(json!({ "target": leader, "effective": next != leader, "newLeader": next, "gapMs": record_failover_time }))
     }
 
     /// One order after the other, each for some worker, and in the end all of it taken back.

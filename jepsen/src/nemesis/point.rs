@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use serde_json::{Value, json};
 
-use super::{Nemesis, SUCCESSOR, skipped};
+use super::{Nemesis, FAILOVER_TIMEOUT, skipped};
 use crate::cluster::Failpoints;
 use crate::generator::{Fault, PlannedFault};
 
@@ -18,11 +18,11 @@ const REACHED: Duration = Duration::from_secs(10);
 impl Nemesis<'_> {
     /// An agent has reported that a worker is clean, and the leader dies before that is in the log: the next one must hear it
     /// again.
-    pub(super) async fn kill_between(&mut self, leader: u64) -> Result<Value> {
+    pub(super) async fn crash_before_proposing_report(&mut self, leader: u64) -> Result<Value> {
         self.die_at(Fault::KillBetween, leader, Failpoints::REPORT).await
     }
 
-    pub(super) async fn kill_writing(&mut self, planned: &PlannedFault, leader: u64) -> Result<Value> {
+    pub(super) async fn crash_while_writing(&mut self, planned: &PlannedFault, leader: u64) -> Result<Value> {
         let place = *planned.stream().pick(&Failpoints::STEPS);
         self.die_at(Fault::KillWriting, leader, place).await
     }
@@ -44,11 +44,11 @@ impl Nemesis<'_> {
         }
         began = Instant::now();
         let died = gates.times_fired(place) > before;
-        let next = self.cluster.successor(Some(leader), SUCCESSOR).await;
-        let gap = self.gap(fault, began, next);
+        let next = self.cluster.successor(Some(leader), FAILOVER_TIMEOUT).await;
+        let record_failover_time = self.record_failover_time(fault, began, next);
         self.replica(leader).process.kill()?;
         self.replica(leader).process.start()?;
         let effective = died && next.is_some();
-        Ok(json!({ "target": leader, "effective": effective, "place": place, "newLeader": next, "gapMs": gap }))
+        Ok(json!({ "target": leader, "effective": effective, "place": place, "newLeader": next, "gapMs": record_failover_time }))
     }
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use serde_json::{Value, json};
 
-use super::{Nemesis, SUCCESSOR};
+use super::{Nemesis, FAILOVER_TIMEOUT};
 use crate::generator::Fault;
 
 /// A leader that is cut off says for about as long that it leads as it takes to elect another. On a loaded machine it may have
@@ -15,45 +15,45 @@ use crate::generator::Fault;
 const TRIES: u32 = 4;
 
 impl Nemesis<'_> {
-    pub(super) async fn kill(&mut self, id: u64, leader: Option<u64>, lasts: Duration, fault: Fault) -> Result<Value> {
+    pub(super) async fn kill(&mut self, id: u64, leader: Option<u64>, duration: Duration, fault: Fault) -> Result<Value> {
         let began = Instant::now();
         let alive = self.replica(id).process.kill()?;
         let mut effect = json!({ "target": id, "effective": alive });
         if leader.is_some() {
-            let next = self.cluster.successor(leader, SUCCESSOR).await;
+            let next = self.cluster.successor(leader, FAILOVER_TIMEOUT).await;
             effect["newLeader"] = json!(next);
             effect["effective"] = json!(alive && next.is_some());
-            effect["gapMs"] = self.gap(fault, began, next);
+            effect["gapMs"] = self.record_failover_time(fault, began, next);
         }
-        tokio::time::sleep(lasts.saturating_sub(began.elapsed())).await;
+        tokio::time::sleep(duration.saturating_sub(began.elapsed())).await;
         self.replica(id).process.start()?;
         Ok(effect)
     }
 
     /// No replica can lead until they are back.
-    pub(super) async fn kill_majority(&mut self, leader: u64, lasts: Duration) -> Result<Value> {
+    pub(super) async fn kill_majority(&mut self, leader: u64, duration: Duration) -> Result<Value> {
         let (began, targets) = (Instant::now(), self.majority(leader));
         let mut alive = 0;
         for id in &targets {
             alive += usize::from(self.replica(*id).process.kill()?);
         }
-        tokio::time::sleep(lasts).await;
+        tokio::time::sleep(duration).await;
         for id in &targets {
             self.replica(*id).process.start()?;
         }
         let next = self.cluster.await_leader(None).await?;
-        let gap = self.gap(Fault::KillMajority, began, Some(next));
-        Ok(json!({ "targets": targets, "effective": alive == targets.len(), "newLeader": next, "gapMs": gap }))
+        let record_failover_time = self.record_failover_time(Fault::KillMajority, began, Some(next));
+        Ok(json!({ "targets": targets, "effective": alive == targets.len(), "newLeader": next, "gapMs": record_failover_time }))
     }
 
     /// It is cut off, another follows it, and it does not know: then it dies.
-    pub(super) async fn kill_old_leader(&mut self, mut leader: u64, lasts: Duration) -> Result<Value> {
+    pub(super) async fn kill_old_leader(&mut self, mut leader: u64, duration: Duration) -> Result<Value> {
         let mut tries = 1;
-        let (began, next, gap, claims) = loop {
+        let (began, next, record_failover_time, claims) = loop {
             let began = Instant::now();
             self.part(&self.others(leader).map(|other| (leader, other)).collect::<Vec<_>>());
-            let next = self.cluster.successor(Some(leader), SUCCESSOR).await;
-            let gap = self.gap(Fault::KillOldLeader, began, next);
+            let next = self.cluster.successor(Some(leader), FAILOVER_TIMEOUT).await;
+            let record_failover_time = self.record_failover_time(Fault::KillOldLeader, began, next);
             let claims = self.cluster.primaries().await;
             match next {
                 // It has found out in the meantime. So may the next one, or not.
@@ -61,36 +61,36 @@ impl Nemesis<'_> {
                     self.fabric.heal();
                     (leader, tries) = (next, tries + 1);
                 }
-                _ => break (began, next, gap, claims),
+                _ => break (began, next, record_failover_time, claims),
             }
         };
         let alive = self.replica(leader).process.kill()?;
-        tokio::time::sleep(lasts.saturating_sub(began.elapsed())).await;
+        tokio::time::sleep(duration.saturating_sub(began.elapsed())).await;
         self.fabric.heal();
         self.replica(leader).process.start()?;
         let effective = alive && next.is_some() && claims.contains(&leader);
         Ok(json!({
-            "target": leader, "effective": effective, "newLeader": next, "gapMs": gap, "saidTheyLead": claims,
+            "target": leader, "effective": effective, "newLeader": next, "gapMs": record_failover_time, "saidTheyLead": claims,
             "tries": tries,
         }))
     }
 
-    pub(super) async fn pause(&mut self, id: u64, lasts: Duration, fault: Fault) -> Result<Value> {
+    pub(super) async fn pause(&mut self, id: u64, duration: Duration, fault: Fault) -> Result<Value> {
         let began = Instant::now();
         self.replica(id).process.pause()?;
-        let next = self.cluster.successor(Some(id), SUCCESSOR).await;
-        let gap = self.gap(fault, began, next);
-        tokio::time::sleep(lasts.saturating_sub(began.elapsed())).await;
+        let next = self.cluster.successor(Some(id), FAILOVER_TIMEOUT).await;
+        let record_failover_time = self.record_failover_time(fault, began, next);
+        tokio::time::sleep(duration.saturating_sub(began.elapsed())).await;
         let stood = self.replica(id).process.state() == Some('T');
         self.replica(id).process.resume()?;
-        Ok(json!({ "target": id, "effective": stood && next.is_some(), "newLeader": next, "gapMs": gap }))
+        Ok(json!({ "target": id, "effective": stood && next.is_some(), "newLeader": next, "gapMs": record_failover_time }))
     }
 
     /// Others may miss a heartbeat, and need not.
-    pub(super) async fn pause_briefly(&mut self, id: u64, lasts: Duration) -> Result<Value> {
+    pub(super) async fn pause_briefly(&mut self, id: u64, duration: Duration) -> Result<Value> {
         let began = Instant::now();
         self.replica(id).process.pause()?;
-        tokio::time::sleep(lasts).await;
+        tokio::time::sleep(duration).await;
         let stood = self.replica(id).process.state() == Some('T');
         self.replica(id).process.resume()?;
         let stood_for = u64::try_from(began.elapsed().as_millis())?;
@@ -98,19 +98,19 @@ impl Nemesis<'_> {
     }
 
     /// Time passes for clients only; what they hold must still be theirs afterwards, which the judges see.
-    pub(super) async fn pause_all(&mut self, lasts: Duration) -> Result<Value> {
-        let (began, targets) = (Instant::now(), self.living());
+    pub(super) async fn pause_all(&mut self, duration: Duration) -> Result<Value> {
+        let (began, targets) = (Instant::now(), self.live_replicas());
         for id in &targets {
             self.replica(*id).process.pause()?;
         }
-        tokio::time::sleep(lasts).await;
+        tokio::time::sleep(duration).await;
         let mut stood = 0;
         for id in &targets {
             stood += usize::from(self.replica(*id).process.state() == Some('T'));
             self.replica(*id).process.resume()?;
         }
         let next = self.cluster.await_leader(None).await?;
-        let gap = self.gap(Fault::PauseAll, began, Some(next));
-        Ok(json!({ "targets": targets, "effective": stood == targets.len(), "newLeader": next, "gapMs": gap }))
+        let record_failover_time = self.record_failover_time(Fault::PauseAll, began, Some(next));
+        Ok(json!({ "targets": targets, "effective": stood == targets.len(), "newLeader": next, "gapMs": record_failover_time }))
     }
 }

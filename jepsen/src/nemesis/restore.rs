@@ -58,9 +58,9 @@ struct Backup {
 
 impl Nemesis<'_> {
     /// All disks are destroyed, and a backup is restored; `again`: some seconds later the same once more.
-    pub(super) async fn restore(&mut self, lasts: Duration, again: bool) -> Result<Value> {
+    pub(super) async fn restore(&mut self, duration: Duration, again: bool) -> Result<Value> {
         let backup = self.save().await?;
-        tokio::time::sleep(lasts).await;
+        tokio::time::sleep(duration).await;
         let mut took = Vec::new();
         for _ in 0..=u32::from(again) {
             if !took.is_empty() {
@@ -87,8 +87,8 @@ impl Nemesis<'_> {
     }
 
     /// All disks but one are destroyed, and that one's replica goes on alone.
-    pub(super) async fn recover(&mut self, leader: u64, lasts: Duration) -> Result<Value> {
-        tokio::time::sleep(lasts).await;
+    pub(super) async fn recover(&mut self, leader: u64, duration: Duration) -> Result<Value> {
+        tokio::time::sleep(duration).await;
         let survivor = self.follower(leader);
         let status = self.cluster.terminal(survivor).run(&["cluster", "status", "-o", "json"]).await?;
         let status: Value = serde_json::from_str(&status)?;

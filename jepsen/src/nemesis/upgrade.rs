@@ -14,20 +14,20 @@ use crate::generator::PlannedFault;
 
 impl Nemesis<'_> {
     /// One replica gets the other release, and stays with it.
-    pub(super) async fn swap_replica(&mut self, planned: &PlannedFault, lasts: Duration) -> Result<Value> {
-        let (founders, id) = (self.founders(), *planned.stream().pick(&self.living()));
+    pub(super) async fn swap_replica(&mut self, planned: &PlannedFault, duration: Duration) -> Result<Value> {
+        let (founders, id) = (self.founders(), *planned.stream().pick(&self.live_replicas()));
         let earlier = !self.cluster.is_earlier(id);
         self.cluster.switch_replica_release(id, earlier).await?;
         let took = u64::try_from(self.cluster.await_voters(&founders).await?.as_millis())?;
-        tokio::time::sleep(lasts).await;
+        tokio::time::sleep(duration).await;
         Ok(json!({ "target": id, "effective": true, "earlier": earlier, "tookMs": took }))
     }
 
     /// One agent does.
-    pub(super) async fn swap_agent(&mut self, planned: &PlannedFault, lasts: Duration) -> Result<Value> {
+    pub(super) async fn swap_agent(&mut self, planned: &PlannedFault, duration: Duration) -> Result<Value> {
         let place = planned.stream().index(self.cluster.agents.len());
         let earlier = self.cluster.switch_agent_release(place, None).await?;
-        tokio::time::sleep(lasts).await;
+        tokio::time::sleep(duration).await;
         Ok(json!({ "target": self.cluster.agents[place].name, "effective": true, "earlier": earlier }))
     }
 
