@@ -64,7 +64,7 @@ fn fabric() -> Result<String> {
     let good = began.elapsed();
     fabric.set(CLIENTS, 1, Policy { cut: true, ..Policy::default() });
     ensure!(!answered()?, "a cut link carried a packet");
-    let cut = fabric.counted(|from, to| (from, to) == (CLIENTS, 1)).cut;
+    let cut = fabric.sum_counters(|from, to| (from, to) == (CLIENTS, 1)).cut;
     ensure!(cut > 0, "a cut link counted nothing");
     fabric.set(CLIENTS, 1, Policy { delay: SLOW, ..Policy::default() });
     let began = Instant::now();

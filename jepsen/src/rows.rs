@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::CLIENTS;
+use crate::DEFAULT_CLIENTS;
 use crate::child;
 use crate::generator::Workload;
 use crate::verdict::Validity;
@@ -101,7 +101,7 @@ pub(crate) fn run(asked: &RunOptions<'_>, store: &Path, version: &str) -> Result
     give("--replicas", asked.replicas.to_string());
     give("--faults-for", asked.faults_for.to_string());
     // Together as many as one run has by itself: a machine that is too busy shows nothing.
-    give("--clients", (CLIENTS / asked.at_a_time).max(CLIENTS_MIN).to_string());
+    give("--clients", (DEFAULT_CLIENTS / asked.at_a_time).max(CLIENTS_MIN).to_string());
     give("--workload", crate::generator::value_name(asked.workload));
     if !asked.family.is_empty() {
         give("--family", asked.family.clone());

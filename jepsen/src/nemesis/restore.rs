@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use super::Nemesis;
 use super::links::NOTHING;
 use super::members::insist;
-use crate::client::KEPT;
+use crate::client::KEEPER_JOB_PREFIX;
 use crate::cluster::{POOL, node};
 use crate::dump::{short_name, condition, number};
 use crate::fabric::{CLIENTS, Node};
@@ -197,7 +197,7 @@ impl Nemesis<'_> {
     async fn end_abandoned_leases(&self, last: &[InheritedWorker]) -> Result<()> {
         let leases = last.iter().filter_map(|worker| worker.lease.as_ref());
         let abandoned: BTreeSet<u64> =
-            leases.filter(|(_, job)| !job.starts_with(KEPT)).map(|(epoch, _)| *epoch).collect();
+            leases.filter(|(_, job)| !job.starts_with(KEEPER_JOB_PREFIX)).map(|(epoch, _)| *epoch).collect();
         let began = Instant::now();
         loop {
             let mut left = self.cluster.workers().await?;
