@@ -1,8 +1,6 @@
-//! The probe: what of the harness this machine can carry, tried and not guessed.
+//! The `probe` command, which tests whether this machine supports each feature that the harness needs.
 //!
-//! Everything is tried inside the sandbox, so that a machine is left as it was.
-//!
-//! Never here: a run.
+//! All probes run inside the sandbox, so they leave the machine unchanged.
 
 use std::io::ErrorKind;
 use std::net::UdpSocket;
@@ -15,20 +13,20 @@ use crate::fabric::{CLIENTS, Fabric, Policy, address};
 use crate::sandbox::tool;
 use crate::seed::Seed;
 
-/// One thing that was tried.
+/// The result of probing one feature.
 pub(crate) struct ProbeResult {
-    /// What.
+    /// The name of the feature.
     pub(crate) what: &'static str,
-    /// What it showed, or why it cannot be done.
+    /// A description of what was observed, or the reason why the feature is unavailable.
     pub(crate) showed: Result<String>,
-    /// Quick runs need it too; others leave out what cannot be done.
+    /// Whether every run needs the feature. Otherwise, only the faults that depend on it are skipped.
     pub(crate) needed: bool,
 }
 
-/// Shows that something can be done here.
+/// A function that tests one feature and describes what it observed.
 type Probe = fn() -> Result<String>;
 
-/// Tries everything.
+/// Runs all probes.
 pub(crate) fn run() -> Vec<ProbeResult> {
     let tries: [(&'static str, Probe, bool); 8] = [
         ("network namespaces", namespaces, true),
@@ -52,8 +50,8 @@ fn namespaces() -> Result<String> {
     Ok("two made, a veth pair into one of them".to_owned())
 }
 
-/// A node on a fabric, and this process as another. A packet to a port where no process listens is answered by an error, so
-/// that the way there and back is shown without a program at the other end.
+/// Tests delivery, cuts and delays on a two-node fabric. It sends to a closed port, whose ICMP error proves the round
+/// trip without needing a server.
 fn fabric() -> Result<String> {
     let mut fabric = Fabric::new(Seed(1));
     fabric.attach(CLIENTS, None)?;
@@ -72,7 +70,7 @@ fn fabric() -> Result<String> {
     Ok(format!("there and back in {good:.1?}, a cut met {cut} packet(s), a delay was kept"))
 }
 
-/// What a slow link adds.
+/// The delay used to test slow links and frozen disks.
 const SLOW: Duration = Duration::from_millis(30);
 
 fn answered() -> Result<bool> {
@@ -91,7 +89,7 @@ fn disk() -> Result<String> {
     Ok("made, mounted, taken out and put in again".to_owned())
 }
 
-/// What was synced survives the cut; what was not is lost; after the cut nothing is accepted.
+/// Tests that a power cut keeps synced data, loses unsynced data and rejects further writes.
 fn power() -> Result<String> {
     let disk = Disk::make(92)?;
     let write = |name: &str, sync: bool| -> Result<()> {
@@ -114,7 +112,7 @@ fn power() -> Result<String> {
     Ok("a synced file survived, an unsynced one was lost".to_owned())
 }
 
-/// A write waits for the thaw, and is done then.
+/// Tests that a write to a frozen disk blocks, and completes after the thaw.
 fn frozen() -> Result<String> {
     let disk = Disk::make(93)?;
     let frozen = disk.freeze()?;
@@ -128,7 +126,7 @@ fn frozen() -> Result<String> {
     Ok("a write waited for the thaw".to_owned())
 }
 
-/// What is written takes as long as the rate says.
+/// Tests that a throttled disk slows writes down to its rate.
 fn slow() -> Result<String> {
     let disk = Disk::make(94)?;
     let slow = disk.slow_down(1 << 20)?.context("there is no such cgroup here")?;

@@ -1,13 +1,13 @@
-//! Damaged disks: files of one replica that are not what it wrote.
+//! Damage faults, which corrupt the files of one replica.
 //!
-//! A replica may stop for it, or go on with what it can make good from the others; it may never answer by it, which the
-//! judges see. One that refuses to start gets its files back as they were when it died, as from the other half of a mirror:
-//! it has promised nothing since. One that has started again keeps its damage for good, and may end by it at any later time.
+//! A damaged replica may stop, or continue and repair itself from the others. It must never serve corrupt data, which
+//! the checkers would detect.
 //!
-//! Invariants
-//! * Never more than one replica of three, or two of five, is damaged or lost.
+//! If the replica refuses to start, it gets its undamaged files back, as if from a mirror. That is safe because it has
+//! acknowledged nothing in between. If it does start, it keeps the damage and may exit at any later time.
 //!
-//! Never here: what the files mean.
+//! # Invariants
+//! * At most one replica of three, or two of five, is damaged or lost.
 
 use std::fs::{File, OpenOptions};
 use std::io::Read as _;
@@ -23,40 +23,41 @@ use crate::generator::PlannedFault;
 use crate::sandbox::tool;
 use crate::seed::Stream;
 
-/// What is done to a file.
+/// The way in which a file is corrupted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Corruption {
-    /// One bit is another.
+    /// One bit is flipped.
     Flip,
-    /// Its end is gone.
+    /// The file is truncated.
     Cut,
-    /// A part is what it was before.
+    /// A region is reverted to its earlier contents.
     Old,
 }
 
-/// Whose file.
+/// The kind of file to corrupt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum DamageTarget {
-    /// The log's.
+    /// A file of the Raft log.
     Log,
-    /// The state's database.
+    /// A file of the state database.
     State,
-    /// The newest snapshot's.
+    /// A file of the newest snapshot.
     Snapshot,
 }
 
-/// The first snapshot is some hundred entries away, and only a snapshot has the state's own files written to.
+/// How long to wait for suitable files. The first snapshot takes a few hundred entries, and only a snapshot writes the
+/// state's files.
 const SNAPSHOT: Duration = Duration::from_secs(90);
-/// A replica has refused its files, or serves, within this time.
+/// How long a restarted replica has to either reject its files or start serving.
 const DECIDED: Duration = Duration::from_secs(30);
-/// Bytes of a part that is set back.
+/// The size of a region that is reverted, in bytes.
 const PART: usize = 16 << 10;
-/// What a replica says when it serves.
+/// The message that a replica logs when it starts serving.
 const SERVES: &str = "serving";
-/// Characters that are kept of its last error.
+/// The maximum length of the replica's error message that is recorded, in characters.
 const MESSAGE_CHARS_MAX: usize = 300;
 
-/// A part of a file at one time.
+/// A copy of a region of a file.
 struct Part {
     file: PathBuf,
     from: u64,
@@ -78,7 +79,7 @@ impl Nemesis<'_> {
         let (data, sound) =
             (self.replica(id).disk.mount().join("data/replica"), self.replica(id).disk.mount().join("sound"));
         let began = Instant::now();
-        // While the replica lives its files come and go.
+        // Ignore errors, because a running replica keeps creating and deleting files.
         while files(&data, place).unwrap_or_default().is_empty() && began.elapsed() < SNAPSHOT {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -102,7 +103,7 @@ impl Nemesis<'_> {
             process.kill()?;
             std::fs::remove_dir_all(&data)?;
             std::fs::rename(&sound, &data)?;
-            // The next power cut must find them.
+            // Sync the restored files, so that they survive the next power cut.
             tool(&format!("sync --file-system {}", data.display()))?;
             process.start()?;
         } else {
@@ -116,7 +117,8 @@ impl Nemesis<'_> {
         Ok(json!({ "target": id, "effective": effective, "spoilt": spoilt, "replica": outcome, "saying": last }))
     }
 
-    /// Who may be damaged: one that already is, or a follower while there is one to spare.
+    /// Picks the replica to damage: one that is already damaged, or else a follower if the cluster can afford to lose
+    /// one.
     fn patient(&self, leader: u64) -> Option<u64> {
         let sick = self.cluster.replicas.iter().find(|replica| replica.damaged && !replica.lost);
         let lost = self.cluster.replicas.iter().filter(|replica| replica.lost).count();
@@ -124,7 +126,7 @@ impl Nemesis<'_> {
         sick.map(|replica| replica.id).or_else(|| spare.then(|| self.follower(leader)))
     }
 
-    /// What a replica does with what it finds.
+    /// Waits for a restarted replica to either stop or serve, and returns which it did.
     async fn decided(&mut self, id: u64, said: u64) -> Result<&'static str> {
         let began = Instant::now();
         while began.elapsed() < DECIDED {
@@ -141,7 +143,7 @@ impl Nemesis<'_> {
     }
 }
 
-/// The files that matter: databases have notes for people beside them.
+/// Lists the data files of `target`, skipping the databases' informational files.
 fn files(data: &Path, place: DamageTarget) -> Result<Vec<PathBuf>> {
     let folder = match place {
         DamageTarget::Log => data.join("log"),
@@ -173,7 +175,7 @@ fn collect(folder: &Path, files: &mut Vec<PathBuf>) -> Result<()> {
     Ok(())
 }
 
-/// The last folder by name; one that does not exist where there is none.
+/// Returns the directory with `prefix` that sorts last, or a nonexistent path if there is none.
 fn newest(folder: &Path, prefix: &str) -> Result<PathBuf> {
     let mut found = folder.join("none");
     let mut last = String::new();
@@ -187,7 +189,7 @@ fn newest(folder: &Path, prefix: &str) -> Result<PathBuf> {
     Ok(found)
 }
 
-/// What is in a file, without the zeros that were allocated for later.
+/// Reads a file without its trailing preallocated zeros.
 fn written(file: &Path) -> Result<Vec<u8>> {
     let mut bytes = std::fs::read(file)?;
     bytes.truncate(bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1));
@@ -199,7 +201,8 @@ fn named(file: &Path) -> String {
     parts.into_iter().rev().collect::<Vec<_>>().join("/")
 }
 
-/// Does it to some file; nothing where there is none.
+/// Flips a bit in or truncates a random file. Returns a description of the change, or `None` if there is no suitable
+/// file.
 fn spoil(data: &Path, harm: Corruption, place: DamageTarget, stream: &mut Stream) -> Result<Option<Value>> {
     let mut files = files(data, place)?;
     while !files.is_empty() {
@@ -222,7 +225,7 @@ fn spoil(data: &Path, harm: Corruption, place: DamageTarget, stream: &mut Stream
     Ok(None)
 }
 
-/// The end of each file, and what is after it: nothing yet.
+/// Copies the region around the current end of each file, where the next writes will land.
 fn ends(data: &Path, place: DamageTarget) -> Result<Vec<Part>> {
     let end = |file: PathBuf| {
         let length = written(&file)?.len();
@@ -233,7 +236,7 @@ fn ends(data: &Path, place: DamageTarget) -> Result<Vec<Part>> {
     files(data, place)?.into_iter().map(end).collect()
 }
 
-/// A part of a file, with zeros for what is not there yet.
+/// Reads a region of a file, padding it with zeros beyond the end.
 fn part(file: &Path, from: u64) -> Result<Vec<u8>> {
     let mut bytes = vec![0; PART];
     let opened = File::open(file).with_context(|| file.display().to_string())?;
@@ -242,12 +245,12 @@ fn part(file: &Path, from: u64) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Whether something was written to a part since; not where its file is gone.
+/// Returns `true` if the region has changed since it was copied. Returns `false` if the file is gone.
 fn is_written_on(before: &Part) -> bool {
     part(&before.file, before.from).is_ok_and(|now| now != before.bytes)
 }
 
-/// Writes a part as it was; nothing where that changes nothing, or the file is gone.
+/// Reverts a region to its copy. Returns a description of the change, or `None` if nothing changed or the file is gone.
 fn set_back(part: &Part) -> Result<Option<Value>> {
     let Ok(mut file) = OpenOptions::new().read(true).write(true).open(&part.file) else { return Ok(None) };
     let mut now = Vec::new();

@@ -1,6 +1,4 @@
-//! Faults of disks: power that is cut, no room, no answer, little speed.
-//!
-//! Never here: a disk's mechanics, see `cluster/disk.rs`.
+//! Disk faults: power cuts, and disks that are full, failing, frozen or slow.
 
 use std::time::{Duration, Instant};
 
@@ -11,22 +9,22 @@ use super::{Nemesis, FAILOVER_TIMEOUT, skipped};
 use crate::cluster::Failpoints;
 use crate::generator::Fault;
 
-/// A process that met the end of its disk is gone within this time.
+/// How long to wait for a process to exit after it has run out of disk space.
 const ENDING: Duration = Duration::from_millis(500);
-/// What one says whose Raft has failed: it ends, once it has parted from those whom it serves.
+/// The message that a replica logs when its Raft core fails. It then exits once it has closed its connections.
 const FAILED: &str = "openraft has failed";
-/// Such a one is gone within this time.
+/// How long to wait for a replica to exit after its Raft core has failed.
 const NOTICED: Duration = Duration::from_secs(20);
-/// What one says that met the end of its disk.
+/// The message that a replica logs when its disk is full.
 const NO_ROOM: &str = "No space left on device";
-/// Bytes in a second that a slow disk takes: less than the log and the state want.
+/// The write rate of a slow disk in bytes per second, which is less than the log and state need.
 const SLOW: u64 = 64 << 10;
-/// What is written to a slow disk to see it, and the least that it must take then: half of what the rate says.
+/// The size of the test write to a slow disk. It must take at least half as long as the rate implies.
 const TRIED: usize = 32 << 10;
 const TRIED_FOR: Duration = Duration::from_millis(250);
 
 impl Nemesis<'_> {
-    /// Stands still, loses its power, dies, and finds on its disk what had been synced.
+    /// Cuts the power of `targets`: suspends them, discards their unsynced data, then kills and restarts them.
     pub(super) async fn power(&mut self, targets: Vec<u64>, duration: Duration, fault: Fault) -> Result<Value> {
         let began = Instant::now();
         for id in &targets {
@@ -54,8 +52,10 @@ impl Nemesis<'_> {
         )
     }
 
-    /// The leader's disk has no block left. It goes on for a while, since RocksDB allocates its logs ahead; then it is
-    /// killed, and must not come back before there is room.
+    /// Fills a replica's disk and restarts the replica halfway through.
+    ///
+    /// The replica keeps running at first because RocksDB preallocates its logs. After the restart, it must not serve
+    /// until space is freed.
     pub(super) async fn fill_disk(&mut self, id: u64, duration: Duration) -> Result<Value> {
         let began = Instant::now();
         let full = self.replica(id).disk.fill()?;
@@ -89,8 +89,8 @@ impl Nemesis<'_> {
         }))
     }
 
-    /// From one moment on every write fails, and what was not synced is gone; the process lives on and must not go on as if
-    /// nothing were.
+    /// Makes every write to a replica's disk fail and discards its unsynced data. The process keeps running, and must
+    /// notice the failure.
     pub(super) async fn kill_disk(&mut self, id: u64, duration: Duration) -> Result<Value> {
         let began = Instant::now();
         let replica = self.replica(id);
@@ -109,7 +109,8 @@ impl Nemesis<'_> {
         }))
     }
 
-    /// Writers wait. A leader that cannot sync may lead on for a while, but can acknowledge nothing alone.
+    /// Blocks all writes to a replica's disk. A leader that cannot sync may keep leading for a while, but cannot
+    /// acknowledge anything on its own.
     pub(super) async fn freeze_disk(&mut self, id: u64, duration: Duration) -> Result<Value> {
         let disk = self.replica(id).disk.clone();
         let frozen = disk.freeze()?;
@@ -144,7 +145,7 @@ impl Nemesis<'_> {
         }))
     }
 
-    /// The leader's own syncs take a tenth of a second more.
+    /// Adds 100 ms to each sync of a replica's log.
     pub(super) async fn slow_syncs(&mut self, id: u64, duration: Duration) -> Result<Value> {
         let Some(gates) = self.replica(id).gates.clone() else { return Ok(skipped(id, "it has no failpoints")) };
         let before = gates.times_fired(Failpoints::SYNC);
@@ -158,8 +159,10 @@ impl Nemesis<'_> {
         }))
     }
 
-    /// A replica whose log makes no progress for some seconds ends by itself, so that no client waits for it. That is as it
-    /// must be; its supervisor starts it again. Says how it ended.
+    /// Restarts a replica if it has exited, and returns its exit status.
+    ///
+    /// A replica deliberately exits when its log stalls for several seconds, so that clients do not wait for it. In
+    /// production, its supervisor would restart it.
     fn restart_exited(&mut self, id: u64) -> Result<Option<String>> {
         let process = &mut self.replica(id).process;
         let ended = process.ended();

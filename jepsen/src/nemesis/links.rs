@@ -1,6 +1,4 @@
-//! Faults of links: who hears whom, and how well.
-//!
-//! Never here: packets, see the fabric.
+//! Network faults: partitions and degraded links.
 
 use std::time::{Duration, Instant};
 
@@ -14,15 +12,16 @@ use crate::fabric::{CLIENTS, Counters, Node, Policy};
 use crate::generator::{Fault, PlannedFault};
 use crate::seed::Stream;
 
-/// What other replicas had sent before they were cut off may still be on its way, or in a queue, for this long. No leader
-/// has a lease by which it could answer alone: reads ask the quorum, each after it came.
+/// How long packets sent before a partition may still be in flight or queued. After that the isolated leader must not
+/// serve reads: it has no leader lease, and confirms each read with a quorum.
 const ON_THE_WAY: Duration = Duration::from_millis(300);
 
-/// Nothing passes.
+/// The link policy that drops all packets.
 pub(super) const NOTHING: Policy =
     Policy { cut: true, loss: 0, double: 0, delay: Duration::ZERO, jitter: Duration::ZERO, rate: 0 };
 
-/// Bytes in a second that a narrow link carries: less than replication under load wants, more than heartbeats do.
+/// The bandwidth of a narrow link in bytes per second, which suffices for heartbeats but not for replication under
+/// load.
 const NARROW: u64 = 100_000;
 
 fn shuffled(mut list: Vec<u64>, stream: &mut Stream) -> Vec<u64> {
@@ -42,7 +41,7 @@ impl Nemesis<'_> {
         self.live_replicas().into_iter().filter(|other| *other != id).collect()
     }
 
-    /// None of these pairs hears the other from now on.
+    /// Cuts the links between each pair of replicas, in both directions.
     pub(super) fn part(&self, pairs: &[(u64, u64)]) {
         for (a, b) in pairs {
             self.fabric.set(node(*a), node(*b), NOTHING);
@@ -50,13 +49,14 @@ impl Nemesis<'_> {
         }
     }
 
-    /// What links between replicas did so far.
+    /// Sums the counters of all links between replicas.
     fn between(&self) -> Counters {
         let replicas = u8::try_from(self.cluster.replicas.len()).expect("a cluster has few replicas");
         self.fabric.sum_counters(|from, to| from <= replicas && to <= replicas)
     }
 
-    /// Parts these pairs for so long. `deposed`: that leader is in a minority, so that another must follow.
+    /// Partitions the given pairs for the fault's duration. If `deposed` is set, that leader is in a minority and must
+    /// be replaced.
     async fn part_for(
         &mut self,
         planned: &PlannedFault,
@@ -80,13 +80,13 @@ impl Nemesis<'_> {
         Ok(facts)
     }
 
-    /// A follower is alone; the others need not elect.
+    /// Cuts a follower off from all other replicas, which requires no election.
     pub(super) async fn isolate(&mut self, planned: &PlannedFault, id: u64) -> Result<Value> {
         let others: Vec<u64> = self.others(id).collect();
         self.part_for(planned, &pairs(&[id], &others), None, json!({ "target": id })).await
     }
 
-    /// The leader is in the smaller half, or in the larger one.
+    /// Splits the replicas into two halves, with the leader randomly in the minority or the majority.
     pub(super) async fn halve(&mut self, planned: &PlannedFault, leader: u64) -> Result<Value> {
         let mut stream = planned.stream();
         let others = shuffled(self.living_others(leader), &mut stream);
@@ -97,18 +97,19 @@ impl Nemesis<'_> {
         self.part_for(planned, &pairs, minority.then_some(leader), facts).await
     }
 
-    /// One hears both halves, which do not hear each other; the leader has a majority with it.
+    /// Splits the replicas into two halves that are both connected to one bridge replica. The leader keeps a majority
+    /// through the bridge.
     pub(super) async fn bridge(&mut self, planned: &PlannedFault, leader: u64) -> Result<Value> {
         let others = shuffled(self.living_others(leader), &mut planned.stream());
         let (bridge, others) = others.split_first().expect("there is a majority");
-        // With the leader and the bridge they are just a majority.
+        // The near half, with the leader and the bridge, is a bare majority.
         let (near, far) = others.split_at((self.cluster.replicas.len() / 2 - 1).min(others.len()));
         let near: Vec<u64> = std::iter::once(leader).chain(near.iter().copied()).collect();
         let facts = json!({ "target": leader, "bridge": bridge, "withTheLeader": near, "without": far });
         self.part_for(planned, &pairs(&near, far), None, facts).await
     }
 
-    /// In a ring of five each hears its two neighbours only.
+    /// Arranges the replicas in a random ring in which each can reach only its two neighbors.
     pub(super) async fn ring(&mut self, planned: &PlannedFault) -> Result<Value> {
         let all = self.cluster.replicas.iter().map(|replica| replica.id).collect();
         let ring = shuffled(all, &mut planned.stream());
@@ -123,7 +124,8 @@ impl Nemesis<'_> {
         self.part_for(planned, &pairs, None, json!({ "ring": ring })).await
     }
 
-    /// Two at once say that they lead, and neither has a majority in the end: of three none has.
+    /// Isolates the leader and then its successor, so that two replicas claim to lead. In a cluster of three, no
+    /// majority remains.
     pub(super) async fn cut_primaries(&mut self, leader: u64, duration: Duration) -> Result<Value> {
         let (before, began) = (self.between(), Instant::now());
         let alone = |nemesis: &Self, id| nemesis.part(&nemesis.others(id).map(|other| (id, other)).collect::<Vec<_>>());
@@ -144,7 +146,7 @@ impl Nemesis<'_> {
         }))
     }
 
-    /// Some are cut off one after the other, and let back in another order.
+    /// Isolates some replicas one at a time, then reconnects them in a different order.
     pub(super) async fn clog(&mut self, planned: &PlannedFault) -> Result<Value> {
         let mut stream = planned.stream();
         let all = shuffled(self.live_replicas(), &mut stream);
@@ -178,7 +180,7 @@ impl Nemesis<'_> {
             self.fabric.set(me, *other, Policy { cut: !speaks, ..Policy::default() });
             self.fabric.set(*other, me, Policy { cut: !hears, ..Policy::default() });
         }
-        // A leader that is not heard is followed by another; one that is only deaf has to find out itself.
+        // Followers replace a leader that they cannot hear. A leader that only cannot receive must step down by itself.
         let next = self.cluster.successor(Some(id), FAILOVER_TIMEOUT).await;
         let record_failover_time = self.record_failover_time(fault, began, next);
         tokio::time::sleep(duration.saturating_sub(began.elapsed())).await;
@@ -209,7 +211,7 @@ impl Nemesis<'_> {
         Ok(json!({ "reached": reached, "effective": sum_counters.cut > 0, "packets": sum_counters }))
     }
 
-    /// Every link between replicas is bad in the same way.
+    /// Applies the same delay, loss or rate limit to every link between replicas.
     pub(super) async fn degrade_links(&mut self, fault: Fault, duration: Duration) -> Result<Value> {
         let millis = Duration::from_millis;
         let policy = match fault {
@@ -235,8 +237,8 @@ impl Nemesis<'_> {
     }
 }
 
-/// Those with the leader and those without: where `minority`, the latter are a majority of `all`, else the former. Who is
-/// lost for good is in neither, and missing to both.
+/// Splits the replicas into the leader's side and the other side. The leader's side has a majority of `all` unless
+/// `minority` is set. Permanently lost replicas are on neither side.
 fn halves(leader: u64, others: &[u64], all: usize, minority: bool) -> (Vec<u64>, Vec<u64>) {
     let majority = all / 2 + 1;
     let beside = if minority { others.len().saturating_sub(majority) } else { majority - 1 };
@@ -244,7 +246,7 @@ fn halves(leader: u64, others: &[u64], all: usize, minority: bool) -> (Vec<u64>,
     (std::iter::once(leader).chain(near.iter().copied()).collect(), far.to_vec())
 }
 
-/// Everyone of one side with everyone of the other.
+/// Returns every pair of one replica from each side.
 fn pairs(some: &[u64], others: &[u64]) -> Vec<(u64, u64)> {
     some.iter().flat_map(|some| others.iter().map(|other| (*some, *other))).collect()
 }

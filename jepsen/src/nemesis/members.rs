@@ -1,15 +1,16 @@
-//! Members that change: disks that are lost or older than they were, machines that are replaced, clusters that grow and shrink,
-//! replicas that move, and leaders that die in the middle of it.
+//! Membership faults: lost or rolled-back disks, replaced machines, resizing, address changes, and leader crashes
+//! during a change.
 //!
-//! Operators type their commands at some replica's machine, as often as it takes: each is safe to repeat. Every fault ends with
-//! the founders' places as the members again, each voting and in step, or the cluster is stuck.
+//! Operator commands run on a replica's machine and are retried until they succeed, since they are idempotent. Every
+//! fault must end with the founding slots as the only members, all voting and caught up. Otherwise the cluster counts
+//! as stuck.
 //!
 //! ```text
-//!   wipe, old-disk      no command: another id votes at the same place
-//!   replace-*, resize   add a spare, remove a replica, and back
+//!   wipe, old-disk      no command: the slot rejoins under a new id
+//!   replace-*, resize   add a spare, remove a replica, then undo both
 //! ```
 //!
-//! Never here: whether an id or a promotion was right, see `checker/members.rs`.
+//! `checker/members.rs` checks that ids and promotions were correct.
 
 use std::time::{Duration, Instant};
 
@@ -21,16 +22,17 @@ use crate::cluster::{Failpoints, Terminal};
 use crate::generator::{Fault, PlannedFault};
 use crate::sandbox::tool;
 
-/// A command that is refused for what another one has not ended yet is typed again after this, for so long.
+/// The delay before retrying a command, which may have been refused because another change is in progress.
 const AGAIN: Duration = Duration::from_millis(500);
 const COMMAND: Duration = Duration::from_secs(60);
-/// A leader that is to die between two entries reaches them within this time, and a replica hears that it is no member. Longer
-/// than the judge leaves it, so that one that does not hear it is found.
+/// How long to wait for a leader to reach a failpoint, or for a replica to learn that it was removed. This exceeds the
+/// checker's grace period, so a replica that never learns it is reported.
 const REACHED: Duration = Duration::from_secs(40);
-/// After this an order is on its way, and no entry of it is written: the leader looks at the newcomer first.
+/// A delay after which an add command is in flight but not yet in the log, because the leader contacts the new replica
+/// first.
 const ON_THE_WAY: Duration = Duration::from_millis(20);
 
-/// Types a command until it is done; how often it was refused.
+/// Runs a command until it succeeds, and returns the number of failed attempts.
 pub(super) async fn insist(terminal: &Terminal, words: &[&str]) -> Result<u64> {
     let (began, mut refused) = (Instant::now(), 0);
     loop {
@@ -52,32 +54,32 @@ impl Nemesis<'_> {
         Ok(self.cluster.spares.get(number).context("there is no spare machine")?.id)
     }
 
-    /// The founders' places and these.
+    /// Returns the founding slots followed by `spares`.
     fn with(&self, spares: &[u64]) -> Vec<u64> {
         [self.founders(), spares.to_vec()].concat()
     }
 
-    /// Adds machines that run and are empty, in the words of an operator at a founder's machine.
+    /// Adds running, empty replicas to the cluster by running `remuda cluster add` on the machine in slot `at`.
     pub(super) async fn add(&self, at: u64, places: &[u64]) -> Result<u64> {
         let peers: Vec<String> = places.iter().map(|place| self.cluster.peer(*place)).collect();
         let words: Vec<&str> = ["cluster", "add"].into_iter().chain(peers.iter().map(String::as_str)).collect();
         insist(&self.cluster.terminal(at), &words).await
     }
 
-    /// Removes the replica at this place, by its id: so the command can be repeated.
+    /// Removes the replica in `slot` from the cluster. The command names it by id, which makes it safe to retry.
     async fn remove(&self, at: u64, place: u64) -> Result<u64> {
         let id = self.cluster.id_at(place).context("a member has an id")?.to_string();
         insist(&self.cluster.terminal(at), &["cluster", "remove", &id]).await
     }
 
-    /// Puts an empty disk into a machine whose replica is no member any more.
+    /// Stops a removed replica and wipes its disk.
     fn retire(&mut self, place: u64) -> Result<()> {
         let replica = self.replica(place);
         replica.process.kill()?;
         replica.disk.wipe()
     }
 
-    /// Adds a place again that was retired, and removes the spare that stood in for it.
+    /// Adds a retired slot back to the cluster, and removes the spare that replaced it.
     async fn bring_back(&mut self, place: u64, spare: u64) -> Result<u64> {
         let at = self.founders().into_iter().find(|founder| *founder != place).context("there are others")?;
         self.cluster.start_replica(place)?;
@@ -87,7 +89,7 @@ impl Nemesis<'_> {
         Ok(refused)
     }
 
-    /// A replica comes back with an empty disk. Another one must vote in its place, without a command.
+    /// Restarts a replica with an empty disk. It must rejoin under a new id without any operator command.
     pub(super) async fn wipe(&mut self, id: u64) -> Result<Value> {
         let (before, alive) = (self.replica(id).identity(), self.replica(id).process.kill()?);
         self.replica(id).disk.wipe()?;
@@ -95,7 +97,8 @@ impl Nemesis<'_> {
         self.replaced(id, before, alive).await
     }
 
-    /// A disk is put back from an image that lacks what its replica has acknowledged since. It must not vote with that.
+    /// Rolls a replica's disk back to an image that lacks acknowledged writes. The replica must not vote with that
+    /// state.
     pub(super) async fn roll_back_disk(&mut self, id: u64, duration: Duration) -> Result<Value> {
         let (data, image) = (self.replica(id).data(), self.replica(id).disk.mount().join("image"));
         self.replica(id).process.kill()?;
@@ -110,12 +113,13 @@ impl Nemesis<'_> {
         self.replaced(id, before, alive).await
     }
 
-    /// Another replica votes at this place.
+    /// Waits until the replica in slot `id` votes under a new identity, and returns the fault's effect.
     async fn replaced(&mut self, id: u64, before: Option<(u64, String)>, alive: bool) -> Result<Value> {
         let founders = self.founders();
         let began = Instant::now();
         let mut present = before.clone();
-        // The old one is a member until it is replaced, and may be seen as one for a moment.
+        // Wait for the identity to change first, because the old replica still appears as a member until it is
+        // replaced.
         while present == before && began.elapsed() < REACHED {
             self.cluster.restart_exited(&[id])?;
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -131,7 +135,7 @@ impl Nemesis<'_> {
         }))
     }
 
-    /// Another machine takes the place of one that is well, and gives it back.
+    /// Replaces a healthy replica with a spare, then swaps them back.
     pub(super) async fn replace(&mut self, id: u64) -> Result<Value> {
         let (spare, at) = (self.spare(0)?, self.follower(id));
         let before = self.replica(id).identity();
@@ -145,7 +149,8 @@ impl Nemesis<'_> {
         Ok(json!({ "target": id, "effective": effective, "refused": refused }))
     }
 
-    /// Three replicas become five, and three again. One of the new ones takes long to get its copy, and must not vote before.
+    /// Adds two replicas and removes them again. One of them installs its snapshot slowly, and must not vote before it
+    /// has finished.
     pub(super) async fn resize(&mut self, leader: u64) -> Result<Value> {
         let spares = [self.spare(0)?, self.spare(1)?];
         for spare in spares {
@@ -167,7 +172,7 @@ impl Nemesis<'_> {
         Ok(json!({ "effective": true, "refused": refused, "grownMs": grown }))
     }
 
-    /// Two operators change the members at the same time, each at a machine of its own.
+    /// Has two operators on different machines change the membership concurrently.
     pub(super) async fn change_members_concurrently(&mut self, leader: u64) -> Result<Value> {
         let (spares, other) = ([self.spare(0)?, self.spare(1)?], self.follower(leader));
         for spare in spares {
@@ -185,7 +190,7 @@ impl Nemesis<'_> {
         Ok(json!({ "effective": true, "refused": refused }))
     }
 
-    /// Replicas move to other addresses, all at once or one, and back.
+    /// Moves the replicas in `slots` to their alternate addresses and back.
     pub(super) async fn relocate(&mut self, places: Vec<u64>, duration: Duration) -> Result<Value> {
         let (founders, mut took) = (self.founders(), Vec::new());
         for moved in [true, false] {
@@ -202,7 +207,7 @@ impl Nemesis<'_> {
         Ok(json!({ "targets": places, "effective": true, "foundMs": took[0], "foundAgainMs": took[1] }))
     }
 
-    /// A replica is removed while its machine is off, and comes back with what it had.
+    /// Removes a stopped replica from the cluster, then restarts it with its old data.
     pub(super) async fn restart_removed_replica(&mut self, id: u64, duration: Duration) -> Result<Value> {
         let (spare, at) = (self.spare(0)?, self.founders().into_iter().find(|founder| *founder != id));
         let at = at.context("there are others")?;
@@ -225,7 +230,7 @@ impl Nemesis<'_> {
         Ok(json!({ "target": id, "effective": alive && set_aside, "refused": refused }))
     }
 
-    /// The leader dies while a replica is added: before the first of the two entries, between them, or after the second.
+    /// Crashes the leader while a replica is being added: before, between or after the two log entries of the change.
     pub(super) async fn crash_during_member_change(&mut self, planned: &PlannedFault, leader: u64) -> Result<Value> {
         let (spare, at) = (self.spare(0)?, self.follower(leader));
         let gates = self.replica(leader).gates.clone();
@@ -242,7 +247,7 @@ impl Nemesis<'_> {
             "between" => {
                 let began = Instant::now();
                 while self.replica(leader).process.ended().is_none() && began.elapsed() < REACHED {
-                    // The second entry may follow so soon that the leader never sees the first alone.
+                    // The second entry may follow so quickly that the failpoint between them is never reached.
                     if added.is_finished() {
                         moment = "after";
                         break;

@@ -1,6 +1,4 @@
-//! What operators may do at any time, done all at once: leadership handed over, drains, maintenance.
-//!
-//! Never here: operators of the workload, whose calls are judged.
+//! Faults made of routine operator actions: leadership transfers, and bursts of drains or maintenance requests.
 
 use std::time::{Duration, Instant};
 
@@ -10,13 +8,13 @@ use serde_json::{Value, json};
 use super::{Nemesis, FAILOVER_TIMEOUT};
 use crate::generator::{Fault, PlannedFault};
 
-/// Before an order that was refused is given again.
+/// The delay before retrying a refused leadership transfer.
 const AGAIN: Duration = Duration::from_millis(300);
 
 impl Nemesis<'_> {
     pub(super) async fn transfer(&mut self, leader: u64) -> Result<Value> {
         let asked = Instant::now();
-        // The one that is to follow may be behind for a moment: a refused call is repeated.
+        // Retry a refused transfer, because the target may be lagging for a moment.
         let (began, next) = loop {
             let began = Instant::now();
             match self.cluster.transfer().await {
@@ -29,14 +27,14 @@ impl Nemesis<'_> {
         Ok(json!({ "target": leader, "effective": next != leader, "newLeader": next, "gapMs": record_failover_time }))
     }
 
-    /// One order after the other, each for some worker, and in the end all of it taken back.
+    /// Drains random workers or puts them into maintenance in quick succession, then undoes all of it.
     pub(super) async fn storm(&mut self, planned: &PlannedFault) -> Result<Value> {
         let workers: Vec<String> = self.cluster.workers().await?.into_iter().map(|worker| worker.name).collect();
         let (began, mut stream) = (Instant::now(), planned.stream());
         let (mut done, mut refused) = (0, 0);
         while began.elapsed() < Duration::from_millis(planned.lasts) {
             let worker = stream.pick(&workers).clone();
-            // At once, also if it is leased, or when its lease is over.
+            // Choose between acting immediately, even on a leased worker, and waiting for its lease to end.
             let now = stream.chance(300);
             let ordered = match planned.fault {
                 Fault::DrainStorm => self.cluster.drain(worker, now).await,

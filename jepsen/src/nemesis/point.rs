@@ -1,7 +1,5 @@
-//! Deaths at a line of the code, where only a failpoint can stop a leader: with a report in its hands, and at each step of
-//! an entry on its way into the log and the state.
-//!
-//! Never here: what the lines do.
+//! Crashes the leader at failpoints: while it holds an uncommitted report, or at any step of appending and applying an
+//! entry.
 
 use std::time::{Duration, Instant};
 
@@ -12,12 +10,12 @@ use super::{Nemesis, FAILOVER_TIMEOUT, skipped};
 use crate::cluster::Failpoints;
 use crate::generator::{Fault, PlannedFault};
 
-/// Under load a leader is at every such line within this time.
+/// How long to wait for a leader under load to reach a failpoint.
 const REACHED: Duration = Duration::from_secs(10);
 
 impl Nemesis<'_> {
-    /// An agent has reported that a worker is clean, and the leader dies before that is in the log: the next one must hear it
-    /// again.
+    /// Crashes the leader after it receives an agent's report but before it commits it. The agent must resend the
+    /// report to the next leader.
     pub(super) async fn crash_before_proposing_report(&mut self, leader: u64) -> Result<Value> {
         self.die_at(Fault::KillBetween, leader, Failpoints::REPORT).await
     }

@@ -1,6 +1,4 @@
-//! Faults of replicas' processes: they die, or stand still.
-//!
-//! Never here: why one would.
+//! Process faults, which kill or suspend replicas.
 
 use std::time::{Duration, Instant};
 
@@ -10,8 +8,8 @@ use serde_json::{Value, json};
 use super::{Nemesis, FAILOVER_TIMEOUT};
 use crate::generator::Fault;
 
-/// A leader that is cut off says for about as long that it leads as it takes to elect another. On a loaded machine it may have
-/// found out just before.
+/// How many times to try catching an isolated leader that still claims to lead. It steps down in about the time that an
+/// election takes, so it may do so first.
 const TRIES: u32 = 4;
 
 impl Nemesis<'_> {
@@ -30,7 +28,7 @@ impl Nemesis<'_> {
         Ok(effect)
     }
 
-    /// No replica can lead until they are back.
+    /// Kills a majority of the replicas, so that there is no leader until they are restarted.
     pub(super) async fn kill_majority(&mut self, leader: u64, duration: Duration) -> Result<Value> {
         let (began, targets) = (Instant::now(), self.majority(leader));
         let mut alive = 0;
@@ -46,7 +44,7 @@ impl Nemesis<'_> {
         Ok(json!({ "targets": targets, "effective": alive == targets.len(), "newLeader": next, "gapMs": record_failover_time }))
     }
 
-    /// It is cut off, another follows it, and it does not know: then it dies.
+    /// Isolates the leader, waits for a successor, and kills the old leader while it still claims to lead.
     pub(super) async fn kill_old_leader(&mut self, mut leader: u64, duration: Duration) -> Result<Value> {
         let mut tries = 1;
         let (began, next, record_failover_time, claims) = loop {
@@ -56,7 +54,7 @@ impl Nemesis<'_> {
             let record_failover_time = self.record_failover_time(Fault::KillOldLeader, began, next);
             let claims = self.cluster.primaries().await;
             match next {
-                // It has found out in the meantime. So may the next one, or not.
+                // The old leader has already stepped down, so try again with its successor.
                 Some(next) if !claims.contains(&leader) && tries < TRIES => {
                     self.fabric.heal();
                     (leader, tries) = (next, tries + 1);
@@ -86,7 +84,7 @@ impl Nemesis<'_> {
         Ok(json!({ "target": id, "effective": stood && next.is_some(), "newLeader": next, "gapMs": record_failover_time }))
     }
 
-    /// Others may miss a heartbeat, and need not.
+    /// Suspends a replica for the fault's duration, without waiting for a new leader.
     pub(super) async fn pause_briefly(&mut self, id: u64, duration: Duration) -> Result<Value> {
         let began = Instant::now();
         self.replica(id).process.pause()?;
@@ -97,7 +95,7 @@ impl Nemesis<'_> {
         Ok(json!({ "target": id, "effective": stood, "stoodMs": stood_for }))
     }
 
-    /// Time passes for clients only; what they hold must still be theirs afterwards, which the judges see.
+    /// Suspends all replicas while the clients keep running. Their leases must survive, which the checkers verify.
     pub(super) async fn pause_all(&mut self, duration: Duration) -> Result<Value> {
         let (began, targets) = (Instant::now(), self.live_replicas());
         for id in &targets {

@@ -1,13 +1,12 @@
-//! Everything is destroyed, and a new cluster is made of what is left: of a backup, also twice of the same, or of the one disk
-//! that survived.
+//! Restore faults, which destroy the cluster and rebuild it from a backup or from one surviving disk.
 //!
 //! ```text
-//!   backup ──> more work ──> clients and agents cut off ──> logs kept ──> disks destroyed ──> restore ──> add two ──> healed
+//!   backup ──> more load ──> cut off clients and agents ──> save logs ──> destroy disks ──> restore ──> add replicas ──> heal
 //! ```
-//! Who was cut off hears nothing of the old cluster any more, which to them is its end; so the log that is kept holds all that
-//! it had ever acknowledged. They are let in again once their last calls to it have ended.
+//! Clients and agents are cut off before the logs are saved, so those logs contain everything that the old cluster
+//! acknowledged. They are reconnected only after their last calls to the old cluster have timed out.
 //!
-//! Never here: what must have been kept, see `checker/lineage.rs`.
+//! `checker/lineage.rs` checks what the new cluster must have preserved.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -30,34 +29,35 @@ use crate::history::RequestInfo;
 use crate::sandbox::room;
 use crate::store::{InheritedWorker, Succession};
 
-/// The longest call of a client, with all its attempts, and a little more.
+/// How long to keep clients cut off. This slightly exceeds the longest client call, including its retries.
 const CALLS_END: Duration = Duration::from_secs(9);
-/// What was on its way when the links were cut has been applied everywhere after this.
+/// The time after cutting the links by which in-flight requests have been applied on all replicas.
 const APPLIED: Duration = Duration::from_millis(500);
-/// Between two restores of one backup: clients work with the first.
+/// The pause between two restores of the same backup, during which clients use the first restored cluster.
 const BETWEEN: Duration = Duration::from_secs(6);
-/// All leases that nobody holds any more are ended within this time.
+/// How long to wait for abandoned leases to end.
 const ENDED: Duration = Duration::from_secs(30);
-/// The request that both clusters are asked waits so many seconds: a restored one cleans its workers first.
+/// How long the acquire that is sent to both clusters may wait, in seconds. A restored cluster has to clean its workers
+/// first.
 const WAIT: u32 = 5;
-/// Log time in milliseconds for which the request that is sent to both clusters is good.
+/// How long the acquire that is sent to both clusters stays valid, in milliseconds of log time.
 const WINDOW: u64 = 60_000;
-/// The harness's own process numbers begin here; clients count from 0.
+/// The first process number for the nemesis's own calls. Clients count up from 0.
 const PROCESS: u64 = 1 << 32;
 
-/// A backup.
+/// A backup file and what it is known to contain.
 struct Backup {
     file: PathBuf,
-    /// Of which cluster, counted from 0.
+    /// The index of the cluster that was backed up, starting at 0.
     cluster: usize,
-    /// What it holds.
+    /// The last revision in the backup.
     revision: u64,
-    /// What had been acknowledged before it was asked for.
+    /// The last revision acknowledged before the backup was requested.
     acknowledged: u64,
 }
 
 impl Nemesis<'_> {
-    /// All disks are destroyed, and a backup is restored; `again`: some seconds later the same once more.
+    /// Destroys all disks and restores a backup. If `again` is set, does so a second time a few seconds later.
     pub(super) async fn restore(&mut self, duration: Duration, again: bool) -> Result<Value> {
         let backup = self.save().await?;
         tokio::time::sleep(duration).await;
@@ -86,7 +86,7 @@ impl Nemesis<'_> {
         Ok(json!({ "effective": true, "tookMs": took, "heldUpTo": backup.revision }))
     }
 
-    /// All disks but one are destroyed, and that one's replica goes on alone.
+    /// Destroys all disks but one, and recovers the cluster from the surviving replica.
     pub(super) async fn recover(&mut self, leader: u64, duration: Duration) -> Result<Value> {
         tokio::time::sleep(duration).await;
         let survivor = self.follower(leader);
@@ -98,7 +98,7 @@ impl Nemesis<'_> {
         let (began, last) = (Instant::now(), self.workers_at(survivor).await?);
         let others: Vec<u64> = self.founders().into_iter().filter(|id| *id != survivor).collect();
         self.keep_logs(&others).await?;
-        // While it hears a leader: alone it would tell only its newest entries.
+        // Save the survivor's log while it still has a leader. Without one, it would serve only its newest entries.
         let revision = self.keep_logs(&[survivor]).await?;
         for id in self.founders() {
             self.replica(id).process.kill()?;
@@ -113,7 +113,7 @@ impl Nemesis<'_> {
         let (parent, workers) = (self.successions.len(), Vec::new());
         let succession = Succession { ended, began: 0, parent, revision, acknowledged: 0, workers };
         let took = self.succeed(survivor, succession, &last, began).await?;
-        // As the manual says. Otherwise the same replica could not be recovered once more.
+        // Remove the saved copy as the manual instructs. Otherwise this replica could not be recovered a second time.
         std::fs::remove_dir_all(self.replica(survivor).data().join("replica.before-recover"))?;
         self.ask_the_successor(request).await;
         Ok(json!({ "target": survivor, "effective": true, "tookMs": took, "heldUpTo": revision }))
@@ -130,7 +130,7 @@ impl Nemesis<'_> {
         Ok(Backup { file, cluster, revision: number(&manifest["revision"]), acknowledged })
     }
 
-    /// From now on neither clients nor agents reach any replica. When that was, on the history's clock.
+    /// Disconnects all clients and agents from all replicas. Returns the time of the cut, on the history's clock.
     async fn cut_off(&mut self) -> Result<u64> {
         let outside: Vec<Node> = self.cluster.agent_nodes().chain([CLIENTS]).collect();
         for id in self.founders() {
@@ -144,7 +144,8 @@ impl Nemesis<'_> {
         Ok(ended)
     }
 
-    /// Keeps these replicas' logs of the cluster that is about to end; the last revision of the last one.
+    /// Saves the logs of the given replicas before their cluster is destroyed. Returns the last revision in the last
+    /// log saved.
     async fn keep_logs(&self, places: &[u64]) -> Result<u64> {
         let (folder, mut last) = (self.store.of_cluster(self.successions.len())?, 0);
         for place in places {
@@ -153,15 +154,17 @@ impl Nemesis<'_> {
         Ok(last)
     }
 
-    /// The workers as an operator at this replica's machine sees them.
+    /// Lists the workers by running the CLI on the machine in `slot`.
     async fn workers_at(&self, place: u64) -> Result<Vec<InheritedWorker>> {
         let workers = self.cluster.terminal(place).run(&["worker", "list", "-o", "json"]).await?;
         let workers: Value = serde_json::from_str(&workers)?;
         Ok(workers["workers"].as_array().into_iter().flatten().filter_map(inherited).collect())
     }
 
-    /// The new cluster begins at one place, the two others are added to it, and all clients are let in. `last`: the workers of
-    /// the cluster before at its end.
+    /// Starts the new cluster in slot `first`, adds the other replicas and reconnects the clients.
+    ///
+    /// `last` holds the final state of the previous cluster's workers. Returns the milliseconds from `since` until the
+    /// replicas were added.
     async fn succeed(
         &mut self,
         first: u64,
@@ -191,9 +194,11 @@ impl Nemesis<'_> {
         Ok(took)
     }
 
-    /// Ends what the cluster before had leased at its end and nobody holds any more: most clients gave their workers up when
-    /// they were cut off, and the new cluster would wait ten minutes for them. Those who keep a worker for long hold it still.
-    /// Older leases the new cluster must end by itself.
+    /// Ends the leases that clients abandoned when they were cut off, for which the new cluster would otherwise wait
+    /// ten minutes.
+    ///
+    /// This spares long-running jobs, whose holders still have their leases. It also spares leases that had ended
+    /// before the cut, which the new cluster must end by itself.
     async fn end_abandoned_leases(&self, last: &[InheritedWorker]) -> Result<()> {
         let leases = last.iter().filter_map(|worker| worker.lease.as_ref());
         let abandoned: BTreeSet<u64> =
@@ -207,13 +212,14 @@ impl Nemesis<'_> {
             }
             ensure!(began.elapsed() < ENDED, "{} leases of a former cluster do not end", left.len());
             for worker in left {
-                // It may have ended meanwhile.
+                // Ignore errors, because the lease may have ended in the meantime.
                 let _ = self.cluster.drain(worker.name, true).await;
             }
         }
     }
 
-    /// Asks for a worker under a request of the harness's own, which is not in the backup. What became of it, the log says.
+    /// Sends an acquire with a fixed request id after the backup was taken, and returns the request. The log shows its
+    /// outcome.
     async fn ask_for_one(&self) -> v1::AcquireWorkerRequest {
         let number = self.successions.len() as u64;
         let now = self.cluster.client.ask(v1::GetTimeRequest {}).await.ok().and_then(|answer| answer.header);
@@ -234,7 +240,7 @@ impl Nemesis<'_> {
         request
     }
 
-    /// Sends the same request to the next cluster, which must not do it a second time.
+    /// Resends that acquire to the new cluster, which must not execute it a second time.
     async fn ask_the_successor(&self, mut request: v1::AcquireWorkerRequest) {
         if let Some(options) = &mut request.request {
             options.attempt = 2;
@@ -255,13 +261,13 @@ impl Nemesis<'_> {
             remuda_client::Call::send(request.clone(), attempt.channel, attempt.timeout)
         };
         let _ = self.cluster.client.call(&patience, sent).await;
-        // The answer is not judged: only how often it was done.
+        // Record the outcome as unknown. Only the number of grants in the logs is checked.
         let answer = Answer::Unknown { reason: "NOT_JUDGED".into() };
         let _ = self.recorder.complete(process, &call, 0, &answer, 1);
     }
 }
 
-/// A worker of a list in canonical JSON.
+/// Parses a worker from the JSON output of `remuda worker list`.
 fn inherited(worker: &Value) -> Option<InheritedWorker> {
     let lease = &worker["lease"];
     Some(InheritedWorker {

@@ -1,7 +1,6 @@
-//! Upgrades: replicas and agents change between an earlier release and the one under test, also back, while others run the
-//! other one. At last an operator raises the level, from which no way leads back.
+//! Upgrade faults, which switch replicas and agents back and forth between an earlier release and the one under test.
 //!
-//! Never here: where the earlier release comes from.
+//! The run ends by raising the feature level, which cannot be undone.
 
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ use super::members::insist;
 use crate::generator::PlannedFault;
 
 impl Nemesis<'_> {
-    /// One replica gets the other release, and stays with it.
+    /// Switches a random replica to the other release and leaves it there.
     pub(super) async fn swap_replica(&mut self, planned: &PlannedFault, duration: Duration) -> Result<Value> {
         let (founders, id) = (self.founders(), *planned.stream().pick(&self.live_replicas()));
         let earlier = !self.cluster.is_earlier(id);
@@ -23,7 +22,7 @@ impl Nemesis<'_> {
         Ok(json!({ "target": id, "effective": true, "earlier": earlier, "tookMs": took }))
     }
 
-    /// One agent does.
+    /// Switches a random agent to the other release and leaves it there.
     pub(super) async fn swap_agent(&mut self, planned: &PlannedFault, duration: Duration) -> Result<Value> {
         let place = planned.stream().index(self.cluster.agents.len());
         let earlier = self.cluster.switch_agent_release(place, None).await?;
@@ -31,14 +30,14 @@ impl Nemesis<'_> {
         Ok(json!({ "target": self.cluster.agents[place].name, "effective": true, "earlier": earlier }))
     }
 
-    /// All replicas get the release that the leader does not run, the leader last.
+    /// Switches all replicas to the release that the leader is not running, with the leader last.
     pub(super) async fn roll(&mut self, leader: u64) -> Result<Value> {
         let earlier = !self.cluster.is_earlier(leader);
         let changed = self.roll_to(earlier, leader).await?;
         Ok(json!({ "targets": changed, "effective": !changed.is_empty(), "earlier": earlier }))
     }
 
-    /// Replicas that do not run this release get it, one after the other.
+    /// Switches every replica to the chosen release, one at a time. Returns the slots that were switched.
     async fn roll_to(&mut self, earlier: bool, leader: u64) -> Result<Vec<u64>> {
         let founders = self.founders();
         let mut order = founders.clone();
@@ -51,7 +50,7 @@ impl Nemesis<'_> {
         Ok(order)
     }
 
-    /// Every replica gets the release under test, and the level is raised.
+    /// Switches every replica and agent to the release under test, and raises the feature level.
     pub(super) async fn finish_upgrade(&mut self, leader: u64) -> Result<Value> {
         self.roll_to(false, leader).await?;
         for place in 0..self.cluster.agents.len() {
