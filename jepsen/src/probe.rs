@@ -47,7 +47,7 @@ fn namespaces() -> Result<String> {
         tool(&format!("ip -n {name} link set lo up"))?;
     }
     tool("ip link add side type veth peer name side2 netns probe1")?;
-    Ok("two made, a veth pair into one of them".to_owned())
+    Ok("created two namespaces and a veth pair".to_owned())
 }
 
 /// Tests delivery, cuts and delays on a two-node fabric. It sends to a closed port, whose ICMP error proves the round
@@ -58,16 +58,16 @@ fn fabric() -> Result<String> {
     fabric.attach(1, Some("probe1"))?;
     fabric.start();
     let began = Instant::now();
-    ensure!(answered()?, "nothing came back over a good link");
+    ensure!(answered()?, "no reply arrived over a healthy link");
     let good = began.elapsed();
     fabric.set(CLIENTS, 1, Policy { cut: true, ..Policy::default() });
     ensure!(!answered()?, "a cut link carried a packet");
     let cut = fabric.sum_counters(|from, to| (from, to) == (CLIENTS, 1)).cut;
-    ensure!(cut > 0, "a cut link counted nothing");
+    ensure!(cut > 0, "a cut link did not count the dropped packet");
     fabric.set(CLIENTS, 1, Policy { delay: SLOW, ..Policy::default() });
     let began = Instant::now();
-    ensure!(answered()? && began.elapsed() >= SLOW, "a slow link was not slow");
-    Ok(format!("there and back in {good:.1?}, a cut met {cut} packet(s), a delay was kept"))
+    ensure!(answered()? && began.elapsed() >= SLOW, "a delayed link did not delay the packet");
+    Ok(format!("round trip in {good:.1?}; a cut dropped {cut} packet(s); a delay was applied"))
 }
 
 /// The delay used to test slow links and frozen disks.
@@ -85,8 +85,8 @@ fn disk() -> Result<String> {
     let disk = Disk::make(91)?;
     std::fs::write(disk.mount().join("file"), b"kept")?;
     disk.reboot()?;
-    ensure!(std::fs::read(disk.mount().join("file"))? == b"kept", "a file was lost by an orderly reboot");
-    Ok("made, mounted, taken out and put in again".to_owned())
+    ensure!(std::fs::read(disk.mount().join("file"))? == b"kept", "a file was lost by a clean remount");
+    Ok("created, mounted and remounted a disk".to_owned())
 }
 
 /// Tests that a power cut keeps synced data, loses unsynced data and rejects further writes.
@@ -104,11 +104,11 @@ fn power() -> Result<String> {
     write("synced", true)?;
     write("unsynced", false)?;
     disk.cut_power()?;
-    ensure!(write("late", false).is_err(), "the filesystem took a file after its power was cut");
+    ensure!(write("late", false).is_err(), "the filesystem accepted a write after its power was cut");
     disk.reboot()?;
     ensure!(std::fs::read(disk.mount().join("synced"))?.len() == 4096, "a synced file was lost");
     let lost = std::fs::read(disk.mount().join("unsynced")).map_or(true, |bytes| bytes.len() < 4096);
-    ensure!(lost, "an unsynced file survived: the cut takes nothing away");
+    ensure!(lost, "an unsynced file survived, so simulated power cuts have no effect here");
     Ok("a synced file survived, an unsynced one was lost".to_owned())
 }
 
@@ -122,14 +122,14 @@ fn frozen() -> Result<String> {
     let waited = !write.is_finished();
     drop(frozen);
     ensure!(write.join().is_ok_and(|written| written.is_ok()), "a write failed after the thaw");
-    ensure!(waited, "a frozen disk took a write");
+    ensure!(waited, "a frozen disk accepted a write");
     Ok("a write waited for the thaw".to_owned())
 }
 
 /// Tests that a throttled disk slows writes down to its rate.
 fn slow() -> Result<String> {
     let disk = Disk::make(94)?;
-    let slow = disk.slow_down(1 << 20)?.context("there is no such cgroup here")?;
+    let slow = disk.slow_down(1 << 20)?.context("the blkio cgroup controller is not available")?;
     let file = std::fs::File::create(disk.mount().join("file"))?;
     let began = Instant::now();
     std::io::Write::write_all(&mut &file, &[7; 256 << 10])?;

@@ -68,7 +68,7 @@ impl Nemesis<'_> {
 
     /// Removes the replica in `slot` from the cluster. The command names it by id, which makes it safe to retry.
     async fn remove(&self, at: u64, place: u64) -> Result<u64> {
-        let id = self.cluster.id_at(place).context("a member has an id")?.to_string();
+        let id = self.cluster.id_at(place).context("cannot read the member's replica id")?.to_string();
         insist(&self.cluster.terminal(at), &["cluster", "remove", &id]).await
     }
 
@@ -81,7 +81,7 @@ impl Nemesis<'_> {
 
     /// Adds a retired slot back to the cluster, and removes the spare that replaced it.
     async fn bring_back(&mut self, place: u64, spare: u64) -> Result<u64> {
-        let at = self.founders().into_iter().find(|founder| *founder != place).context("there are others")?;
+        let at = self.founders().into_iter().find(|founder| *founder != place).context("the cluster has no other replica")?;
         self.cluster.start_replica(place)?;
         let refused = self.add(at, &[place]).await? + self.remove(at, spare).await?;
         self.retire(spare)?;
@@ -210,7 +210,7 @@ impl Nemesis<'_> {
     /// Removes a stopped replica from the cluster, then restarts it with its old data.
     pub(super) async fn restart_removed_replica(&mut self, id: u64, duration: Duration) -> Result<Value> {
         let (spare, at) = (self.spare(0)?, self.founders().into_iter().find(|founder| *founder != id));
-        let at = at.context("there are others")?;
+        let at = at.context("the cluster has no other replica")?;
         self.cluster.start_replica(spare)?;
         let mut refused = self.add(at, &[spare]).await?;
         let (before, alive) = (self.replica(id).identity(), self.replica(id).process.kill()?);

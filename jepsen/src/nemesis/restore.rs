@@ -92,7 +92,7 @@ impl Nemesis<'_> {
         let survivor = self.follower(leader);
         let status = self.cluster.terminal(survivor).run(&["cluster", "status", "-o", "json"]).await?;
         let status: Value = serde_json::from_str(&status)?;
-        let cluster = status["header"]["clusterId"].as_str().context("a cluster has an id")?.to_owned();
+        let cluster = status["header"]["clusterId"].as_str().context("the cluster status has no cluster id")?.to_owned();
         let request = self.ask_for_one().await;
         let ended = self.cut_off().await?;
         let (began, last) = (Instant::now(), self.workers_at(survivor).await?);
@@ -126,7 +126,7 @@ impl Nemesis<'_> {
         let acknowledged = self.cluster.revision().await?;
         self.cluster.terminal(1).run(&["backup", "save", &file.display().to_string()]).await?;
         let tar = tokio::process::Command::new("tar").args(["-xOf"]).arg(&file).arg("MANIFEST.json").output().await?;
-        let manifest: Value = serde_json::from_slice(&tar.stdout).context("a backup begins with its manifest")?;
+        let manifest: Value = serde_json::from_slice(&tar.stdout).context("cannot read the backup's manifest")?;
         Ok(Backup { file, cluster, revision: number(&manifest["revision"]), acknowledged })
     }
 
@@ -210,7 +210,7 @@ impl Nemesis<'_> {
             if left.is_empty() {
                 return self.cluster.undo_operator_actions(false).await;
             }
-            ensure!(began.elapsed() < ENDED, "{} leases of a former cluster do not end", left.len());
+            ensure!(began.elapsed() < ENDED, "{} leases inherited from the previous cluster did not end in time", left.len());
             for worker in left {
                 // Ignore errors, because the lease may have ended in the meantime.
                 let _ = self.cluster.drain(worker.name, true).await;
