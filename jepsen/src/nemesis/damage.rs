@@ -230,14 +230,14 @@ fn ends(data: &Path, place: DamageTarget) -> Result<Vec<Part>> {
     let end = |file: PathBuf| {
         let length = written(&file)?.len();
         let from = (length - length.min(PART / 4)) as u64;
-        let bytes = part(&file, from)?;
+        let bytes = read_region(&file, from)?;
         Ok(Part { file, from, bytes })
     };
     files(data, place)?.into_iter().map(end).collect()
 }
 
 /// Reads a region of a file, padding it with zeros beyond the end.
-fn part(file: &Path, from: u64) -> Result<Vec<u8>> {
+fn read_region(file: &Path, from: u64) -> Result<Vec<u8>> {
     let mut bytes = vec![0; PART];
     let opened = File::open(file).with_context(|| file.display().to_string())?;
     let read = opened.read_at(&mut bytes, from)?;
@@ -247,7 +247,7 @@ fn part(file: &Path, from: u64) -> Result<Vec<u8>> {
 
 /// Returns `true` if the region has changed since it was copied. Returns `false` if the file is gone.
 fn is_written_on(before: &Part) -> bool {
-    part(&before.file, before.from).is_ok_and(|now| now != before.bytes)
+    read_region(&before.file, before.from).is_ok_and(|now| now != before.bytes)
 }
 
 /// Reverts a region to its copy. Returns a description of the change, or `None` if nothing changed or the file is gone.
