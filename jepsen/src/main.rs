@@ -385,9 +385,9 @@ fn test(options: &Options) -> Result<Validity> {
 fn probe() -> Validity {
     let mut validity = Validity::Valid;
     for tried in probe::run() {
-        match tried.showed {
-            Ok(showed) => println!("yes  {:<26} {showed}", tried.what),
-            Err(error) if !tried.needed => {
+        match tried.outcome {
+            Ok(outcome) => println!("yes  {:<26} {outcome}", tried.what),
+            Err(error) if !tried.required => {
                 println!("no   {:<26} {error:#}; faults that need it will be skipped", tried.what)
             }
             Err(error) => {

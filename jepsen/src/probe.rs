@@ -18,9 +18,9 @@ pub(crate) struct ProbeResult {
     /// The name of the feature.
     pub(crate) what: &'static str,
     /// A description of what was observed, or the reason why the feature is unavailable.
-    pub(crate) showed: Result<String>,
+    pub(crate) outcome: Result<String>,
     /// Whether every run needs the feature. Otherwise, only the faults that depend on it are skipped.
-    pub(crate) needed: bool,
+    pub(crate) required: bool,
 }
 
 /// A function that tests one feature and describes what it observed.
@@ -36,9 +36,9 @@ pub(crate) fn run() -> Vec<ProbeResult> {
         ("frozen disk", frozen, false),
         ("slow disk by blkio cgroup", slow, false),
         ("wall clocks by libfaketime", clocks, false),
-        ("pages over TLS by curl", pages, false),
+        ("pages over TLS by curl", curl, false),
     ];
-    tries.into_iter().map(|(what, showed, needed)| ProbeResult { what, showed: showed(), needed }).collect()
+    tries.into_iter().map(|(what, outcome, required)| ProbeResult { what, outcome: outcome(), required }).collect()
 }
 
 fn namespaces() -> Result<String> {
@@ -58,22 +58,22 @@ fn fabric() -> Result<String> {
     fabric.attach(1, Some("probe1"))?;
     fabric.start();
     let began = Instant::now();
-    ensure!(answered()?, "no reply arrived over a healthy link");
+    ensure!(round_trip_succeeds()?, "no reply arrived over a healthy link");
     let good = began.elapsed();
     fabric.set(CLIENTS, 1, Policy { cut: true, ..Policy::default() });
-    ensure!(!answered()?, "a cut link carried a packet");
+    ensure!(!round_trip_succeeds()?, "a cut link carried a packet");
     let cut = fabric.sum_counters(|from, to| (from, to) == (CLIENTS, 1)).cut;
     ensure!(cut > 0, "a cut link did not count the dropped packet");
-    fabric.set(CLIENTS, 1, Policy { delay: SLOW, ..Policy::default() });
+    fabric.set(CLIENTS, 1, Policy { delay: TEST_DELAY, ..Policy::default() });
     let began = Instant::now();
-    ensure!(answered()? && began.elapsed() >= SLOW, "a delayed link did not delay the packet");
+    ensure!(round_trip_succeeds()? && began.elapsed() >= TEST_DELAY, "a delayed link did not delay the packet");
     Ok(format!("round trip in {good:.1?}; a cut dropped {cut} packet(s); a delay was applied"))
 }
 
 /// The delay used to test slow links and frozen disks.
-const SLOW: Duration = Duration::from_millis(30);
+const TEST_DELAY: Duration = Duration::from_millis(30);
 
-fn answered() -> Result<bool> {
+fn round_trip_succeeds() -> Result<bool> {
     let socket = UdpSocket::bind((address(CLIENTS), 0))?;
     socket.set_read_timeout(Some(Duration::from_millis(300)))?;
     socket.connect((address(1), 9))?;
@@ -118,7 +118,7 @@ fn frozen() -> Result<String> {
     let frozen = disk.freeze()?;
     let file = disk.mount().join("file");
     let write = std::thread::spawn(move || std::fs::write(file, b"late"));
-    std::thread::sleep(SLOW);
+    std::thread::sleep(TEST_DELAY);
     let waited = !write.is_finished();
     drop(frozen);
     ensure!(write.join().is_ok_and(|written| written.is_ok()), "a write failed after the thaw");
@@ -145,7 +145,7 @@ fn clocks() -> Result<String> {
     Ok(library.display().to_string())
 }
 
-fn pages() -> Result<String> {
+fn curl() -> Result<String> {
     ensure!(has_curl(), "it is not installed");
     Ok("it is installed".to_owned())
 }

@@ -47,18 +47,18 @@ pub(super) enum DamageTarget {
 
 /// How long to wait for suitable files. The first snapshot takes a few hundred entries, and only a snapshot writes the
 /// state's files.
-const SNAPSHOT: Duration = Duration::from_secs(90);
+const FILE_WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long a restarted replica has to either reject its files or start serving.
-const DECIDED: Duration = Duration::from_secs(30);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The size of a region that is reverted, in bytes.
-const PART: usize = 16 << 10;
+const REGION_BYTES: usize = 16 << 10;
 /// The message that a replica logs when it starts serving.
-const SERVES: &str = "serving";
+const SERVING_MESSAGE: &str = "serving";
 /// The maximum length of the replica's error message that is recorded, in characters.
 const MESSAGE_CHARS_MAX: usize = 300;
 
 /// A copy of a region of a file.
-struct Part {
+struct FileRegion {
     file: PathBuf,
     from: u64,
     bytes: Vec<u8>,
@@ -69,72 +69,72 @@ impl Nemesis<'_> {
         &mut self,
         planned: &PlannedFault,
         leader: u64,
-        harm: Corruption,
-        place: DamageTarget,
+        corruption: Corruption,
+        target: DamageTarget,
     ) -> Result<Value> {
-        let Some(id) = self.patient(leader) else {
+        let Some(id) = self.pick_victim(leader) else {
             return Ok(skipped(leader, "one more damaged replica would be one too many"));
         };
         let mut stream = planned.stream();
-        let (data, sound) =
+        let (data, backup) =
             (self.replica(id).disk.mount().join("data/replica"), self.replica(id).disk.mount().join("sound"));
         let began = Instant::now();
         // Ignore errors, because a running replica keeps creating and deleting files.
-        while files(&data, place).unwrap_or_default().is_empty() && began.elapsed() < SNAPSHOT {
+        while files(&data, target).unwrap_or_default().is_empty() && began.elapsed() < FILE_WAIT_TIMEOUT {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        let before = if harm == Corruption::Old { ends(&data, place).unwrap_or_default() } else { Vec::new() };
+        let before = if corruption == Corruption::Old { copy_tail_regions(&data, target).unwrap_or_default() } else { Vec::new() };
         tokio::time::sleep(Duration::from_millis(planned.lasts)).await;
-        while harm == Corruption::Old && !before.iter().any(is_written_on) && began.elapsed() < SNAPSHOT {
+        while corruption == Corruption::Old && !before.iter().any(has_changed) && began.elapsed() < FILE_WAIT_TIMEOUT {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         self.replica(id).process.kill()?;
-        tool(&format!("cp -a {} {}", data.display(), sound.display()))?;
-        let spoilt = match harm {
-            Corruption::Old => before.iter().find(|part| is_written_on(part)).map_or(Ok(None), set_back)?,
-            Corruption::Flip | Corruption::Cut => spoil(&data, harm, place, &mut stream)?,
+        tool(&format!("cp -a {} {}", data.display(), backup.display()))?;
+        let change = match corruption {
+            Corruption::Old => before.iter().find(|part| has_changed(part)).map_or(Ok(None), revert_region)?,
+            Corruption::Flip | Corruption::Cut => corrupt_file(&data, corruption, target, &mut stream)?,
         };
-        let said = self.replica(id).process.log_size();
+        let log_offset = self.replica(id).process.log_size();
         self.replica(id).process.start()?;
-        let outcome = self.decided(id, said).await?;
-        let words = self.replica(id).process.log_since(said)?;
+        let outcome = self.wait_for_startup(id, log_offset).await?;
+        let output = self.replica(id).process.log_since(log_offset)?;
         if outcome == "stopped" {
             let process = &mut self.replica(id).process;
             process.kill()?;
             std::fs::remove_dir_all(&data)?;
-            std::fs::rename(&sound, &data)?;
+            std::fs::rename(&backup, &data)?;
             // Sync the restored files, so that they survive the next power cut.
             tool(&format!("sync --file-system {}", data.display()))?;
             process.start()?;
         } else {
-            std::fs::remove_dir_all(&sound)?;
-            self.replica(id).damaged |= spoilt.is_some();
+            std::fs::remove_dir_all(&backup)?;
+            self.replica(id).damaged |= change.is_some();
         }
-        let last = words.lines().rfind(|line| line.contains("rror")).unwrap_or_default();
+        let last = output.lines().rfind(|line| line.contains("rror")).unwrap_or_default();
         let last: String =
             if outcome == "stopped" { last.chars().take(MESSAGE_CHARS_MAX).collect() } else { String::new() };
-        let effective = spoilt.is_some() && outcome != "undecided";
-        Ok(json!({ "target": id, "effective": effective, "spoilt": spoilt, "replica": outcome, "saying": last }))
+        let effective = change.is_some() && outcome != "undecided";
+        Ok(json!({ "target": id, "effective": effective, "spoilt": change, "replica": outcome, "saying": last }))
     }
 
     /// Picks the replica to damage: one that is already damaged, or else a follower if the cluster can afford to lose
     /// one.
-    fn patient(&self, leader: u64) -> Option<u64> {
-        let sick = self.cluster.replicas.iter().find(|replica| replica.damaged && !replica.lost);
+    fn pick_victim(&self, leader: u64) -> Option<u64> {
+        let damaged_replica = self.cluster.replicas.iter().find(|replica| replica.damaged && !replica.lost);
         let lost = self.cluster.replicas.iter().filter(|replica| replica.lost).count();
         let spare = (self.cluster.replicas.len() - 1) / 2 > lost;
-        sick.map(|replica| replica.id).or_else(|| spare.then(|| self.follower(leader)))
+        damaged_replica.map(|replica| replica.id).or_else(|| spare.then(|| self.follower(leader)))
     }
 
     /// Waits for a restarted replica to either stop or serve, and returns which it did.
-    async fn decided(&mut self, id: u64, said: u64) -> Result<&'static str> {
+    async fn wait_for_startup(&mut self, id: u64, log_offset: u64) -> Result<&'static str> {
         let began = Instant::now();
-        while began.elapsed() < DECIDED {
+        while began.elapsed() < STARTUP_TIMEOUT {
             let process = &mut self.replica(id).process;
             if process.ended().is_some() {
                 return Ok("stopped");
             }
-            if process.log_since(said)?.contains(SERVES) {
+            if process.log_since(log_offset)?.contains(SERVING_MESSAGE) {
                 return Ok("serves");
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -144,8 +144,8 @@ impl Nemesis<'_> {
 }
 
 /// Lists the data files of `target`, skipping the databases' informational files.
-fn files(data: &Path, place: DamageTarget) -> Result<Vec<PathBuf>> {
-    let folder = match place {
+fn files(data: &Path, target: DamageTarget) -> Result<Vec<PathBuf>> {
+    let folder = match target {
         DamageTarget::Log => data.join("log"),
         DamageTarget::State => newest(&data.join("state"), "db-")?,
         DamageTarget::Snapshot => newest(&data.join("state"), "snap-")?,
@@ -190,55 +190,55 @@ fn newest(folder: &Path, prefix: &str) -> Result<PathBuf> {
 }
 
 /// Reads a file without its trailing preallocated zeros.
-fn written(file: &Path) -> Result<Vec<u8>> {
+fn read_without_padding(file: &Path) -> Result<Vec<u8>> {
     let mut bytes = std::fs::read(file)?;
     bytes.truncate(bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1));
     Ok(bytes)
 }
 
-fn named(file: &Path) -> String {
+fn last_two_components(file: &Path) -> String {
     let parts: Vec<_> = file.iter().rev().take(2).map(|part| part.to_string_lossy().into_owned()).collect();
     parts.into_iter().rev().collect::<Vec<_>>().join("/")
 }
 
 /// Flips a bit in or truncates a random file. Returns a description of the change, or `None` if there is no suitable
 /// file.
-fn spoil(data: &Path, harm: Corruption, place: DamageTarget, stream: &mut Stream) -> Result<Option<Value>> {
-    let mut files = files(data, place)?;
+fn corrupt_file(data: &Path, corruption: Corruption, target: DamageTarget, stream: &mut Stream) -> Result<Option<Value>> {
+    let mut files = files(data, target)?;
     while !files.is_empty() {
         let file = files.swap_remove(stream.index(files.len()));
-        let bytes = written(&file)?;
+        let bytes = read_without_padding(&file)?;
         if bytes.is_empty() {
             continue;
         }
         let at = stream.below(bytes.len() as u64);
         let open = OpenOptions::new().write(true).open(&file)?;
-        if harm == Corruption::Cut {
+        if corruption == Corruption::Cut {
             open.set_len(at)?;
             let gone = bytes.len() as u64 - at;
-            return Ok(Some(json!({ "file": named(&file), "bytesGone": gone })));
+            return Ok(Some(json!({ "file": last_two_components(&file), "bytesGone": gone })));
         }
         let byte = bytes[usize::try_from(at)?] ^ (1 << stream.below(8));
         open.write_all_at(&[byte], at)?;
-        return Ok(Some(json!({ "file": named(&file), "bitAt": at })));
+        return Ok(Some(json!({ "file": last_two_components(&file), "bitAt": at })));
     }
     Ok(None)
 }
 
 /// Copies the region around the current end of each file, where the next writes will land.
-fn ends(data: &Path, place: DamageTarget) -> Result<Vec<Part>> {
+fn copy_tail_regions(data: &Path, target: DamageTarget) -> Result<Vec<FileRegion>> {
     let end = |file: PathBuf| {
-        let length = written(&file)?.len();
-        let from = (length - length.min(PART / 4)) as u64;
+        let length = read_without_padding(&file)?.len();
+        let from = (length - length.min(REGION_BYTES / 4)) as u64;
         let bytes = read_region(&file, from)?;
-        Ok(Part { file, from, bytes })
+        Ok(FileRegion { file, from, bytes })
     };
-    files(data, place)?.into_iter().map(end).collect()
+    files(data, target)?.into_iter().map(end).collect()
 }
 
 /// Reads a region of a file, padding it with zeros beyond the end.
 fn read_region(file: &Path, from: u64) -> Result<Vec<u8>> {
-    let mut bytes = vec![0; PART];
+    let mut bytes = vec![0; REGION_BYTES];
     let opened = File::open(file).with_context(|| file.display().to_string())?;
     let read = opened.read_at(&mut bytes, from)?;
     bytes[read..].fill(0);
@@ -246,12 +246,12 @@ fn read_region(file: &Path, from: u64) -> Result<Vec<u8>> {
 }
 
 /// Returns `true` if the region has changed since it was copied. Returns `false` if the file is gone.
-fn is_written_on(before: &Part) -> bool {
+fn has_changed(before: &FileRegion) -> bool {
     read_region(&before.file, before.from).is_ok_and(|now| now != before.bytes)
 }
 
 /// Reverts a region to its copy. Returns a description of the change, or `None` if nothing changed or the file is gone.
-fn set_back(part: &Part) -> Result<Option<Value>> {
+fn revert_region(part: &FileRegion) -> Result<Option<Value>> {
     let Ok(mut file) = OpenOptions::new().read(true).write(true).open(&part.file) else { return Ok(None) };
     let mut now = Vec::new();
     file.read_to_end(&mut now)?;
@@ -260,7 +260,7 @@ fn set_back(part: &Part) -> Result<Option<Value>> {
     let old = &part.bytes[..until - from];
     let changed = now[from..until].iter().zip(old).filter(|(now, old)| now != old).count();
     file.write_all_at(old, part.from)?;
-    Ok((changed > 0).then(|| json!({ "file": named(&part.file), "bytesAsBefore": changed })))
+    Ok((changed > 0).then(|| json!({ "file": last_two_components(&part.file), "bytesAsBefore": changed })))
 }
 
 #[cfg(test)]
@@ -277,30 +277,30 @@ mod tests {
     }
 
     #[test]
-    fn a_bit_is_flipped_and_an_end_is_cut_where_something_was_written() {
+    fn corrupts_only_written_data() {
         for seed in 0..20 {
             let folder = folder();
             let (data, file) = (folder.path(), folder.path().join("log/000001.log"));
             let mut stream = Seed(seed).stream("damage");
-            assert!(spoil(data, Corruption::Flip, DamageTarget::Log, &mut stream).unwrap().is_some());
+            assert!(corrupt_file(data, Corruption::Flip, DamageTarget::Log, &mut stream).unwrap().is_some());
             let bytes = std::fs::read(&file).unwrap();
             let bits: u32 = bytes[..1000].iter().map(|byte| (byte ^ 7).count_ones()).sum();
             assert_eq!((bits, bytes.len()), (1, 2000));
-            assert!(spoil(data, Corruption::Cut, DamageTarget::Log, &mut stream).unwrap().is_some());
+            assert!(corrupt_file(data, Corruption::Cut, DamageTarget::Log, &mut stream).unwrap().is_some());
             assert!(std::fs::metadata(&file).unwrap().len() < 1000);
             assert_eq!(std::fs::read(data.join("log/LOG")).unwrap(), b"for people");
         }
     }
 
     #[test]
-    fn a_part_that_is_set_back_loses_what_was_written_since() {
+    fn reverting_a_region_discards_later_writes() {
         let folder = folder();
         let file = folder.path().join("log/000001.log");
-        let part = ends(folder.path(), DamageTarget::Log).unwrap().remove(0);
-        assert!(!is_written_on(&part) && set_back(&part).unwrap().is_none(), "nothing was written since");
+        let part = copy_tail_regions(folder.path(), DamageTarget::Log).unwrap().remove(0);
+        assert!(!has_changed(&part) && revert_region(&part).unwrap().is_none(), "nothing was written since");
         std::fs::write(&file, [[7; 1000], [8; 1000]].concat()).unwrap();
-        assert!(is_written_on(&part));
-        let change = set_back(&part).unwrap().unwrap();
+        assert!(has_changed(&part));
+        let change = revert_region(&part).unwrap().unwrap();
         assert_eq!(change["bytesAsBefore"], 1000);
         assert_eq!(std::fs::read(&file).unwrap(), [[7; 1000], [0; 1000]].concat());
     }

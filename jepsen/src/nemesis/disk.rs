@@ -10,18 +10,18 @@ use crate::cluster::Failpoints;
 use crate::generator::Fault;
 
 /// How long to wait for a process to exit after it has run out of disk space.
-const ENDING: Duration = Duration::from_millis(500);
+const EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The message that a replica logs when its Raft core fails. It then exits once it has closed its connections.
-const FAILED: &str = "openraft has failed";
+const RAFT_FAILED_MESSAGE: &str = "openraft has failed";
 /// How long to wait for a replica to exit after its Raft core has failed.
-const NOTICED: Duration = Duration::from_secs(20);
+const RAFT_FAILURE_EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The message that a replica logs when its disk is full.
-const NO_ROOM: &str = "No space left on device";
+const DISK_FULL_MESSAGE: &str = "No space left on device";
 /// The write rate of a slow disk in bytes per second, which is less than the log and state need.
-const SLOW: u64 = 64 << 10;
+const SLOW_DISK_BYTES_PER_SEC: u64 = 64 << 10;
 /// The size of the test write to a slow disk. It must take at least half as long as the rate implies.
-const TRIED: usize = 32 << 10;
-const TRIED_FOR: Duration = Duration::from_millis(250);
+const TEST_WRITE_BYTES: usize = 32 << 10;
+const MIN_TEST_WRITE_TIME: Duration = Duration::from_millis(250);
 
 impl Nemesis<'_> {
     /// Cuts the power of `targets`: suspends them, discards their unsynced data, then kills and restarts them.
@@ -45,10 +45,10 @@ impl Nemesis<'_> {
             self.replica(*id).process.start()?;
         }
         let leader = self.cluster.await_leader(None).await?;
-        let record_failover_time = self.record_failover_time(fault, began, Some(leader));
+        let gap_ms = self.record_failover_time(fault, began, Some(leader));
         let effective = refused == targets.len();
         Ok(
-            json!({ "targets": targets, "effective": effective, "disksThatRefused": refused, "leader": leader, "gapMs": record_failover_time }),
+            json!({ "targets": targets, "effective": effective, "disksThatRefused": refused, "leader": leader, "gapMs": gap_ms }),
         )
     }
 
@@ -62,20 +62,20 @@ impl Nemesis<'_> {
         let filled = self.replica(id).process.log_size();
         tokio::time::sleep(duration / 2).await;
         let process = &mut self.replica(id).process;
-        let alone = process.ended();
+        let exited_before_kill = process.ended();
         process.kill()?;
         let killed = process.log_size();
         process.start()?;
         let next = self.cluster.successor(Some(id), FAILOVER_TIMEOUT).await;
         tokio::time::sleep(duration.saturating_sub(began.elapsed())).await;
         let replica = self.replica(id);
-        let met = replica.process.log_since(filled)?.contains(NO_ROOM);
+        let reported_full = replica.process.log_since(filled)?.contains(DISK_FULL_MESSAGE);
         replica.disk.free_space()?;
         let (freed, process) = (Instant::now(), &mut replica.process);
         let ended = loop {
             let ended = process.ended();
-            let patience = if process.log_since(killed)?.contains(FAILED) { NOTICED } else { ENDING };
-            if ended.is_some() || freed.elapsed() > patience {
+            let timeout = if process.log_since(killed)?.contains(RAFT_FAILED_MESSAGE) { RAFT_FAILURE_EXIT_TIMEOUT } else { EXIT_TIMEOUT };
+            if ended.is_some() || freed.elapsed() > timeout {
                 break ended;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -85,7 +85,7 @@ impl Nemesis<'_> {
             process.start()?;
         }
         Ok(json!({
-            "target": id, "effective": full && met, "endedBeforeTheKill": alone, "endedAfterIt": ended, "newLeader": next,
+            "target": id, "effective": full && reported_full, "endedBeforeTheKill": exited_before_kill, "endedAfterIt": ended, "newLeader": next,
         }))
     }
 
@@ -97,7 +97,7 @@ impl Nemesis<'_> {
         replica.disk.cut_power()?;
         let refused = std::fs::write(replica.disk.mount().join("after-the-end"), b"x").is_err();
         let next = self.cluster.successor(Some(id), FAILOVER_TIMEOUT).await;
-        let record_failover_time = self.record_failover_time(Fault::DiskDead, began, next);
+        let gap_ms = self.record_failover_time(Fault::DiskDead, began, next);
         tokio::time::sleep(duration.saturating_sub(began.elapsed())).await;
         let replica = self.replica(id);
         let ended = replica.process.ended();
@@ -105,7 +105,7 @@ impl Nemesis<'_> {
         replica.disk.reboot()?;
         replica.process.start()?;
         Ok(json!({
-            "target": id, "effective": refused && next.is_some(), "endedByItself": ended, "newLeader": next, "gapMs": record_failover_time,
+            "target": id, "effective": refused && next.is_some(), "endedByItself": ended, "newLeader": next, "gapMs": gap_ms,
         }))
     }
 
@@ -127,32 +127,32 @@ impl Nemesis<'_> {
 
     pub(super) async fn slow_disk(&mut self, id: u64, duration: Duration) -> Result<Value> {
         let disk = self.replica(id).disk.clone();
-        let Some(slow) = disk.slow_down(SLOW)? else { return Ok(skipped(id, "there is no blkio cgroup")) };
+        let Some(slow) = disk.slow_down(SLOW_DISK_BYTES_PER_SEC)? else { return Ok(skipped(id, "there is no blkio cgroup")) };
         let file = disk.mount().join("while-slow");
-        let tried = tokio::task::spawn_blocking(move || -> std::io::Result<Duration> {
+        let test_write = tokio::task::spawn_blocking(move || -> std::io::Result<Duration> {
             let (began, file) = (Instant::now(), std::fs::File::create(file)?);
-            std::io::Write::write_all(&mut &file, &[7; TRIED])?;
+            std::io::Write::write_all(&mut &file, &[7; TEST_WRITE_BYTES])?;
             file.sync_data()?;
             Ok(began.elapsed())
         });
         tokio::time::sleep(duration).await;
         let leader = self.cluster.leader().await;
         drop(slow);
-        let took = tried.await??;
+        let took = test_write.await??;
         let (millis, ended) = (u64::try_from(took.as_millis())?, self.restart_exited(id)?);
         Ok(json!({
-            "target": id, "effective": took >= TRIED_FOR, "syncMs": millis, "leaderThen": leader, "endedByItself": ended,
+            "target": id, "effective": took >= MIN_TEST_WRITE_TIME, "syncMs": millis, "leaderThen": leader, "endedByItself": ended,
         }))
     }
 
     /// Adds 100 ms to each sync of a replica's log.
     pub(super) async fn slow_syncs(&mut self, id: u64, duration: Duration) -> Result<Value> {
-        let Some(gates) = self.replica(id).gates.clone() else { return Ok(skipped(id, "it has no failpoints")) };
-        let before = gates.times_fired(Failpoints::SYNC);
-        gates.open(Failpoints::SYNC)?;
+        let Some(failpoints) = self.replica(id).gates.clone() else { return Ok(skipped(id, "it has no failpoints")) };
+        let before = failpoints.times_fired(Failpoints::SYNC);
+        failpoints.open(Failpoints::SYNC)?;
         tokio::time::sleep(duration).await;
-        gates.close(Failpoints::SYNC)?;
-        let (slow, ended) = (gates.times_fired(Failpoints::SYNC) - before, self.restart_exited(id)?);
+        failpoints.close(Failpoints::SYNC)?;
+        let (slow, ended) = (failpoints.times_fired(Failpoints::SYNC) - before, self.restart_exited(id)?);
         let leader = self.cluster.leader().await;
         Ok(json!({
             "target": id, "effective": slow > 0, "slowSyncs": slow, "leaderThen": leader, "endedByItself": ended,

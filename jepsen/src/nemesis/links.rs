@@ -14,19 +14,19 @@ use crate::seed::Stream;
 
 /// How long packets sent before a partition may still be in flight or queued. After that the isolated leader must not
 /// serve reads: it has no leader lease, and confirms each read with a quorum.
-const ON_THE_WAY: Duration = Duration::from_millis(300);
+const IN_FLIGHT_DELAY: Duration = Duration::from_millis(300);
 
 /// The link policy that drops all packets.
-pub(super) const NOTHING: Policy =
+pub(super) const DROP_ALL: Policy =
     Policy { cut: true, loss: 0, double: 0, delay: Duration::ZERO, jitter: Duration::ZERO, rate: 0 };
 
 /// The bandwidth of a narrow link in bytes per second, which suffices for heartbeats but not for replication under
 /// load.
-const NARROW: u64 = 100_000;
+const NARROW_LINK_BYTES_PER_SEC: u64 = 100_000;
 
 fn shuffled(mut list: Vec<u64>, stream: &mut Stream) -> Vec<u64> {
-    for place in (1..list.len()).rev() {
-        list.swap(place, stream.index(place + 1));
+    for index in (1..list.len()).rev() {
+        list.swap(index, stream.index(index + 1));
     }
     list
 }
@@ -42,48 +42,48 @@ impl Nemesis<'_> {
     }
 
     /// Cuts the links between each pair of replicas, in both directions.
-    pub(super) fn part(&self, pairs: &[(u64, u64)]) {
+    pub(super) fn partition_pairs(&self, pairs: &[(u64, u64)]) {
         for (a, b) in pairs {
-            self.fabric.set(node(*a), node(*b), NOTHING);
-            self.fabric.set(node(*b), node(*a), NOTHING);
+            self.fabric.set(node(*a), node(*b), DROP_ALL);
+            self.fabric.set(node(*b), node(*a), DROP_ALL);
         }
     }
 
     /// Sums the counters of all links between replicas.
-    fn between(&self) -> Counters {
+    fn replica_link_counters(&self) -> Counters {
         let replicas = u8::try_from(self.cluster.replicas.len()).expect("a cluster has few replicas");
         self.fabric.sum_counters(|from, to| from <= replicas && to <= replicas)
     }
 
     /// Partitions the given pairs for the fault's duration. If `deposed` is set, that leader is in a minority and must
     /// be replaced.
-    async fn part_for(
+    async fn partition_for(
         &mut self,
         planned: &PlannedFault,
         pairs: &[(u64, u64)],
         deposed: Option<u64>,
-        mut facts: Value,
+        mut effect: Value,
     ) -> Result<Value> {
-        let (before, began) = (self.between(), Instant::now());
-        self.part(pairs);
+        let (before, began) = (self.replica_link_counters(), Instant::now());
+        self.partition_pairs(pairs);
         let mut next = None;
         if deposed.is_some() {
             next = self.cluster.successor(deposed, FAILOVER_TIMEOUT).await;
-            facts["newLeader"] = json!(next);
-            facts["gapMs"] = self.record_failover_time(planned.fault, began, next);
+            effect["newLeader"] = json!(next);
+            effect["gapMs"] = self.record_failover_time(planned.fault, began, next);
         }
         tokio::time::sleep(Duration::from_millis(planned.lasts).saturating_sub(began.elapsed())).await;
-        let sum_counters = self.between() - before;
+        let packets = self.replica_link_counters() - before;
         self.fabric.heal();
-        facts["effective"] = json!(sum_counters.cut > 0 && (deposed.is_none() || next.is_some()));
-        facts["packets"] = json!(sum_counters);
-        Ok(facts)
+        effect["effective"] = json!(packets.cut > 0 && (deposed.is_none() || next.is_some()));
+        effect["packets"] = json!(packets);
+        Ok(effect)
     }
 
     /// Cuts a follower off from all other replicas, which requires no election.
     pub(super) async fn isolate(&mut self, planned: &PlannedFault, id: u64) -> Result<Value> {
         let others: Vec<u64> = self.others(id).collect();
-        self.part_for(planned, &pairs(&[id], &others), None, json!({ "target": id })).await
+        self.partition_for(planned, &pairs(&[id], &others), None, json!({ "target": id })).await
     }
 
     /// Splits the replicas into two halves, with the leader randomly in the minority or the majority.
@@ -93,8 +93,8 @@ impl Nemesis<'_> {
         let minority = stream.chance(500);
         let (with, without) = halves(leader, &others, self.cluster.replicas.len(), minority);
         let pairs = pairs(&with, &without);
-        let facts = json!({ "target": leader, "withTheLeader": with, "without": without });
-        self.part_for(planned, &pairs, minority.then_some(leader), facts).await
+        let effect = json!({ "target": leader, "withTheLeader": with, "without": without });
+        self.partition_for(planned, &pairs, minority.then_some(leader), effect).await
     }
 
     /// Splits the replicas into two halves that are both connected to one bridge replica. The leader keeps a majority
@@ -105,8 +105,8 @@ impl Nemesis<'_> {
         // The near half, with the leader and the bridge, is a bare majority.
         let (near, far) = others.split_at((self.cluster.replicas.len() / 2 - 1).min(others.len()));
         let near: Vec<u64> = std::iter::once(leader).chain(near.iter().copied()).collect();
-        let facts = json!({ "target": leader, "bridge": bridge, "withTheLeader": near, "without": far });
-        self.part_for(planned, &pairs(&near, far), None, facts).await
+        let effect = json!({ "target": leader, "bridge": bridge, "withTheLeader": near, "without": far });
+        self.partition_for(planned, &pairs(&near, far), None, effect).await
     }
 
     /// Arranges the replicas in a random ring in which each can reach only its two neighbors.
@@ -114,35 +114,35 @@ impl Nemesis<'_> {
         let all = self.cluster.replicas.iter().map(|replica| replica.id).collect();
         let ring = shuffled(all, &mut planned.stream());
         let mut pairs = Vec::new();
-        for place in 0..ring.len() {
-            for other in place + 2..ring.len() {
-                if (place, other) != (0, ring.len() - 1) {
-                    pairs.push((ring[place], ring[other]));
+        for index in 0..ring.len() {
+            for other in index + 2..ring.len() {
+                if (index, other) != (0, ring.len() - 1) {
+                    pairs.push((ring[index], ring[other]));
                 }
             }
         }
-        self.part_for(planned, &pairs, None, json!({ "ring": ring })).await
+        self.partition_for(planned, &pairs, None, json!({ "ring": ring })).await
     }
 
     /// Isolates the leader and then its successor, so that two replicas claim to lead. In a cluster of three, no
     /// majority remains.
     pub(super) async fn cut_primaries(&mut self, leader: u64, duration: Duration) -> Result<Value> {
-        let (before, began) = (self.between(), Instant::now());
-        let alone = |nemesis: &Self, id| nemesis.part(&nemesis.others(id).map(|other| (id, other)).collect::<Vec<_>>());
-        alone(self, leader);
+        let (before, began) = (self.replica_link_counters(), Instant::now());
+        let cut_off = |nemesis: &Self, id| nemesis.partition_pairs(&nemesis.others(id).map(|other| (id, other)).collect::<Vec<_>>());
+        cut_off(self, leader);
         let next = self.cluster.successor(Some(leader), FAILOVER_TIMEOUT).await;
-        let record_failover_time = self.record_failover_time(Fault::Primaries, began, next);
+        let gap_ms = self.record_failover_time(Fault::Primaries, began, next);
         let claims = self.cluster.primaries().await;
         if let Some(next) = next {
-            alone(self, next);
+            cut_off(self, next);
         }
         tokio::time::sleep(duration).await;
-        let sum_counters = self.between() - before;
+        let packets = self.replica_link_counters() - before;
         self.fabric.heal();
-        let effective = sum_counters.cut > 0 && claims.len() > 1;
+        let effective = packets.cut > 0 && claims.len() > 1;
         Ok(json!({
-            "target": leader, "effective": effective, "newLeader": next, "gapMs": record_failover_time, "saidTheyLead": claims,
-            "packets": sum_counters,
+            "target": leader, "effective": effective, "newLeader": next, "gapMs": gap_ms, "saidTheyLead": claims,
+            "packets": packets,
         }))
     }
 
@@ -153,28 +153,28 @@ impl Nemesis<'_> {
         let clogged = all[..1 + stream.index(all.len())].to_vec();
         let back = shuffled(clogged.clone(), &mut stream);
         let step = Duration::from_millis(planned.lasts) / u32::try_from(2 * clogged.len())?;
-        let before = self.between();
+        let before = self.replica_link_counters();
         for id in &clogged {
-            self.part(&self.others(*id).map(|other| (*id, other)).collect::<Vec<_>>());
+            self.partition_pairs(&self.others(*id).map(|other| (*id, other)).collect::<Vec<_>>());
             tokio::time::sleep(step).await;
         }
-        for place in 1..=back.len() {
+        for index in 1..=back.len() {
             self.fabric.heal();
-            for id in &back[place..] {
-                self.part(&self.others(*id).map(|other| (*id, other)).collect::<Vec<_>>());
+            for id in &back[index..] {
+                self.partition_pairs(&self.others(*id).map(|other| (*id, other)).collect::<Vec<_>>());
             }
-            tokio::time::sleep(if place < back.len() { step } else { Duration::ZERO }).await;
+            tokio::time::sleep(if index < back.len() { step } else { Duration::ZERO }).await;
         }
-        let sum_counters = self.between() - before;
-        Ok(json!({ "targets": clogged, "back": back, "effective": sum_counters.cut > 0, "packets": sum_counters }))
+        let packets = self.replica_link_counters() - before;
+        Ok(json!({ "targets": clogged, "back": back, "effective": packets.cut > 0, "packets": packets }))
     }
 
     pub(super) async fn cut(&mut self, id: u64, duration: Duration, fault: Fault) -> Result<Value> {
         let others: Vec<Node> = self.others(id).map(node).collect();
         let me = node(id);
         let (hears, speaks) = (fault == Fault::MuteLeader, fault == Fault::DeafLeader);
-        let met = |from: Node, to: Node| (from == me && others.contains(&to)) || (to == me && others.contains(&from));
-        let before = self.fabric.sum_counters(met);
+        let is_affected = |from: Node, to: Node| (from == me && others.contains(&to)) || (to == me && others.contains(&from));
+        let before = self.fabric.sum_counters(is_affected);
         let (began, from) = (Instant::now(), self.recorder.now());
         for other in &others {
             self.fabric.set(me, *other, Policy { cut: !speaks, ..Policy::default() });
@@ -182,33 +182,33 @@ impl Nemesis<'_> {
         }
         // Followers replace a leader that they cannot hear. A leader that only cannot receive must step down by itself.
         let next = self.cluster.successor(Some(id), FAILOVER_TIMEOUT).await;
-        let record_failover_time = self.record_failover_time(fault, began, next);
+        let gap_ms = self.record_failover_time(fault, began, next);
         tokio::time::sleep(duration.saturating_sub(began.elapsed())).await;
         let until = self.recorder.now();
-        let sum_counters = self.fabric.sum_counters(met) - before;
+        let packets = self.fabric.sum_counters(is_affected) - before;
         self.fabric.heal();
-        let from = from + u64::try_from(ON_THE_WAY.as_nanos()).expect("short");
+        let from = from + u64::try_from(IN_FLIGHT_DELAY.as_nanos()).expect("short");
         if fault == Fault::IsolateLeader && from < until {
             self.cuts.push(Cut { replica: id, from, until });
         }
-        let effective = sum_counters.cut > 0 && next.is_some();
-        Ok(json!({ "target": id, "effective": effective, "packets": sum_counters, "newLeader": next, "gapMs": record_failover_time }))
+        let effective = packets.cut > 0 && next.is_some();
+        Ok(json!({ "target": id, "effective": effective, "packets": packets, "newLeader": next, "gapMs": gap_ms }))
     }
 
     pub(super) async fn partition_clients(&mut self, reached: u64, duration: Duration) -> Result<Value> {
         let others: Vec<Node> = self.others(reached).map(node).collect();
-        let met = |from: Node, to: Node| {
+        let is_affected = |from: Node, to: Node| {
             (from == CLIENTS && others.contains(&to)) || (to == CLIENTS && others.contains(&from))
         };
-        let before = self.fabric.sum_counters(met);
+        let before = self.fabric.sum_counters(is_affected);
         for other in &others {
-            self.fabric.set(CLIENTS, *other, NOTHING);
-            self.fabric.set(*other, CLIENTS, NOTHING);
+            self.fabric.set(CLIENTS, *other, DROP_ALL);
+            self.fabric.set(*other, CLIENTS, DROP_ALL);
         }
         tokio::time::sleep(duration).await;
-        let sum_counters = self.fabric.sum_counters(met) - before;
+        let packets = self.fabric.sum_counters(is_affected) - before;
         self.fabric.heal();
-        Ok(json!({ "reached": reached, "effective": sum_counters.cut > 0, "packets": sum_counters }))
+        Ok(json!({ "reached": reached, "effective": packets.cut > 0, "packets": packets }))
     }
 
     /// Applies the same delay, loss or rate limit to every link between replicas.
@@ -216,24 +216,24 @@ impl Nemesis<'_> {
         let millis = Duration::from_millis;
         let policy = match fault {
             Fault::Reorder => Policy { jitter: millis(40), ..Policy::default() },
-            Fault::NarrowLinks => Policy { rate: NARROW, ..Policy::default() },
+            Fault::NarrowLinks => Policy { rate: NARROW_LINK_BYTES_PER_SEC, ..Policy::default() },
             _ => Policy { loss: 30, double: 30, delay: millis(15), jitter: millis(20), ..Policy::default() },
         };
-        let before = self.between();
+        let before = self.replica_link_counters();
         for replica in &self.cluster.replicas {
             for other in self.others(replica.id) {
                 self.fabric.set(node(replica.id), node(other), policy);
             }
         }
         tokio::time::sleep(duration).await;
-        let sum_counters = self.between() - before;
+        let packets = self.replica_link_counters() - before;
         self.fabric.heal();
         let effective = match fault {
-            Fault::Reorder => sum_counters.overtook > 0,
-            Fault::NarrowLinks => sum_counters.queued > 0,
-            _ => sum_counters.lost > 0 && sum_counters.late > 0 && sum_counters.doubled > 0,
+            Fault::Reorder => packets.overtook > 0,
+            Fault::NarrowLinks => packets.queued > 0,
+            _ => packets.lost > 0 && packets.late > 0 && packets.doubled > 0,
         };
-        Ok(json!({ "effective": effective, "packets": sum_counters }))
+        Ok(json!({ "effective": effective, "packets": packets }))
     }
 }
 
@@ -241,8 +241,8 @@ impl Nemesis<'_> {
 /// `minority` is set. Permanently lost replicas are on neither side.
 fn halves(leader: u64, others: &[u64], all: usize, minority: bool) -> (Vec<u64>, Vec<u64>) {
     let majority = all / 2 + 1;
-    let beside = if minority { others.len().saturating_sub(majority) } else { majority - 1 };
-    let (near, far) = others.split_at(beside.min(others.len()));
+    let near_count = if minority { others.len().saturating_sub(majority) } else { majority - 1 };
+    let (near, far) = others.split_at(near_count.min(others.len()));
     (std::iter::once(leader).chain(near.iter().copied()).collect(), far.to_vec())
 }
 
@@ -256,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_half_that_is_to_lead_has_a_majority_also_where_one_is_lost() {
+    fn intended_half_has_majority_despite_a_lost_replica() {
         for (all, others) in [(3, vec![2, 3]), (5, vec![2, 3, 4, 5]), (5, vec![3, 4, 5])] {
             let majority = all / 2 + 1;
             let (with, without) = halves(1, &others, all, true);

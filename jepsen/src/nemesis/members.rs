@@ -23,25 +23,25 @@ use crate::generator::{Fault, PlannedFault};
 use crate::sandbox::tool;
 
 /// The delay before retrying a command, which may have been refused because another change is in progress.
-const AGAIN: Duration = Duration::from_millis(500);
-const COMMAND: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+const COMMAND_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for a leader to reach a failpoint, or for a replica to learn that it was removed. This exceeds the
 /// checker's grace period, so a replica that never learns it is reported.
-const REACHED: Duration = Duration::from_secs(40);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(40);
 /// A delay after which an add command is in flight but not yet in the log, because the leader contacts the new replica
 /// first.
-const ON_THE_WAY: Duration = Duration::from_millis(20);
+const IN_FLIGHT_DELAY: Duration = Duration::from_millis(20);
 
 /// Runs a command until it succeeds, and returns the number of failed attempts.
-pub(super) async fn insist(terminal: &Terminal, words: &[&str]) -> Result<u64> {
+pub(super) async fn run_with_retries(terminal: &Terminal, args: &[&str]) -> Result<u64> {
     let (began, mut refused) = (Instant::now(), 0);
     loop {
-        match terminal.run(words).await {
+        match terminal.run(args).await {
             Ok(_) => return Ok(refused),
-            Err(error) if began.elapsed() > COMMAND => return Err(error),
+            Err(error) if began.elapsed() > COMMAND_RETRY_TIMEOUT => return Err(error),
             Err(_) => refused += 1,
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
@@ -55,35 +55,35 @@ impl Nemesis<'_> {
     }
 
     /// Returns the founding slots followed by `spares`.
-    fn with(&self, spares: &[u64]) -> Vec<u64> {
+    fn founders_and(&self, spares: &[u64]) -> Vec<u64> {
         [self.founders(), spares.to_vec()].concat()
     }
 
     /// Adds running, empty replicas to the cluster by running `remuda cluster add` on the machine in slot `at`.
-    pub(super) async fn add(&self, at: u64, places: &[u64]) -> Result<u64> {
-        let peers: Vec<String> = places.iter().map(|place| self.cluster.peer(*place)).collect();
-        let words: Vec<&str> = ["cluster", "add"].into_iter().chain(peers.iter().map(String::as_str)).collect();
-        insist(&self.cluster.terminal(at), &words).await
+    pub(super) async fn add(&self, at: u64, slots: &[u64]) -> Result<u64> {
+        let peers: Vec<String> = slots.iter().map(|slot| self.cluster.peer(*slot)).collect();
+        let args: Vec<&str> = ["cluster", "add"].into_iter().chain(peers.iter().map(String::as_str)).collect();
+        run_with_retries(&self.cluster.terminal(at), &args).await
     }
 
     /// Removes the replica in `slot` from the cluster. The command names it by id, which makes it safe to retry.
-    async fn remove(&self, at: u64, place: u64) -> Result<u64> {
-        let id = self.cluster.id_at(place).context("cannot read the member's replica id")?.to_string();
-        insist(&self.cluster.terminal(at), &["cluster", "remove", &id]).await
+    async fn remove(&self, at: u64, slot: u64) -> Result<u64> {
+        let id = self.cluster.id_at(slot).context("cannot read the member's replica id")?.to_string();
+        run_with_retries(&self.cluster.terminal(at), &["cluster", "remove", &id]).await
     }
 
     /// Stops a removed replica and wipes its disk.
-    fn retire(&mut self, place: u64) -> Result<()> {
-        let replica = self.replica(place);
+    fn retire(&mut self, slot: u64) -> Result<()> {
+        let replica = self.replica(slot);
         replica.process.kill()?;
         replica.disk.wipe()
     }
 
     /// Adds a retired slot back to the cluster, and removes the spare that replaced it.
-    async fn bring_back(&mut self, place: u64, spare: u64) -> Result<u64> {
-        let at = self.founders().into_iter().find(|founder| *founder != place).context("the cluster has no other replica")?;
-        self.cluster.start_replica(place)?;
-        let refused = self.add(at, &[place]).await? + self.remove(at, spare).await?;
+    async fn bring_back(&mut self, slot: u64, spare: u64) -> Result<u64> {
+        let at = self.founders().into_iter().find(|founder| *founder != slot).context("the cluster has no other replica")?;
+        self.cluster.start_replica(slot)?;
+        let refused = self.add(at, &[slot]).await? + self.remove(at, spare).await?;
         self.retire(spare)?;
         self.cluster.await_voters(&self.founders()).await?;
         Ok(refused)
@@ -94,7 +94,7 @@ impl Nemesis<'_> {
         let (before, alive) = (self.replica(id).identity(), self.replica(id).process.kill()?);
         self.replica(id).disk.wipe()?;
         self.replica(id).process.start()?;
-        self.replaced(id, before, alive).await
+        self.await_new_identity(id, before, alive).await
     }
 
     /// Rolls a replica's disk back to an image that lacks acknowledged writes. The replica must not vote with that
@@ -110,28 +110,28 @@ impl Nemesis<'_> {
         std::fs::remove_dir_all(&data)?;
         std::fs::rename(&image, &data)?;
         self.replica(id).process.start()?;
-        self.replaced(id, before, alive).await
+        self.await_new_identity(id, before, alive).await
     }
 
     /// Waits until the replica in slot `id` votes under a new identity, and returns the fault's effect.
-    async fn replaced(&mut self, id: u64, before: Option<(u64, String)>, alive: bool) -> Result<Value> {
+    async fn await_new_identity(&mut self, id: u64, before: Option<(u64, String)>, alive: bool) -> Result<Value> {
         let founders = self.founders();
         let began = Instant::now();
-        let mut present = before.clone();
+        let mut current = before.clone();
         // Wait for the identity to change first, because the old replica still appears as a member until it is
         // replaced.
-        while present == before && began.elapsed() < REACHED {
+        while current == before && began.elapsed() < CHANGE_TIMEOUT {
             self.cluster.restart_exited(&[id])?;
             tokio::time::sleep(Duration::from_millis(50)).await;
-            present = self.replica(id).identity().or(present);
+            current = self.replica(id).identity().or(current);
         }
         self.cluster.await_voters(&founders).await?;
-        let present = self.replica(id).identity();
+        let current = self.replica(id).identity();
         let took = u64::try_from(began.elapsed().as_millis())?;
         let number = |of: &Option<(u64, String)>| of.as_ref().map(|(id, _)| *id);
-        let effective = alive && before.is_some() && present != before;
+        let effective = alive && before.is_some() && current != before;
         Ok(json!({
-            "target": id, "effective": effective, "idBefore": number(&before), "idAfter": number(&present), "tookMs": took,
+            "target": id, "effective": effective, "idBefore": number(&before), "idAfter": number(&current), "tookMs": took,
         }))
     }
 
@@ -141,7 +141,7 @@ impl Nemesis<'_> {
         let before = self.replica(id).identity();
         self.cluster.start_replica(spare)?;
         let mut refused = self.add(at, &[spare]).await? + self.remove(at, id).await?;
-        let others: Vec<u64> = self.with(&[spare]).into_iter().filter(|place| *place != id).collect();
+        let others: Vec<u64> = self.founders_and(&[spare]).into_iter().filter(|slot| *slot != id).collect();
         self.cluster.await_voters(&others).await?;
         self.retire(id)?;
         refused += self.bring_back(id, spare).await?;
@@ -157,12 +157,12 @@ impl Nemesis<'_> {
             self.cluster.start_replica(spare)?;
         }
         let slow = self.replica(spares[0]).gates.clone();
-        slow.as_ref().map_or(Ok(()), |gates| gates.open(Failpoints::COPY))?;
+        slow.as_ref().map_or(Ok(()), |failpoints| failpoints.open(Failpoints::COPY))?;
         let began = Instant::now();
         let mut refused = self.add(leader, &spares).await?;
-        self.cluster.await_voters(&self.with(&spares)).await?;
+        self.cluster.await_voters(&self.founders_and(&spares)).await?;
         let grown = began.elapsed();
-        slow.as_ref().map_or(Ok(()), |gates| gates.close(Failpoints::COPY))?;
+        slow.as_ref().map_or(Ok(()), |failpoints| failpoints.close(Failpoints::COPY))?;
         for spare in spares {
             refused += self.remove(leader, spare).await?;
             self.retire(spare)?;
@@ -180,7 +180,7 @@ impl Nemesis<'_> {
         }
         let (first, second) = tokio::join!(self.add(leader, &spares[..1]), self.add(other, &spares[1..]));
         let mut refused = first? + second?;
-        self.cluster.await_voters(&self.with(&spares)).await?;
+        self.cluster.await_voters(&self.founders_and(&spares)).await?;
         let (first, second) = tokio::join!(self.remove(leader, spares[0]), self.remove(other, spares[1]));
         refused += first? + second?;
         for spare in spares {
@@ -191,20 +191,20 @@ impl Nemesis<'_> {
     }
 
     /// Moves the replicas in `slots` to their alternate addresses and back.
-    pub(super) async fn relocate(&mut self, places: Vec<u64>, duration: Duration) -> Result<Value> {
+    pub(super) async fn relocate(&mut self, slots: Vec<u64>, duration: Duration) -> Result<Value> {
         let (founders, mut took) = (self.founders(), Vec::new());
         for moved in [true, false] {
-            for place in &places {
-                self.replica(*place).process.stop().await?;
-                self.replica(*place).settings.moved = moved;
+            for slot in &slots {
+                self.replica(*slot).process.stop().await?;
+                self.replica(*slot).settings.moved = moved;
             }
-            for place in &places {
-                self.cluster.start_replica(*place)?;
+            for slot in &slots {
+                self.cluster.start_replica(*slot)?;
             }
             took.push(u64::try_from(self.cluster.await_voters(&founders).await?.as_millis())?);
             tokio::time::sleep(duration).await;
         }
-        Ok(json!({ "targets": places, "effective": true, "foundMs": took[0], "foundAgainMs": took[1] }))
+        Ok(json!({ "targets": slots, "effective": true, "foundMs": took[0], "foundAgainMs": took[1] }))
     }
 
     /// Removes a stopped replica from the cluster, then restarts it with its old data.
@@ -217,13 +217,13 @@ impl Nemesis<'_> {
         refused += self.remove(at, id).await?;
         self.replica(id).process.start()?;
         let began = Instant::now();
-        let mut present = before.clone();
-        while present == before && began.elapsed() < REACHED {
+        let mut current = before.clone();
+        while current == before && began.elapsed() < CHANGE_TIMEOUT {
             self.cluster.restart_exited(&[id])?;
             tokio::time::sleep(Duration::from_millis(50)).await;
-            present = self.replica(id).identity();
+            current = self.replica(id).identity();
         }
-        let set_aside = present != before;
+        let set_aside = current != before;
         tokio::time::sleep(duration).await;
         self.retire(id)?;
         refused += self.bring_back(id, spare).await?;
@@ -233,20 +233,20 @@ impl Nemesis<'_> {
     /// Crashes the leader while a replica is being added: before, between or after the two log entries of the change.
     pub(super) async fn crash_during_member_change(&mut self, planned: &PlannedFault, leader: u64) -> Result<Value> {
         let (spare, at) = (self.spare(0)?, self.follower(leader));
-        let gates = self.replica(leader).gates.clone();
-        let moments: &[&str] = if gates.is_some() { &["before", "between", "after"] } else { &["before", "after"] };
+        let failpoints = self.replica(leader).gates.clone();
+        let moments: &[&str] = if failpoints.is_some() { &["before", "between", "after"] } else { &["before", "after"] };
         let mut moment = *planned.stream().pick(moments);
         self.cluster.start_replica(spare)?;
-        let gates = gates.filter(|_| moment == "between");
-        gates.as_ref().map_or(Ok(()), |gates| gates.open(Failpoints::JOINT))?;
+        let failpoints = failpoints.filter(|_| moment == "between");
+        failpoints.as_ref().map_or(Ok(()), |failpoints| failpoints.open(Failpoints::JOINT))?;
         let (terminal, peer) = (self.cluster.terminal(at), self.cluster.peer(spare));
-        let mut added = tokio::spawn(async move { insist(&terminal, &["cluster", "add", &peer]).await });
+        let mut added = tokio::spawn(async move { run_with_retries(&terminal, &["cluster", "add", &peer]).await });
         let mut refused = None;
         match moment {
-            "before" => tokio::time::sleep(ON_THE_WAY).await,
+            "before" => tokio::time::sleep(IN_FLIGHT_DELAY).await,
             "between" => {
                 let began = Instant::now();
-                while self.replica(leader).process.ended().is_none() && began.elapsed() < REACHED {
+                while self.replica(leader).process.ended().is_none() && began.elapsed() < CHANGE_TIMEOUT {
                     // The second entry may follow so quickly that the failpoint between them is never reached.
                     if added.is_finished() {
                         moment = "after";
@@ -257,24 +257,24 @@ impl Nemesis<'_> {
             }
             _ => refused = Some((&mut added).await??),
         }
-        gates.as_ref().map_or(Ok(()), |gates| gates.close(Failpoints::JOINT))?;
+        failpoints.as_ref().map_or(Ok(()), |failpoints| failpoints.close(Failpoints::JOINT))?;
         let died = moment != "between" || self.replica(leader).process.ended().is_some();
         let began = Instant::now();
         let killed = self.replica(leader).process.kill()?;
         let next = self.cluster.successor(Some(leader), FAILOVER_TIMEOUT).await;
-        let record_failover_time = self.record_failover_time(Fault::KillChanging, began, next);
+        let gap_ms = self.record_failover_time(Fault::KillChanging, began, next);
         self.replica(leader).process.start()?;
         let refused = match refused {
             Some(refused) => refused,
             None => added.await??,
         };
-        self.cluster.await_voters(&self.with(&[spare])).await?;
+        self.cluster.await_voters(&self.founders_and(&[spare])).await?;
         let refused = refused + self.remove(at, spare).await?;
         self.retire(spare)?;
         self.cluster.await_voters(&self.founders()).await?;
         let effective = died && (killed || moment == "between") && next.is_some();
         Ok(json!({
-            "target": leader, "effective": effective, "moment": moment, "newLeader": next, "gapMs": record_failover_time, "refused": refused,
+            "target": leader, "effective": effective, "moment": moment, "newLeader": next, "gapMs": gap_ms, "refused": refused,
         }))
     }
 }

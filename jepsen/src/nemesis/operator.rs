@@ -9,22 +9,22 @@ use super::{Nemesis, FAILOVER_TIMEOUT};
 use crate::generator::{Fault, PlannedFault};
 
 /// The delay before retrying a refused leadership transfer.
-const AGAIN: Duration = Duration::from_millis(300);
+const RETRY_DELAY: Duration = Duration::from_millis(300);
 
 impl Nemesis<'_> {
     pub(super) async fn transfer(&mut self, leader: u64) -> Result<Value> {
-        let asked = Instant::now();
+        let started = Instant::now();
         // Retry a refused transfer, because the target may be lagging for a moment.
         let (began, next) = loop {
             let began = Instant::now();
             match self.cluster.transfer().await {
                 Ok(next) => break (began, next),
-                Err(_) if asked.elapsed() < FAILOVER_TIMEOUT => tokio::time::sleep(AGAIN).await,
+                Err(_) if started.elapsed() < FAILOVER_TIMEOUT => tokio::time::sleep(RETRY_DELAY).await,
                 Err(error) => return Ok(json!({ "target": leader, "effective": false, "error": error.to_string() })),
             }
         };
-        let record_failover_time = self.record_failover_time(Fault::Transfer, began, Some(next));
-        Ok(json!({ "target": leader, "effective": next != leader, "newLeader": next, "gapMs": record_failover_time }))
+        let gap_ms = self.record_failover_time(Fault::Transfer, began, Some(next));
+        Ok(json!({ "target": leader, "effective": next != leader, "newLeader": next, "gapMs": gap_ms }))
     }
 
     /// Drains random workers or puts them into maintenance in quick succession, then undoes all of it.
@@ -36,11 +36,11 @@ impl Nemesis<'_> {
             let worker = stream.pick(&workers).clone();
             // Choose between acting immediately, even on a leased worker, and waiting for its lease to end.
             let now = stream.chance(300);
-            let ordered = match planned.fault {
+            let result = match planned.fault {
                 Fault::DrainStorm => self.cluster.drain(worker, now).await,
                 _ => self.cluster.maintain(worker, now).await,
             };
-            match ordered {
+            match result {
                 Ok(()) => done += 1,
                 Err(_) => refused += 1,
             }

@@ -10,7 +10,7 @@ use crate::generator::Fault;
 
 /// How many times to try catching an isolated leader that still claims to lead. It steps down in about the time that an
 /// election takes, so it may do so first.
-const TRIES: u32 = 4;
+const MAX_ATTEMPTS: u32 = 4;
 
 impl Nemesis<'_> {
     pub(super) async fn kill(&mut self, id: u64, leader: Option<u64>, duration: Duration, fault: Fault) -> Result<Value> {
@@ -40,26 +40,26 @@ impl Nemesis<'_> {
             self.replica(*id).process.start()?;
         }
         let next = self.cluster.await_leader(None).await?;
-        let record_failover_time = self.record_failover_time(Fault::KillMajority, began, Some(next));
-        Ok(json!({ "targets": targets, "effective": alive == targets.len(), "newLeader": next, "gapMs": record_failover_time }))
+        let gap_ms = self.record_failover_time(Fault::KillMajority, began, Some(next));
+        Ok(json!({ "targets": targets, "effective": alive == targets.len(), "newLeader": next, "gapMs": gap_ms }))
     }
 
     /// Isolates the leader, waits for a successor, and kills the old leader while it still claims to lead.
     pub(super) async fn kill_old_leader(&mut self, mut leader: u64, duration: Duration) -> Result<Value> {
         let mut tries = 1;
-        let (began, next, record_failover_time, claims) = loop {
+        let (began, next, gap_ms, claims) = loop {
             let began = Instant::now();
-            self.part(&self.others(leader).map(|other| (leader, other)).collect::<Vec<_>>());
+            self.partition_pairs(&self.others(leader).map(|other| (leader, other)).collect::<Vec<_>>());
             let next = self.cluster.successor(Some(leader), FAILOVER_TIMEOUT).await;
-            let record_failover_time = self.record_failover_time(Fault::KillOldLeader, began, next);
+            let gap_ms = self.record_failover_time(Fault::KillOldLeader, began, next);
             let claims = self.cluster.primaries().await;
             match next {
                 // The old leader has already stepped down, so try again with its successor.
-                Some(next) if !claims.contains(&leader) && tries < TRIES => {
+                Some(next) if !claims.contains(&leader) && tries < MAX_ATTEMPTS => {
                     self.fabric.heal();
                     (leader, tries) = (next, tries + 1);
                 }
-                _ => break (began, next, record_failover_time, claims),
+                _ => break (began, next, gap_ms, claims),
             }
         };
         let alive = self.replica(leader).process.kill()?;
@@ -68,7 +68,7 @@ impl Nemesis<'_> {
         self.replica(leader).process.start()?;
         let effective = alive && next.is_some() && claims.contains(&leader);
         Ok(json!({
-            "target": leader, "effective": effective, "newLeader": next, "gapMs": record_failover_time, "saidTheyLead": claims,
+            "target": leader, "effective": effective, "newLeader": next, "gapMs": gap_ms, "saidTheyLead": claims,
             "tries": tries,
         }))
     }
@@ -77,11 +77,11 @@ impl Nemesis<'_> {
         let began = Instant::now();
         self.replica(id).process.pause()?;
         let next = self.cluster.successor(Some(id), FAILOVER_TIMEOUT).await;
-        let record_failover_time = self.record_failover_time(fault, began, next);
+        let gap_ms = self.record_failover_time(fault, began, next);
         tokio::time::sleep(duration.saturating_sub(began.elapsed())).await;
-        let stood = self.replica(id).process.state() == Some('T');
+        let suspended = self.replica(id).process.state() == Some('T');
         self.replica(id).process.resume()?;
-        Ok(json!({ "target": id, "effective": stood && next.is_some(), "newLeader": next, "gapMs": record_failover_time }))
+        Ok(json!({ "target": id, "effective": suspended && next.is_some(), "newLeader": next, "gapMs": gap_ms }))
     }
 
     /// Suspends a replica for the fault's duration, without waiting for a new leader.
@@ -89,10 +89,10 @@ impl Nemesis<'_> {
         let began = Instant::now();
         self.replica(id).process.pause()?;
         tokio::time::sleep(duration).await;
-        let stood = self.replica(id).process.state() == Some('T');
+        let suspended = self.replica(id).process.state() == Some('T');
         self.replica(id).process.resume()?;
-        let stood_for = u64::try_from(began.elapsed().as_millis())?;
-        Ok(json!({ "target": id, "effective": stood, "stoodMs": stood_for }))
+        let suspended_ms = u64::try_from(began.elapsed().as_millis())?;
+        Ok(json!({ "target": id, "effective": suspended, "stoodMs": suspended_ms }))
     }
 
     /// Suspends all replicas while the clients keep running. Their leases must survive, which the checkers verify.
@@ -102,13 +102,13 @@ impl Nemesis<'_> {
             self.replica(*id).process.pause()?;
         }
         tokio::time::sleep(duration).await;
-        let mut stood = 0;
+        let mut suspended = 0;
         for id in &targets {
-            stood += usize::from(self.replica(*id).process.state() == Some('T'));
+            suspended += usize::from(self.replica(*id).process.state() == Some('T'));
             self.replica(*id).process.resume()?;
         }
         let next = self.cluster.await_leader(None).await?;
-        let record_failover_time = self.record_failover_time(Fault::PauseAll, began, Some(next));
-        Ok(json!({ "targets": targets, "effective": stood == targets.len(), "newLeader": next, "gapMs": record_failover_time }))
+        let gap_ms = self.record_failover_time(Fault::PauseAll, began, Some(next));
+        Ok(json!({ "targets": targets, "effective": suspended == targets.len(), "newLeader": next, "gapMs": gap_ms }))
     }
 }

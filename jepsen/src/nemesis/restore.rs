@@ -19,8 +19,8 @@ use remuda_wire::v1;
 use serde_json::{Value, json};
 
 use super::Nemesis;
-use super::links::NOTHING;
-use super::members::insist;
+use super::links::DROP_ALL;
+use super::members::run_with_retries;
 use crate::client::KEEPER_JOB_PREFIX;
 use crate::cluster::{POOL, node};
 use crate::dump::{short_name, condition, number};
@@ -30,20 +30,20 @@ use crate::sandbox::room;
 use crate::store::{InheritedWorker, Succession};
 
 /// How long to keep clients cut off. This slightly exceeds the longest client call, including its retries.
-const CALLS_END: Duration = Duration::from_secs(9);
+const CLIENT_CALL_DRAIN_TIME: Duration = Duration::from_secs(9);
 /// The time after cutting the links by which in-flight requests have been applied on all replicas.
-const APPLIED: Duration = Duration::from_millis(500);
+const IN_FLIGHT_DELAY: Duration = Duration::from_millis(500);
 /// The pause between two restores of the same backup, during which clients use the first restored cluster.
-const BETWEEN: Duration = Duration::from_secs(6);
+const PAUSE_BETWEEN_RESTORES: Duration = Duration::from_secs(6);
 /// How long to wait for abandoned leases to end.
-const ENDED: Duration = Duration::from_secs(30);
+const LEASE_END_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the acquire that is sent to both clusters may wait, in seconds. A restored cluster has to clean its workers
 /// first.
-const WAIT: u32 = 5;
+const ACQUIRE_WAIT_SECS: u32 = 5;
 /// How long the acquire that is sent to both clusters stays valid, in milliseconds of log time.
-const WINDOW: u64 = 60_000;
+const REQUEST_WINDOW_MS: u64 = 60_000;
 /// The first process number for the nemesis's own calls. Clients count up from 0.
-const PROCESS: u64 = 1 << 32;
+const FIRST_PROCESS_NUMBER: u64 = 1 << 32;
 
 /// A backup file and what it is known to contain.
 struct Backup {
@@ -64,12 +64,12 @@ impl Nemesis<'_> {
         let mut took = Vec::new();
         for _ in 0..=u32::from(again) {
             if !took.is_empty() {
-                tokio::time::sleep(BETWEEN).await;
+                tokio::time::sleep(PAUSE_BETWEEN_RESTORES).await;
             }
-            let request = self.ask_for_one().await;
+            let request = self.send_marker_acquire().await;
             let ended = self.cut_off().await?;
             let (began, last) = (Instant::now(), self.workers_at(1).await?);
-            self.keep_logs(&self.founders()).await?;
+            self.save_logs(&self.founders()).await?;
             for id in self.founders() {
                 let replica = self.replica(id);
                 replica.process.kill()?;
@@ -80,8 +80,8 @@ impl Nemesis<'_> {
             self.cluster.terminal(1).run(&["backup", "restore", &file, "--config", &settings]).await?;
             let (parent, revision, acknowledged) = (backup.cluster, backup.revision, backup.acknowledged);
             let succession = Succession { ended, began: 0, parent, revision, acknowledged, workers: Vec::new() };
-            took.push(self.succeed(1, succession, &last, began).await?);
-            self.ask_the_successor(request).await;
+            took.push(self.start_successor(1, succession, &last, began).await?);
+            self.resend_marker_acquire(request).await;
         }
         Ok(json!({ "effective": true, "tookMs": took, "heldUpTo": backup.revision }))
     }
@@ -93,13 +93,13 @@ impl Nemesis<'_> {
         let status = self.cluster.terminal(survivor).run(&["cluster", "status", "-o", "json"]).await?;
         let status: Value = serde_json::from_str(&status)?;
         let cluster = status["header"]["clusterId"].as_str().context("the cluster status has no cluster id")?.to_owned();
-        let request = self.ask_for_one().await;
+        let request = self.send_marker_acquire().await;
         let ended = self.cut_off().await?;
         let (began, last) = (Instant::now(), self.workers_at(survivor).await?);
         let others: Vec<u64> = self.founders().into_iter().filter(|id| *id != survivor).collect();
-        self.keep_logs(&others).await?;
+        self.save_logs(&others).await?;
         // Save the survivor's log while it still has a leader. Without one, it would serve only its newest entries.
-        let revision = self.keep_logs(&[survivor]).await?;
+        let revision = self.save_logs(&[survivor]).await?;
         for id in self.founders() {
             self.replica(id).process.kill()?;
         }
@@ -112,10 +112,10 @@ impl Nemesis<'_> {
         terminal.run(&["recover", "--config", &settings, "--confirm", &cluster]).await?;
         let (parent, workers) = (self.successions.len(), Vec::new());
         let succession = Succession { ended, began: 0, parent, revision, acknowledged: 0, workers };
-        let took = self.succeed(survivor, succession, &last, began).await?;
+        let took = self.start_successor(survivor, succession, &last, began).await?;
         // Remove the saved copy as the manual instructs. Otherwise this replica could not be recovered a second time.
         std::fs::remove_dir_all(self.replica(survivor).data().join("replica.before-recover"))?;
-        self.ask_the_successor(request).await;
+        self.resend_marker_acquire(request).await;
         Ok(json!({ "target": survivor, "effective": true, "tookMs": took, "heldUpTo": revision }))
     }
 
@@ -135,28 +135,28 @@ impl Nemesis<'_> {
         let outside: Vec<Node> = self.cluster.agent_nodes().chain([CLIENTS]).collect();
         for id in self.founders() {
             for other in &outside {
-                self.fabric.set(node(id), *other, NOTHING);
-                self.fabric.set(*other, node(id), NOTHING);
+                self.fabric.set(node(id), *other, DROP_ALL);
+                self.fabric.set(*other, node(id), DROP_ALL);
             }
         }
         let ended = self.recorder.now();
-        tokio::time::sleep(APPLIED).await;
+        tokio::time::sleep(IN_FLIGHT_DELAY).await;
         Ok(ended)
     }
 
     /// Saves the logs of the given replicas before their cluster is destroyed. Returns the last revision in the last
     /// log saved.
-    async fn keep_logs(&self, places: &[u64]) -> Result<u64> {
+    async fn save_logs(&self, slots: &[u64]) -> Result<u64> {
         let (folder, mut last) = (self.store.of_cluster(self.successions.len())?, 0);
-        for place in places {
-            last = self.cluster.dump(*place, 0, &folder.join(format!("log-{place}.jsonl"))).await?;
+        for slot in slots {
+            last = self.cluster.dump(*slot, 0, &folder.join(format!("log-{slot}.jsonl"))).await?;
         }
         Ok(last)
     }
 
     /// Lists the workers by running the CLI on the machine in `slot`.
-    async fn workers_at(&self, place: u64) -> Result<Vec<InheritedWorker>> {
-        let workers = self.cluster.terminal(place).run(&["worker", "list", "-o", "json"]).await?;
+    async fn workers_at(&self, slot: u64) -> Result<Vec<InheritedWorker>> {
+        let workers = self.cluster.terminal(slot).run(&["worker", "list", "-o", "json"]).await?;
         let workers: Value = serde_json::from_str(&workers)?;
         Ok(workers["workers"].as_array().into_iter().flatten().filter_map(inherited).collect())
     }
@@ -165,7 +165,7 @@ impl Nemesis<'_> {
     ///
     /// `last` holds the final state of the previous cluster's workers. Returns the milliseconds from `since` until the
     /// replicas were added.
-    async fn succeed(
+    async fn start_successor(
         &mut self,
         first: u64,
         succession: Succession,
@@ -175,7 +175,7 @@ impl Nemesis<'_> {
         let terminal = self.cluster.terminal(first);
         self.cluster.restored = true;
         self.cluster.start_replica(first)?;
-        insist(&terminal, &["cluster", "status"]).await?;
+        run_with_retries(&terminal, &["cluster", "status"]).await?;
         let workers = self.workers_at(first).await?;
         self.cluster.inherited = workers.iter().filter_map(|worker| Some(worker.lease.as_ref()?.0)).collect();
         let others: Vec<u64> = self.founders().into_iter().filter(|id| *id != first).collect();
@@ -184,7 +184,7 @@ impl Nemesis<'_> {
         }
         self.add(first, &others).await?;
         let took = u64::try_from(since.elapsed().as_millis())?;
-        tokio::time::sleep(CALLS_END.saturating_sub(since.elapsed())).await;
+        tokio::time::sleep(CLIENT_CALL_DRAIN_TIME.saturating_sub(since.elapsed())).await;
         self.fabric.heal();
         let began = self.recorder.now();
         self.successions.push(Succession { began, workers, ..succession });
@@ -205,13 +205,13 @@ impl Nemesis<'_> {
             leases.filter(|(_, job)| !job.starts_with(KEEPER_JOB_PREFIX)).map(|(epoch, _)| *epoch).collect();
         let began = Instant::now();
         loop {
-            let mut left = self.cluster.workers().await?;
-            left.retain(|worker| worker.lease.as_ref().is_some_and(|lease| abandoned.contains(&lease.epoch)));
-            if left.is_empty() {
+            let mut remaining = self.cluster.workers().await?;
+            remaining.retain(|worker| worker.lease.as_ref().is_some_and(|lease| abandoned.contains(&lease.epoch)));
+            if remaining.is_empty() {
                 return self.cluster.undo_operator_actions(false).await;
             }
-            ensure!(began.elapsed() < ENDED, "{} leases inherited from the previous cluster did not end in time", left.len());
-            for worker in left {
+            ensure!(began.elapsed() < LEASE_END_TIMEOUT, "{} leases inherited from the previous cluster did not end in time", remaining.len());
+            for worker in remaining {
                 // Ignore errors, because the lease may have ended in the meantime.
                 let _ = self.cluster.drain(worker.name, true).await;
             }
@@ -220,43 +220,43 @@ impl Nemesis<'_> {
 
     /// Sends an acquire with a fixed request id after the backup was taken, and returns the request. The log shows its
     /// outcome.
-    async fn ask_for_one(&self) -> v1::AcquireWorkerRequest {
+    async fn send_marker_acquire(&self) -> v1::AcquireWorkerRequest {
         let number = self.successions.len() as u64;
         let now = self.cluster.client.ask(v1::GetTimeRequest {}).await.ok().and_then(|answer| answer.header);
         let mut request = v1::AcquireWorkerRequest {
             pool: format!("pools/{POOL}"),
             job_id: format!("across-{number}"),
             secret_sha256: vec![7; 32],
-            wait: Some(prost_types::Duration { seconds: WAIT.into(), nanos: 0 }),
+            wait: Some(prost_types::Duration { seconds: ACQUIRE_WAIT_SECS.into(), nanos: 0 }),
             ..Default::default()
         };
         request.stamp(v1::RequestOptions {
             request_id: format!("across-{number}"),
-            not_after_ms: now.map_or(0, |header| header.log_time_ms) + WINDOW,
+            not_after_ms: now.map_or(0, |header| header.log_time_ms) + REQUEST_WINDOW_MS,
             attempt: 1,
             answered_below: 0,
         });
-        self.send(PROCESS + 2 * number, &request).await;
+        self.send(FIRST_PROCESS_NUMBER + 2 * number, &request).await;
         request
     }
 
     /// Resends that acquire to the new cluster, which must not execute it a second time.
-    async fn ask_the_successor(&self, mut request: v1::AcquireWorkerRequest) {
+    async fn resend_marker_acquire(&self, mut request: v1::AcquireWorkerRequest) {
         if let Some(options) = &mut request.request {
             options.attempt = 2;
         }
-        self.send(PROCESS + 2 * self.successions.len() as u64 + 1, &request).await;
+        self.send(FIRST_PROCESS_NUMBER + 2 * self.successions.len() as u64 + 1, &request).await;
     }
 
     async fn send(&self, process: u64, request: &v1::AcquireWorkerRequest) {
         let call = Call::Acquire {
             pool: POOL.into(),
             job: request.job_id.clone(),
-            wait_ms: u64::from(WAIT) * 1_000,
+            wait_ms: u64::from(ACQUIRE_WAIT_SECS) * 1_000,
             any: true,
         };
         let _ = self.recorder.invoke(process, &call, &RequestInfo::default());
-        let patience = Patience::waiting(Duration::from_secs(WAIT.into())).with_effect();
+        let patience = Patience::waiting(Duration::from_secs(ACQUIRE_WAIT_SECS.into())).with_effect();
         let sent = |attempt: remuda_client::Attempt| {
             remuda_client::Call::send(request.clone(), attempt.channel, attempt.timeout)
         };
@@ -287,7 +287,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_worker_is_read_from_the_commands_json() {
+    fn parses_worker_from_cli_json() {
         let text = json!({
             "name": "pools/p/workers/w", "state": "STATE_BUSY", "token": "1885115735980638216",
             "lease": { "epoch": "1885115735980638216", "jobId": "j" },

@@ -8,7 +8,7 @@ use anyhow::Result;
 use serde_json::{Value, json};
 
 use super::Nemesis;
-use super::members::insist;
+use super::members::run_with_retries;
 use crate::generator::PlannedFault;
 
 impl Nemesis<'_> {
@@ -24,10 +24,10 @@ impl Nemesis<'_> {
 
     /// Switches a random agent to the other release and leaves it there.
     pub(super) async fn swap_agent(&mut self, planned: &PlannedFault, duration: Duration) -> Result<Value> {
-        let place = planned.stream().index(self.cluster.agents.len());
-        let earlier = self.cluster.switch_agent_release(place, None).await?;
+        let index = planned.stream().index(self.cluster.agents.len());
+        let earlier = self.cluster.switch_agent_release(index, None).await?;
         tokio::time::sleep(duration).await;
-        Ok(json!({ "target": self.cluster.agents[place].name, "effective": true, "earlier": earlier }))
+        Ok(json!({ "target": self.cluster.agents[index].name, "effective": true, "earlier": earlier }))
     }
 
     /// Switches all replicas to the release that the leader is not running, with the leader last.
@@ -53,11 +53,11 @@ impl Nemesis<'_> {
     /// Switches every replica and agent to the release under test, and raises the feature level.
     pub(super) async fn finish_upgrade(&mut self, leader: u64) -> Result<Value> {
         self.roll_to(false, leader).await?;
-        for place in 0..self.cluster.agents.len() {
-            self.cluster.switch_agent_release(place, Some(false)).await?;
+        for index in 0..self.cluster.agents.len() {
+            self.cluster.switch_agent_release(index, Some(false)).await?;
         }
         let before = self.cluster.level().await?;
-        let refused = insist(&self.cluster.terminal(leader), &["cluster", "finish-upgrade"]).await?;
+        let refused = run_with_retries(&self.cluster.terminal(leader), &["cluster", "finish-upgrade"]).await?;
         let level = self.cluster.level().await?;
         Ok(json!({ "effective": level > before, "levelBefore": before, "level": level, "refused": refused }))
     }
