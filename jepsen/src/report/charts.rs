@@ -225,7 +225,7 @@ impl Drawing<'_> {
             });
         }
         self.chart("Time to the answer", &QUANTILES, scale, |plot| {
-            let times: [fn(&Step) -> Option<u64>; 2] = [|step| step.half, |step| step.most];
+            let times: [fn(&Step) -> Option<u64>; 2] = [|step| step.p50, |step| step.p99];
             for (time, (_, colour)) in times.iter().zip(QUANTILES) {
                 let point = |(at, step)| Some((middle(at), logarithm(time(step)?)));
                 let points: Vec<_> = (0..).zip(&self.series.steps).map(point).collect();
