@@ -1,6 +1,4 @@
-//! Rows: one run each in a file that many runs add to, so that what is interrupted goes on where it was left.
-//!
-//! Never here: which runs there are to do, see `families.rs`, `soak.rs` and `hours.rs`.
+//! Executes runs and stores one summary row per run, so that an interrupted series of runs can be resumed.
 
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
@@ -18,89 +16,89 @@ use crate::child;
 use crate::generator::Workload;
 use crate::verdict::Validity;
 
-/// What a run needs beyond its schedule: to begin, to come to rest, for which a restore alone may take ten minutes, and to be judged,
-/// each on a loaded machine.
+/// The time allowed beyond a run's schedule for starting, settling and checking on a busy machine. Settling after a
+/// restore can take ten minutes.
 const BEYOND: Duration = Duration::from_secs(1_200);
-/// Clients of a run at least: some for each replica, and one of each other role.
+/// The minimum number of clients in a run, which gives each replica its dedicated clients and covers every other role.
 const CLIENTS_MIN: u64 = 20;
 
-/// What is run.
+/// The parameters of one run in a series.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RunOptions<'a> {
     /// The executable under test.
     pub(crate) remuda: Option<&'a Path>,
-    /// A family's name; empty: all of them.
+    /// The fault families to run, or an empty string for all.
     pub(crate) family: String,
-    /// The seed.
+    /// The run's random seed.
     pub(crate) seed: u64,
-    /// Replicas.
+    /// The number of replicas.
     pub(crate) replicas: u64,
-    /// What clients are there for.
+    /// The client workload.
     pub(crate) workload: Workload,
-    /// Seconds of faults.
+    /// The duration of the fault phase, in seconds.
     pub(crate) faults_for: u64,
-    /// Runs that the machine has at that time, this one included.
+    /// The number of runs that share the machine, including this one.
     pub(crate) at_a_time: u64,
 }
 
-/// What came of it.
+/// The stored summary of one run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Row {
-    /// The family; empty: all of them.
+    /// The fault families of the run, or an empty string for all.
     pub(crate) family: String,
-    /// The seed.
+    /// The run's random seed.
     pub(crate) seed: u64,
-    /// Replicas.
+    /// The number of replicas.
     pub(crate) replicas: u64,
-    /// What clients were there for.
+    /// The client workload.
     pub(crate) workload: Workload,
-    /// Seconds of faults that were asked for.
+    /// The requested duration of the fault phase, in seconds.
     pub(crate) faults_for: u64,
-    /// The verdict; none where the harness itself failed.
+    /// The verdict, or `None` if the harness itself failed.
     pub(crate) validity: Option<Validity>,
-    /// Who said that it is not valid, or what was missing.
+    /// The first complaint of each checker that did not find the run valid.
     pub(crate) because: Vec<String>,
-    /// Calls.
+    /// The number of client calls.
     pub(crate) calls: u64,
-    /// Acknowledged changes.
+    /// The number of acknowledged changes.
     pub(crate) changes: u64,
-    /// Failovers.
+    /// The number of leader changes.
     pub(crate) failovers: u64,
-    /// How often each fault took effect.
+    /// The number of times that each fault took effect.
     pub(crate) faults: BTreeMap<String, u64>,
-    /// How long it took.
+    /// The duration of the run, in seconds.
     pub(crate) seconds: f64,
     /// The version of the executable.
     pub(crate) version: String,
 }
 
-/// All rows of a file; none where there is no file.
+/// Reads all rows of a file. A missing file has no rows.
 pub(crate) fn read<T: DeserializeOwned>(file: &Path) -> Result<Vec<T>> {
     let text = if file.is_file() { std::fs::read_to_string(file)? } else { String::new() };
     text.lines().map(|line| serde_json::from_str(line).with_context(|| file.display().to_string())).collect()
 }
 
-/// Adds a row.
+/// Appends a row to a file.
 pub(crate) fn add<T: Serialize>(file: &Path, row: &T) -> Result<()> {
     let mut out = OpenOptions::new().create(true).append(true).open(file)?;
     Ok(out.write_all(format!("{}\n", serde_json::to_string(row)?).as_bytes())?)
 }
 
-/// What an executable says of itself.
+/// Returns the output of the executable's `--version`.
 pub(crate) fn version(remuda: &Path) -> Result<String> {
     let output = Command::new(remuda).arg("--version").output().with_context(|| remuda.display().to_string())?;
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
-/// Runs it, into a folder that is emptied first.
+/// Executes one run in the directory `store`, which is emptied first, and returns its summary.
 pub(crate) fn run(asked: &RunOptions<'_>, store: &Path, version: &str) -> Result<Row> {
     let mut words = vec!["test".to_owned()];
     let mut give = |word: &str, value: String| words.extend([word.to_owned(), value]);
     give("--seed", asked.seed.to_string());
     give("--replicas", asked.replicas.to_string());
     give("--faults-for", asked.faults_for.to_string());
-    // Together as many as one run has by itself: a machine that is too busy shows nothing.
+    // Divide the clients among concurrent runs, because an overloaded machine yields inconclusive results.
     give("--clients", (DEFAULT_CLIENTS / asked.at_a_time).max(CLIENTS_MIN).to_string());
     give("--workload", crate::generator::value_name(asked.workload));
     if !asked.family.is_empty() {
@@ -110,7 +108,7 @@ pub(crate) fn run(asked: &RunOptions<'_>, store: &Path, version: &str) -> Result
         give("--remuda", remuda.to_str().with_context(|| format!("{} is no text", remuda.display()))?.to_owned());
     }
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
-    // A schedule is filled by whole faults, and each may take some time more to have its effect; the more so beside other runs.
+    // Allow extra time, because faults can overrun their schedule, especially when runs share the machine.
     let limit = Duration::from_secs(asked.faults_for * (1 + asked.at_a_time)) + BEYOND;
     let ran = child::run(&words, store, "", limit)?;
     let mut row = Row {
@@ -142,7 +140,7 @@ pub(crate) fn run(asked: &RunOptions<'_>, store: &Path, version: &str) -> Result
     Ok(row)
 }
 
-/// All rows for people.
+/// Formats the rows as a Markdown table.
 pub(crate) fn table(rows: &[Row]) -> String {
     let mut text = String::from(
         "| family | replicas | seed | faults shown effective | failovers | calls | verdict | seconds |\n\
@@ -166,7 +164,7 @@ pub(crate) fn table(rows: &[Row]) -> String {
 }
 
 impl Row {
-    /// The verdict in one word.
+    /// Returns a short label for the verdict.
     pub(crate) fn verdict(&self) -> &'static str {
         match self.validity {
             Some(Validity::Valid) => "valid",
@@ -176,7 +174,7 @@ impl Row {
         }
     }
 
-    /// Faults that took effect.
+    /// Returns the total number of faults that took effect.
     pub(crate) fn effective(&self) -> u64 {
         self.faults.values().sum()
     }

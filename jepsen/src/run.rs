@@ -1,10 +1,9 @@
-//! One run: a cluster, clients and the nemesis beside each other, the end, and the judging.
+//! Executes one run: starts a cluster, runs the clients and the nemesis concurrently, collects the logs and checks the
+//! results.
 //!
 //! ```text
-//!   start ─> workers free ─> calm ─> faults by schedule ─> heal ─> calm ─> clients end ─> at rest ─> logs ─> check
+//!   start ─> workers free ─> warm-up ─> scheduled faults ─> heal ─> cool-down ─> stop clients ─> settle ─> logs ─> check
 //! ```
-//!
-//! Never here: what any of these does.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -33,73 +32,73 @@ use crate::store::{Endings, Store, Test};
 use crate::traffic::Traffic;
 use crate::verdict::Validity;
 
-/// The quick run's times.
+/// The durations of a run's phases.
 mod limits {
     use std::time::Duration;
 
-    /// Before the first fault.
+    /// How long the clients run before the first fault.
     pub(super) const CALM: Duration = Duration::from_secs(3);
-    /// The quick run's faults start over for so long where a slow machine has not shown enough yet.
+    /// How long a quick run may keep repeating its faults if a slow machine has not reached the minimums yet.
     pub(super) const LONGER: Duration = Duration::from_secs(240);
-    /// Clients go on this long after the last fault.
+    /// How long the clients keep running after the last fault.
     pub(super) const AFTER: Duration = Duration::from_secs(5);
 }
 
-/// What a run must show to be called valid: the least that a reader of "nothing was found" may expect.
+/// The minimum activity that a run needs in order to be called valid.
 mod floors {
-    /// Successes of each kind of call.
+    /// The minimum number of successes of each kind of call.
     pub(super) const OK: u64 = 500;
-    /// Calls.
+    /// The minimum number of calls.
     pub(super) const CALLS: u64 = 20_000;
-    /// Acknowledged changes.
+    /// The minimum number of acknowledged changes.
     pub(super) const CHANGES: u64 = 8_000;
-    /// Changes of the leader's term.
+    /// The minimum number of leader changes.
     pub(super) const FAILOVERS: u64 = 6;
-    /// Of a run that is not the quick one, so much for each minute of its schedule: some families leave the cluster without
-    /// a leader half of the time. More than a quick run's floors is asked of none.
+    /// The fraction of these minimums that other runs need per scheduled minute, capped at the full amount. It is low
+    /// because some families leave the cluster leaderless half of the time.
     pub(super) const PER_MINUTE: f64 = 0.2;
-    /// Of every ten faults of a kind, so many must be shown to take effect; of a single one, that one.
+    /// How many of every ten faults of one kind must have a measured effect. At least one always must.
     pub(super) const EFFECTIVE: u64 = 9;
     /// A run other than the quick one must exercise the acceptance criteria if its schedule lasts this many milliseconds. Unlike the
     /// quick run, it cannot continue until it has done so.
     pub(super) const CRITERIA_FROM_MS: u64 = 300_000;
 }
 
-/// Agents: one is killed, another goes on.
+/// The number of agents. With two, one keeps running while the other is killed.
 const AGENTS: u64 = 2;
-/// Machines that can take a replica's place: with them three replicas become five.
+/// The number of spare machines, enough to grow three replicas to five.
 const SPARES: u64 = 2;
-/// Workers of each: one is away for up to half a second for each lease, and a quick run needs thousands of those. The
-/// holders keep some for longer.
+/// The number of workers per agent. A quick run needs thousands of leases, each of which occupies a worker for up to
+/// half a second, and some for longer.
 const WORKERS: u64 = 18;
 
-/// What to run.
+/// The options of one run.
 #[derive(Debug, Clone)]
 pub(crate) struct Options {
-    /// Its name: `quick`, `full`, or what it is about.
+    /// The run's name, such as `quick`, `full` or a fault family.
     pub(crate) name: String,
-    /// All faults, not only those that a quick run has time for.
+    /// Whether this is a full run rather than a quick one.
     pub(crate) full: bool,
-    /// The seed of everything.
+    /// The seed for all random choices.
     pub(crate) seed: u64,
-    /// The product's executable.
+    /// The `remuda` executable under test.
     pub(crate) remuda: Option<PathBuf>,
-    /// An earlier release's, with which an upgrade begins.
+    /// The executable of the earlier release that an upgrade run starts with.
     pub(crate) earlier: Option<PathBuf>,
-    /// The folder below which runs are stored.
+    /// The directory in which runs are stored.
     pub(crate) store: PathBuf,
-    /// What the nemesis does.
+    /// The faults to inject, in order.
     pub(crate) schedule: Vec<PlannedFault>,
-    /// Client workers.
+    /// The number of concurrent clients.
     pub(crate) clients: u64,
-    /// Replicas.
+    /// The number of replicas.
     pub(crate) replicas: u64,
-    /// What clients are there for.
+    /// The client workload.
     pub(crate) workload: Workload,
 }
 
 impl Options {
-    /// Whether a fault of this family is planned.
+    /// Returns `true` if the schedule contains a fault of this family.
     pub(crate) fn has(&self, family: Family) -> bool {
         self.schedule.iter().any(|planned| planned.fault.family() == family)
     }
@@ -111,29 +110,29 @@ impl Options {
     }
 }
 
-/// What a run's folder keeps of its options, so that it can be run again.
+/// The options that are stored with a run so that it can be replayed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct StoredOptions {
-    /// The seed of everything.
+    /// The seed for all random choices.
     pub(crate) seed: u64,
-    /// The product's executable.
+    /// The `remuda` executable under test.
     pub(crate) remuda: PathBuf,
-    /// An earlier release's, where the run was an upgrade.
+    /// The executable of the earlier release, if the run was an upgrade.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) earlier: Option<PathBuf>,
-    /// Whether all faults were drawn from.
+    /// Whether this was a full run rather than a quick one.
     pub(crate) full: bool,
-    /// Client workers.
+    /// The number of concurrent clients.
     pub(crate) clients: u64,
-    /// Replicas.
+    /// The number of replicas.
     pub(crate) replicas: u64,
-    /// What clients were there for.
+    /// The client workload.
     #[serde(default)]
     pub(crate) workload: Workload,
-    /// What the nemesis did.
+    /// The faults that were scheduled.
     pub(crate) schedule: Vec<PlannedFault>,
-    /// The planted bug, if one was.
+    /// The name of the enabled planted bug, or an empty string.
     pub(crate) mutant: String,
 }
 
@@ -144,12 +143,12 @@ impl StoredOptions {
         Self { seed, remuda, earlier, full, clients, replicas, workload, schedule, mutant: planted() }
     }
 
-    /// What a stored run was.
+    /// Reads the options from a stored run's configuration.
     pub(crate) fn of(test: &Test) -> Result<Self> {
         serde_json::from_value(test.options.clone()).context("this run does not say how to run it again")
     }
 
-    /// The options to run it again, into that store.
+    /// Returns the options for replaying the run into the directory `store`.
     pub(crate) fn again(self, store: PathBuf) -> Result<Options> {
         ensure!(self.mutant == planted(), "this run had a bug planted: set REMUDA_MUTANT={}", self.mutant);
         let Self { seed, remuda, earlier, full, clients, replicas, workload, schedule, .. } = self;
@@ -158,12 +157,12 @@ impl StoredOptions {
     }
 }
 
-/// The bug that the environment plants in the replicas and agents to come.
+/// Returns the name of the planted bug that the environment enables, or an empty string.
 fn planted() -> String {
     std::env::var("REMUDA_MUTANT").unwrap_or_default()
 }
 
-/// Runs, judges, and says where all of it is.
+/// Executes and checks a run. Returns the results and the run's directory.
 pub(crate) fn test(options: &Options) -> Result<(Results, PathBuf)> {
     let remuda = executable(options.remuda.clone())?;
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).context("the clock is set")?.as_secs();
@@ -193,7 +192,7 @@ pub(crate) fn test(options: &Options) -> Result<(Results, PathBuf)> {
             _ = tokio::signal::ctrl_c() => bail!("interrupted"),
         }
     });
-    // What was seen up to here is judged whatever happened; a run that did not get to its end is at best unknown.
+    // Check whatever was recorded, even after an error. An incomplete run is unknown at best.
     let results = checker::check(&store);
     report::beside(&store);
     let results = results?;
@@ -206,13 +205,13 @@ pub(crate) fn test(options: &Options) -> Result<(Results, PathBuf)> {
     Ok((results, folder))
 }
 
-/// What the run must show.
+/// Computes the minimums that the run must reach to be valid.
 fn required(options: &Options, remuda: &Path) -> Result<Test> {
     let mut planned: BTreeMap<Fault, u64> = BTreeMap::new();
     for PlannedFault { fault, .. } in &options.schedule {
         *planned.entry(*fault).or_default() += 1;
     }
-    // A fault that may cost a replica may be the last that can be tried.
+    // Require only one effect from a fault that may lose a replica, because later ones may have to be skipped.
     let shown = |fault: Fault, n: u64| if fault.may_lose_a_replica() { 1 } else { (n * floors::EFFECTIVE / 10).max(1) };
     let millis: u64 = options.schedule.iter().map(|planned| planned.lasts + planned.quiet).sum();
     let share = if options.full { (millis as f64 / 60_000.0 * floors::PER_MINUTE).min(1.0) } else { 1.0 };
@@ -286,7 +285,7 @@ async fn run(options: &Options, shape: ClusterConfig, store: &Store) -> Result<(
         Err(error) => record_stuck(&recorder, error)?,
     }
     let workers = cluster.all_workers().await?;
-    // A cluster that began with an earlier release has not noted all.
+    // A cluster that started on an earlier release has not recorded all ended jobs.
     if options.earlier.is_none() {
         store.write("jobs.json", &cluster.ended_jobs().await?)?;
     }
@@ -308,13 +307,13 @@ async fn run(options: &Options, shape: ClusterConfig, store: &Store) -> Result<(
     wait_until_settled
 }
 
-/// Whether a quick run may end: the rest of what it must show does not depend on the machine's speed.
+/// Returns `true` once a quick run has reached the minimums that depend on the machine's speed.
 fn has_seen_enough(recorder: &Recorder, traffic: &Traffic) -> bool {
     let seen = recorder.progress();
     seen.calls >= floors::CALLS && seen.changes >= floors::CHANGES && traffic.scenarios().is_complete()
 }
 
-/// Every order of an operator is taken back, and every worker free.
+/// Undoes all operator actions and waits until every worker is free.
 async fn rest(cluster: &Cluster) -> Result<()> {
     cluster.undo_operator_actions(true).await?;
     cluster.wait_until_settled().await?;
@@ -323,7 +322,8 @@ async fn rest(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A cluster that does not come to rest with nothing broken breaks its promise; a harness that cannot go on breaks none.
+/// Records a failure to recover in the history, where it counts as a violation. Other errors are the harness's own and
+/// are not recorded.
 pub(crate) fn record_stuck(recorder: &Recorder, error: &anyhow::Error) -> Result<()> {
     match error.downcast_ref::<StuckError>() {
         Some(stuck) => recorder.nemesis("stuck", json!({ "what": stuck.to_string() })),
@@ -336,7 +336,7 @@ fn endings(workers: &[v1::Worker], cuts: Vec<remuda_tests::guarantees::history::
         worker: short_name(&worker.name),
         state: condition(worker.state().as_str_name()),
         cordoned: worker.cordon.is_some(),
-        // A puppet's agent has ended with the clients.
+        // The fake agent stops together with the clients.
         agent_alive: is_in_main_pool(worker) || Scenario::of_worker(&worker.name).is_some(),
         holder_alive: false,
     };

@@ -1,23 +1,21 @@
-//! The place where everything happens: a process, mount and network namespace of its own.
+//! Isolates a run in its own PID, mount and network namespaces.
 //!
-//! The harness begins anew as process 1 of a pid namespace, by way of `unshare`, which it becomes. So the process that the
-//! user sees is `unshare`; when it ends, however it ends, the kernel kills process 1, with it everything in the namespace,
-//! and with the last process go the mounts, the loop devices that were mounted with autoclear, and the network
-//! namespaces, whose names stand in a tmpfs that only this namespace sees. Nothing has to be cleaned up.
+//! The harness execs `unshare`, which starts it again as process 1 of a new PID namespace. However `unshare` exits, the
+//! kernel then kills everything in the namespace and releases its mounts, loop devices and network namespaces. No
+//! cleanup is needed.
 //!
 //! ```text
 //!   remuda-jepsen test ──exec──> unshare ──fork, kill-child──> remuda-jepsen test (process 1)
 //!                                                                   ├── replicas, each in its own network namespace
-//!                                                                   └── agents, the same
+//!                                                                   └── agents, likewise
 //! ```
 //!
-//! Two faults the kernel does not end by itself: a frozen filesystem holds every writer, also one that was killed, and a slow
-//! device stays slow. What undoes them is written down before they are done, and a shell outside, which outlives the
-//! harness by a moment, does it in the sandbox's mounts.
+//! The kernel does not undo two faults: a frozen file system blocks even killed writers, and a throttled device stays
+//! slow. Their undo commands are recorded in advance, and a shell outside the sandbox runs them after the harness
+//! exits.
 //!
-//! Harnesses may run side by side: all names are those of a sandbox, and loop devices are numbered by the kernel.
-//!
-//! Never here: a mount, a device or a namespace outside of it.
+//! Several harnesses can run concurrently, because all names are local to a sandbox and the kernel assigns the loop
+//! devices.
 
 use std::fs::OpenOptions;
 use std::io::Write as _;
@@ -27,19 +25,19 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-/// Says to the second beginning that it is the second.
+/// The environment variable that tells the re-executed harness that it is inside the sandbox.
 const INSIDE: &str = "REMUDA_JEPSEN_INSIDE";
-/// A tmpfs over this folder holds names of network namespaces, disks and agents' state; `ip` insists on the place.
+/// The directory that a private tmpfs covers, for namespace names, disks and agent state. `ip` requires this location.
 const ROOM: &str = "/run";
-/// Where the agents of a host tell each other which user ids they have.
+/// The directory in which a host's agents record the user ids that they have claimed.
 const CLAIMS: &str = "/var/lib/remuda";
 
-/// Where disks, mounts and agents' folders are.
+/// Returns the sandbox's scratch directory, which holds the disks, mounts and agent directories.
 pub(crate) fn room() -> PathBuf {
     Path::new(ROOM).join("remuda")
 }
 
-/// Runs a tool of the system to its end.
+/// Runs a whitespace-separated command line to completion. Fails if the command fails.
 pub(crate) fn tool(words: &str) -> Result<()> {
     let mut parts = words.split_whitespace();
     let program = parts.next().context("an empty command")?;
@@ -50,7 +48,8 @@ pub(crate) fn tool(words: &str) -> Result<()> {
     Ok(())
 }
 
-/// Waits for the end of the process `$1`, which becomes `unshare`, in the mounts of its child, and does what stands in `$2`.
+/// A script that waits for process `$1` to exit, then runs the commands in the file `$2` in the sandbox's mount
+/// namespace.
 const UNDO: &str = r#"
 until [ "$(cat "/proc/$1/comm")" = unshare ] && child=$(tr -d ' ' <"/proc/$1/task/$1/children") && [ -n "$child" ]; do
   [ -e "/proc/$1" ] || exit 0
@@ -61,19 +60,20 @@ tail --pid="$1" -s 0.2 -f /dev/null
 nsenter --mount=/proc/self/fd/9 sh "$2" 2>/dev/null
 "#;
 
-/// Where that stands.
+/// Returns the path of the file that collects the undo commands.
 fn undo() -> PathBuf {
     room().join("undo")
 }
 
-/// Whatever becomes of the harness, this command is run in its mounts when it has ended. For what was undone in time it
-/// must do no harm.
+/// Registers a command to run after the harness exits for any reason. It must be harmless if the fault was already
+/// undone.
 pub(crate) fn undo_at_the_end(command: &str) -> Result<()> {
     let mut file = OpenOptions::new().create(true).append(true).open(undo())?;
     Ok(writeln!(file, "{command}")?)
 }
 
-/// Begins anew inside; returns there, and here only with an error. `guarded`: there will be faults that must be undone.
+/// Re-executes the harness inside the sandbox, and returns `Ok` only there. Set `guarded` if the run has faults that
+/// need undo commands.
 pub(crate) fn enter(guarded: bool) -> Result<()> {
     if std::env::var_os(INSIDE).is_some() {
         return prepare();
@@ -95,10 +95,10 @@ pub(crate) fn enter(guarded: bool) -> Result<()> {
 fn prepare() -> Result<()> {
     ensure!(std::process::id() == 1, "{INSIDE} is set, but this is no namespace of the harness");
     tool(&format!("mount -t tmpfs -o mode=755 remuda-jepsen {ROOM}"))?;
-    // Where libfaketime keeps what it shares, and leaves it behind of a process that is killed.
+    // libfaketime keeps shared memory here, and leaks it when a process is killed.
     tool("mount -t tmpfs -o mode=1777 remuda-jepsen /dev/shm")?;
-    // Agents of another harness on this machine have their state in the same places: each would take the others for gone, and
-    // their user ids for free. Where the folder cannot be made, no agent can write there either.
+    // Hide the claims of other harnesses' agents, which use the same state paths and would treat each other's user ids
+    // as free. If the directory cannot be created, no agent can write there either.
     if std::fs::create_dir_all(CLAIMS).is_ok() {
         tool(&format!("mount -t tmpfs -o mode=755 remuda-jepsen {CLAIMS}"))?;
     }

@@ -1,29 +1,25 @@
-//! Randomness that can be had again: one number, many independent streams.
+//! Reproducible randomness, with many independent streams derived from one seed.
 //!
-//! Each part of a run (the workload, the nemesis, every link of the fabric) draws from a stream of its own, made from
-//! the seed and the part's name. So a part that draws more or less than before does not change what the others draw.
+//! Each component of a run derives its own stream from the seed and its name, so drawing more numbers in one does not
+//! affect the others. The generator is xoshiro256**, seeded with SplitMix64.
 //!
-//! The generator is xoshiro256**, seeded through SplitMix64, both by their published definitions.
-//!
-//! Invariants
-//! * The same seed and name give the same numbers, on every machine and in every version.
-//!
-//! Never here: the system's randomness.
+//! # Invariants
+//! * The same seed and name give the same numbers on every machine and in every version.
 
 /// The seed of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Seed(pub(crate) u64);
 
-/// One part's numbers.
+/// A deterministic random number generator for one component of a run.
 #[derive(Debug, Clone)]
 pub(crate) struct Stream {
     state: [u64; 4],
 }
 
 impl Seed {
-    /// The stream of the part with this name.
+    /// Returns the random stream for the component named `part`.
     pub(crate) fn stream(self, part: &str) -> Stream {
-        // FNV-1a over the name, so that the streams do not follow from each other.
+        // Hash the name with FNV-1a, so that the streams are unrelated.
         let named = part
             .bytes()
             .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3));
@@ -41,7 +37,7 @@ fn split_mix(at: &mut u64) -> u64 {
 }
 
 impl Stream {
-    /// The next number.
+    /// Returns the next random number.
     pub(crate) fn next(&mut self) -> u64 {
         let [a, b, c, d] = self.state;
         let result = b.wrapping_mul(5).rotate_left(7).wrapping_mul(9);
@@ -50,34 +46,34 @@ impl Stream {
         result
     }
 
-    /// A number below `bound`, which must not be zero. The bias of at most `bound / 2^64` does not matter here.
+    /// Returns a random number below `bound`, which must not be zero. The bias of at most `bound / 2^64` is negligible.
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
         assert!(bound > 0, "there is no number below zero");
         let wide = u128::from(self.next()) * u128::from(bound);
         u64::try_from(wide >> 64).expect("the product's upper half fits")
     }
 
-    /// An index into something of this length.
+    /// Returns a random index into a collection of the given length.
     pub(crate) fn index(&mut self, length: usize) -> usize {
         usize::try_from(self.below(length as u64)).expect("below a usize")
     }
 
-    /// A number from `low` to `high`, both included.
+    /// Returns a random number from `low` to `high`, inclusive.
     pub(crate) fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }
 
-    /// True in `per_mille` of 1000 cases.
+    /// Returns `true` with a probability of `per_mille` in 1000.
     pub(crate) fn chance(&mut self, per_mille: u32) -> bool {
         self.below(1000) < u64::from(per_mille)
     }
 
-    /// One of these.
+    /// Returns a random element of `from`.
     pub(crate) fn pick<'a, T>(&mut self, from: &'a [T]) -> &'a T {
         &from[self.index(from.len())]
     }
 
-    /// One of these, each as often as its weight says.
+    /// Returns a random element of `from`, with a probability proportional to its weight.
     pub(crate) fn weighted<'a, T>(&mut self, from: &'a [(u32, T)]) -> &'a T {
         let total: u64 = from.iter().map(|(weight, _)| u64::from(*weight)).sum();
         let mut left = self.below(total);

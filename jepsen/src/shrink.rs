@@ -1,10 +1,8 @@
-//! Shrinking: the fewest faults of a broken run that still break it.
+//! The `shrink` command, which finds the smallest set of faults that reproduces an invalid run.
 //!
-//! Faults are left out by halves, quarters and one by one, and each shorter schedule is run. It still breaks the product if
-//! one of the judges that found the first run broken finds the new one broken, in one of some tries: what the machine makes of
-//! a schedule differs from run to run, so the result has the rate with which the shortest one does.
-//!
-//! Never here: shorter histories; the witness names the calls.
+//! It removes halves of the schedule, then quarters, and finally single faults. A shorter schedule reproduces the
+//! failure if one of the original checkers reports a violation in any of several tries. Timing varies between runs, so
+//! the result includes the reproduction rate.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -18,17 +16,17 @@ use crate::run::StoredOptions;
 use crate::store::Store;
 use crate::verdict::Validity;
 
-/// What to shrink.
+/// The options of the `shrink` command.
 pub(crate) struct Options {
-    /// The broken run.
+    /// The directory of the invalid run.
     pub(crate) run: PathBuf,
-    /// Where the runs of shorter schedules go, and the shortest.
+    /// The directory for the trial runs and the shortest schedule.
     pub(crate) store: PathBuf,
-    /// Runs of a schedule before it is taken for one that breaks nothing.
+    /// How many times to run a schedule before concluding that it does not reproduce the failure.
     pub(crate) tries: u32,
 }
 
-/// Finds the shortest schedule, says how often it breaks, and stores it.
+/// Finds and stores the shortest failing schedule, and prints how often it fails.
 pub(crate) fn run(options: &Options) -> Result<Validity> {
     let store = Store::open(&options.run)?;
     let kept = StoredOptions::of(&store.test()?)?;
@@ -59,14 +57,14 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
     Ok(if times > 0 { Validity::Valid } else { Validity::Unknown })
 }
 
-/// The judges that found a stored run broken.
+/// Returns the names of the checkers that find a stored run invalid.
 fn judges(store: &Store) -> Result<Vec<String>> {
     let results = crate::checker::check(store)?;
     let broken = results.findings.into_iter().filter(|finding| finding.validity == Validity::Invalid);
     Ok(broken.map(|finding| finding.checker).collect())
 }
 
-/// Whether a run of this schedule is found broken by one of these judges.
+/// Runs a schedule once, and returns `true` if one of the given checkers reports a violation.
 fn broken(options: &Options, kept: &StoredOptions, schedule: &[PlannedFault], judges: &[String]) -> Result<bool> {
     let file = options.store.join("schedule.json");
     std::fs::write(&file, serde_json::to_vec(schedule)?)?;
@@ -83,7 +81,7 @@ fn text(path: &Path) -> Result<&str> {
     path.to_str().with_context(|| format!("{} is no text", path.display()))
 }
 
-/// The shortest list that is found by leaving out, for which `fails` still holds. It is taken to hold for the whole.
+/// Removes elements from `list` for as long as `fails` stays true. Assumes that it is true for the whole list.
 fn shorten<T: Clone>(mut list: Vec<T>, mut fails: impl FnMut(&[T]) -> Result<bool>) -> Result<Vec<T>> {
     let mut size = list.len().div_ceil(2);
     while size > 0 {
@@ -97,7 +95,8 @@ fn shorten<T: Clone>(mut list: Vec<T>, mut fails: impl FnMut(&[T]) -> Result<boo
                 from = to;
             }
         }
-        // One by one until none can be spared: what was needed beside another may not be needed without it.
+        // Repeat the single-element pass until it removes nothing, because one removal can make another element
+        // unnecessary.
         size = if size > 1 { size.div_ceil(2) } else { usize::from(list.len() < before) };
     }
     Ok(list)
@@ -116,7 +115,7 @@ mod tests {
         }
         let either = |list: &[u32]| Ok(list.contains(&2) || list.contains(&9));
         assert_eq!(shorten(whole.clone(), either).unwrap().len(), 1);
-        // 1 can be spared once 5 is gone, and 6 once 1 is.
+        // Element 1 can be removed only after 5, and 6 only after 1.
         let chained = |list: &[u32]| {
             let has = |what| list.contains(&what);
             Ok(has(2) && (has(1) || !has(5)) && (has(6) || !has(1)))

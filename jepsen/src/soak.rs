@@ -1,10 +1,8 @@
-//! `soak`: epoch after epoch, each a run of its own in a process of its own, until its time is over or one fails.
+//! The `soak` command, which executes runs, called epochs, one after another until the time is up or one is invalid.
 //!
-//! Every epoch has another seed, and every other one five replicas; the workloads take turns. So the harness needs no more
-//! memory for hours than for minutes, and one seed is enough to have a broken epoch again. Only the last run and broken ones
-//! are kept; of the others a row is left, in a table that people read and that grows by a line per epoch.
-//!
-//! Never here: a judgment over several epochs.
+//! Each epoch has its own process and seed, so memory use stays bounded and a failure can be replayed by itself. Epochs
+//! alternate between three and five replicas and cycle through the workloads. Only the last run and invalid runs are
+//! kept; every epoch adds a row to a table.
 
 use std::fs::OpenOptions;
 use std::io::Write as _;
@@ -19,26 +17,26 @@ use crate::generator::{Workload, value_name};
 use crate::rows::{self, Row, RunOptions};
 use crate::verdict::Validity;
 
-/// Epochs in a row that may end without a verdict: more, and the machine cannot carry the harness.
+/// The number of consecutive epochs without a verdict after which the soak is aborted.
 const FAILURES: usize = 3;
 
-/// How long, and with what.
+/// The options of the `soak` command.
 pub(crate) struct Options {
     /// The executable under test.
     pub(crate) remuda: Option<PathBuf>,
-    /// Where rows and runs are stored.
+    /// The directory in which results and runs are stored.
     pub(crate) store: PathBuf,
-    /// The table for people.
+    /// The Markdown file that gets one table row per epoch.
     pub(crate) table: PathBuf,
     /// The first epoch's seed.
     pub(crate) seed: u64,
-    /// Seconds of all together.
+    /// The total duration of all epochs, in seconds.
     pub(crate) lasts: u64,
-    /// Seconds of faults of each.
+    /// The duration of each epoch's fault phase, in seconds.
     pub(crate) epoch: u64,
 }
 
-/// Runs epochs. Invalid: one was, and is kept.
+/// Runs the epochs and returns the worst verdict. Stops at the first invalid epoch and keeps its files.
 pub(crate) fn run(options: &Options) -> Result<Validity> {
     let remuda = executable(options.remuda.clone())?;
     let store = std::path::absolute(&options.store)?;
@@ -47,7 +45,7 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
     let mut worst = Validity::Valid;
     let mut failures = 0;
     while began.elapsed() < Duration::from_secs(options.lasts) {
-        // Goes on after the last epoch of any soak into this store.
+        // Continue numbering after the epochs that are already in this store.
         let number = rows::read::<Row>(&file)?.len() as u64;
         let asked = asked(options, &remuda, number);
         eprintln!("epoch {number}: seed {}, {} replicas, {}", asked.seed, asked.replicas, value_name(asked.workload));
@@ -73,7 +71,7 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
     Ok(worst)
 }
 
-/// What an epoch is, by its number.
+/// Returns the parameters of the epoch with the given number.
 fn asked<'a>(options: &Options, remuda: &'a Path, number: u64) -> RunOptions<'a> {
     let workloads = Workload::value_variants();
     RunOptions {
@@ -81,14 +79,14 @@ fn asked<'a>(options: &Options, remuda: &'a Path, number: u64) -> RunOptions<'a>
         family: String::new(),
         seed: options.seed + number,
         replicas: if number.is_multiple_of(2) { 3 } else { 5 },
-        // Each workload meets both numbers of replicas: there is an even number of them.
+        // Use each workload for two epochs, so that it runs with both cluster sizes.
         workload: workloads[usize::try_from(number / 2).unwrap_or(0) % workloads.len()],
         faults_for: options.epoch,
         at_a_time: 1,
     }
 }
 
-/// Adds a line to the table, with its head where there is none.
+/// Appends a row to the Markdown table, creating the file with a header if necessary.
 fn note(table: &Path, row: &Row) -> Result<()> {
     let mut text = String::new();
     if !table.exists() {

@@ -1,9 +1,7 @@
-//! A stored run as the report reads it: whatever is there, by name, and a note of what is not.
+//! Loads a stored run for the report, tolerating missing or unreadable files.
 //!
-//! A run may have died half way, and may have been written by another version of the harness. What cannot be read is left
-//! out and named; only a folder that holds no run at all is an error.
-//!
-//! Never here: a judgment; the verdict is what `results.json` says.
+//! A run may have died midway or come from another version of the harness. Anything unreadable is skipped and listed in
+//! the report. Only a directory that holds no run at all is an error.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
@@ -21,61 +19,61 @@ use crate::history::{self, Kind, Line, Process};
 use crate::store::{Store, Test};
 use crate::verdict::{Finding, Validity};
 
-/// How a call ended, in Jepsen's words, with two kinds of successes.
+/// The result of a call, as in Jepsen but with successes split into writes and reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum CallEnd {
-    /// Ok, and something was changed.
+    /// The call succeeded and changed something.
     Changed,
-    /// Ok, and something was read.
+    /// The call was a successful read.
     Read,
-    /// The replicated log said no.
+    /// The replicated log refused the call.
     Refused,
-    /// It did not happen, and will not.
+    /// The call had no effect and never will.
     Fail,
-    /// It is unknown.
+    /// The call's outcome is unknown.
     Info,
 }
 
-/// A remark of the nemesis.
+/// A history line written by the nemesis.
 #[derive(Debug, Clone)]
 pub(super) struct Remark {
     /// Nanoseconds since the history began.
     pub(super) time: u64,
-    /// The fault, or what else it speaks of.
+    /// The name of the fault or other event.
     pub(super) f: String,
-    /// What it says.
+    /// The details that the nemesis recorded.
     pub(super) value: Value,
 }
 
-/// Everything that a report is made of. Times are nanoseconds since the history began.
+/// The data from which a report is generated. Times are in nanoseconds since the history began.
 #[derive(Debug, Default)]
 pub(super) struct StoredRun {
-    /// The folder's own name.
+    /// The name of the run's directory.
     pub(super) name: String,
-    /// What was run.
+    /// The run's configuration and requirements.
     pub(super) test: Option<Test>,
-    /// The verdict.
+    /// The checkers' results, if the run was checked.
     pub(super) results: Option<Results>,
-    /// Calls in the order of their sending.
+    /// The client calls, in invocation order.
     pub(super) ops: Vec<Op>,
-    /// When each client gave up on the one call of which it never knew.
+    /// The time at which each process gave up on a call with an unknown outcome.
     pub(super) gave_up: HashMap<String, u64>,
-    /// The nemesis's remarks.
+    /// The lines that the nemesis recorded.
     pub(super) remarks: Vec<Remark>,
-    /// The committed events, from the replica that tells most.
+    /// The committed events, from the replica with the longest log.
     pub(super) events: Vec<Event>,
     /// The first revision of each term.
     pub(super) terms: Vec<(u64, u64)>,
-    /// Who led in each term.
+    /// The leader of each term.
     pub(super) leaders: BTreeMap<u64, u64>,
-    /// When the last line was written.
+    /// The time of the history's last line.
     pub(super) until: u64,
-    /// What could not be read.
+    /// Descriptions of the parts of the run that could not be read.
     pub(super) unread: Vec<String>,
 }
 
 impl StoredRun {
-    /// Reads what there is.
+    /// Reads as much of a stored run as possible.
     pub(super) fn read(store: &Store) -> Result<Self> {
         let test = store.test()?;
         let folder = store.file("");
@@ -122,7 +120,8 @@ impl StoredRun {
         }
     }
 
-    /// What was found so, promises first: judges of everything at once say less to a reader.
+    /// Returns the findings with the given verdict. Specific guarantees come first, because they tell a reader more
+    /// than the general checkers.
     pub(super) fn findings(&self, validity: Validity) -> Vec<&Finding> {
         let all = self.results.iter().flat_map(|results| &results.findings);
         let mut found: Vec<&Finding> = all.filter(|finding| finding.validity == validity).collect();
@@ -130,13 +129,13 @@ impl StoredRun {
         found
     }
 
-    /// When a call ended for its caller; `None`: the harness died before.
+    /// Returns the time at which a call ended for its client, or `None` if the harness died first.
     pub(super) fn ended(&self, op: &Op) -> Option<u64> {
         op.returned_at.or_else(|| self.gave_up.get(&op.process).copied())
     }
 }
 
-/// How it ended.
+/// Classifies the result of a call.
 pub(super) fn call_end(op: &Op) -> CallEnd {
     match op.answer {
         Answer::Ok { .. } if op.writes() => CallEnd::Changed,
@@ -147,18 +146,18 @@ pub(super) fn call_end(op: &Op) -> CallEnd {
     }
 }
 
-/// Whether its caller was ready to wait for a worker: then its time says nothing of the registry's.
+/// Returns `true` for an acquire that may wait for a worker, whose latency says nothing about the registry's speed.
 pub(super) fn waits(op: &Op) -> bool {
     matches!(op.call, Call::Acquire { wait_ms: 1.., .. })
 }
 
-/// A folder's own name, whatever way leads to it.
+/// Returns the last component of a directory's absolute path.
 fn name(folder: &Path) -> String {
     let whole = std::path::absolute(folder).unwrap_or_else(|_| folder.to_owned());
     whole.file_name().map_or_else(|| "run".into(), |name| name.to_string_lossy().into_owned())
 }
 
-/// The lines up to the first that cannot be read, which a harness that died leaves at the end.
+/// Reads a history up to the first malformed line, which a harness that died may have left.
 fn history(path: &Path) -> Result<Vec<Line>> {
     let text = BufReader::new(File::open(path)?);
     let mut lines = Vec::new();
@@ -171,14 +170,14 @@ fn history(path: &Path) -> Result<Vec<Line>> {
     Ok(lines)
 }
 
-/// The largest of the replicas' logs: any will do where they agree, and where they do not the judges have said so.
+/// Returns the path of the largest replica log. The checkers report any disagreement between the logs.
 fn longest(folder: &Path, replicas: u64) -> Option<PathBuf> {
     let paths = (1..=replicas).map(|replica| folder.join(format!("log-{replica}.jsonl")));
     let found = paths.filter_map(|path| Some((std::fs::metadata(&path).ok()?.len(), path)));
     found.max_by_key(|(length, _)| *length).map(|(_, path)| path)
 }
 
-/// The terms in which a replica led, as it says itself when it begins to.
+/// Returns the terms in which a replica became leader, according to its log output.
 fn led(said: File) -> Vec<u64> {
     let lines = BufReader::new(said).split(b'\n').map_while(Result::ok);
     let terms = lines.filter_map(|line| {
@@ -189,7 +188,7 @@ fn led(said: File) -> Vec<u64> {
     terms.collect()
 }
 
-/// What the report needs of an entry; its commands are the longest part, and skipped.
+/// The fields of a log entry that the report needs. The commands, which are the largest part, are skipped.
 #[derive(Deserialize)]
 struct Entry {
     #[serde(default)]

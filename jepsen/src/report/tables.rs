@@ -1,6 +1,4 @@
-//! The page's tables of calls, of the log, of judges and of what a run had to show.
-//!
-//! Never here: which calls and events are worth showing.
+//! Renders the report's tables of calls, log events, checker results and required coverage.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -14,7 +12,7 @@ use super::words::{self, count, escaped, moment};
 use crate::verdict::Validity;
 use crate::{generator, history};
 
-/// Violations that are listed for a judge; all that are kept are in `results.json`.
+/// The maximum number of violations listed per checker. `results.json` has more.
 const LISTED: usize = 10;
 
 fn asked(call: &Call) -> String {
@@ -46,7 +44,7 @@ fn answered(answer: &Answer) -> String {
     }
 }
 
-/// The calls of a violation, with bars that show which came first and which overlapped.
+/// Renders the calls of a violation, with bars that show their order and overlap.
 pub(super) fn calls(stored: &StoredRun, evidence: &Evidence<'_>) -> String {
     let Some(from) = evidence.ops.iter().map(|op| op.invoked_at).min() else { return String::new() };
     let ended = |op: &Op| stored.ended(op).unwrap_or(stored.until);
@@ -82,12 +80,12 @@ pub(super) fn calls(stored: &StoredRun, evidence: &Evidence<'_>) -> String {
     )
 }
 
-/// A moment in milliseconds, with the microseconds that tell close ones apart.
+/// Formats a timestamp in milliseconds with microsecond precision.
 fn millis(nanos: u64) -> String {
     format!("{}.{:03}", count(nanos / 1_000_000), nanos / 1_000 % 1_000)
 }
 
-/// The log around a violation.
+/// Renders the log events around a violation.
 pub(super) fn log(evidence: &Evidence<'_>) -> String {
     if evidence.log.is_empty() {
         return String::new();
@@ -144,7 +142,7 @@ fn word(validity: Validity) -> (&'static str, &'static str) {
     }
 }
 
-/// The judges, the worst first.
+/// Renders the checkers' results, worst first.
 pub(super) fn judges(stored: &StoredRun) -> String {
     let Some(results) = &stored.results else { return "<p>Nothing: there is no results.json.</p>".into() };
     let worst_first = [Validity::Invalid, Validity::Unknown, Validity::Valid];
@@ -179,7 +177,7 @@ pub(super) fn judges(stored: &StoredRun) -> String {
     )
 }
 
-/// What the run had to show beside what it showed.
+/// Renders the run's actual coverage next to its required minimums.
 pub(super) fn required(stored: &StoredRun, faults: &[Fault]) -> String {
     let Some(test) = &stored.test else { return String::new() };
     let mut ok: BTreeMap<&str, u64> = BTreeMap::new();

@@ -1,12 +1,9 @@
-//! Names of the harness in plain words, and numbers with their units.
-//!
-//! A name that stands in no list here is shown as it is: faults and judges are added elsewhere.
-//!
-//! Never here: markup, but for `escaped`.
+//! Formats names, numbers and durations for the report. Checkers and faults without a description here are shown by
+//! name.
 
 use remuda_tests::guarantees::history::Condition;
 
-/// What each judge holds to be true.
+/// The guarantee that each checker verifies.
 const PROMISES: [(&str, &str); 26] = [
     ("single_holder", "A worker has at most one holder."),
     ("one_door", "A worker is on offer only after it was cleaned and checked."),
@@ -36,7 +33,7 @@ const PROMISES: [(&str, &str); 26] = [
     ("coverage", "Enough was seen, no process ended by itself, and the cluster recovered."),
 ];
 
-/// What each fault does.
+/// Short descriptions of the faults.
 const FAULTS: [(&str, &str); 27] = [
     ("kill-leader", "kill -9 of the leader"),
     ("kill-follower", "kill -9 of a follower"),
@@ -71,23 +68,23 @@ fn find(list: &[(&'static str, &'static str)], name: &str) -> Option<&'static st
     list.iter().find(|(known, _)| *known == name).map(|(_, words)| *words)
 }
 
-/// Whether there is a judge of this name.
+/// Returns `true` if a checker with this name exists.
 #[cfg(test)]
 pub(crate) fn is_judge(name: &str) -> bool {
     find(&PROMISES, name).is_some()
 }
 
-/// What a judge holds to be true.
+/// Returns the guarantee that a checker verifies, or its name if there is no description.
 pub(super) fn promise(judge: &str) -> &str {
     find(&PROMISES, judge).unwrap_or(judge)
 }
 
-/// What a fault does; empty where only its name is known.
+/// Returns a fault's description, or an empty string if there is none.
 pub(super) fn fault(name: &str) -> &'static str {
     find(&FAULTS, name).unwrap_or_default()
 }
 
-/// A state by its name.
+/// Returns the display name of a worker state.
 pub(super) fn state(state: Condition) -> &'static str {
     match state {
         Condition::Cleaning => "Cleaning",
@@ -100,7 +97,7 @@ pub(super) fn state(state: Condition) -> &'static str {
     }
 }
 
-/// `disksThatRefused` and `disks_that_refused` as `disks that refused`.
+/// Converts a camel-case or snake-case name to lowercase words separated by spaces.
 pub(super) fn spaced(name: &str) -> String {
     let mut text = String::with_capacity(name.len() + 4);
     for letter in name.chars() {
@@ -112,7 +109,7 @@ pub(super) fn spaced(name: &str) -> String {
     text.trim().to_owned()
 }
 
-/// `61240` as `61,240`.
+/// Formats a number with thousands separators, such as `61,240`.
 pub(super) fn count(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::with_capacity(digits.len() + digits.len() / 3);
@@ -125,7 +122,7 @@ pub(super) fn count(number: u64) -> String {
     text
 }
 
-/// A name by which `w2` comes before `w10`.
+/// Returns a natural sort key, under which `w2` comes before `w10`.
 pub(super) fn order(name: &str) -> String {
     let digit = |letter: char| letter.is_ascii_digit();
     let mut key = String::with_capacity(name.len() + 16);
@@ -139,12 +136,12 @@ pub(super) fn order(name: &str) -> String {
     key + rest
 }
 
-/// `1 fault`, `12 faults`.
+/// Formats a count with a singular or plural noun, such as `1 fault` or `12 faults`.
 pub(super) fn counted(number: u64, one: &str) -> String {
     format!("{} {one}{}", count(number), if number == 1 { "" } else { "s" })
 }
 
-/// Nanoseconds with the unit that fits and three digits.
+/// Formats nanoseconds with three significant digits and a suitable unit.
 pub(super) fn duration(nanos: u64) -> String {
     let (value, unit) = match nanos {
         0 => return "0 s".into(),
@@ -160,12 +157,12 @@ pub(super) fn duration(nanos: u64) -> String {
     }
 }
 
-/// A moment of the run.
+/// Formats a time since the start of the run, in seconds.
 pub(super) fn moment(nanos: u64) -> String {
     format!("{:.1} s", nanos as f64 / 1e9)
 }
 
-/// Text that no browser takes for markup.
+/// Escapes text for use in HTML or XML.
 pub(super) fn escaped(text: &str) -> String {
     let mut safe = String::with_capacity(text.len());
     for letter in text.chars() {
@@ -175,7 +172,7 @@ pub(super) fn escaped(text: &str) -> String {
             '>' => safe.push_str("&gt;"),
             '"' => safe.push_str("&quot;"),
             '\'' => safe.push_str("&#39;"),
-            // XML has no other control characters, and standalone charts are XML.
+            // XML forbids other control characters, and the standalone charts are XML.
             other if other.is_control() && !matches!(other, '\n' | '\t') => safe.push('\u{fffd}'),
             other => safe.push(other),
         }
