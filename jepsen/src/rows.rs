@@ -105,7 +105,7 @@ pub(crate) fn run(asked: &RunOptions<'_>, store: &Path, version: &str) -> Result
         give("--family", asked.family.clone());
     }
     if let Some(remuda) = asked.remuda {
-        give("--remuda", remuda.to_str().with_context(|| format!("{} is no text", remuda.display()))?.to_owned());
+        give("--remuda", remuda.to_str().with_context(|| format!("the path {} is not valid UTF-8", remuda.display()))?.to_owned());
     }
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     // Allow extra time, because faults can overrun their schedule, especially when runs share the machine.

@@ -145,7 +145,7 @@ impl StoredOptions {
 
     /// Reads the options from a stored run's configuration.
     pub(crate) fn of(test: &Test) -> Result<Self> {
-        serde_json::from_value(test.options.clone()).context("this run does not say how to run it again")
+        serde_json::from_value(test.options.clone()).context("the stored run lacks the options needed to replay it")
     }
 
     /// Returns the options for replaying the run into the directory `store`.
@@ -165,9 +165,9 @@ fn planted() -> String {
 /// Executes and checks a run. Returns the results and the run's directory.
 pub(crate) fn test(options: &Options) -> Result<(Results, PathBuf)> {
     let remuda = executable(options.remuda.clone())?;
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).context("the clock is set")?.as_secs();
+    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).context("the system clock is before 1970")?.as_secs();
     let folder = std::path::absolute(&options.store)?.join(format!("{}-{}-{since}", options.name, options.seed));
-    std::fs::create_dir_all(&folder).with_context(|| format!("cannot make {}", folder.display()))?;
+    std::fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
     let test = required(options, &remuda)?;
     std::fs::write(folder.join("test.json"), serde_json::to_vec_pretty(&test)?)?;
     let store = Store::open(&folder)?;
@@ -197,7 +197,7 @@ pub(crate) fn test(options: &Options) -> Result<(Results, PathBuf)> {
     report::beside(&store);
     let results = results?;
     runtime.shutdown_timeout(Duration::from_secs(1));
-    let ran = ran.with_context(|| format!("the run in {} did not get to its end", folder.display()));
+    let ran = ran.with_context(|| format!("the run in {} did not finish", folder.display()));
     match ran {
         Err(error) if results.validity == Validity::Invalid => eprintln!("{error:#}"),
         ran => ran?,

@@ -78,22 +78,22 @@ pub(crate) fn enter(guarded: bool) -> Result<()> {
     if std::env::var_os(INSIDE).is_some() {
         return prepare();
     }
-    ensure!(rustix::process::geteuid().is_root(), "only root can make namespaces, mounts and TUN devices here");
+    ensure!(rustix::process::geteuid().is_root(), "the harness must run as root to create namespaces, mounts and TUN devices");
     let me = std::env::current_exe()?;
     if guarded {
         let mut guard = Command::new("setsid");
         guard.args(["--fork", "sh", "-c", UNDO, "undo", &std::process::id().to_string()]).arg(undo());
         let streams = guard.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        ensure!(streams.status().context("cannot run setsid, of util-linux")?.success(), "setsid failed");
+        ensure!(streams.status().context("cannot run setsid; install util-linux")?.success(), "setsid failed");
     }
     let mut unshare = Command::new("unshare");
     unshare.args(["--pid", "--mount", "--net", "--fork", "--kill-child", "--mount-proc", "--propagation", "private"]);
     let error = unshare.arg("--").arg(me).args(std::env::args_os().skip(1)).env(INSIDE, "1").exec();
-    Err(error).context("cannot run unshare, of util-linux")
+    Err(error).context("cannot run unshare; install util-linux")
 }
 
 fn prepare() -> Result<()> {
-    ensure!(std::process::id() == 1, "{INSIDE} is set, but this is no namespace of the harness");
+    ensure!(std::process::id() == 1, "{INSIDE} is set, but this process is not inside the harness's sandbox");
     tool(&format!("mount -t tmpfs -o mode=755 remuda-jepsen {ROOM}"))?;
     // libfaketime keeps shared memory here, and leaks it when a process is killed.
     tool("mount -t tmpfs -o mode=1777 remuda-jepsen /dev/shm")?;

@@ -48,7 +48,7 @@ impl Stream {
 
     /// Returns a random number below `bound`, which must not be zero. The bias of at most `bound / 2^64` is negligible.
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
-        assert!(bound > 0, "there is no number below zero");
+        assert!(bound > 0, "the bound must be positive");
         let wide = u128::from(self.next()) * u128::from(bound);
         u64::try_from(wide >> 64).expect("the product's upper half fits")
     }

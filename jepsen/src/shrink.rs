@@ -31,7 +31,7 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
     let store = Store::open(&options.run)?;
     let kept = StoredOptions::of(&store.test()?)?;
     let judges = judges(&store)?;
-    ensure!(!judges.is_empty(), "{} is not broken: there is nothing to shrink", options.run.display());
+    ensure!(!judges.is_empty(), "the run in {} has no violations, so there is nothing to shrink", options.run.display());
     eprintln!("{} faults, found by {}", kept.schedule.len(), judges.join(", "));
     std::fs::create_dir_all(&options.store)?;
     let once = |schedule: &[PlannedFault]| broken(options, &kept, schedule, &judges);
@@ -78,7 +78,7 @@ fn broken(options: &Options, kept: &StoredOptions, schedule: &[PlannedFault], ju
 }
 
 fn text(path: &Path) -> Result<&str> {
-    path.to_str().with_context(|| format!("{} is no text", path.display()))
+    path.to_str().with_context(|| format!("the path {} is not valid UTF-8", path.display()))
 }
 
 /// Removes elements from `list` for as long as `fails` stays true. Assumes that it is true for the whole list.

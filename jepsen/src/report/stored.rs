@@ -89,7 +89,7 @@ impl StoredRun {
         match log {
             Ok(Some(Ok((events, terms)))) => (stored.events, stored.terms) = (events, terms),
             Ok(Some(Err(error))) => stored.unread.push(format!("the log: {error:#}")),
-            Ok(None) => stored.unread.push("the log: no replica has sent it".into()),
+            Ok(None) => stored.unread.push("the log: no replica's log was saved".into()),
             Err(_) => stored.unread.push("the log: reading it failed".into()),
         }
         let found = std::fs::read(store.file("results.json")).ok();

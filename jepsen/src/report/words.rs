@@ -15,9 +15,9 @@ const PROMISES: [(&str, &str); 26] = [
     ("faithful_events", "Watchers are sent every event, once and in order."),
     ("honest_answer", "A replica without a quorum claims no success."),
     ("same_state", "Replicas that applied the same log have the same state."),
-    ("resumed_return", "A return goes on where it was under the next leader."),
+    ("resumed_return", "A new leader resumes a return at the step that it had reached."),
     ("observed_clean", "A worker counts as clean once it was seen to be clean."),
-    ("access_ends", "Whoever lost an account is refused everywhere, and nobody else."),
+    ("access_ends", "Every replica rejects removed accounts, and only those."),
     ("in_turn", "In a shared pool the team with the fewest goes first, within its limits."),
     ("witness", "Every answer is true at the revision that it names."),
     ("wgl", "There is an order in which all answers are true, whatever revisions say."),
@@ -27,7 +27,7 @@ const PROMISES: [(&str, &str); 26] = [
     ("jobs", "The list of ended jobs says what became of each lease."),
     ("receipts", "A worker counts as clean only by a receipt that says so."),
     ("resource", "Workers' hosts work for their newest holder, not for earlier ones, and come clean."),
-    ("members", "Who lost its memory has another id, and votes once it has caught up."),
+    ("members", "A replica that lost its disk gets a new id, and votes only after catching up."),
     ("lineage", "A restored cluster has what was acknowledged before the backup, and gives out nothing twice."),
     ("session", "What a client reads is never older than what it read before."),
     ("coverage", "Enough was seen, no process ended by itself, and the cluster recovered."),
@@ -37,7 +37,7 @@ const PROMISES: [(&str, &str); 26] = [
 const FAULTS: [(&str, &str); 27] = [
     ("kill-leader", "kill -9 of the leader"),
     ("kill-follower", "kill -9 of a follower"),
-    ("pause-leader", "the leader stands still for longer than an election"),
+    ("pause-leader", "the leader is suspended for longer than an election"),
     ("isolate-leader", "the leader is cut off from the other replicas, not from clients"),
     ("deaf-leader", "the leader hears no other replica"),
     ("mute-leader", "no other replica hears the leader"),
@@ -50,7 +50,7 @@ const FAULTS: [(&str, &str); 27] = [
     ("clock-jump", "the leader's wall clock is an hour ahead"),
     ("clock-strobe", "the leader's wall clock jumps to and fro"),
     ("disk-full", "the leader's disk is full"),
-    ("zombie-agent", "an agent stands still until it is given up, and comes back"),
+    ("zombie-agent", "an agent is suspended until its session ends, then resumed"),
     ("wipe", "a replica comes back without its data, and another takes its place"),
     ("old-disk", "a replica comes back with an older state of its disk"),
     ("replace-leader", "another machine takes the leader's place"),
@@ -61,7 +61,7 @@ const FAULTS: [(&str, &str); 27] = [
     ("restore", "all disks are destroyed, and a backup is restored"),
     ("recover", "all disks but one are destroyed"),
     ("isolate-follower", "a follower is cut off from the other replicas, not from clients"),
-    ("pause-follower", "a follower stands still, and then answers by what it knew"),
+    ("pause-follower", "a follower is suspended, and resumes with stale state"),
 ];
 
 fn find(list: &[(&'static str, &'static str)], name: &str) -> Option<&'static str> {
