@@ -44,7 +44,7 @@ pub(crate) use shape::{Failpoints, ProbeBehavior, PRIORITY_MAX, FAKE_AGENT_STEP,
 pub(crate) use terminal::Terminal;
 
 use crate::fabric::{CLIENTS, Fabric, Node, address};
-use crate::sandbox::tool;
+use crate::sandbox::run_tool;
 use crate::scenario::Scenario;
 use crate::trial::pool_of;
 
@@ -393,17 +393,17 @@ fn last_revision(line: &str) -> u64 {
 }
 
 fn add_namespace(name: &str) -> Result<()> {
-    tool(&format!("ip netns add {name}"))?;
-    tool(&format!("ip -n {name} link set lo up"))
+    run_tool(&format!("ip netns add {name}"))?;
+    run_tool(&format!("ip -n {name} link set lo up"))
 }
 
 /// Creates a replica's admin link, which bypasses the fabric and therefore all network faults.
 fn add_admin_link(id: u64, namespace: &str) -> Result<()> {
-    tool(&format!("ip link add side{id} type veth peer name side netns {namespace}"))?;
-    tool(&format!("ip addr add 10.78.{id}.1/24 dev side{id}"))?;
-    tool(&format!("ip link set side{id} up"))?;
-    tool(&format!("ip -n {namespace} addr add 10.78.{id}.2/24 dev side"))?;
-    tool(&format!("ip -n {namespace} link set side up"))
+    run_tool(&format!("ip link add side{id} type veth peer name side netns {namespace}"))?;
+    run_tool(&format!("ip addr add 10.78.{id}.1/24 dev side{id}"))?;
+    run_tool(&format!("ip link set side{id} up"))?;
+    run_tool(&format!("ip -n {namespace} addr add 10.78.{id}.2/24 dev side"))?;
+    run_tool(&format!("ip -n {namespace} link set side up"))
 }
 
 /// Returns `true` if every worker is either Available or held under a lease that was inherited in a restore.

@@ -25,7 +25,7 @@ use link::Link;
 pub(crate) use link::{Counters, Policy};
 
 use crate::kernel;
-use crate::sandbox::tool;
+use crate::sandbox::run_tool;
 use crate::seed::Seed;
 
 /// A node of the fabric, identified by the last octet of its IP address.
@@ -68,13 +68,13 @@ impl Fabric {
         let tun = kernel::open_tun(&device)?;
         let namespace_flag = match namespace {
             Some(name) => {
-                tool(&format!("ip link set dev {device} netns {name}"))?;
+                run_tool(&format!("ip link set dev {device} netns {name}"))?;
                 format!("-n {name} ")
             }
             None => String::new(),
         };
-        tool(&format!("ip {namespace_flag}addr add {}/24 dev {device}", address(node)))?;
-        tool(&format!("ip {namespace_flag}link set dev {device} mtu {MTU} up"))?;
+        run_tool(&format!("ip {namespace_flag}addr add {}/24 dev {device}", address(node)))?;
+        run_tool(&format!("ip {namespace_flag}link set dev {device} mtu {MTU} up"))?;
         self.devices.push((node, tun));
         Ok(())
     }

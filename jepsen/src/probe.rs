@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::cluster::{Disk, has_curl};
 use crate::fabric::{CLIENTS, Fabric, Policy, address};
-use crate::sandbox::tool;
+use crate::sandbox::run_tool;
 use crate::seed::Seed;
 
 /// The result of probing one feature.
@@ -43,10 +43,10 @@ pub(crate) fn run() -> Vec<ProbeResult> {
 
 fn namespaces() -> Result<String> {
     for name in ["probe1", "probe2"] {
-        tool(&format!("ip netns add {name}"))?;
-        tool(&format!("ip -n {name} link set lo up"))?;
+        run_tool(&format!("ip netns add {name}"))?;
+        run_tool(&format!("ip -n {name} link set lo up"))?;
     }
-    tool("ip link add side type veth peer name side2 netns probe1")?;
+    run_tool("ip link add side type veth peer name side2 netns probe1")?;
     Ok("created two namespaces and a veth pair".to_owned())
 }
 

@@ -18,7 +18,7 @@ use crate::verdict::Validity;
 
 /// The time allowed beyond a run's schedule for starting, settling and checking on a busy machine. Settling after a
 /// restore can take ten minutes.
-const BEYOND: Duration = Duration::from_secs(1_200);
+const RUN_OVERHEAD: Duration = Duration::from_secs(1_200);
 /// The minimum number of clients in a run, which gives each replica its dedicated clients and covers every other role.
 const CLIENTS_MIN: u64 = 20;
 
@@ -92,31 +92,31 @@ pub(crate) fn version(remuda: &Path) -> Result<String> {
 }
 
 /// Executes one run in the directory `store`, which is emptied first, and returns its summary.
-pub(crate) fn run(asked: &RunOptions<'_>, store: &Path, version: &str) -> Result<Row> {
-    let mut words = vec!["test".to_owned()];
-    let mut give = |word: &str, value: String| words.extend([word.to_owned(), value]);
-    give("--seed", asked.seed.to_string());
-    give("--replicas", asked.replicas.to_string());
-    give("--faults-for", asked.faults_for.to_string());
+pub(crate) fn run(options: &RunOptions<'_>, store: &Path, version: &str) -> Result<Row> {
+    let mut args = vec!["test".to_owned()];
+    let mut add_flag = |flag: &str, value: String| args.extend([flag.to_owned(), value]);
+    add_flag("--seed", options.seed.to_string());
+    add_flag("--replicas", options.replicas.to_string());
+    add_flag("--faults-for", options.faults_for.to_string());
     // Divide the clients among concurrent runs, because an overloaded machine yields inconclusive results.
-    give("--clients", (DEFAULT_CLIENTS / asked.at_a_time).max(CLIENTS_MIN).to_string());
-    give("--workload", crate::generator::value_name(asked.workload));
-    if !asked.family.is_empty() {
-        give("--family", asked.family.clone());
+    add_flag("--clients", (DEFAULT_CLIENTS / options.at_a_time).max(CLIENTS_MIN).to_string());
+    add_flag("--workload", crate::generator::value_name(options.workload));
+    if !options.family.is_empty() {
+        add_flag("--family", options.family.clone());
     }
-    if let Some(remuda) = asked.remuda {
-        give("--remuda", remuda.to_str().with_context(|| format!("the path {} is not valid UTF-8", remuda.display()))?.to_owned());
+    if let Some(remuda) = options.remuda {
+        add_flag("--remuda", remuda.to_str().with_context(|| format!("the path {} is not valid UTF-8", remuda.display()))?.to_owned());
     }
-    let words: Vec<&str> = words.iter().map(String::as_str).collect();
+    let args: Vec<&str> = args.iter().map(String::as_str).collect();
     // Allow extra time, because faults can overrun their schedule, especially when runs share the machine.
-    let limit = Duration::from_secs(asked.faults_for * (1 + asked.at_a_time)) + BEYOND;
-    let ran = child::run(&words, store, "", limit)?;
+    let limit = Duration::from_secs(options.faults_for * (1 + options.at_a_time)) + RUN_OVERHEAD;
+    let ran = child::run(&args, store, "", limit)?;
     let mut row = Row {
-        family: asked.family.clone(),
-        seed: asked.seed,
-        replicas: asked.replicas,
-        workload: asked.workload,
-        faults_for: asked.faults_for,
+        family: options.family.clone(),
+        seed: options.seed,
+        replicas: options.replicas,
+        workload: options.workload,
+        faults_for: options.faults_for,
         validity: None,
         because: Vec::new(),
         calls: 0,

@@ -37,15 +37,15 @@ mod limits {
     use std::time::Duration;
 
     /// How long the clients run before the first fault.
-    pub(super) const CALM: Duration = Duration::from_secs(3);
+    pub(super) const WARM_UP: Duration = Duration::from_secs(3);
     /// How long a quick run may keep repeating its faults if a slow machine has not reached the minimums yet.
-    pub(super) const LONGER: Duration = Duration::from_secs(240);
+    pub(super) const MAX_EXTENSION: Duration = Duration::from_secs(240);
     /// How long the clients keep running after the last fault.
-    pub(super) const AFTER: Duration = Duration::from_secs(5);
+    pub(super) const COOL_DOWN: Duration = Duration::from_secs(5);
 }
 
 /// The minimum activity that a run needs in order to be called valid.
-mod floors {
+mod minimums {
     /// The minimum number of successes of each kind of call.
     pub(super) const OK: u64 = 500;
     /// The minimum number of calls.
@@ -186,9 +186,9 @@ pub(crate) fn test(options: &Options) -> Result<(Results, PathBuf)> {
         full: options.full,
     };
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    let ran = runtime.block_on(async {
+    let outcome = runtime.block_on(async {
         tokio::select! {
-            ran = run(options, shape, &store) => ran,
+            outcome = run(options, shape, &store) => outcome,
             _ = tokio::signal::ctrl_c() => bail!("interrupted"),
         }
     });
@@ -197,10 +197,10 @@ pub(crate) fn test(options: &Options) -> Result<(Results, PathBuf)> {
     report::beside(&store);
     let results = results?;
     runtime.shutdown_timeout(Duration::from_secs(1));
-    let ran = ran.with_context(|| format!("the run in {} did not finish", folder.display()));
-    match ran {
+    let outcome = outcome.with_context(|| format!("the run in {} did not finish", folder.display()));
+    match outcome {
         Err(error) if results.validity == Validity::Invalid => eprintln!("{error:#}"),
-        ran => ran?,
+        outcome => outcome?,
     }
     Ok((results, folder))
 }
@@ -212,27 +212,27 @@ fn required(options: &Options, remuda: &Path) -> Result<Test> {
         *planned.entry(*fault).or_default() += 1;
     }
     // Require only one effect from a fault that may lose a replica, because later ones may have to be skipped.
-    let shown = |fault: Fault, n: u64| if fault.may_lose_a_replica() { 1 } else { (n * floors::EFFECTIVE / 10).max(1) };
+    let shown = |fault: Fault, n: u64| if fault.may_lose_a_replica() { 1 } else { (n * minimums::EFFECTIVE / 10).max(1) };
     let millis: u64 = options.schedule.iter().map(|planned| planned.lasts + planned.quiet).sum();
-    let share = if options.full { (millis as f64 / 60_000.0 * floors::PER_MINUTE).min(1.0) } else { 1.0 };
+    let share = if options.full { (millis as f64 / 60_000.0 * minimums::PER_MINUTE).min(1.0) } else { 1.0 };
     let least = |floor: u64| (floor as f64 * share) as u64;
     let failovers = if options.full {
         let deposing = options.schedule.iter().filter(|planned| planned.fault.forces_failover()).count() as u64;
-        (deposing * floors::EFFECTIVE / 10).min(floors::FAILOVERS)
+        (deposing * minimums::EFFECTIVE / 10).min(minimums::FAILOVERS)
     } else {
-        floors::FAILOVERS
+        minimums::FAILOVERS
     };
-    let requires_criteria = options.has_scenarios() && (!options.full || millis >= floors::CRITERIA_FROM_MS);
+    let requires_criteria = options.has_scenarios() && (!options.full || millis >= minimums::CRITERIA_FROM_MS);
     let is_required = |criterion: &Criterion| {
-        requires_criteria && (*criterion != Criterion::AtomicUpdate || failovers == floors::FAILOVERS)
+        requires_criteria && (*criterion != Criterion::AtomicUpdate || failovers == minimums::FAILOVERS)
     };
     Ok(Test {
         name: options.name.clone(),
         seed: options.seed,
         replicas: options.replicas,
-        required_ok: ["acquire", "renew", "return", "read"].map(|f| (f.to_owned(), least(floors::OK))).into(),
-        required_calls: least(floors::CALLS),
-        required_changes: least(floors::CHANGES),
+        required_ok: ["acquire", "renew", "return", "read"].map(|f| (f.to_owned(), least(minimums::OK))).into(),
+        required_calls: least(minimums::CALLS),
+        required_changes: least(minimums::CHANGES),
         required_faults: planned.into_iter().map(|(fault, n)| (fault.name(), shown(fault, n))).collect(),
         required_failovers: failovers,
         required_criteria: Criterion::all().filter(is_required).map(|criterion| (criterion, 1)).collect(),
@@ -242,18 +242,18 @@ fn required(options: &Options, remuda: &Path) -> Result<Test> {
 
 async fn run(options: &Options, shape: ClusterConfig, store: &Store) -> Result<()> {
     let began = Instant::now();
-    let say = |what: &str| eprintln!("{:>6.1} s  {what}", began.elapsed().as_secs_f64());
+    let log_progress = |what: &str| eprintln!("{:>6.1} s  {what}", began.elapsed().as_secs_f64());
     let recorder = Arc::new(Recorder::create(&store.file("history.jsonl"))?);
     let mut fabric = Fabric::new(Seed(options.seed));
     let mut cluster = Cluster::start(shape, &mut fabric)?;
     cluster.ready().await?;
-    say("every worker is free");
+    log_progress("every worker is free");
     let mut traffic = Traffic::begin(options, &cluster, &recorder, store).await?;
-    let mut membership_sampler = JoinSet::new();
+    let mut sampler_tasks = JoinSet::new();
     if !cluster.spares.is_empty() {
-        membership_sampler.spawn(cluster.membership_sampler().take(Arc::clone(&recorder), File::create(store.file("members.jsonl"))?));
+        sampler_tasks.spawn(cluster.membership_sampler().take(Arc::clone(&recorder), File::create(store.file("members.jsonl"))?));
     }
-    tokio::time::sleep(limits::CALM).await;
+    tokio::time::sleep(limits::WARM_UP).await;
     let (cuts, gaps, successions) = (Vec::new(), Vec::new(), Vec::new());
     let recorded = Arc::clone(&recorder);
     let mut nemesis =
@@ -262,12 +262,12 @@ async fn run(options: &Options, shape: ClusterConfig, store: &Store) -> Result<(
     let mut until = None;
     for (turn, planned) in options.schedule.iter().cycle().enumerate() {
         if turn >= options.schedule.len() {
-            let until = *until.get_or_insert_with(|| Instant::now() + limits::LONGER);
+            let until = *until.get_or_insert_with(|| Instant::now() + limits::MAX_EXTENSION);
             if options.full || has_seen_enough(&recorder, &traffic) || Instant::now() > until {
                 break;
             }
         }
-        say(&planned.fault.name());
+        log_progress(&planned.fault.name());
         if let Err(error) = nemesis.run_fault(planned).await {
             nemesis.record_failure(&error)?;
             return Err(error);
@@ -276,12 +276,12 @@ async fn run(options: &Options, shape: ClusterConfig, store: &Store) -> Result<(
     nemesis.end()?;
     traffic.scenarios().set_active(false);
     let (cuts, gaps) = (std::mem::take(&mut nemesis.cuts), std::mem::take(&mut nemesis.gaps));
-    say("healed");
-    tokio::time::sleep(limits::AFTER).await;
+    log_progress("healed");
+    tokio::time::sleep(limits::COOL_DOWN).await;
     traffic.end_clients().await?;
-    let wait_until_settled = rest(&cluster).await;
-    match &wait_until_settled {
-        Ok(()) => say("at rest"),
+    let settled = settle(&cluster).await;
+    match &settled {
+        Ok(()) => log_progress("at rest"),
         Err(error) => record_stuck(&recorder, error)?,
     }
     let workers = cluster.all_workers().await?;
@@ -295,7 +295,7 @@ async fn run(options: &Options, shape: ClusterConfig, store: &Store) -> Result<(
         cluster.dump(replica, revision, &store.file(&format!("log-{replica}.jsonl"))).await?;
     }
     traffic.end().await;
-    membership_sampler.shutdown().await;
+    sampler_tasks.shutdown().await;
     recorder.flush()?;
     let (revision, places) = (Some(revision), cluster.places().into_iter().collect());
     store.write("endings.json", &Endings { wiped, revision, places, ..endings(&workers, cuts) })?;
@@ -303,18 +303,18 @@ async fn run(options: &Options, shape: ClusterConfig, store: &Store) -> Result<(
         fabric.all().into_iter().map(|(from, to, did)| json!({ "from": from, "to": to, "did": did })).collect();
     store.write("links.json", &links)?;
     store.write("gaps.json", &gaps)?;
-    say("logs read");
-    wait_until_settled
+    log_progress("logs read");
+    settled
 }
 
 /// Returns `true` once a quick run has reached the minimums that depend on the machine's speed.
 fn has_seen_enough(recorder: &Recorder, traffic: &Traffic) -> bool {
     let seen = recorder.progress();
-    seen.calls >= floors::CALLS && seen.changes >= floors::CHANGES && traffic.scenarios().is_complete()
+    seen.calls >= minimums::CALLS && seen.changes >= minimums::CHANGES && traffic.scenarios().is_complete()
 }
 
 /// Undoes all operator actions and waits until every worker is free.
-async fn rest(cluster: &Cluster) -> Result<()> {
+async fn settle(cluster: &Cluster) -> Result<()> {
     cluster.undo_operator_actions(true).await?;
     cluster.wait_until_settled().await?;
     // The checker `recovers` reports the workers that do not come back.

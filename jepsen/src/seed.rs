@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_part_draws_the_same_numbers_again_and_no_other_part_does() {
+    fn streams_are_deterministic_and_independent() {
         let draw = |seed: u64, part: &str| {
             let mut stream = Seed(seed).stream(part);
             (0..8).map(|_| stream.next()).collect::<Vec<_>>()

@@ -29,13 +29,13 @@ pub(crate) struct Options {
 /// Finds and stores the shortest failing schedule, and prints how often it fails.
 pub(crate) fn run(options: &Options) -> Result<Validity> {
     let store = Store::open(&options.run)?;
-    let kept = StoredOptions::of(&store.test()?)?;
+    let stored = StoredOptions::of(&store.test()?)?;
     let judges = judges(&store)?;
     ensure!(!judges.is_empty(), "the run in {} has no violations, so there is nothing to shrink", options.run.display());
-    eprintln!("{} faults, found by {}", kept.schedule.len(), judges.join(", "));
+    eprintln!("{} faults, found by {}", stored.schedule.len(), judges.join(", "));
     std::fs::create_dir_all(&options.store)?;
-    let once = |schedule: &[PlannedFault]| broken(options, &kept, schedule, &judges);
-    let shortest = shorten(kept.schedule.clone(), |schedule| {
+    let once = |schedule: &[PlannedFault]| broken(options, &stored, schedule, &judges);
+    let shortest = shorten(stored.schedule.clone(), |schedule| {
         for _ in 0..options.tries {
             if once(schedule)? {
                 eprintln!("still broken with {} fault(s)", schedule.len());
@@ -49,7 +49,7 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
         times += u32::from(once(&shortest)?);
     }
     let names: Vec<String> = shortest.iter().map(|planned| planned.fault.name()).collect();
-    let scenario = json!({ "seed": kept.seed, "schedule": shortest, "judges": judges, "mutant": kept.mutant });
+    let scenario = json!({ "seed": stored.seed, "schedule": shortest, "judges": judges, "mutant": stored.mutant });
     let file = options.store.join("scenario.json");
     std::fs::write(&file, serde_json::to_vec_pretty(&scenario)?)?;
     println!("{} fault(s) break it in {times} of {} runs: {}", names.len(), options.tries, names.join(", "));
@@ -65,13 +65,13 @@ fn judges(store: &Store) -> Result<Vec<String>> {
 }
 
 /// Runs a schedule once, and returns `true` if one of the given checkers reports a violation.
-fn broken(options: &Options, kept: &StoredOptions, schedule: &[PlannedFault], judges: &[String]) -> Result<bool> {
+fn broken(options: &Options, stored: &StoredOptions, schedule: &[PlannedFault], judges: &[String]) -> Result<bool> {
     let file = options.store.join("schedule.json");
     std::fs::write(&file, serde_json::to_vec(schedule)?)?;
     let (run, file) = (text(&options.run)?, text(&file)?);
     let planned: u64 = schedule.iter().map(|planned| planned.lasts + planned.quiet).sum();
     let limit = child::QUICK_RUN_TIMEOUT + Duration::from_millis(planned * 2);
-    let ran = child::run(&["replay", run, "--schedule", file], &options.store.join("run"), &kept.mutant, limit)?;
+    let ran = child::run(&["replay", run, "--schedule", file], &options.store.join("run"), &stored.mutant, limit)?;
     let findings = ran.results.iter().flat_map(|results| &results.findings);
     let mut broken = findings.filter(|finding| finding.validity == Validity::Invalid);
     Ok(broken.any(|finding| judges.contains(&finding.checker)))
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_left_is_needed_and_enough() {
+    fn result_is_minimal_and_still_fails() {
         let whole: Vec<u32> = (0..17).collect();
         let needed = |needs: &'static [u32]| move |list: &[u32]| Ok(needs.iter().all(|need| list.contains(need)));
         for needs in [&[3][..], &[0, 16], &[4, 5, 11], &[]] {

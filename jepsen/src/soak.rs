@@ -18,7 +18,7 @@ use crate::rows::{self, Row, RunOptions};
 use crate::verdict::Validity;
 
 /// The number of consecutive epochs without a verdict after which the soak is aborted.
-const FAILURES: usize = 3;
+const MAX_INCONCLUSIVE_EPOCHS: usize = 3;
 
 /// The options of the `soak` command.
 pub(crate) struct Options {
@@ -53,7 +53,7 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
         let row = rows::run(&asked, &folder, &version)?;
         eprintln!("  {} in {:.0} s {}", row.verdict(), row.seconds, row.because.join("; "));
         rows::add(&file, &row)?;
-        note(&options.table, &row)?;
+        append_table_row(&options.table, &row)?;
         worst = worst.max(row.validity.unwrap_or(Validity::Unknown));
         if row.validity == Some(Validity::Invalid) {
             let kept = store.join(format!("broken-{}", row.seed));
@@ -63,7 +63,7 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
         }
         failures = if row.validity.is_none() { failures + 1 } else { 0 };
         ensure!(
-            failures < FAILURES,
+            failures < MAX_INCONCLUSIVE_EPOCHS,
             "{failures} epochs in a row had no verdict; {} has their output",
             folder.display()
         );
@@ -87,7 +87,7 @@ fn asked<'a>(options: &Options, remuda: &'a Path, number: u64) -> RunOptions<'a>
 }
 
 /// Appends a row to the Markdown table, creating the file with a header if necessary.
-fn note(table: &Path, row: &Row) -> Result<()> {
+fn append_table_row(table: &Path, row: &Row) -> Result<()> {
     let mut text = String::new();
     if !table.exists() {
         text.push_str(
@@ -149,7 +149,7 @@ mod tests {
             version: "v".into(),
         };
         for _ in 0..2 {
-            note(&table, &row).unwrap();
+            append_table_row(&table, &row).unwrap();
             rows::add(&file, &row).unwrap();
         }
         let text = std::fs::read_to_string(&table).unwrap();

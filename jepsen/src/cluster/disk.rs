@@ -16,7 +16,7 @@ use anyhow::Result;
 use rustix::fs::FallocateFlags;
 
 use crate::kernel;
-use crate::sandbox::{room, tool, undo_at_the_end};
+use crate::sandbox::{scratch_directory, run_tool, undo_at_the_end};
 
 /// The size of each disk, which is enough for several minutes of log and state.
 const DISK_SIZE_MIB: u64 = 512;
@@ -31,7 +31,7 @@ pub(crate) struct FrozenDisk {
 
 impl Drop for FrozenDisk {
     fn drop(&mut self) {
-        if let Err(error) = tool(&self.thaw) {
+        if let Err(error) = run_tool(&self.thaw) {
             eprintln!("{error:#}");
         }
     }
@@ -55,11 +55,11 @@ impl Drop for SlowDisk {
 /// Mounts the cgroup v1 blkio controller inside the sandbox and returns its write limit file. Returns `None` if the
 /// controller is unavailable.
 pub(crate) fn throttle() -> Option<PathBuf> {
-    let folder = room().join("blkio");
+    let folder = scratch_directory().join("blkio");
     let limits = folder.join("blkio.throttle.write_bps_device");
     if !limits.exists() {
         std::fs::create_dir_all(&folder).ok()?;
-        tool(&format!("mount -t cgroup -o blkio remuda-jepsen {}", folder.display())).ok()?;
+        run_tool(&format!("mount -t cgroup -o blkio remuda-jepsen {}", folder.display())).ok()?;
     }
     limits.exists().then_some(limits)
 }
@@ -74,7 +74,7 @@ pub(crate) struct Disk {
 impl Disk {
     /// Creates and mounts an empty disk.
     pub(crate) fn make(id: u64) -> Result<Self> {
-        let disk = Self { image: room().join(format!("disk-{id}.img")), mount: room().join(format!("disk-{id}")) };
+        let disk = Self { image: scratch_directory().join(format!("disk-{id}.img")), mount: scratch_directory().join(format!("disk-{id}")) };
         std::fs::create_dir_all(&disk.mount)?;
         disk.format()?;
         disk.mount_image()?;
@@ -99,7 +99,7 @@ impl Disk {
 
     fn unmount(&self) -> Result<()> {
         let began = Instant::now();
-        while let Err(error) = tool(&format!("umount {}", self.mount.display())) {
+        while let Err(error) = run_tool(&format!("umount {}", self.mount.display())) {
             if began.elapsed() > UNMOUNT_TIMEOUT {
                 return Err(error);
             }
@@ -136,7 +136,7 @@ impl Disk {
     pub(crate) fn freeze(&self) -> Result<FrozenDisk> {
         let thaw = format!("fsfreeze --unfreeze {}", self.mount.display());
         undo_at_the_end(&thaw)?;
-        tool(&format!("fsfreeze --freeze {}", self.mount.display()))?;
+        run_tool(&format!("fsfreeze --freeze {}", self.mount.display()))?;
         Ok(FrozenDisk { thaw })
     }
 
@@ -166,11 +166,11 @@ impl Disk {
 
     fn format(&self) -> Result<()> {
         File::create(&self.image)?.set_len(DISK_SIZE_MIB << 20)?;
-        tool(&format!("mkfs.ext4 -q -F -m 0 -E lazy_itable_init=1,lazy_journal_init=1 {}", self.image.display()))
+        run_tool(&format!("mkfs.ext4 -q -F -m 0 -E lazy_itable_init=1,lazy_journal_init=1 {}", self.image.display()))
     }
 
     fn mount_image(&self) -> Result<()> {
         let options = "loop,commit=300,noauto_da_alloc";
-        tool(&format!("mount -t ext4 -o {options} {} {}", self.image.display(), self.mount.display()))
+        run_tool(&format!("mount -t ext4 -o {options} {} {}", self.image.display(), self.mount.display()))
     }
 }

@@ -18,7 +18,7 @@ use tokio::net::{TcpListener, TcpStream};
 use super::shape::{agent_state, millis, seconds, worker_directory};
 use super::{Process, ClusterConfig};
 use crate::fabric::{CLIENTS, address};
-use crate::sandbox::{room, tool};
+use crate::sandbox::{scratch_directory, run_tool};
 use crate::scenario::{LEASE_MAX, Leftovers, QUARANTINE_STREAK, Scenario};
 
 /// The number of the host's agent. It is higher than that of any agent of the main pool.
@@ -58,7 +58,7 @@ shift 2
 exec "$@""#;
 
 fn control_directory() -> PathBuf {
-    room().join("health")
+    scratch_directory().join("health")
 }
 
 fn control_file(name: &str) -> PathBuf {
@@ -70,7 +70,7 @@ pub(super) fn create(shape: &ClusterConfig, namespace: &str) -> Result<Process> 
     let state = agent_state(AGENT);
     fs::create_dir_all(&state)?;
     fs::create_dir_all(control_directory())?;
-    tool(&format!("mount -t tmpfs -o mode=755 remuda-jepsen {}", state.display()))?;
+    run_tool(&format!("mount -t tmpfs -o mode=755 remuda-jepsen {}", state.display()))?;
     for scenario in [Scenario::Cpu, Scenario::Memory, Scenario::Disk] {
         set_healthy(scenario, true)?;
     }
@@ -85,7 +85,7 @@ pub(super) fn create(shape: &ClusterConfig, namespace: &str) -> Result<Process> 
     shape.write(&name, &config)?;
 
     let mut arguments = ["--mount", "sh", "-c", LAUNCH, "launch"].map(str::to_owned).to_vec();
-    arguments.extend([control_directory(), room(), shape.remuda.clone()].map(|path| path.display().to_string()));
+    arguments.extend([control_directory(), scratch_directory(), shape.remuda.clone()].map(|path| path.display().to_string()));
     let config = shape.config(&name).display().to_string();
     arguments.extend(["agent", "--config", &config, "--exit-with-parent"].map(str::to_owned));
     Ok(Process::new(name, namespace, Path::new("unshare"), arguments, &shape.logs))
@@ -100,7 +100,7 @@ pub(crate) fn set_healthy(scenario: Scenario, healthy: bool) -> Result<()> {
             overwrite("meminfo", &format!("MemAvailable: {kibibytes:9} kB\nSwapTotal: 0 kB\nSwapFree: 0 kB\n"))
         }
         Scenario::Disk => {
-            tool(&format!("mount -o remount,size={} {}", DISK_BYTES.value(healthy), agent_state(AGENT).display()))
+            run_tool(&format!("mount -o remount,size={} {}", DISK_BYTES.value(healthy), agent_state(AGENT).display()))
         }
         Scenario::Probe | Scenario::Timeout | Scenario::Outage | Scenario::Hook => {
             let marker = control_file(&scenario.pool());

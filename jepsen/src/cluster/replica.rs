@@ -12,7 +12,7 @@ use remuda_tests::wall::{self, WallClock};
 use super::shape::{Failpoints, Settings, ClusterConfig};
 use super::{Disk, Process, add_namespace, add_admin_link, node};
 use crate::fabric::Fabric;
-use crate::sandbox::room;
+use crate::sandbox::scratch_directory;
 
 /// A replica or spare, together with its simulated machine.
 pub(crate) struct Replica {
@@ -45,7 +45,7 @@ impl Replica {
         let settings = Settings { earlier: shape.earlier.is_some(), ..Settings::default() };
         let mut process = shape.process(format!("replica-{id}"), &name, "server", settings.earlier);
         let library = wall::library().filter(|_| shape.full);
-        let clock = library.as_ref().map(|_| WallClock::new(&room(), &name)).transpose()?;
+        let clock = library.as_ref().map(|_| WallClock::new(&scratch_directory(), &name)).transpose()?;
         if let (Some(library), Some(clock)) = (library, &clock) {
             process.environment = clock.environment(&library);
         }

@@ -13,11 +13,11 @@ use remuda_wire::v1;
 
 use super::{limits, node, admin_link_address};
 use crate::fabric::address;
-use crate::sandbox::{room, tool};
+use crate::sandbox::{scratch_directory, run_tool};
 
 /// Returns the path of a file in the certificate directory, which all processes of a run share.
 fn file(name: &str) -> PathBuf {
-    room().join("certs").join(name)
+    scratch_directory().join("certs").join(name)
 }
 
 /// The name of the agents' account, and of the file that holds its token.
@@ -25,7 +25,7 @@ const JOIN_ACCOUNT: &str = "join";
 
 /// Returns `true` if curl is installed. It is needed to read admin ports over TLS.
 pub(crate) fn has_curl() -> bool {
-    tool("curl --version").is_ok()
+    run_tool("curl --version").is_ok()
 }
 
 /// Configures a client builder with an access token and the cluster's CA.

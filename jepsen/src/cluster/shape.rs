@@ -14,7 +14,7 @@ use remuda_wire::v1;
 use super::{AGENT_NODE_OFFSET, CLIENT_PORT, MOVED_PORT_OFFSET, PEER_PORT, POOL, Process, Security, admin, node};
 use crate::details::{ZONES, zone_of};
 use crate::fabric::address;
-use crate::sandbox::room;
+use crate::sandbox::scratch_directory;
 
 /// The default lease TTL in seconds. It is ample for a live holder, yet soon frees the worker of a dead one.
 const LEASE_TTL_SECS: i64 = 3;
@@ -61,9 +61,9 @@ impl ProbeBehavior {
             Self::Hanging => "exec sleep 3600",
             Self::Flapping => "exit $(($$ % 2))",
         };
-        let fresh = room().join("check-new");
+        let fresh = scratch_directory().join("check-new");
         std::fs::write(&fresh, script)?;
-        Ok(std::fs::rename(fresh, room().join(PROBE_SCRIPT))?)
+        Ok(std::fs::rename(fresh, scratch_directory().join(PROBE_SCRIPT))?)
     }
 }
 
@@ -97,7 +97,7 @@ impl Failpoints {
 
     /// Creates the gate directory for the named replica, with all failpoints disabled.
     pub(super) fn new(name: &str) -> Result<Self> {
-        let folder = room().join(format!("gates-{name}"));
+        let folder = scratch_directory().join(format!("gates-{name}"));
         std::fs::create_dir_all(&folder)?;
         Ok(Self { folder })
     }
@@ -173,7 +173,7 @@ pub(crate) struct ClusterConfig {
 
 /// Returns an agent's state directory.
 pub(super) fn agent_state(id: u64) -> PathBuf {
-    room().join(format!("agent-{id}"))
+    scratch_directory().join(format!("agent-{id}"))
 }
 
 /// Returns a worker's directory on its host. The agent must remove whatever a job leaves there.
@@ -283,7 +283,7 @@ impl ClusterConfig {
         let cleaning = v1::CleaningSettings { backoff: millis(200), backoff_max: millis(500), ..Default::default() };
         let (retry_after, retry_after_max) = (seconds(1), seconds(2));
         let maintenance = v1::MaintenanceSettings { retry_after, retry_after_max, retries: Some(100), ..unattended };
-        let command = vec!["sh".to_owned(), room().join(PROBE_SCRIPT).display().to_string()];
+        let command = vec!["sh".to_owned(), scratch_directory().join(PROBE_SCRIPT).display().to_string()];
         let probe = v1::Probe {
             name: PROBE_NAME.into(),
             action: Some(v1::probe::Action::Exec(v1::ExecProbe { command, plugin: false })),

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 
 use super::{Nemesis, skipped};
 use crate::generator::PlannedFault;
-use crate::sandbox::tool;
+use crate::sandbox::run_tool;
 use crate::seed::Stream;
 
 /// The way in which a file is corrupted.
@@ -89,7 +89,7 @@ impl Nemesis<'_> {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         self.replica(id).process.kill()?;
-        tool(&format!("cp -a {} {}", data.display(), backup.display()))?;
+        run_tool(&format!("cp -a {} {}", data.display(), backup.display()))?;
         let change = match corruption {
             Corruption::Old => before.iter().find(|part| has_changed(part)).map_or(Ok(None), revert_region)?,
             Corruption::Flip | Corruption::Cut => corrupt_file(&data, corruption, target, &mut stream)?,
@@ -104,7 +104,7 @@ impl Nemesis<'_> {
             std::fs::remove_dir_all(&data)?;
             std::fs::rename(&backup, &data)?;
             // Sync the restored files, so that they survive the next power cut.
-            tool(&format!("sync --file-system {}", data.display()))?;
+            run_tool(&format!("sync --file-system {}", data.display()))?;
             process.start()?;
         } else {
             std::fs::remove_dir_all(&backup)?;

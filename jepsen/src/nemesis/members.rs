@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use super::{Nemesis, FAILOVER_TIMEOUT};
 use crate::cluster::{Failpoints, Terminal};
 use crate::generator::{Fault, PlannedFault};
-use crate::sandbox::tool;
+use crate::sandbox::run_tool;
 
 /// The delay before retrying a command, which may have been refused because another change is in progress.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -102,7 +102,7 @@ impl Nemesis<'_> {
     pub(super) async fn roll_back_disk(&mut self, id: u64, duration: Duration) -> Result<Value> {
         let (data, image) = (self.replica(id).data(), self.replica(id).disk.mount().join("image"));
         self.replica(id).process.kill()?;
-        tool(&format!("cp -a {} {}", data.display(), image.display()))?;
+        run_tool(&format!("cp -a {} {}", data.display(), image.display()))?;
         self.replica(id).process.start()?;
         self.cluster.await_voters(&self.founders()).await?;
         tokio::time::sleep(duration).await;

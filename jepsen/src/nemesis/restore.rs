@@ -26,7 +26,7 @@ use crate::cluster::{POOL, node};
 use crate::dump::{short_name, condition, number};
 use crate::fabric::{CLIENTS, Node};
 use crate::history::RequestInfo;
-use crate::sandbox::room;
+use crate::sandbox::scratch_directory;
 use crate::store::{InheritedWorker, Succession};
 
 /// How long to keep clients cut off. This slightly exceeds the longest client call, including its retries.
@@ -122,7 +122,7 @@ impl Nemesis<'_> {
     /// Takes a backup under load.
     async fn save(&self) -> Result<Backup> {
         let cluster = self.successions.len();
-        let file = room().join(format!("backup-{cluster}"));
+        let file = scratch_directory().join(format!("backup-{cluster}"));
         let acknowledged = self.cluster.revision().await?;
         self.cluster.terminal(1).run(&["backup", "save", &file.display().to_string()]).await?;
         let tar = tokio::process::Command::new("tar").args(["-xOf"]).arg(&file).arg("MANIFEST.json").output().await?;

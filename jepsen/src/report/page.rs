@@ -15,8 +15,8 @@ use super::evidence::Evidence;
 use super::faults::{Fault, Gap, Outcome, describe, failovers, percentile};
 use super::lives::{STATES, Timeline};
 use super::stored::{CallEnd, Remark, call_end};
-use super::tables::{calls, judges, log, required};
-use super::words::{self, count, counted, duration, escaped, moment};
+use super::tables::{calls, checkers_table, log, required};
+use super::words::{self, count, counted, duration, escape_html, format_time};
 use crate::verdict::Validity;
 
 /// Rows of a table of faults or workers, at most: a soak has thousands.
@@ -39,7 +39,7 @@ pub(super) struct Page<'a> {
 impl Page<'_> {
     /// The whole page.
     pub(super) fn html(&self) -> String {
-        let name = escaped(&self.drawing.stored.name);
+        let name = escape_html(&self.drawing.stored.name);
         let sections = [
             self.verdict(),
             self.wrong(),
@@ -86,7 +86,7 @@ impl Page<'_> {
         let mut text = format!(
             "<header class=\"{class}\">\n<p class=\"run\">{}</p>\n<h1><svg width=\"34\" height=\"34\" viewBox=\"0 0 24 24\" \
              aria-hidden=\"true\"><circle cx=\"12\" cy=\"12\" r=\"12\"/><path d=\"{mark}\"/></svg>{headline}</h1>\n<p class=\"lead\">{}</p>\n",
-            escaped(&stored.name),
+            escape_html(&stored.name),
             self.summary()
         );
         text.push_str(&self.reasons());
@@ -106,7 +106,7 @@ impl Page<'_> {
         let mutant = stored.test.as_ref().and_then(|test| test.options["mutant"].as_str()).unwrap_or_default();
         let planted = match mutant {
             "" => String::new(),
-            name => format!(" The bug <code>{}</code> had been planted on purpose.", escaped(name)),
+            name => format!(" The bug <code>{}</code> had been planted on purpose.", escape_html(name)),
         };
         format!(
             "{} took {calls} in {} while {} took effect, in the order that seed {seed} gives.{planted}",
@@ -123,11 +123,11 @@ impl Page<'_> {
             match finding.validity {
                 Validity::Valid => {}
                 Validity::Unknown => {
-                    items.extend(finding.missing.iter().map(|missing| format!("Missing: {}", escaped(missing))))
+                    items.extend(finding.missing.iter().map(|missing| format!("Missing: {}", escape_html(missing))))
                 }
                 Validity::Invalid => {
                     let times = finding.violations.len() as u64 + finding.more;
-                    let promise = escaped(words::promise(&finding.checker));
+                    let promise = escape_html(words::promise(&finding.checker));
                     items.push(format!(
                         "<b>Broken:</b> {promise} <span class=\"dim\">{}</span>",
                         counted(times, "violation")
@@ -135,7 +135,7 @@ impl Page<'_> {
                 }
             }
         }
-        items.extend(self.drawing.stored.unread.iter().map(|what| format!("Could not be read: {}", escaped(what))));
+        items.extend(self.drawing.stored.unread.iter().map(|what| format!("Could not be read: {}", escape_html(what))));
         if items.is_empty() {
             String::new()
         } else {
@@ -175,8 +175,8 @@ impl Page<'_> {
             let _ = writeln!(
                 text,
                 "<article><p class=\"dim\">Broken promise</p><h3>{}</h3><p class=\"says\">{}</p>{}{}</article>",
-                escaped(title),
-                escaped(&evidence.says),
+                escape_html(title),
+                escape_html(&evidence.says),
                 calls(self.drawing.stored, evidence),
                 log(evidence)
             );
@@ -214,7 +214,7 @@ impl Page<'_> {
                 rows,
                 "<tr><th scope=\"row\">{}</th><td>{}</td><td>{half}</td><td>{most_of_them}</td><td>{longest}</td><td class=\"bar\" \
                  aria-hidden=\"true\"><i style=\"width:{bar:.1}%\"></i></td></tr>",
-                escaped(name),
+                escape_html(name),
                 gaps.len(),
             );
         }
@@ -241,9 +241,9 @@ impl Page<'_> {
             let _ = write!(
                 others,
                 "<li><b>{}</b> at {}: {}</li>",
-                escaped(&remark.f),
-                moment(remark.time),
-                escaped(&describe(&remark.value, &[]))
+                escape_html(&remark.f),
+                format_time(remark.time),
+                escape_html(&describe(&remark.value, &[]))
             );
         }
         let others = if others.is_empty() { others } else { format!("<h3>Beside the faults</h3><ul>{others}</ul>") };
@@ -275,7 +275,7 @@ impl Page<'_> {
             let _ = write!(
                 rows,
                 "<tr><th scope=\"row\">{}</th><td>{}</td>{}<td>{}</td></tr>",
-                escaped(&life.worker),
+                escape_html(&life.worker),
                 count(life.leases),
                 known.iter().map(share).collect::<String>(),
                 life.last.map_or("gone", words::state)
@@ -297,19 +297,19 @@ impl Page<'_> {
         let stored = self.drawing.stored;
         format!(
             "<section id=\"judges\">\n<h2>What was judged</h2>\n{}<h3>What the run had to show</h3>\n{}</section>\n",
-            judges(stored),
+            checkers_table(stored),
             required(stored, self.drawing.faults)
         )
     }
 
     fn repeat(&self) -> String {
-        let files = self.files.iter().map(|file| format!("<li><a href=\"{0}\">{0}</a></li>", escaped(file)));
+        let files = self.files.iter().map(|file| format!("<li><a href=\"{0}\">{0}</a></li>", escape_html(file)));
         format!(
             "<section id=\"again\">\n<h2>Run it again</h2>\n<p class=\"dim\">The same schedule of faults and the same wishes of \
              clients; what the machine makes of them differs. In the folder that \
              this run's folder is in:</p>\n<pre><code>{}</code></pre>\n<details><summary>Files beside this \
              page</summary><ul class=\"files\">{}</ul></details>\n</section>\n",
-            escaped(self.again),
+            escape_html(self.again),
             files.collect::<String>()
         )
     }
@@ -319,7 +319,7 @@ fn row(place: usize, fault: &Fault) -> String {
     let (class, outcome) = match &fault.outcome {
         Outcome::Effective => ("yes", "took effect".to_owned()),
         Outcome::NotShown => ("no", "no effect was measured".to_owned()),
-        Outcome::Skipped(why) => ("no", format!("skipped: {}", escaped(why))),
+        Outcome::Skipped(why) => ("no", format!("skipped: {}", escape_html(why))),
         Outcome::Unfinished => ("no", "the run ended before it did".to_owned()),
     };
     let lasts = if fault.lasts > 0 { format!(", for {}", duration(fault.lasts)) } else { String::new() };
@@ -333,12 +333,12 @@ fn row(place: usize, fault: &Fault) -> String {
     format!(
         "<tr><td>{place}</td><th scope=\"row\">{}<small>{}{lasts}</small></th><td>{}</td><td>{} – {}</td><td class=\"{class}\">{outcome}</td>\
          <td>{}</td><td>{}</td></tr>",
-        escaped(&fault.name),
-        escaped(words::fault(&fault.name)),
-        escaped(&fault.target),
-        moment(fault.begun),
-        moment(fault.ended),
-        escaped(&effect),
+        escape_html(&fault.name),
+        escape_html(words::fault(&fault.name)),
+        escape_html(&fault.target),
+        format_time(fault.begun),
+        format_time(fault.ended),
+        escape_html(&effect),
         fault.gap.map_or("–".into(), |gap| duration(gap.length()))
     )
 }

@@ -78,7 +78,7 @@ impl StoredRun {
         let test = store.test()?;
         let folder = store.file("");
         let (history, log) = std::thread::scope(|scope| {
-            let log = scope.spawn(|| longest(&folder, test.replicas).map(|path| log(&path)));
+            let log = scope.spawn(|| longest_log(&folder, test.replicas).map(|path| log(&path)));
             (history(&store.file("history.jsonl")), log.join())
         });
         let mut stored = Self { name: name(&folder), test: Some(test), ..Self::default() };
@@ -95,8 +95,8 @@ impl StoredRun {
         let found = std::fs::read(store.file("results.json")).ok();
         stored.results = found.and_then(|text| serde_json::from_slice(&text).ok());
         for replica in 1..=stored.test.as_ref().map_or(0, |test| test.replicas) {
-            let said = File::open(store.file(&format!("nodes/replica-{replica}.log")));
-            stored.leaders.extend(said.into_iter().flat_map(led).map(|term| (term, replica)));
+            let output = File::open(store.file(&format!("nodes/replica-{replica}.log")));
+            stored.leaders.extend(output.into_iter().flat_map(terms_as_leader).map(|term| (term, replica)));
         }
         Ok(stored)
     }
@@ -171,19 +171,19 @@ fn history(path: &Path) -> Result<Vec<Line>> {
 }
 
 /// Returns the path of the largest replica log. The checkers report any disagreement between the logs.
-fn longest(folder: &Path, replicas: u64) -> Option<PathBuf> {
+fn longest_log(folder: &Path, replicas: u64) -> Option<PathBuf> {
     let paths = (1..=replicas).map(|replica| folder.join(format!("log-{replica}.jsonl")));
     let found = paths.filter_map(|path| Some((std::fs::metadata(&path).ok()?.len(), path)));
     found.max_by_key(|(length, _)| *length).map(|(_, path)| path)
 }
 
 /// Returns the terms in which a replica became leader, according to its log output.
-fn led(said: File) -> Vec<u64> {
-    let lines = BufReader::new(said).split(b'\n').map_while(Result::ok);
+fn terms_as_leader(output: File) -> Vec<u64> {
+    let lines = BufReader::new(output).split(b'\n').map_while(Result::ok);
     let terms = lines.filter_map(|line| {
         let line = std::str::from_utf8(&line).ok()?;
-        let (_, said) = line.split_once("leadership changed ").filter(|(_, said)| said.contains("leads=true"))?;
-        said.split_once("term=")?.1.split(' ').next()?.parse().ok()
+        let (_, output) = line.split_once("leadership changed ").filter(|(_, output)| output.contains("leads=true"))?;
+        output.split_once("term=")?.1.split(' ').next()?.parse().ok()
     });
     terms.collect()
 }

@@ -8,14 +8,14 @@ use remuda_tests::guarantees::history::{Answer, Call, Effect, Event, Op};
 use super::evidence::{Evidence, revision};
 use super::faults::{Fault, Outcome};
 use super::stored::{CallEnd, StoredRun, call_end};
-use super::words::{self, count, escaped, moment};
+use super::words::{self, count, escape_html, format_time};
 use crate::verdict::Validity;
 use crate::{generator, history};
 
 /// The maximum number of violations listed per checker. `results.json` has more.
-const LISTED: usize = 10;
+const MAX_LISTED_VIOLATIONS: usize = 10;
 
-fn asked(call: &Call) -> String {
+fn describe_call(call: &Call) -> String {
     match call {
         Call::Acquire { job, wait_ms: 0, .. } => format!("a worker for {job}"),
         Call::Acquire { job, wait_ms, .. } => format!("a worker for {job}, waiting up to {wait_ms} ms"),
@@ -27,7 +27,7 @@ fn asked(call: &Call) -> String {
     }
 }
 
-fn answered(answer: &Answer) -> String {
+fn describe_response(answer: &Answer) -> String {
     let newer = |token: &Option<u64>| token.map_or(String::new(), |token| format!(", since {token} is newer"));
     match answer {
         Answer::Ok { effect, .. } => match effect {
@@ -64,9 +64,9 @@ pub(super) fn calls(stored: &StoredRun, evidence: &Evidence<'_>) -> String {
             "<tr><td>op {}</td><td>client {}</td><td>{}</td><td><b>{}</b></td><td>{}</td><td>{}</td><td class=\"span\"><span>{} – {} ms</span><svg \
              width=\"100%\" height=\"8\"><rect class=\"{class}\" x=\"{left:.1}%\" width=\"{:.1}%\" height=\"8\" rx=\"2\"/></svg></td></tr>",
             op.id,
-            escaped(&op.process),
-            escaped(&asked(&op.call)),
-            escaped(&answered(&op.answer)),
+            escape_html(&op.process),
+            escape_html(&describe_call(&op.call)),
+            escape_html(&describe_response(&op.answer)),
             if op.served_by > 0 { op.served_by.to_string() } else { "–".into() },
             revision(op).map_or("–".into(), |revision| revision.to_string()),
             millis(op.invoked_at),
@@ -91,7 +91,7 @@ pub(super) fn log(evidence: &Evidence<'_>) -> String {
         return String::new();
     }
     let whose =
-        if evidence.worker.is_empty() { "The log".into() } else { format!("The log of {}", escaped(&evidence.worker)) };
+        if evidence.worker.is_empty() { "The log".into() } else { format!("The log of {}", escape_html(&evidence.worker)) };
     let mut rows = String::new();
     for (event, named) in &evidence.log {
         let _ = write!(
@@ -101,9 +101,9 @@ pub(super) fn log(evidence: &Evidence<'_>) -> String {
             event.revision,
             event.ordinal,
             event.term,
-            escaped(&event.kind),
+            escape_html(&event.kind),
             moved(event),
-            escaped(&details(event, evidence.worker.is_empty()))
+            escape_html(&details(event, evidence.worker.is_empty()))
         );
     }
     let left_out = match evidence.left_out {
@@ -143,15 +143,15 @@ fn word(validity: Validity) -> (&'static str, &'static str) {
 }
 
 /// Renders the checkers' results, worst first.
-pub(super) fn judges(stored: &StoredRun) -> String {
+pub(super) fn checkers_table(stored: &StoredRun) -> String {
     let Some(results) = &stored.results else { return "<p>Nothing: there is no results.json.</p>".into() };
     let worst_first = [Validity::Invalid, Validity::Unknown, Validity::Valid];
     let mut rows = String::new();
     for finding in worst_first.into_iter().flat_map(|validity| stored.findings(validity)) {
         let (class, word) = word(finding.validity);
         let all: Vec<&String> = finding.violations.iter().chain(&finding.missing).collect();
-        let more = (all.len().saturating_sub(LISTED)) as u64 + finding.more;
-        let mut said: String = all.iter().take(LISTED).map(|what| format!("<li>{}</li>", escaped(what))).collect();
+        let more = (all.len().saturating_sub(MAX_LISTED_VIOLATIONS)) as u64 + finding.more;
+        let mut said: String = all.iter().take(MAX_LISTED_VIOLATIONS).map(|what| format!("<li>{}</li>", escape_html(what))).collect();
         if more > 0 {
             let _ = write!(said, "<li class=\"dim\">and {} more; results.json has the first of them</li>", count(more));
         }
@@ -163,8 +163,8 @@ pub(super) fn judges(stored: &StoredRun) -> String {
         let _ = write!(
             rows,
             "<tr><td class=\"{class}\">{word}</td><th scope=\"row\">{}<small>{}</small>{said}</th><td>{}</td></tr>",
-            escaped(words::promise(&finding.checker)),
-            escaped(&finding.checker),
+            escape_html(words::promise(&finding.checker)),
+            escape_html(&finding.checker),
             count(finding.judged)
         );
     }
@@ -188,35 +188,35 @@ pub(super) fn required(stored: &StoredRun, faults: &[Fault]) -> String {
     let effective = |name: &String| {
         faults.iter().filter(|fault| fault.name == *name && fault.outcome == Outcome::Effective).count() as u64
     };
-    let shown = test.required_faults.iter().filter(|(name, least)| effective(name) >= **least).count() as u64;
+    let shown = test.required_faults.iter().filter(|(name, minimum)| effective(name) >= **minimum).count() as u64;
     let mut lines = vec![
         ("calls".to_owned(), stored.ops.len() as u64, test.required_calls),
         ("acknowledged changes".to_owned(), changes, test.required_changes),
         ("changes of leader".to_owned(), stored.terms.len().saturating_sub(1) as u64, test.required_failovers),
         ("kinds of faults with an effect".to_owned(), shown, test.required_faults.len() as u64),
     ];
-    for (f, least) in &test.required_ok {
-        lines.push((format!("successes of {f}"), ok.remove(f.as_str()).unwrap_or(0), *least));
+    for (f, minimum) in &test.required_ok {
+        lines.push((format!("successes of {f}"), ok.remove(f.as_str()).unwrap_or(0), *minimum));
     }
-    lines.extend(ok.into_iter().map(|(f, had)| (format!("successes of {f}"), had, 0)));
-    for (criterion, had) in stored.results.iter().flat_map(|results| &results.criteria) {
-        let least = test.required_criteria.get(criterion).copied().unwrap_or(0);
-        lines.push((format!("criterion {}", generator::value_name(*criterion)), *had, least));
+    lines.extend(ok.into_iter().map(|(f, actual)| (format!("successes of {f}"), actual, 0)));
+    for (criterion, actual) in stored.results.iter().flat_map(|results| &results.criteria) {
+        let minimum = test.required_criteria.get(criterion).copied().unwrap_or(0);
+        lines.push((format!("criterion {}", generator::value_name(*criterion)), *actual, minimum));
     }
     let mut rows = String::new();
-    for (what, had, least) in lines {
-        let class = if had >= least { "yes" } else { "no" };
-        let least = if least > 0 { count(least) } else { "–".into() };
+    for (what, actual, minimum) in lines {
+        let class = if actual >= minimum { "yes" } else { "no" };
+        let minimum = if minimum > 0 { count(minimum) } else { "–".into() };
         let _ = write!(
             rows,
-            "<tr><th scope=\"row\">{}</th><td class=\"{class}\">{}</td><td>{least}</td></tr>",
-            escaped(&what),
-            count(had)
+            "<tr><th scope=\"row\">{}</th><td class=\"{class}\">{}</td><td>{minimum}</td></tr>",
+            escape_html(&what),
+            count(actual)
         );
     }
     format!(
         "<p class=\"dim\">A run that shows less is never called valid. It lasted {}.</p><div class=\"scroll\" tabindex=\"0\"><table><thead><tr><th></th><th>shown</th><th>at \
          least</th></tr></thead><tbody>{rows}</tbody></table></div>\n",
-        moment(stored.until)
+        format_time(stored.until)
     )
 }

@@ -4,7 +4,7 @@
 use remuda_tests::guarantees::history::Condition;
 
 /// The guarantee that each checker verifies.
-const PROMISES: [(&str, &str); 26] = [
+const GUARANTEES: [(&str, &str); 26] = [
     ("single_holder", "A worker has at most one holder."),
     ("one_door", "A worker is on offer only after it was cleaned and checked."),
     ("fenced", "A lease or a run that has ended has no effect any more."),
@@ -71,12 +71,12 @@ fn find(list: &[(&'static str, &'static str)], name: &str) -> Option<&'static st
 /// Returns `true` if a checker with this name exists.
 #[cfg(test)]
 pub(crate) fn is_judge(name: &str) -> bool {
-    find(&PROMISES, name).is_some()
+    find(&GUARANTEES, name).is_some()
 }
 
 /// Returns the guarantee that a checker verifies, or its name if there is no description.
 pub(super) fn promise(judge: &str) -> &str {
-    find(&PROMISES, judge).unwrap_or(judge)
+    find(&GUARANTEES, judge).unwrap_or(judge)
 }
 
 /// Returns a fault's description, or an empty string if there is none.
@@ -100,11 +100,11 @@ pub(super) fn state(state: Condition) -> &'static str {
 /// Converts a camel-case or snake-case name to lowercase words separated by spaces.
 pub(super) fn spaced(name: &str) -> String {
     let mut text = String::with_capacity(name.len() + 4);
-    for letter in name.chars() {
-        if letter.is_ascii_uppercase() {
+    for character in name.chars() {
+        if character.is_ascii_uppercase() {
             text.push(' ');
         }
-        text.push(if letter == '_' { ' ' } else { letter.to_ascii_lowercase() });
+        text.push(if character == '_' { ' ' } else { character.to_ascii_lowercase() });
     }
     text.trim().to_owned()
 }
@@ -113,8 +113,8 @@ pub(super) fn spaced(name: &str) -> String {
 pub(super) fn count(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::with_capacity(digits.len() + digits.len() / 3);
-    for (place, digit) in digits.chars().enumerate() {
-        if place > 0 && (digits.len() - place).is_multiple_of(3) {
+    for (index, digit) in digits.chars().enumerate() {
+        if index > 0 && (digits.len() - index).is_multiple_of(3) {
             text.push(',');
         }
         text.push(digit);
@@ -124,12 +124,12 @@ pub(super) fn count(number: u64) -> String {
 
 /// Returns a natural sort key, under which `w2` comes before `w10`.
 pub(super) fn order(name: &str) -> String {
-    let digit = |letter: char| letter.is_ascii_digit();
+    let digit = |character: char| character.is_ascii_digit();
     let mut key = String::with_capacity(name.len() + 16);
     let mut rest = name;
-    while let Some(place) = rest.find(digit) {
-        let (before, number) = rest.split_at(place);
-        let end = number.find(|letter| !digit(letter)).unwrap_or(number.len());
+    while let Some(index) = rest.find(digit) {
+        let (before, number) = rest.split_at(index);
+        let end = number.find(|character| !digit(character)).unwrap_or(number.len());
         key.push_str(&format!("{before}{:0>20}", &number[..end]));
         rest = &number[end..];
     }
@@ -158,15 +158,15 @@ pub(super) fn duration(nanos: u64) -> String {
 }
 
 /// Formats a time since the start of the run, in seconds.
-pub(super) fn moment(nanos: u64) -> String {
+pub(super) fn format_time(nanos: u64) -> String {
     format!("{:.1} s", nanos as f64 / 1e9)
 }
 
 /// Escapes text for use in HTML or XML.
-pub(super) fn escaped(text: &str) -> String {
+pub(super) fn escape_html(text: &str) -> String {
     let mut safe = String::with_capacity(text.len());
-    for letter in text.chars() {
-        match letter {
+    for character in text.chars() {
+        match character {
             '&' => safe.push_str("&amp;"),
             '<' => safe.push_str("&lt;"),
             '>' => safe.push_str("&gt;"),
