@@ -1,16 +1,14 @@
-//! The report of a run: a page that needs nothing but itself, its charts as files, and exports for other checkers.
+//! Generates a run's report: a self-contained HTML page, its charts as SVG files, and exports for external checkers.
 //!
 //! ```text
-//!   history.jsonl, log-N.jsonl ──> Stored ──┬──> charts, tables, evidence ──> report.html, *.svg
-//!   results.json, test.json                 └──> knossos/*.edn, elle-append.edn, repro.sh
+//!   history.jsonl, log-N.jsonl ──> StoredRun ──┬──> charts, tables, evidence ──> report.html, *.svg
+//!   results.json, test.json                    └──> knossos/*.edn, elle-append.edn, repro.sh
 //! ```
 //!
-//! All of it is made from what a run has stored, so that it can be made anew for any run.
+//! The report uses only a run's stored files, so it can be regenerated at any time.
 //!
-//! Invariants
-//! * A run's verdict is what the judges said; whatever happens here does not change it.
-//!
-//! Never here: a judgment.
+//! # Invariants
+//! * Nothing that happens while generating the report changes the run's verdict.
 
 mod charts;
 mod clock;
@@ -45,11 +43,11 @@ use stored::StoredRun;
 #[cfg(test)]
 pub(crate) use words::is_judge;
 
-/// The page.
+/// The file name of the report page.
 const PAGE: &str = "report.html";
-/// The line that runs it again, as a script.
+/// The file name of the script that replays the run.
 const REPRO: &str = "repro.sh";
-/// What a run's folder has beside it, where it has it.
+/// The files in a run's directory that the report links to, if they exist.
 const FILES: [&str; 9] = [
     "test.json",
     "results.json",
@@ -62,7 +60,7 @@ const FILES: [&str; 9] = [
     REPRO,
 ];
 
-/// Writes the report at the end of a run, whose verdict stands already: what goes wrong here is printed, and nothing more.
+/// Writes the report for a finished run. Errors and panics are only printed, so that they cannot affect the verdict.
 pub(crate) fn beside(store: &Store) {
     let wrote = catch_unwind(AssertUnwindSafe(|| write(store))).unwrap_or_else(|_| Err(anyhow!("it panicked")));
     if let Err(error) = wrote {
@@ -70,7 +68,7 @@ pub(crate) fn beside(store: &Store) {
     }
 }
 
-/// Writes the reports of stored runs, and says how long their faults kept the clusters from writing.
+/// Regenerates the reports of stored runs, and prints how long each kind of fault blocked writes.
 pub(crate) fn anew(runs: &[PathBuf]) -> Result<()> {
     let mut faults = Vec::new();
     for run in runs {
@@ -82,7 +80,7 @@ pub(crate) fn anew(runs: &[PathBuf]) -> Result<()> {
     Ok(())
 }
 
-/// Writes everything; the run's faults.
+/// Writes the report, charts and exports, and returns the run's faults.
 fn write(store: &Store) -> Result<Vec<Fault>> {
     let stored = StoredRun::read(store)?;
     let clock = Clock::of(&stored.ops, stored.until);
@@ -142,7 +140,7 @@ fn export(store: &Store, stored: &StoredRun, clock: &Clock) -> Result<()> {
     Ok(())
 }
 
-/// The files that a reader of the page may want.
+/// Lists the run's files that the report page links to.
 fn beside_it(store: &Store, charts: &[(&str, String)]) -> Vec<String> {
     let known = FILES.iter().map(|name| (*name).to_owned());
     let charts = charts.iter().map(|(name, _)| (*name).to_owned());
@@ -151,14 +149,14 @@ fn beside_it(store: &Store, charts: &[(&str, String)]) -> Vec<String> {
     known.chain(charts).chain(logs).chain(folders).filter(|name| store.file(name).exists()).collect()
 }
 
-/// The line that runs it again from the folder that it is in, with the bug that was planted.
+/// Returns the command that replays the run from its parent directory, including any planted bug.
 fn again(stored: &StoredRun) -> String {
     let mutant = stored.test.as_ref().and_then(|test| test.options["mutant"].as_str()).unwrap_or_default();
     let planted = if mutant.is_empty() { String::new() } else { format!("REMUDA_MUTANT={} ", quoted(mutant)) };
     format!("{planted}remuda-jepsen replay {} --store .", quoted(&stored.name))
 }
 
-/// A word that a shell takes as it is.
+/// Quotes an argument for the shell if necessary.
 fn quoted(word: &str) -> String {
     let plain = |letter: char| letter.is_ascii_alphanumeric() || "-_./:=".contains(letter);
     if word.chars().all(plain) && !word.is_empty() {
@@ -168,7 +166,7 @@ fn quoted(word: &str) -> String {
     }
 }
 
-/// Who led when. A term that began after the last call is none of the history's.
+/// Returns the time span and leader of each term, omitting terms that began after the last call.
 fn reigns(stored: &StoredRun, clock: &Clock) -> Vec<LeaderTerm> {
     let begins = stored.terms.iter().map(|(revision, _)| clock.by(*revision));
     let ends = begins.clone().skip(1).chain([stored.until]);
@@ -180,7 +178,7 @@ fn reigns(stored: &StoredRun, clock: &Clock) -> Vec<LeaderTerm> {
     begins.zip(ends).zip(&stored.terms).map(reign).filter(|reign| reign.from < reign.until).collect()
 }
 
-/// The longest write gaps by kind of fault, as a table for documents.
+/// Formats the longest write gaps by kind of fault as a Markdown table.
 fn gaps(faults: &[Fault]) -> String {
     let mut text = String::from("| fault | times | no write for: p50 | p99 | longest |\n|---|---|---|---|---|\n");
     for (kind, gaps) in failovers(faults) {

@@ -1,6 +1,5 @@
-//! A run's charts as SVG, all over the same time and with the faults behind them: answers, latency, leaders, workers.
-//!
-//! Never here: figures, see `series.rs`, `faults.rs` and `lives.rs`.
+//! Draws a run's SVG charts of throughput, latency, leaders and worker states. All charts share one time axis and shade
+//! the faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,22 +14,22 @@ use super::series::{Series, Step};
 use super::stored::{StoredRun, call_end, waits};
 use super::words::{count, duration, state};
 
-/// Workers that are drawn, at most; those that were out of use for longest.
+/// The maximum number of workers to draw. Those that were out of service the longest are chosen.
 pub(super) const DRAWN: usize = 48;
-/// A time without an acknowledged change that is worth showing: a few times what a loaded machine needs.
+/// The shortest write gap that is drawn, in nanoseconds. It is several times the normal gap on a busy machine.
 const GAP: u64 = 200_000_000;
-/// Pixels of a chart's width, of the labels at its left, and of one row.
+/// The width of a chart in pixels. The label width and row height below are in pixels too.
 const WIDTH: u32 = 1_100;
 const LABELS: u32 = 150;
 const ROW: u32 = 16;
-/// Units of height in a row, and in a power of ten.
+/// The height of one row, or of one power of ten on a logarithmic axis, in chart units.
 const UNIT: i64 = 100;
 const FONT: (&str, u32) = ("sans-serif", 15);
 
 const BLUE: RGBColor = RGBColor(31, 111, 178);
 const ORANGE: RGBColor = RGBColor(194, 65, 12);
 const GREY: RGBColor = RGBColor(139, 147, 156);
-/// How calls end, in the order of `CallEnd`.
+/// The legend entries for call results, in the order of `CallEnd`.
 const ENDS: [Key; 5] = [
     ("ok: changed", BLUE),
     ("ok: read", RGBColor(147, 193, 228)),
@@ -39,7 +38,7 @@ const ENDS: [Key; 5] = [
     ("info: unknown", RGBColor(179, 38, 125)),
 ];
 const QUANTILES: [Key; 2] = [("p50", RGBColor(13, 59, 102)), ("p99", ORANGE)];
-/// The colours of [`STATES`].
+/// The color of each state in [`STATES`].
 const STATE_COLOURS: [RGBColor; 7] = [
     BLUE,
     RGBColor(233, 180, 76),
@@ -50,31 +49,31 @@ const STATE_COLOURS: [RGBColor; 7] = [
     GREY,
 ];
 
-/// An entry of a legend.
+/// A legend entry: a label and its color.
 type Key = (&'static str, RGBColor);
-/// Nanoseconds to the right, a chart's own units upwards.
+/// A chart whose x axis is in nanoseconds and whose y axis is in chart-specific units.
 type Plot<'a, 'b> =
     ChartContext<'a, SVGBackend<'b>, Cartesian2d<WithKeyPoints<RangedCoordi64>, WithKeyPoints<RangedCoordi64>>>;
 
-/// What all charts need.
+/// The data that all charts are drawn from.
 pub(super) struct Drawing<'a> {
     pub(super) stored: &'a StoredRun,
     pub(super) faults: &'a [Fault],
     pub(super) series: &'a Series,
 }
 
-/// Who led from when to when.
+/// The time span of one Raft term, and its leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct LeaderTerm {
-    /// Its first entry was committed by then.
+    /// The time by which the term's first entry was committed.
     pub(super) from: u64,
-    /// The next term's.
+    /// The time by which the next term's first entry was committed.
     pub(super) until: u64,
-    /// The leader, where the nemesis asked.
+    /// The term's leader, if it is known.
     pub(super) leader: Option<u64>,
 }
 
-/// The vertical axis: its range, its pixels, and its labels by their heights.
+/// A vertical axis: its value range, its height in pixels and its labels by value.
 struct Scale {
     range: std::ops::Range<i64>,
     pixels: u32,
@@ -82,7 +81,7 @@ struct Scale {
 }
 
 impl Scale {
-    /// Rows with these names, the first at the top. Row `n` has its ground at [`ground`].
+    /// Creates an axis with one labeled row per name, from top to bottom. [`ground`] gives each row's baseline.
     fn rows(names: impl IntoIterator<Item = String>) -> Self {
         let labels: BTreeMap<_, _> =
             names.into_iter().enumerate().map(|(n, name)| (ground(n) + UNIT / 2, name)).collect();
@@ -95,13 +94,13 @@ fn ground(row: usize) -> i64 {
     -UNIT * (row as i64 + 1)
 }
 
-/// The height of a time on a logarithmic axis.
+/// Returns the position of a duration on a logarithmic axis.
 fn logarithm(nanos: u64) -> i64 {
     ((nanos.max(1) as f64).log10() * UNIT as f64) as i64
 }
 
 impl Drawing<'_> {
-    /// A chart with its title, legend, axes and the faults' bands, and with what `draw` adds.
+    /// Draws a chart's title, legend, axes and fault bands, then calls `draw` to add the data.
     fn chart(
         &self,
         title: &str,
@@ -144,7 +143,7 @@ impl Drawing<'_> {
         Ok(svg)
     }
 
-    /// Named rows, each with bars from one time to another.
+    /// Draws a chart with one row of time intervals per name.
     fn bars(&self, title: &str, colour: RGBColor, rows: Vec<(String, Vec<(u64, u64)>)>) -> Result<String> {
         self.chart(title, &[], Scale::rows(rows.iter().map(|(name, _)| name.clone())), |plot| {
             for (row, (_, spans)) in rows.iter().enumerate() {
@@ -156,10 +155,11 @@ impl Drawing<'_> {
         })
     }
 
-    /// Layers on top of each other, from `ground` up. `top` is the height of a step's layers up to one of them.
+    /// Draws stacked areas above `ground`. `top(step, layer)` returns the cumulative height up to and including that
+    /// layer.
     fn stack(&self, plot: &mut Plot, ground: i64, layers: &[Key], top: impl Fn(usize, usize) -> i64) -> Result<()> {
         let length = self.series.length as i64;
-        // The highest first: each next one covers what is not its own.
+        // Draw the top layer first, so that each lower layer paints over its share.
         for (layer, (_, colour)) in layers.iter().enumerate().rev() {
             let tops: Vec<i64> = (0..self.series.steps.len()).map(|step| top(step, layer)).collect();
             let (mut outline, mut x) = (vec![(0, ground)], 0);
@@ -176,7 +176,7 @@ impl Drawing<'_> {
         Ok(())
     }
 
-    /// When each kind of fault was at work.
+    /// Draws the intervals during which each kind of fault was active.
     pub(super) fn faults(&self) -> Result<String> {
         let mut kinds: BTreeMap<String, Vec<_>> = BTreeMap::new();
         for fault in self.faults {
@@ -185,7 +185,7 @@ impl Drawing<'_> {
         self.bars("Faults", GREY, kinds.into_iter().collect())
     }
 
-    /// How many answers came, by how the calls ended.
+    /// Draws the number of responses per second, stacked by result.
     pub(super) fn rate(&self) -> Result<String> {
         let rate = |step: usize, upto: usize| {
             self.series.per_second(self.series.steps[step].ended[..=upto].iter().sum()) as i64
@@ -196,13 +196,13 @@ impl Drawing<'_> {
         self.chart("Answers per second", &ENDS, scale, |plot| self.stack(plot, 0, &ENDS, rate))
     }
 
-    /// The times in which no change was acknowledged.
+    /// Draws the intervals during which no change was acknowledged.
     pub(super) fn gaps(&self) -> Result<String> {
         let long = gaps(self.stored).into_iter().filter(|gap| gap.length() >= GAP).map(|gap| (gap.from, gap.until));
         self.bars("No change acknowledged", ORANGE, vec![(format!("{} or more", duration(GAP)), long.collect())])
     }
 
-    /// How long calls took: a dot for each, or the quantiles. Calls that would cover each other are one dot.
+    /// Draws call latency as either quantile lines or a scatter plot. Overlapping points are merged.
     pub(super) fn latency(&self, quantiles: bool) -> Result<String> {
         let length = self.series.length;
         let mut dots = BTreeSet::new();
@@ -238,7 +238,7 @@ impl Drawing<'_> {
         })
     }
 
-    /// Which replica led when.
+    /// Draws the intervals during which each replica was the leader.
     pub(super) fn leaders(&self, reigns: &[LeaderTerm], replicas: u64) -> Result<String> {
         let led =
             |id| reigns.iter().filter(move |reign| reign.leader == Some(id)).map(|reign| (reign.from, reign.until));
@@ -246,7 +246,8 @@ impl Drawing<'_> {
         self.bars("Leader", BLUE, (1..=last.min(64)).map(|id| (format!("replica {id}"), led(id).collect())).collect())
     }
 
-    /// Each worker's states; where there are too many workers, those that were out of use for longest.
+    /// Draws each worker's states over time. If there are too many workers, draws those that were out of service the
+    /// longest.
     pub(super) fn workers(&self, lives: &[Timeline]) -> Result<String> {
         let mut drawn: Vec<(usize, &Timeline)> = lives.iter().enumerate().collect();
         drawn.sort_by_key(|(_, life)| std::cmp::Reverse(life.away));
@@ -255,7 +256,7 @@ impl Drawing<'_> {
         let legend: Vec<Key> = STATES.into_iter().map(state).zip(STATE_COLOURS).collect();
         self.chart("Workers", &legend, Scale::rows(drawn.iter().map(|(_, life)| life.worker.clone())), |plot| {
             drawn.iter().enumerate().try_for_each(|(row, (_, life))| {
-                // In tenths of a step, so that neighbours are often equal.
+                // Round to tenths of a step, so that adjacent steps are often equal and can be merged.
                 let tenths = |step: usize, upto: usize| {
                     (life.steps[step][..=upto].iter().sum::<u64>() * 10).div_ceil(self.series.length)
                 };

@@ -1,30 +1,28 @@
-//! When a revision was committed, on the history's clock, as far as answers tell.
+//! Estimates when each revision was committed on the history's clock, using the clients' responses.
 //!
-//! Log time stands still in elections and wall clocks are what some faults break. But an answer that names a revision
-//! proves that the log had come that far when it was heard, and a write's revision lies after its sending. Under load both
+//! Log time cannot be used because it stops during elections, and faults distort the wall clocks. But a response proves
+//! that its revision was committed before it arrived, and a write is committed after it is sent. Under load, the two
 //! bounds are a few milliseconds apart.
 //!
 //! ```text
-//!   sent ────── committed ────── heard          not before the latest sending of a write at or below it,
-//!                                                not after the earliest hearing of an answer at or above it
+//!   sent ────── committed ────── received       not before the last write at or below the revision was sent,
+//!                                               not after the first response at or above it was received
 //! ```
-//!
-//! Never here: log time.
 
 use remuda_tests::guarantees::history::{Answer, Op};
 
-/// The bounds by revision.
+/// Lower and upper bounds on the commit time of each revision.
 #[derive(Debug, Default)]
 pub(super) struct Clock {
-    /// Revisions that writes were answered with, and the latest time at which one up to there was sent.
+    /// The revision of each successful write, paired with the latest send time of any write up to that revision.
     sent: Vec<(u64, u64)>,
-    /// Revisions that answers named, and the earliest time at which one from there on was heard.
+    /// The revision of each response, paired with the earliest arrival of any response at or above that revision.
     heard: Vec<(u64, u64)>,
     until: u64,
 }
 
 impl Clock {
-    /// From all answers; `until` is the history's end.
+    /// Computes the bounds from all responses. `until` is the time at which the history ends.
     pub(super) fn of(ops: &[Op], until: u64) -> Self {
         let mut clock = Self { until, ..Self::default() };
         for op in ops {
@@ -35,7 +33,8 @@ impl Clock {
             };
             let (Some(revision), Some(returned)) = (revision, op.returned_at) else { continue };
             clock.heard.push((revision, returned));
-            // A request that was sent again names its first copy's revision, which may lie before this sending.
+            // Skip retries, which report the revision of the first attempt and may have been sent after it was
+            // committed.
             if done && op.writes() && op.attempt == 1 {
                 clock.sent.push((revision, op.invoked_at));
             }
@@ -55,13 +54,13 @@ impl Clock {
         clock
     }
 
-    /// It was committed by then.
+    /// Returns the latest time at which `revision` can have been committed.
     pub(super) fn by(&self, revision: u64) -> u64 {
         let place = self.heard.partition_point(|(named, _)| *named < revision);
         self.heard.get(place).map_or(self.until, |(_, time)| *time)
     }
 
-    /// It was not committed before then.
+    /// Returns the earliest time at which `revision` can have been committed.
     pub(super) fn after(&self, revision: u64) -> u64 {
         let place = self.sent.partition_point(|(named, _)| *named <= revision);
         let sent = place.checked_sub(1).map_or(0, |place| self.sent[place].1);

@@ -1,35 +1,35 @@
-//! For Elle's list-append checker: each worker as a list to which every new token is appended, and every read as a read of
-//! that list.
+//! Exports a history for Elle's list-append checker, modeling each worker as a list to which every new token is
+//! appended.
 //!
-//! Clients read a worker's newest token, not its list. The log says in which order tokens came; the token that was read says how
-//! far the read saw. So a read of something old is a short list, which strict serializability does not admit.
-//! Lists are cut after some tokens, since a read holds all of its list: the key `p/w 3` is the third part, and a read at the
-//! end of a part also says that the next one was empty.
+//! Clients read only a worker's newest token, so the list up to that token is reconstructed from the log. A stale read
+//! thus becomes a list that is too short, which violates strict serializability.
+//!
+//! Because each read contains its whole list, lists are split into chunks. The key `p/w 3` is the third chunk of worker
+//! `p/w`. A read of a full chunk also reports that the next one is empty.
 //!
 //! ```text
 //!   {:index 4, :time 17, :type :ok, :process 3, :f :txn, :value [[:append "p/w 1" 12]]}
 //! ```
 //!
-//! What no client has done (a lease that ran out, a new run) is appended by processes whose calls never end.
-//!
-//! Never here: a judgment.
+//! Tokens that no client call produced, as after a lease expiry, are appended by extra processes whose calls never
+//! complete.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use remuda_tests::guarantees::history::{Answer, Call, Effect, Event, Op};
 
-/// Tokens of a part: a read writes half of them on average.
+/// The number of tokens per chunk. An exported read contains half a chunk on average.
 const PART: usize = 8;
 
-/// Tokens of each worker in the log's order.
+/// The tokens of each worker, in log order.
 type Lists<'a> = BTreeMap<&'a str, Vec<u64>>;
 
-/// The history of all workers.
+/// Returns the history of all workers as EDN.
 pub(super) fn export(ops: &[Op], events: &[Event]) -> String {
     let lists = lists(events);
     let mut seen: BTreeSet<u64> = BTreeSet::new();
-    // Time, whether it ends, process, kind, value.
+    // Each line is a tuple of time, whether it is a completion, process, type and value.
     let mut lines: Vec<(u64, bool, u64, &str, String)> = Vec::new();
     for op in ops {
         let (Answer::Ok { effect, .. }, Some(returned)) = (&op.answer, op.returned_at) else { continue };
@@ -65,7 +65,8 @@ pub(super) fn export(ops: &[Op], events: &[Event]) -> String {
     text
 }
 
-/// The log's lists. An event that ends a lease names the lease and the run that follows; the newer one is what it adds.
+/// Collects each worker's tokens from the log. An event that ends a lease has two tokens, of which only the newer is
+/// appended.
 fn lists(events: &[Event]) -> Lists<'_> {
     let mut lists = Lists::new();
     for event in events.iter().filter(|event| event.moves()) {
@@ -78,7 +79,7 @@ fn lists(events: &[Event]) -> Lists<'_> {
     lists
 }
 
-/// How many tokens a worker had once it had this one. One that the log does not have stands where it would.
+/// Returns the length of a worker's list up to and including `token`, whether or not the log contains that token.
 fn length(lists: &Lists<'_>, worker: &str, token: u64) -> usize {
     lists.get(worker).map_or(0, |list| list.partition_point(|known| *known <= token))
 }
@@ -88,7 +89,7 @@ fn append(lists: &Lists<'_>, worker: &str, token: u64) -> String {
     format!("[:append {} {token}]", key(worker, part))
 }
 
-/// A read as it was asked, and as it was answered.
+/// Returns the EDN values for the invocation and the completion of a read.
 fn read(lists: &Lists<'_>, worker: &str, token: u64) -> (String, String) {
     let length = length(lists, worker, token);
     let part = length.saturating_sub(1) / PART;

@@ -1,13 +1,11 @@
-//! For a violation: the fewest calls that show it, with the log around them.
+//! Finds the smallest set of calls that demonstrates each violation, along with the surrounding log events.
 //!
-//! Two answers are enough where clients contradict each other. A worker's tokens only grow, and a lease that has ended does
-//! not come back; so each answer says how far the worker's life had come, and an answer that was heard before another call
-//! was sent must not be ahead of that call's. Such a pair needs neither the log nor a revision to be believed.
+//! If clients contradict each other, two responses suffice. A worker's tokens only grow and ended leases stay ended, so
+//! each response shows how far the worker has progressed. A call must not see less progress than a response that
+//! arrived before the call was sent. Such a pair is convincing without trusting the log.
 //!
-//! Other violations contradict the log: they are the call that the judge names, the call that the log knows to have had the
-//! worker then, and what the log says of the worker.
-//!
-//! Never here: whether something is a violation; the judges said so.
+//! For other violations, the evidence is the call that the checker names, the call that held the worker according to
+//! the log, and the worker's events.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,34 +14,34 @@ use remuda_tests::guarantees::history::{Answer, Call, Condition, Effect, Event, 
 use super::stored::StoredRun;
 use crate::verdict::Validity;
 
-/// Violations that are shown with their calls.
+/// The maximum number of violations that are shown with evidence.
 const SHOWN: usize = 5;
-/// Events of the log before, between and after what is shown.
+/// The number of log events shown before and after each relevant event.
 const AROUND: usize = 4;
-/// Events of the log for one violation, at most.
+/// The maximum number of log events shown per violation.
 const ROWS: usize = 24;
 
-/// What shows a violation.
+/// The calls and events that demonstrate one violation.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Evidence<'a> {
-    /// The judge, or empty for two answers that contradict each other.
+    /// The name of the checker, or an empty string if the evidence is two contradictory responses.
     pub(super) judge: String,
-    /// The violation in the judge's words, or in ours.
+    /// The description of the violation.
     pub(super) says: String,
-    /// The calls.
+    /// The calls involved in the violation.
     pub(super) ops: Vec<&'a Op>,
-    /// The worker that it is about, where it is about one.
+    /// The worker involved, or an empty string if there is none.
     pub(super) worker: String,
-    /// The log, and whether the violation names the event.
+    /// The log events to show, each with a flag that says whether the violation refers to it.
     pub(super) log: Vec<(&'a Event, bool)>,
-    /// Events between the first and the last that are not shown.
+    /// The number of events omitted between the first and the last one shown.
     pub(super) left_out: usize,
 }
 
-/// How far a worker's life has come: its newest token, and whether the lease of that token is over.
+/// A worker's progress: its newest token, and whether that token's lease has ended.
 type Place = (u64, bool);
 
-/// What an answer says: the worker had come exactly so far, or at least; and how far it had come afterwards.
+/// The progress of a worker that a response implies: an upper bound before the call, and a lower bound after it.
 struct Sighting<'a> {
     worker: &'a str,
     most: Option<Place>,
@@ -57,7 +55,7 @@ fn saw(op: &Op) -> Option<Sighting<'_>> {
             saw(worker, Some((epoch.saturating_sub(1), true)), (*epoch, false))
         }
         (Call::Renew { worker, epoch }, Answer::Ok { .. }) => saw(worker, Some((*epoch, false)), (*epoch, false)),
-        // What was sent again may have been done, and heard of, before this sending.
+        // Ignore retries, because an earlier attempt may have taken effect and been observed before this one was sent.
         (Call::Return { worker, epoch, .. }, Answer::Ok { effect: Effect::Returned { return_id }, .. })
             if op.attempt == 1 =>
         {
@@ -71,8 +69,8 @@ fn saw(op: &Op) -> Option<Sighting<'_>> {
     }
 }
 
-/// For each worker the first call whose answer is older than one that had come before it was sent, with the call that got that
-/// one last.
+/// Finds, for each worker, the first call that saw older state than a response received before it was sent. Returns
+/// pairs of the earlier and the later call.
 fn contradictions(ops: &[Op]) -> Vec<(&Op, &Op)> {
     let mut workers: BTreeMap<&str, Vec<(&Op, Sighting<'_>)>> = BTreeMap::new();
     for op in ops {
@@ -89,7 +87,7 @@ fn contradiction<'a>(calls: &[(&'a Op, Sighting<'a>)]) -> Option<(&'a Op, &'a Op
     let mut heard: Vec<&(&Op, Sighting<'_>)> = calls.iter().collect();
     heard.sort_by_key(|(op, _)| op.returned_at);
     let (mut next, mut farthest): (usize, Option<&(&Op, Sighting<'_>)>) = (0, None);
-    // Calls are in the order of their sending.
+    // `calls` is sorted by invocation time.
     for (op, saw) in calls {
         while let Some(earlier) = heard.get(next).filter(|(earlier, _)| earlier.returned_at < Some(op.invoked_at)) {
             if farthest.is_none_or(|(_, known)| earlier.1.after >= known.after) {
@@ -100,7 +98,7 @@ fn contradiction<'a>(calls: &[(&'a Op, Sighting<'a>)]) -> Option<(&'a Op, &'a Op
         if let (Some((earlier, known)), Some(most)) = (farthest, saw.most)
             && known.after > most
         {
-            // The borrow is of the history, not of the list.
+            // Look the call up again to get a reference that borrows from the history rather than from `heard`.
             let earlier = calls.iter().find(|(op, _)| op.id == earlier.id)?.0;
             return Some((earlier, op));
         }
@@ -108,7 +106,7 @@ fn contradiction<'a>(calls: &[(&'a Op, Sighting<'a>)]) -> Option<(&'a Op, &'a Op
     None
 }
 
-/// What shows the violations that were found, the clearest first.
+/// Returns the evidence for a run's violations, with the clearest first.
 pub(super) fn of(stored: &StoredRun) -> Vec<Evidence<'_>> {
     let broken = stored.findings(Validity::Invalid);
     if broken.is_empty() {
@@ -129,7 +127,7 @@ pub(super) fn of(stored: &StoredRun) -> Vec<Evidence<'_>> {
     }
     for finding in broken {
         let cited = finding.violations.iter().map(|says| cite(stored, &finding.checker, says));
-        // What names calls or a worker says more than what does not.
+        // Prefer a violation that names calls or a worker, because it gives better evidence.
         let best = cited.max_by_key(|evidence| (!evidence.ops.is_empty(), !evidence.log.is_empty()));
         let known = |evidence: &Evidence<'_>| {
             shown.iter().any(|other| !other.ops.is_empty() && ids(&other.ops) == ids(&evidence.ops))
@@ -144,7 +142,7 @@ fn ids(ops: &[&Op]) -> BTreeSet<u64> {
     ops.iter().map(|op| op.id).collect()
 }
 
-/// The calls and the events that a violation names: `op 17`, `(4711, 0)`, `at 4711`, `p/w`.
+/// Finds the calls and events that a violation's text refers to, such as `op 17`, `(4711, 0)`, `at 4711` or `p/w`.
 fn cite<'a>(stored: &'a StoredRun, judge: &str, says: &str) -> Evidence<'a> {
     let number = |word: &str| word.trim_matches(|letter: char| !letter.is_ascii_digit()).parse::<u64>().ok();
     let words: Vec<&str> =
@@ -157,7 +155,7 @@ fn cite<'a>(stored: &'a StoredRun, judge: &str, says: &str) -> Evidence<'a> {
     let known = |revision: &u64| stored.events.binary_search_by_key(revision, |event| event.revision).is_ok();
     let plain = words.iter().filter(|word| !word.contains('/')).filter_map(|word| number(word));
     let mut revisions: BTreeSet<u64> = plain.filter(known).collect();
-    // Numbers of calls are small and may be revisions, too.
+    // Call ids are small numbers that can be mistaken for revisions, so exclude them.
     for op in &ops {
         revisions.remove(&op.id);
     }
@@ -171,7 +169,7 @@ fn cite<'a>(stored: &'a StoredRun, judge: &str, says: &str) -> Evidence<'a> {
     with_log(stored, judge.to_owned(), says.to_owned(), ops, revisions, named)
 }
 
-/// Where the log gives another job the worker of a call's answer: the call that got it for that job.
+/// Returns the acquire of the job that, according to the log, held the call's worker at the call's revision.
 fn holder<'a>(stored: &'a StoredRun, op: &Op) -> Option<&'a Op> {
     let (worker, revision) = (about(op)?, revision(op)?);
     let before = &stored.events[..stored.events.partition_point(|event| event.revision <= revision)];
@@ -180,7 +178,7 @@ fn holder<'a>(stored: &'a StoredRun, op: &Op) -> Option<&'a Op> {
     (last.to == Some(Condition::Busy) && !last.job.is_empty()).then(|| stored.ops.iter().find(asked))?
 }
 
-/// The worker that a call was about.
+/// Returns the worker that a call concerns, if any.
 pub(super) fn about(op: &Op) -> Option<&str> {
     match (&op.call, &op.answer) {
         (_, Answer::Ok { effect: Effect::Granted { worker, .. }, .. }) => Some(worker),
@@ -196,7 +194,7 @@ pub(super) fn about(op: &Op) -> Option<&str> {
     }
 }
 
-/// The revision that a call's answer names.
+/// Returns the revision in a call's response, if any.
 pub(super) fn revision(op: &Op) -> Option<u64> {
     match op.answer {
         Answer::Ok { revision, .. } => Some(revision),
@@ -205,7 +203,7 @@ pub(super) fn revision(op: &Op) -> Option<u64> {
     }
 }
 
-/// The tokens in a call and its answer.
+/// Returns the tokens in a call and its response.
 fn tokens(op: &Op) -> Vec<u64> {
     let mut tokens = Vec::new();
     if let Call::Renew { epoch, .. } | Call::Return { epoch, .. } = &op.call {
@@ -219,7 +217,8 @@ fn tokens(op: &Op) -> Vec<u64> {
     tokens
 }
 
-/// Adds what the log says: of the worker, where there is one, else of all, around the revisions and tokens of the calls.
+/// Builds the evidence, adding the log events around the calls' revisions and tokens. Restricts them to the worker's
+/// events if there is a worker.
 fn with_log<'a>(
     stored: &'a StoredRun,
     judge: String,
@@ -237,7 +236,7 @@ fn with_log<'a>(
         revisions.contains(&event.revision) || (event.to == Some(Condition::Busy) && tokens.contains(&event.epoch))
     };
     let named: Vec<usize> = (0..events.len()).filter(|place| names(events[*place])).collect();
-    // Where no event is named, what stands next to the revision says why; of a worker alone, how it ended.
+    // If no event matches, show those around the revision. Without a revision, show the worker's last events.
     let near = revisions.first().map(|first| events.partition_point(|event| event.revision < *first));
     let near = near.or((!worker.is_empty()).then_some(events.len()));
     let places = if named.is_empty() { near.into_iter().collect() } else { named };

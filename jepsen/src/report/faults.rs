@@ -1,9 +1,7 @@
-//! The faults of a run: what was meant, what came of it, what was measured, and how long nothing could be written.
+//! Reconstructs a run's faults from the history, with their outcomes, measured effects and write outages.
 //!
-//! The nemesis tells a fault in two remarks, its begin and its end. What else it tells (a process that ended by itself, a
-//! cluster that did not recover) has no begin.
-//!
-//! Never here: which faults there are.
+//! The nemesis records two lines per fault, at its start and its end. Its other lines, such as a crash or a failure to
+//! recover, have no start line.
 
 use std::collections::BTreeMap;
 
@@ -13,63 +11,63 @@ use super::clock::Clock;
 use super::stored::{CallEnd, Remark, StoredRun, call_end};
 use super::words::{count, duration, spaced};
 
-/// What became of a fault.
+/// The outcome of injecting a fault.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Outcome {
-    /// Its effect was measured.
+    /// The fault had a measured effect.
     Effective,
-    /// It was done, and no effect was measured.
+    /// The fault was injected, but no effect was measured.
     NotShown,
-    /// This machine cannot do it, for this reason.
+    /// The fault is not supported on this machine, for the given reason.
     Skipped(String),
-    /// The harness never noted its end.
+    /// The history does not record the fault's end.
     Unfinished,
 }
 
-/// A fault.
+/// One injected fault, as shown in the report.
 #[derive(Debug, Clone)]
 pub(super) struct Fault {
-    /// Its name.
+    /// The fault's name.
     pub(super) name: String,
-    /// When it began.
+    /// The time at which the fault started.
     pub(super) begun: u64,
-    /// When it was over and undone.
+    /// The time at which the fault had been undone.
     pub(super) ended: u64,
-    /// How long it was meant to last, in nanoseconds.
+    /// The planned duration, in nanoseconds.
     pub(super) lasts: u64,
-    /// Whom it met.
+    /// A description of the fault's targets.
     pub(super) target: String,
-    /// Who led when it began.
+    /// The leader when the fault started.
     pub(super) leader: Option<u64>,
-    /// Who led afterwards, as far as the nemesis asked.
+    /// The leader after the fault, if the nemesis observed one.
     pub(super) next: Option<u64>,
-    /// What became of it.
+    /// Whether the fault had an effect.
     pub(super) outcome: Outcome,
-    /// What was measured.
+    /// A description of the measured effect.
     pub(super) effect: String,
-    /// Terms that began from its begin to the next fault's.
+    /// The number of terms that began between this fault's start and the next one's.
     pub(super) terms: usize,
-    /// The longest time from its begin to the next fault's without an acknowledged change.
+    /// The longest write gap between this fault's start and the next one's.
     pub(super) gap: Option<Gap>,
 }
 
-/// A time without an acknowledged change.
+/// An interval during which no change was acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Gap {
-    /// The last one before it.
+    /// The time of the last acknowledgment before the gap.
     pub(super) from: u64,
-    /// The first one after it.
+    /// The time of the first acknowledgment after the gap.
     pub(super) until: u64,
 }
 
 impl Gap {
-    /// Its length.
+    /// Returns the gap's length in nanoseconds.
     pub(super) fn length(self) -> u64 {
         self.until - self.from
     }
 }
 
-/// The faults in their order, and what else the nemesis said.
+/// Returns the run's faults in order, and the nemesis's lines that belong to no fault.
 pub(super) fn of(stored: &StoredRun, clock: &Clock) -> (Vec<Fault>, Vec<Remark>) {
     let mut faults: Vec<Fault> = Vec::new();
     let mut others = Vec::new();
@@ -129,7 +127,8 @@ fn end(fault: &mut Fault, remark: &Remark) {
     };
 }
 
-/// What has a place of its own in the report; `gapMs` is how long the nemesis had to ask, clients were served sooner.
+/// The fields to omit from a fault's description because the report shows them elsewhere. `gapMs` is omitted because it
+/// overstates the outage that clients saw.
 const SHOWN_ELSEWHERE: [&str; 9] =
     ["begins", "effective", "gapMs", "leader", "newLeader", "reached", "skipped", "target", "targets"];
 
@@ -150,7 +149,7 @@ fn target(value: &Value) -> String {
     }
 }
 
-/// Whatever was measured, in words: `{"packets": {"cut": 1204, "lost": 0}}` as `packets cut 1,204`.
+/// Formats a measured effect as text, skipping the keys in `without`.
 pub(super) fn describe(value: &Value, without: &[&str]) -> String {
     let Value::Object(fields) = value else { return scalar("", value).unwrap_or_default() };
     let said =
@@ -164,7 +163,7 @@ pub(super) fn describe(value: &Value, without: &[&str]) -> String {
     said.collect::<Vec<_>>().join(", ")
 }
 
-/// Nothing where there is nothing to say: no, none, zero.
+/// Formats one field, or returns `None` if it is false, null, zero or empty.
 fn scalar(key: &str, value: &Value) -> Option<String> {
     let (name, millis) = key.strip_suffix("Ms").map_or((key, false), |name| (name, true));
     let name = spaced(name);
@@ -187,13 +186,13 @@ fn scalar(key: &str, value: &Value) -> Option<String> {
     Some(said.trim().to_owned())
 }
 
-/// The last fault that had begun before this time: what ends then is put down to it.
+/// Returns the last fault that started before `time`, to which anything at that time is attributed.
 fn at(faults: &mut [Fault], time: u64) -> Option<&mut Fault> {
     let place = faults.partition_point(|fault| fault.begun < time);
     faults.get_mut(place.checked_sub(1)?)
 }
 
-/// The times between acknowledged changes.
+/// Returns the intervals between consecutive acknowledged changes.
 pub(super) fn gaps(stored: &StoredRun) -> Vec<Gap> {
     let mut heard: Vec<u64> =
         stored.ops.iter().filter(|op| call_end(op) == CallEnd::Changed).filter_map(|op| op.returned_at).collect();
@@ -201,7 +200,8 @@ pub(super) fn gaps(stored: &StoredRun) -> Vec<Gap> {
     heard.windows(2).map(|pair| Gap { from: pair[0], until: pair[1] }).collect()
 }
 
-/// The longest write gap of each fault after which a new term began, by kind and in rising order.
+/// Returns the longest write gap of each fault that caused a new term, grouped by kind of fault and sorted in ascending
+/// order.
 pub(super) fn failovers(faults: &[Fault]) -> BTreeMap<&str, Vec<u64>> {
     let mut kinds: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
     for fault in faults.iter().filter(|fault| fault.terms > 0) {
@@ -213,7 +213,7 @@ pub(super) fn failovers(faults: &[Fault]) -> BTreeMap<&str, Vec<u64>> {
     kinds
 }
 
-/// The least value that so many of 100 do not exceed; the list is in rising order.
+/// Returns the nearest-rank percentile of a sorted list, or `None` if it is empty.
 pub(super) fn percentile(sorted: &[u64], percent: usize) -> Option<u64> {
     let rank = (sorted.len() * percent).div_ceil(100).max(1);
     sorted.get(rank - 1).copied()

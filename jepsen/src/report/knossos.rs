@@ -1,14 +1,12 @@
-//! For Knossos: each worker as a mutex, one file each.
+//! Exports one history per worker for Knossos, modeling the worker as a mutex.
 //!
-//! A lease is not a mutex: it also ends by its deadline, and a holder may never hear that it was given one. So what clients
-//! got as answers is written as they got it, and what only the log knows stands beside it under processes of its own, within
-//! the [times](super::clock) in which it was committed. A worker that two held at once is a history that no mutex has.
+//! Unlike a mutex, a lease can expire, and its holder may never learn of the grant. Operations that only the log knows
+//! about are therefore added under extra processes, spanning the [bounds](super::clock) of their commit time. A worker
+//! with two simultaneous holders then yields a history that is invalid for a mutex.
 //!
 //! ```text
 //!   {:process 3, :type :invoke, :f :acquire, :value nil, :time 17, :epoch 9}
 //! ```
-//!
-//! Never here: a judgment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -17,18 +15,18 @@ use remuda_tests::guarantees::history::{Answer, Call, Condition, Effect, Event, 
 
 use super::clock::Clock;
 
-/// One `acquire` or `release`.
+/// One `acquire` or `release` of the mutex.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Step {
     invoked: u64,
     returned: u64,
-    /// `None`: only the log tells it.
+    /// The client process, or `None` if only the log knows about the operation.
     process: Option<u64>,
     acquires: bool,
     epoch: u64,
 }
 
-/// Each worker's history, by the worker's name.
+/// Returns each worker's history as EDN, by worker name.
 pub(super) fn export<'a>(ops: &'a [Op], events: &'a [Event], clock: &Clock) -> BTreeMap<&'a str, String> {
     let own = ops.iter().filter_map(|op| op.process.parse::<u64>().ok()).max().map_or(0, |most| most + 1);
     steps(ops, events, clock).into_iter().map(|(worker, steps)| (worker, written(&steps, own))).collect()
@@ -46,7 +44,7 @@ fn steps<'a>(ops: &'a [Op], events: &'a [Event], clock: &Clock) -> BTreeMap<&'a 
             _ => continue,
         };
         let Some(returned) = op.returned_at else { continue };
-        // A return that was sent again has two answers, and is one.
+        // A retried return has two responses, but counts as one release.
         if heard.insert((worker, epoch, acquires)) || acquires {
             let process = Some(op.process.parse().unwrap_or(0));
             workers.entry(worker).or_default().push(Step {
@@ -70,7 +68,8 @@ fn steps<'a>(ops: &'a [Op], events: &'a [Event], clock: &Clock) -> BTreeMap<&'a 
     workers
 }
 
-/// The lines in time; what overlaps at one moment begins before it ends. Processes from `own` on are free.
+/// Formats the steps as EDN lines in time order, with invocations first at the same instant. Steps without a process
+/// get numbers starting at `own`.
 fn written(steps: &[Step], own: u64) -> String {
     let mut lines: Vec<(u64, bool, u64, &Step)> = Vec::with_capacity(steps.len() * 2);
     for (step, free) in steps.iter().zip(own..) {
@@ -97,7 +96,7 @@ mod tests {
     use crate::synthetic::{Shape, make};
     use crate::wgl::{SearchResult, Spec, TimedCall, search};
 
-    /// Knossos's own model.
+    /// The same mutex model that Knossos uses.
     struct Mutex;
 
     impl Spec for Mutex {
@@ -128,7 +127,7 @@ mod tests {
                 assert_eq!(order(&steps), SearchResult::Exists, "seed {seed}, {worker}");
                 assert!(written(&steps, 1_000).contains(":type :invoke, :f :acquire"));
             }
-            // A second client is granted what the first holds.
+            // Grant a second client the worker that the first one holds.
             let granted = |op: &&Op| matches!(op.answer, Answer::Ok { effect: Effect::Granted { .. }, .. });
             let mut second = made.ops.iter().find(granted).expect("something was granted").clone();
             if let Answer::Ok { effect: Effect::Granted { epoch, .. }, .. } = &mut second.answer {

@@ -1,8 +1,6 @@
-//! Each worker's states over time: how much of each step it was in which.
+//! Computes how long each worker spent in each state during every step of a chart.
 //!
-//! A worker goes round several times in a second, so a step is shown as a stack of shares, not as one colour.
-//!
-//! Never here: drawing.
+//! A worker changes state several times a second, so each step is drawn as stacked shares rather than a single color.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +9,7 @@ use remuda_tests::guarantees::history::{Condition, Event};
 use super::clock::Clock;
 use super::words::order;
 
-/// States in the order in which they are stacked, from the ground up.
+/// The worker states, in the order in which they are stacked from the bottom.
 pub(super) const STATES: [Condition; 7] = [
     Condition::Busy,
     Condition::Cleaning,
@@ -22,22 +20,22 @@ pub(super) const STATES: [Condition; 7] = [
     Condition::Retired,
 ];
 
-/// One worker.
+/// The states of one worker over time.
 #[derive(Debug, Clone)]
 pub(super) struct Timeline {
-    /// Its name.
+    /// The worker's name.
     pub(super) worker: String,
-    /// For each step, nanoseconds in each of [`STATES`].
+    /// The nanoseconds spent in each of [`STATES`], for each step.
     pub(super) steps: Vec<[u64; 7]>,
-    /// Leases that it was given.
+    /// The number of times that the worker was leased.
     pub(super) leases: u64,
-    /// The state at the end.
+    /// The worker's final state.
     pub(super) last: Option<Condition>,
-    /// Nanoseconds in which it was out of use: in maintenance, lost or retired.
+    /// The nanoseconds spent out of service, in Maintenance, Lost or Retired.
     pub(super) away: u64,
 }
 
-/// All workers by name, in `steps` steps of `length` nanoseconds.
+/// Returns the timelines of all workers in name order, divided into `steps` steps of `length` nanoseconds.
 pub(super) fn of(events: &[Event], clock: &Clock, length: u64, steps: usize) -> Vec<Timeline> {
     let mut lives: BTreeMap<&str, (Timeline, u64)> = BTreeMap::new();
     let end = length * steps as u64;
@@ -63,7 +61,7 @@ impl Timeline {
         Self { worker: worker.to_owned(), steps: vec![[0; 7]; steps], leases: 0, last: None, away: 0 }
     }
 
-    /// It was in its last state from one time to another.
+    /// Attributes the interval from `from` to `until` to the worker's current state.
     fn stay(&mut self, from: u64, until: u64, length: u64) {
         let Some(place) = self.last.and_then(|state| STATES.iter().position(|known| *known == state)) else { return };
         if matches!(STATES[place], Condition::Maintenance | Condition::Lost | Condition::Retired) {

@@ -1,12 +1,7 @@
-//! `report.html`: one page that tells a run from its verdict down to its details.
+//! Renders `report.html`, which starts with a run's verdict and continues with violations, charts, faults, workers and
+//! checkers.
 //!
-//! ```text
-//!   verdict in words, figures ── what went wrong ── the run over time ── failovers ── faults ── workers ── judges ── again
-//! ```
-//!
-//! It needs nothing but itself: it has no script, and its policy forbids styles and fonts from outside.
-//!
-//! Never here: what is charted, see `charts.rs`; which calls show a violation, see `evidence.rs`.
+//! The page is self-contained. It has no scripts, and its content security policy forbids external styles and fonts.
 
 use std::fmt::Write as _;
 
@@ -19,25 +14,25 @@ use super::tables::{calls, checkers_table, log, required};
 use super::words::{self, count, counted, duration, escape_html, format_time};
 use crate::verdict::Validity;
 
-/// Rows of a table of faults or workers, at most: a soak has thousands.
+/// The maximum number of rows in the fault and worker tables. A soak run can have thousands.
 const ROWS: usize = 300;
 
-/// Everything on the page.
+/// The contents of the report page.
 pub(super) struct Page<'a> {
     pub(super) drawing: Drawing<'a>,
     pub(super) remarks: &'a [Remark],
     pub(super) evidence: &'a [Evidence<'a>],
     pub(super) lives: &'a [Timeline],
-    /// From the top down: each with its file's name, as SVG.
+    /// The file name and SVG source of each chart, from top to bottom.
     pub(super) charts: &'a [(&'a str, String)],
-    /// The names of the files beside it.
+    /// The names of the run's files to link to.
     pub(super) files: &'a [String],
-    /// How to run it again.
+    /// The command that replays the run.
     pub(super) again: &'a str,
 }
 
 impl Page<'_> {
-    /// The whole page.
+    /// Renders the whole page.
     pub(super) fn html(&self) -> String {
         let name = escape_html(&self.drawing.stored.name);
         let sections = [
@@ -65,7 +60,7 @@ impl Page<'_> {
         self.drawing.stored.results.as_ref().map_or(Validity::Unknown, |results| results.validity)
     }
 
-    /// Its class, and the verdict in few words.
+    /// Returns the verdict's CSS class and headline.
     fn headline(&self) -> (&'static str, &'static str) {
         match (self.validity(), &self.drawing.stored.results) {
             (_, None) => ("unknown", "This run was never judged"),
@@ -116,7 +111,7 @@ impl Page<'_> {
         )
     }
 
-    /// What is broken, or what is missing, as a list.
+    /// Renders the list of violations or missing coverage.
     fn reasons(&self) -> String {
         let mut items = Vec::new();
         for finding in self.drawing.stored.findings(self.validity()) {
@@ -185,7 +180,7 @@ impl Page<'_> {
     }
 
     fn time(&self) -> String {
-        // The namespace is for files of their own.
+        // The XML namespace is needed only in standalone SVG files.
         let charts = self.charts.iter().map(|(_, svg)| svg.replacen(" xmlns=\"http://www.w3.org/2000/svg\"", "", 1));
         let left_out = match self.lives.len() {
             0..=DRAWN => String::new(),

@@ -1,43 +1,41 @@
-//! Calls over time, in as many steps as a chart can show: how many ended how, and how long they took.
+//! Groups calls into time steps for the charts, with their results and latencies.
 //!
-//! What was answered is counted when it was heard; how long a call took stands at its sending, so that a call that met a
-//! fault stands within it. Only answers are timed: when a client gives up says more of its patience, and how long an acquire
-//! waits that was ready to wait says more of the pool.
-//!
-//! Never here: drawing.
+//! A result is counted when it arrives, but its latency is plotted at the time of sending, so that a call delayed by a
+//! fault appears within that fault. Timeouts and waiting acquires are excluded from latency, because they reflect the
+//! client's timeout or the pool's load.
 
 use super::faults::percentile;
 use super::stored::{CallEnd, StoredRun, call_end, waits};
 
-/// Steps of a chart, at most.
+/// The maximum number of steps in a chart.
 const STEPS: u64 = 300;
-/// Lengths of a step, in milliseconds: those that people can count with.
+/// The round step lengths to choose from, in milliseconds.
 const LENGTHS: [u64; 12] = [100, 200, 250, 500, 1_000, 2_000, 5_000, 10_000, 30_000, 60_000, 300_000, 3_600_000];
 
-/// One step.
+/// The statistics of one time step.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Step {
-    /// Calls that ended in it: by their [`CallEnd`].
+    /// The number of calls that ended in this step, indexed by [`CallEnd`].
     pub(super) ended: [u32; 5],
-    /// Half of the answers to what was sent in it took no longer, in nanoseconds.
+    /// The median latency of the calls sent in this step, in nanoseconds.
     pub(super) half: Option<u64>,
-    /// 99 of 100.
+    /// The 99th percentile latency of the calls sent in this step, in nanoseconds.
     pub(super) most: Option<u64>,
 }
 
-/// All steps.
+/// The statistics of all time steps of a run.
 #[derive(Debug, Default)]
 pub(super) struct Series {
-    /// Nanoseconds of a step.
+    /// The length of a step, in nanoseconds.
     pub(super) length: u64,
-    /// From the history's begin to its end.
+    /// The steps from the start of the history to its end.
     pub(super) steps: Vec<Step>,
-    /// Of all calls that were timed, in rising order.
+    /// The latencies of all timed calls, in ascending order.
     pub(super) times: Vec<u64>,
 }
 
 impl Series {
-    /// Counts and times a run's calls.
+    /// Computes the counts and latencies of a run's calls.
     pub(super) fn of(stored: &StoredRun) -> Self {
         let fits = |millis: &&u64| stored.until / (**millis * 1_000_000) < STEPS;
         let length = LENGTHS.iter().find(fits).unwrap_or(&LENGTHS[LENGTHS.len() - 1]) * 1_000_000;
@@ -61,7 +59,7 @@ impl Series {
         Self { length, steps, times }
     }
 
-    /// Per second, what a step counted.
+    /// Converts a step's call count to a rate per second.
     pub(super) fn per_second(&self, calls: u32) -> f64 {
         f64::from(calls) * 1e9 / self.length as f64
     }
