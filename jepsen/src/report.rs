@@ -64,7 +64,7 @@ const FILES: [&str; 9] = [
 pub(crate) fn beside(store: &Store) {
     let wrote = catch_unwind(AssertUnwindSafe(|| write(store))).unwrap_or_else(|_| Err(anyhow!("it panicked")));
     if let Err(error) = wrote {
-        eprintln!("there is no report: {error:#}");
+        eprintln!("cannot write the report: {error:#}");
     }
 }
 
