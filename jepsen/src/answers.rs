@@ -7,7 +7,7 @@ use clap::ValueEnum as _;
 use remuda_wire::json::descriptors;
 
 use crate::generator::{Fault, QUICK_FAULTS, Workload, value_name};
-use crate::report::is_judge;
+use crate::report::is_checker;
 
 const PACKAGE: &str = "remuda.v1";
 /// Messages that mean the same everywhere. Fields of these types need no row in the table.
@@ -79,7 +79,7 @@ fn row_problems(row: &Row) -> Vec<String> {
     let tests: Vec<PathBuf> = tests.into_iter().map(|test| root().join(test)).collect();
     let mut row_problems: Vec<String> = tests.iter().filter(|test| !test.exists()).map(|test| format!("{test:?}")).collect();
     let by_harness = !ours.is_empty();
-    row_problems.extend(ours.into_iter().filter(|judge| !is_judge(judge)).cloned());
+    row_problems.extend(ours.into_iter().filter(|judge| !is_checker(judge)).cloned());
     let has = |test: &PathBuf, name: &str| {
         let function =
             format!("{} {name}(", if test.extension().is_some_and(|end| end == "py") { "def" } else { "fn" });

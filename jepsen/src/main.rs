@@ -342,11 +342,11 @@ fn run_command(command: Command) -> Result<Validity> { match command {
         Command::Check { run } => {
             let store = Store::open(&run)?;
             let results = checker::check(&store).with_context(|| format!("cannot check the run in {}", run.display()))?;
-            report::beside(&store);
+            report::write_best_effort(&store);
             print!("{}", checker::show(&results));
             Ok(results.validity)
         }
-        Command::Report { runs } => report::anew(&runs).map(|()| Validity::Valid),
+        Command::Report { runs } => report::regenerate(&runs).map(|()| Validity::Valid),
         Command::Agree { histories, seed } => Ok(agree(seed, histories)),
         Command::Bench { calls, seed } => {
             let speed = bench::run(seed, calls).map_err(anyhow::Error::msg)?;

@@ -41,14 +41,14 @@ use page::Page;
 use series::Series;
 use stored::StoredRun;
 #[cfg(test)]
-pub(crate) use words::is_judge;
+pub(crate) use words::is_checker;
 
 /// The file name of the report page.
-const PAGE: &str = "report.html";
+const REPORT_FILE: &str = "report.html";
 /// The file name of the script that replays the run.
-const REPRO: &str = "repro.sh";
+const REPRO_SCRIPT: &str = "repro.sh";
 /// The files in a run's directory that the report links to, if they exist.
-const FILES: [&str; 9] = [
+const LINKED_FILES: [&str; 9] = [
     "test.json",
     "results.json",
     "history.jsonl",
@@ -57,11 +57,11 @@ const FILES: [&str; 9] = [
     "links.json",
     "gaps.json",
     "elle-append.edn",
-    REPRO,
+    REPRO_SCRIPT,
 ];
 
 /// Writes the report for a finished run. Errors and panics are only printed, so that they cannot affect the verdict.
-pub(crate) fn beside(store: &Store) {
+pub(crate) fn write_best_effort(store: &Store) {
     let wrote = catch_unwind(AssertUnwindSafe(|| write(store))).unwrap_or_else(|_| Err(anyhow!("it panicked")));
     if let Err(error) = wrote {
         eprintln!("cannot write the report: {error:#}");
@@ -69,12 +69,12 @@ pub(crate) fn beside(store: &Store) {
 }
 
 /// Regenerates the reports of stored runs, and prints how long each kind of fault blocked writes.
-pub(crate) fn anew(runs: &[PathBuf]) -> Result<()> {
+pub(crate) fn regenerate(runs: &[PathBuf]) -> Result<()> {
     let mut faults = Vec::new();
     for run in runs {
         let store = Store::open(run)?;
         faults.extend(write(&store).with_context(|| run.display().to_string())?);
-        println!("{}", store.file(PAGE).display());
+        println!("{}", store.file(REPORT_FILE).display());
     }
     print!("{}", gaps(&faults));
     Ok(())
@@ -96,17 +96,17 @@ fn write(store: &Store) -> Result<Vec<Fault>> {
         ("gaps.svg", drawing.gaps()?),
         ("latency-raw.svg", drawing.latency(false)?),
         ("latency-quantiles.svg", drawing.latency(true)?),
-        ("leaders.svg", drawing.leaders(&reigns(&stored, &clock), replicas)?),
+        ("leaders.svg", drawing.leaders(&leader_terms(&stored, &clock), replicas)?),
         ("workers.svg", drawing.workers(&lives)?),
     ];
     charts.iter().try_for_each(|(name, svg)| save(store, name, svg))?;
     export(store, &stored, &clock)?;
     let again = again(&stored);
     let head = "#!/bin/sh\n# Runs this run's schedule again, beside it.\ncd \"$(dirname \"$0\")/..\" || exit 2\n";
-    save(store, REPRO, &format!("{head}{again}\n"))?;
-    std::fs::set_permissions(store.file(REPRO), Permissions::from_mode(0o755))?;
+    save(store, REPRO_SCRIPT, &format!("{head}{again}\n"))?;
+    std::fs::set_permissions(store.file(REPRO_SCRIPT), Permissions::from_mode(0o755))?;
     let evidence = evidence::of(&stored);
-    let files = beside_it(store, &charts);
+    let files = linked_files(store, &charts);
     let page = Page {
         drawing,
         remarks: &remarks,
@@ -116,7 +116,7 @@ fn write(store: &Store) -> Result<Vec<Fault>> {
         files: &files,
         again: &again,
     };
-    save(store, PAGE, &page.html())?;
+    save(store, REPORT_FILE, &page.html())?;
     Ok(faults)
 }
 
@@ -141,8 +141,8 @@ fn export(store: &Store, stored: &StoredRun, clock: &Clock) -> Result<()> {
 }
 
 /// Lists the run's files that the report page links to.
-fn beside_it(store: &Store, charts: &[(&str, String)]) -> Vec<String> {
-    let known = FILES.iter().map(|name| (*name).to_owned());
+fn linked_files(store: &Store, charts: &[(&str, String)]) -> Vec<String> {
+    let known = LINKED_FILES.iter().map(|name| (*name).to_owned());
     let charts = charts.iter().map(|(name, _)| (*name).to_owned());
     let logs = (1..=64).map(|replica| format!("log-{replica}.jsonl"));
     let folders = ["knossos/".to_owned(), "nodes/".to_owned()];
@@ -167,7 +167,7 @@ fn quoted(word: &str) -> String {
 }
 
 /// Returns the time span and leader of each term, omitting terms that began after the last call.
-fn reigns(stored: &StoredRun, clock: &Clock) -> Vec<LeaderTerm> {
+fn leader_terms(stored: &StoredRun, clock: &Clock) -> Vec<LeaderTerm> {
     let begins = stored.terms.iter().map(|(revision, _)| clock.by(*revision));
     let ends = begins.clone().skip(1).chain([stored.until]);
     let reign = |((from, until), (_, term)): ((u64, u64), &(u64, u64))| LeaderTerm {

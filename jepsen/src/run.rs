@@ -194,7 +194,7 @@ pub(crate) fn test(options: &Options) -> Result<(Results, PathBuf)> {
     });
     // Check whatever was recorded, even after an error. An incomplete run is unknown at best.
     let results = checker::check(&store);
-    report::beside(&store);
+    report::write_best_effort(&store);
     let results = results?;
     runtime.shutdown_timeout(Duration::from_secs(1));
     let outcome = outcome.with_context(|| format!("the run in {} did not finish", folder.display()));

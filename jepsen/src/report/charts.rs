@@ -15,9 +15,9 @@ use super::stored::{StoredRun, call_end, waits};
 use super::words::{count, duration, state};
 
 /// The maximum number of workers to draw. Those that were out of service the longest are chosen.
-pub(super) const DRAWN: usize = 48;
+pub(super) const MAX_DRAWN_WORKERS: usize = 48;
 /// The shortest write gap that is drawn, in nanoseconds. It is several times the normal gap on a busy machine.
-const GAP: u64 = 200_000_000;
+const MIN_DRAWN_GAP_NANOS: u64 = 200_000_000;
 /// The width of a chart in pixels. The label width and row height below are in pixels too.
 const WIDTH: u32 = 1_100;
 const LABELS: u32 = 150;
@@ -30,7 +30,7 @@ const BLUE: RGBColor = RGBColor(31, 111, 178);
 const ORANGE: RGBColor = RGBColor(194, 65, 12);
 const GREY: RGBColor = RGBColor(139, 147, 156);
 /// The legend entries for call results, in the order of `CallEnd`.
-const ENDS: [Key; 5] = [
+const CALL_END_LEGEND: [Key; 5] = [
     ("ok: changed", BLUE),
     ("ok: read", RGBColor(147, 193, 228)),
     ("fail: the log said no", RGBColor(201, 195, 184)),
@@ -190,16 +190,16 @@ impl Drawing<'_> {
         let rate = |step: usize, upto: usize| {
             self.series.per_second(self.series.steps[step].ended[..=upto].iter().sum()) as i64
         };
-        let most = (0..self.series.steps.len()).map(|step| rate(step, ENDS.len() - 1)).fold(1, i64::max);
+        let most = (0..self.series.steps.len()).map(|step| rate(step, CALL_END_LEGEND.len() - 1)).fold(1, i64::max);
         let labels = RangedCoordi64::from(0..most).key_points(5).into_iter().map(|at| (at, count(at as u64))).collect();
         let scale = Scale { range: 0..most, pixels: 170, labels };
-        self.chart("Answers per second", &ENDS, scale, |plot| self.stack(plot, 0, &ENDS, rate))
+        self.chart("Answers per second", &CALL_END_LEGEND, scale, |plot| self.stack(plot, 0, &CALL_END_LEGEND, rate))
     }
 
     /// Draws the intervals during which no change was acknowledged.
     pub(super) fn gaps(&self) -> Result<String> {
-        let long = gaps(self.stored).into_iter().filter(|gap| gap.length() >= GAP).map(|gap| (gap.from, gap.until));
-        self.bars("No change acknowledged", ORANGE, vec![(format!("{} or more", duration(GAP)), long.collect())])
+        let long = gaps(self.stored).into_iter().filter(|gap| gap.length() >= MIN_DRAWN_GAP_NANOS).map(|gap| (gap.from, gap.until));
+        self.bars("No change acknowledged", ORANGE, vec![(format!("{} or more", duration(MIN_DRAWN_GAP_NANOS)), long.collect())])
     }
 
     /// Draws call latency as either quantile lines or a scatter plot. Overlapping points are merged.
@@ -218,9 +218,9 @@ impl Drawing<'_> {
         let middle = |step: u64| (step * length + length / 2) as i64;
         if !quantiles {
             let dot = |(end, step, height): &(usize, u64, i64)| {
-                Circle::new((middle(*step), *height), 2, ENDS[*end].1.filled())
+                Circle::new((middle(*step), *height), 2, CALL_END_LEGEND[*end].1.filled())
             };
-            return self.chart("Time to the answer", &ENDS, scale, |plot| {
+            return self.chart("Time to the answer", &CALL_END_LEGEND, scale, |plot| {
                 Ok(plot.draw_series(dots.iter().map(dot)).map(drop)?)
             });
         }
@@ -239,10 +239,10 @@ impl Drawing<'_> {
     }
 
     /// Draws the intervals during which each replica was the leader.
-    pub(super) fn leaders(&self, reigns: &[LeaderTerm], replicas: u64) -> Result<String> {
+    pub(super) fn leaders(&self, leader_terms: &[LeaderTerm], replicas: u64) -> Result<String> {
         let led =
-            |id| reigns.iter().filter(move |reign| reign.leader == Some(id)).map(|reign| (reign.from, reign.until));
-        let last = reigns.iter().filter_map(|reign| reign.leader).fold(replicas, u64::max);
+            |id| leader_terms.iter().filter(move |reign| reign.leader == Some(id)).map(|reign| (reign.from, reign.until));
+        let last = leader_terms.iter().filter_map(|reign| reign.leader).fold(replicas, u64::max);
         self.bars("Leader", BLUE, (1..=last.min(64)).map(|id| (format!("replica {id}"), led(id).collect())).collect())
     }
 
@@ -251,7 +251,7 @@ impl Drawing<'_> {
     pub(super) fn workers(&self, lives: &[Timeline]) -> Result<String> {
         let mut drawn: Vec<(usize, &Timeline)> = lives.iter().enumerate().collect();
         drawn.sort_by_key(|(_, life)| std::cmp::Reverse(life.away));
-        drawn.truncate(DRAWN);
+        drawn.truncate(MAX_DRAWN_WORKERS);
         drawn.sort_by_key(|(place, _)| *place);
         let legend: Vec<Key> = STATES.into_iter().map(state).zip(STATE_COLOURS).collect();
         self.chart("Workers", &legend, Scale::rows(drawn.iter().map(|(_, life)| life.worker.clone())), |plot| {

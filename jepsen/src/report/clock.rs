@@ -17,7 +17,7 @@ pub(super) struct Clock {
     /// The revision of each successful write, paired with the latest send time of any write up to that revision.
     sent: Vec<(u64, u64)>,
     /// The revision of each response, paired with the earliest arrival of any response at or above that revision.
-    heard: Vec<(u64, u64)>,
+    received: Vec<(u64, u64)>,
     until: u64,
 }
 
@@ -32,7 +32,7 @@ impl Clock {
                 Answer::Absent { .. } | Answer::Unknown { .. } => (None, false),
             };
             let (Some(revision), Some(returned)) = (revision, op.returned_at) else { continue };
-            clock.heard.push((revision, returned));
+            clock.received.push((revision, returned));
             // Skip retries, which report the revision of the first attempt and may have been sent after it was
             // committed.
             if done && op.writes() && op.attempt == 1 {
@@ -40,14 +40,14 @@ impl Clock {
             }
         }
         clock.sent.sort_unstable();
-        clock.heard.sort_unstable();
+        clock.received.sort_unstable();
         let mut latest = 0;
         for (_, time) in &mut clock.sent {
             latest = latest.max(*time);
             *time = latest;
         }
         let mut earliest = until;
-        for (_, time) in clock.heard.iter_mut().rev() {
+        for (_, time) in clock.received.iter_mut().rev() {
             earliest = earliest.min(*time);
             *time = earliest;
         }
@@ -56,8 +56,8 @@ impl Clock {
 
     /// Returns the latest time at which `revision` can have been committed.
     pub(super) fn by(&self, revision: u64) -> u64 {
-        let place = self.heard.partition_point(|(named, _)| *named < revision);
-        self.heard.get(place).map_or(self.until, |(_, time)| *time)
+        let place = self.received.partition_point(|(named, _)| *named < revision);
+        self.received.get(place).map_or(self.until, |(_, time)| *time)
     }
 
     /// Returns the earliest time at which `revision` can have been committed.

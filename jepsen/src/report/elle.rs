@@ -20,7 +20,7 @@ use std::fmt::Write as _;
 use remuda_tests::guarantees::history::{Answer, Call, Effect, Event, Op};
 
 /// The number of tokens per chunk. An exported read contains half a chunk on average.
-const PART: usize = 8;
+const CHUNK_TOKENS: usize = 8;
 
 /// The tokens of each worker, in log order.
 type Lists<'a> = BTreeMap<&'a str, Vec<u64>>;
@@ -85,21 +85,21 @@ fn length(lists: &Lists<'_>, worker: &str, token: u64) -> usize {
 }
 
 fn append(lists: &Lists<'_>, worker: &str, token: u64) -> String {
-    let part = length(lists, worker, token).saturating_sub(1) / PART;
+    let part = length(lists, worker, token).saturating_sub(1) / CHUNK_TOKENS;
     format!("[:append {} {token}]", key(worker, part))
 }
 
 /// Returns the EDN values for the invocation and the completion of a read.
 fn read(lists: &Lists<'_>, worker: &str, token: u64) -> (String, String) {
     let length = length(lists, worker, token);
-    let part = length.saturating_sub(1) / PART;
-    let mut seen: Vec<u64> = lists.get(worker).map_or(&[][..], |list| &list[part * PART..length]).to_vec();
+    let part = length.saturating_sub(1) / CHUNK_TOKENS;
+    let mut seen: Vec<u64> = lists.get(worker).map_or(&[][..], |list| &list[part * CHUNK_TOKENS..length]).to_vec();
     if token > 0 && seen.last() != Some(&token) {
         seen.push(token);
     }
     let said = if seen.is_empty() { "nil".into() } else { format!("{seen:?}").replace(',', "") };
     let (key, next) = (key(worker, part), key(worker, part + 1));
-    if length > 0 && length.is_multiple_of(PART) {
+    if length > 0 && length.is_multiple_of(CHUNK_TOKENS) {
         return (format!("[:r {key} nil] [:r {next} nil]"), format!("[:r {key} {said}] [:r {next} nil]"));
     }
     (format!("[:r {key} nil]"), format!("[:r {key} {said}]"))
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_read_is_as_long_as_what_it_was_told() {
+    fn read_returns_list_up_to_observed_token() {
         let event = |revision| Event {
             revision,
             worker: "p/w".into(),

@@ -15,11 +15,11 @@ use super::stored::StoredRun;
 use crate::verdict::Validity;
 
 /// The maximum number of violations that are shown with evidence.
-const SHOWN: usize = 5;
+const MAX_VIOLATIONS: usize = 5;
 /// The number of log events shown before and after each relevant event.
-const AROUND: usize = 4;
+const CONTEXT_EVENTS: usize = 4;
 /// The maximum number of log events shown per violation.
-const ROWS: usize = 24;
+const MAX_EVENTS: usize = 24;
 
 /// The calls and events that demonstrate one violation.
 #[derive(Debug, Clone, Default)]
@@ -39,13 +39,13 @@ pub(super) struct Evidence<'a> {
 }
 
 /// A worker's progress: its newest token, and whether that token's lease has ended.
-type Place = (u64, bool);
+type Progress = (u64, bool);
 
 /// The progress of a worker that a response implies: an upper bound before the call, and a lower bound after it.
 struct Sighting<'a> {
     worker: &'a str,
-    most: Option<Place>,
-    after: Place,
+    most: Option<Progress>,
+    after: Progress,
 }
 
 fn saw(op: &Op) -> Option<Sighting<'_>> {
@@ -134,7 +134,7 @@ pub(super) fn of(stored: &StoredRun) -> Vec<Evidence<'_>> {
         };
         shown.extend(best.filter(|evidence| !known(evidence)));
     }
-    shown.truncate(SHOWN);
+    shown.truncate(MAX_VIOLATIONS);
     shown
 }
 
@@ -240,11 +240,11 @@ fn with_log<'a>(
     let near = revisions.first().map(|first| events.partition_point(|event| event.revision < *first));
     let near = near.or((!worker.is_empty()).then_some(events.len()));
     let places = if named.is_empty() { near.into_iter().collect() } else { named };
-    let around = |place: &usize| place.saturating_sub(AROUND)..(place + AROUND + 1).min(events.len());
+    let around = |place: &usize| place.saturating_sub(CONTEXT_EVENTS)..(place + CONTEXT_EVENTS + 1).min(events.len());
     let all: BTreeSet<usize> = places.iter().flat_map(around).collect();
     let between = all.last().zip(all.first()).map_or(0, |(last, first)| last - first + 1);
     let log: Vec<(&Event, bool)> =
-        all.into_iter().take(ROWS).map(|place| (events[place], names(events[place]))).collect();
+        all.into_iter().take(MAX_EVENTS).map(|place| (events[place], names(events[place]))).collect();
     let left_out = between - log.len();
     Evidence { judge, says, ops, worker, log, left_out }
 }
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_of_a_registry_that_does_everything_right_never_contradict_each_other() {
+    fn valid_histories_have_no_contradictions() {
         use crate::synthetic::{Shape, make};
         for seed in 0..50 {
             let made = make(seed, Shape { workers: 3, clients: 6, calls: 1_000, stale: 100, lost: 20 });

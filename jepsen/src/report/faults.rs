@@ -227,7 +227,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whatever_was_measured_is_told_and_nothing_is_not() {
+    fn description_omits_empty_fields() {
         let value = json!({
             "target": 2, "effective": true, "packets": { "cut": 1204, "lost": 0 }, "secondsAhead": 3599,
             "heldMs": 1500, "newThing": ["a", "b"], "endedAfterIt": null, "full": true, "alone": false
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_and_a_new_term_are_put_down_to_the_fault_that_went_before() {
+    fn attributes_gaps_and_terms_to_the_preceding_fault() {
         let acked = |(revision, returned): (u64, u64)| Op {
             id: revision,
             process: "1".into(),

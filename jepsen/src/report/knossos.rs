@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_registry_that_does_everything_right_is_a_mutex_and_one_with_two_holders_is_none() {
+    fn export_is_a_valid_mutex_history_unless_a_worker_has_two_holders() {
         let shape = Shape { workers: 3, clients: 4, calls: 600, stale: 50, lost: 20 };
         for seed in 0..20 {
             let mut made = make(seed, shape);

@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_life_is_told_in_shares_of_each_step() {
+    fn splits_state_durations_across_steps() {
         let heard = |(revision, returned): (u64, u64)| Op {
             id: revision,
             process: "1".into(),

@@ -5,7 +5,7 @@
 
 use std::fmt::Write as _;
 
-use super::charts::{DRAWN, Drawing};
+use super::charts::{MAX_DRAWN_WORKERS, Drawing};
 use super::evidence::Evidence;
 use super::faults::{Fault, Gap, Outcome, describe, failovers, percentile};
 use super::lives::{STATES, Timeline};
@@ -37,12 +37,12 @@ impl Page<'_> {
         let name = escape_html(&self.drawing.stored.name);
         let sections = [
             self.verdict(),
-            self.wrong(),
+            self.violations_section(),
             self.time(),
             self.failovers(),
             self.faults(),
             self.workers(),
-            self.judged(),
+            self.checkers_section(),
             self.repeat(),
         ];
         format!(
@@ -154,7 +154,7 @@ impl Page<'_> {
         ]
     }
 
-    fn wrong(&self) -> String {
+    fn violations_section(&self) -> String {
         if self.evidence.is_empty() {
             return String::new();
         }
@@ -183,8 +183,8 @@ impl Page<'_> {
         // The XML namespace is needed only in standalone SVG files.
         let charts = self.charts.iter().map(|(_, svg)| svg.replacen(" xmlns=\"http://www.w3.org/2000/svg\"", "", 1));
         let left_out = match self.lives.len() {
-            0..=DRAWN => String::new(),
-            all => format!(" Of {all} workers the {DRAWN} are drawn that were out of use for longest."),
+            0..=MAX_DRAWN_WORKERS => String::new(),
+            all => format!(" Of {all} workers the {MAX_DRAWN_WORKERS} are drawn that were out of use for longest."),
         };
         format!(
             "<section id=\"time\">\n<h2>The run over time</h2>\n<p class=\"dim\">Grey bands are faults, from their begin until \
@@ -288,7 +288,7 @@ impl Page<'_> {
         )
     }
 
-    fn judged(&self) -> String {
+    fn checkers_section(&self) -> String {
         let stored = self.drawing.stored;
         format!(
             "<section id=\"judges\">\n<h2>What was judged</h2>\n{}<h3>What the run had to show</h3>\n{}</section>\n",

@@ -8,9 +8,9 @@ use super::faults::percentile;
 use super::stored::{CallEnd, StoredRun, call_end, waits};
 
 /// The maximum number of steps in a chart.
-const STEPS: u64 = 300;
+const MAX_STEPS: u64 = 300;
 /// The round step lengths to choose from, in milliseconds.
-const LENGTHS: [u64; 12] = [100, 200, 250, 500, 1_000, 2_000, 5_000, 10_000, 30_000, 60_000, 300_000, 3_600_000];
+const STEP_LENGTHS_MS: [u64; 12] = [100, 200, 250, 500, 1_000, 2_000, 5_000, 10_000, 30_000, 60_000, 300_000, 3_600_000];
 
 /// The statistics of one time step.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -18,9 +18,9 @@ pub(super) struct Step {
     /// The number of calls that ended in this step, indexed by [`CallEnd`].
     pub(super) ended: [u32; 5],
     /// The median latency of the calls sent in this step, in nanoseconds.
-    pub(super) half: Option<u64>,
+    pub(super) p50: Option<u64>,
     /// The 99th percentile latency of the calls sent in this step, in nanoseconds.
-    pub(super) most: Option<u64>,
+    pub(super) p99: Option<u64>,
 }
 
 /// The statistics of all time steps of a run.
@@ -37,8 +37,8 @@ pub(super) struct Series {
 impl Series {
     /// Computes the counts and latencies of a run's calls.
     pub(super) fn of(stored: &StoredRun) -> Self {
-        let fits = |millis: &&u64| stored.until / (**millis * 1_000_000) < STEPS;
-        let length = LENGTHS.iter().find(fits).unwrap_or(&LENGTHS[LENGTHS.len() - 1]) * 1_000_000;
+        let fits = |millis: &&u64| stored.until / (**millis * 1_000_000) < MAX_STEPS;
+        let length = STEP_LENGTHS_MS.iter().find(fits).unwrap_or(&STEP_LENGTHS_MS[STEP_LENGTHS_MS.len() - 1]) * 1_000_000;
         let place = |time: u64| usize::try_from(time / length).expect("a run has few steps");
         let mut steps = vec![Step::default(); place(stored.until) + 1];
         let mut times: Vec<Vec<u64>> = vec![Vec::new(); steps.len()];
@@ -52,7 +52,7 @@ impl Series {
         }
         for (step, times) in steps.iter_mut().zip(&mut times) {
             times.sort_unstable();
-            (step.half, step.most) = (percentile(times, 50), percentile(times, 99));
+            (step.p50, step.p99) = (percentile(times, 50), percentile(times, 99));
         }
         let mut times = times.concat();
         times.sort_unstable();

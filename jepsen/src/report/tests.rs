@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::{PAGE, anew, beside};
+use super::{PAGE, regenerate, write_best_effort};
 use crate::store::Store;
 
 /// A worker and a fault whose names are markup, as a hostile pool's could be.
@@ -70,7 +70,7 @@ fn results(validity: &str, findings: &[Value]) -> Value {
 }
 
 fn page(folder: &Path) -> String {
-    anew(&[folder.to_owned()]).unwrap();
+    regenerate(&[folder.to_owned()]).unwrap();
     let text = std::fs::read_to_string(folder.join(PAGE)).unwrap();
     well_formed(&text);
     text
@@ -191,5 +191,5 @@ fn what_goes_wrong_with_a_report_stays_with_the_report() {
     std::fs::create_dir(folder.path().join(PAGE)).unwrap();
     let store = Store::open(folder.path()).unwrap();
     assert!(super::write(&store).is_err());
-    beside(&store);
+    write_best_effort(&store);
 }

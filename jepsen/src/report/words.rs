@@ -70,7 +70,7 @@ fn find(list: &[(&'static str, &'static str)], name: &str) -> Option<&'static st
 
 /// Returns `true` if a checker with this name exists.
 #[cfg(test)]
-pub(crate) fn is_judge(name: &str) -> bool {
+pub(crate) fn is_checker(name: &str) -> bool {
     find(&GUARANTEES, name).is_some()
 }
 
