@@ -15,7 +15,7 @@ use crate::client::{Hosts, Load, ScenarioProgress, run_cli_client, work};
 use crate::cluster::Cluster;
 use crate::details::Details;
 use crate::dump::short_name;
-use crate::generator::{Family, Role, Workload, roles, standing};
+use crate::generator::{Family, Role, Workload, roles, common_roles};
 use crate::history::Recorder;
 use crate::run::Options;
 use crate::scenario::Scenario;
@@ -94,13 +94,13 @@ impl Traffic {
         }
         // A cluster that is restored is judged by what it keeps of the one before, of which the others say nothing.
         let restored = options.has(Family::Restore);
-        let mut others = if restored { vec![Role::Keeper; KEEPERS] } else { standing(!options.full) };
+        let mut others = if restored { vec![Role::Keeper; KEEPERS] } else { common_roles(!options.full) };
         if options.has(Family::Access) {
             others.extend([Role::Guest; GUESTS]);
         }
         if options.workload == Workload::Share {
             cluster.make_shared_pool().await?;
-            others.push(Role::Tender);
+            others.push(Role::SharedPoolAgent);
             others.extend((0..SHARERS * TEAMS.len()).map(|number| Role::Sharer(number % TEAMS.len())));
         }
         if options.has_scenarios() {
@@ -109,7 +109,7 @@ impl Traffic {
         let roles = roles(options.workload, !options.full, options.clients, options.replicas);
         for (number, role) in (0..).zip(roles.into_iter().chain(others)) {
             let client = match role {
-                Role::Hasty(replica) | Role::Asker(replica) | Role::Reader(replica) => {
+                Role::SendOnce(replica) | Role::PinnedReader(replica) | Role::StaleReader(replica) => {
                     cluster.new_client_for_replica(replica)?
                 }
                 _ => cluster.new_client(number)?,
