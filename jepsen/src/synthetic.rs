@@ -1,17 +1,14 @@
-//! Histories of a registry that does everything right, made from a seed: what the judges are tried on.
+//! Generates valid histories from an in-memory registry, for testing the checkers.
 //!
-//! One small registry in memory, clients that overlap, agents that report. Each call takes effect at one moment between
-//! its invocation and its answer, and the log is written in the order of those moments. So each history is linearizable
-//! by construction, and whatever is changed in it afterwards is a lie that a judge must find.
+//! Each call takes effect at one instant between its invocation and its response, and the log is written in that order.
+//! The histories are therefore linearizable by construction.
 //!
 //! ```text
-//!   time ──>   invoke ───────── effect (an entry of the log) ───────── answer
+//!   time ──>   invoke ───────── effect (a log entry) ───────── response
 //! ```
 //!
-//! Invariants
+//! # Invariants
 //! * The same seed and shape give the same history.
-//!
-//! Never here: a judgment, and the product.
 
 mod registry;
 
@@ -23,31 +20,31 @@ use remuda_tests::guarantees::history::{Answer, Call, Effect, Event, Op};
 use crate::seed::{Seed, Stream};
 use registry::Registry;
 
-/// How big a history is, and how much its calls overlap.
+/// The size and concurrency of a synthetic history.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Shape {
-    /// Workers of the one pool.
+    /// The number of workers in the pool.
     pub(crate) workers: usize,
-    /// Clients.
+    /// The number of concurrent clients.
     pub(crate) clients: usize,
-    /// Calls, those of the agents included.
+    /// The number of calls, including those of the agents.
     pub(crate) calls: usize,
-    /// In how many of 1000 calls a client presents a lease that has ended.
+    /// The probability that a client presents an ended lease, in parts per thousand.
     pub(crate) stale: u32,
-    /// In how many of 1000 calls the answer is lost.
+    /// The probability that a response is lost, in parts per thousand.
     pub(crate) lost: u32,
 }
 
-/// A history that was made.
+/// A generated history and its log.
 #[derive(Debug)]
 pub(crate) struct SyntheticHistory {
-    /// The committed log.
+    /// The events of the committed log.
     pub(crate) events: Vec<Event>,
-    /// The calls.
+    /// The calls of the clients and agents.
     pub(crate) ops: Vec<Op>,
 }
 
-/// What happens next to a caller.
+/// The next phase of a caller's current call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Step {
     Invoke,
@@ -55,21 +52,21 @@ enum Step {
     Answer,
 }
 
-/// Who calls.
+/// The state of a simulated client or agent.
 #[derive(Debug, Default)]
 struct Caller {
-    /// Leases that it may present: worker, job and epoch; the last one is live as far as it knows.
+    /// The worker, job and epoch of the caller's recent leases, oldest first.
     leases: Vec<(String, String, u64)>,
     holds: bool,
-    /// Its open call, by place in the ops.
+    /// The index in `ops` of the caller's call in flight.
     open: usize,
-    /// Its number; a new one after each lost answer.
+    /// The caller's process number, which changes after each lost response.
     process: u64,
-    /// A worker that it may have held under its last number; that lease runs out.
+    /// A worker that the caller may have held before losing a response. Its lease is left to expire.
     left: Option<String>,
 }
 
-/// Makes a history.
+/// Generates a history from a seed.
 pub(crate) fn make(seed: u64, shape: Shape) -> SyntheticHistory {
     let mut maker = Generator::new(seed, shape);
     while let Some(Reverse((now, caller, step))) = maker.due.pop() {
@@ -95,7 +92,7 @@ struct Generator {
 
 impl Generator {
     fn new(seed: u64, shape: Shape) -> Self {
-        // One agent for all workers keeps up with a few clients; more clients get more agents.
+        // Use one agent for every three clients, so that cleaning keeps up.
         let agents = shape.clients.div_ceil(3);
         let callers = (0..shape.clients + agents).map(|n| Caller { process: n as u64, ..Caller::default() });
         let mut maker = Self {
@@ -174,7 +171,7 @@ impl Generator {
         Some(Call::Report { worker, run, session: 1, clean: true, declared: false })
     }
 
-    /// The moment at which the call takes place; the answer is on its way.
+    /// Applies a call to the registry, and schedules its response unless that is lost.
     fn effect(&mut self, now: u64, caller: usize) {
         let lost = self.stream.chance(self.shape.lost);
         let op = &mut self.ops[self.callers[caller].open];

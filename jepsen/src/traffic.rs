@@ -1,6 +1,4 @@
-//! Everyone who uses the cluster during a run: clients by their roles, and watchers.
-//!
-//! Never here: what any of them does.
+//! Starts and stops the clients and watchers that use the cluster during a run.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -23,19 +21,19 @@ use crate::seed::Seed;
 use crate::store::Store;
 use crate::watcher;
 
-/// For clients to end their last call.
+/// How long to wait for the clients to finish their last calls.
 const CLIENTS_END: Duration = Duration::from_secs(60);
-/// The longest pause of a client between two calls.
+/// The longest pause between two calls of a client.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Holders that keep their workers through everything, where clusters are restored.
+/// The number of long-running lease holders in a restore run.
 const KEEPERS: usize = 6;
-/// Guests, where accounts are removed: some removals in each second.
+/// The number of guest clients in an access run, which yields several account removals per second.
 const GUESTS: usize = 6;
-/// Clients of each team in the shared pool: as many as it has workers.
+/// The number of clients per team in the shared pool, which equals the pool's size.
 const SHARERS: usize = 3;
 
-/// Watchers that break off and begin again.
+/// Returns the number of watchers that repeatedly disconnect and resume.
 fn restless(workload: Workload, full: bool) -> u64 {
     match workload {
         _ if !full => 1,
@@ -45,7 +43,7 @@ fn restless(workload: Workload, full: bool) -> u64 {
     }
 }
 
-/// Clients and watchers at work.
+/// The running clients and watchers.
 pub(crate) struct Traffic {
     load: Arc<Load>,
     clients: JoinSet<Result<()>>,
@@ -53,7 +51,7 @@ pub(crate) struct Traffic {
 }
 
 impl Traffic {
-    /// Lets them begin.
+    /// Starts all clients and watchers.
     pub(crate) async fn begin(
         options: &Options,
         cluster: &Cluster,
@@ -92,7 +90,7 @@ impl Traffic {
         if let Some(remuda) = &options.earlier {
             clients.spawn(run_cli_client(Arc::clone(&load), remuda.clone(), cluster.endpoints()));
         }
-        // A cluster that is restored is judged by what it keeps of the one before, of which the others say nothing.
+        // Restore runs need long-lived leases instead of the common roles, to show what a restored cluster preserves.
         let restored = options.has(Family::Restore);
         let mut others = if restored { vec![Role::Keeper; KEEPERS] } else { common_roles(!options.full) };
         if options.has(Family::Access) {
@@ -125,7 +123,7 @@ impl Traffic {
         &self.load.scenarios
     }
 
-    /// Clients end their last call; watchers stay.
+    /// Stops the clients and waits for their last calls. The watchers keep running.
     pub(crate) async fn end_clients(&mut self) -> Result<()> {
         self.load.over.store(true, Ordering::Relaxed);
         let ended = tokio::time::timeout(CLIENTS_END, async {
@@ -138,7 +136,7 @@ impl Traffic {
         self.load.hosts.flush()
     }
 
-    /// Watchers end too.
+    /// Stops the watchers.
     pub(crate) async fn end(mut self) {
         self.watchers.shutdown().await;
     }

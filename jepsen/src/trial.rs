@@ -1,15 +1,7 @@
-//! What the fast judges read: the committed facts and the calls of a history, with numbers for names.
+//! The compact input of the linearizability checkers: a history's committed events and calls, with all names interned.
 //!
-//! ```text
-//!   events of the log ──┐
-//!                       ├──> Trial ──> witness (by revision)
-//!   calls of clients ───┘        └───> wgl     (without revisions)
-//! ```
-//!
-//! Invariants
-//! * Facts are in log order, calls in the order in which their requests were first sent.
-//!
-//! Never here: a judgment.
+//! # Invariants
+//! * Facts are in log order, and calls are ordered by the time at which their request was first sent.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -20,61 +12,61 @@ use crate::cluster::FAKE_AGENT_POOL;
 use crate::details::{Detail, zone_of};
 use crate::names::{Id, NONE, Names};
 
-/// What a fact is, as far as the model tells facts apart.
+/// The kinds of event that the model distinguishes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// A transition of a worker, whatever its name: the states say it.
+    /// A worker's state transition, described by the fact's `from` and `to`.
     Moved,
-    /// A lease ended, in the words of `cause`.
+    /// A lease ended.
     Returning {
-        /// By whom.
+        /// The reason why the lease ended.
         by: Ending,
     },
-    /// A run follows a run because the session is new, or because an operator ordered another.
+    /// A cleaning run was replaced because of a new session or an operator action.
     Replaced {
-        /// By an operator.
+        /// Whether an operator caused the replacement.
         ordered: bool,
     },
     /// An acquire began to wait.
     Queued,
-    /// A waiter ended.
+    /// An acquire stopped waiting.
     WaiterEnded {
-        /// With a grant.
+        /// Whether the acquire was granted a worker.
         granted: bool,
     },
-    /// A cordon: out of the offer.
+    /// A worker was cordoned.
     Cordoned,
-    /// What follows the lease or the cleaning was ordered.
+    /// An operator set what happens to a worker after its current lease or cleaning.
     Ordered {
-        /// Something else than the offer; else that is taken back.
+        /// Whether the worker must leave service. If not, an earlier request is withdrawn.
         away: bool,
-        /// By a drain, which is a cordon too.
+        /// Whether the request is a drain, which also cordons the worker.
         drain: bool,
     },
-    /// Back into the offer.
+    /// A worker was uncordoned.
     Uncordoned,
-    /// The live lease's job is lost.
+    /// The job of a live lease was interrupted.
     Interrupted,
-    /// A session was opened.
+    /// An agent opened a session.
     SessionOpened,
-    /// Nothing that the model follows.
+    /// An event that the model ignores.
     Other,
 }
 
-/// Who ended a lease.
+/// The reason why a lease ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ending {
-    /// Its holder.
+    /// The holder returned the worker.
     Holder,
-    /// Its time to live.
+    /// The lease expired.
     Clock,
-    /// The deadline of a drain.
+    /// A drain reached its deadline.
     Drain,
-    /// Something else.
+    /// The lease ended for another reason.
     Other,
 }
 
-/// One committed fact.
+/// A committed event, with its names interned.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Fact {
     pub(crate) revision: u64,
@@ -93,92 +85,92 @@ pub(crate) struct Fact {
     pub(crate) attempt: u32,
 }
 
-/// What the answer to a call says, or leaves open.
+/// The claim that a call's response makes about the registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reply {
-    /// A lease.
+    /// The job was granted a lease.
     Granted { worker: Id, epoch: u64, job: Id },
-    /// No worker is free: of any zone, or of this one.
+    /// The pool had no free worker, in the given zone if there is one.
     Empty { pool: Id, zone: Option<usize> },
-    /// Some other no, for this job.
+    /// The job's acquire failed for another reason.
     Denied { job: Id },
     /// It is unknown whether the job was granted.
     GrantUnknown { job: Id },
     /// An earlier copy of the request was granted a lease, which has ended since.
     GrantEnded { job: Id },
-    /// More time.
+    /// The lease was renewed.
     Renewed { worker: Id, epoch: u64 },
-    /// No more time.
+    /// The renewal was refused.
     RenewRefused { worker: Id, epoch: u64, interrupted: bool, newer: Option<u64> },
-    /// The return began with this token.
+    /// The return started the cleaning run `run`.
     Returned { worker: Id, epoch: u64, run: u64 },
-    /// The return did not begin: the lease is not the caller's.
+    /// The return was refused because the caller does not hold the lease.
     ReturnRefused { worker: Id, epoch: u64, newer: Option<u64> },
     /// The return never reached the log.
     ReturnAbsent { worker: Id, epoch: u64 },
     /// It is unknown whether the return began.
     ReturnUnknown { worker: Id, epoch: u64 },
-    /// A run was accepted.
+    /// A cleaning run was accepted as clean.
     Passed { worker: Id, run: u64 },
-    /// A worker as it was.
+    /// A read showed the worker in this state.
     Seen { worker: Id, state: Condition, token: u64, stale: bool },
-    /// There was no such worker.
+    /// A read found no such worker.
     Missing { worker: Id, stale: bool },
-    /// It is out of the offer.
+    /// The worker was cordoned.
     Cordoned { worker: Id },
-    /// It is back in the offer.
+    /// The worker was uncordoned.
     Uncordoned { worker: Id },
-    /// Something else that has a place in the log.
+    /// The response has a revision, but makes no claim that the model checks.
     Placed,
-    /// An answer without a place, to a call that left nothing that is judged here.
+    /// The response has no revision and makes no claim that the model checks.
     Unplaced,
 }
 
-/// One call.
+/// A call in the form that the linearizability checkers use.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct JudgedCall {
     pub(crate) op: u64,
     pub(crate) invoked: u64,
-    /// When the request was first sent: an answer to a later copy may be the first one's.
+    /// The time at which the request was first sent. A retry may get the result of that first attempt.
     pub(crate) asked: u64,
-    /// `u64::MAX` where no answer was heard.
+    /// The time of the response, or `u64::MAX` if none arrived.
     pub(crate) returned: u64,
     pub(crate) revision: Option<u64>,
     pub(crate) writes: bool,
     pub(crate) reply: Reply,
 }
 
-/// What a job asked for beyond a worker.
+/// The zone and priority that a job requested.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Wants {
-    /// A worker of this zone.
+    /// The required zone, if any.
     pub(crate) zone: Option<usize>,
-    /// To go before those with a lower one.
+    /// The job's priority in the wait queue.
     pub(crate) priority: u32,
 }
 
-/// Everything that is judged.
+/// The facts and calls of a history, ready for checking.
 #[derive(Debug, Default)]
 pub(crate) struct Trial {
     pub(crate) workers: Names,
     pub(crate) pools: Names,
     pub(crate) jobs: Names,
     pub(crate) agents: Names,
-    /// Pool of each worker.
+    /// The pool of each worker.
     pub(crate) pool_of: Vec<Id>,
-    /// Zone of each worker.
+    /// The zone of each worker.
     zones: Vec<Option<usize>>,
-    /// The pool whose workers are retired after some leases.
+    /// The fake agent's pool, whose workers are retired after a few leases.
     pub(crate) puppets: Id,
-    /// Pool in which each job was asked for.
+    /// The pool in which each job requested a worker.
     wanted_in: BTreeMap<Id, Id>,
-    /// What each job asked for; `None` where that is not known: nothing is judged then that depends on it.
+    /// The requirements of each job. If they are `None`, checks that depend on them are skipped.
     wants: Vec<Option<Wants>>,
     pub(crate) facts: Vec<Fact>,
     pub(crate) calls: Vec<JudgedCall>,
 }
 
-/// `p` of `p/w` and of `pools/p/workers/w`.
+/// Returns the pool id in a worker name of the form `p/w` or `pools/p/workers/w`.
 pub(crate) fn pool_of(worker: &str) -> &str {
     let name = worker.strip_prefix("pools/").unwrap_or(worker);
     name.split_once('/').map_or("", |(pool, _)| pool)
@@ -216,7 +208,7 @@ fn job_in(op: &Op) -> &str {
 }
 
 impl Trial {
-    /// Reads the committed events, the calls, and what jobs asked for.
+    /// Builds the checkers' input from the committed events, the calls and the jobs' recorded requirements.
     pub(crate) fn new(events: &[Event], ops: &[Op], details: &[Detail]) -> Self {
         let known = ops.iter().map(worker_in);
         let workers = Names::of(events.iter().map(|event| event.worker.as_str()).chain(known));
@@ -245,7 +237,7 @@ impl Trial {
         for op in ops.iter().filter(|op| op.attempt > 1) {
             first.insert(op.request().unwrap_or_default(), u64::MAX);
         }
-        // Only requests that were sent again need their first sending.
+        // The time of the first attempt is needed only if some request was retried.
         let asked_again: &[Op] = if first.is_empty() { &[] } else { ops };
         for op in asked_again {
             if let Some(sent) = op.request().and_then(|id| first.get_mut(&*id)) {
@@ -253,7 +245,7 @@ impl Trial {
             }
         }
         trial.calls = ops.iter().map(|op| trial.call(op, &first)).collect();
-        // The second answer to a request that was sent again says nothing new.
+        // Only the first success of a retried request makes a claim; later ones repeat it.
         let mut answered: BTreeSet<Cow<'_, str>> = BTreeSet::new();
         for (op, call) in asked_again.iter().zip(&mut trial.calls) {
             let id = op.request().filter(|id| first.contains_key(&**id) && op.success().is_some());
@@ -284,12 +276,12 @@ impl Trial {
         all
     }
 
-    /// What a job asked for, where that is known. One that no client asked for would be content with any worker.
+    /// Returns a job's requirements, or `None` if they are unknown. A job that no client requested accepts any worker.
     pub(crate) fn wants(&self, job: Id) -> Option<Wants> {
         self.wants.get(job as usize).copied().unwrap_or(Some(Wants::default()))
     }
 
-    /// Whether a worker is of this zone, where one is asked for.
+    /// Returns `true` if the worker is in `zone`, or if no zone is required.
     pub(crate) fn fits(&self, worker: Id, zone: Option<usize>) -> bool {
         zone.is_none() || self.zones.get(worker as usize).copied().flatten() == zone
     }
@@ -308,7 +300,7 @@ impl Trial {
             "WaiterQueued" => Kind::Queued,
             "WaiterEnded" => Kind::WaiterEnded { granted: event.cause == "Granted" },
             "WorkerCordoned" => Kind::Cordoned,
-            // No cordon comes with it.
+            // Unlike an operator's drain, a preemption does not cordon the worker.
             "WorkerDraining" if event.actor == remuda_wire::MAKE_WAY_ACTOR => Kind::Other,
             "WorkerDraining" => Kind::Ordered { away: event.cause != "Ready", drain: true },
             "NextOrdered" => Kind::Ordered { away: event.cause != "Ready", drain: false },
@@ -320,7 +312,7 @@ impl Trial {
         };
         let worker = self.workers.id(&event.worker);
         let job = self.jobs.id(&event.job);
-        // A waiter has no worker yet; its pool is the one that its job was asked for in.
+        // A waiter has no worker yet, so use the pool in which its job requested one.
         let pool = self.pool_of.get(worker as usize).or_else(|| self.wanted_in.get(&job));
         Fact {
             revision: event.revision,

@@ -1,23 +1,21 @@
-//! What a checker found: valid, not valid, or not known.
-//!
-//! Never here: how it was found.
+//! The verdicts and findings that checkers produce.
 
 use serde::{Deserialize, Serialize};
 
-/// A run's validity, or a checker's.
+/// The verdict of a checker or of a whole run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Validity {
-    /// All that was judged is as it must be, and enough was judged.
+    /// No violation was found, and enough was checked.
     Valid,
-    /// Nothing was found wrong, but not enough was seen to say "valid".
+    /// No violation was found, but too little was checked to call the run valid.
     Unknown,
-    /// Something is wrong.
+    /// A violation was found.
     Invalid,
 }
 
 impl Validity {
-    /// The exit code that scripts rely on.
+    /// Returns the process exit code for this verdict, which scripts rely on.
     pub(crate) fn exit_code(self) -> u8 {
         match self {
             Self::Valid => 0,
@@ -27,28 +25,28 @@ impl Validity {
     }
 }
 
-/// One checker's finding.
+/// The result of one checker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Finding {
-    /// The checker.
+    /// The checker's name.
     pub(crate) checker: String,
-    /// What it says.
+    /// The checker's verdict.
     pub(crate) validity: Validity,
-    /// How many facts it judged.
+    /// The number of items that the checker examined.
     pub(crate) judged: u64,
-    /// What is wrong, the first few.
+    /// Descriptions of the first violations.
     pub(crate) violations: Vec<String>,
-    /// How many more there are.
+    /// The number of further violations that are not listed.
     pub(crate) more: u64,
-    /// Why it does not know.
+    /// Descriptions of the coverage that was missing for a valid verdict.
     pub(crate) missing: Vec<String>,
 }
 
-/// Violations that are listed; a broken run can have a million.
+/// The maximum number of violations listed per finding. An invalid run can have a million.
 const VIOLATIONS_MAX: usize = 50;
 
 impl Finding {
-    /// From what was judged, what was wrong, and what was missing for a verdict.
+    /// Creates a finding that is invalid if there are violations, and otherwise unknown if coverage is missing.
     pub(crate) fn new(checker: &str, judged: u64, mut violations: Vec<String>, missing: Vec<String>) -> Self {
         let validity = match (violations.is_empty(), missing.is_empty()) {
             (false, _) => Validity::Invalid,

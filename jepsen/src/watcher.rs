@@ -1,9 +1,7 @@
-//! Watchers: what each is sent, as it comes, in a file of its own.
+//! Watchers, each of which records the events that it receives in its own file for `faithful_events` to check.
 //!
-//! The first watches from the first revision on, through every fault. The restless ones break off and begin again at some
-//! replica, after what they saw last or far before it, and must get every event from there on.
-//!
-//! Never here: a judgment, see `faithful_events`.
+//! One watcher follows the log from the first revision through every fault. The others keep reconnecting to random
+//! replicas and resume either where they stopped or much earlier.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -19,12 +17,12 @@ use tokio::time::{Instant, timeout_at};
 use crate::dump::event_from;
 use crate::seed::Stream;
 
-/// The longest and the shortest time for which a restless watcher stays, in milliseconds.
+/// The range of time for which a reconnecting watcher stays connected, in milliseconds.
 const STAYS: (u64, u64) = (200, 4_000);
-/// How many revisions it may go back: more would only send the same again.
+/// The maximum number of revisions by which a reconnecting watcher rewinds.
 const BACK: u64 = 1_500;
 
-/// Where a watcher writes, and how far it has come.
+/// A watcher's output file and its position in the event stream.
 struct EventFile {
     out: File,
     last: u64,
@@ -36,7 +34,7 @@ impl EventFile {
         Ok(Self { out: File::create(file)?, last: 0, token: None })
     }
 
-    /// One line at once, so that a watcher that is ended leaves whole ones.
+    /// Appends an item with a single write, so that cancellation cannot leave a partial line.
     fn put(&mut self, item: &WatchItem) -> Result<()> {
         let mut line = serde_json::to_vec(item)?;
         line.push(b'\n');
@@ -62,7 +60,7 @@ impl EventFile {
     }
 }
 
-/// Watches over the fabric from the first revision on.
+/// Records all events from the first revision on.
 pub(crate) async fn patient(client: Client, file: impl AsRef<Path>) -> Result<()> {
     let mut notes = EventFile::create(file.as_ref())?;
     notes.put(&WatchItem::From(0))?;
@@ -73,7 +71,7 @@ pub(crate) async fn patient(client: Client, file: impl AsRef<Path>) -> Result<()
     Ok(())
 }
 
-/// Watches here for a while, then there.
+/// Records events while repeatedly reconnecting to random replicas.
 pub(crate) async fn restless(clients: Vec<Client>, mut stream: Stream, file: impl AsRef<Path>) -> Result<()> {
     let mut notes = EventFile::create(file.as_ref())?;
     loop {
@@ -90,7 +88,7 @@ pub(crate) async fn restless(clients: Vec<Client>, mut stream: Stream, file: imp
         while let Ok(Some(part)) = timeout_at(until, changes.next()).await {
             match part {
                 Ok(part) => notes.take(part)?,
-                // No replica serves it, or what it asked for is gone: it begins anew.
+                // The replica is unavailable or the revision was compacted, so wait and start a new watch.
                 Err(_) => {
                     tokio::time::sleep_until(until).await;
                     break;

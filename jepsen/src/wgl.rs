@@ -1,17 +1,15 @@
-//! The second judge: a search for an order, after Wing and Gong with Lowe's memory, that knows nothing of revisions.
+//! A linearizability checker that searches for a valid order without using revisions (Wing and Gong, with Lowe's
+//! cache).
 //!
-//! It walks along the calls in time, takes any call that may come next, and goes back where that leads nowhere. Places
-//! it has been to (these calls taken, this state) it does not enter again. The search is exponential at worst, so it
-//! is used per worker, has a budget, and says "unknown" when that is spent.
+//! It repeatedly picks a call that may come next and backtracks at dead ends, never revisiting a combination of chosen
+//! calls and state. The worst case is exponential, so it runs per worker with a step budget and reports "unknown" when
+//! that runs out.
 //!
-//! A call without an answer may be taken or not. What is sought is an order of all calls that were answered. So the
-//! others are tried only where no answered call can come next: most of them did nothing, and with each that is tried first the
-//! ways would double.
+//! Calls without a response are optional. Most had no effect, and trying each early would double the search space, so
+//! they are tried only when no completed call fits.
 //!
-//! The crate `porcupine-rs` was looked at first: 0.3.0 makes criterion, a benchmark harness, a dependency of every user
-//! and starts a thread per partition. The search itself is this one page.
-//!
-//! Never here: what calls mean, see [`lease`] and [`pool`].
+//! `porcupine-rs` 0.3.0 is not used because it depends on criterion and starts a thread per partition. [`lease`] and
+//! [`pool`] provide the models.
 
 pub(crate) mod lease;
 pub(crate) mod pool;
@@ -19,63 +17,64 @@ pub(crate) mod pool;
 use std::collections::HashSet;
 use std::hash::Hash;
 
-/// What calls mean.
+/// A sequential specification that histories are checked against.
 pub(crate) trait Spec {
-    /// A call with its answer.
+    /// A call together with its response.
     type Call;
-    /// What is known after some calls.
+    /// The model's state between calls.
     type State: Clone + Eq + Hash;
 
-    /// The state before all calls.
+    /// Returns the state before the first call.
     fn initial(&self) -> Self::State;
 
-    /// The state after a call with this answer; `None` where it could not have been answered so.
+    /// Returns the state after a call, or `None` if its response is impossible in `state`.
     fn step(&self, state: &Self::State, call: &Self::Call) -> Option<Self::State>;
 
-    /// Whether a call that may come next changes nothing, here or in any state that can follow. Such a call is taken at once:
-    /// whatever order has it later is as good with it here. Else overlapping calls that only look double the ways. "No" is
-    /// always right.
+    /// Returns `true` if the call changes neither this state nor any later one.
+    ///
+    /// The search takes such a call immediately, which keeps overlapping reads from multiplying the possible orders.
+    /// Returning `false` is always safe.
     fn settled(&self, _state: &Self::State, _call: &Self::Call) -> bool {
         false
     }
 }
 
-/// A call in time.
+/// A call with its invocation and response times.
 #[derive(Debug, Clone)]
 pub(crate) struct TimedCall<C> {
-    /// When it was invoked.
+    /// The time at which the call was invoked.
     pub(crate) invoked: u64,
-    /// When it was answered; `u64::MAX`: never.
+    /// The time of the response, or `u64::MAX` if none arrived.
     pub(crate) returned: u64,
-    /// What.
+    /// The call and its response.
     pub(crate) call: C,
 }
 
-/// What the search found.
+/// The result of searching for a linearization.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SearchResult {
-    /// There is an order.
+    /// A valid order exists.
     Exists,
-    /// There is none. The index of a call that can stand nowhere, as far as the search came.
+    /// No valid order exists.
     None {
-        /// The first answered call that no order of the others admits.
+        /// The index of the completed call at which the deepest attempt failed.
         stuck: usize,
     },
-    /// The budget is spent.
+    /// The search ran out of steps.
     Unknown,
 }
 
-/// The end of the list, and its head.
+/// The sentinel index for both ends of the linked list.
 const END: usize = usize::MAX;
 
-/// Calls and returns in time, as a list from which calls can be taken and put back.
+/// A time-ordered linked list of invocations and responses, from which calls can be removed and reinserted.
 struct Walk {
-    /// The call that each node belongs to, and whether it is its return.
+    /// The call that each node belongs to, and whether the node is its response.
     nodes: Vec<(usize, bool)>,
     next: Vec<usize>,
     before: Vec<usize>,
     first: usize,
-    /// Each call's own node, and its return's.
+    /// The invocation node and response node of each call.
     place: Vec<(usize, Option<usize>)>,
 }
 
@@ -88,7 +87,7 @@ impl Walk {
                 points.push((timed.returned, true, call));
             }
         }
-        // At the same time calls come before returns: such calls overlap.
+        // Invocations sort before responses at the same time, so such calls count as overlapping.
         points.sort_unstable();
         let mut place = vec![(0, None); calls.len()];
         for (node, (_, returns, call)) in points.iter().enumerate() {
@@ -149,18 +148,18 @@ impl Walk {
     }
 }
 
-/// Searches for an order, in at most `budget` steps.
+/// Searches for a linearization of `calls` in at most `budget` steps.
 pub(crate) fn search<S: Spec>(spec: &S, calls: &[TimedCall<S::Call>], budget: u64) -> SearchResult {
     let mut walk = Walk::new(calls);
     let mut unplaced = calls.iter().filter(|timed| timed.returned != u64::MAX).count();
     let mut state = spec.initial();
     let mut taken = vec![0_u64; calls.len().div_ceil(64)];
     let mut been: HashSet<(Box<[u64]>, S::State)> = HashSet::new();
-    // Calls taken, the state before each, and whether nothing else is to be tried in its place.
+    // The calls chosen so far, each with the previous state and whether backtracking may skip its alternatives.
     let mut way: Vec<(usize, S::State, bool)> = Vec::new();
     let (mut at, mut steps, mut farthest, mut stuck) = (walk.first, 0, 0, 0);
     let unanswered = |call: usize| calls[call].returned == u64::MAX;
-    // Whether it is the turn of the calls without an answer.
+    // Whether the search is currently trying the calls without a response.
     let mut loose = false;
     while unplaced > 0 {
         steps += 1;
@@ -220,7 +219,7 @@ pub(crate) fn search<S: Spec>(spec: &S, calls: &[TimedCall<S::Call>], budget: u6
 mod tests {
     use super::*;
 
-    /// A register of numbers: the textbook's example.
+    /// A specification of a simple integer register.
     struct Register;
 
     enum Call {

@@ -1,23 +1,16 @@
-//! The first judge: revisions as the witness of a linearization, every call judged, in one sweep.
+//! A linearizability checker that uses revisions as the witness of the order, and checks every call in one pass.
 //!
-//! Revision order is published as the linearization order. So nothing has to be searched: the committed facts go through
-//! the [model](crate::model), and each answer must be true at the revision that it names. If all hold, the log's order with the
-//! reads put in is a linearization; if one does not, the contract is broken.
+//! Remuda guarantees that revision order is the linearization order, so no search is needed. The committed facts are
+//! replayed through the [model](crate::model), and each response must be true at its revision.
 //!
-//! ```text
-//!   W1  what was acknowledged is in the log, at its revision          W4  what is unknown happened at most once, and
-//!   W2  every answer, and every no, is true at its revision               after it was asked
-//!   W3  no revision contradicts real time                             W5  what was denied is not in the log
-//! ```
+//! * W1: Every acknowledged write is in the log at its revision.
+//! * W2: Every response, including a refusal, is true at its revision.
+//! * W3: No revision contradicts real time.
+//! * W4: A call with an unknown outcome took effect at most once, and after it was sent.
+//! * W5: A denied call is not in the log.
 //!
-//! An entry holds several commands, and an answer does not say which place within the entry is its own. It must be true
-//! at one of them; reads see an entry as a whole.
-//!
-//! An acquire that was answered "no worker" is placed and so judged by W2; its job has no grant either, or it was asked twice.
-//!
-//! Costs O(n log n) over calls and facts.
-//!
-//! Never here: searching for an order, see `wgl.rs`.
+//! A log entry holds several commands, so a write must be true at some position within its entry. Reads see whole
+//! entries. The cost is O(n log n) in the number of calls and facts.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +18,7 @@ use crate::model::Model;
 use crate::trial::{JudgedCall, Reply, Trial};
 use crate::verdict::Finding;
 
-/// Judges every call.
+/// Checks every call against the log.
 pub(crate) fn judge(trial: &Trial) -> Finding {
     let mut wrong = Vec::new();
     let floors = real_time(trial, &mut wrong);
@@ -37,12 +30,13 @@ pub(crate) fn judge(trial: &Trial) -> Finding {
     Finding::new("witness", judged as u64, wrong, Vec::new())
 }
 
-/// Calls that name a revision, and how many were judged by it.
+/// Returns the number of calls whose response has a revision.
 pub(crate) fn placed(trial: &Trial) -> usize {
     trial.calls.iter().filter(|call| call.revision.is_some()).count()
 }
 
-/// W3: a write lies above, a read not below, what had been answered when it was sent. Returns that floor for each call.
+/// Checks W3: a write's revision exceeds, and a read's is at least, every revision received before the call was sent.
+/// Returns that lower bound for each call.
 fn real_time(trial: &Trial, wrong: &mut Vec<String>) -> Vec<u64> {
     let mut heard: Vec<(u64, u64)> =
         trial.calls.iter().filter_map(|call| Some((call.returned, call.revision?))).collect();
@@ -68,7 +62,7 @@ fn real_time(trial: &Trial, wrong: &mut Vec<String>) -> Vec<u64> {
     floors
 }
 
-/// W1 and W2: the facts through the model, each answer at its revision.
+/// Checks W1 and W2 by replaying the facts through the model and testing each response at its revision.
 fn replay<'a>(trial: &'a Trial, wrong: &mut Vec<String>) -> Model<'a> {
     let mut order: Vec<(u64, u32)> =
         (0..).zip(&trial.calls).filter_map(|(place, call)| Some((call.revision?, place))).collect();
@@ -78,7 +72,7 @@ fn replay<'a>(trial: &'a Trial, wrong: &mut Vec<String>) -> Model<'a> {
     let mut open: Vec<&JudgedCall> = Vec::new();
     for entry in trial.facts.chunk_by(|a, b| a.revision == b.revision) {
         let revision = entry[0].revision;
-        // Entries without facts change nothing: what was answered there is true of the state before this one.
+        // Entries without facts change nothing, so check their responses against the state before this entry.
         while let Some((named, place)) = order.get(next).copied().filter(|(named, _)| *named < revision) {
             judge_here(&model, &trial.calls[place as usize], named, wrong);
             next += 1;
@@ -88,7 +82,7 @@ fn replay<'a>(trial: &'a Trial, wrong: &mut Vec<String>) -> Model<'a> {
             open.push(&trial.calls[place as usize]);
             next += 1;
         }
-        // Reads see the entry as a whole; a write is judged somewhere within it.
+        // Reads are checked after the whole entry. A write passes if it holds at any point within it.
         open.retain(|call| !call.writes || model.holds(&call.reply, revision) == Some(false));
         for fact in entry {
             model.apply(fact);
@@ -113,8 +107,8 @@ fn judge_here(model: &Model<'_>, call: &JudgedCall, revision: u64, wrong: &mut V
     }
 }
 
-/// W4 and W5 for acquires: a job that was denied each time has no grant, one whose answer is unknown has it above what
-/// had been answered when it was asked, and no job gets a worker without an acquire.
+/// Checks W4 and W5 for acquires: every grant needs an acquire that was not denied, and must come after that acquire
+/// was sent.
 fn judge_grants(trial: &Trial, model: &Model<'_>, floors: &[u64], wrong: &mut Vec<String>) {
     let mut asked: Vec<Option<(bool, u64)>> = vec![None; trial.jobs.len()];
     for (call, floor) in trial.calls.iter().zip(floors) {
@@ -140,7 +134,7 @@ fn judge_grants(trial: &Trial, model: &Model<'_>, floors: &[u64], wrong: &mut Ve
     }
 }
 
-/// W5 for returns: where every call for a lease's return was denied, no holder's return ended it.
+/// Checks W5 for returns: a lease must not end by a return if every attempt to return it was denied.
 fn judge_denied_returns(trial: &Trial, model: &Model<'_>, wrong: &mut Vec<String>) {
     let mut denied: BTreeMap<(u32, u64), Option<u64>> = BTreeMap::new();
     for call in &trial.calls {

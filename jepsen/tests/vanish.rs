@@ -1,10 +1,8 @@
-//! A harness that is killed leaves nothing behind: no process, no loop device, no mount, no network namespace. Another one that
-//! runs beside it goes on.
+//! Tests that a killed harness leaves no process, loop device, mount or network namespace behind, and does not affect
+//! another harness.
 //!
-//! The executable under test is one that ends at once, so that the harness waits for a leader that never comes, with
-//! everything built up around it.
-//!
-//! Never here: the product.
+//! The executable under test exits immediately, so the harness sets everything up and then waits for a leader that
+//! never comes.
 
 use std::collections::BTreeSet;
 use std::fs::DirEntry;
@@ -12,17 +10,17 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// For building everything up, and for all of it to be gone.
+/// How long to wait for a harness to set everything up, or for all of it to disappear.
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Loop devices over disks of a harness, this one's or another's: files of different harnesses have the same names.
+/// Returns the loop devices that back the disks of any harness on this machine.
 fn loops() -> BTreeSet<PathBuf> {
     let devices = std::fs::read_dir("/sys/block").into_iter().flatten().flatten().map(|device| device.path());
     let file = |device: &PathBuf| std::fs::read_to_string(device.join("loop/backing_file")).unwrap_or_default();
     devices.filter(|device| file(device).contains("/run/remuda/disk-")).collect()
 }
 
-/// Processes of a pid namespace.
+/// Returns the number of processes in a PID namespace.
 fn inhabitants(namespace: &Path) -> usize {
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let lives_there =
@@ -43,11 +41,11 @@ fn until(what: &str, done: impl Fn() -> bool) {
     }
 }
 
-/// A harness with everything built up around it.
+/// A running harness whose sandbox is fully set up.
 struct Harness {
     process: Child,
     disks: BTreeSet<PathBuf>,
-    /// Process 1 of its pid namespace, and that.
+    /// The host PID of process 1 in the harness's PID namespace.
     first: u32,
     processes: PathBuf,
 }

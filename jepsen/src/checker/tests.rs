@@ -1,4 +1,4 @@
-//! Stored runs that are valid, broken, or say too little, made from synthetic histories.
+//! Tests the combined checkers on valid, invalid and inconclusive runs built from synthetic histories.
 
 use std::path::Path;
 
@@ -15,10 +15,10 @@ use crate::store::{Endings, Store, Test};
 use crate::synthetic::{Shape, SyntheticHistory, make};
 use crate::verdict::Validity;
 
-/// One client and one agent.
+/// A history shape with one client and one agent.
 const SHAPE: Shape = Shape { workers: 4, clients: 1, calls: 400, stale: 100, lost: 0 };
 
-/// `WorkerLeased` as `WORKER_LEASED`.
+/// Converts a name such as `WorkerLeased` to `WORKER_LEASED`.
 fn shout(word: &str) -> String {
     let letter = |(place, letter): (usize, char)| {
         let gap = if letter.is_ascii_uppercase() && place > 0 { "_" } else { "" };
@@ -38,7 +38,7 @@ fn public(event: &Event) -> Value {
     })
 }
 
-/// A replica that is cut off throughout, and says so to the one who asks it.
+/// A partition that isolates one replica for the whole run.
 const CUT_OFF: Cut = Cut { replica: 9, from: 0, until: u64::MAX };
 
 /// Stores a history as a run that must show `reads` reads.
@@ -115,14 +115,14 @@ fn remark(folder: &Path, f: &str, value: Value) {
     std::fs::write(&path, format!("{text}{line}\n")).unwrap();
 }
 
-/// Changes what a stored run must show.
+/// Modifies the required coverage of a stored run.
 fn require(store: &Store, change: impl FnOnce(&mut Test)) {
     let mut test = store.test().unwrap();
     change(&mut test);
     store.write("test.json", &test).unwrap();
 }
 
-/// The calls of a small history, one after the other in the order of the log.
+/// Returns a small history whose calls are sequential and in log order.
 fn lone() -> SyntheticHistory {
     let mut made = make(3, SHAPE);
     made.ops.retain(|op| op.returned_at.is_some());
@@ -172,7 +172,7 @@ fn a_run_that_shows_too_little_is_unknown() {
     assert_eq!(check(&store).unwrap().validity, Validity::Unknown, "the run did not get to its end");
 }
 
-/// A change of what a run must show.
+/// A modification of a run's required coverage.
 type Change = fn(&mut Test);
 
 #[test]

@@ -1,4 +1,4 @@
-//! What the model allows and does not, of what no synthetic history has.
+//! Tests the model's rules for situations that synthetic histories do not cover.
 
 use remuda_tests::guarantees::history::Condition::{Cleaning, Retired};
 use remuda_tests::guarantees::history::{Call, Event};
@@ -9,10 +9,10 @@ use crate::cluster::FAKE_AGENT_MAX_USES;
 use crate::details::Detail;
 use crate::trial::Trial;
 
-/// Number 1 is in zone b, number 2 in zone a.
+/// Two workers, of which `w-1` is in zone b and `w-2` is in zone a.
 const WORKERS: [&str; 2] = ["default/w-1", "default/w-2"];
 
-/// What is wrong with a log in which these jobs asked for a worker.
+/// Returns the model's violations for a log in which `jobs` requested workers.
 fn wrong(log: &SampleLog, jobs: &[&str], details: &[Detail]) -> Vec<String> {
     let acquire = |job: &&str| Call::Acquire { pool: "default".into(), job: (*job).into(), wait_ms: 9, any: true };
     let ops: Vec<_> = (0..).zip(jobs).map(|(id, job)| lost(id, acquire(job))).collect();

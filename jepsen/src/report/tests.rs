@@ -1,6 +1,4 @@
-//! Reports of small runs: what must be on the page, and that it is one that browsers and readers can trust.
-//!
-//! Never here: how it looks.
+//! Tests that the reports of small runs have the required content and are well-formed, self-contained HTML.
 
 use std::path::Path;
 
@@ -9,11 +7,11 @@ use serde_json::{Value, json};
 use super::{PAGE, regenerate, write_best_effort};
 use crate::store::Store;
 
-/// A worker and a fault whose names are markup, as a hostile pool's could be.
+/// A worker name that contains HTML markup, to test escaping.
 const WORKER: &str = "p/<b>w&\"1";
 const FAULT: &str = "burn-<i>disk";
 
-/// A client's call and its end.
+/// Returns the two history lines of a client's call.
 fn call(process: u64, f: &str, asked: Value, kind: &str, answer: Value) -> [Value; 2] {
     let mut end = json!({ "type": kind, "process": process, "f": f, "node": 1 });
     end.as_object_mut().unwrap().extend(answer.as_object().unwrap().clone());
@@ -35,7 +33,7 @@ fn renew(process: u64, revision: u64, epoch: u64) -> [Value; 2] {
     call(process, "renew", json!({ "worker": WORKER, "epoch": epoch }), "ok", answer)
 }
 
-/// Writes a run, each line of its history 100 ms after the other.
+/// Writes a run whose history lines are 100 ms apart.
 fn stored(folder: &Path, lines: &[Value], results: Option<Value>) {
     let mut text = String::new();
     for (index, line) in lines.iter().enumerate() {
@@ -76,7 +74,7 @@ fn page(folder: &Path) -> String {
     text
 }
 
-/// Every element ends where it must, and no attribute holds markup.
+/// Asserts that every element is closed properly and that no attribute contains markup.
 fn well_formed(text: &str) {
     let mut open: Vec<&str> = Vec::new();
     let mut rest = text;
@@ -90,7 +88,7 @@ fn well_formed(text: &str) {
             assert_eq!(open.pop(), Some(name), "before {:?}", &after[..after.len().min(80)]);
         } else if !tag.ends_with('/') && !tag.starts_with('!') && !["meta", "input"].contains(&name) {
             open.push(name);
-            // Their text is no markup, and ends with the element.
+            // These elements contain raw text up to their closing tag.
             if ["script", "style"].contains(&name) {
                 rest = &after[after.find(&format!("</{name}>")).expect("it ends")..];
             }

@@ -1,6 +1,4 @@
-//! The registry in memory that synthetic histories come from.
-//!
-//! Never here: time, and callers.
+//! The minimal in-memory registry from which synthetic histories are generated.
 
 use std::collections::BTreeSet;
 
@@ -8,10 +6,10 @@ use remuda_tests::guarantees::history::{Answer, Call, Condition, Effect, Event};
 
 use crate::seed::Stream;
 
-/// The first epoch; below it are the tokens of the first runs.
+/// The value after which epochs start. Lower tokens belong to the workers' initial cleaning runs.
 const FIRST_TOKEN: u64 = 1_000_000;
 
-/// The worker's state with the token that it has by it.
+/// A worker's state, with the token of its lease or cleaning run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Free,
@@ -28,7 +26,7 @@ struct Worker {
     used: u64,
 }
 
-/// All workers, and the log.
+/// The state of all workers, and the log of their events.
 #[derive(Debug)]
 pub(super) struct Registry {
     workers: Vec<Worker>,
@@ -40,7 +38,7 @@ pub(super) struct Registry {
 }
 
 impl Registry {
-    /// Workers that have just become Available for the first time.
+    /// Creates a registry whose workers are all registered and Available.
     pub(super) fn new(workers: usize) -> Self {
         let mut registry = Self {
             workers: Vec::new(),
@@ -63,12 +61,12 @@ impl Registry {
         registry
     }
 
-    /// A worker's name.
+    /// Returns the name of the worker with the given index.
     pub(super) fn name(&self, place: usize) -> String {
         self.workers[place].name.clone()
     }
 
-    /// Some worker that waits for a report, with its run.
+    /// Returns a random worker that is awaiting a cleaning report, with its run token.
     pub(super) fn dirty(&self, stream: &mut Stream) -> Option<(String, u64)> {
         if self.dirty.is_empty() {
             return None;
@@ -78,7 +76,7 @@ impl Registry {
         Some((worker.name.clone(), run))
     }
 
-    /// Serves a call: one entry for a write, the present revision for a read.
+    /// Executes a call. A write takes a new revision, and a read uses the current one.
     pub(super) fn serve(&mut self, call: &Call) -> Answer {
         if let Call::Read { worker, .. } = call {
             return self.read(worker);
@@ -135,7 +133,7 @@ impl Registry {
         self.ok(Effect::Granted { worker: name, epoch })
     }
 
-    /// The clock ends a worker's lease, if it has one.
+    /// Expires a worker's lease, if it has one.
     pub(super) fn expire(&mut self, name: &str) {
         let place = self.place(name);
         if let Phase::Held(epoch) = self.workers[place].phase {
@@ -149,7 +147,7 @@ impl Registry {
         self.ok(Effect::Returned { return_id: run })
     }
 
-    /// Busy → Cleaning.
+    /// Moves a worker from Busy to Cleaning, and returns the token of the cleaning run.
     fn end_lease(&mut self, place: usize, epoch: u64, cause: &str) -> u64 {
         let run = self.draw();
         let worker = &mut self.workers[place];
@@ -183,7 +181,7 @@ impl Registry {
         self.ok(Effect::Seen { state, token: worker.token })
     }
 
-    /// Cleaning → Ready → Available.
+    /// Records a worker's transitions from Cleaning through Ready to Available.
     fn pass(&mut self, place: usize, run: u64) {
         let passed = Event { run, attempt: 1, ..Event::default() };
         self.note(place, "WorkerCleaned", Some(Condition::Cleaning), Condition::Ready, passed);

@@ -1,10 +1,7 @@
-//! One worker as its clients see it: a register of tokens that is held or not.
+//! Models one worker as its clients see it: a token register that is either held or free.
 //!
-//! Clients do not see everything: a deadline ends a lease, an agent cleans. So a lease may have ended before its holder
-//! hears of it, and a worker may have got newer tokens; but no token comes back, an ended lease stays ended, and two
-//! leases are never live at once.
-//!
-//! Never here: revisions.
+//! Clients do not see expiries or cleanings, so a lease may end and tokens may advance unobserved. But tokens never
+//! repeat, an ended lease stays ended, and two leases are never live at once.
 
 use std::collections::BTreeMap;
 
@@ -15,18 +12,18 @@ use crate::names::Id;
 use crate::trial::{Reply, Trial};
 use crate::verdict::Finding;
 
-/// Steps for one worker; a worker whose calls hardly overlap needs one or two per call.
+/// The maximum number of search steps per worker. Calls that barely overlap need one or two each.
 const BUDGET: u64 = 5_000_000;
 
-/// One worker.
+/// The sequential specification of one worker's leases.
 pub(crate) struct Lease;
 
-/// What its clients know.
+/// The state of a worker as far as its clients know it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct LeaseView {
-    /// The newest token that anyone heard of.
+    /// The newest token that any client has seen.
     token: u64,
-    /// It is the epoch of a lease that no client knows to have ended.
+    /// Whether that token is the epoch of a lease that is not known to have ended.
     held: bool,
 }
 
@@ -72,7 +69,7 @@ impl Spec for Lease {
     }
 
     fn settled(&self, known: &LeaseView, reply: &Reply) -> bool {
-        // No token comes back: what was heard of and is not held will not be.
+        // Tokens never repeat, so a known token that is not held can never be held again.
         let over = |epoch: u64| epoch <= known.token && !(known.held && known.token == epoch);
         match *reply {
             Reply::Granted { .. } | Reply::Returned { .. } => false,
@@ -97,7 +94,7 @@ impl Spec for Lease {
     }
 }
 
-/// The worker that an answer says something about.
+/// Returns the worker that a response makes a linearizable claim about.
 fn about(reply: &Reply) -> Option<Id> {
     match *reply {
         Reply::Seen { stale: true, .. } => None,
@@ -122,12 +119,12 @@ fn about(reply: &Reply) -> Option<Id> {
     }
 }
 
-/// Searches an order for each worker.
+/// Checks that each worker's calls are linearizable.
 pub(crate) fn judge(trial: &Trial) -> Finding {
     let mut by_worker: BTreeMap<Id, Vec<(u64, TimedCall<Reply>)>> = BTreeMap::new();
     for call in &trial.calls {
         if let Some(worker) = about(&call.reply) {
-            // Of a request that was sent again, the first copy may have been the one that was done.
+            // Use the time of the first attempt, because that may be the one that took effect.
             let timed = TimedCall { invoked: call.asked, returned: call.returned, call: call.reply };
             by_worker.entry(worker).or_default().push((call.op, timed));
         }

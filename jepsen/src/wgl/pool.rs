@@ -1,31 +1,28 @@
-//! A whole pool in which nothing happens but by calls: for small histories, where every answer has exactly one meaning.
+//! Models a whole pool that changes only through calls, for cross-checking the two checkers on small histories.
 //!
-//! This is the second model for the comparison of the two judges. It is written from the design, not from
-//! [`crate::model`], and holds states in another form.
-//!
-//! Never here: leases that run out, sessions, cordons; such histories are not made for it.
+//! It is deliberately independent of [`crate::model`], and does not support lease expiry, sessions or cordons.
 
 use remuda_tests::guarantees::history::Condition;
 
 use super::Spec;
 use crate::trial::Reply;
 
-/// A pool of this many workers, all free.
+/// The sequential specification of a pool whose workers all start free.
 pub(crate) struct Pool {
-    /// How many.
+    /// The number of workers.
     pub(crate) workers: usize,
-    /// The newest token that was drawn before the history began.
+    /// The highest token issued before the history began.
     pub(crate) newest: u64,
 }
 
-/// One worker.
+/// The state of one worker in the pool model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct WorkerModel {
     phase: Phase,
     token: u64,
-    /// The number of its last lease's end among all ends; zero before the first.
+    /// The sequence number of the worker's last return among all returns, or zero if it has had none.
     used: u32,
-    /// How its last lease ended.
+    /// The epoch of the worker's last ended lease, and the cleaning run that followed.
     ended: (u64, u64),
 }
 
@@ -36,7 +33,7 @@ enum Phase {
     Dirty,
 }
 
-/// All of them.
+/// The state of the whole pool.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct All {
     newest: u64,
@@ -55,7 +52,7 @@ impl All {
         worker.phase == Phase::Held && worker.token == epoch
     }
 
-    /// A new token for a worker; `None` where it is not new.
+    /// Returns the state after giving a worker a new token, or `None` if the token is not the highest so far.
     fn drawn(&self, worker: u32, token: u64, phase: Phase) -> Option<Self> {
         let mut after = self.clone();
         after.newest = token;
@@ -125,7 +122,7 @@ impl Spec for Pool {
     }
 
     fn settled(&self, _: &All, reply: &Reply) -> bool {
-        // All others only look.
+        // All other calls leave the state unchanged.
         !matches!(reply, Reply::Granted { .. } | Reply::Returned { .. } | Reply::Passed { .. })
     }
 }

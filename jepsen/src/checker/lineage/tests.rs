@@ -1,9 +1,9 @@
-//! Clusters that followed each other, each test with one rule broken.
+//! Tests of the lineage checker, each of which violates one rule.
 
 use super::*;
 use crate::verdict::Validity;
 
-/// A revision and a token of the second cluster.
+/// A number large enough to serve as a revision or token of the second cluster.
 const LATER: u64 = 1 << 32;
 
 fn moved(revision: u64, worker: &str, from: Condition, to: Condition, more: Event) -> Event {
@@ -30,7 +30,8 @@ fn inherited(worker: &str, state: Condition, token: u64, job: &str) -> Inherited
     InheritedWorker { worker: format!("p/{worker}"), state, token, lease }
 }
 
-/// The backup is of revision 20. `a` is kept through everything, `b` was returned after it, and `c` was leased after it.
+/// Returns a valid run with a backup at revision 20. Worker `a` stays leased, `b` is returned after the backup, and `c`
+/// is leased after it.
 fn good() -> (Vec<Logs>, Vec<Succession>) {
     let before = vec![
         leased(10, "a", 100, "kept-1"),
@@ -109,7 +110,7 @@ fn a_lease_that_both_know_must_go_on() {
     let mut bad = good();
     bad.0[1].events[2].cause = "LeaseExpired".into();
     rejected(&bad, "though its holder and the agent both knew it");
-    // Where the holder had given it back before, it may end in any way.
+    // If the holder had already returned the worker, the lease may end in any way.
     let returned = Op {
         id: 1,
         process: "1".into(),
@@ -148,7 +149,7 @@ fn a_request_that_is_done_in_two_clusters_is_rejected_unless_both_are_of_one_bac
         leased(again + 1, "b", again * 10 + 5, "job-4"),
         ended(again + 2, "a", 100, "Returned"),
     ]));
-    // Both know it until the second cluster ends, too.
+    // Keep the lease alive until the second cluster ends, too.
     logs[1].events.truncate(2);
     successions.push(Succession { ended: 3_000, began: 4_000, ..successions[0].clone() });
     let found = judged(&(logs, successions));
