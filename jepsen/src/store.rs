@@ -115,7 +115,7 @@ impl Store {
     /// Opens an existing run directory.
     pub(crate) fn open(folder: &Path) -> Result<Self> {
         if !folder.join("test.json").is_file() {
-            bail!("{} holds no run: there is no test.json", folder.display());
+            bail!("{} is not a run directory: it has no test.json", folder.display());
         }
         Ok(Self { folder: folder.to_owned() })
     }

@@ -69,7 +69,7 @@ impl Traffic {
         let workers: Vec<String> = cluster.workers().await?.into_iter().map(|worker| worker.name).collect();
         let folders = workers.iter().map(|worker| {
             let worker = short_name(worker);
-            let folder = cluster.worker_directory_of(&worker).with_context(|| format!("{worker} has no agent of ours"))?;
+            let folder = cluster.worker_directory_of(&worker).with_context(|| format!("no agent of this run serves {worker}"))?;
             anyhow::Ok((worker, folder))
         });
         let hosts = Hosts::create(&store.file("work.jsonl"), folders.collect::<Result<Vec<_>>>()?)?;
@@ -132,7 +132,7 @@ impl Traffic {
             }
             anyhow::Ok(())
         });
-        ended.await.context("the clients did not end")??;
+        ended.await.context("the clients did not stop in time")??;
         self.load.hosts.flush()
     }
 
