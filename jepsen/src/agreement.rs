@@ -13,7 +13,7 @@ use remuda_tests::guarantees::history::{Answer, Condition, Effect};
 use crate::names::NONE;
 use crate::seed::{Seed, Stream};
 use crate::synthetic::{Shape, SyntheticHistory, make};
-use crate::trial::{Ending, Fact, JudgedCall, Kind, Reply, Trial};
+use crate::trial::{Ending, Fact, CheckedCall, Kind, Reply, Trial};
 use crate::verdict::Validity;
 use crate::wgl::pool::Pool;
 use crate::wgl::{SearchResult, TimedCall, search};
@@ -138,7 +138,7 @@ fn same_effect(a: &Answer, b: &Answer) -> bool {
     }
 }
 
-fn search_order(calls: &[JudgedCall], workers: usize) -> bool {
+fn search_order(calls: &[CheckedCall], workers: usize) -> bool {
     let calls: Vec<_> = calls
         .iter()
         .map(|call| TimedCall { invoked: call.invoked, returned: call.returned, call: call.reply })

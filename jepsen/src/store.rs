@@ -147,7 +147,7 @@ impl Store {
     }
 
     /// Creates and returns the directory for the logs of the cluster with the given index.
-    pub(crate) fn of_cluster(&self, number: usize) -> Result<PathBuf> {
+    pub(crate) fn cluster_directory(&self, number: usize) -> Result<PathBuf> {
         let folder = self.file(&format!("cluster-{number}"));
         std::fs::create_dir_all(&folder)?;
         Ok(folder)

@@ -22,7 +22,7 @@ use crate::store::Store;
 use crate::watcher;
 
 /// How long to wait for the clients to finish their last calls.
-const CLIENTS_END: Duration = Duration::from_secs(60);
+const CLIENT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The longest pause between two calls of a client.
 const PAUSE: Duration = Duration::from_millis(10);
 
@@ -61,7 +61,7 @@ impl Traffic {
         let seed = Seed(options.seed);
         let replica_clients: Vec<Client> = (1..=options.replicas).map(|id| cluster.new_client_for_replica(id)).collect::<Result<_>>()?;
         let mut watchers = JoinSet::new();
-        watchers.spawn(watcher::patient(cluster.new_client(options.replicas)?, store.file("watch-1.jsonl")));
+        watchers.spawn(watcher::watch_continuously(cluster.new_client(options.replicas)?, store.file("watch-1.jsonl")));
         for number in 2..2 + restless(options.workload, options.full) {
             let file = store.file(&format!("watch-{number}.jsonl"));
             watchers.spawn(watcher::restless(replica_clients.clone(), seed.stream(&format!("watcher {number}")), file));
@@ -126,7 +126,7 @@ impl Traffic {
     /// Stops the clients and waits for their last calls. The watchers keep running.
     pub(crate) async fn end_clients(&mut self) -> Result<()> {
         self.load.over.store(true, Ordering::Relaxed);
-        let ended = tokio::time::timeout(CLIENTS_END, async {
+        let ended = tokio::time::timeout(CLIENT_SHUTDOWN_TIMEOUT, async {
             while let Some(client) = self.clients.join_next().await {
                 client??;
             }

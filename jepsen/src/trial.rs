@@ -128,7 +128,7 @@ pub(crate) enum Reply {
 
 /// A call in the form that the linearizability checkers use.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct JudgedCall {
+pub(crate) struct CheckedCall {
     pub(crate) op: u64,
     pub(crate) invoked: u64,
     /// The time at which the request was first sent. A retry may get the result of that first attempt.
@@ -161,13 +161,13 @@ pub(crate) struct Trial {
     /// The zone of each worker.
     zones: Vec<Option<usize>>,
     /// The fake agent's pool, whose workers are retired after a few leases.
-    pub(crate) puppets: Id,
+    pub(crate) fake_agent_pool: Id,
     /// The pool in which each job requested a worker.
     wanted_in: BTreeMap<Id, Id>,
     /// The requirements of each job. If they are `None`, checks that depend on them are skipped.
     wants: Vec<Option<Wants>>,
     pub(crate) facts: Vec<Fact>,
-    pub(crate) calls: Vec<JudgedCall>,
+    pub(crate) calls: Vec<CheckedCall>,
 }
 
 /// Returns the pool id in a worker name of the form `p/w` or `pools/p/workers/w`.
@@ -176,7 +176,7 @@ pub(crate) fn pool_of(worker: &str) -> &str {
     name.split_once('/').map_or("", |(pool, _)| pool)
 }
 
-fn short_name(pool: &str) -> &str {
+fn short_pool_name(pool: &str) -> &str {
     pool.strip_prefix("pools/").unwrap_or(pool)
 }
 
@@ -213,7 +213,7 @@ impl Trial {
         let known = ops.iter().map(worker_in);
         let workers = Names::of(events.iter().map(|event| event.worker.as_str()).chain(known));
         let asked =
-            ops.iter().filter_map(|op| if let Call::Acquire { pool, .. } = &op.call { Some(short_name(pool)) } else { None });
+            ops.iter().filter_map(|op| if let Call::Acquire { pool, .. } = &op.call { Some(short_pool_name(pool)) } else { None });
         let pools = Names::of(events.iter().map(|event| pool_of(&event.worker)).chain(asked));
         let jobs = Names::of(events.iter().map(|event| event.job.as_str()).chain(ops.iter().map(job_in)));
         let agents = Names::of(events.iter().map(|event| event.agent.as_str()));
@@ -222,12 +222,12 @@ impl Trial {
             .collect();
         let zones =
             (0..workers.len()).map(|place| zone_of(workers.name(u32::try_from(place).expect("a number of Names"))));
-        let (zones, puppets) = (zones.collect(), pools.id(FAKE_AGENT_POOL));
-        let mut trial = Self { workers, pools, jobs, agents, pool_of, zones, puppets, ..Self::default() };
+        let (zones, fake_agent_pool) = (zones.collect(), pools.id(FAKE_AGENT_POOL));
+        let mut trial = Self { workers, pools, jobs, agents, pool_of, zones, fake_agent_pool, ..Self::default() };
         trial.wanted_in = ops
             .iter()
             .filter_map(|op| match &op.call {
-                Call::Acquire { job, pool, .. } => Some((trial.jobs.id(job), trial.pools.id(short_name(pool)))),
+                Call::Acquire { job, pool, .. } => Some((trial.jobs.id(job), trial.pools.id(short_pool_name(pool)))),
                 _ => None,
             })
             .collect();
@@ -332,14 +332,14 @@ impl Trial {
         }
     }
 
-    fn call(&self, op: &Op, first: &HashMap<Cow<'_, str>, u64>) -> JudgedCall {
+    fn call(&self, op: &Op, first: &HashMap<Cow<'_, str>, u64>) -> CheckedCall {
         let revision = match &op.answer {
             Answer::Ok { revision, .. } => Some(*revision),
             Answer::Refused { revision, .. } => *revision,
             Answer::Absent { .. } | Answer::Unknown { .. } => None,
         };
         let again = if first.is_empty() { None } else { op.request() };
-        JudgedCall {
+        CheckedCall {
             op: op.id,
             invoked: op.invoked_at,
             asked: again.and_then(|id| first.get(&*id)).copied().unwrap_or(op.invoked_at),
@@ -391,7 +391,7 @@ impl Trial {
             Answer::Ok { effect: Effect::Granted { epoch, .. }, .. } => Reply::Granted { worker, epoch: *epoch, job },
             Answer::Ok { .. } => Reply::Placed,
             Answer::Refused { reason, revision: Some(_), .. } if reason == "NO_AVAILABLE_WORKER" && wants.is_some() => {
-                Reply::Empty { pool: self.pools.id(short_name(pool)), zone: wants.and_then(|wants| wants.zone) }
+                Reply::Empty { pool: self.pools.id(short_pool_name(pool)), zone: wants.and_then(|wants| wants.zone) }
             }
             Answer::Refused { reason, revision: Some(_), .. } if reason == "LEASE_ENDED" => Reply::GrantEnded { job },
             Answer::Refused { .. } | Answer::Absent { .. } => Reply::Denied { job },

@@ -18,9 +18,9 @@ use crate::dump::event_from;
 use crate::seed::Stream;
 
 /// The range of time for which a reconnecting watcher stays connected, in milliseconds.
-const STAYS: (u64, u64) = (200, 4_000);
+const CONNECTION_RANGE_MS: (u64, u64) = (200, 4_000);
 /// The maximum number of revisions by which a reconnecting watcher rewinds.
-const BACK: u64 = 1_500;
+const MAX_REWIND_REVISIONS: u64 = 1_500;
 
 /// A watcher's output file and its position in the event stream.
 struct EventFile {
@@ -61,7 +61,7 @@ impl EventFile {
 }
 
 /// Records all events from the first revision on.
-pub(crate) async fn patient(client: Client, file: impl AsRef<Path>) -> Result<()> {
+pub(crate) async fn watch_continuously(client: Client, file: impl AsRef<Path>) -> Result<()> {
     let mut notes = EventFile::create(file.as_ref())?;
     notes.put(&WatchItem::From(0))?;
     let mut changes = client.watch(WatchOptions { from: From::Revision(1), ..Default::default() });
@@ -78,12 +78,12 @@ pub(crate) async fn restless(clients: Vec<Client>, mut stream: Stream, file: imp
         let (from, after) = match notes.token.clone().filter(|_| stream.chance(600)) {
             Some(token) => (From::Token(token), notes.last),
             None => {
-                let first = notes.last.saturating_sub(stream.below(BACK)).max(1);
+                let first = notes.last.saturating_sub(stream.below(MAX_REWIND_REVISIONS)).max(1);
                 (From::Revision(first), first - 1)
             }
         };
         notes.put(&WatchItem::From(after))?;
-        let until = Instant::now() + Duration::from_millis(stream.between(STAYS.0, STAYS.1));
+        let until = Instant::now() + Duration::from_millis(stream.between(CONNECTION_RANGE_MS.0, CONNECTION_RANGE_MS.1));
         let mut changes = stream.pick(&clients).watch(WatchOptions { from, ..Default::default() });
         while let Ok(Some(part)) = timeout_at(until, changes.next()).await {
             match part {

@@ -68,7 +68,7 @@ pub(crate) enum SearchResult {
 const END: usize = usize::MAX;
 
 /// A time-ordered linked list of invocations and responses, from which calls can be removed and reinserted.
-struct Walk {
+struct EventList {
     /// The call that each node belongs to, and whether the node is its response.
     nodes: Vec<(usize, bool)>,
     next: Vec<usize>,
@@ -78,7 +78,7 @@ struct Walk {
     place: Vec<(usize, Option<usize>)>,
 }
 
-impl Walk {
+impl EventList {
     fn new<C>(calls: &[TimedCall<C>]) -> Self {
         let mut points: Vec<(u64, bool, usize)> = Vec::with_capacity(calls.len() * 2);
         for (call, timed) in calls.iter().enumerate() {
@@ -150,36 +150,36 @@ impl Walk {
 
 /// Searches for a linearization of `calls` in at most `budget` steps.
 pub(crate) fn search<S: Spec>(spec: &S, calls: &[TimedCall<S::Call>], budget: u64) -> SearchResult {
-    let mut walk = Walk::new(calls);
+    let mut walk = EventList::new(calls);
     let mut unplaced = calls.iter().filter(|timed| timed.returned != u64::MAX).count();
     let mut state = spec.initial();
     let mut taken = vec![0_u64; calls.len().div_ceil(64)];
-    let mut been: HashSet<(Box<[u64]>, S::State)> = HashSet::new();
+    let mut visited: HashSet<(Box<[u64]>, S::State)> = HashSet::new();
     // The calls chosen so far, each with the previous state and whether backtracking may skip its alternatives.
-    let mut way: Vec<(usize, S::State, bool)> = Vec::new();
+    let mut path: Vec<(usize, S::State, bool)> = Vec::new();
     let (mut at, mut steps, mut farthest, mut stuck) = (walk.first, 0, 0, 0);
     let unanswered = |call: usize| calls[call].returned == u64::MAX;
     // Whether the search is currently trying the calls without a response.
-    let mut loose = false;
+    let mut trying_pending = false;
     while unplaced > 0 {
         steps += 1;
         if steps > budget {
             return SearchResult::Unknown;
         }
         let (call, returns) = walk.nodes[at];
-        if returns && !loose {
-            (at, loose) = (walk.first, true);
+        if returns && !trying_pending {
+            (at, trying_pending) = (walk.first, true);
             continue;
         }
         if returns {
-            if way.len() >= farthest {
-                (farthest, stuck) = (way.len(), call);
+            if path.len() >= farthest {
+                (farthest, stuck) = (path.len(), call);
             }
             loop {
-                let Some((last, before, settled)) = way.pop() else { return SearchResult::None { stuck } };
+                let Some((last, before, settled)) = path.pop() else { return SearchResult::None { stuck } };
                 taken[last / 64] &= !(1 << (last % 64));
-                loose = unanswered(last);
-                unplaced += usize::from(!loose);
+                trying_pending = unanswered(last);
+                unplaced += usize::from(!trying_pending);
                 state = before;
                 walk.put_back(last);
                 at = walk.next[walk.place[last].0];
@@ -189,23 +189,23 @@ pub(crate) fn search<S: Spec>(spec: &S, calls: &[TimedCall<S::Call>], budget: u6
             }
             continue;
         }
-        if unanswered(call) != loose {
+        if unanswered(call) != trying_pending {
             at = walk.next[at];
             continue;
         }
         let after = spec.step(&state, &calls[call].call);
         if let Some(after) = after {
             let settled = spec.settled(&state, &calls[call].call);
-            if settled && loose {
+            if settled && trying_pending {
                 at = walk.next[at];
                 continue;
             }
             taken[call / 64] |= 1 << (call % 64);
-            if settled || been.insert((taken.clone().into_boxed_slice(), after.clone())) {
-                way.push((call, std::mem::replace(&mut state, after), settled));
-                unplaced -= usize::from(!loose);
+            if settled || visited.insert((taken.clone().into_boxed_slice(), after.clone())) {
+                path.push((call, std::mem::replace(&mut state, after), settled));
+                unplaced -= usize::from(!trying_pending);
                 walk.take(call);
-                (at, loose) = (walk.first, false);
+                (at, trying_pending) = (walk.first, false);
                 continue;
             }
             taken[call / 64] &= !(1 << (call % 64));
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_that_only_look_cost_nothing_however_many_overlap() {
+    fn overlapping_reads_do_not_blow_up_the_search() {
         let reads = (0..100).map(|n| timed(n, 1_000 + n, Call::Read(0)));
         let calls: Vec<_> =
             reads.chain([timed(500, 600, Call::Write(1)), timed(2_000, 2_001, Call::Read(2))]).collect();
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_spent_budget_is_no_verdict() {
+    fn exhausted_budget_gives_unknown() {
         let calls: Vec<_> =
             (0..20).map(|n| timed(0, 100, Call::Write(n))).chain([timed(0, 100, Call::Read(99))]).collect();
         assert_eq!(search(&Register, &calls, 1_000), SearchResult::Unknown);

@@ -15,19 +15,19 @@
 use std::collections::BTreeMap;
 
 use crate::model::Model;
-use crate::trial::{JudgedCall, Reply, Trial};
+use crate::trial::{CheckedCall, Reply, Trial};
 use crate::verdict::Finding;
 
 /// Checks every call against the log.
 pub(crate) fn judge(trial: &Trial) -> Finding {
-    let mut wrong = Vec::new();
-    let floors = real_time(trial, &mut wrong);
-    let model = replay(trial, &mut wrong);
-    wrong.extend(model.wrong.iter().cloned());
-    judge_grants(trial, &model, &floors, &mut wrong);
-    judge_denied_returns(trial, &model, &mut wrong);
+    let mut violations = Vec::new();
+    let floors = real_time(trial, &mut violations);
+    let model = replay(trial, &mut violations);
+    violations.extend(model.wrong.iter().cloned());
+    check_grants(trial, &model, &floors, &mut violations);
+    check_denied_returns(trial, &model, &mut violations);
     let judged = trial.calls.len() + trial.facts.len();
-    Finding::new("witness", judged as u64, wrong, Vec::new())
+    Finding::new("witness", judged as u64, violations, Vec::new())
 }
 
 /// Returns the number of calls whose response has a revision.
@@ -37,7 +37,7 @@ pub(crate) fn placed(trial: &Trial) -> usize {
 
 /// Checks W3: a write's revision exceeds, and a read's is at least, every revision received before the call was sent.
 /// Returns that lower bound for each call.
-fn real_time(trial: &Trial, wrong: &mut Vec<String>) -> Vec<u64> {
+fn real_time(trial: &Trial, violations: &mut Vec<String>) -> Vec<u64> {
     let mut heard: Vec<(u64, u64)> =
         trial.calls.iter().filter_map(|call| Some((call.returned, call.revision?))).collect();
     heard.sort_unstable();
@@ -53,7 +53,7 @@ fn real_time(trial: &Trial, wrong: &mut Vec<String>) -> Vec<u64> {
         let Some(revision) = call.revision.filter(|_| !stale) else { continue };
         let late_enough = if call.writes { revision > floor || floor == 0 } else { revision >= floor };
         if !late_enough {
-            wrong.push(format!(
+            violations.push(format!(
                 "op {}: {:?} at {revision}, though {floor} had been answered before it was sent",
                 call.op, call.reply
             ));
@@ -63,18 +63,18 @@ fn real_time(trial: &Trial, wrong: &mut Vec<String>) -> Vec<u64> {
 }
 
 /// Checks W1 and W2 by replaying the facts through the model and testing each response at its revision.
-fn replay<'a>(trial: &'a Trial, wrong: &mut Vec<String>) -> Model<'a> {
+fn replay<'a>(trial: &'a Trial, violations: &mut Vec<String>) -> Model<'a> {
     let mut order: Vec<(u64, u32)> =
         (0..).zip(&trial.calls).filter_map(|(place, call)| Some((call.revision?, place))).collect();
     order.sort_unstable();
     let mut model = Model::new(trial);
     let (mut next, mut at) = (0, 0);
-    let mut open: Vec<&JudgedCall> = Vec::new();
+    let mut open: Vec<&CheckedCall> = Vec::new();
     for entry in trial.facts.chunk_by(|a, b| a.revision == b.revision) {
         let revision = entry[0].revision;
         // Entries without facts change nothing, so check their responses against the state before this entry.
         while let Some((named, place)) = order.get(next).copied().filter(|(named, _)| *named < revision) {
-            judge_here(&model, &trial.calls[place as usize], named, wrong);
+            check_at_revision(&model, &trial.calls[place as usize], named, violations);
             next += 1;
         }
         open.clear();
@@ -89,27 +89,27 @@ fn replay<'a>(trial: &'a Trial, wrong: &mut Vec<String>) -> Model<'a> {
             open.retain(|call| !call.writes || model.holds(&call.reply, revision) == Some(false));
         }
         for call in &open {
-            judge_here(&model, call, revision, wrong);
+            check_at_revision(&model, call, revision, violations);
         }
         model.end_revision();
         at = revision;
     }
     while let Some((named, place)) = order.get(next).copied() {
-        judge_here(&model, &trial.calls[place as usize], named.max(at), wrong);
+        check_at_revision(&model, &trial.calls[place as usize], named.max(at), violations);
         next += 1;
     }
     model
 }
 
-fn judge_here(model: &Model<'_>, call: &JudgedCall, revision: u64, wrong: &mut Vec<String>) {
+fn check_at_revision(model: &Model<'_>, call: &CheckedCall, revision: u64, violations: &mut Vec<String>) {
     if model.holds(&call.reply, revision) == Some(false) {
-        wrong.push(format!("op {}: {:?} is not true at {revision}", call.op, call.reply));
+        violations.push(format!("op {}: {:?} is not true at {revision}", call.op, call.reply));
     }
 }
 
 /// Checks W4 and W5 for acquires: every grant needs an acquire that was not denied, and must come after that acquire
 /// was sent.
-fn judge_grants(trial: &Trial, model: &Model<'_>, floors: &[u64], wrong: &mut Vec<String>) {
+fn check_grants(trial: &Trial, model: &Model<'_>, floors: &[u64], violations: &mut Vec<String>) {
     let mut asked: Vec<Option<(bool, u64)>> = vec![None; trial.jobs.len()];
     for (call, floor) in trial.calls.iter().zip(floors) {
         let (job, denied) = match call.reply {
@@ -124,10 +124,10 @@ fn judge_grants(trial: &Trial, model: &Model<'_>, floors: &[u64], wrong: &mut Ve
         let Some((revision, ..)) = *grant else { continue };
         let name = || trial.jobs.name(u32::try_from(job).expect("a number of Names"));
         match asked[job] {
-            None => wrong.push(format!("{} was granted at {revision} without an acquire", name())),
-            Some((true, _)) => wrong.push(format!("{} was denied and is granted at {revision}", name())),
+            None => violations.push(format!("{} was granted at {revision} without an acquire", name())),
+            Some((true, _)) => violations.push(format!("{} was denied and is granted at {revision}", name())),
             Some((false, floor)) if revision <= floor => {
-                wrong.push(format!("{} is granted at {revision}, though it was asked for after {floor}", name()));
+                violations.push(format!("{} is granted at {revision}, though it was asked for after {floor}", name()));
             }
             Some((false, _)) => {}
         }
@@ -135,7 +135,7 @@ fn judge_grants(trial: &Trial, model: &Model<'_>, floors: &[u64], wrong: &mut Ve
 }
 
 /// Checks W5 for returns: a lease must not end by a return if every attempt to return it was denied.
-fn judge_denied_returns(trial: &Trial, model: &Model<'_>, wrong: &mut Vec<String>) {
+fn check_denied_returns(trial: &Trial, model: &Model<'_>, violations: &mut Vec<String>) {
     let mut denied: BTreeMap<(u32, u64), Option<u64>> = BTreeMap::new();
     for call in &trial.calls {
         match call.reply {
@@ -150,7 +150,7 @@ fn judge_denied_returns(trial: &Trial, model: &Model<'_>, wrong: &mut Vec<String
     }
     for ((worker, epoch), op) in denied {
         if let (Some(op), Some((revision, true))) = (op, model.returns.get(&(worker, epoch))) {
-            wrong.push(format!("op {op}: the return of epoch {epoch} was denied and began at {revision}"));
+            violations.push(format!("op {op}: the return of epoch {epoch} was denied and began at {revision}"));
         }
     }
 }

@@ -11,7 +11,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// How long to wait for a harness to set everything up, or for all of it to disappear.
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the loop devices that back the disks of any harness on this machine.
 fn loops() -> BTreeSet<PathBuf> {
@@ -21,7 +21,7 @@ fn loops() -> BTreeSet<PathBuf> {
 }
 
 /// Returns the number of processes in a PID namespace.
-fn inhabitants(namespace: &Path) -> usize {
+fn process_count(namespace: &Path) -> usize {
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let lives_there =
         |process: &DirEntry| std::fs::read_link(process.path().join("ns/pid")).is_ok_and(|of| of == namespace);
@@ -36,7 +36,7 @@ fn children(pid: u32) -> Vec<u32> {
 fn until(what: &str, done: impl Fn() -> bool) {
     let began = Instant::now();
     while !done() {
-        assert!(began.elapsed() < LIMIT, "waited {LIMIT:?} for {what}");
+        assert!(began.elapsed() < TIMEOUT, "waited {TIMEOUT:?} for {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -73,14 +73,14 @@ impl Harness {
     }
 
     fn is_whole(&self) -> bool {
-        inhabitants(&self.processes) > 0 && self.disks.is_subset(&loops())
+        process_count(&self.processes) > 0 && self.disks.is_subset(&loops())
     }
 
     fn vanishes(mut self) {
         self.process.kill().unwrap();
         self.process.wait().unwrap();
         until("process 1 to be gone", || !Path::new(&format!("/proc/{}", self.first)).exists());
-        until("all its processes to be gone", || inhabitants(&self.processes) == 0);
+        until("all its processes to be gone", || process_count(&self.processes) == 0);
         until("the loop devices to be gone", || loops().is_disjoint(&self.disks));
     }
 }

@@ -19,7 +19,7 @@ use crate::verdict::Validity;
 const SHAPE: Shape = Shape { workers: 4, clients: 1, calls: 400, stale: 100, lost: 0 };
 
 /// Converts a name such as `WorkerLeased` to `WORKER_LEASED`.
-fn shout(word: &str) -> String {
+fn to_upper_snake_case(word: &str) -> String {
     let letter = |(place, letter): (usize, char)| {
         let gap = if letter.is_ascii_uppercase() && place > 0 { "_" } else { "" };
         format!("{gap}{}", letter.to_ascii_uppercase())
@@ -28,10 +28,10 @@ fn shout(word: &str) -> String {
 }
 
 fn public(event: &Event) -> Value {
-    let state = |state: Option<Condition>| state.map(|state| format!("STATE_{}", shout(&format!("{state:?}"))));
+    let state = |state: Option<Condition>| state.map(|state| format!("STATE_{}", to_upper_snake_case(&format!("{state:?}"))));
     json!({
         "revision": event.revision.to_string(), "ordinal": event.ordinal, "term": event.term.to_string(),
-        "logTimeMs": event.log_time.to_string(), "kind": shout(&event.kind), "cause": shout(&event.cause),
+        "logTimeMs": event.log_time.to_string(), "kind": to_upper_snake_case(&event.kind), "cause": to_upper_snake_case(&event.cause),
         "worker": event.worker.replace('/', "/workers/").replace("p/", "pools/p/"), "from": state(event.from),
         "to": state(event.to), "epoch": event.epoch.to_string(), "run": event.run.to_string(),
         "attempt": event.attempt, "jobId": event.job,
@@ -123,7 +123,7 @@ fn require(store: &Store, change: impl FnOnce(&mut Test)) {
 }
 
 /// Returns a small history whose calls are sequential and in log order.
-fn lone() -> SyntheticHistory {
+fn sequential_history() -> SyntheticHistory {
     let mut made = make(3, SHAPE);
     made.ops.retain(|op| op.returned_at.is_some());
     made.ops.sort_by_key(|op| (revision(&op.answer), !op.writes()));
@@ -139,9 +139,9 @@ fn revision(answer: &Answer) -> u64 {
 }
 
 #[test]
-fn a_good_run_is_valid_and_its_folder_says_so() {
+fn valid_run_stores_its_results() {
     let folder = tempfile::tempdir().unwrap();
-    let results = check(&stored(folder.path(), &lone(), 10)).unwrap();
+    let results = check(&stored(folder.path(), &sequential_history(), 10)).unwrap();
     assert_eq!(results.validity, Validity::Valid, "{:#?}", results.findings);
     assert_eq!(results.calls, results.calls_placed + 1, "all but the one without an answer");
     let written: Value = serde_json::from_slice(&std::fs::read(folder.path().join("results.json")).unwrap()).unwrap();
@@ -151,9 +151,9 @@ fn a_good_run_is_valid_and_its_folder_says_so() {
 }
 
 #[test]
-fn a_lie_in_a_stored_run_is_found() {
+fn detects_mutation_in_stored_run() {
     let lie = lies::ALL.iter().find(|(name, _)| *name == "a read shows another token").unwrap().1;
-    let mut made = lone();
+    let mut made = sequential_history();
     assert!(lie(&mut made, &mut Seed(1).stream("lie")));
     let folder = tempfile::tempdir().unwrap();
     assert_eq!(check(&stored(folder.path(), &made, 10)).unwrap().validity, Validity::Invalid);
@@ -162,12 +162,12 @@ fn a_lie_in_a_stored_run_is_found() {
 #[test]
 fn a_run_that_shows_too_little_is_unknown() {
     let folder = tempfile::tempdir().unwrap();
-    let few = check(&stored(folder.path(), &lone(), 100_000)).unwrap();
+    let few = check(&stored(folder.path(), &sequential_history(), 100_000)).unwrap();
     assert_eq!(few.validity, Validity::Unknown, "{:#?}", few.findings);
-    let store = stored(folder.path(), &lone(), 10);
+    let store = stored(folder.path(), &sequential_history(), 10);
     std::fs::remove_file(folder.path().join("log-2.jsonl")).unwrap();
     assert_eq!(check(&store).unwrap().validity, Validity::Unknown, "a replica's log is missing");
-    let store = stored(folder.path(), &lone(), 10);
+    let store = stored(folder.path(), &sequential_history(), 10);
     std::fs::remove_file(folder.path().join("endings.json")).unwrap();
     assert_eq!(check(&store).unwrap().validity, Validity::Unknown, "the run did not get to its end");
 }
@@ -186,7 +186,7 @@ fn each_floor_that_is_missed_makes_a_run_unknown() {
     ];
     for (missing, change) in changes {
         let folder = tempfile::tempdir().unwrap();
-        let store = stored(folder.path(), &lone(), 10);
+        let store = stored(folder.path(), &sequential_history(), 10);
         require(&store, change);
         let results = check(&store).unwrap();
         assert_eq!(results.validity, Validity::Unknown, "{missing}: {:#?}", results.findings);
@@ -196,9 +196,9 @@ fn each_floor_that_is_missed_makes_a_run_unknown() {
 }
 
 #[test]
-fn a_judge_that_had_nothing_to_judge_makes_a_run_unknown() {
+fn checker_without_input_makes_run_unknown() {
     let folder = tempfile::tempdir().unwrap();
-    let store = stored(folder.path(), &lone(), 10);
+    let store = stored(folder.path(), &sequential_history(), 10);
     let endings = Endings { cuts: vec![], ..store.endings().unwrap().unwrap() };
     store.write("endings.json", &endings).unwrap();
     assert_eq!(check(&store).unwrap().validity, Validity::Valid, "no replica was to be cut off");
@@ -211,7 +211,7 @@ fn a_judge_that_had_nothing_to_judge_makes_a_run_unknown() {
 
 #[test]
 fn a_call_that_is_accepted_after_its_account_was_removed_is_found() {
-    let (folder, made) = (tempfile::tempdir().unwrap(), lone());
+    let (folder, made) = (tempfile::tempdir().unwrap(), sequential_history());
     let store = stored(folder.path(), &made, 10);
     require(&store, |test| test.required_faults = [("pause-follower".to_owned(), 1)].into());
     let process = made.ops.iter().position(|op| op.writes() && op.success().is_some()).unwrap() as u64;
@@ -230,7 +230,7 @@ fn a_call_that_is_accepted_after_its_account_was_removed_is_found() {
 
 #[test]
 fn a_refusal_without_a_revision_cannot_be_judged() {
-    let mut made = lone();
+    let mut made = sequential_history();
     let refused = made.ops.iter_mut().find(|op| matches!(op.answer, Answer::Refused { .. })).unwrap();
     let Answer::Refused { revision, .. } = &mut refused.answer else { unreachable!("it was found as one") };
     *revision = None;
@@ -242,7 +242,7 @@ fn a_refusal_without_a_revision_cannot_be_judged() {
 #[test]
 fn a_wiped_replica_owes_no_log() {
     let folder = tempfile::tempdir().unwrap();
-    let store = stored(folder.path(), &lone(), 10);
+    let store = stored(folder.path(), &sequential_history(), 10);
     require(&store, |test| test.replicas = 3);
     assert_eq!(check(&store).unwrap().validity, Validity::Unknown, "the log of replica 3 is missing");
     let endings = Endings { wiped: vec![3], ..store.endings().unwrap().unwrap() };
@@ -253,7 +253,7 @@ fn a_wiped_replica_owes_no_log() {
 #[test]
 fn without_any_log_nothing_is_called_broken() {
     let folder = tempfile::tempdir().unwrap();
-    let store = stored(folder.path(), &lone(), 10);
+    let store = stored(folder.path(), &sequential_history(), 10);
     for replica in 1..=2 {
         std::fs::remove_file(folder.path().join(format!("log-{replica}.jsonl"))).unwrap();
     }
@@ -261,14 +261,14 @@ fn without_any_log_nothing_is_called_broken() {
 }
 
 #[test]
-fn a_crash_and_a_cluster_that_does_not_recover_are_broken_promises() {
+fn crash_or_failure_to_recover_is_a_violation() {
     let remarks = [
         ("crashed", json!({ "process": "replica-2", "status": "signal: 6" })),
         ("stuck", json!({ "what": "no leader in 60s" })),
     ];
     for (f, value) in remarks {
         let folder = tempfile::tempdir().unwrap();
-        let store = stored(folder.path(), &lone(), 10);
+        let store = stored(folder.path(), &sequential_history(), 10);
         remark(folder.path(), f, value);
         let results = check(&store).unwrap();
         assert_eq!(results.validity, Validity::Invalid, "{:#?}", results.findings);

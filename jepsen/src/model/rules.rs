@@ -104,7 +104,7 @@ impl Model<'_> {
                 let (open, run, uses) = (worker.run, fact.run, worker.uses);
                 self.require(open == run, fact, || format!("by run {run}, though {open} is open"));
                 self.require(worker.next.is_none(), fact, || "though it was ordered out of use".to_owned());
-                let is_worn_out = fact.pool == self.trial.puppets && uses >= FAKE_AGENT_MAX_USES;
+                let is_worn_out = fact.pool == self.trial.fake_agent_pool && uses >= FAKE_AGENT_MAX_USES;
                 self.require(!is_worn_out, fact, || format!("after {uses} leases, of which it may have no more"));
                 (worker.passed, worker.run) = (fact.run, 0);
             }

@@ -34,7 +34,7 @@ fn assert_found(wrong: &[String], words: &str) {
 }
 
 #[test]
-fn who_asks_for_a_zone_gets_a_worker_of_it() {
+fn grant_must_match_requested_zone() {
     let leased = |worker, zone| {
         let mut log = SampleLog::new(&WORKERS);
         log.lease(worker, "j");
@@ -72,7 +72,7 @@ fn a_higher_priority_goes_first_and_none_waits_for_ever() {
 }
 
 #[test]
-fn what_was_ordered_out_of_use_is_not_offered() {
+fn worker_taken_out_of_service_is_not_offered() {
     let returned = |orders: &[(&str, &str)]| {
         let mut log = SampleLog::new(&WORKERS[..1]);
         let epoch = log.lease(WORKERS[0], "j");

@@ -183,7 +183,7 @@ fn a_run_without_any_call_and_one_that_died_have_a_page_too() {
 }
 
 #[test]
-fn what_goes_wrong_with_a_report_stays_with_the_report() {
+fn report_errors_do_not_propagate() {
     let folder = tempfile::tempdir().unwrap();
     stored(folder.path(), &acquire(1, "j1", 5, 10), Some(json!("no results")));
     std::fs::create_dir(folder.path().join(PAGE)).unwrap();

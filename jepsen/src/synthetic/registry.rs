@@ -89,7 +89,7 @@ impl Registry {
                 Err(refusal) => refusal,
             },
             Call::Return { worker, epoch, .. } => match self.held(worker, *epoch) {
-                Ok(place) => self.give_back(place, *epoch),
+                Ok(place) => self.return_lease(place, *epoch),
                 Err(refusal) => refusal,
             },
             Call::Report { worker, run, .. } => self.report(worker, *run),
@@ -107,24 +107,24 @@ impl Registry {
         Answer::Ok { revision: self.revision, effect }
     }
 
-    fn no(&self, reason: &str, superseded_by: Option<u64>) -> Answer {
+    fn refuse(&self, reason: &str, superseded_by: Option<u64>) -> Answer {
         Answer::Refused { revision: Some(self.revision), reason: reason.into(), superseded_by }
     }
 
     fn held(&self, name: &str, epoch: u64) -> Result<usize, Answer> {
         let place = self.place(name);
         let worker = &self.workers[place];
-        if worker.phase == Phase::Held(epoch) { Ok(place) } else { Err(self.no("STALE_LEASE", Some(worker.token))) }
+        if worker.phase == Phase::Held(epoch) { Ok(place) } else { Err(self.refuse("STALE_LEASE", Some(worker.token))) }
     }
 
-    fn draw(&mut self) -> u64 {
+    fn next_token(&mut self) -> u64 {
         self.token += 1;
         self.token
     }
 
     fn acquire(&mut self, job: &str) -> Answer {
-        let Some((_, place)) = self.free.pop_first() else { return self.no("NO_AVAILABLE_WORKER", None) };
-        let epoch = self.draw();
+        let Some((_, place)) = self.free.pop_first() else { return self.refuse("NO_AVAILABLE_WORKER", None) };
+        let epoch = self.next_token();
         let worker = &mut self.workers[place];
         (worker.phase, worker.token, worker.job) = (Phase::Held(epoch), epoch, job.to_owned());
         let name = worker.name.clone();
@@ -142,14 +142,14 @@ impl Registry {
         }
     }
 
-    fn give_back(&mut self, place: usize, epoch: u64) -> Answer {
+    fn return_lease(&mut self, place: usize, epoch: u64) -> Answer {
         let run = self.end_lease(place, epoch, "Returned");
         self.ok(Effect::Returned { return_id: run })
     }
 
     /// Moves a worker from Busy to Cleaning, and returns the token of the cleaning run.
     fn end_lease(&mut self, place: usize, epoch: u64, cause: &str) -> u64 {
-        let run = self.draw();
+        let run = self.next_token();
         let worker = &mut self.workers[place];
         (worker.phase, worker.token, worker.used) = (Phase::Dirty(run), run, self.revision);
         let job = std::mem::take(&mut worker.job);
@@ -162,7 +162,7 @@ impl Registry {
     fn report(&mut self, name: &str, run: u64) -> Answer {
         let place = self.place(name);
         if self.workers[place].phase != Phase::Dirty(run) {
-            return self.no("STALE_RUN", Some(self.workers[place].token));
+            return self.refuse("STALE_RUN", Some(self.workers[place].token));
         }
         self.dirty.retain(|dirty| *dirty != place);
         self.workers[place].phase = Phase::Free;

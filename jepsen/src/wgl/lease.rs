@@ -13,7 +13,7 @@ use crate::trial::{Reply, Trial};
 use crate::verdict::Finding;
 
 /// The maximum number of search steps per worker. Calls that barely overlap need one or two each.
-const BUDGET: u64 = 5_000_000;
+const MAX_SEARCH_STEPS: u64 = 5_000_000;
 
 /// The sequential specification of one worker's leases.
 pub(crate) struct Lease;
@@ -95,7 +95,7 @@ impl Spec for Lease {
 }
 
 /// Returns the worker that a response makes a linearizable claim about.
-fn about(reply: &Reply) -> Option<Id> {
+fn worker_of(reply: &Reply) -> Option<Id> {
     match *reply {
         Reply::Seen { stale: true, .. } => None,
         Reply::Granted { worker, .. }
@@ -123,7 +123,7 @@ fn about(reply: &Reply) -> Option<Id> {
 pub(crate) fn judge(trial: &Trial) -> Finding {
     let mut by_worker: BTreeMap<Id, Vec<(u64, TimedCall<Reply>)>> = BTreeMap::new();
     for call in &trial.calls {
-        if let Some(worker) = about(&call.reply) {
+        if let Some(worker) = worker_of(&call.reply) {
             // Use the time of the first attempt, because that may be the one that took effect.
             let timed = TimedCall { invoked: call.asked, returned: call.returned, call: call.reply };
             by_worker.entry(worker).or_default().push((call.op, timed));
@@ -134,7 +134,7 @@ pub(crate) fn judge(trial: &Trial) -> Finding {
         let (ops, calls): (Vec<u64>, Vec<TimedCall<Reply>>) = calls.into_iter().unzip();
         let name = trial.workers.name(worker);
         judged += calls.len() as u64;
-        match search(&Lease, &calls, BUDGET) {
+        match search(&Lease, &calls, MAX_SEARCH_STEPS) {
             SearchResult::Exists => {}
             SearchResult::None { stuck } => {
                 wrong.push(format!(
@@ -144,7 +144,7 @@ pub(crate) fn judge(trial: &Trial) -> Finding {
                     calls[stuck].call
                 ));
             }
-            SearchResult::Unknown => missing.push(format!("{name}: {} calls need more than {BUDGET} steps", ops.len())),
+            SearchResult::Unknown => missing.push(format!("{name}: {} calls need more than {MAX_SEARCH_STEPS} steps", ops.len())),
         }
     }
     Finding::new("wgl", judged, wrong, missing)

@@ -35,13 +35,13 @@ enum Phase {
 
 /// The state of the whole pool.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct All {
+pub(crate) struct PoolState {
     newest: u64,
     ends: u32,
     workers: Vec<WorkerModel>,
 }
 
-impl All {
+impl PoolState {
     fn next(&self) -> Option<usize> {
         let free = self.workers.iter().enumerate().filter(|(_, worker)| worker.phase == Phase::Free);
         free.min_by_key(|(place, worker)| (worker.used, *place)).map(|(place, _)| place)
@@ -64,14 +64,14 @@ impl All {
 
 impl Spec for Pool {
     type Call = Reply;
-    type State = All;
+    type State = PoolState;
 
-    fn initial(&self) -> All {
+    fn initial(&self) -> PoolState {
         let one = |place: usize| WorkerModel { phase: Phase::Free, token: place as u64 + 1, used: 0, ended: (0, 0) };
-        All { newest: self.newest, ends: 0, workers: (0..self.workers).map(one).collect() }
+        PoolState { newest: self.newest, ends: 0, workers: (0..self.workers).map(one).collect() }
     }
 
-    fn step(&self, all: &All, reply: &Reply) -> Option<All> {
+    fn step(&self, all: &PoolState, reply: &Reply) -> Option<PoolState> {
         match *reply {
             Reply::Granted { worker, epoch, .. } => {
                 let chosen = all.next().filter(|next| *next == worker as usize);
@@ -121,7 +121,7 @@ impl Spec for Pool {
         }
     }
 
-    fn settled(&self, _: &All, reply: &Reply) -> bool {
+    fn settled(&self, _: &PoolState, reply: &Reply) -> bool {
         // All other calls leave the state unchanged.
         !matches!(reply, Reply::Granted { .. } | Reply::Returned { .. } | Reply::Passed { .. })
     }

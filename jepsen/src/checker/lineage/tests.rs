@@ -65,7 +65,7 @@ fn rejected(run: &(Vec<Logs>, Vec<Succession>), words: &str) {
 }
 
 #[test]
-fn a_cluster_that_goes_on_where_its_backup_was_is_as_it_must_be() {
+fn accepts_cluster_that_continues_from_its_backup() {
     assert_eq!(judged(&good()).validity, Validity::Valid, "{:#?}", judged(&good()));
     let (mut logs, _) = good();
     logs.truncate(1);
@@ -73,7 +73,7 @@ fn a_cluster_that_goes_on_where_its_backup_was_is_as_it_must_be() {
 }
 
 #[test]
-fn a_revision_or_a_token_of_before_is_rejected() {
+fn rejects_reused_revision_or_token() {
     let mut bad = good();
     bad.0[1].events[0].revision = 25;
     rejected(&bad, "begins with revision 25, though 31 was known");
@@ -106,7 +106,7 @@ fn a_worker_that_is_offered_before_its_agent_was_heard_is_rejected() {
 }
 
 #[test]
-fn a_lease_that_both_know_must_go_on() {
+fn lease_known_to_holder_and_agent_must_continue() {
     let mut bad = good();
     bad.0[1].events[2].cause = "LeaseExpired".into();
     rejected(&bad, "though its holder and the agent both knew it");
@@ -168,7 +168,7 @@ fn what_was_leased_after_the_backup_is_forgotten() {
 }
 
 #[test]
-fn each_cluster_is_judged_by_its_own_calls_and_with_what_it_began_with() {
+fn each_cluster_gets_its_own_calls_and_inherited_state() {
     let (logs, successions) = good();
     let lineage = Lineage { logs: &logs, successions: &successions, ops: &[] };
     let events = lineage.events(1);
