@@ -68,7 +68,7 @@ fn costs(rows: &Rows, lines: &[BenchmarkCase]) -> String {
                 let Some(found) = cost(system) else { continue };
                 let times = cost(ours).filter(|ours| system != REMUDA_SYSTEMS[0] && system != REMUDA_SYSTEMS[1] && ours.median > 0.0);
                 let times = times.map_or(String::new(), |ours| format!("{:.2}", found.median / ours.median));
-                let (median, least, most) = (shown(found.median), shown(found.spread.0), shown(found.spread.1));
+                let (median, least, most) = (format_cost(found.median), format_cost(found.spread.0), format_cost(found.spread.1));
                 let figure = line.figure.name();
                 let _ = writeln!(
                     text,

@@ -194,7 +194,7 @@ fn passes(trial: &mut Trial, order: &[usize], setup: u64) -> bool {
         let reply = judged.reply;
         trial.facts.extend(facts_for_reply(trial, &reply, revision));
     }
-    let valid = witness::judge(trial).validity == Validity::Valid;
+    let valid = witness::run_checker(trial).validity == Validity::Valid;
     trial.facts.truncate(kept);
     valid
 }

@@ -29,10 +29,10 @@ pub(crate) fn run(seed: u64, calls: usize) -> Result<CheckerTimings, String> {
     let trial = Trial::new(&history.events, &history.ops, &[]);
     let reading = began.elapsed().as_secs_f64();
     let began = Instant::now();
-    let found = witness::judge(&trial);
+    let found = witness::run_checker(&trial);
     let witness = began.elapsed().as_secs_f64();
     let began = Instant::now();
-    let searched = wgl::lease::judge(&trial);
+    let searched = wgl::lease::run_checker(&trial);
     let search = began.elapsed().as_secs_f64();
     for found in [found, searched] {
         if found.validity != Validity::Valid {

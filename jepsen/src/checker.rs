@@ -111,11 +111,11 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
         op.served_by = places.and_then(|places| places.get(&op.served_by)).copied().unwrap_or(op.served_by);
     }
     let seen = coverage::collect_stats(&lines, &logs);
-    let mut findings = vec![coverage::judge(&test, &lines, &dumps, &logs, endings.as_ref(), &seen)];
+    let mut findings = vec![coverage::run_checker(&test, &lines, &dumps, &logs, endings.as_ref(), &seen)];
     if let Some(samples) = store.members()? {
         let lost = endings.as_ref().map_or(0, |endings| endings.wiped.len());
         let voters = usize::try_from(test.replicas)?.saturating_sub(lost);
-        findings.push(members::judge(&samples, &ids_kept_after_wipe(&lines), last_fault(&lines), voters));
+        findings.push(members::run_checker(&samples, &ids_kept_after_wipe(&lines), last_fault(&lines), voters));
     }
     let events = logs.events.len() as u64;
     let (calls, mut placed) = (ops.len() as u64, 0);
@@ -124,32 +124,32 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
     if !successions.is_empty() {
         let (work, details) = (store.work()?, recorded_details.unwrap_or_default());
         let run = Run { logs, ops, watches, endings, work, details };
-        findings.extend(clusters::judge(store, &successions, run)?);
+        findings.extend(clusters::run_checker(store, &successions, run)?);
     } else if !dumps.is_empty() {
         // Responses cannot be checked without a log. In that case `coverage` has already reported the missing logs.
         let trial = Trial::new(&logs.events, &ops, recorded_details.as_deref().unwrap_or_default());
         let planned = |fault: &Fault| test.required_faults.contains_key(&fault.name());
         let guests = Fault::value_variants().iter().any(|fault| fault.family() == Family::Access && planned(fault));
         let removals = guests.then(|| promises::removals(recorded_details.as_deref().unwrap_or_default()));
-        findings.extend([witness::judge(&trial), wgl::lease::judge(&trial)]);
+        findings.extend([witness::run_checker(&trial), wgl::lease::run_checker(&trial)]);
         let input = acceptance::Input {
             events: &logs.events,
             ops: &ops,
             details: recorded_details.as_deref().unwrap_or_default(),
             watches: &watches,
         };
-        let (acceptance, counts) = acceptance::judge(&input, &test.required_criteria);
+        let (acceptance, counts) = acceptance::run_checker(&input, &test.required_criteria);
         criteria = counts;
         findings.push(acceptance);
-        findings.extend(endings.as_ref().map(|endings| recovers::judge(&logs.events, &ops, &endings.workers)));
-        findings.extend(recorded_details.map(|recorded_details| details::judge(&trial, &recorded_details)));
+        findings.extend(endings.as_ref().map(|endings| recovers::run_checker(&logs.events, &ops, &endings.workers)));
+        findings.extend(recorded_details.map(|recorded_details| details::run_checker(&trial, &recorded_details)));
         placed = witness::placed(&trial) as u64;
-        findings.extend(store.work()?.map(|work| resource::judge(&work, &logs.events)));
-        findings.push(receipts::judge(&logs.accepted, &logs.events));
-        findings.extend(store.jobs()?.map(|listed| jobs::judge(&listed, &logs.events, &ops)));
-        findings.extend(session::judge(&ops));
+        findings.extend(store.work()?.map(|work| resource::run_checker(&work, &logs.events)));
+        findings.push(receipts::run_checker(&logs.accepted, &logs.events));
+        findings.extend(store.jobs()?.map(|listed| jobs::run_checker(&listed, &logs.events, &ops)));
+        findings.extend(session::run_checker(&ops));
         let isolated = test.required_faults.contains_key(Fault::IsolateLeader.name().as_str());
-        findings.extend(promises::judge(logs, ops, watches, endings, BTreeSet::new(), isolated, removals));
+        findings.extend(promises::run_checker(logs, ops, watches, endings, BTreeSet::new(), isolated, removals));
     }
     let results = Results {
         validity: findings.iter().map(|finding| finding.validity).max().unwrap_or(Validity::Unknown),

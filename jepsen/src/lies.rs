@@ -220,7 +220,7 @@ mod tests {
     fn good_histories_are_accepted() {
         for seed in 0..200 {
             let history = make(seed, SHAPE);
-            let found = witness::judge(&Trial::new(&history.events, &history.ops, &[]));
+            let found = witness::run_checker(&Trial::new(&history.events, &history.ops, &[]));
             assert_eq!(found.validity, Validity::Valid, "seed {seed}: {:#?}", found.violations);
             assert!(found.judged > 300, "seed {seed}: only {} judged", found.judged);
         }
@@ -240,7 +240,7 @@ mod tests {
             // Delay the response, because a client cannot learn of the lease's end before it happens.
             let last = history.ops.iter().filter_map(|op| op.returned_at).max().unwrap_or(0);
             (history.ops[index].answer, history.ops[index].returned_at) = (lease_ended(end), Some(last + 1));
-            let found = witness::judge(&Trial::new(&history.events, &history.ops, &[]));
+            let found = witness::run_checker(&Trial::new(&history.events, &history.ops, &[]));
             assert_eq!(found.validity, Validity::Valid, "seed {seed}: {:#?}", found.violations);
         }
     }
@@ -252,11 +252,11 @@ mod tests {
             for seed in 0..60 {
                 let mut history = make(seed, SHAPE);
                 let mut stream = Seed(seed).stream(name);
-                if !lie(&mut history, &mut stream) {
+                if !mutation(&mut history, &mut stream) {
                     continue;
                 }
                 applied += 1;
-                let found = witness::judge(&Trial::new(&history.events, &history.ops, &[]));
+                let found = witness::run_checker(&Trial::new(&history.events, &history.ops, &[]));
                 assert_eq!(found.validity, Validity::Invalid, "{name}, seed {seed}, was not detected");
             }
             assert!(applied >= 50, "{name} was made only {applied} times");

@@ -19,7 +19,7 @@ use crate::trial::{CheckedCall, Reply, Trial};
 use crate::verdict::Finding;
 
 /// Checks every call against the log.
-pub(crate) fn judge(trial: &Trial) -> Finding {
+pub(crate) fn run_checker(trial: &Trial) -> Finding {
     let mut violations = Vec::new();
     let floors = real_time(trial, &mut violations);
     let model = replay(trial, &mut violations);

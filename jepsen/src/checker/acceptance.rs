@@ -35,7 +35,7 @@ pub(super) struct Input<'a> {
 }
 
 /// Checks a run. The finding is unknown if a criterion was exercised less often than `required` says.
-pub(super) fn judge(input: &Input<'_>, required: &CriterionCounts) -> (Finding, CriterionCounts) {
+pub(super) fn run_checker(input: &Input<'_>, required: &CriterionCounts) -> (Finding, CriterionCounts) {
     let mut checker = Checker::new(input.events);
     for detail in input.details {
         checker.check_detail(detail);

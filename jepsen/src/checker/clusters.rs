@@ -34,7 +34,7 @@ pub(super) struct Run {
 }
 
 /// Checks every cluster of the run.
-pub(super) fn judge(store: &Store, successions: &[Succession], run: Run) -> Result<Vec<Finding>> {
+pub(super) fn run_checker(store: &Store, successions: &[Succession], run: Run) -> Result<Vec<Finding>> {
     let Run { logs: last, ops, mut watches, endings, work, details } = run;
     let mut logs =
         (0..successions.len()).map(|number| Ok(dump::merge(&store.dumps_of(number)?))).collect::<Result<Vec<_>>>()?;
@@ -49,24 +49,24 @@ pub(super) fn judge(store: &Store, successions: &[Succession], run: Run) -> Resu
         dump::name_waiters(&mut waiting, watch.items.iter_mut().filter_map(batch_events).flatten());
     }
     let lineage = Lineage { logs: &logs, successions, ops: &ops };
-    let mut findings = vec![lineage.judge()];
+    let mut findings = vec![lineage.run_checker()];
     let all: Vec<Event> = logs.iter().flat_map(|logs| logs.events.iter().cloned()).collect();
-    findings.extend(work.map(|work| resource::judge(&work, &all)));
+    findings.extend(work.map(|work| resource::run_checker(&work, &all)));
     for number in 0..logs.len() {
         let events = lineage.events(number);
         let ops = use_first_attempt_revisions(lineage.ops(number), &events);
-        let mut found = vec![receipts::judge(&logs[number].accepted, &events)];
+        let mut found = vec![receipts::run_checker(&logs[number].accepted, &events)];
         let mut endings = endings.clone().unwrap_or_default();
         if number == 0 {
             let trial = Trial::new(&events, &ops, &details);
-            found.extend([witness::judge(&trial), wgl::lease::judge(&trial)]);
+            found.extend([witness::run_checker(&trial), wgl::lease::run_checker(&trial)]);
         }
         if number < successions.len() {
             endings.workers.clear();
         }
         let watches = if number == 0 { std::mem::take(&mut watches) } else { Vec::new() };
         let logs = logs[number].with_events(events);
-        found.extend(promises::judge(logs, ops, watches, Some(endings), lineage.forgotten(number), false, None));
+        found.extend(promises::run_checker(logs, ops, watches, Some(endings), lineage.forgotten(number), false, None));
         findings.extend(found.into_iter().filter_map(|finding| filter_finding(number, finding)));
     }
     Ok(findings)

@@ -24,7 +24,7 @@ pub(super) fn collect_stats(lines: &[Line], logs: &Logs) -> RunStats {
 }
 
 /// Reports the minimums that the run missed, along with crashes and failures to recover.
-pub(super) fn judge(
+pub(super) fn run_checker(
     test: &Test,
     lines: &[Line],
     dumps: &[Dump],

@@ -54,23 +54,23 @@ struct DetailsChecker<'a> {
 }
 
 /// Checks all recorded details against the log.
-pub(super) fn judge(trial: &Trial, details: &[Detail]) -> Finding {
+pub(super) fn run_checker(trial: &Trial, details: &[Detail]) -> Finding {
     let mut pending: Vec<(u64, &Detail)> = details.iter().filter_map(|detail| Some((revision(detail)?, detail))).collect();
     pending.sort_by_key(|(revision, _)| *revision);
     let mut pending = pending.into_iter().peekable();
-    let mut judge = DetailsChecker::new(trial);
+    let mut checker = DetailsChecker::new(trial);
     for entry in trial.facts.chunk_by(|a, b| a.revision == b.revision) {
         while let Some((_, detail)) = pending.next_if(|(revision, _)| *revision < entry[0].revision) {
-            judge.check_detail(detail);
+            checker.check_detail(detail);
         }
         for fact in entry {
-            judge.observe_fact(fact);
-            judge.model.apply(fact);
+            checker.observe_fact(fact);
+            checker.model.apply(fact);
         }
-        judge.model.end_revision();
+        checker.model.end_revision();
     }
-    pending.for_each(|(_, detail)| judge.check_detail(detail));
-    let DetailsChecker { violations_found, checked, seen: (outlived, lists), .. } = judge;
+    pending.for_each(|(_, detail)| checker.check_detail(detail));
+    let DetailsChecker { violations_found, checked, seen: (outlived, lists), .. } = checker;
     let mut missing = Vec::new();
     if outlived == 0 {
         missing.push("a lease that lasted longer than it was first granted: no renewal had a consequence".to_owned());
@@ -283,7 +283,7 @@ mod tests {
     const WORKER: &str = "default/w-1";
 
     fn violations(log: &SampleLog, ops: &[Op], details: &[Detail]) -> Vec<String> {
-        judge(&Trial::new(&log.events, ops, details), details).violations
+        run_checker(&Trial::new(&log.events, ops, details), details).violations
     }
 
     fn assert_found(violations_found: &[String], expected: &str) {

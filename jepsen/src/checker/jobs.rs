@@ -29,7 +29,7 @@ pub(crate) struct ListedJob {
 }
 
 /// Checks the job list, which was read at `revision`.
-pub(super) fn judge((revision, listed): &(u64, Vec<ListedJob>), events: &[Event], ops: &[Op]) -> Finding {
+pub(super) fn run_checker((revision, listed): &(u64, Vec<ListedJob>), events: &[Event], ops: &[Op]) -> Finding {
     let by_epoch: BTreeMap<u64, &ListedJob> = listed.iter().map(|job| (job.epoch, job)).collect();
     let mut violations = Vec::new();
     if by_epoch.len() != listed.len() || !listed.is_sorted_by(|newer, older| newer.return_id > older.return_id) {
@@ -108,7 +108,7 @@ mod tests {
             answer: Answer::Ok { revision: 2, effect: Effect::Returned { return_id: 3 } },
         };
         let (events, ops) = ([end(2, "Returned"), end(4, "LeaseExpired")], [returned]);
-        let judged = |listed: &[ListedJob]| judge(&(4, listed.to_vec()), &events, &ops).validity;
+        let judged = |listed: &[ListedJob]| run_checker(&(4, listed.to_vec()), &events, &ops).validity;
         let (second, first) = (job(4, "Expired"), job(2, "Failed"));
         assert_eq!(judged(&[second.clone(), first.clone()]), Validity::Valid);
         for bad_list in [

@@ -131,7 +131,7 @@ impl Lineage<'_> {
     }
 
     /// Checks that each cluster preserves what it must from its predecessors.
-    pub(super) fn judge(&self) -> Finding {
+    pub(super) fn run_checker(&self) -> Finding {
         let (mut violations, mut checked) = (Vec::new(), 0);
         for (index, succession) in self.successions.iter().enumerate() {
             let next = index + 1;

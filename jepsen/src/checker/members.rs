@@ -22,7 +22,7 @@ const RECOVERY_TIMEOUT_NANOS: u64 = 60_000_000_000;
 ///
 /// `kept` holds the ids of replicas that kept voting under their id after losing their disk. `last_fault` is the time
 /// at which the last fault ended, and `voters` is the number of voters expected after it.
-pub(super) fn judge(samples: &[Sample], kept: &[u64], last_fault: u64, voters: usize) -> Finding {
+pub(super) fn run_checker(samples: &[Sample], kept: &[u64], last_fault: u64, voters: usize) -> Finding {
     let again = |id: &u64| format!("replica {id} has lost its disk, and votes again under its id");
     let mut violations: Vec<String> = kept.iter().map(again).collect();
     check_stores(samples, &mut violations);
@@ -147,7 +147,7 @@ mod tests {
     }
 
     fn check_samples(samples: &[Sample]) -> Finding {
-        judge(samples, &[], 20 * SECOND, 3)
+        run_checker(samples, &[], 20 * SECOND, 3)
     }
 
     fn assert_rejected(samples: &[Sample], expected: &str) {
@@ -167,7 +167,7 @@ mod tests {
         let mut bad = valid_samples();
         bad[4].members[2] = member(3, "FOLLOWER", 9_800, "d");
         assert_rejected(&bad, "replica 3 has store d, and had c");
-        let found = judge(&valid_samples(), &[3], 20 * SECOND, 3);
+        let found = run_checker(&valid_samples(), &[3], 20 * SECOND, 3);
         assert_eq!(found.violations, ["replica 3 has lost its disk, and votes again under its id"]);
     }
 

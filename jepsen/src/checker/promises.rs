@@ -46,7 +46,7 @@ pub(super) fn removals(details: &[Detail]) -> Vec<Removal> {
 ///
 /// `forgotten` holds the epochs of leases that a restore rolled back. `isolated` says whether the run planned to
 /// isolate a leader. `removals` is `Some` if the run planned to remove guest accounts.
-pub(super) fn judge(
+pub(super) fn run_checker(
     logs: Logs,
     ops: Vec<Op>,
     watches: Vec<Watch>,

@@ -12,7 +12,7 @@ use crate::dump::AcceptedRun;
 use crate::verdict::Finding;
 
 /// Checks the accepted receipts, ignoring the failures of suspended probes.
-pub(super) fn judge(accepted: &[AcceptedRun], events: &[Event]) -> Finding {
+pub(super) fn run_checker(accepted: &[AcceptedRun], events: &[Event]) -> Finding {
     let suspended: BTreeMap<(u64, u32), bool> = events
         .iter()
         .filter(|event| event.kind == "ProbeSuspended" || event.kind == "ProbeResumed")
@@ -51,16 +51,16 @@ mod tests {
 
     #[test]
     fn rejects_unobserved_steps_and_failed_checks() {
-        assert_eq!(judge(&[accepted(5, &[], &[])], &[]).validity, Validity::Valid);
-        assert_eq!(judge(&[accepted(5, &["files"], &[])], &[]).validity, Validity::Invalid);
-        assert_eq!(judge(&[accepted(5, &[], &["check"])], &[]).validity, Validity::Invalid);
-        assert_eq!(judge(&[], &[]).validity, Validity::Unknown);
+        assert_eq!(run_checker(&[accepted(5, &[], &[])], &[]).validity, Validity::Valid);
+        assert_eq!(run_checker(&[accepted(5, &["files"], &[])], &[]).validity, Validity::Invalid);
+        assert_eq!(run_checker(&[accepted(5, &[], &["check"])], &[]).validity, Validity::Invalid);
+        assert_eq!(run_checker(&[], &[]).validity, Validity::Unknown);
     }
 
     #[test]
     fn suspension_excuses_checks_but_not_steps() {
         let events = [event_at(4, "ProbeSuspended"), event_at(8, "ProbeResumed")];
-        let at = |revision, unobserved_steps: &[&str]| judge(&[accepted(revision, unobserved_steps, &["check"])], &events).validity;
+        let at = |revision, unobserved_steps: &[&str]| run_checker(&[accepted(revision, unobserved_steps, &["check"])], &events).validity;
         assert_eq!([at(3, &[]), at(5, &[]), at(9, &[])], [Validity::Invalid, Validity::Valid, Validity::Invalid]);
         assert_eq!(at(5, &["files"]), Validity::Invalid);
     }
@@ -68,7 +68,7 @@ mod tests {
     #[test]
     fn suspension_respects_order_within_an_entry() {
         let resumed = |ordinal| [event_at(4, "ProbeSuspended"), Event { ordinal, ..event_at(5, "ProbeResumed") }];
-        let at = |ordinal| judge(&[accepted(5, &[], &["check"])], &resumed(ordinal)).validity;
+        let at = |ordinal| run_checker(&[accepted(5, &[], &["check"])], &resumed(ordinal)).validity;
         assert_eq!([at(1), at(2), at(7)], [Validity::Invalid, Validity::Valid, Validity::Valid]);
     }
 }

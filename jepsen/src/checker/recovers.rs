@@ -16,7 +16,7 @@ use crate::verdict::Finding;
 const DELIBERATE_CAUSES: [&str; 5] = ["Operator", "Held", "DeclaredBroken", "DoNotReuse", "Spent"];
 
 /// Checks each worker's last transition. The time limit starts with the last successful call of a client.
-pub(super) fn judge(events: &[Event], ops: &[Op], endings: &[Ending]) -> Finding {
+pub(super) fn run_checker(events: &[Event], ops: &[Op], endings: &[Ending]) -> Finding {
     let last_call = ops.iter().filter_map(Op::success).map(|(revision, _)| revision).max().unwrap_or(0);
     let quiet_since = events.iter().rfind(|event| event.revision <= last_call).map_or(0, |event| event.log_time);
     let last_transitions: BTreeMap<&str, &Event> =
@@ -66,7 +66,7 @@ mod tests {
         log.events.last_mut().unwrap().log_time = (revision + seconds) * 1_000;
         let ending =
             Ending { worker: WORKER.into(), state: Some(state), cordoned: false, agent_alive, holder_alive: false };
-        judge(&log.events, &[op], &[ending]).violations.is_empty()
+        run_checker(&log.events, &[op], &[ending]).violations.is_empty()
     }
 
     #[test]

@@ -17,7 +17,7 @@ use crate::client::Work;
 use crate::verdict::Finding;
 
 /// Checks the requests that the hosts received, in order.
-pub(super) fn judge(work: &[Work], events: &[Event]) -> Finding {
+pub(super) fn run_checker(work: &[Work], events: &[Event]) -> Finding {
     let granted = events.iter().filter(|event| event.to == Some(Condition::Busy));
     let leases: BTreeMap<(&str, u64), (u64, &str)> =
         granted.map(|event| ((event.worker.as_str(), event.epoch), (event.revision, event.job.as_str()))).collect();
@@ -76,21 +76,21 @@ mod tests {
     fn accepts_host_rejecting_a_stale_token() {
         let events = [lease(3, 5, "a"), lease(9, 7, "b")];
         let requests = [work(5, "a", true), work(7, "b", true), work(5, "a", false)];
-        assert_eq!(judge(&requests, &events).validity, Validity::Valid);
-        assert_eq!(judge(&requests[..2], &events).validity, Validity::Unknown, "no old token was tried");
+        assert_eq!(run_checker(&requests, &events).validity, Validity::Valid);
+        assert_eq!(run_checker(&requests[..2], &events).validity, Validity::Unknown, "no old token was tried");
     }
 
     #[test]
     fn rejects_unknown_or_shared_token() {
         let events = [lease(3, 5, "a"), lease(9, 7, "b")];
-        assert_eq!(judge(&[work(6, "a", true)], &events).validity, Validity::Invalid);
-        assert_eq!(judge(&[work(7, "b", true), work(7, "a", true)], &events).validity, Validity::Invalid);
+        assert_eq!(run_checker(&[work(6, "a", true)], &events).validity, Validity::Invalid);
+        assert_eq!(run_checker(&[work(7, "b", true), work(7, "a", true)], &events).validity, Validity::Invalid);
     }
 
     #[test]
     fn rejects_host_refusing_a_newer_lease() {
         let events = [lease(3, 7, "a"), lease(9, 5, "b")];
-        assert_eq!(judge(&[work(7, "a", true), work(5, "b", false)], &events).validity, Validity::Invalid);
+        assert_eq!(run_checker(&[work(7, "a", true), work(5, "b", false)], &events).validity, Validity::Invalid);
     }
 
     #[test]
@@ -98,8 +98,8 @@ mod tests {
         let events = [lease(3, 5, "a"), lease(9, 7, "b")];
         let examined = |found| Work { found, examined: true, ..work(7, "", true) };
         let requests = |found| [work(5, "a", true), work(7, "b", true), examined(found), work(5, "a", false)];
-        assert_eq!(judge(&requests(vec![7]), &events).validity, Validity::Valid);
-        assert_eq!(judge(&requests(vec![]), &events).validity, Validity::Invalid);
+        assert_eq!(run_checker(&requests(vec![7]), &events).validity, Validity::Valid);
+        assert_eq!(run_checker(&requests(vec![]), &events).validity, Validity::Invalid);
     }
 
     #[test]
@@ -113,7 +113,7 @@ mod tests {
         let second = Work { found: vec![5], ..work(7, "b", true) };
         let requests = [work(5, "a", true), second, work(5, "a", false)];
         let events = |cause| [lease(3, 5, "a"), returned(5, cause), lease(9, 7, "b")];
-        assert_eq!(judge(&requests, &events("Returned")).validity, Validity::Invalid);
-        assert_eq!(judge(&requests, &events("Expired")).validity, Validity::Valid, "its work may have come later");
+        assert_eq!(run_checker(&requests, &events("Returned")).validity, Validity::Invalid);
+        assert_eq!(run_checker(&requests, &events("Expired")).validity, Validity::Valid, "its work may have come later");
     }
 }

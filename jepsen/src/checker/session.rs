@@ -10,7 +10,7 @@ use remuda_tests::guarantees::history::{Call, Op};
 use crate::verdict::Finding;
 
 /// Checks all stale reads. Returns `None` if the run has none.
-pub(super) fn judge(ops: &[Op]) -> Option<Finding> {
+pub(super) fn run_checker(ops: &[Op]) -> Option<Finding> {
     let stale = ops.iter().filter(|op| matches!(op.call, Call::Read { stale: true, .. }));
     let (mut newest, mut checked, mut violations): (BTreeMap<&str, (u64, u64)>, _, _) = (BTreeMap::new(), 0, Vec::new());
     for op in stale {
@@ -51,8 +51,8 @@ mod tests {
     #[test]
     fn reads_must_be_monotonic_per_client() {
         let good = [read(1, "a", 5, true), read(2, "b", 3, true), read(3, "a", 5, true)];
-        assert_eq!(judge(&good).unwrap().validity, Validity::Valid);
-        assert_eq!(judge(&[read(1, "a", 5, true), read(2, "a", 4, true)]).unwrap().validity, Validity::Invalid);
-        assert!(judge(&[read(1, "a", 5, false)]).is_none());
+        assert_eq!(run_checker(&good).unwrap().validity, Validity::Valid);
+        assert_eq!(run_checker(&[read(1, "a", 5, true), read(2, "a", 4, true)]).unwrap().validity, Validity::Invalid);
+        assert!(run_checker(&[read(1, "a", 5, false)]).is_none());
     }
 }

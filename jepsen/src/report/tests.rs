@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::{PAGE, regenerate, write_best_effort};
+use super::{REPORT_FILE, regenerate, write_best_effort};
 use crate::store::Store;
 
 /// A worker name that contains HTML markup, to test escaping.
@@ -69,7 +69,7 @@ fn results(validity: &str, findings: &[Value]) -> Value {
 
 fn page(folder: &Path) -> String {
     regenerate(&[folder.to_owned()]).unwrap();
-    let text = std::fs::read_to_string(folder.join(PAGE)).unwrap();
+    let text = std::fs::read_to_string(folder.join(REPORT_FILE)).unwrap();
     well_formed(&text);
     text
 }
@@ -186,7 +186,7 @@ fn a_run_without_any_call_and_one_that_died_have_a_page_too() {
 fn report_errors_do_not_propagate() {
     let folder = tempfile::tempdir().unwrap();
     stored(folder.path(), &acquire(1, "j1", 5, 10), Some(json!("no results")));
-    std::fs::create_dir(folder.path().join(PAGE)).unwrap();
+    std::fs::create_dir(folder.path().join(REPORT_FILE)).unwrap();
     let store = Store::open(folder.path()).unwrap();
     assert!(super::write(&store).is_err());
     write_best_effort(&store);

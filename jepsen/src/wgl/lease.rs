@@ -120,7 +120,7 @@ fn worker_of(reply: &Reply) -> Option<Id> {
 }
 
 /// Checks that each worker's calls are linearizable.
-pub(crate) fn judge(trial: &Trial) -> Finding {
+pub(crate) fn run_checker(trial: &Trial) -> Finding {
     let mut by_worker: BTreeMap<Id, Vec<(u64, TimedCall<Reply>)>> = BTreeMap::new();
     for call in &trial.calls {
         if let Some(worker) = worker_of(&call.reply) {

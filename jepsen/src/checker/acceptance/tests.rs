@@ -11,7 +11,7 @@ const MEMORY: &str = "health-memory/memory-1";
 const RULES: &str = "health-lease-rules/lease-rules-1";
 
 fn check(log: &SampleLog, ops: &[Op], details: &[Detail]) -> (Finding, CriterionCounts) {
-    judge(&Input { events: &log.events, ops, details, watches: &[] }, &CriterionCounts::new())
+    run_checker(&Input { events: &log.events, ops, details, watches: &[] }, &CriterionCounts::new())
 }
 
 /// Returns the number of violations, and how often `criterion` was exercised.
@@ -184,6 +184,6 @@ fn a_required_criterion_that_was_never_exercised_makes_the_run_unknown() {
     let exercised = [Criterion::Return, Criterion::StateSequence, Criterion::AtomicUpdate, Criterion::Event];
     for criterion in Criterion::all() {
         let expected = if exercised.contains(&criterion) { Validity::Valid } else { Validity::Unknown };
-        assert_eq!(judge(&input, &[(criterion, 1)].into()).0.validity, expected, "{criterion:?}");
+        assert_eq!(run_checker(&input, &[(criterion, 1)].into()).0.validity, expected, "{criterion:?}");
     }
 }

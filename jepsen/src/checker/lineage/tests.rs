@@ -56,7 +56,7 @@ fn good() -> (Vec<Logs>, Vec<Succession>) {
 }
 
 fn judged((logs, successions): &(Vec<Logs>, Vec<Succession>)) -> Finding {
-    Lineage { logs, successions, ops: &[] }.judge()
+    Lineage { logs, successions, ops: &[] }.run_checker()
 }
 
 fn rejected(run: &(Vec<Logs>, Vec<Succession>), words: &str) {
@@ -123,7 +123,7 @@ fn lease_known_to_holder_and_agent_must_continue() {
         call: Call::Return { worker: "p/a".into(), job: "kept-1".into(), epoch: 100, declared: false },
         answer: Answer::Unknown { reason: "TIMEOUT".into() },
     };
-    let found = Lineage { logs: &bad.0, successions: &bad.1, ops: &[returned] }.judge();
+    let found = Lineage { logs: &bad.0, successions: &bad.1, ops: &[returned] }.run_checker();
     assert_eq!(found.validity, Validity::Valid, "{found:#?}");
 }
 
