@@ -63,9 +63,9 @@ impl Page<'_> {
     /// Returns the verdict's CSS class and headline.
     fn headline(&self) -> (&'static str, &'static str) {
         match (self.validity(), &self.drawing.stored.results) {
-            (_, None) => ("unknown", "This run was never judged"),
-            (Validity::Valid, _) => ("valid", "Every promise was kept"),
-            (Validity::Invalid, _) => ("invalid", "A promise is broken"),
+            (_, None) => ("unknown", "This run was never checked"),
+            (Validity::Valid, _) => ("valid", "All guarantees held"),
+            (Validity::Invalid, _) => ("invalid", "A guarantee was violated"),
             (Validity::Unknown, _) => ("unknown", "Nothing wrong was found, but too little was seen"),
         }
     }
@@ -149,8 +149,8 @@ impl Page<'_> {
             (format!("{effective}<small> of {}</small>", faults.len()), "faults with a measured effect"),
             (count(stored.terms.len().saturating_sub(1) as u64), "changes of leader"),
             (longest.map_or("–".into(), duration), "longest time without a write"),
-            (time(50), "half of the answers came within"),
-            (time(99), "99 of 100 came within"),
+            (time(50), "median latency"),
+            (time(99), "99th percentile latency"),
         ]
     }
 
@@ -241,10 +241,10 @@ impl Page<'_> {
                 escape_html(&describe(&remark.value, &[]))
             );
         }
-        let others = if others.is_empty() { others } else { format!("<h3>Beside the faults</h3><ul>{others}</ul>") };
+        let others = if others.is_empty() { others } else { format!("<h3>Other events</h3><ul>{others}</ul>") };
         format!(
             "<section id=\"faults\">\n<h2>Faults</h2>\n<p class=\"dim\">A fault counts only where its effect was \
-             measured.</p>\n<div class=\"scroll\" tabindex=\"0\"><table class=\"faults\"><thead><tr><th>#</th><th>meant</th><th>whom</th><th>when</th>\
+             measured.</p>\n<div class=\"scroll\" tabindex=\"0\"><table class=\"faults\"><thead><tr><th>#</th><th>fault</th><th>target</th><th>when</th>\
              <th>outcome</th><th>measured</th><th>no write for</th></tr></thead><tbody>{rows}</tbody></table></div>{more}{others}\n</section>\n"
         )
     }

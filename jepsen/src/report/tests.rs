@@ -117,7 +117,7 @@ fn the_page_shows_every_fault_and_worker_and_needs_nothing_else() {
     std::fs::write(folder.path().join("log-1.jsonl"), log.join("\n")).unwrap();
     let page = page(folder.path());
     for part in [
-        "Every promise was kept",
+        "All guarantees held",
         "new_judge",
         "burn-&lt;i&gt;disk",
         "sparks seen 12",
@@ -162,7 +162,7 @@ fn a_violation_is_shown_by_the_calls_that_contradict_each_other() {
     let page = page(folder.path());
     let (_, wrong) = page.split_once("What went wrong").expect("it is there");
     let (wrong, _) = wrong.split_once("</section>").unwrap();
-    for part in ["A promise is broken", "A lease or a run that has ended has no effect any more."] {
+    for part in ["A guarantee was violated", "A lease or a run that has ended has no effect any more."] {
         assert!(page.contains(part), "{part} is not on the page");
     }
     assert!(wrong.contains("<td>op 4</td>") && wrong.contains("<td>op 6</td>"), "the two renewals: {wrong}");
@@ -174,7 +174,7 @@ fn a_run_without_any_call_and_one_that_died_have_a_page_too() {
     let folder = tempfile::tempdir().unwrap();
     stored(folder.path(), &[], None);
     let empty = page(folder.path());
-    assert!(empty.contains("This run was never judged") && empty.contains("Could not be read: the log"), "{empty}");
+    assert!(empty.contains("This run was never checked") && empty.contains("Could not be read: the log"), "{empty}");
     stored(folder.path(), &acquire(1, "j1", 5, 10), None);
     let mut history = std::fs::read_to_string(folder.path().join("history.jsonl")).unwrap();
     history.push_str("{\"index\":2,\"ti");
