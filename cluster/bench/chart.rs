@@ -92,9 +92,9 @@ mod tests {
 
     #[test]
     fn bar_length_is_proportional_to_rate() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a folder");
         let run = Run { machine: "a<b".to_owned(), ..run("abc") };
-        let mut rows = Rows::open(&folder.path().join("rows.jsonl"), run).expect("none yet");
+        let mut rows = Rows::open(&directory.path().join("rows.jsonl"), run).expect("none yet");
         for (system, rate) in [("remuda", 400.0), ("etcd", 100.0)] {
             rows.add(slot("cycle", system, 64, 1), measured(rate), 5).expect("written");
         }

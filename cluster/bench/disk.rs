@@ -21,20 +21,20 @@ const WRITES_PER_FILE: u64 = 4_096;
 
 /// The disk under test, identified by a directory on it.
 pub(crate) struct Disk {
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl Disk {
     /// Creates a benchmark for the disk that holds `directory`.
-    pub(crate) fn of(folder: &Path) -> Self {
-        Self { folder: folder.to_owned() }
+    pub(crate) fn of(directory: &Path) -> Self {
+        Self { directory: directory.to_owned() }
     }
 }
 
 impl System for Disk {
     fn measure(&mut self, figure: Benchmark, _clients: u32, time: Duration) -> Result<Measurement> {
         ensure!(figure == Benchmark::Sync, "the disk does not support the {figure:?} benchmark");
-        let path = self.folder.join("sync");
+        let path = self.directory.join("sync");
         let (mut file, bytes, tally) = (File::create(&path)?, vec![7; WRITE_BYTES], Tally::default());
         for _ in 0..WRITES_PER_FILE {
             file.write_all(&bytes)?;

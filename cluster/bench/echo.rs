@@ -59,11 +59,11 @@ pub(crate) fn serve(address: &str) -> Result<()> {
 
 impl Echo {
     /// Starts the server.
-    pub(crate) fn start(folder: &Path, runtime: Arc<Runtime>) -> Result<Self> {
+    pub(crate) fn start(directory: &Path, runtime: Arc<Runtime>) -> Result<Self> {
         let address = format!("127.0.0.1:{}", free_port()?);
         let mut command = Command::new(std::env::current_exe()?);
         command.args([SERVER_COMMAND, &address]);
-        let mut server = Process::start("echo", &mut command, &folder.join("echo.log"))?;
+        let mut server = Process::start("echo", &mut command, &directory.join("echo.log"))?;
         let _entered = runtime.enter();
         let connect = |_| Ok(Endpoint::from_shared(format!("http://{address}"))?.tcp_nodelay(true).connect_lazy());
         let channels: Result<Vec<Channel>> = (0..CONNECTIONS).map(connect).collect();

@@ -55,7 +55,7 @@ struct Pool {
 
 impl Etcd {
     /// Starts three members with their data in `directory`.
-    pub(crate) fn start(program: &Path, folder: &Path, workers: u32, runtime: Arc<Runtime>) -> Result<Self> {
+    pub(crate) fn start(program: &Path, directory: &Path, workers: u32, runtime: Arc<Runtime>) -> Result<Self> {
         let ports: Result<Vec<(u16, u16)>> = (0..3).map(|_| Ok((free_port()?, free_port()?))).collect();
         let ports = ports?;
         let url = |port: u16| format!("http://127.0.0.1:{port}");
@@ -64,7 +64,7 @@ impl Etcd {
         for (i, (client, peer)) in ports.iter().enumerate() {
             let (client, peer) = (url(*client), url(*peer));
             let mut command = Command::new(program);
-            command.arg("--data-dir").arg(folder.join(format!("etcd-{i}")));
+            command.arg("--data-dir").arg(directory.join(format!("etcd-{i}")));
             command.args([
                 "--name",
                 &format!("m{i}"),
@@ -77,7 +77,7 @@ impl Etcd {
             command.args(["--initial-cluster", &all.join(","), "--initial-cluster-state", "new"]);
             // The benchmark would fill the default quota of 2 GiB in less than an hour.
             command.args(["--quota-backend-bytes", "8589934592", "--logger", "zap", "--log-level", "warn"]);
-            members.push(Process::start(&format!("etcd-{i}"), &mut command, &folder.join(format!("etcd-{i}.log")))?);
+            members.push(Process::start(&format!("etcd-{i}"), &mut command, &directory.join(format!("etcd-{i}.log")))?);
         }
         let _entered = runtime.enter();
         let leader = until("etcd's leader", STARTUP_TIMEOUT, || {

@@ -145,8 +145,8 @@ pub(crate) fn measure(wanted: &GrowthArgs, program: &Path, data: &Path, out: &Pa
                 continue;
             }
             eprintln!("{size} {}", kind.name());
-            let folder = tempfile::tempdir_in(&all)?;
-            let row = measure_size(*kind, *size, &run, program, folder.path());
+            let directory = tempfile::tempdir_in(&all)?;
+            let row = measure_size(*kind, *size, &run, program, directory.path());
             let row = row.with_context(|| format!("{size} {}", kind.name()))?;
             rows::append(&path, &row)?;
             done.push(row);
@@ -178,8 +178,8 @@ fn steady_state_medians(mut legs: Vec<Measurement>) -> Measurement {
     }
 }
 
-fn measure_size(kind: Dimension, size: u32, run: &Run, program: &Path, folder: &Path) -> Result<Row> {
-    let mut replicas = Replicas::start(program, folder, false)?;
+fn measure_size(kind: Dimension, size: u32, run: &Run, program: &Path, directory: &Path) -> Result<Row> {
+    let mut replicas = Replicas::start(program, directory, false)?;
     let (size_arg, time) = (size.to_string(), format!("{}s", run.seconds));
     let report = replicas.run_cli(&[&["bench"], &kind.bench_args(&size_arg)[..], &["--duration", &time]].concat())?;
     let measured = steady_state_medians(read_all(&report, kind.figure())?);

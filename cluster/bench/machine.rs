@@ -41,11 +41,11 @@ fn machine() -> String {
 }
 
 /// Fails if `directory` is on an in-memory file system, where fsync would be free.
-pub(crate) fn ensure_on_disk(folder: &Path) -> Result<()> {
+pub(crate) fn ensure_on_disk(directory: &Path) -> Result<()> {
     /// The magic numbers of tmpfs and ramfs, from linux/magic.h.
     const IN_MEMORY: [i64; 2] = [0x0102_1994, 0x8584_58f6];
-    let kind = rustix::fs::statfs(folder)?.f_type;
-    ensure!(!IN_MEMORY.contains(&kind), "{} is in memory; pass --data a directory on a disk", folder.display());
+    let kind = rustix::fs::statfs(directory)?.f_type;
+    ensure!(!IN_MEMORY.contains(&kind), "{} is in memory; pass --data a directory on a disk", directory.display());
     Ok(())
 }
 

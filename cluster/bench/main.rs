@@ -153,13 +153,13 @@ fn compare(args: &Args) -> Result<()> {
     let remaining: Vec<_> = slots.iter().filter(|(_, slot)| !rows.has(slot)).collect();
     eprintln!("{} measurements of {} s, {} still to run", slots.len(), args.seconds, remaining.len());
     if !remaining.is_empty() {
-        let folder = tempfile::Builder::new().prefix("remuda-bench-").tempdir_in(&args.data)?;
+        let directory = tempfile::Builder::new().prefix("remuda-bench-").tempdir_in(&args.data)?;
         // PostgreSQL runs as its own user and needs access to its directory.
-        std::fs::set_permissions(folder.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
+        std::fs::set_permissions(directory.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
         let needed: Vec<&str> = remaining.iter().map(|(_, slot)| slot.system.as_str()).collect();
         let runtime = Arc::new(tokio::runtime::Builder::new_multi_thread().enable_all().build()?);
-        process::install_signal_handlers(&runtime, folder.path())?;
-        let mut systems = start(args, &executable_dir, folder.path(), &needed, &runtime)?;
+        process::install_signal_handlers(&runtime, directory.path())?;
+        let mut systems = start(args, &executable_dir, directory.path(), &needed, &runtime)?;
         for (figure, slot) in remaining {
             let system = systems.get_mut(&slot.system).with_context(|| slot.system.clone())?;
             let measured = system.measure(*figure, slot.clients, Duration::from_secs(args.seconds));
@@ -181,7 +181,7 @@ fn compare(args: &Args) -> Result<()> {
 fn start(
     args: &Args,
     executable_dir: &Path,
-    folder: &Path,
+    directory: &Path,
     needed: &[&str],
     runtime: &Arc<Runtime>,
 ) -> Result<BTreeMap<String, Box<dyn System>>> {
@@ -195,7 +195,7 @@ fn start(
             Some(commit) if system_names == EARLIER_RELEASE_SYSTEMS => release_executable(commit)?,
             _ => remuda_executable(args, executable_dir)?,
         };
-        let unary = remuda::Remuda::start(&program, &folder.join(system_names[0]), args.workers, system_names == SECURE_SYSTEMS)?;
+        let unary = remuda::Remuda::start(&program, &directory.join(system_names[0]), args.workers, system_names == SECURE_SYSTEMS)?;
         let [name, streamed] = system_names.map(str::to_owned);
         systems.insert(streamed, Box::new(unary.streamed()));
         systems.insert(name, Box::new(unary));
@@ -203,17 +203,17 @@ fn start(
     for system in ["disk", "echo", "etcd", "postgres"].into_iter().filter(|name| needed.contains(name)) {
         eprintln!("starting {system}");
         let started: Box<dyn System> = match system {
-            "disk" => Box::new(disk::Disk::of(folder)),
-            "echo" => Box::new(echo::Echo::start(folder, Arc::clone(runtime))?),
+            "disk" => Box::new(disk::Disk::of(directory)),
+            "echo" => Box::new(echo::Echo::start(directory, Arc::clone(runtime))?),
             "etcd" => {
                 let fetched =
                     || process::run_checked(&mut Command::new("cluster/bench/peers")).map(|path| path.trim().into());
                 let program = args.etcd.clone().map_or_else(fetched, Ok)?;
-                Box::new(etcd::Etcd::start(&program, folder, args.workers, Arc::clone(runtime))?)
+                Box::new(etcd::Etcd::start(&program, directory, args.workers, Arc::clone(runtime))?)
             }
             "postgres" => {
                 let programs = postgres::programs().context("PostgreSQL is not installed; see docs/benchmarks.md")?;
-                Box::new(postgres::Postgres::start(&programs, folder, args.workers)?)
+                Box::new(postgres::Postgres::start(&programs, directory, args.workers)?)
             }
             other => bail!("there is no system {other}"),
         };
@@ -224,8 +224,8 @@ fn start(
 
 /// Returns the path of the `remuda` executable of an earlier release.
 fn release_executable(commit: &str) -> Result<PathBuf> {
-    let folder = process::run_checked(Command::new(".ci/releases").args(["find", commit]))?;
-    Ok(Path::new(folder.trim()).join("remuda"))
+    let directory = process::run_checked(Command::new(".ci/releases").args(["find", commit]))?;
+    Ok(Path::new(directory.trim()).join("remuda"))
 }
 
 /// Returns the path of the `remuda` executable under test.

@@ -44,7 +44,7 @@ UPDATE workers SET state = 'available' WHERE id = :worker AND state = 'ready';\n
 pub(crate) struct Postgres {
     server: Process,
     programs: PathBuf,
-    folder: PathBuf,
+    directory: PathBuf,
     workers: u32,
 }
 
@@ -58,23 +58,23 @@ pub(crate) fn programs() -> Option<PathBuf> {
 
 impl Postgres {
     /// Starts a server in `directory`. When run as root, the server runs as the `postgres` user.
-    pub(crate) fn start(programs: &Path, folder: &Path, workers: u32) -> Result<Self> {
-        let folder = folder.join("postgres");
-        std::fs::create_dir_all(&folder)?;
-        let owner = owner(&folder)?;
+    pub(crate) fn start(programs: &Path, directory: &Path, workers: u32) -> Result<Self> {
+        let directory = directory.join("postgres");
+        std::fs::create_dir_all(&directory)?;
+        let owner = owner(&directory)?;
         let as_owner = |program: &str| {
             let mut command = Command::new(programs.join(program));
-            command.current_dir(&folder);
+            command.current_dir(&directory);
             if let Some((user, group)) = owner {
                 command.uid(user).gid(group);
             }
             command
         };
-        let data = folder.join("data");
+        let data = directory.join("data");
         let mut initdb = as_owner("initdb");
         run_checked(initdb.args(["--auth", "trust", "--username", USER, "--no-instructions", "-D"]).arg(&data))?;
         let mut command = as_owner("postgres");
-        command.arg("-D").arg(&data).arg("-k").arg(&folder);
+        command.arg("-D").arg(&data).arg("-k").arg(&directory);
         let settings = [
             "listen_addresses=",
             "fsync=on",
@@ -88,8 +88,8 @@ impl Postgres {
         settings.iter().for_each(|setting| {
             command.args(["-c", setting]);
         });
-        let server = Process::start("postgres", &mut command, &folder.with_extension("log"))?;
-        let mut postgres = Self { server, programs: programs.to_owned(), folder, workers };
+        let server = Process::start("postgres", &mut command, &directory.with_extension("log"))?;
+        let mut postgres = Self { server, programs: programs.to_owned(), directory, workers };
         until("PostgreSQL", STARTUP_TIMEOUT, || {
             postgres.server.ensure_running()?;
             run_checked(postgres.program("psql").args(["-c", "SELECT 1", USER])).map(drop)
@@ -108,14 +108,14 @@ impl Postgres {
     /// Builds a command that runs the client program `name` against this server.
     fn program(&self, name: &str) -> Command {
         let mut command = Command::new(self.programs.join(name));
-        command.arg("-h").arg(&self.folder).args(["-U", USER]).env("LC_ALL", "C");
+        command.arg("-h").arg(&self.directory).args(["-U", USER]).env("LC_ALL", "C");
         command
     }
 }
 
 /// When run as root, gives `directory` to the `postgres` user and returns its user and group ids. PostgreSQL refuses to
 /// run as root.
-fn owner(folder: &Path) -> Result<Option<(u32, u32)>> {
+fn owner(directory: &Path) -> Result<Option<(u32, u32)>> {
     if !rustix::process::geteuid().is_root() {
         return Ok(None);
     }
@@ -123,7 +123,7 @@ fn owner(folder: &Path) -> Result<Option<(u32, u32)>> {
     let line = passwd.lines().find(|line| line.split(':').next() == Some(USER));
     let fields: Vec<&str> = line.with_context(|| format!("there is no user {USER}"))?.split(':').collect();
     let (user, group) = (fields[2].parse()?, fields[3].parse()?);
-    std::os::unix::fs::chown(folder, Some(user), Some(group))?;
+    std::os::unix::fs::chown(directory, Some(user), Some(group))?;
     Ok(Some((user, group)))
 }
 

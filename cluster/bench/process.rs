@@ -39,22 +39,22 @@ fn unregister(pid: Pid) {
 
 /// Installs SIGINT and SIGTERM handlers that stop all children, remove `directory` and exit. Once `runtime` is dropped,
 /// both signals have no effect.
-pub(crate) fn install_signal_handlers(runtime: &Runtime, folder: &Path) -> Result<()> {
+pub(crate) fn install_signal_handlers(runtime: &Runtime, directory: &Path) -> Result<()> {
     let _entered = runtime.enter();
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-    let folder = folder.to_owned();
+    let directory = directory.to_owned();
     runtime.spawn(async move {
         tokio::select! {
             _ = interrupt.recv() => {}
             _ = terminate.recv() => {}
         }
-        stop_all_and_exit(&folder);
+        stop_all_and_exit(&directory);
     });
     Ok(())
 }
 
 /// Stops all child processes, removes `directory` and exits.
-fn stop_all_and_exit(folder: &Path) {
+fn stop_all_and_exit(directory: &Path) {
     // Hold the lock until exit, so that other threads can neither start a process nor exit first.
     let running = RUNNING.lock().expect("the lock is never poisoned");
     running.iter().for_each(|pid| interrupt(*pid));
@@ -65,7 +65,7 @@ fn stop_all_and_exit(folder: &Path) {
     for pid in running.iter().filter(|pid| !ended(**pid)) {
         let _ = kill_process(*pid, Signal::KILL);
     }
-    let _ = std::fs::remove_dir_all(folder);
+    let _ = std::fs::remove_dir_all(directory);
     std::process::exit(130);
 }
 

@@ -44,8 +44,8 @@ pub(crate) struct Remuda {
 
 impl Remuda {
     /// Starts three replicas in `directory` for unary calls. `secure` enables TLS and accounts.
-    pub(crate) fn start(program: &Path, folder: &Path, workers: u32, secure: bool) -> Result<Self> {
-        let replicas = Rc::new(RefCell::new(Replicas::start(program, folder, secure)?));
+    pub(crate) fn start(program: &Path, directory: &Path, workers: u32, secure: bool) -> Result<Self> {
+        let replicas = Rc::new(RefCell::new(Replicas::start(program, directory, secure)?));
         Ok(Self { replicas, workers, streamed: false })
     }
 
@@ -124,8 +124,8 @@ fn failover(replicas: &mut Replicas) -> Result<Measurement> {
 
 /// Measures the memory per additional connection, using fresh replicas under a constant load.
 fn connection(template: &Replicas, clients: u32, time: Duration) -> Result<Measurement> {
-    let folder = tempfile::tempdir_in(template.folder())?;
-    let mut replicas = template.start_another(folder.path())?;
+    let directory = tempfile::tempdir_in(template.directory())?;
+    let mut replicas = template.start_another(directory.path())?;
     let (clients, duration) = (clients.to_string(), format!("{}ms", time.as_millis()));
     let under_load = |connections: &str| {
         let args = [

@@ -25,7 +25,7 @@ const INHERITED_VARIABLES: [&str; 3] = ["REMUDA_CACERT", "REMUDA_TOKEN", "REMUDA
 /// A local cluster of three replicas.
 pub(crate) struct Replicas {
     program: PathBuf,
-    folder: PathBuf,
+    directory: PathBuf,
     running: Vec<Option<Process>>,
     /// The replicas' client addresses, in the format of `--endpoints`.
     endpoints: String,
@@ -36,16 +36,16 @@ pub(crate) struct Replicas {
 
 impl Replicas {
     /// Starts the replicas with their files in `directory`, and waits for a leader. `secure` enables TLS and accounts.
-    pub(crate) fn start(program: &Path, folder: &Path, secure: bool) -> Result<Self> {
-        std::fs::create_dir_all(folder)?;
-        let protection = if secure { certificates(program, folder)? } else { String::new() };
+    pub(crate) fn start(program: &Path, directory: &Path, secure: bool) -> Result<Self> {
+        std::fs::create_dir_all(directory)?;
+        let protection = if secure { certificates(program, directory)? } else { String::new() };
         let ports = Ports::take()?;
         for (replica, id) in (1..=3).enumerate() {
-            std::fs::write(settings(folder, replica), ports.settings(id, 3, &data(folder, replica)) + &protection)?;
+            std::fs::write(settings(directory, replica), ports.settings(id, 3, &data(directory, replica)) + &protection)?;
         }
         let mut replicas = Self {
             program: program.to_owned(),
-            folder: folder.to_owned(),
+            directory: directory.to_owned(),
             running: vec![None, None, None],
             endpoints: [1, 2, 3].map(|id| ports.client(id)).join(","),
             ports,
@@ -60,29 +60,29 @@ impl Replicas {
     }
 
     /// Starts a separate cluster with the same configuration in `directory`.
-    pub(crate) fn start_another(&self, folder: &Path) -> Result<Self> {
-        Self::start(&self.program, folder, !self.access.is_empty())
+    pub(crate) fn start_another(&self, directory: &Path) -> Result<Self> {
+        Self::start(&self.program, directory, !self.access.is_empty())
     }
 
     /// Creates an admin account through a replica's admin socket, and returns the flags for calling as that account.
     fn first_account(&mut self) -> Result<Vec<String>> {
-        let socket = format!("unix:{}", data(&self.folder, 0).join("admin.sock").display());
-        let token = self.folder.join("admin.token").display().to_string();
+        let socket = format!("unix:{}", data(&self.directory, 0).join("admin.sock").display());
+        let token = self.directory.join("admin.token").display().to_string();
         let args = ["account", "create", "admin", "--role", "admin", "--out", &token, "--endpoints", &socket];
         until("the first account", STARTUP_TIMEOUT, || {
             self.ensure_running()?;
             run_checked(command(&self.program).args(args))
         })?;
-        let ca = self.folder.join("certs/ca.pem").display().to_string();
+        let ca = self.directory.join("certs/ca.pem").display().to_string();
         Ok(["--ca", &ca, "--token-file", &token].map(str::to_owned).to_vec())
     }
 
     /// Starts a stopped replica, overriding its settings with the given environment variables.
     pub(crate) fn begin(&mut self, replica: usize, overrides: &[(&str, &str)]) -> Result<()> {
         let mut command = Command::new(&self.program);
-        command.args(["server", "--config"]).arg(settings(&self.folder, replica)).envs(overrides.iter().copied());
+        command.args(["server", "--config"]).arg(settings(&self.directory, replica)).envs(overrides.iter().copied());
         let name = format!("replica-{}", replica + 1);
-        self.running[replica] = Some(Process::start(&name, &mut command, &self.folder.join(format!("{name}.log")))?);
+        self.running[replica] = Some(Process::start(&name, &mut command, &self.directory.join(format!("{name}.log")))?);
         Ok(())
     }
 
@@ -136,8 +136,8 @@ impl Replicas {
     }
 
     /// Returns the directory that holds the replicas' files.
-    pub(crate) fn folder(&self) -> &Path {
-        &self.folder
+    pub(crate) fn directory(&self) -> &Path {
+        &self.directory
     }
 
     /// Returns the process ids of the running replicas.
@@ -155,7 +155,7 @@ impl Replicas {
 
     /// Returns the size of a replica's data directory, in bytes.
     pub(crate) fn disk(&self, replica: usize) -> Result<u64> {
-        size(&data(&self.folder, replica))
+        size(&data(&self.directory, replica))
     }
 
     /// Returns the value of one of a replica's metrics.
@@ -184,28 +184,28 @@ fn command(program: &Path) -> Command {
 }
 
 /// Creates a CA and a certificate that all replicas share, and returns the settings that enable them.
-fn certificates(program: &Path, folder: &Path) -> Result<String> {
-    let folder = folder.join("certs");
+fn certificates(program: &Path, directory: &Path) -> Result<String> {
+    let directory = directory.join("certs");
     for args in [&["cert", "ca"][..], &["cert", "replica", HOST]] {
-        run_checked(command(program).args(args).arg("--dir").arg(&folder))?;
+        run_checked(command(program).args(args).arg("--dir").arg(&directory))?;
     }
     let [cert, key, ca] =
-        [format!("{HOST}.pem"), format!("{HOST}.key"), "ca.pem".to_owned()].map(|name| folder.join(name));
+        [format!("{HOST}.pem"), format!("{HOST}.key"), "ca.pem".to_owned()].map(|name| directory.join(name));
     Ok(format!("[tls]\ncert = {cert:?}\nkey = {key:?}\nca = {ca:?}\n[access]\nrequired = true\n"))
 }
 
-fn data(folder: &Path, replica: usize) -> PathBuf {
-    folder.join(format!("replica-{}", replica + 1))
+fn data(directory: &Path, replica: usize) -> PathBuf {
+    directory.join(format!("replica-{}", replica + 1))
 }
 
-fn settings(folder: &Path, replica: usize) -> PathBuf {
-    folder.join(format!("replica-{}.toml", replica + 1))
+fn settings(directory: &Path, replica: usize) -> PathBuf {
+    directory.join(format!("replica-{}.toml", replica + 1))
 }
 
 /// Returns the total size of the files below `directory`, ignoring files that disappear during the scan.
-fn size(folder: &Path) -> Result<u64> {
+fn size(directory: &Path) -> Result<u64> {
     let mut bytes = 0;
-    for entry in std::fs::read_dir(folder)? {
+    for entry in std::fs::read_dir(directory)? {
         let entry = entry?;
         let Ok(metadata) = entry.metadata() else { continue };
         bytes += if metadata.is_dir() { size(&entry.path()).unwrap_or(0) } else { metadata.len() };

@@ -246,8 +246,8 @@ pub(crate) mod tests {
 
     #[test]
     fn resumes_an_interrupted_run() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("rows.jsonl");
+        let directory = tempfile::tempdir().expect("a folder");
+        let path = directory.path().join("rows.jsonl");
         let mut rows = Rows::open(&path, run("a")).expect("none yet");
         rows.add(slot("cycle", "etcd", 1, 1), measured(7.0), 5).expect("written");
         drop(rows);
@@ -264,8 +264,8 @@ pub(crate) mod tests {
 
     #[test]
     fn reports_median_and_spread() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let mut rows = Rows::open(&folder.path().join("rows.jsonl"), run("a")).expect("none yet");
+        let directory = tempfile::tempdir().expect("a folder");
+        let mut rows = Rows::open(&directory.path().join("rows.jsonl"), run("a")).expect("none yet");
         for (round, rate) in [(1, 30.0), (2, 10.0), (3, 20.0)] {
             rows.add(slot("cycle", "etcd", 1, round), measured(rate), 5).expect("written");
         }
@@ -276,8 +276,8 @@ pub(crate) mod tests {
 
     #[test]
     fn cost_ignores_rounds_that_lack_it() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("rows.jsonl");
+        let directory = tempfile::tempdir().expect("a folder");
+        let path = directory.path().join("rows.jsonl");
         let mut rows = Rows::open(&path, run("a")).expect("none yet");
         for (round, gap_us) in [(1, Some(7.0)), (2, None), (3, Some(5.0)), (4, Some(6.0)), (5, Some(9.0))] {
             let costs = Costs { gap_us, ..Costs::default() };

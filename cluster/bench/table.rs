@@ -139,8 +139,8 @@ mod tests {
 
     #[test]
     fn compares_each_system_with_remuda() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let mut rows = Rows::open(&folder.path().join("rows.jsonl"), run("abc")).expect("none yet");
+        let directory = tempfile::tempdir().expect("a folder");
+        let mut rows = Rows::open(&directory.path().join("rows.jsonl"), run("abc")).expect("none yet");
         for (system, rate) in [("remuda", 600.0), ("etcd", 150.0)] {
             rows.add(slot("cycle", system, 64, 1), measured(rate), 5).expect("written");
         }
@@ -159,9 +159,9 @@ mod tests {
 
     #[test]
     fn compares_costs_with_remuda() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a folder");
         let run = Run { choice: " --secure".to_owned(), ..run("abc") };
-        let mut rows = Rows::open(&folder.path().join("rows.jsonl"), run).expect("none yet");
+        let mut rows = Rows::open(&directory.path().join("rows.jsonl"), run).expect("none yet");
         let mut add = |figure, system, round, costs| {
             let measurement = Measurement { costs, ..measured(9.0) };
             rows.add(slot(figure, system, 1, round), measurement, 5).expect("written");

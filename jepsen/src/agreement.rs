@@ -11,7 +11,7 @@ use std::thread::{self, available_parallelism};
 use remuda_tests::guarantees::history::{Answer, Condition, Effect};
 
 use crate::names::NONE;
-use crate::seed::{Seed, Stream};
+use crate::seed::{Seed, RandomStream};
 use crate::synthetic::{Shape, SyntheticHistory, make};
 use crate::trial::{Ending, Fact, CheckedCall, Kind, Reply, Trial};
 use crate::verdict::Validity;
@@ -92,7 +92,7 @@ fn small_trial(seed: u64) -> Trial {
 }
 
 /// Randomly mutates the response or the timing of one call.
-fn mutate(history: &mut SyntheticHistory, stream: &mut Stream) {
+fn mutate(history: &mut SyntheticHistory, stream: &mut RandomStream) {
     let tokens: Vec<u64> = history.events.iter().map(|event| event.epoch.max(event.run)).collect();
     let index = stream.index(history.ops.len());
     let other = history.ops[stream.index(history.ops.len())].answer.clone();

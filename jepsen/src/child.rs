@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The outcome of a run in a child process.
 pub(crate) struct RunOutcome {
     /// The run's directory, or `None` if the run failed before creating it.
-    pub(crate) folder: Option<PathBuf>,
+    pub(crate) directory: Option<PathBuf>,
     /// The checkers' results, or `None` if the run failed before producing them.
     pub(crate) results: Option<Results>,
     /// The duration of the run, in seconds.
@@ -56,9 +56,9 @@ pub(crate) fn run(args: &[&str], store: &Path, mutant: &str, limit: Duration) ->
         std::thread::sleep(POLL_INTERVAL);
     }
     let seconds = began.elapsed().as_secs_f64();
-    let folder = find_run_directory(store)?;
-    let results = folder.as_deref().map(results).transpose()?.flatten();
-    Ok(RunOutcome { folder, results, seconds })
+    let directory = find_run_directory(store)?;
+    let results = directory.as_deref().map(results).transpose()?.flatten();
+    Ok(RunOutcome { directory, results, seconds })
 }
 
 /// Finds the directory of the only run in `store`.

@@ -44,7 +44,7 @@ use crate::details::{Detail, Details, ZONES, selector};
 use crate::dump::{short_name, condition};
 use crate::generator::{Role, Action, next_action};
 use crate::history::{Recorder, RequestInfo, name};
-use crate::seed::Stream;
+use crate::seed::RandomStream;
 use crate::trial::pool_of;
 pub(crate) use earlier::run_cli_client;
 pub(crate) use hosts::{Hosts, Work};
@@ -162,7 +162,7 @@ struct Worker {
     load: Arc<Load>,
     client: Client,
     role: Role,
-    stream: Stream,
+    stream: RandomStream,
     process: u64,
     held: Option<HeldLease>,
     ended: Vec<HeldLease>,
@@ -182,7 +182,7 @@ pub(crate) async fn work(
     client: Client,
     single_replica_clients: Vec<Client>,
     role: Role,
-    stream: Stream,
+    stream: RandomStream,
 ) -> Result<()> {
     let process = load.processes.fetch_add(1, Ordering::Relaxed);
     let pause_factor = match role {
@@ -207,7 +207,7 @@ pub(crate) async fn work(
 
 impl Worker {
     async fn perform(&mut self, action: Action) -> Result<()> {
-        let old = |ended: &[HeldLease], stream: &mut Stream| ended.get(stream.index(ended.len().max(1))).cloned();
+        let old = |ended: &[HeldLease], stream: &mut RandomStream| ended.get(stream.index(ended.len().max(1))).cloned();
         let own_ids = matches!(self.role, Role::Repeater | Role::SendOnce(_));
         match action {
             Action::Acquire if own_ids => self.acquire_with_request_id().await,

@@ -56,8 +56,8 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
             faults_for: options.faults_for,
             at_a_time: 1,
         };
-        let folder = store.join(format!("{family}-{}-{}", options.replicas, options.seed));
-        let row = rows::run(&run_options, &folder, &version)?;
+        let directory = store.join(format!("{family}-{}-{}", options.replicas, options.seed));
+        let row = rows::run(&run_options, &directory, &version)?;
         eprintln!("  {} in {:.0} s {}", row.verdict(), row.seconds, row.because.join("; "));
         rows::add(&file, &row)?;
         rows.push(row);

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use faults::{Family, Fault, QUICK_FAULTS};
 pub(crate) use wishes::{OPERATORS, Role, Action, Workload, roles, common_roles, next_action};
 
-use crate::seed::{Seed, Stream};
+use crate::seed::{Seed, RandomStream};
 
 /// Returns the name of an enum value as it appears on the command line and in stored files.
 pub(crate) fn value_name(choice: impl clap::ValueEnum) -> String {
@@ -81,7 +81,7 @@ pub(crate) struct PlannedFault {
 
 impl PlannedFault {
     /// Returns the random stream for the fault's choices.
-    pub(crate) fn stream(&self) -> Stream {
+    pub(crate) fn stream(&self) -> RandomStream {
         Seed(self.draw).stream(&self.fault.name())
     }
 }
@@ -108,9 +108,9 @@ const ACTIVE_PERIOD_MS: u64 = 60_000;
 const REST_PERIOD_MS: u64 = 20_000;
 
 struct ScheduleBuilder {
-    times: Stream,
+    times: RandomStream,
     /// A stream separate from `times`, so that a fault's choices do not change the timing that a seed produces.
-    targets: Stream,
+    targets: RandomStream,
     every_fault: bool,
 }
 

@@ -103,7 +103,7 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
     std::fs::create_dir_all(&store)?;
     let version = rows::version(&remuda)?;
     let plan = Plan::new(options, rows::read(&store.join("rows.jsonl"))?);
-    let plan = side_by_side(plan, options.side_by_side, &store, |part, folder| {
+    let plan = side_by_side(plan, options.side_by_side, &store, |part, directory| {
         let run_options = RunOptions {
             remuda: Some(&remuda),
             family: part.family.clone(),
@@ -113,7 +113,7 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
             faults_for: part.faults_for,
             at_a_time: options.side_by_side,
         };
-        rows::run(&run_options, folder, &version)
+        rows::run(&run_options, directory, &version)
     })?;
     print!("{}", plan.table());
     Ok(plan.verdict())
@@ -131,14 +131,14 @@ fn side_by_side(
         loop {
             let Some(part) = lock(&plan).next_run() else { return Ok(()) };
             eprintln!("{}: {} s of faults", part.name(), part.faults_for);
-            let folder = store.join(part.name());
+            let directory = store.join(part.name());
             // This thread must outlive the run, because the parent-death signal is tied to the spawning thread.
-            let row = run(&part, &folder)?;
+            let row = run(&part, &directory)?;
             eprintln!("{}: {} in {:.0} s {}", part.name(), row.verdict(), row.seconds, row.because.join("; "));
             if row.validity == Some(Validity::Valid) {
-                std::fs::remove_dir_all(&folder)?;
+                std::fs::remove_dir_all(&directory)?;
             } else {
-                eprintln!("{}: kept in {}", part.name(), folder.display());
+                eprintln!("{}: kept in {}", part.name(), directory.display());
             }
             let mut plan = lock(&plan);
             rows::add(&store.join("rows.jsonl"), &row)?;
@@ -266,9 +266,9 @@ mod tests {
     }
 
     /// Creates a fake run directory and returns the run's row.
-    fn ended(part: &PlannedRun, folder: &Path, validity: Option<Validity>) -> Result<Row> {
-        std::fs::create_dir_all(folder)?;
-        std::fs::write(folder.join("history.jsonl"), "")?;
+    fn ended(part: &PlannedRun, directory: &Path, validity: Option<Validity>) -> Result<Row> {
+        std::fs::create_dir_all(directory)?;
+        std::fs::write(directory.join("history.jsonl"), "")?;
         Ok(row(part, validity))
     }
 
@@ -286,7 +286,7 @@ mod tests {
     fn runs_in_parallel_until_goals_are_reached_and_keeps_failed_runs() {
         let store = tempfile::tempdir().unwrap();
         let (now, most) = (AtomicUsize::new(0), AtomicUsize::new(0));
-        let run = |part: &PlannedRun, folder: &Path| {
+        let run = |part: &PlannedRun, directory: &Path| {
             most.fetch_max(now.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
             // Wait for the other runs to start, with a timeout.
             for _ in 0..500 {
@@ -301,7 +301,7 @@ mod tests {
                 ("restore", 5) => Some(Validity::Invalid),
                 _ => Some(Validity::Valid),
             };
-            ended(part, folder, validity)
+            ended(part, directory, validity)
         };
         let plan =
             side_by_side(Plan::new(&options(&["member=2", "restore=0.5"]), vec![]), 3, store.path(), run).unwrap();
@@ -340,7 +340,7 @@ mod tests {
         assert_eq!(plan.next_run(), None);
         // Simulate another interruption before either run has finished.
         let again = Plan::new(&options, rows::read(&file).unwrap());
-        let run = |part: &PlannedRun, folder: &Path| ended(part, folder, Some(Validity::Valid));
+        let run = |part: &PlannedRun, directory: &Path| ended(part, directory, Some(Validity::Valid));
         let plan = side_by_side(again, 1, store.path(), run).unwrap();
         assert_eq!(plan.rows.iter().map(|row| row.seed).collect::<Vec<_>>(), [5, 7, 6, 8]);
         assert_eq!((plan.verdict(), rows::read::<Row>(&file).unwrap()), (Validity::Valid, plan.rows));
@@ -349,9 +349,9 @@ mod tests {
     #[test]
     fn abandons_family_after_repeated_inconclusive_runs() {
         let store = tempfile::tempdir().unwrap();
-        let run = |part: &PlannedRun, folder: &Path| {
+        let run = |part: &PlannedRun, directory: &Path| {
             let validity = if part.family == "member" { Validity::Unknown } else { Validity::Valid };
-            ended(part, folder, Some(validity))
+            ended(part, directory, Some(validity))
         };
         let plan = Plan::new(&options(&["member=1", "restore=1"]), vec![]);
         let plan = side_by_side(plan, 1, store.path(), run).unwrap();

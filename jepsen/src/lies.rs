@@ -5,11 +5,11 @@
 
 use remuda_tests::guarantees::history::{Answer, Call, Condition, Effect};
 
-use crate::seed::Stream;
+use crate::seed::RandomStream;
 use crate::synthetic::SyntheticHistory;
 
 /// A mutation of a history. It returns `false` if the history has nothing to apply it to.
-pub(crate) type Mutation = fn(&mut SyntheticHistory, &mut Stream) -> bool;
+pub(crate) type Mutation = fn(&mut SyntheticHistory, &mut RandomStream) -> bool;
 
 /// All mutations, with their descriptions.
 pub(crate) const ALL: [(&str, Mutation); 17] = [
@@ -33,20 +33,20 @@ pub(crate) const ALL: [(&str, Mutation); 17] = [
 ];
 
 /// Returns the index of a random element that matches `predicate`.
-fn find<T>(from: &[T], stream: &mut Stream, predicate: impl Fn(&T) -> bool) -> Option<usize> {
+fn find<T>(from: &[T], stream: &mut RandomStream, predicate: impl Fn(&T) -> bool) -> Option<usize> {
     let indexes: Vec<usize> = (0..from.len()).filter(|index| predicate(&from[*index])).collect();
     (!indexes.is_empty()).then(|| *stream.pick(&indexes))
 }
 
-fn other_worker(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+fn other_worker(history: &mut SyntheticHistory, stream: &mut RandomStream) -> bool {
     change_grant(history, stream, |worker, _| worker.replace_range(worker.len() - 1.., "x"))
 }
 
-fn other_epoch(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+fn other_epoch(history: &mut SyntheticHistory, stream: &mut RandomStream) -> bool {
     change_grant(history, stream, |_, epoch| *epoch += 1_000_000_000)
 }
 
-fn change_grant(history: &mut SyntheticHistory, stream: &mut Stream, change: impl Fn(&mut String, &mut u64)) -> bool {
+fn change_grant(history: &mut SyntheticHistory, stream: &mut RandomStream, change: impl Fn(&mut String, &mut u64)) -> bool {
     let predicate = |op: &remuda_tests::guarantees::history::Op| matches!(op.success(), Some((_, Effect::Granted { .. })));
     let Some(index) = find(&history.ops, stream, predicate) else { return false };
     if let Answer::Ok { effect: Effect::Granted { worker, epoch }, .. } = &mut history.ops[index].answer {
@@ -55,7 +55,7 @@ fn change_grant(history: &mut SyntheticHistory, stream: &mut Stream, change: imp
     true
 }
 
-fn granted_twice(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+fn granted_twice(history: &mut SyntheticHistory, stream: &mut RandomStream) -> bool {
     let Some(index) = find(&history.events, stream, |event| event.to == Some(Condition::Busy)) else { return false };
     let mut again = history.events[index].clone();
     again.ordinal += 1;
@@ -65,7 +65,7 @@ fn granted_twice(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
     true
 }
 
-fn refused_though_free(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+fn refused_though_free(history: &mut SyntheticHistory, stream: &mut RandomStream) -> bool {
     let predicate = |op: &remuda_tests::guarantees::history::Op| matches!(op.success(), Some((_, Effect::Granted { .. })));
     let Some(index) = find(&history.ops, stream, predicate) else { return false };
     let Some((revision, _)) = history.ops[index].success() else { return false };
@@ -75,7 +75,7 @@ fn refused_though_free(history: &mut SyntheticHistory, stream: &mut Stream) -> b
     true
 }
 
-fn stale_renewed(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+fn stale_renewed(history: &mut SyntheticHistory, stream: &mut RandomStream) -> bool {
     let predicate = |op: &remuda_tests::guarantees::history::Op| {
         matches!((&op.call, &op.answer), (Call::Renew { .. }, Answer::Refused { .. }))
     };
@@ -86,7 +86,7 @@ fn stale_renewed(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
     true
 }
 
-fn live_refused(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+fn live_refused(history: &mut SyntheticHistory, stream: &mut RandomStream) -> bool {
     let predicate = |op: &remuda_tests::guarantees::history::Op| {
         matches!((&op.call, &op.answer), (Call::Renew { .. }, Answer::Ok { .. }))
     };
@@ -99,7 +99,7 @@ fn live_refused(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
 }
 
 /// Moves a read to a revision older than one that was already acknowledged when the read was sent.
-fn read_past(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+fn read_past(history: &mut SyntheticHistory, stream: &mut RandomStream) -> bool {
     let heard_before = |invoked: u64| {
         let heard = history.ops.iter().filter(|op| op.returned_at.is_some_and(|at| at < invoked));
         heard.filter_map(|op| Some(op.success()?.0)).max().unwrap_or(0)
@@ -115,7 +115,7 @@ fn read_past(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
     true
 }
 
-fn read_token(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+fn read_token(history: &mut SyntheticHistory, stream: &mut RandomStream) -> bool {
     let predicate = |op: &remuda_tests::guarantees::history::Op| matches!(op.success(), Some((_, Effect::Seen { .. })));
     let Some(index) = find(&history.ops, stream, predicate) else { return false };
     if let Answer::Ok { effect: Effect::Seen { token, .. }, .. } = &mut history.ops[index].answer {
@@ -124,15 +124,15 @@ fn read_token(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
     true
 }
 
-fn grant_lost(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+fn grant_lost(history: &mut SyntheticHistory, stream: &mut RandomStream) -> bool {
     drop_event_of(history, stream, |effect| matches!(effect, Effect::Granted { .. }))
 }
 
-fn return_lost(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+fn return_lost(history: &mut SyntheticHistory, stream: &mut RandomStream) -> bool {
     drop_event_of(history, stream, |effect| matches!(effect, Effect::Returned { .. }))
 }
 
-fn drop_event_of(history: &mut SyntheticHistory, stream: &mut Stream, which: fn(&Effect) -> bool) -> bool {
+fn drop_event_of(history: &mut SyntheticHistory, stream: &mut RandomStream, which: fn(&Effect) -> bool) -> bool {
     let predicate = |op: &remuda_tests::guarantees::history::Op| op.success().is_some_and(|(_, effect)| which(effect));
     let Some(index) = find(&history.ops, stream, predicate) else { return false };
     let Some((revision, _)) = history.ops[index].success() else { return false };
@@ -140,7 +140,7 @@ fn drop_event_of(history: &mut SyntheticHistory, stream: &mut Stream, which: fn(
     true
 }
 
-fn denied_granted(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+fn denied_granted(history: &mut SyntheticHistory, stream: &mut RandomStream) -> bool {
     let predicate = |op: &remuda_tests::guarantees::history::Op| matches!(op.success(), Some((_, Effect::Granted { .. })));
     let Some(index) = find(&history.ops, stream, predicate) else { return false };
     history.ops[index].answer = Answer::Absent { reason: "NO_LEADER".into() };
@@ -152,7 +152,7 @@ fn lease_ended(revision: u64) -> Answer {
     Answer::Refused { revision: Some(revision), reason: "LEASE_ENDED".into(), superseded_by: None }
 }
 
-fn live_ended(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+fn live_ended(history: &mut SyntheticHistory, stream: &mut RandomStream) -> bool {
     let predicate = |op: &remuda_tests::guarantees::history::Op| matches!(op.success(), Some((_, Effect::Granted { .. })));
     let Some(index) = find(&history.ops, stream, predicate) else { return false };
     let Some((revision, _)) = history.ops[index].success() else { return false };
@@ -160,14 +160,14 @@ fn live_ended(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
     true
 }
 
-fn reuse_token(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+fn reuse_token(history: &mut SyntheticHistory, stream: &mut RandomStream) -> bool {
     let predicate = |event: &remuda_tests::guarantees::history::Event| event.to == Some(Condition::Busy);
     let Some(index) = find(&history.events, stream, predicate) else { return false };
     history.events[index].epoch = 1;
     true
 }
 
-fn skip_ready_state(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+fn skip_ready_state(history: &mut SyntheticHistory, stream: &mut RandomStream) -> bool {
     let ready = |event: &remuda_tests::guarantees::history::Event| event.to == Some(Condition::Ready);
     let Some(index) = find(&history.events, stream, ready) else { return false };
     history.events.remove(index);
@@ -176,13 +176,13 @@ fn skip_ready_state(history: &mut SyntheticHistory, stream: &mut Stream) -> bool
     true
 }
 
-fn swapped(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+fn swapped(history: &mut SyntheticHistory, stream: &mut RandomStream) -> bool {
     let index = stream.index(history.events.len() - 1);
     history.events.swap(index, index + 1);
     true
 }
 
-fn refusal_names_future_token(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+fn refusal_names_future_token(history: &mut SyntheticHistory, stream: &mut RandomStream) -> bool {
     let predicate = |op: &remuda_tests::guarantees::history::Op| matches!(&op.answer, Answer::Refused { reason, .. } if reason == "STALE_LEASE");
     let Some(index) = find(&history.ops, stream, predicate) else { return false };
     if let Answer::Refused { superseded_by, .. } = &mut history.ops[index].answer {
@@ -192,7 +192,7 @@ fn refusal_names_future_token(history: &mut SyntheticHistory, stream: &mut Strea
 }
 
 /// Delays a write's invocation until after responses with higher revisions were received.
-fn write_before_invocation(history: &mut SyntheticHistory, stream: &mut Stream) -> bool {
+fn write_before_invocation(history: &mut SyntheticHistory, stream: &mut RandomStream) -> bool {
     let last = history.ops.iter().filter_map(|op| op.returned_at).max().unwrap_or(0);
     let first_half = |op: &remuda_tests::guarantees::history::Op| {
         op.writes() && op.success().is_some() && op.returned_at.is_some_and(|at| at < last / 2)

@@ -377,8 +377,8 @@ fn unsupported_faults(remuda: &Path, earlier: bool, replicas: u64) -> Result<imp
 }
 
 fn test(options: &Options) -> Result<Validity> {
-    let (results, folder) = run::test(options)?;
-    println!("{}{}", checker::show(&results), folder.display());
+    let (results, directory) = run::test(options)?;
+    println!("{}{}", checker::show(&results), directory.display());
     Ok(results.validity)
 }
 

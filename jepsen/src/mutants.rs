@@ -142,7 +142,7 @@ fn run_with_bug(bug: &Bug, seed: u64, remuda: &Path, options: &Options, version:
     // Allow more time for these runs, because leases may last ten minutes after a restore.
     let limit = if options.full || !bug.faults.is_empty() { child::QUICK_RUN_TIMEOUT * 4 } else { child::QUICK_RUN_TIMEOUT };
     let outcome = child::run(&args, &store, mutant, limit)?;
-    let triggered = outcome.folder.as_deref().map_or(Ok(false), |run| has_triggered(run, &bug.name))?;
+    let triggered = outcome.directory.as_deref().map_or(Ok(false), |run| has_triggered(run, &bug.name))?;
     let (results, seconds) = (outcome.results, outcome.seconds);
     let found_by = found_by(results.as_ref());
     let detection = detection(bug, triggered, results.map(|results| results.validity));
@@ -274,8 +274,8 @@ mod tests {
 
     #[test]
     fn rows_round_trip_through_the_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("rows.jsonl");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("rows.jsonl");
         assert!(read(&file).unwrap().is_empty());
         let rows = [row("drop-event", Detection::Caught), row(NO_BUG, Detection::Clean)];
         let lines: String = rows.iter().map(|row| serde_json::to_string(row).unwrap() + "\n").collect();

@@ -145,8 +145,8 @@ fn linked_files(store: &Store, charts: &[(&str, String)]) -> Vec<String> {
     let known = LINKED_FILES.iter().map(|name| (*name).to_owned());
     let charts = charts.iter().map(|(name, _)| (*name).to_owned());
     let logs = (1..=64).map(|replica| format!("log-{replica}.jsonl"));
-    let folders = ["knossos/".to_owned(), "nodes/".to_owned()];
-    known.chain(charts).chain(logs).chain(folders).filter(|name| store.file(name).exists()).collect()
+    let directories = ["knossos/".to_owned(), "nodes/".to_owned()];
+    known.chain(charts).chain(logs).chain(directories).filter(|name| store.file(name).exists()).collect()
 }
 
 /// Returns the command that replays the run from its parent directory, including any planted bug.

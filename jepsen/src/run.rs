@@ -166,11 +166,11 @@ fn planted() -> String {
 pub(crate) fn test(options: &Options) -> Result<(Results, PathBuf)> {
     let remuda = executable(options.remuda.clone())?;
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).context("the system clock is before 1970")?.as_secs();
-    let folder = std::path::absolute(&options.store)?.join(format!("{}-{}-{since}", options.name, options.seed));
-    std::fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
+    let directory = std::path::absolute(&options.store)?.join(format!("{}-{}-{since}", options.name, options.seed));
+    std::fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
     let test = required(options, &remuda)?;
-    std::fs::write(folder.join("test.json"), serde_json::to_vec_pretty(&test)?)?;
-    let store = Store::open(&folder)?;
+    std::fs::write(directory.join("test.json"), serde_json::to_vec_pretty(&test)?)?;
+    let store = Store::open(&directory)?;
     let changes = options.schedule.iter().any(|planned| planned.fault.changes_members());
     let shape = ClusterConfig {
         replicas: options.replicas,
@@ -197,12 +197,12 @@ pub(crate) fn test(options: &Options) -> Result<(Results, PathBuf)> {
     report::write_best_effort(&store);
     let results = results?;
     runtime.shutdown_timeout(Duration::from_secs(1));
-    let outcome = outcome.with_context(|| format!("the run in {} did not finish", folder.display()));
+    let outcome = outcome.with_context(|| format!("the run in {} did not finish", directory.display()));
     match outcome {
         Err(error) if results.validity == Validity::Invalid => eprintln!("{error:#}"),
         outcome => outcome?,
     }
-    Ok((results, folder))
+    Ok((results, directory))
 }
 
 /// Computes the minimums that the run must reach to be valid.

@@ -12,19 +12,19 @@ pub(crate) struct Seed(pub(crate) u64);
 
 /// A deterministic random number generator for one component of a run.
 #[derive(Debug, Clone)]
-pub(crate) struct Stream {
+pub(crate) struct RandomStream {
     state: [u64; 4],
 }
 
 impl Seed {
     /// Returns the random stream for the component named `part`.
-    pub(crate) fn stream(self, part: &str) -> Stream {
+    pub(crate) fn stream(self, part: &str) -> RandomStream {
         // Hash the name with FNV-1a, so that the streams are unrelated.
         let named = part
             .bytes()
             .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3));
         let mut at = self.0 ^ named;
-        Stream { state: std::array::from_fn(|_| split_mix(&mut at)) }
+        RandomStream { state: std::array::from_fn(|_| split_mix(&mut at)) }
     }
 }
 
@@ -36,7 +36,7 @@ fn split_mix(at: &mut u64) -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-impl Stream {
+impl RandomStream {
     /// Returns the next random number.
     pub(crate) fn next(&mut self) -> u64 {
         let [a, b, c, d] = self.state;

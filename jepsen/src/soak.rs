@@ -49,15 +49,15 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
         let number = rows::read::<Row>(&file)?.len() as u64;
         let asked = asked(options, &remuda, number);
         eprintln!("epoch {number}: seed {}, {} replicas, {}", asked.seed, asked.replicas, value_name(asked.workload));
-        let folder = store.join("epoch");
-        let row = rows::run(&asked, &folder, &version)?;
+        let directory = store.join("epoch");
+        let row = rows::run(&asked, &directory, &version)?;
         eprintln!("  {} in {:.0} s {}", row.verdict(), row.seconds, row.because.join("; "));
         rows::add(&file, &row)?;
         append_table_row(&options.table, &row)?;
         worst = worst.max(row.validity.unwrap_or(Validity::Unknown));
         if row.validity == Some(Validity::Invalid) {
             let kept = store.join(format!("broken-{}", row.seed));
-            std::fs::rename(&folder, &kept)?;
+            std::fs::rename(&directory, &kept)?;
             eprintln!("kept in {}", kept.display());
             break;
         }
@@ -65,7 +65,7 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
         ensure!(
             failures < MAX_INCONCLUSIVE_EPOCHS,
             "{failures} epochs in a row had no verdict; {} has their output",
-            folder.display()
+            directory.display()
         );
     }
     Ok(worst)
@@ -131,8 +131,8 @@ mod tests {
 
     #[test]
     fn a_table_grows_by_a_line_per_epoch_below_one_head() {
-        let folder = tempfile::tempdir().unwrap();
-        let (table, file) = (folder.path().join("SOAK.md"), folder.path().join("rows.jsonl"));
+        let directory = tempfile::tempdir().unwrap();
+        let (table, file) = (directory.path().join("SOAK.md"), directory.path().join("rows.jsonl"));
         let row = Row {
             family: String::new(),
             seed: 3,

@@ -108,21 +108,21 @@ pub(crate) struct Succession {
 /// The directory of a stored run.
 #[derive(Debug, Clone)]
 pub(crate) struct Store {
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl Store {
     /// Opens an existing run directory.
-    pub(crate) fn open(folder: &Path) -> Result<Self> {
-        if !folder.join("test.json").is_file() {
-            bail!("{} is not a run directory: it has no test.json", folder.display());
+    pub(crate) fn open(directory: &Path) -> Result<Self> {
+        if !directory.join("test.json").is_file() {
+            bail!("{} is not a run directory: it has no test.json", directory.display());
         }
-        Ok(Self { folder: folder.to_owned() })
+        Ok(Self { directory: directory.to_owned() })
     }
 
     /// Returns the path of a file in the run's directory.
     pub(crate) fn file(&self, name: &str) -> PathBuf {
-        self.folder.join(name)
+        self.directory.join(name)
     }
 
     /// Reads the run's configuration.
@@ -142,15 +142,15 @@ impl Store {
 
     /// Reads the available replica logs of the run's last cluster.
     pub(crate) fn dumps(&self) -> Result<Vec<Dump>> {
-        let found = numbered(&self.folder, "log-")?;
+        let found = numbered(&self.directory, "log-")?;
         found.into_iter().map(|(replica, path)| dump::read(&path, replica)).collect()
     }
 
     /// Creates and returns the directory for the logs of the cluster with the given index.
     pub(crate) fn cluster_directory(&self, number: usize) -> Result<PathBuf> {
-        let folder = self.file(&format!("cluster-{number}"));
-        std::fs::create_dir_all(&folder)?;
-        Ok(folder)
+        let directory = self.file(&format!("cluster-{number}"));
+        std::fs::create_dir_all(&directory)?;
+        Ok(directory)
     }
 
     /// Reads the replica logs of a destroyed cluster.
@@ -184,7 +184,7 @@ impl Store {
             }
             Ok(Watch { name: number.to_string(), prefix: String::new(), items })
         };
-        numbered(&self.folder, "watch-")?.into_iter().map(read).collect()
+        numbered(&self.directory, "watch-")?.into_iter().map(read).collect()
     }
 
     /// Reads the requests to the simulated hosts, or returns `None` if the file is missing.
@@ -225,9 +225,9 @@ impl Store {
 }
 
 /// Returns the files named `{prefix}N.jsonl` in a directory, by number.
-fn numbered(folder: &Path, prefix: &str) -> Result<BTreeMap<u64, PathBuf>> {
+fn numbered(directory: &Path, prefix: &str) -> Result<BTreeMap<u64, PathBuf>> {
     let mut found = BTreeMap::new();
-    for entry in std::fs::read_dir(folder)? {
+    for entry in std::fs::read_dir(directory)? {
         let path = entry?.path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let number = name.strip_prefix(prefix).and_then(|rest| rest.strip_suffix(".jsonl"));

@@ -17,7 +17,7 @@ use std::collections::BinaryHeap;
 
 use remuda_tests::guarantees::history::{Answer, Call, Effect, Event, Op};
 
-use crate::seed::{Seed, Stream};
+use crate::seed::{Seed, RandomStream};
 use registry::Registry;
 
 /// The size and concurrency of a synthetic history.
@@ -81,7 +81,7 @@ pub(crate) fn make(seed: u64, shape: Shape) -> SyntheticHistory {
 
 struct Generator {
     shape: Shape,
-    stream: Stream,
+    stream: RandomStream,
     registry: Registry,
     callers: Vec<Caller>,
     due: BinaryHeap<Reverse<(u64, usize, Step)>>,

@@ -67,12 +67,12 @@ impl Traffic {
             watchers.spawn(watcher::restless(replica_clients.clone(), seed.stream(&format!("watcher {number}")), file));
         }
         let workers: Vec<String> = cluster.workers().await?.into_iter().map(|worker| worker.name).collect();
-        let folders = workers.iter().map(|worker| {
+        let directories = workers.iter().map(|worker| {
             let worker = short_name(worker);
-            let folder = cluster.worker_directory_of(&worker).with_context(|| format!("no agent of this run serves {worker}"))?;
-            anyhow::Ok((worker, folder))
+            let directory = cluster.worker_directory_of(&worker).with_context(|| format!("no agent of this run serves {worker}"))?;
+            anyhow::Ok((worker, directory))
         });
-        let hosts = Hosts::create(&store.file("work.jsonl"), folders.collect::<Result<Vec<_>>>()?)?;
+        let hosts = Hosts::create(&store.file("work.jsonl"), directories.collect::<Result<Vec<_>>>()?)?;
         let load = Arc::new(Load {
             recorder: Arc::clone(recorder),
             details: Details::create(&store.file("details.jsonl"))?,

@@ -15,7 +15,7 @@ use remuda_wire::json::to_json;
 use tokio::time::{Instant, timeout_at};
 
 use crate::dump::event_from;
-use crate::seed::Stream;
+use crate::seed::RandomStream;
 
 /// The range of time for which a reconnecting watcher stays connected, in milliseconds.
 const CONNECTION_RANGE_MS: (u64, u64) = (200, 4_000);
@@ -72,7 +72,7 @@ pub(crate) async fn watch_continuously(client: Client, file: impl AsRef<Path>) -
 }
 
 /// Records events while repeatedly reconnecting to random replicas.
-pub(crate) async fn restless(clients: Vec<Client>, mut stream: Stream, file: impl AsRef<Path>) -> Result<()> {
+pub(crate) async fn restless(clients: Vec<Client>, mut stream: RandomStream, file: impl AsRef<Path>) -> Result<()> {
     let mut notes = EventFile::create(file.as_ref())?;
     loop {
         let (from, after) = match notes.token.clone().filter(|_| stream.chance(600)) {

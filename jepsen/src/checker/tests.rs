@@ -42,7 +42,7 @@ fn public(event: &Event) -> Value {
 const CUT_OFF: Cut = Cut { replica: 9, from: 0, until: u64::MAX };
 
 /// Stores a history as a run that must show `reads` reads.
-fn stored(folder: &Path, made: &SyntheticHistory, reads: u64) -> Store {
+fn stored(directory: &Path, made: &SyntheticHistory, reads: u64) -> Store {
     let required_ok = [("read".to_owned(), reads)].into();
     let test = Test {
         name: "t".into(),
@@ -56,8 +56,8 @@ fn stored(folder: &Path, made: &SyntheticHistory, reads: u64) -> Store {
         required_criteria: [].into(),
         options: Value::Null,
     };
-    std::fs::write(folder.join("test.json"), serde_json::to_vec(&test).unwrap()).unwrap();
-    let recorder = Recorder::create(&folder.join("history.jsonl")).unwrap();
+    std::fs::write(directory.join("test.json"), serde_json::to_vec(&test).unwrap()).unwrap();
+    let recorder = Recorder::create(&directory.join("history.jsonl")).unwrap();
     for (process, op) in (0..).zip(&made.ops) {
         recorder.invoke(process, &op.call, &RequestInfo::default()).unwrap();
         recorder.complete(process, &op.call, op.served_by, &op.answer, 1).unwrap();
@@ -82,10 +82,10 @@ fn stored(folder: &Path, made: &SyntheticHistory, reads: u64) -> Store {
         json!({ "receipt": { "steps": [step] }, "result": { "verdict": "CLEAN", "worker": "pools/p/workers/w" } });
     lines += &format!("{}\n", json!({ "revision": last.to_string(), "digest": "d", "commands": [cleaned] }));
     for replica in 1..=2 {
-        std::fs::write(folder.join(format!("log-{replica}.jsonl")), &lines).unwrap();
+        std::fs::write(directory.join(format!("log-{replica}.jsonl")), &lines).unwrap();
     }
     let watched: String = items.iter().map(|item| serde_json::to_string(item).unwrap() + "\n").collect();
-    std::fs::write(folder.join("watch-1.jsonl"), watched).unwrap();
+    std::fs::write(directory.join("watch-1.jsonl"), watched).unwrap();
     let mut ends: std::collections::BTreeMap<&str, Condition> = [].into();
     for event in &made.events {
         ends.insert(&event.worker, event.to.unwrap());
@@ -97,15 +97,15 @@ fn stored(folder: &Path, made: &SyntheticHistory, reads: u64) -> Store {
         agent_alive: false,
         holder_alive: true,
     };
-    let store = Store::open(folder).unwrap();
+    let store = Store::open(directory).unwrap();
     let workers = ends.iter().map(ending).collect();
     store.write("endings.json", &Endings { workers, cuts: vec![CUT_OFF], ..Endings::default() }).unwrap();
     store
 }
 
 /// Adds a line of the nemesis at the end of a stored history.
-fn remark(folder: &Path, f: &str, value: Value) {
-    let path = folder.join("history.jsonl");
+fn remark(directory: &Path, f: &str, value: Value) {
+    let path = directory.join("history.jsonl");
     let text = std::fs::read_to_string(&path).unwrap();
     let last: Value = serde_json::from_str(text.lines().last().unwrap()).unwrap();
     let index = last["index"].as_u64().unwrap() + 1;
@@ -140,13 +140,13 @@ fn revision(answer: &Answer) -> u64 {
 
 #[test]
 fn valid_run_stores_its_results() {
-    let folder = tempfile::tempdir().unwrap();
-    let results = check(&stored(folder.path(), &sequential_history(), 10)).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let results = check(&stored(directory.path(), &sequential_history(), 10)).unwrap();
     assert_eq!(results.validity, Validity::Valid, "{:#?}", results.findings);
     assert_eq!(results.calls, results.calls_placed + 1, "all but the one without an answer");
-    let written: Value = serde_json::from_slice(&std::fs::read(folder.path().join("results.json")).unwrap()).unwrap();
+    let written: Value = serde_json::from_slice(&std::fs::read(directory.path().join("results.json")).unwrap()).unwrap();
     assert_eq!(written["validity"], "valid");
-    let edn = std::fs::read_to_string(folder.path().join("history.edn")).unwrap();
+    let edn = std::fs::read_to_string(directory.path().join("history.edn")).unwrap();
     assert_eq!(edn.lines().count() as u64, results.calls * 2);
 }
 
@@ -155,20 +155,20 @@ fn detects_mutation_in_stored_run() {
     let lie = lies::ALL.iter().find(|(name, _)| *name == "a read shows another token").unwrap().1;
     let mut made = sequential_history();
     assert!(lie(&mut made, &mut Seed(1).stream("lie")));
-    let folder = tempfile::tempdir().unwrap();
-    assert_eq!(check(&stored(folder.path(), &made, 10)).unwrap().validity, Validity::Invalid);
+    let directory = tempfile::tempdir().unwrap();
+    assert_eq!(check(&stored(directory.path(), &made, 10)).unwrap().validity, Validity::Invalid);
 }
 
 #[test]
 fn a_run_that_shows_too_little_is_unknown() {
-    let folder = tempfile::tempdir().unwrap();
-    let few = check(&stored(folder.path(), &sequential_history(), 100_000)).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let few = check(&stored(directory.path(), &sequential_history(), 100_000)).unwrap();
     assert_eq!(few.validity, Validity::Unknown, "{:#?}", few.findings);
-    let store = stored(folder.path(), &sequential_history(), 10);
-    std::fs::remove_file(folder.path().join("log-2.jsonl")).unwrap();
+    let store = stored(directory.path(), &sequential_history(), 10);
+    std::fs::remove_file(directory.path().join("log-2.jsonl")).unwrap();
     assert_eq!(check(&store).unwrap().validity, Validity::Unknown, "a replica's log is missing");
-    let store = stored(folder.path(), &sequential_history(), 10);
-    std::fs::remove_file(folder.path().join("endings.json")).unwrap();
+    let store = stored(directory.path(), &sequential_history(), 10);
+    std::fs::remove_file(directory.path().join("endings.json")).unwrap();
     assert_eq!(check(&store).unwrap().validity, Validity::Unknown, "the run did not get to its end");
 }
 
@@ -185,8 +185,8 @@ fn each_floor_that_is_missed_makes_a_run_unknown() {
         ("kill-leader", |test| test.required_faults = [("kill-leader".to_owned(), 1)].into()),
     ];
     for (missing, change) in changes {
-        let folder = tempfile::tempdir().unwrap();
-        let store = stored(folder.path(), &sequential_history(), 10);
+        let directory = tempfile::tempdir().unwrap();
+        let store = stored(directory.path(), &sequential_history(), 10);
         require(&store, change);
         let results = check(&store).unwrap();
         assert_eq!(results.validity, Validity::Unknown, "{missing}: {:#?}", results.findings);
@@ -197,8 +197,8 @@ fn each_floor_that_is_missed_makes_a_run_unknown() {
 
 #[test]
 fn checker_without_input_makes_run_unknown() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = stored(folder.path(), &sequential_history(), 10);
+    let directory = tempfile::tempdir().unwrap();
+    let store = stored(directory.path(), &sequential_history(), 10);
     let endings = Endings { cuts: vec![], ..store.endings().unwrap().unwrap() };
     store.write("endings.json", &endings).unwrap();
     assert_eq!(check(&store).unwrap().validity, Validity::Valid, "no replica was to be cut off");
@@ -211,8 +211,8 @@ fn checker_without_input_makes_run_unknown() {
 
 #[test]
 fn a_call_that_is_accepted_after_its_account_was_removed_is_found() {
-    let (folder, made) = (tempfile::tempdir().unwrap(), sequential_history());
-    let store = stored(folder.path(), &made, 10);
+    let (directory, made) = (tempfile::tempdir().unwrap(), sequential_history());
+    let store = stored(directory.path(), &made, 10);
     require(&store, |test| test.required_faults = [("pause-follower".to_owned(), 1)].into());
     let process = made.ops.iter().position(|op| op.writes() && op.success().is_some()).unwrap() as u64;
     let account = || "guest-1".to_owned();
@@ -220,7 +220,7 @@ fn a_call_that_is_accepted_after_its_account_was_removed_is_found() {
         let said =
             [Detail::Guest { process, account: account() }, Detail::Removed { account: account(), asked: 0, answered }];
         let lines: String = said.iter().map(|detail| serde_json::to_string(detail).unwrap() + "\n").collect();
-        std::fs::write(folder.path().join("details.jsonl"), lines).unwrap();
+        std::fs::write(directory.path().join("details.jsonl"), lines).unwrap();
         let findings = check(&store).unwrap().findings;
         let access = findings.iter().find(|finding| finding.checker == "access_ends").unwrap();
         assert_eq!(access.violations.len(), found, "{access:?}");
@@ -234,15 +234,15 @@ fn a_refusal_without_a_revision_cannot_be_judged() {
     let refused = made.ops.iter_mut().find(|op| matches!(op.answer, Answer::Refused { .. })).unwrap();
     let Answer::Refused { revision, .. } = &mut refused.answer else { unreachable!("it was found as one") };
     *revision = None;
-    let folder = tempfile::tempdir().unwrap();
-    let results = check(&stored(folder.path(), &made, 10)).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let results = check(&stored(directory.path(), &made, 10)).unwrap();
     assert_eq!(results.validity, Validity::Unknown, "{:#?}", results.findings);
 }
 
 #[test]
 fn a_wiped_replica_owes_no_log() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = stored(folder.path(), &sequential_history(), 10);
+    let directory = tempfile::tempdir().unwrap();
+    let store = stored(directory.path(), &sequential_history(), 10);
     require(&store, |test| test.replicas = 3);
     assert_eq!(check(&store).unwrap().validity, Validity::Unknown, "the log of replica 3 is missing");
     let endings = Endings { wiped: vec![3], ..store.endings().unwrap().unwrap() };
@@ -252,10 +252,10 @@ fn a_wiped_replica_owes_no_log() {
 
 #[test]
 fn without_any_log_nothing_is_called_broken() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = stored(folder.path(), &sequential_history(), 10);
+    let directory = tempfile::tempdir().unwrap();
+    let store = stored(directory.path(), &sequential_history(), 10);
     for replica in 1..=2 {
-        std::fs::remove_file(folder.path().join(format!("log-{replica}.jsonl"))).unwrap();
+        std::fs::remove_file(directory.path().join(format!("log-{replica}.jsonl"))).unwrap();
     }
     assert_eq!(check(&store).unwrap().validity, Validity::Unknown);
 }
@@ -267,9 +267,9 @@ fn crash_or_failure_to_recover_is_a_violation() {
         ("stuck", json!({ "what": "no leader in 60s" })),
     ];
     for (f, value) in remarks {
-        let folder = tempfile::tempdir().unwrap();
-        let store = stored(folder.path(), &sequential_history(), 10);
-        remark(folder.path(), f, value);
+        let directory = tempfile::tempdir().unwrap();
+        let store = stored(directory.path(), &sequential_history(), 10);
+        remark(directory.path(), f, value);
         let results = check(&store).unwrap();
         assert_eq!(results.validity, Validity::Invalid, "{:#?}", results.findings);
     }

@@ -16,9 +16,9 @@ fn revision_and_replica(header: Option<&v1::ResponseHeader>) -> Result<(u64, u64
 }
 
 /// Converts the response to an acquire.
-pub(super) fn granted(answer: &v1::AcquireWorkerResponse) -> Result<(Answer, u64)> {
-    let (_, node) = revision_and_replica(answer.header.as_ref())?;
-    let lease = answer.lease.as_ref().context("the acquire response has no lease")?;
+pub(super) fn granted(response: &v1::AcquireWorkerResponse) -> Result<(Answer, u64)> {
+    let (_, node) = revision_and_replica(response.header.as_ref())?;
+    let lease = response.lease.as_ref().context("the acquire response has no lease")?;
     let effect = Effect::Granted { worker: short_name(&lease.worker), epoch: lease.epoch };
     Ok((Answer::Ok { revision: lease.granted_revision, effect }, node))
 }

@@ -68,14 +68,14 @@ struct Host {
     /// The highest token that the host has accepted.
     newest: u64,
     /// The directory in which the worker's jobs leave their marker files.
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl Host {
     /// Returns the tokens whose marker files exist.
     fn marker_tokens(&self) -> io::Result<Vec<u64>> {
         let mut found = Vec::new();
-        for entry in self.folder.read_dir()? {
+        for entry in self.directory.read_dir()? {
             let name = entry?.file_name();
             found.extend(name.to_str().and_then(|name| name.strip_prefix(MARKER_PREFIX)?.parse::<u64>().ok()));
         }
@@ -86,16 +86,16 @@ impl Host {
     fn begin(&mut self, token: u64) -> io::Result<Vec<u64>> {
         let found = self.marker_tokens()?;
         self.newest = token;
-        std::fs::write(self.folder.join(format!("{MARKER_PREFIX}{token}")), "")?;
+        std::fs::write(self.directory.join(format!("{MARKER_PREFIX}{token}")), "")?;
         Ok(found)
     }
 }
 
 impl Hosts {
     /// Creates a host for each pair of worker name and job directory. Requests are recorded in the file at `path`.
-    pub(crate) fn create(path: &Path, folders: impl IntoIterator<Item = (String, PathBuf)>) -> Result<Self> {
+    pub(crate) fn create(path: &Path, directories: impl IntoIterator<Item = (String, PathBuf)>) -> Result<Self> {
         let out = BufWriter::new(File::create(path)?);
-        let hosts = folders.into_iter().map(|(worker, folder)| (worker, Host { folder, ..Host::default() })).collect();
+        let hosts = directories.into_iter().map(|(worker, directory)| (worker, Host { directory, ..Host::default() })).collect();
         Ok(Self { inner: Mutex::new(Inner { hosts, out }) })
     }
 
@@ -137,10 +137,10 @@ mod tests {
 
     #[test]
     fn host_rejects_tokens_older_than_its_newest() {
-        let (file, folder) = (tempfile::NamedTempFile::new().unwrap(), tempfile::tempdir().unwrap());
-        let folders = ["p/a", "p/b"].map(|worker| (worker.to_owned(), folder.path().join(&worker[2..])));
-        folders.iter().for_each(|(_, folder)| std::fs::create_dir(folder).unwrap());
-        let hosts = Hosts::create(file.path(), folders).unwrap();
+        let (file, directory) = (tempfile::NamedTempFile::new().unwrap(), tempfile::tempdir().unwrap());
+        let directories = ["p/a", "p/b"].map(|worker| (worker.to_owned(), directory.path().join(&worker[2..])));
+        directories.iter().for_each(|(_, directory)| std::fs::create_dir(directory).unwrap());
+        let hosts = Hosts::create(file.path(), directories).unwrap();
         let requests = [("p/a", 5), ("p/b", 4), ("p/a", 7), ("p/a", 5), ("p/a", 7)];
         let taken = requests.map(|(worker, token)| hosts.work(worker.to_owned(), token, "j").unwrap());
         assert_eq!(taken, [true, true, true, false, true]);

@@ -55,11 +55,11 @@ impl Drop for SlowDisk {
 /// Mounts the cgroup v1 blkio controller inside the sandbox and returns its write limit file. Returns `None` if the
 /// controller is unavailable.
 pub(crate) fn throttle() -> Option<PathBuf> {
-    let folder = scratch_directory().join("blkio");
-    let limits = folder.join("blkio.throttle.write_bps_device");
+    let directory = scratch_directory().join("blkio");
+    let limits = directory.join("blkio.throttle.write_bps_device");
     if !limits.exists() {
-        std::fs::create_dir_all(&folder).ok()?;
-        run_tool(&format!("mount -t cgroup -o blkio remuda-jepsen {}", folder.display())).ok()?;
+        std::fs::create_dir_all(&directory).ok()?;
+        run_tool(&format!("mount -t cgroup -o blkio remuda-jepsen {}", directory.display())).ok()?;
     }
     limits.exists().then_some(limits)
 }

@@ -259,8 +259,8 @@ mod tests {
 
     #[test]
     fn promotions_are_read_from_a_log_that_grows() {
-        let folder = tempfile::tempdir().unwrap();
-        let (log, mut read) = (folder.path().join("replica-1.log"), 0);
+        let directory = tempfile::tempdir().unwrap();
+        let (log, mut read) = (directory.path().join("replica-1.log"), 0);
         assert!(read_new_lines(&log, &mut read).is_empty());
         let line = "INFO changing the membership change=Promote({1042, 1077})\n";
         std::fs::write(&log, format!("{line}INFO changing the mem")).unwrap();

@@ -78,11 +78,11 @@ mod tests {
 
     #[test]
     fn reads_identity_from_data_directory() {
-        let folder = tempfile::tempdir().unwrap();
-        assert_eq!(identity(folder.path()), None);
-        std::fs::create_dir(folder.path().join("replica")).unwrap();
-        let file = folder.path().join("replica/store");
+        let directory = tempfile::tempdir().unwrap();
+        assert_eq!(identity(directory.path()), None);
+        std::fs::create_dir(directory.path().join("replica")).unwrap();
+        let file = directory.path().join("replica/store");
         std::fs::write(file, "remuda store 1\nreplica 1042\nstore f67d54c5\n").unwrap();
-        assert_eq!(identity(folder.path()), Some((1042, "f67d54c5".to_owned())));
+        assert_eq!(identity(directory.path()), Some((1042, "f67d54c5".to_owned())));
     }
 }

@@ -71,7 +71,7 @@ impl ProbeBehavior {
 /// exists.
 #[derive(Debug, Clone)]
 pub(crate) struct Failpoints {
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl Failpoints {
@@ -97,13 +97,13 @@ impl Failpoints {
 
     /// Creates the gate directory for the named replica, with all failpoints disabled.
     pub(super) fn new(name: &str) -> Result<Self> {
-        let folder = scratch_directory().join(format!("gates-{name}"));
-        std::fs::create_dir_all(&folder)?;
-        Ok(Self { folder })
+        let directory = scratch_directory().join(format!("gates-{name}"));
+        std::fs::create_dir_all(&directory)?;
+        Ok(Self { directory })
     }
 
     fn marks(&self) -> PathBuf {
-        self.folder.with_extension("marks")
+        self.directory.with_extension("marks")
     }
 
     pub(super) fn environment(&self) -> Vec<(&'static str, OsString)> {
@@ -112,19 +112,19 @@ impl Failpoints {
         let actions: Vec<String> = aborts.chain(delays).collect();
         vec![
             ("REMUDA_FAILPOINTS", actions.join(";").into()),
-            ("REMUDA_FAILPOINT_GATE", self.folder.clone().into()),
+            ("REMUDA_FAILPOINT_GATE", self.directory.clone().into()),
             ("REMUDA_FAILPOINT_MARKS", self.marks().into()),
         ]
     }
 
     /// Enables a failpoint.
     pub(crate) fn open(&self, failpoint: &str) -> Result<()> {
-        Ok(std::fs::write(self.folder.join(failpoint), "")?)
+        Ok(std::fs::write(self.directory.join(failpoint), "")?)
     }
 
     /// Disables a failpoint.
     pub(crate) fn close(&self, failpoint: &str) -> Result<()> {
-        Ok(std::fs::remove_file(self.folder.join(failpoint))?)
+        Ok(std::fs::remove_file(self.directory.join(failpoint))?)
     }
 
     /// Returns how many times a failpoint has fired, across all restarts of the replica.

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
-use crate::seed::Stream;
+use crate::seed::RandomStream;
 
 /// The longest time that a rate-limited link queues a packet. Packets that would wait longer are dropped.
 const MAX_QUEUE_DELAY: Duration = Duration::from_millis(500);
@@ -84,7 +84,7 @@ impl Sub for Counters {
 pub(super) struct Link {
     pub(super) policy: Policy,
     pub(super) counters: Counters,
-    stream: Stream,
+    stream: RandomStream,
     /// The time at which a rate-limited link will have sent everything in its queue.
     free_at: Option<Instant>,
     /// The latest arrival time of any packet so far.
@@ -92,7 +92,7 @@ pub(super) struct Link {
 }
 
 impl Link {
-    pub(super) fn new(stream: Stream) -> Self {
+    pub(super) fn new(stream: RandomStream) -> Self {
         Self { policy: Policy::default(), counters: Counters::default(), stream, free_at: None, latest: None }
     }
 

@@ -4,7 +4,7 @@ use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
 use crate::scenario::Scenario;
-use crate::seed::Stream;
+use crate::seed::RandomStream;
 
 /// The mix of clients in a run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
@@ -160,7 +160,7 @@ pub(crate) enum Action {
 }
 
 /// Picks a client's next action at random, depending on whether it holds a lease and whether it remembers an ended one.
-pub(crate) fn next_action(stream: &mut Stream, role: Role, holds_lease: bool, has_ended_lease: bool) -> Action {
+pub(crate) fn next_action(stream: &mut RandomStream, role: Role, holds_lease: bool, has_ended_lease: bool) -> Action {
     let stale = u32::from(has_ended_lease) * 30;
     match (role, holds_lease) {
         (Role::PinnedReader(_) | Role::StaleReader(_), _) => Action::Read,

@@ -169,8 +169,8 @@ mod tests {
     use super::*;
 
     fn written(write: impl FnOnce(&Recorder) -> Result<()>) -> Vec<Line> {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("history.jsonl");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("history.jsonl");
         let recorder = Recorder::create(&path).unwrap();
         write(&recorder).unwrap();
         recorder.flush().unwrap();

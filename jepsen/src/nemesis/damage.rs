@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use super::{Nemesis, skipped};
 use crate::generator::PlannedFault;
 use crate::sandbox::run_tool;
-use crate::seed::Stream;
+use crate::seed::RandomStream;
 
 /// The way in which a file is corrupted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -145,22 +145,22 @@ impl Nemesis<'_> {
 
 /// Lists the data files of `target`, skipping the databases' informational files.
 fn files(data: &Path, target: DamageTarget) -> Result<Vec<PathBuf>> {
-    let folder = match target {
+    let directory = match target {
         DamageTarget::Log => data.join("log"),
         DamageTarget::State => newest(&data.join("state"), "db-")?,
         DamageTarget::Snapshot => newest(&data.join("state"), "snap-")?,
     };
-    if !folder.is_dir() {
+    if !directory.is_dir() {
         return Ok(Vec::new());
     }
     let mut files = Vec::new();
-    collect(&folder, &mut files)?;
+    collect(&directory, &mut files)?;
     files.sort();
     Ok(files)
 }
 
-fn collect(folder: &Path, files: &mut Vec<PathBuf>) -> Result<()> {
-    for entry in std::fs::read_dir(folder)? {
+fn collect(directory: &Path, files: &mut Vec<PathBuf>) -> Result<()> {
+    for entry in std::fs::read_dir(directory)? {
         let path = entry?.path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         if path.is_dir() {
@@ -176,13 +176,13 @@ fn collect(folder: &Path, files: &mut Vec<PathBuf>) -> Result<()> {
 }
 
 /// Returns the directory with `prefix` that sorts last, or a nonexistent path if there is none.
-fn newest(folder: &Path, prefix: &str) -> Result<PathBuf> {
-    let mut found = folder.join("none");
+fn newest(directory: &Path, prefix: &str) -> Result<PathBuf> {
+    let mut found = directory.join("none");
     let mut last = String::new();
-    for entry in std::fs::read_dir(folder)? {
+    for entry in std::fs::read_dir(directory)? {
         let name = entry?.file_name().to_string_lossy().into_owned();
         if name.starts_with(prefix) && name > last {
-            found = folder.join(&name);
+            found = directory.join(&name);
             last = name;
         }
     }
@@ -203,7 +203,7 @@ fn last_two_components(file: &Path) -> String {
 
 /// Flips a bit in or truncates a random file. Returns a description of the change, or `None` if there is no suitable
 /// file.
-fn corrupt_file(data: &Path, corruption: Corruption, target: DamageTarget, stream: &mut Stream) -> Result<Option<Value>> {
+fn corrupt_file(data: &Path, corruption: Corruption, target: DamageTarget, stream: &mut RandomStream) -> Result<Option<Value>> {
     let mut files = files(data, target)?;
     while !files.is_empty() {
         let file = files.swap_remove(stream.index(files.len()));
@@ -268,19 +268,19 @@ mod tests {
     use super::*;
     use crate::seed::Seed;
 
-    fn folder() -> tempfile::TempDir {
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::create_dir_all(folder.path().join("log")).unwrap();
-        std::fs::write(folder.path().join("log/LOG"), "for people").unwrap();
-        std::fs::write(folder.path().join("log/000001.log"), [[7; 1000], [0; 1000]].concat()).unwrap();
-        folder
+    fn directory() -> tempfile::TempDir {
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::create_dir_all(directory.path().join("log")).unwrap();
+        std::fs::write(directory.path().join("log/LOG"), "for people").unwrap();
+        std::fs::write(directory.path().join("log/000001.log"), [[7; 1000], [0; 1000]].concat()).unwrap();
+        directory
     }
 
     #[test]
     fn corrupts_only_written_data() {
         for seed in 0..20 {
-            let folder = folder();
-            let (data, file) = (folder.path(), folder.path().join("log/000001.log"));
+            let directory = directory();
+            let (data, file) = (directory.path(), directory.path().join("log/000001.log"));
             let mut stream = Seed(seed).stream("damage");
             assert!(corrupt_file(data, Corruption::Flip, DamageTarget::Log, &mut stream).unwrap().is_some());
             let bytes = std::fs::read(&file).unwrap();
@@ -294,9 +294,9 @@ mod tests {
 
     #[test]
     fn reverting_a_region_discards_later_writes() {
-        let folder = folder();
-        let file = folder.path().join("log/000001.log");
-        let part = copy_tail_regions(folder.path(), DamageTarget::Log).unwrap().remove(0);
+        let directory = directory();
+        let file = directory.path().join("log/000001.log");
+        let part = copy_tail_regions(directory.path(), DamageTarget::Log).unwrap().remove(0);
         assert!(!has_changed(&part) && revert_region(&part).unwrap().is_none(), "nothing was written since");
         std::fs::write(&file, [[7; 1000], [8; 1000]].concat()).unwrap();
         assert!(has_changed(&part));

@@ -10,7 +10,7 @@ use super::{Nemesis, FAILOVER_TIMEOUT};
 use crate::cluster::node;
 use crate::fabric::{CLIENTS, Counters, Node, Policy};
 use crate::generator::{Fault, PlannedFault};
-use crate::seed::Stream;
+use crate::seed::RandomStream;
 
 /// How long packets sent before a partition may still be in flight or queued. After that the isolated leader must not
 /// serve reads: it has no leader lease, and confirms each read with a quorum.
@@ -24,7 +24,7 @@ pub(super) const DROP_ALL: Policy =
 /// load.
 const NARROW_LINK_BYTES_PER_SEC: u64 = 100_000;
 
-fn shuffled(mut list: Vec<u64>, stream: &mut Stream) -> Vec<u64> {
+fn shuffled(mut list: Vec<u64>, stream: &mut RandomStream) -> Vec<u64> {
     for index in (1..list.len()).rev() {
         list.swap(index, stream.index(index + 1));
     }

@@ -147,9 +147,9 @@ impl Nemesis<'_> {
     /// Saves the logs of the given replicas before their cluster is destroyed. Returns the last revision in the last
     /// log saved.
     async fn save_logs(&self, slots: &[u64]) -> Result<u64> {
-        let (folder, mut last) = (self.store.cluster_directory(self.successions.len())?, 0);
+        let (directory, mut last) = (self.store.cluster_directory(self.successions.len())?, 0);
         for slot in slots {
-            last = self.cluster.dump(*slot, 0, &folder.join(format!("log-{slot}.jsonl"))).await?;
+            last = self.cluster.dump(*slot, 0, &directory.join(format!("log-{slot}.jsonl"))).await?;
         }
         Ok(last)
     }

@@ -76,12 +76,12 @@ impl StoredRun {
     /// Reads as much of a stored run as possible.
     pub(super) fn read(store: &Store) -> Result<Self> {
         let test = store.test()?;
-        let folder = store.file("");
+        let directory = store.file("");
         let (history, log) = std::thread::scope(|scope| {
-            let log = scope.spawn(|| longest_log(&folder, test.replicas).map(|path| log(&path)));
+            let log = scope.spawn(|| longest_log(&directory, test.replicas).map(|path| log(&path)));
             (history(&store.file("history.jsonl")), log.join())
         });
-        let mut stored = Self { name: name(&folder), test: Some(test), ..Self::default() };
+        let mut stored = Self { name: name(&directory), test: Some(test), ..Self::default() };
         match history {
             Ok(lines) => stored.take(&lines),
             Err(error) => stored.unread.push(format!("history.jsonl: {error:#}")),
@@ -152,8 +152,8 @@ pub(super) fn waits(op: &Op) -> bool {
 }
 
 /// Returns the last component of a directory's absolute path.
-fn name(folder: &Path) -> String {
-    let whole = std::path::absolute(folder).unwrap_or_else(|_| folder.to_owned());
+fn name(directory: &Path) -> String {
+    let whole = std::path::absolute(directory).unwrap_or_else(|_| directory.to_owned());
     whole.file_name().map_or_else(|| "run".into(), |name| name.to_string_lossy().into_owned())
 }
 
@@ -171,8 +171,8 @@ fn history(path: &Path) -> Result<Vec<Line>> {
 }
 
 /// Returns the path of the largest replica log. The checkers report any disagreement between the logs.
-fn longest_log(folder: &Path, replicas: u64) -> Option<PathBuf> {
-    let paths = (1..=replicas).map(|replica| folder.join(format!("log-{replica}.jsonl")));
+fn longest_log(directory: &Path, replicas: u64) -> Option<PathBuf> {
+    let paths = (1..=replicas).map(|replica| directory.join(format!("log-{replica}.jsonl")));
     let found = paths.filter_map(|path| Some((std::fs::metadata(&path).ok()?.len(), path)));
     found.max_by_key(|(length, _)| *length).map(|(_, path)| path)
 }

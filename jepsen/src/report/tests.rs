@@ -34,7 +34,7 @@ fn renew(process: u64, revision: u64, epoch: u64) -> [Value; 2] {
 }
 
 /// Writes a run whose history lines are 100 ms apart.
-fn stored(folder: &Path, lines: &[Value], results: Option<Value>) {
+fn stored(directory: &Path, lines: &[Value], results: Option<Value>) {
     let mut text = String::new();
     for (index, line) in lines.iter().enumerate() {
         let mut line = line.clone();
@@ -42,11 +42,11 @@ fn stored(folder: &Path, lines: &[Value], results: Option<Value>) {
         line.as_object_mut().unwrap().entry("value").or_insert(Value::Null);
         text.push_str(&format!("{line}\n"));
     }
-    std::fs::write(folder.join("history.jsonl"), text).unwrap();
+    std::fs::write(directory.join("history.jsonl"), text).unwrap();
     let test = json!({ "name": "small", "seed": 7, "replicas": 1, "requiredFaults": { FAULT: 1 }, "newField": [1] });
-    std::fs::write(folder.join("test.json"), test.to_string()).unwrap();
+    std::fs::write(directory.join("test.json"), test.to_string()).unwrap();
     if let Some(results) = results {
-        std::fs::write(folder.join("results.json"), results.to_string()).unwrap();
+        std::fs::write(directory.join("results.json"), results.to_string()).unwrap();
     }
 }
 
@@ -67,9 +67,9 @@ fn results(validity: &str, findings: &[Value]) -> Value {
     json!({ "validity": validity, "calls": 4, "callsPlaced": 4, "events": 3, "seconds": 0.1, "findings": findings })
 }
 
-fn page(folder: &Path) -> String {
-    regenerate(&[folder.to_owned()]).unwrap();
-    let text = std::fs::read_to_string(folder.join(REPORT_FILE)).unwrap();
+fn page(directory: &Path) -> String {
+    regenerate(&[directory.to_owned()]).unwrap();
+    let text = std::fs::read_to_string(directory.join(REPORT_FILE)).unwrap();
     well_formed(&text);
     text
 }
@@ -100,7 +100,7 @@ fn well_formed(text: &str) {
 
 #[test]
 fn the_page_shows_every_fault_and_worker_and_needs_nothing_else() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let lines = [
         &acquire(1, "j1", 5, 10)[..],
         &nemesis(FAULT, json!({ "begins": true, "leader": 1, "lastsMs": 200 })),
@@ -109,13 +109,13 @@ fn the_page_shows_every_fault_and_worker_and_needs_nothing_else() {
         &nemesis("crashed", json!({ "process": "replica-1", "status": "<signal>" })),
         &call(2, "renew", json!({ "worker": WORKER, "epoch": 10 }), "info", json!({ "error": "TIMEOUT" })),
     ];
-    stored(folder.path(), &lines.concat(), Some(results("valid", &[finding("new_judge", "valid", &[])])));
+    stored(directory.path(), &lines.concat(), Some(results("valid", &[finding("new_judge", "valid", &[])])));
     let log = [
         entry(4, "WORKER_JOINED", None, "STATE_CLEANING", 0, ""),
         entry(5, "WORKER_LEASED", Some("STATE_CLEANING"), "STATE_BUSY", 10, "j1"),
     ];
-    std::fs::write(folder.path().join("log-1.jsonl"), log.join("\n")).unwrap();
-    let page = page(folder.path());
+    std::fs::write(directory.path().join("log-1.jsonl"), log.join("\n")).unwrap();
+    let page = page(directory.path());
     for part in [
         "All guarantees held",
         "new_judge",
@@ -142,24 +142,24 @@ fn the_page_shows_every_fault_and_worker_and_needs_nothing_else() {
         ("workers", "p/&lt;b&gt;w&amp;"),
     ];
     for (chart, mark) in marks {
-        let svg = std::fs::read_to_string(folder.path().join(format!("{chart}.svg"))).unwrap();
+        let svg = std::fs::read_to_string(directory.path().join(format!("{chart}.svg"))).unwrap();
         well_formed(&svg);
         assert!(svg.contains(mark), "{chart} lacks {mark}: {svg}");
     }
-    let exported = std::fs::read_to_string(folder.path().join("knossos/mutex-p+-b-w--1.edn")).unwrap();
+    let exported = std::fs::read_to_string(directory.path().join("knossos/mutex-p+-b-w--1.edn")).unwrap();
     assert_eq!(exported.lines().count(), 2, "one lease, still held: {exported}");
 }
 
 #[test]
 fn a_violation_is_shown_by_the_calls_that_contradict_each_other() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let lines = [acquire(1, "j1", 5, 10), acquire(2, "j2", 6, 20), renew(2, 7, 20), renew(1, 8, 10)].concat();
     let found = [
         finding("fenced", "invalid", &["op 6: renewed epoch 10 at 8, where it was not held"]),
         finding("witness", "valid", &[]),
     ];
-    stored(folder.path(), &lines, Some(results("invalid", &found)));
-    let page = page(folder.path());
+    stored(directory.path(), &lines, Some(results("invalid", &found)));
+    let page = page(directory.path());
     let (_, wrong) = page.split_once("What went wrong").expect("it is there");
     let (wrong, _) = wrong.split_once("</section>").unwrap();
     for part in ["A guarantee was violated", "A lease or a run that has ended has no effect any more."] {
@@ -171,23 +171,23 @@ fn a_violation_is_shown_by_the_calls_that_contradict_each_other() {
 
 #[test]
 fn a_run_without_any_call_and_one_that_died_have_a_page_too() {
-    let folder = tempfile::tempdir().unwrap();
-    stored(folder.path(), &[], None);
-    let empty = page(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    stored(directory.path(), &[], None);
+    let empty = page(directory.path());
     assert!(empty.contains("This run was never checked") && empty.contains("Could not be read: the log"), "{empty}");
-    stored(folder.path(), &acquire(1, "j1", 5, 10), None);
-    let mut history = std::fs::read_to_string(folder.path().join("history.jsonl")).unwrap();
+    stored(directory.path(), &acquire(1, "j1", 5, 10), None);
+    let mut history = std::fs::read_to_string(directory.path().join("history.jsonl")).unwrap();
     history.push_str("{\"index\":2,\"ti");
-    std::fs::write(folder.path().join("history.jsonl"), history).unwrap();
-    assert!(page(folder.path()).contains("1 replica took 1 call"));
+    std::fs::write(directory.path().join("history.jsonl"), history).unwrap();
+    assert!(page(directory.path()).contains("1 replica took 1 call"));
 }
 
 #[test]
 fn report_errors_do_not_propagate() {
-    let folder = tempfile::tempdir().unwrap();
-    stored(folder.path(), &acquire(1, "j1", 5, 10), Some(json!("no results")));
-    std::fs::create_dir(folder.path().join(REPORT_FILE)).unwrap();
-    let store = Store::open(folder.path()).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    stored(directory.path(), &acquire(1, "j1", 5, 10), Some(json!("no results")));
+    std::fs::create_dir(directory.path().join(REPORT_FILE)).unwrap();
+    let store = Store::open(directory.path()).unwrap();
     assert!(super::write(&store).is_err());
     write_best_effort(&store);
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use remuda_tests::guarantees::history::{Answer, Call, Condition, Effect, Event};
 
-use crate::seed::Stream;
+use crate::seed::RandomStream;
 
 /// The value after which epochs start. Lower tokens belong to the workers' initial cleaning runs.
 const FIRST_TOKEN: u64 = 1_000_000;
@@ -67,7 +67,7 @@ impl Registry {
     }
 
     /// Returns a random worker that is awaiting a cleaning report, with its run token.
-    pub(super) fn dirty(&self, stream: &mut Stream) -> Option<(String, u64)> {
+    pub(super) fn dirty(&self, stream: &mut RandomStream) -> Option<(String, u64)> {
         if self.dirty.is_empty() {
             return None;
         }
