@@ -9,7 +9,7 @@
 
 use std::fmt::Write as _;
 
-use crate::figure::{EARLIER_RELEASE_SYSTEMS, Benchmark, COMPARISON_CASES, REMUDA_SYSTEMS};
+use crate::figure::{Benchmark, COMPARISON_CASES, EARLIER_RELEASE_SYSTEMS, REMUDA_SYSTEMS};
 use crate::rows::Rows;
 
 /// The width of the chart. All of the following dimensions are in pixels too.

@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status};
 use self::api::echo_service_client::EchoServiceClient;
 use self::api::echo_service_server::{EchoService, EchoServiceServer};
 use self::api::{EchoRequest, EchoResponse};
-use crate::figure::{CONNECTIONS, Benchmark, ROW_BYTES, System, measured};
+use crate::figure::{Benchmark, CONNECTIONS, ROW_BYTES, System, measured};
 use crate::process::{Process, free_port, until};
 use crate::processor::{CpuMeter, MeasuredProcesses};
 use crate::rows::Measurement;
@@ -86,7 +86,8 @@ impl System for Echo {
         let drive = Load { callers: usize::try_from(clients)?, arrival: Arrival::Closed, time, count: None };
         let (channels, tally) = (Arc::clone(&self.channels), Arc::new(Tally::default()));
         let counted = Arc::clone(&tally);
-        let parties = MeasuredProcesses { leader: self.server.id(), followers: Vec::new(), clients: std::process::id() };
+        let parties =
+            MeasuredProcesses { leader: self.server.id(), followers: Vec::new(), clients: std::process::id() };
         let meter = CpuMeter::begin(parties, time);
         let driven = self.runtime.block_on(drive.run(move |call| {
             let (channel, tally) = (channels[call.caller % channels.len()].clone(), Arc::clone(&counted));

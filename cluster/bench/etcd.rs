@@ -22,7 +22,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use self::api::kv_client::KvClient;
 use self::api::maintenance_client::MaintenanceClient;
-use crate::figure::{CONNECTIONS, Benchmark, ROW_BYTES, System, measured};
+use crate::figure::{Benchmark, CONNECTIONS, ROW_BYTES, System, measured};
 use crate::process::{Process, free_port, until};
 use crate::processor::{CpuMeter, MeasuredProcesses};
 use crate::rows::Measurement;
@@ -203,7 +203,8 @@ impl Pool {
         compare: Vec<api::Compare>,
         success: Vec<api::RequestOp>,
     ) -> Result<Option<i64>> {
-        let response = self.kv(caller).txn(api::TxnRequest { compare, success, failure: Vec::new() }).await?.into_inner();
+        let response =
+            self.kv(caller).txn(api::TxnRequest { compare, success, failure: Vec::new() }).await?.into_inner();
         let revision = response.header.map_or(0, |header| header.revision);
         Ok(response.succeeded.then_some(revision))
     }
@@ -248,7 +249,8 @@ impl Pool {
             let offset = self.next.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 20;
             let from = free_key(offset % u64::from(self.workers));
             let Some((key, revision)) = self.first_free(caller, &from).await? else { continue };
-            let number: u64 = key.rsplit('/').next().and_then(|number| number.parse().ok()).context("unexpected key format")?;
+            let number: u64 =
+                key.rsplit('/').next().and_then(|number| number.parse().ok()).context("unexpected key format")?;
             let busy = put(&format!("worker/{number:08}"), row("busy"));
             if let Some(revision) = self.swap(caller, vec![unchanged(&key, revision)], vec![delete(&key), busy]).await?
             {

@@ -71,7 +71,11 @@ pub(crate) const COMPARISON_CASES: [BenchmarkCase; 4] = [
 /// The benchmarks that compare Remuda with and without TLS and accounts.
 pub(crate) const SECURITY_CASES: [BenchmarkCase; 4] = [
     BenchmarkCase { figure: Benchmark::Read, clients: &[1, 64], systems: &["remuda", "secure"] },
-    BenchmarkCase { figure: Benchmark::Cycle, clients: &[1, 64], systems: &["remuda", "secure", "streamed", "secure-streamed"] },
+    BenchmarkCase {
+        figure: Benchmark::Cycle,
+        clients: &[1, 64],
+        systems: &["remuda", "secure", "streamed", "secure-streamed"],
+    },
     BenchmarkCase { figure: Benchmark::Failover, clients: &[1], systems: &["remuda", "secure"] },
     // Each client may need two file descriptors, and many systems limit a process to 1,024.
     BenchmarkCase { figure: Benchmark::Connection, clients: &[400], systems: &["remuda", "secure"] },
@@ -96,7 +100,11 @@ impl Benchmark {
 ///
 /// Systems are interleaved, and each round starts with a different one, so that changes in machine load affect them all
 /// equally.
-pub(crate) fn slots(lines: &[BenchmarkCase], rounds: u32, wanted: impl Fn(Benchmark, u32, &str) -> bool) -> Vec<(Benchmark, Slot)> {
+pub(crate) fn slots(
+    lines: &[BenchmarkCase],
+    rounds: u32,
+    wanted: impl Fn(Benchmark, u32, &str) -> bool,
+) -> Vec<(Benchmark, Slot)> {
     let mut slots = Vec::new();
     for round in 1..=rounds {
         for line in lines {

@@ -213,7 +213,18 @@ fn measure_restart(replicas: &mut Replicas) -> Result<Restart> {
     let (leader, _) = restart_all(replicas, &FREQUENT_SNAPSHOT_SETTINGS)?;
     let behind = (leader + 1) % 3;
     replicas.kill(behind);
-    replicas.run_cli(&["bench", "cycle", "--clients", "1", "--count", CYCLES_TO_FORCE_SNAPSHOT, "--duration", "60s", "--workers", "10"])?;
+    replicas.run_cli(&[
+        "bench",
+        "cycle",
+        "--clients",
+        "1",
+        "--count",
+        CYCLES_TO_FORCE_SNAPSHOT,
+        "--duration",
+        "60s",
+        "--workers",
+        "10",
+    ])?;
     replicas.begin(behind, &FREQUENT_SNAPSHOT_SETTINGS)?;
     let installed = until("a snapshot to be installed", SNAPSHOT_INSTALL_TIMEOUT, || {
         let of = |what| replicas.figure(behind, &format!("remuda_raft_snapshot_install_seconds_{what}"));

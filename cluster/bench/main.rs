@@ -37,7 +37,10 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Parser, Subcommand};
 use tokio::runtime::Runtime;
 
-use figure::{EARLIER_RELEASE_SYSTEMS, Benchmark, COMPARISON_CASES, BenchmarkCase, REMUDA_SYSTEMS, SECURE_SYSTEMS, SECURITY_CASES, System, slots};
+use figure::{
+    Benchmark, BenchmarkCase, COMPARISON_CASES, EARLIER_RELEASE_SYSTEMS, REMUDA_SYSTEMS, SECURE_SYSTEMS,
+    SECURITY_CASES, System, slots,
+};
 use rows::{Rows, Run};
 
 /// Compare Remuda's performance with etcd, PostgreSQL and an echo server.
@@ -139,7 +142,8 @@ fn main() -> ExitCode {
 }
 
 fn compare(args: &Args) -> Result<()> {
-    let executable_dir = std::env::current_exe()?.parent().context("the executable has no parent directory")?.to_owned();
+    let executable_dir =
+        std::env::current_exe()?.parent().context("the executable has no parent directory")?.to_owned();
     let out = args.out.clone().unwrap_or_else(|| executable_dir.with_file_name("bench"));
     std::fs::create_dir_all(&out)?;
     machine::ensure_on_disk(&args.data)?;
@@ -149,7 +153,10 @@ fn compare(args: &Args) -> Result<()> {
     let run = Run { choice: args.choice(), ..machine::run(args.seconds, args.workers) };
     let mut rows = Rows::open(&out.join("rows.jsonl"), run)?;
     let slots = slots(args.lines(), args.rounds, |figure, clients, system| args.wants(figure, clients, system));
-    ensure!(!slots.is_empty(), "the filters match no measurement; see `--help` for the available systems and benchmarks");
+    ensure!(
+        !slots.is_empty(),
+        "the filters match no measurement; see `--help` for the available systems and benchmarks"
+    );
     let remaining: Vec<_> = slots.iter().filter(|(_, slot)| !rows.has(slot)).collect();
     eprintln!("{} measurements of {} s, {} still to run", slots.len(), args.seconds, remaining.len());
     if !remaining.is_empty() {
@@ -195,7 +202,12 @@ fn start(
             Some(commit) if system_names == EARLIER_RELEASE_SYSTEMS => release_executable(commit)?,
             _ => remuda_executable(args, executable_dir)?,
         };
-        let unary = remuda::Remuda::start(&program, &directory.join(system_names[0]), args.workers, system_names == SECURE_SYSTEMS)?;
+        let unary = remuda::Remuda::start(
+            &program,
+            &directory.join(system_names[0]),
+            args.workers,
+            system_names == SECURE_SYSTEMS,
+        )?;
         let [name, streamed] = system_names.map(str::to_owned);
         systems.insert(streamed, Box::new(unary.streamed()));
         systems.insert(name, Box::new(unary));

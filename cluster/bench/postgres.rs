@@ -18,7 +18,7 @@ use anyhow::{Context as _, Result, ensure};
 use remuda_measure::Tally;
 
 use crate::figure::{Benchmark, ROW_BYTES, System};
-use crate::process::{Process, run_checked, until, run_with_stderr_callback};
+use crate::process::{Process, run_checked, run_with_stderr_callback, until};
 use crate::processor::{CpuMeter, MeasuredProcesses};
 use crate::rows::{Costs, Measurement};
 
@@ -159,7 +159,8 @@ impl System for Postgres {
                 read_times(&std::fs::read_to_string(path)?, &tally)?;
             }
         }
-        let latency = tally.summaries(time).first().and_then(|summary| summary.latency).context("pgbench logged no latencies")?;
+        let latency =
+            tally.summaries(time).first().and_then(|summary| summary.latency).context("pgbench logged no latencies")?;
         let (per_second, failed) = parse(&output)?;
         let processor = meter.map(|meter| meter.end(per_second)).transpose()?;
         let costs = Costs { processor, ..Costs::default() };
@@ -172,7 +173,9 @@ fn parse(output: &str) -> Result<(f64, u64)> {
     let after =
         |start: &str| output.lines().find_map(|line| line.strip_prefix(start)).and_then(|l| l.split(' ').next());
     let rate = after("tps = ").with_context(|| format!("pgbench did not report a rate: {output}"))?.parse()?;
-    let failed = after("number of failed transactions: ").with_context(|| format!("pgbench did not report a failure count: {output}"))?.parse()?;
+    let failed = after("number of failed transactions: ")
+        .with_context(|| format!("pgbench did not report a failure count: {output}"))?
+        .parse()?;
     Ok((rate, failed))
 }
 
@@ -180,7 +183,10 @@ fn parse(output: &str) -> Result<(f64, u64)> {
 fn read_times(log: &str, tally: &Tally) -> Result<()> {
     for line in log.lines() {
         let micros = line.split(' ').nth(2).and_then(|micros| micros.parse().ok());
-        tally.succeeded("call", Duration::from_micros(micros.with_context(|| format!("unexpected line in the pgbench log: {line}"))?));
+        tally.succeeded(
+            "call",
+            Duration::from_micros(micros.with_context(|| format!("unexpected line in the pgbench log: {line}"))?),
+        );
     }
     Ok(())
 }

@@ -225,8 +225,11 @@ mod tests {
     #[test]
     fn stderr_is_streamed_to_the_callback() {
         let (mut lines, program) = (Vec::new(), "echo one >&2; echo out; echo two >&2; exit $0");
-        let mut run =
-            |status| run_with_stderr_callback(Command::new("sh").args(["-c", program, status]), |_, line| lines.push(line.to_owned()));
+        let mut run = |status| {
+            run_with_stderr_callback(Command::new("sh").args(["-c", program, status]), |_, line| {
+                lines.push(line.to_owned())
+            })
+        };
         assert_eq!(run("0").expect("it succeeds"), "out\n");
         let why = run("3").expect_err("it fails").to_string();
         assert!(why.contains("out\none\ntwo\n"), "{why}");

@@ -23,13 +23,14 @@ use procfs::process::Process;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::figure::{CONNECTIONS, Benchmark, System};
+use crate::figure::{Benchmark, CONNECTIONS, System};
 use crate::processor::{CpuMeter, MeasuredProcesses};
 use crate::replicas::Replicas;
 use crate::rows::{Costs, Measurement};
 
 /// The load for the failover benchmark. The rate keeps an acquire pending throughout, without exhausting the workers.
-const FAILOVER_ARGS: [&str; 9] = ["acquire", "--clients", "1", "--rate", "100", "--duration", "5s", "--workers", "1000"];
+const FAILOVER_ARGS: [&str; 9] =
+    ["acquire", "--clients", "1", "--rate", "100", "--duration", "5s", "--workers", "1000"];
 /// The delay between the start of the load and killing the leader.
 const KILL_DELAY: Duration = Duration::from_secs(1);
 /// The pool size for the connection benchmark, small enough that the workers' memory is negligible.
@@ -75,8 +76,9 @@ impl System for Remuda {
         let mut args = vec![operation, "--clients", &clients, "--duration", &duration, "--workers", &workers];
         args.extend(["--connections", &connections]);
         args.extend(self.streamed.then_some("--stream"));
-        let (report, meter) =
-            run_load(&replicas, &args, |clients| CpuMeter::begin(MeasuredProcesses { leader: leading, followers, clients }, time))?;
+        let (report, meter) = run_load(&replicas, &args, |clients| {
+            CpuMeter::begin(MeasuredProcesses { leader: leading, followers, clients }, time)
+        })?;
         let mut measured = read(&report, operation)?;
         // Skip the CPU time for acquires, which are measured in phases with returns in between, and after a leader
         // change, when the sampled process did not do all of the leader's work.

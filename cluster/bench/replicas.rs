@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, ensure};
 use remuda_testbed::Ports;
 use serde_json::Value;
 
-use crate::process::{Process, run_checked, until, run_with_stderr_callback};
+use crate::process::{Process, run_checked, run_with_stderr_callback, until};
 
 /// How long to wait for a leader after a start or restart. With a million workers, each replica has to load a gigabyte.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -41,7 +41,10 @@ impl Replicas {
         let protection = if secure { certificates(program, directory)? } else { String::new() };
         let ports = Ports::take()?;
         for (replica, id) in (1..=3).enumerate() {
-            std::fs::write(settings(directory, replica), ports.settings(id, 3, &data(directory, replica)) + &protection)?;
+            std::fs::write(
+                settings(directory, replica),
+                ports.settings(id, 3, &data(directory, replica)) + &protection,
+            )?;
         }
         let mut replicas = Self {
             program: program.to_owned(),

@@ -5,7 +5,7 @@
 use std::fmt::Write as _;
 
 use crate::figure::{Benchmark, BenchmarkCase, REMUDA_SYSTEMS};
-use crate::rows::{Costs, Rows, RoundsSummary};
+use crate::rows::{Costs, RoundsSummary, Rows};
 
 /// Describes a cost by its label, a function that extracts it and a function that formats it.
 type Column = (&'static str, fn(&Costs) -> Option<f64>, fn(f64) -> String);
@@ -66,9 +66,11 @@ fn costs(rows: &Rows, lines: &[BenchmarkCase]) -> String {
             for (name, of, format_cost) in COSTS {
                 let cost = |system| rows.cost((line.figure.name(), system, clients), of);
                 let Some(found) = cost(system) else { continue };
-                let times = cost(ours).filter(|ours| system != REMUDA_SYSTEMS[0] && system != REMUDA_SYSTEMS[1] && ours.median > 0.0);
+                let times = cost(ours)
+                    .filter(|ours| system != REMUDA_SYSTEMS[0] && system != REMUDA_SYSTEMS[1] && ours.median > 0.0);
                 let times = times.map_or(String::new(), |ours| format!("{:.2}", found.median / ours.median));
-                let (median, least, most) = (format_cost(found.median), format_cost(found.spread.0), format_cost(found.spread.1));
+                let (median, least, most) =
+                    (format_cost(found.median), format_cost(found.spread.0), format_cost(found.spread.1));
                 let figure = line.figure.name();
                 let _ = writeln!(
                     text,

@@ -11,9 +11,9 @@ use std::thread::{self, available_parallelism};
 use remuda_tests::guarantees::history::{Answer, Condition, Effect};
 
 use crate::names::NONE;
-use crate::seed::{Seed, RandomStream};
+use crate::seed::{RandomStream, Seed};
 use crate::synthetic::{Shape, SyntheticHistory, make};
-use crate::trial::{Ending, Fact, CheckedCall, Kind, Reply, Trial};
+use crate::trial::{CheckedCall, Ending, Fact, Kind, Reply, Trial};
 use crate::verdict::Validity;
 use crate::wgl::pool::Pool;
 use crate::wgl::{SearchResult, TimedCall, search};

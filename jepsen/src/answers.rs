@@ -73,11 +73,16 @@ fn rows(page: &str) -> Vec<Row> {
 /// Returns the problems with a row, such as checkers, tests or workloads that do not exist.
 fn row_problems(row: &Row) -> Vec<String> {
     if row.checkers == [NO_CHECKER] {
-        return if row.last_cell.is_empty() { vec!["it does not say what it is there for".to_owned()] } else { Vec::new() };
+        return if row.last_cell.is_empty() {
+            vec!["it does not say what it is there for".to_owned()]
+        } else {
+            Vec::new()
+        };
     }
     let (tests, ours): (Vec<&String>, Vec<&String>) = row.checkers.iter().partition(|judge| judge.contains('/'));
     let tests: Vec<PathBuf> = tests.into_iter().map(|test| root().join(test)).collect();
-    let mut row_problems: Vec<String> = tests.iter().filter(|test| !test.exists()).map(|test| format!("{test:?}")).collect();
+    let mut row_problems: Vec<String> =
+        tests.iter().filter(|test| !test.exists()).map(|test| format!("{test:?}")).collect();
     let by_harness = !ours.is_empty();
     row_problems.extend(ours.into_iter().filter(|judge| !is_checker(judge)).cloned());
     let has = |test: &PathBuf, name: &str| {
@@ -131,7 +136,8 @@ fn every_protocol_field_has_a_checker() {
 
 #[test]
 fn reports_rows_without_a_valid_checker() {
-    let row_problems = |judge: &str, seen: &str| row_problems(&rows(&format!("| `Lease` | `epoch` | {judge} | {seen} |"))[0]);
+    let row_problems =
+        |judge: &str, seen: &str| row_problems(&rows(&format!("| `Lease` | `epoch` | {judge} | {seen} |"))[0]);
     assert_eq!(row_problems("`witness`", "`mixed`"), [""; 0]);
     assert_eq!(row_problems("`nobody`", "for people"), [""; 0]);
     assert_eq!(row_problems("`jury`", "`mixed`"), ["jury"]);

@@ -41,8 +41,8 @@ use serde_json::json;
 
 use crate::cluster::{POOL, PRIORITY_MAX};
 use crate::details::{Detail, Details, ZONES, selector};
-use crate::dump::{short_name, condition};
-use crate::generator::{Role, Action, next_action};
+use crate::dump::{condition, short_name};
+use crate::generator::{Action, Role, next_action};
 use crate::history::{Recorder, RequestInfo, name};
 use crate::seed::RandomStream;
 use crate::trial::pool_of;
@@ -191,7 +191,8 @@ pub(crate) async fn work(
         _ => 1,
     };
     let max_pause_us = u64::try_from(load.pause.as_micros()).context("a pause is short")? * pause_factor;
-    let (repeats, puppet) = (repeater::RepeaterState::new(process, single_replica_clients), puppet::FakeAgent::default());
+    let (repeats, puppet) =
+        (repeater::RepeaterState::new(process, single_replica_clients), puppet::FakeAgent::default());
     let (held, ended, seen, account) = (None, Vec::new(), 0, None);
     let mut worker = Worker { load, client, role, stream, process, held, ended, seen, repeats, puppet, account };
     while !worker.load.over.load(Ordering::Relaxed) {
@@ -380,7 +381,8 @@ impl Worker {
     /// Returns a worker, records the call, and returns the response.
     async fn return_with_outcome(&mut self, held: HeldLease, outcome: v1::JobOutcome) -> Result<Answer> {
         let declared = matches!(outcome, v1::JobOutcome::DoNotReuse | v1::JobOutcome::Broken);
-        let call = Call::Return { worker: short_name(&held.worker), job: held.job.clone(), epoch: held.epoch, declared };
+        let call =
+            Call::Return { worker: short_name(&held.worker), job: held.job.clone(), epoch: held.epoch, declared };
         self.invoke(&call)?;
         let answered = self.client.write_with(self.patience(), held.return_request(outcome)).await;
         let attempt = answered.as_ref().map_or(1, |answered| answered.attempt);
@@ -459,7 +461,9 @@ impl Worker {
             | Role::Scenario(_)
             | Role::FakeAgent => Patience::within(limits::CALL_TIMEOUT),
             // Switch to another replica quickly, or the short lease may expire.
-            Role::Holder => Patience { total: limits::CALL_TIMEOUT, attempt: limits::SHORT_TIMEOUT, ..Patience::default() },
+            Role::Holder => {
+                Patience { total: limits::CALL_TIMEOUT, attempt: limits::SHORT_TIMEOUT, ..Patience::default() }
+            }
             Role::Keeper => Patience::within(limits::KEEPER_TIMEOUT),
         }
     }
@@ -467,7 +471,9 @@ impl Worker {
     fn waiting(&self, wait: Duration) -> Patience {
         match self.role {
             Role::SendOnce(_) => Patience::once(wait + limits::SINGLE_ATTEMPT_TIMEOUT),
-            Role::PinnedReader(_) | Role::StaleReader(_) | Role::Guest => Patience::within(wait + limits::SHORT_TIMEOUT),
+            Role::PinnedReader(_) | Role::StaleReader(_) | Role::Guest => {
+                Patience::within(wait + limits::SHORT_TIMEOUT)
+            }
             Role::Retrying
             | Role::Crowd
             | Role::Repeater

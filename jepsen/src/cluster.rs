@@ -40,7 +40,10 @@ pub(crate) use members::{Member, Sample};
 pub(crate) use process::Process;
 pub(crate) use replica::Replica;
 pub(crate) use security::{Security, account, has_curl, with_credentials};
-pub(crate) use shape::{Failpoints, ProbeBehavior, PRIORITY_MAX, FAKE_AGENT_STEP, FAKE_AGENT_MAX_USES, ClusterConfig, has_failpoints, binary_contains};
+pub(crate) use shape::{
+    ClusterConfig, FAKE_AGENT_MAX_USES, FAKE_AGENT_STEP, Failpoints, PRIORITY_MAX, ProbeBehavior, binary_contains,
+    has_failpoints,
+};
 pub(crate) use terminal::Terminal;
 
 use crate::fabric::{CLIENTS, Fabric, Node, address};
@@ -167,10 +170,21 @@ impl Cluster {
         fabric.start();
         let all = 1..=shape.replicas + shape.spares;
         let client = shape.client((1..=shape.replicas).flat_map(|id| shape.endpoints(id))).build()?;
-        let replica_clients = all.map(|id| shape.client(shape.endpoints(id)).fixed().build()).collect::<Result<_, _>>()?;
+        let replica_clients =
+            all.map(|id| shape.client(shape.endpoints(id)).fixed().build()).collect::<Result<_, _>>()?;
         let (places, restored, inherited) = (Mutex::default(), false, BTreeSet::new());
-        let mut cluster =
-            Self { replicas, spares, agents, health_agent, client, replica_clients, shape, places, restored, inherited };
+        let mut cluster = Self {
+            replicas,
+            spares,
+            agents,
+            health_agent,
+            client,
+            replica_clients,
+            shape,
+            places,
+            restored,
+            inherited,
+        };
         for id in 1..=cluster.shape.replicas {
             cluster.start_replica(id)?;
         }
@@ -272,7 +286,9 @@ impl Cluster {
             match self.client.write_with(Patience::within(limits::REQUEST_TIMEOUT), request).await {
                 Ok(_) => return Ok(()),
                 Err(error) if error.is("POOL_EXISTS") => return Ok(()),
-                Err(error) if began.elapsed() > limits::SETTLE_TIMEOUT => return Err(error).context("timed out creating a pool"),
+                Err(error) if began.elapsed() > limits::SETTLE_TIMEOUT => {
+                    return Err(error).context("timed out creating a pool");
+                }
                 Err(_) => tokio::time::sleep(limits::POLL_INTERVAL).await,
             }
         }
@@ -325,14 +341,17 @@ impl Cluster {
             let request = v1::ListWorkersRequest { page_size: 1000, ..Default::default() };
             match tokio::time::timeout(limits::REQUEST_TIMEOUT, self.client.list(request)).await {
                 Ok(Ok(list)) => {
-                    let (main_workers, other_workers): (Vec<_>, Vec<_>) = list.workers.into_iter().partition(is_in_main_pool);
+                    let (main_workers, other_workers): (Vec<_>, Vec<_>) =
+                        list.workers.into_iter().partition(is_in_main_pool);
                     let free = main_workers.iter().filter(|worker| worker.state() == v1::worker::State::Available);
                     let leased = other_workers.iter().any(|worker| worker.state() == v1::worker::State::Busy);
                     if free.count() == wanted && main_workers.len() == wanted && !leased {
                         return Ok(main_workers);
                     }
                     last = main_workers.iter().map(|worker| format!("{:?} ", worker.state())).collect();
-                    if began.elapsed() < limits::INHERITED_LEASE_TIMEOUT && only_inherited_are_leased(&main_workers, &self.inherited) {
+                    if began.elapsed() < limits::INHERITED_LEASE_TIMEOUT
+                        && only_inherited_are_leased(&main_workers, &self.inherited)
+                    {
                         until = Instant::now() + limits::SETTLE_TIMEOUT;
                     }
                 }

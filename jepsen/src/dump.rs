@@ -158,12 +158,14 @@ fn accepted(command: &Value, revision: u64) -> Option<AcceptedRun> {
         all.filter(|one| !is_ok(one)).map(|one| one["name"].as_str().unwrap_or_default().to_owned()).collect()
     };
     let worker = short_name(result["worker"].as_str().unwrap_or_default());
-    let mut unobserved_steps: Vec<String> = of("steps", |step| step["observed"] == true && step["outcome"] == "OUTCOME_DONE");
+    let mut unobserved_steps: Vec<String> =
+        of("steps", |step| step["observed"] == true && step["outcome"] == "OUTCOME_DONE");
     // Also require every step of the plan, because a run that only stops the job has a flawless receipt but has cleaned
     // nothing.
     let named = of("steps", |_| false);
     if worker.split('/').next() == Some(POOL) {
-        unobserved_steps.extend(DEFAULT_CLEANING_STEPS.map(str::to_owned).into_iter().filter(|step| !named.contains(step)));
+        unobserved_steps
+            .extend(DEFAULT_CLEANING_STEPS.map(str::to_owned).into_iter().filter(|step| !named.contains(step)));
     }
     Some(AcceptedRun {
         revision,

@@ -27,7 +27,9 @@ fn write_value(text: &mut String, value: &Value, as_keyword: bool) {
         Value::Null => text.push_str("nil"),
         Value::Bool(flag) => text.push_str(if *flag { "true" } else { "false" }),
         Value::Number(number) => write!(text, "{number}").expect("writing to a String cannot fail"),
-        Value::String(name) if as_keyword || name == "nemesis" => write!(text, ":{name}").expect("writing to a String cannot fail"),
+        Value::String(name) if as_keyword || name == "nemesis" => {
+            write!(text, ":{name}").expect("writing to a String cannot fail")
+        }
         Value::String(string) => write_string(text, string),
         Value::Array(items) => {
             text.push('[');

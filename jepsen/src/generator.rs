@@ -12,9 +12,9 @@ use clap::ValueEnum as _;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use faults::{Family, Fault, QUICK_FAULTS};
-pub(crate) use wishes::{OPERATORS, Role, Action, Workload, roles, common_roles, next_action};
+pub(crate) use wishes::{Action, OPERATORS, Role, Workload, common_roles, next_action, roles};
 
-use crate::seed::{Seed, RandomStream};
+use crate::seed::{RandomStream, Seed};
 
 /// Returns the name of an enum value as it appears on the command line and in stored files.
 pub(crate) fn value_name(choice: impl clap::ValueEnum) -> String {
@@ -46,11 +46,20 @@ pub(crate) fn kinds(
     let has = |family: Family| kinds.iter().any(|fault| fault.family() == family);
     let alone = kinds.iter().all(|fault| fault.family() == Family::Restore);
     ensure!(!has(Family::Restore) || alone, "the restore family cannot be combined with other faults");
-    ensure!(!has(Family::Upgrade) || !has(Family::Member), "the member and upgrade families cannot be combined, because members can change only after an upgrade is finished");
-    ensure!(!families.contains(&Family::Access) || has(Family::Access), "the access family is not supported on this machine or by this build");
+    ensure!(
+        !has(Family::Upgrade) || !has(Family::Member),
+        "the member and upgrade families cannot be combined, because members can change only after an upgrade is finished"
+    );
+    ensure!(
+        !families.contains(&Family::Access) || has(Family::Access),
+        "the access family is not supported on this machine or by this build"
+    );
     // The nemesis runs these faults' commands without an account, and earlier releases do not support accounts.
     let changes = kinds.iter().any(|fault| fault.is_opt_in() && fault.family() != Family::Access);
-    ensure!(!has(Family::Access) || !changes, "the access family cannot be combined with membership changes, upgrades or restores");
+    ensure!(
+        !has(Family::Access) || !changes,
+        "the access family cannot be combined with membership changes, upgrades or restores"
+    );
     Ok(kinds)
 }
 
@@ -251,6 +260,9 @@ mod tests {
         assert!(kinds(&[Family::Upgrade, Family::Member]).is_err());
         assert!(kinds(&[Family::Access, Family::Kill]).is_ok() && kinds(&[Family::Access, Family::Member]).is_err());
         let unsupported = |fault: Fault| (fault.family() == Family::Access).then_some("it needs curl");
-        assert!(super::kinds(&[Family::Access], &[], unsupported).is_err(), "a cluster without accounts would show nothing");
+        assert!(
+            super::kinds(&[Family::Access], &[], unsupported).is_err(),
+            "a cluster without accounts would show nothing"
+        );
     }
 }

@@ -60,10 +60,14 @@ impl FromStr for Goal {
     fn from_str(text: &str) -> Result<Self> {
         let (family, hours) = text.split_once('=').context("expected FAMILY=HOURS, such as member=2")?;
         let families = family.split(',').map(|name| Family::from_str(name, false)).collect::<Result<Vec<_>, _>>();
-        let families = families.map_err(|_| anyhow!("unknown fault family {family}; jepsen/README.md lists the families"))?;
+        let families =
+            families.map_err(|_| anyhow!("unknown fault family {family}; jepsen/README.md lists the families"))?;
         generator::kinds(&families, &[], |_| None)?;
         let hours: f64 = hours.parse().with_context(|| format!("invalid number of hours: {hours}"))?;
-        ensure!(hours > 0.0 && hours <= 1_000.0, "the number of hours must be above 0 and at most 1000, but is {hours}");
+        ensure!(
+            hours > 0.0 && hours <= 1_000.0,
+            "the number of hours must be above 0 and at most 1000, but is {hours}"
+        );
         Ok(Self { family: family.to_owned(), seconds: (hours * 3_600.0).round().max(1.0) as u64 })
     }
 }
@@ -179,12 +183,14 @@ impl Plan {
     /// Returns the seconds of a goal that no finished or in-progress run covers.
     fn remaining_seconds(&self, goal: &Goal) -> u64 {
         let in_progress = self.in_progress.iter().filter(|part| part.family == goal.family);
-        goal.seconds.saturating_sub(self.completed_seconds(&goal.family) + in_progress.map(|part| part.faults_for).sum::<u64>())
+        goal.seconds
+            .saturating_sub(self.completed_seconds(&goal.family) + in_progress.map(|part| part.faults_for).sum::<u64>())
     }
 
     /// Plans the next run, for the goal with the most time left. Returns `None` if no reachable goal needs one.
     fn next_run(&mut self) -> Option<PlannedRun> {
-        let given_up = |goal: &&Goal| self.failures.get(&goal.family).is_some_and(|failures| *failures >= MAX_INCONCLUSIVE_RUNS);
+        let given_up =
+            |goal: &&Goal| self.failures.get(&goal.family).is_some_and(|failures| *failures >= MAX_INCONCLUSIVE_RUNS);
         let goals = self.goals.iter().filter(|goal| !given_up(goal));
         let (left, goal) = goals.map(|goal| (self.remaining_seconds(goal), goal)).max_by_key(|(left, _)| *left)?;
         if left == 0 {
@@ -225,7 +231,8 @@ impl Plan {
         for goal in &self.goals {
             let runs = self.rows.iter().filter(|row| row.family == goal.family);
             let broken = runs.filter(|row| row.validity == Some(Validity::Invalid)).count();
-            let (judged, wanted) = (self.completed_seconds(&goal.family) as f64 / 3_600.0, goal.seconds as f64 / 3_600.0);
+            let (judged, wanted) =
+                (self.completed_seconds(&goal.family) as f64 / 3_600.0, goal.seconds as f64 / 3_600.0);
             text.push_str(&format!(
                 "\n{}: {judged:.2} of {wanted:.2} hours were judged, {broken} run(s) broken\n",
                 goal.family

@@ -46,8 +46,13 @@ fn other_epoch(history: &mut SyntheticHistory, stream: &mut RandomStream) -> boo
     change_grant(history, stream, |_, epoch| *epoch += 1_000_000_000)
 }
 
-fn change_grant(history: &mut SyntheticHistory, stream: &mut RandomStream, change: impl Fn(&mut String, &mut u64)) -> bool {
-    let predicate = |op: &remuda_tests::guarantees::history::Op| matches!(op.success(), Some((_, Effect::Granted { .. })));
+fn change_grant(
+    history: &mut SyntheticHistory,
+    stream: &mut RandomStream,
+    change: impl Fn(&mut String, &mut u64),
+) -> bool {
+    let predicate =
+        |op: &remuda_tests::guarantees::history::Op| matches!(op.success(), Some((_, Effect::Granted { .. })));
     let Some(index) = find(&history.ops, stream, predicate) else { return false };
     if let Answer::Ok { effect: Effect::Granted { worker, epoch }, .. } = &mut history.ops[index].answer {
         change(worker, epoch);
@@ -66,7 +71,8 @@ fn granted_twice(history: &mut SyntheticHistory, stream: &mut RandomStream) -> b
 }
 
 fn refused_though_free(history: &mut SyntheticHistory, stream: &mut RandomStream) -> bool {
-    let predicate = |op: &remuda_tests::guarantees::history::Op| matches!(op.success(), Some((_, Effect::Granted { .. })));
+    let predicate =
+        |op: &remuda_tests::guarantees::history::Op| matches!(op.success(), Some((_, Effect::Granted { .. })));
     let Some(index) = find(&history.ops, stream, predicate) else { return false };
     let Some((revision, _)) = history.ops[index].success() else { return false };
     history.events.retain(|event| event.revision != revision);
@@ -141,7 +147,8 @@ fn drop_event_of(history: &mut SyntheticHistory, stream: &mut RandomStream, whic
 }
 
 fn denied_granted(history: &mut SyntheticHistory, stream: &mut RandomStream) -> bool {
-    let predicate = |op: &remuda_tests::guarantees::history::Op| matches!(op.success(), Some((_, Effect::Granted { .. })));
+    let predicate =
+        |op: &remuda_tests::guarantees::history::Op| matches!(op.success(), Some((_, Effect::Granted { .. })));
     let Some(index) = find(&history.ops, stream, predicate) else { return false };
     history.ops[index].answer = Answer::Absent { reason: "NO_LEADER".into() };
     true
@@ -153,7 +160,8 @@ fn lease_ended(revision: u64) -> Answer {
 }
 
 fn live_ended(history: &mut SyntheticHistory, stream: &mut RandomStream) -> bool {
-    let predicate = |op: &remuda_tests::guarantees::history::Op| matches!(op.success(), Some((_, Effect::Granted { .. })));
+    let predicate =
+        |op: &remuda_tests::guarantees::history::Op| matches!(op.success(), Some((_, Effect::Granted { .. })));
     let Some(index) = find(&history.ops, stream, predicate) else { return false };
     let Some((revision, _)) = history.ops[index].success() else { return false };
     history.ops[index].answer = lease_ended(revision);
@@ -232,7 +240,8 @@ mod tests {
             let mut history = make(seed, SHAPE);
             let end_of = |op: &Op| {
                 let Some((_, Effect::Granted { epoch, .. })) = op.success() else { return None };
-                let end = history.events.iter().find(|event| event.from == Some(Condition::Busy) && event.epoch == *epoch);
+                let end =
+                    history.events.iter().find(|event| event.from == Some(Condition::Busy) && event.epoch == *epoch);
                 end.map(|event| event.revision)
             };
             let ended = history.ops.iter().enumerate().find_map(|(index, op)| Some((index, end_of(op)?)));

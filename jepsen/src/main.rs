@@ -282,7 +282,8 @@ fn main() -> ExitCode {
     }
 }
 
-fn run_command(command: Command) -> Result<Validity> { match command {
+fn run_command(command: Command) -> Result<Validity> {
+    match command {
         Command::Test {
             seed,
             remuda,
@@ -300,7 +301,8 @@ fn run_command(command: Command) -> Result<Validity> { match command {
             let (name, kinds) = if quick {
                 ("quick".to_owned(), generator::QUICK_FAULTS.to_vec())
             } else {
-                let unsupported = unsupported_faults(&cluster::executable(remuda.clone())?, earlier.is_some(), replicas)?;
+                let unsupported =
+                    unsupported_faults(&cluster::executable(remuda.clone())?, earlier.is_some(), replicas)?;
                 (generator::name(&family, &fault), generator::kinds(&family, &fault, unsupported)?)
             };
             let faults_for = if quick { QUICK_FAULT_SECONDS } else { faults_for };
@@ -326,7 +328,8 @@ fn run_command(command: Command) -> Result<Validity> { match command {
             sandbox::enter(true)?;
             let mut stored = run::StoredOptions::of(&Store::open(&run)?.test()?)?;
             if let Some(file) = schedule {
-                stored.schedule = serde_json::from_slice(&std::fs::read(&file)?).context("the --schedule file is not a valid schedule")?;
+                stored.schedule = serde_json::from_slice(&std::fs::read(&file)?)
+                    .context("the --schedule file is not a valid schedule")?;
             }
             test(&stored.again(store)?)
         }
@@ -341,7 +344,8 @@ fn run_command(command: Command) -> Result<Validity> { match command {
         }
         Command::Check { run } => {
             let store = Store::open(&run)?;
-            let results = checker::check(&store).with_context(|| format!("cannot check the run in {}", run.display()))?;
+            let results =
+                checker::check(&store).with_context(|| format!("cannot check the run in {}", run.display()))?;
             report::write_best_effort(&store);
             print!("{}", checker::show(&results));
             Ok(results.validity)
@@ -361,7 +365,11 @@ fn run_command(command: Command) -> Result<Validity> { match command {
 }
 
 /// Returns a function that gives the reason why a fault is unsupported in this setup, or `None` if it is supported.
-fn unsupported_faults(remuda: &Path, earlier: bool, replicas: u64) -> Result<impl Fn(Fault) -> Option<&'static str> + use<>> {
+fn unsupported_faults(
+    remuda: &Path,
+    earlier: bool,
+    replicas: u64,
+) -> Result<impl Fn(Fault) -> Option<&'static str> + use<>> {
     let (failpoints, throttle) = (cluster::has_failpoints(remuda)?, cluster::throttle().is_some());
     let (clocks, curl) = (remuda_tests::wall::library().is_some(), cluster::has_curl());
     Ok(move |fault: Fault| match fault {
@@ -404,7 +412,9 @@ fn agree(seed: u64, histories: u64) -> Validity {
     println!("accepted by both {}, rejected by both {}", found.accepted, found.rejected);
     match found.differs {
         Some(seed) => {
-            println!("the checkers disagree on seed {seed}; reproduce it with: remuda-jepsen agree --seed {seed} --histories 1");
+            println!(
+                "the checkers disagree on seed {seed}; reproduce it with: remuda-jepsen agree --seed {seed} --histories 1"
+            );
             Validity::Invalid
         }
         None => Validity::Valid,

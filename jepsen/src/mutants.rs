@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::checker::Results;
 use crate::child;
-use crate::cluster::{executable, binary_contains};
+use crate::cluster::{binary_contains, executable};
 use crate::verdict::Validity;
 use bugs::{BUGS, Bug, NO_BUG};
 
@@ -90,7 +90,11 @@ struct Row {
 /// Performs the runs that have no result yet, and prints all results.
 pub(crate) fn run(options: &Options) -> Result<Validity> {
     let remuda = executable(options.remuda.clone())?;
-    ensure!(binary_contains(&remuda, "REMUDA_MUTANT")?, "{} has no planted bugs; `make bugs` builds them", remuda.display());
+    ensure!(
+        binary_contains(&remuda, "REMUDA_MUTANT")?,
+        "{} has no planted bugs; `make bugs` builds them",
+        remuda.display()
+    );
     for name in &options.only {
         ensure!(BUGS.iter().any(|bug| bug.name == *name), "unknown bug {name}; jepsen/bugs.toml lists the bugs");
     }
@@ -140,7 +144,8 @@ fn run_with_bug(bug: &Bug, seed: u64, remuda: &Path, options: &Options, version:
     });
     args.extend(["--seed", &seed_arg, "--remuda", remuda]);
     // Allow more time for these runs, because leases may last ten minutes after a restore.
-    let limit = if options.full || !bug.faults.is_empty() { child::QUICK_RUN_TIMEOUT * 4 } else { child::QUICK_RUN_TIMEOUT };
+    let limit =
+        if options.full || !bug.faults.is_empty() { child::QUICK_RUN_TIMEOUT * 4 } else { child::QUICK_RUN_TIMEOUT };
     let outcome = child::run(&args, &store, mutant, limit)?;
     let triggered = outcome.directory.as_deref().map_or(Ok(false), |run| has_triggered(run, &bug.name))?;
     let (results, seconds) = (outcome.results, outcome.seconds);

@@ -105,7 +105,10 @@ pub(crate) fn run(options: &RunOptions<'_>, store: &Path, version: &str) -> Resu
         add_flag("--family", options.family.clone());
     }
     if let Some(remuda) = options.remuda {
-        add_flag("--remuda", remuda.to_str().with_context(|| format!("the path {} is not valid UTF-8", remuda.display()))?.to_owned());
+        add_flag(
+            "--remuda",
+            remuda.to_str().with_context(|| format!("the path {} is not valid UTF-8", remuda.display()))?.to_owned(),
+        );
     }
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     // Allow extra time, because faults can overrun their schedule, especially when runs share the machine.

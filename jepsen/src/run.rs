@@ -19,8 +19,8 @@ use serde_json::json;
 use tokio::task::JoinSet;
 
 use crate::checker::{self, Results};
-use crate::cluster::{Cluster, Security, ClusterConfig, StuckError, executable, has_failpoints, is_in_main_pool};
-use crate::dump::{short_name, condition};
+use crate::cluster::{Cluster, ClusterConfig, Security, StuckError, executable, has_failpoints, is_in_main_pool};
+use crate::dump::{condition, short_name};
 use crate::fabric::Fabric;
 use crate::generator::{Family, Fault, PlannedFault, Workload};
 use crate::history::Recorder;
@@ -165,7 +165,8 @@ fn planted() -> String {
 /// Executes and checks a run. Returns the results and the run's directory.
 pub(crate) fn test(options: &Options) -> Result<(Results, PathBuf)> {
     let remuda = executable(options.remuda.clone())?;
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).context("the system clock is before 1970")?.as_secs();
+    let since =
+        SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).context("the system clock is before 1970")?.as_secs();
     let directory = std::path::absolute(&options.store)?.join(format!("{}-{}-{since}", options.name, options.seed));
     std::fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
     let test = required(options, &remuda)?;
@@ -212,7 +213,8 @@ fn required(options: &Options, remuda: &Path) -> Result<Test> {
         *planned.entry(*fault).or_default() += 1;
     }
     // Require only one effect from a fault that may lose a replica, because later ones may have to be skipped.
-    let shown = |fault: Fault, n: u64| if fault.may_lose_a_replica() { 1 } else { (n * minimums::EFFECTIVE / 10).max(1) };
+    let shown =
+        |fault: Fault, n: u64| if fault.may_lose_a_replica() { 1 } else { (n * minimums::EFFECTIVE / 10).max(1) };
     let millis: u64 = options.schedule.iter().map(|planned| planned.lasts + planned.quiet).sum();
     let share = if options.full { (millis as f64 / 60_000.0 * minimums::PER_MINUTE).min(1.0) } else { 1.0 };
     let least = |floor: u64| (floor as f64 * share) as u64;
@@ -251,7 +253,9 @@ async fn run(options: &Options, shape: ClusterConfig, store: &Store) -> Result<(
     let mut traffic = Traffic::begin(options, &cluster, &recorder, store).await?;
     let mut sampler_tasks = JoinSet::new();
     if !cluster.spares.is_empty() {
-        sampler_tasks.spawn(cluster.membership_sampler().take(Arc::clone(&recorder), File::create(store.file("members.jsonl"))?));
+        sampler_tasks.spawn(
+            cluster.membership_sampler().take(Arc::clone(&recorder), File::create(store.file("members.jsonl"))?),
+        );
     }
     tokio::time::sleep(limits::WARM_UP).await;
     let (cuts, gaps, successions) = (Vec::new(), Vec::new(), Vec::new());

@@ -78,7 +78,10 @@ pub(crate) fn enter(guarded: bool) -> Result<()> {
     if std::env::var_os(INSIDE_SANDBOX_VAR).is_some() {
         return prepare();
     }
-    ensure!(rustix::process::geteuid().is_root(), "the harness must run as root to create namespaces, mounts and TUN devices");
+    ensure!(
+        rustix::process::geteuid().is_root(),
+        "the harness must run as root to create namespaces, mounts and TUN devices"
+    );
     let me = std::env::current_exe()?;
     if guarded {
         let mut guard = Command::new("setsid");
@@ -93,7 +96,10 @@ pub(crate) fn enter(guarded: bool) -> Result<()> {
 }
 
 fn prepare() -> Result<()> {
-    ensure!(std::process::id() == 1, "{INSIDE_SANDBOX_VAR} is set, but this process is not inside the harness's sandbox");
+    ensure!(
+        std::process::id() == 1,
+        "{INSIDE_SANDBOX_VAR} is set, but this process is not inside the harness's sandbox"
+    );
     run_tool(&format!("mount -t tmpfs -o mode=755 remuda-jepsen {SCRATCH_MOUNT}"))?;
     // libfaketime keeps shared memory here, and leaks it when a process is killed.
     run_tool("mount -t tmpfs -o mode=1777 remuda-jepsen /dev/shm")?;

@@ -31,7 +31,11 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
     let store = Store::open(&options.run)?;
     let stored = StoredOptions::of(&store.test()?)?;
     let judges = judges(&store)?;
-    ensure!(!judges.is_empty(), "the run in {} has no violations, so there is nothing to shrink", options.run.display());
+    ensure!(
+        !judges.is_empty(),
+        "the run in {} has no violations, so there is nothing to shrink",
+        options.run.display()
+    );
     eprintln!("{} faults, found by {}", stored.schedule.len(), judges.join(", "));
     std::fs::create_dir_all(&options.store)?;
     let once = |schedule: &[PlannedFault]| broken(options, &stored, schedule, &judges);

@@ -124,7 +124,8 @@ mod tests {
         let options =
             Options { remuda: None, store: PathBuf::new(), table: PathBuf::new(), seed: 10, lasts: 1, epoch: 60 };
         let asked: Vec<_> = (0..16).map(|number| asked(&options, Path::new("remuda"), number)).collect();
-        let kinds: BTreeSet<(u64, String)> = asked.iter().map(|asked| (asked.replicas, value_name(asked.workload))).collect();
+        let kinds: BTreeSet<(u64, String)> =
+            asked.iter().map(|asked| (asked.replicas, value_name(asked.workload))).collect();
         assert_eq!(kinds.len(), 16);
         assert_eq!((asked[0].seed, asked[15].seed), (10, 25));
     }

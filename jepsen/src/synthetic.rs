@@ -17,7 +17,7 @@ use std::collections::BinaryHeap;
 
 use remuda_tests::guarantees::history::{Answer, Call, Effect, Event, Op};
 
-use crate::seed::{Seed, RandomStream};
+use crate::seed::{RandomStream, Seed};
 use registry::Registry;
 
 /// The size and concurrency of a synthetic history.

@@ -13,7 +13,7 @@ use crate::client::{Hosts, Load, ScenarioProgress, run_cli_client, work};
 use crate::cluster::Cluster;
 use crate::details::Details;
 use crate::dump::short_name;
-use crate::generator::{Family, Role, Workload, roles, common_roles};
+use crate::generator::{Family, Role, Workload, common_roles, roles};
 use crate::history::Recorder;
 use crate::run::Options;
 use crate::scenario::Scenario;
@@ -59,7 +59,8 @@ impl Traffic {
         store: &Store,
     ) -> Result<Self> {
         let seed = Seed(options.seed);
-        let replica_clients: Vec<Client> = (1..=options.replicas).map(|id| cluster.new_client_for_replica(id)).collect::<Result<_>>()?;
+        let replica_clients: Vec<Client> =
+            (1..=options.replicas).map(|id| cluster.new_client_for_replica(id)).collect::<Result<_>>()?;
         let mut watchers = JoinSet::new();
         watchers.spawn(watcher::watch_continuously(cluster.new_client(options.replicas)?, store.file("watch-1.jsonl")));
         for number in 2..2 + restless(options.workload, options.full) {
@@ -69,7 +70,9 @@ impl Traffic {
         let workers: Vec<String> = cluster.workers().await?.into_iter().map(|worker| worker.name).collect();
         let directories = workers.iter().map(|worker| {
             let worker = short_name(worker);
-            let directory = cluster.worker_directory_of(&worker).with_context(|| format!("no agent of this run serves {worker}"))?;
+            let directory = cluster
+                .worker_directory_of(&worker)
+                .with_context(|| format!("no agent of this run serves {worker}"))?;
             anyhow::Ok((worker, directory))
         });
         let hosts = Hosts::create(&store.file("work.jsonl"), directories.collect::<Result<Vec<_>>>()?)?;

@@ -212,8 +212,9 @@ impl Trial {
     pub(crate) fn new(events: &[Event], ops: &[Op], details: &[Detail]) -> Self {
         let known = ops.iter().map(worker_in);
         let workers = Names::of(events.iter().map(|event| event.worker.as_str()).chain(known));
-        let asked =
-            ops.iter().filter_map(|op| if let Call::Acquire { pool, .. } = &op.call { Some(short_pool_name(pool)) } else { None });
+        let asked = ops.iter().filter_map(|op| {
+            if let Call::Acquire { pool, .. } = &op.call { Some(short_pool_name(pool)) } else { None }
+        });
         let pools = Names::of(events.iter().map(|event| pool_of(&event.worker)).chain(asked));
         let jobs = Names::of(events.iter().map(|event| event.job.as_str()).chain(ops.iter().map(job_in)));
         let agents = Names::of(events.iter().map(|event| event.agent.as_str()));

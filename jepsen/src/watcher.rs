@@ -83,7 +83,8 @@ pub(crate) async fn restless(clients: Vec<Client>, mut stream: RandomStream, fil
             }
         };
         notes.put(&WatchItem::From(after))?;
-        let until = Instant::now() + Duration::from_millis(stream.between(CONNECTION_RANGE_MS.0, CONNECTION_RANGE_MS.1));
+        let until =
+            Instant::now() + Duration::from_millis(stream.between(CONNECTION_RANGE_MS.0, CONNECTION_RANGE_MS.1));
         let mut changes = stream.pick(&clients).watch(WatchOptions { from, ..Default::default() });
         while let Ok(Some(part)) = timeout_at(until, changes.next()).await {
             match part {

@@ -8,7 +8,7 @@ use anyhow::Result;
 use remuda_tests::guarantees::history::{Event, Op, Watch};
 
 use super::lineage::Lineage;
-use super::{use_first_attempt_revisions, promises, receipts, resource, batch_events};
+use super::{batch_events, promises, receipts, resource, use_first_attempt_revisions};
 use crate::client::Work;
 use crate::details::Detail;
 use crate::dump::{self, JobsByWaiter, Logs};

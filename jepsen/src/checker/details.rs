@@ -55,7 +55,8 @@ struct DetailsChecker<'a> {
 
 /// Checks all recorded details against the log.
 pub(super) fn run_checker(trial: &Trial, details: &[Detail]) -> Finding {
-    let mut pending: Vec<(u64, &Detail)> = details.iter().filter_map(|detail| Some((revision(detail)?, detail))).collect();
+    let mut pending: Vec<(u64, &Detail)> =
+        details.iter().filter_map(|detail| Some((revision(detail)?, detail))).collect();
     pending.sort_by_key(|(revision, _)| *revision);
     let mut pending = pending.into_iter().peekable();
     let mut checker = DetailsChecker::new(trial);
@@ -206,7 +207,8 @@ impl<'a> DetailsChecker<'a> {
             Kind::Queued => {
                 let job = self.trial.jobs.name(fact.job);
                 if self.cancelled.contains(&fact.job) {
-                    self.violations_found.push(format!("{job} begins to wait at {}, though it was cancelled", fact.revision));
+                    self.violations_found
+                        .push(format!("{job} begins to wait at {}, though it was cancelled", fact.revision));
                 }
                 self.waiting.insert(fact.job);
             }
@@ -287,7 +289,10 @@ mod tests {
     }
 
     fn assert_found(violations_found: &[String], expected: &str) {
-        assert!(violations_found.iter().any(|violations_found| violations_found.contains(expected)), "{expected:?} is not in {violations_found:#?}");
+        assert!(
+            violations_found.iter().any(|violations_found| violations_found.contains(expected)),
+            "{expected:?} is not in {violations_found:#?}"
+        );
     }
 
     /// Adds a two-second lease to the log, and a three-second renewal in the next entry.

@@ -173,7 +173,8 @@ impl Lineage<'_> {
     fn check_initial_state(&self, next: usize, succession: &Succession, violations: &mut Vec<String>) {
         let Succession { parent, revision, acknowledged, workers, .. } = succession;
         if revision < acknowledged {
-            violations.push(format!("cluster {next} holds {revision} of what had been acknowledged up to {acknowledged}"));
+            violations
+                .push(format!("cluster {next} holds {revision} of what had been acknowledged up to {acknowledged}"));
         }
         let mut events = self.events(*parent);
         events.retain(|event| event.revision <= *revision);
@@ -254,7 +255,8 @@ impl Lineage<'_> {
             for event in granted(next) {
                 if let Some(first) = before.get(event.job.as_str()) {
                     let at = event.position();
-                    violations.push(format!("{at:?}: {} is granted, and was at {first} in cluster {earlier}", event.job));
+                    violations
+                        .push(format!("{at:?}: {} is granted, and was at {first} in cluster {earlier}", event.job));
                 }
             }
         }

@@ -66,7 +66,8 @@ fn check_promotions(samples: &[Sample], violations: &mut Vec<String>) -> usize {
             let is_behind = member.last == 0 || member.last + MAX_VOTER_LAG < before;
             if member.role != "UNREACHABLE" && is_behind {
                 let Member { id, last, .. } = member;
-                violations.push(format!("{}: replica {id} is given a vote with {last} of {before} entries", at(&pair[1])));
+                violations
+                    .push(format!("{}: replica {id} is given a vote with {last} of {before} entries", at(&pair[1])));
             }
         }
     }
@@ -91,7 +92,13 @@ fn check_removed(samples: &[Sample], violations: &mut Vec<String>) {
     }
 }
 
-fn check_recovery(samples: &[Sample], last_fault: u64, voters: usize, violations: &mut Vec<String>, missing: &mut Vec<String>) {
+fn check_recovery(
+    samples: &[Sample],
+    last_fault: u64,
+    voters: usize,
+    violations: &mut Vec<String>,
+    missing: &mut Vec<String>,
+) {
     let is_recovered = |sample: &&Sample| {
         let newest = sample.members.iter().map(|member| member.last).max().unwrap_or(0);
         let is_caught_up = |member: &&Member| member.votes() && member.last + MAX_VOTER_LAG >= newest;

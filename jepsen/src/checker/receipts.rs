@@ -42,7 +42,13 @@ mod tests {
 
     fn accepted(revision: u64, unobserved_steps: &[&str], failed: &[&str]) -> AcceptedRun {
         let owned = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect();
-        AcceptedRun { revision, ordinal: 2, worker: "p/w".into(), unobserved_steps: owned(unobserved_steps), failed: owned(failed) }
+        AcceptedRun {
+            revision,
+            ordinal: 2,
+            worker: "p/w".into(),
+            unobserved_steps: owned(unobserved_steps),
+            failed: owned(failed),
+        }
     }
 
     fn event_at(revision: u64, kind: &str) -> Event {
@@ -60,7 +66,9 @@ mod tests {
     #[test]
     fn suspension_excuses_checks_but_not_steps() {
         let events = [event_at(4, "ProbeSuspended"), event_at(8, "ProbeResumed")];
-        let at = |revision, unobserved_steps: &[&str]| run_checker(&[accepted(revision, unobserved_steps, &["check"])], &events).validity;
+        let at = |revision, unobserved_steps: &[&str]| {
+            run_checker(&[accepted(revision, unobserved_steps, &["check"])], &events).validity
+        };
         assert_eq!([at(3, &[]), at(5, &[]), at(9, &[])], [Validity::Invalid, Validity::Valid, Validity::Invalid]);
         assert_eq!(at(5, &["files"]), Validity::Invalid);
     }

@@ -22,13 +22,15 @@ pub(super) fn run_checker(work: &[Work], events: &[Event]) -> Finding {
     let leases: BTreeMap<(&str, u64), (u64, &str)> =
         granted.map(|event| ((event.worker.as_str(), event.epoch), (event.revision, event.job.as_str()))).collect();
     let returned_leases = events.iter().filter(|event| event.kind == "WorkerReturning" && event.cause == "Returned");
-    let returned_leases: BTreeSet<(&str, u64)> = returned_leases.map(|event| (event.worker.as_str(), event.epoch)).collect();
+    let returned_leases: BTreeSet<(&str, u64)> =
+        returned_leases.map(|event| (event.worker.as_str(), event.epoch)).collect();
     let mut newest: BTreeMap<&str, u64> = BTreeMap::new();
     let (mut violations, mut rejected) = (Vec::new(), 0);
     for Work { worker, token, job, taken, found, examined } in work {
         if *examined {
             if !found.contains(token) {
-                violations.push(format!("{worker}: held, and what the work of token {token} had left is gone: {found:?}"));
+                violations
+                    .push(format!("{worker}: held, and what the work of token {token} had left is gone: {found:?}"));
             }
             continue;
         }
@@ -114,6 +116,10 @@ mod tests {
         let requests = [work(5, "a", true), second, work(5, "a", false)];
         let events = |cause| [lease(3, 5, "a"), returned(5, cause), lease(9, 7, "b")];
         assert_eq!(run_checker(&requests, &events("Returned")).validity, Validity::Invalid);
-        assert_eq!(run_checker(&requests, &events("Expired")).validity, Validity::Valid, "its work may have come later");
+        assert_eq!(
+            run_checker(&requests, &events("Expired")).validity,
+            Validity::Valid,
+            "its work may have come later"
+        );
     }
 }

@@ -28,7 +28,8 @@ fn to_upper_snake_case(word: &str) -> String {
 }
 
 fn public(event: &Event) -> Value {
-    let state = |state: Option<Condition>| state.map(|state| format!("STATE_{}", to_upper_snake_case(&format!("{state:?}"))));
+    let state =
+        |state: Option<Condition>| state.map(|state| format!("STATE_{}", to_upper_snake_case(&format!("{state:?}"))));
     json!({
         "revision": event.revision.to_string(), "ordinal": event.ordinal, "term": event.term.to_string(),
         "logTimeMs": event.log_time.to_string(), "kind": to_upper_snake_case(&event.kind), "cause": to_upper_snake_case(&event.cause),
@@ -144,7 +145,8 @@ fn valid_run_stores_its_results() {
     let results = check(&stored(directory.path(), &sequential_history(), 10)).unwrap();
     assert_eq!(results.validity, Validity::Valid, "{:#?}", results.findings);
     assert_eq!(results.calls, results.calls_placed + 1, "all but the one without an answer");
-    let written: Value = serde_json::from_slice(&std::fs::read(directory.path().join("results.json")).unwrap()).unwrap();
+    let written: Value =
+        serde_json::from_slice(&std::fs::read(directory.path().join("results.json")).unwrap()).unwrap();
     assert_eq!(written["validity"], "valid");
     let edn = std::fs::read_to_string(directory.path().join("history.edn")).unwrap();
     assert_eq!(edn.lines().count() as u64, results.calls * 2);

@@ -36,7 +36,8 @@ pub(super) fn renewed(answer: &v1::RenewLeasesResponse) -> Result<(Answer, u64)>
         return Ok((Answer::Ok { revision, effect: Effect::Done }, node));
     }
     // A refused renewal names the superseding token only in its message, so extract the last long number from it.
-    let superseded_by = result.detail.split(|character: char| !character.is_ascii_digit()).rfind(|part| part.len() > 12);
+    let superseded_by =
+        result.detail.split(|character: char| !character.is_ascii_digit()).rfind(|part| part.len() > 12);
     let superseded_by = superseded_by.and_then(|part| part.parse().ok());
     Ok((Answer::Refused { revision: Some(revision), reason: refused.to_owned(), superseded_by }, node))
 }

@@ -34,7 +34,8 @@ impl Worker {
             return Ok(());
         }
         let replica_clients = self.repeats.replica_clients().iter();
-        let guest_clients = replica_clients.map(|one| with_credentials(Client::builder(one.endpoints().urls()).fixed(), token.clone()).build());
+        let guest_clients = replica_clients
+            .map(|one| with_credentials(Client::builder(one.endpoints().urls()).fixed(), token.clone()).build());
         let guest_clients = guest_clients.collect::<Result<Vec<Client>, _>>()?;
         let operator = self.client.clone();
         self.account = Some(name.clone());

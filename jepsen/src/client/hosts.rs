@@ -95,7 +95,10 @@ impl Hosts {
     /// Creates a host for each pair of worker name and job directory. Requests are recorded in the file at `path`.
     pub(crate) fn create(path: &Path, directories: impl IntoIterator<Item = (String, PathBuf)>) -> Result<Self> {
         let out = BufWriter::new(File::create(path)?);
-        let hosts = directories.into_iter().map(|(worker, directory)| (worker, Host { directory, ..Host::default() })).collect();
+        let hosts = directories
+            .into_iter()
+            .map(|(worker, directory)| (worker, Host { directory, ..Host::default() }))
+            .collect();
         Ok(Self { inner: Mutex::new(Inner { hosts, out }) })
     }
 

@@ -7,7 +7,7 @@ use remuda_wire::v1;
 use super::Worker;
 use crate::cluster::POOL;
 use crate::details::{Detail, Shown, ShownWorker, ZONES, selector};
-use crate::dump::{short_name, condition};
+use crate::dump::{condition, short_name};
 
 /// The page size, small enough that each list has several pages.
 const PAGE_SIZE: i32 = 7;
@@ -44,7 +44,8 @@ impl Worker {
         let asked = self.load.recorder.now();
         let Ok(answered) = self.client.ask_with(self.patience(), request).await else { return Ok(()) };
         let revisions = vec![answered.answer.header.context("the response has no header")?.revision];
-        let workers = vec![to_shown_worker(answered.answer.worker.as_ref().context("the read response has no worker")?)?];
+        let workers =
+            vec![to_shown_worker(answered.answer.worker.as_ref().context("the read response has no worker")?)?];
         self.load.details.put(&Detail::Shown(Shown { asked, revisions, list: false, zone: None, workers }))
     }
 }

@@ -51,12 +51,20 @@ impl Worker {
             .map(|(_, worker)| worker.clone())
             .collect();
         let worker = self.stream.pick(&own_workers).clone();
-        let verb = *self.stream.pick(&[OperatorAction::Cordon, OperatorAction::Drain, OperatorAction::DrainNow, OperatorAction::Maintain, OperatorAction::Hold]);
+        let verb = *self.stream.pick(&[
+            OperatorAction::Cordon,
+            OperatorAction::Drain,
+            OperatorAction::DrainNow,
+            OperatorAction::Maintain,
+            OperatorAction::Hold,
+        ]);
         let (_, action_result) = self.send_action(verb, &worker).await?;
         let (undo_action, max_pause_ms) = match verb {
             OperatorAction::Maintain | OperatorAction::Hold => (OperatorAction::Resume, MAX_OUT_OF_SERVICE_MS),
             OperatorAction::Drain => (OperatorAction::Uncordon, MAX_DRAIN_MS),
-            OperatorAction::Cordon | OperatorAction::DrainNow | OperatorAction::Uncordon | OperatorAction::Resume => (OperatorAction::Uncordon, MAX_OUT_OF_SERVICE_MS),
+            OperatorAction::Cordon | OperatorAction::DrainNow | OperatorAction::Uncordon | OperatorAction::Resume => {
+                (OperatorAction::Uncordon, MAX_OUT_OF_SERVICE_MS)
+            }
         };
         if let Some((revision, worker)) = &action_result
             && matches!(verb, OperatorAction::Drain | OperatorAction::DrainNow)
@@ -64,7 +72,8 @@ impl Worker {
             self.record_drain(*revision, worker)?;
         }
         tokio::time::sleep(Duration::from_millis(self.stream.between(MAX_OUT_OF_SERVICE_MS / 10, max_pause_ms))).await;
-        if let Some(lease) = action_result.filter(|_| verb == OperatorAction::Hold).and_then(|(_, worker)| worker.lease) {
+        if let Some(lease) = action_result.filter(|_| verb == OperatorAction::Hold).and_then(|(_, worker)| worker.lease)
+        {
             self.examine(&worker, lease.epoch).await?;
         }
         self.record_last_return(&worker).await?;
@@ -141,29 +150,46 @@ impl Worker {
         let answered = match verb {
             OperatorAction::Cordon => {
                 let request = v1::CordonWorkerRequest { name, actor, ..Default::default() };
-                convert_response(self.client.write_with(patience, request).await, |answer| (answer.header, answer.worker))
+                convert_response(self.client.write_with(patience, request).await, |answer| {
+                    (answer.header, answer.worker)
+                })
             }
             OperatorAction::Uncordon => {
                 let request = v1::UncordonWorkerRequest { name, actor, ..Default::default() };
-                convert_response(self.client.write_with(patience, request).await, |answer| (answer.header, answer.worker))
+                convert_response(self.client.write_with(patience, request).await, |answer| {
+                    (answer.header, answer.worker)
+                })
             }
             OperatorAction::Drain => {
                 let deadline = Some(prost_types::Duration { seconds: 0, nanos: DRAIN_DEADLINE_MS * 1_000_000 });
                 let request = v1::DrainWorkerRequest { name, actor, deadline, ..Default::default() };
-                convert_response(self.client.write_with(patience, request).await, |answer| (answer.header, answer.worker))
+                convert_response(self.client.write_with(patience, request).await, |answer| {
+                    (answer.header, answer.worker)
+                })
             }
             OperatorAction::DrainNow => {
-                let request = v1::DrainWorkerRequest { name, actor, reason: IMMEDIATE_DRAIN_REASON.to_owned(), ..Default::default() };
-                convert_response(self.client.write_with(patience, request).await, |answer| (answer.header, answer.worker))
+                let request = v1::DrainWorkerRequest {
+                    name,
+                    actor,
+                    reason: IMMEDIATE_DRAIN_REASON.to_owned(),
+                    ..Default::default()
+                };
+                convert_response(self.client.write_with(patience, request).await, |answer| {
+                    (answer.header, answer.worker)
+                })
             }
             OperatorAction::Maintain | OperatorAction::Hold => {
                 let hold = verb == OperatorAction::Hold;
                 let request = v1::SetMaintenanceRequest { name, actor, hold, ..Default::default() };
-                convert_response(self.client.write_with(patience, request).await, |answer| (answer.header, answer.worker))
+                convert_response(self.client.write_with(patience, request).await, |answer| {
+                    (answer.header, answer.worker)
+                })
             }
             OperatorAction::Resume => {
                 let request = v1::ResumeWorkerRequest { name, actor, ..Default::default() };
-                convert_response(self.client.write_with(patience, request).await, |answer| (answer.header, answer.worker))
+                convert_response(self.client.write_with(patience, request).await, |answer| {
+                    (answer.header, answer.worker)
+                })
             }
         };
         let (answer, node, attempt, action_result) = answered?;

@@ -16,7 +16,7 @@ use remuda_tests::guarantees::history::{Answer, Call, Condition};
 use remuda_wire::v1;
 
 use super::{AcquireParams, HeldLease, Worker, answer};
-use crate::cluster::{FAKE_AGENT_STEP, FAKE_AGENT_POOL};
+use crate::cluster::{FAKE_AGENT_POOL, FAKE_AGENT_STEP};
 use crate::dump::short_name;
 use crate::history::RequestInfo;
 
@@ -82,7 +82,9 @@ impl Worker {
         if !self.open(AGENT, &[worker.to_owned()]).await? {
             return Ok(());
         }
-        let Some((Condition::Cleaning, run)) = self.read_state_and_token(worker.to_owned()).await? else { return Ok(()) };
+        let Some((Condition::Cleaning, run)) = self.read_state_and_token(worker.to_owned()).await? else {
+            return Ok(());
+        };
         let session = self.puppet.session;
         self.report(AGENT, worker, (old, session), 1).await?;
         self.report(AGENT, worker, (run, before), 1).await?;

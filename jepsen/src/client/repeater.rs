@@ -71,8 +71,12 @@ impl Worker {
     }
 
     pub(super) async fn return_with_request_id(&mut self, held: HeldLease) -> Result<()> {
-        let call =
-            Call::Return { worker: short_name(&held.worker), job: held.job.clone(), epoch: held.epoch, declared: false };
+        let call = Call::Return {
+            worker: short_name(&held.worker),
+            job: held.job.clone(),
+            epoch: held.epoch,
+            declared: false,
+        };
         let request = v1::ReturnWorkerRequest {
             worker: held.worker.clone(),
             job_id: held.job.clone(),
@@ -99,7 +103,11 @@ impl Worker {
         let mut index = self.stream.index(self.repeats.replica_clients.len());
         for attempt_number in 1..=max_attempts {
             let crashes = attempt_number < max_attempts / 2 && self.stream.chance(500);
-            let total = if crashes { Duration::from_millis(1 + self.stream.below(MAX_CRASH_DELAY_MS)) } else { limits::SHORT_TIMEOUT };
+            let total = if crashes {
+                Duration::from_millis(1 + self.stream.below(MAX_CRASH_DELAY_MS))
+            } else {
+                limits::SHORT_TIMEOUT
+            };
             let patience = Patience { total, attempt: total, ..Patience::default() };
             let patience = if hasty { self.patience() } else { patience }.with_effect();
             let (request_id, not_after) = (Some(options.request_id.clone()), Some(options.not_after_ms));

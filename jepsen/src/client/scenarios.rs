@@ -295,7 +295,12 @@ impl Worker {
 
     /// Records the host's health since the return of `lease`. It must be called before that health changes.
     fn observe_health(&self, lease: &HeldLease, healthy: bool) -> Result<()> {
-        self.observe(Observation::Health { worker: short_name(&lease.worker), epoch: lease.epoch, healthy, until: self.seen })
+        self.observe(Observation::Health {
+            worker: short_name(&lease.worker),
+            epoch: lease.epoch,
+            healthy,
+            until: self.seen,
+        })
     }
 
     async fn observe_metrics(&self, scenario: Scenario) -> Result<()> {

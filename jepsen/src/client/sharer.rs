@@ -46,7 +46,8 @@ impl Worker {
             tokio::time::sleep(RENEW_INTERVAL).await;
             return Ok(());
         }
-        let (wait_ms, hold_ms) = if team == NIGHTLY { (2_000, 120_000) } else { (ACQUIRE_WAIT_MS, self.stream.below(300)) };
+        let (wait_ms, hold_ms) =
+            if team == NIGHTLY { (2_000, 120_000) } else { (ACQUIRE_WAIT_MS, self.stream.below(300)) };
         self.acquire(AcquireParams { pool: SHARED_POOL, wait_ms, ttl: 0, team: Some(team) }).await?;
         let until = Instant::now() + Duration::from_millis(hold_ms);
         while let Some(held) = self.held.clone()

@@ -16,7 +16,7 @@ use anyhow::Result;
 use rustix::fs::FallocateFlags;
 
 use crate::kernel;
-use crate::sandbox::{scratch_directory, run_tool, undo_at_the_end};
+use crate::sandbox::{run_tool, scratch_directory, undo_at_the_end};
 
 /// The size of each disk, which is enough for several minutes of log and state.
 const DISK_SIZE_MIB: u64 = 512;
@@ -74,7 +74,10 @@ pub(crate) struct Disk {
 impl Disk {
     /// Creates and mounts an empty disk.
     pub(crate) fn make(id: u64) -> Result<Self> {
-        let disk = Self { image: scratch_directory().join(format!("disk-{id}.img")), mount: scratch_directory().join(format!("disk-{id}")) };
+        let disk = Self {
+            image: scratch_directory().join(format!("disk-{id}.img")),
+            mount: scratch_directory().join(format!("disk-{id}")),
+        };
         std::fs::create_dir_all(&disk.mount)?;
         disk.format()?;
         disk.mount_image()?;

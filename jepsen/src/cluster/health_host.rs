@@ -16,9 +16,9 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::shape::{agent_state, millis, seconds, worker_directory};
-use super::{Process, ClusterConfig};
+use super::{ClusterConfig, Process};
 use crate::fabric::{CLIENTS, address};
-use crate::sandbox::{scratch_directory, run_tool};
+use crate::sandbox::{run_tool, scratch_directory};
 use crate::scenario::{LEASE_MAX, Leftovers, QUARANTINE_STREAK, Scenario};
 
 /// The number of the host's agent. It is higher than that of any agent of the main pool.
@@ -85,7 +85,9 @@ pub(super) fn create(shape: &ClusterConfig, namespace: &str) -> Result<Process> 
     shape.write(&name, &config)?;
 
     let mut arguments = ["--mount", "sh", "-c", LAUNCH, "launch"].map(str::to_owned).to_vec();
-    arguments.extend([control_directory(), scratch_directory(), shape.remuda.clone()].map(|path| path.display().to_string()));
+    arguments.extend(
+        [control_directory(), scratch_directory(), shape.remuda.clone()].map(|path| path.display().to_string()),
+    );
     let config = shape.config(&name).display().to_string();
     arguments.extend(["agent", "--config", &config, "--exit-with-parent"].map(str::to_owned));
     Ok(Process::new(name, namespace, Path::new("unshare"), arguments, &shape.logs))

@@ -16,7 +16,9 @@ pub(super) async fn get(address: &str, path: &str, limit: Duration) -> Result<St
         stream.read_to_end(&mut response).await?;
         String::from_utf8(response).context("the HTTP response is not valid UTF-8")
     };
-    let response = tokio::time::timeout(limit, exchange).await.with_context(|| format!("{address}{path}: request timed out"))??;
+    let response = tokio::time::timeout(limit, exchange)
+        .await
+        .with_context(|| format!("{address}{path}: request timed out"))??;
     let (head, body) = response.split_once("\r\n\r\n").context("the HTTP response has incomplete headers")?;
     let status = head.lines().next().unwrap_or_default();
     if !status.contains(" 200 ") {

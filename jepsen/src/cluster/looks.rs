@@ -39,7 +39,10 @@ impl Cluster {
     /// Returns, for each worker, how many seconds its last state change is in the future according to the leader's
     /// timestamp.
     pub(crate) async fn clocks_ahead(&self) -> Result<Vec<i64>> {
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).context("the system clock is before 1970")?.as_secs();
+        let now = SystemTime::now()
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .context("the system clock is before 1970")?
+            .as_secs();
         let now = i64::try_from(now)?;
         Ok(self.workers().await?.iter().filter_map(|worker| Some(worker.since?.seconds - now)).collect())
     }

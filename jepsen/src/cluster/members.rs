@@ -75,7 +75,11 @@ async fn query_all_replicas(clients: &[Client]) -> Vec<v1::GetClusterStatusRespo
     let mut asked = JoinSet::new();
     for client in clients {
         let client = client.clone();
-        let patience = Patience { total: limits::REPLICA_QUERY_TIMEOUT, attempt: limits::REPLICA_QUERY_TIMEOUT, ..Patience::default() };
+        let patience = Patience {
+            total: limits::REPLICA_QUERY_TIMEOUT,
+            attempt: limits::REPLICA_QUERY_TIMEOUT,
+            ..Patience::default()
+        };
         asked.spawn(async move { client.ask_with(patience, v1::GetClusterStatusRequest {}).await });
     }
     let mut responses = Vec::new();
@@ -92,7 +96,9 @@ fn replica_and_term(response: &v1::GetClusterStatusResponse) -> (u64, u64) {
 
 /// Returns the leader's own response. If several replicas claim to lead, the one with the highest term wins.
 fn leader_response(responses: &[v1::GetClusterStatusResponse]) -> Option<&v1::GetClusterStatusResponse> {
-    let leads = |response: &&v1::GetClusterStatusResponse| response.leader_id > 0 && replica_and_term(response).0 == response.leader_id;
+    let leads = |response: &&v1::GetClusterStatusResponse| {
+        response.leader_id > 0 && replica_and_term(response).0 == response.leader_id
+    };
     responses.iter().filter(leads).max_by_key(|response| replica_and_term(response).1)
 }
 
@@ -179,7 +185,11 @@ impl Cluster {
     pub(crate) fn membership_sampler(&self) -> MembershipSampler {
         let all = || self.replicas.iter().chain(&self.spares);
         let logs = all().map(|replica| (self.shape.logs.join(format!("{}.log", replica.process.name)), 0)).collect();
-        MembershipSampler { clients: self.replica_clients.clone(), data_directories: all().map(super::Replica::data).collect(), logs }
+        MembershipSampler {
+            clients: self.replica_clients.clone(),
+            data_directories: all().map(super::Replica::data).collect(),
+            logs,
+        }
     }
 }
 

@@ -47,12 +47,14 @@ impl Cluster {
                 let should_undo = |should_undo: &str| should_undo == ACTOR || (all && !should_undo.is_empty());
                 // A pending maintenance request is not visible on a Busy or Cleaning worker, so try resuming it and
                 // tolerate a refusal.
-                let in_maintenance = worker.maintenance.as_ref().is_some_and(|maintenance| should_undo(&maintenance.actor));
+                let in_maintenance =
+                    worker.maintenance.as_ref().is_some_and(|maintenance| should_undo(&maintenance.actor));
                 let may_be_pending = matches!(worker.state(), v1::worker::State::Busy | v1::worker::State::Cleaning);
                 if in_maintenance || may_be_pending {
                     let request =
                         v1::ResumeWorkerRequest { name: name.clone(), actor: actor.clone(), ..Default::default() };
-                    let resumed = self.client.write_with(Patience::within(limits::REQUEST_TIMEOUT), request).await.is_ok();
+                    let resumed =
+                        self.client.write_with(Patience::within(limits::REQUEST_TIMEOUT), request).await.is_ok();
                     remaining += usize::from(in_maintenance || (all && resumed));
                 }
                 if worker.cordon.as_ref().is_some_and(|cordon| should_undo(&cordon.actor)) {
@@ -65,9 +67,10 @@ impl Cluster {
                 return Ok(());
             }
             if began.elapsed() > limits::SETTLE_TIMEOUT {
-                return Err(
-                    StuckError(format!("{remaining} workers stay out of use though all orders are taken back")).into()
-                );
+                return Err(StuckError(format!(
+                    "{remaining} workers stay out of use though all orders are taken back"
+                ))
+                .into());
             }
             tokio::time::sleep(limits::POLL_INTERVAL).await;
         }

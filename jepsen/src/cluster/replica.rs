@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use remuda_tests::wall::{self, WallClock};
 
-use super::shape::{Failpoints, Settings, ClusterConfig};
-use super::{Disk, Process, add_namespace, add_admin_link, node};
+use super::shape::{ClusterConfig, Failpoints, Settings};
+use super::{Disk, Process, add_admin_link, add_namespace, node};
 use crate::fabric::Fabric;
 use crate::sandbox::scratch_directory;
 

@@ -11,9 +11,9 @@ use anyhow::{Context as _, Result, ensure};
 use remuda_client::{AccessToken, Client, ClientBuilder, Patience, Secret};
 use remuda_wire::v1;
 
-use super::{limits, node, admin_link_address};
+use super::{admin_link_address, limits, node};
 use crate::fabric::address;
-use crate::sandbox::{scratch_directory, run_tool};
+use crate::sandbox::{run_tool, scratch_directory};
 
 /// Returns the path of a file in the certificate directory, which all processes of a run share.
 fn file(name: &str) -> PathBuf {
@@ -101,7 +101,11 @@ impl Security {
         for request in [&self.request, &agents] {
             let began = Instant::now();
             while let Err(error) = client.ask_with(Patience::within(limits::REQUEST_TIMEOUT), request.clone()).await {
-                ensure!(began.elapsed() < limits::SETTLE_TIMEOUT, "timed out creating the account {}: {error}", request.name);
+                ensure!(
+                    began.elapsed() < limits::SETTLE_TIMEOUT,
+                    "timed out creating the account {}: {error}",
+                    request.name
+                );
                 tokio::time::sleep(limits::POLL_INTERVAL).await;
             }
         }

@@ -107,7 +107,8 @@ impl Failpoints {
     }
 
     pub(super) fn environment(&self) -> Vec<(&'static str, OsString)> {
-        let aborts = Self::STEPS.iter().chain([&Self::REPORT, &Self::JOINT]).map(|failpoint| format!("{failpoint}=abort"));
+        let aborts =
+            Self::STEPS.iter().chain([&Self::REPORT, &Self::JOINT]).map(|failpoint| format!("{failpoint}=abort"));
         let delays = [format!("{}=sleep(100)", Self::SYNC), format!("{}=sleep(4000)", Self::COPY)];
         let actions: Vec<String> = aborts.chain(delays).collect();
         vec![
@@ -204,7 +205,8 @@ impl ClusterConfig {
 
     /// Returns a replica's client endpoints, including its alternate address if it may move.
     pub(super) fn endpoints(&self, replica: u64) -> Vec<String> {
-        let ports = if self.spares > 0 { vec![CLIENT_PORT, CLIENT_PORT + MOVED_PORT_OFFSET] } else { vec![CLIENT_PORT] };
+        let ports =
+            if self.spares > 0 { vec![CLIENT_PORT, CLIENT_PORT + MOVED_PORT_OFFSET] } else { vec![CLIENT_PORT] };
         ports.into_iter().map(|port| format!("{}:{port}", address(node(replica)))).collect()
     }
 
@@ -319,7 +321,13 @@ pub(super) fn fake_agent_pool() -> v1::PoolSpec {
 pub(super) fn shared() -> v1::PoolSpec {
     use remuda_tests::guarantees::in_turn::{LABEL, LIMIT, LIMITED, NIGHTLY};
     let limits = vec![v1::Limit { jobs: format!("{LABEL}={LIMITED}"), workers: LIMIT, ..Default::default() }];
-    v1::PoolSpec { share_by: LABEL.into(), make_way: format!("{LABEL}={NIGHTLY}"), limits, max_uses: 0, ..fake_agent_pool() }
+    v1::PoolSpec {
+        share_by: LABEL.into(),
+        make_way: format!("{LABEL}={NIGHTLY}"),
+        limits,
+        max_uses: 0,
+        ..fake_agent_pool()
+    }
 }
 
 /// Returns `true` if the executable supports failpoints. A release build does not contain the name of their environment

@@ -38,7 +38,8 @@ impl Terminal {
         command.env("REMUDA_ENDPOINTS", &self.endpoints).env("NO_COLOR", "1").stdin(Stdio::null()).kill_on_drop(true);
         let command_line = args.join(" ");
         let output = tokio::time::timeout(COMMAND_TIMEOUT, command.output()).await;
-        let output = output.with_context(|| format!("remuda {command_line}: timed out after {COMMAND_TIMEOUT:?}"))??;
+        let output =
+            output.with_context(|| format!("remuda {command_line}: timed out after {COMMAND_TIMEOUT:?}"))??;
         let stderr = String::from_utf8_lossy(&output.stderr);
         let mut log = OpenOptions::new().create(true).append(true).open(&self.log)?;
         write!(log, "{}$ remuda {command_line}\n{stderr}{}\n", self.namespace, output.status)?;

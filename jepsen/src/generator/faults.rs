@@ -346,7 +346,8 @@ impl Fault {
     /// Returns `true` if the fault runs only when it or its family is selected explicitly, because it is very slow or
     /// needs a special setup.
     pub(crate) fn is_opt_in(self) -> bool {
-        let needs_special_run = matches!(self.family(), Family::Member | Family::Upgrade | Family::Restore | Family::Access);
+        let needs_special_run =
+            matches!(self.family(), Family::Member | Family::Upgrade | Family::Restore | Family::Access);
         needs_special_run && self != Self::Wipe
     }
 

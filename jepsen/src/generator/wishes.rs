@@ -174,7 +174,9 @@ pub(crate) fn next_action(stream: &mut RandomStream, role: Role, holds_lease: bo
         (Role::SharedPoolAgent, _) => Action::CleanSharedPool,
         (Role::Sharer(team), _) => Action::Share(team),
         (Role::Scenario(scenario), _) => Action::Scenario(scenario),
-        (Role::Crowd, true) => *stream.weighted(&[(200, Action::Renew), (700, Action::Return), (stale, Action::RenewStale)]),
+        (Role::Crowd, true) => {
+            *stream.weighted(&[(200, Action::Renew), (700, Action::Return), (stale, Action::RenewStale)])
+        }
         (Role::Crowd, false) => *stream.weighted(&[
             (500, Action::Acquire),
             (400, Action::Wait(500)),

@@ -106,12 +106,16 @@ pub(crate) fn ops(lines: &[Line]) -> Result<Vec<Op>> {
         time = line.time;
         let Process::Client(process) = line.process else { continue };
         if line.kind == Kind::Invoke {
-            ensure!(!retired.contains(&process), "line {index}: process {process} starts a call after an earlier one ended with info");
+            ensure!(
+                !retired.contains(&process),
+                "line {index}: process {process} starts a call after an earlier one ended with info"
+            );
             let other = open.insert(process, op_from_invocation(line, process)?);
             ensure!(other.is_none(), "line {index}: process {process} already has a call in flight");
         } else {
-            let mut op =
-                open.remove(&process).with_context(|| format!("line {index}: process {process} completes a call that it never started"))?;
+            let mut op = open
+                .remove(&process)
+                .with_context(|| format!("line {index}: process {process} completes a call that it never started"))?;
             ensure!(name(&op.call) == line.f, "line {index}: {} ends {:?}", line.f, op.call);
             if line.kind == Kind::Info {
                 retired.insert(process);

@@ -83,7 +83,11 @@ impl Nemesis<'_> {
         while files(&data, target).unwrap_or_default().is_empty() && began.elapsed() < FILE_WAIT_TIMEOUT {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        let before = if corruption == Corruption::Old { copy_tail_regions(&data, target).unwrap_or_default() } else { Vec::new() };
+        let before = if corruption == Corruption::Old {
+            copy_tail_regions(&data, target).unwrap_or_default()
+        } else {
+            Vec::new()
+        };
         tokio::time::sleep(Duration::from_millis(planned.lasts)).await;
         while corruption == Corruption::Old && !before.iter().any(has_changed) && began.elapsed() < FILE_WAIT_TIMEOUT {
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -203,7 +207,12 @@ fn last_two_components(file: &Path) -> String {
 
 /// Flips a bit in or truncates a random file. Returns a description of the change, or `None` if there is no suitable
 /// file.
-fn corrupt_file(data: &Path, corruption: Corruption, target: DamageTarget, stream: &mut RandomStream) -> Result<Option<Value>> {
+fn corrupt_file(
+    data: &Path,
+    corruption: Corruption,
+    target: DamageTarget,
+    stream: &mut RandomStream,
+) -> Result<Option<Value>> {
     let mut files = files(data, target)?;
     while !files.is_empty() {
         let file = files.swap_remove(stream.index(files.len()));

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use serde_json::{Value, json};
 
-use super::{Nemesis, FAILOVER_TIMEOUT, skipped};
+use super::{FAILOVER_TIMEOUT, Nemesis, skipped};
 use crate::cluster::Failpoints;
 use crate::generator::Fault;
 
@@ -74,7 +74,11 @@ impl Nemesis<'_> {
         let (freed, process) = (Instant::now(), &mut replica.process);
         let ended = loop {
             let ended = process.ended();
-            let timeout = if process.log_since(killed)?.contains(RAFT_FAILED_MESSAGE) { RAFT_FAILURE_EXIT_TIMEOUT } else { EXIT_TIMEOUT };
+            let timeout = if process.log_since(killed)?.contains(RAFT_FAILED_MESSAGE) {
+                RAFT_FAILURE_EXIT_TIMEOUT
+            } else {
+                EXIT_TIMEOUT
+            };
             if ended.is_some() || freed.elapsed() > timeout {
                 break ended;
             }
@@ -127,7 +131,9 @@ impl Nemesis<'_> {
 
     pub(super) async fn slow_disk(&mut self, id: u64, duration: Duration) -> Result<Value> {
         let disk = self.replica(id).disk.clone();
-        let Some(slow) = disk.slow_down(SLOW_DISK_BYTES_PER_SEC)? else { return Ok(skipped(id, "there is no blkio cgroup")) };
+        let Some(slow) = disk.slow_down(SLOW_DISK_BYTES_PER_SEC)? else {
+            return Ok(skipped(id, "there is no blkio cgroup"));
+        };
         let file = disk.mount().join("while-slow");
         let test_write = tokio::task::spawn_blocking(move || -> std::io::Result<Duration> {
             let (began, file) = (Instant::now(), std::fs::File::create(file)?);

@@ -6,7 +6,7 @@ use anyhow::Result;
 use remuda_tests::guarantees::history::Cut;
 use serde_json::{Value, json};
 
-use super::{Nemesis, FAILOVER_TIMEOUT};
+use super::{FAILOVER_TIMEOUT, Nemesis};
 use crate::cluster::node;
 use crate::fabric::{CLIENTS, Counters, Node, Policy};
 use crate::generator::{Fault, PlannedFault};
@@ -128,7 +128,9 @@ impl Nemesis<'_> {
     /// majority remains.
     pub(super) async fn cut_primaries(&mut self, leader: u64, duration: Duration) -> Result<Value> {
         let (before, began) = (self.replica_link_counters(), Instant::now());
-        let cut_off = |nemesis: &Self, id| nemesis.partition_pairs(&nemesis.others(id).map(|other| (id, other)).collect::<Vec<_>>());
+        let cut_off = |nemesis: &Self, id| {
+            nemesis.partition_pairs(&nemesis.others(id).map(|other| (id, other)).collect::<Vec<_>>())
+        };
         cut_off(self, leader);
         let next = self.cluster.successor(Some(leader), FAILOVER_TIMEOUT).await;
         let gap_ms = self.record_failover_time(Fault::Primaries, began, next);
@@ -173,7 +175,8 @@ impl Nemesis<'_> {
         let others: Vec<Node> = self.others(id).map(node).collect();
         let me = node(id);
         let (hears, speaks) = (fault == Fault::MuteLeader, fault == Fault::DeafLeader);
-        let is_affected = |from: Node, to: Node| (from == me && others.contains(&to)) || (to == me && others.contains(&from));
+        let is_affected =
+            |from: Node, to: Node| (from == me && others.contains(&to)) || (to == me && others.contains(&from));
         let before = self.fabric.sum_counters(is_affected);
         let (began, from) = (Instant::now(), self.recorder.now());
         for other in &others {

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
 
-use super::{Nemesis, FAILOVER_TIMEOUT};
+use super::{FAILOVER_TIMEOUT, Nemesis};
 use crate::cluster::{Failpoints, Terminal};
 use crate::generator::{Fault, PlannedFault};
 use crate::sandbox::run_tool;
@@ -81,7 +81,8 @@ impl Nemesis<'_> {
 
     /// Adds a retired slot back to the cluster, and removes the spare that replaced it.
     async fn bring_back(&mut self, slot: u64, spare: u64) -> Result<u64> {
-        let at = self.founders().into_iter().find(|founder| *founder != slot).context("the cluster has no other replica")?;
+        let at =
+            self.founders().into_iter().find(|founder| *founder != slot).context("the cluster has no other replica")?;
         self.cluster.start_replica(slot)?;
         let refused = self.add(at, &[slot]).await? + self.remove(at, spare).await?;
         self.retire(spare)?;
@@ -234,7 +235,8 @@ impl Nemesis<'_> {
     pub(super) async fn crash_during_member_change(&mut self, planned: &PlannedFault, leader: u64) -> Result<Value> {
         let (spare, at) = (self.spare(0)?, self.follower(leader));
         let failpoints = self.replica(leader).gates.clone();
-        let moments: &[&str] = if failpoints.is_some() { &["before", "between", "after"] } else { &["before", "after"] };
+        let moments: &[&str] =
+            if failpoints.is_some() { &["before", "between", "after"] } else { &["before", "after"] };
         let mut moment = *planned.stream().pick(moments);
         self.cluster.start_replica(spare)?;
         let failpoints = failpoints.filter(|_| moment == "between");

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use serde_json::{Value, json};
 
-use super::{Nemesis, FAILOVER_TIMEOUT};
+use super::{FAILOVER_TIMEOUT, Nemesis};
 use crate::generator::{Fault, PlannedFault};
 
 /// The delay before retrying a refused leadership transfer.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use serde_json::{Value, json};
 
-use super::{Nemesis, FAILOVER_TIMEOUT, skipped};
+use super::{FAILOVER_TIMEOUT, Nemesis, skipped};
 use crate::cluster::Failpoints;
 use crate::generator::{Fault, PlannedFault};
 

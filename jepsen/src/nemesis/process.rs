@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use serde_json::{Value, json};
 
-use super::{Nemesis, FAILOVER_TIMEOUT};
+use super::{FAILOVER_TIMEOUT, Nemesis};
 use crate::generator::Fault;
 
 /// How many times to try catching an isolated leader that still claims to lead. It steps down in about the time that an
@@ -13,7 +13,13 @@ use crate::generator::Fault;
 const MAX_ATTEMPTS: u32 = 4;
 
 impl Nemesis<'_> {
-    pub(super) async fn kill(&mut self, id: u64, leader: Option<u64>, duration: Duration, fault: Fault) -> Result<Value> {
+    pub(super) async fn kill(
+        &mut self,
+        id: u64,
+        leader: Option<u64>,
+        duration: Duration,
+        fault: Fault,
+    ) -> Result<Value> {
         let began = Instant::now();
         let alive = self.replica(id).process.kill()?;
         let mut effect = json!({ "target": id, "effective": alive });

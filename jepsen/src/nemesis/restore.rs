@@ -23,7 +23,7 @@ use super::links::DROP_ALL;
 use super::members::run_with_retries;
 use crate::client::KEEPER_JOB_PREFIX;
 use crate::cluster::{POOL, node};
-use crate::dump::{short_name, condition, number};
+use crate::dump::{condition, number, short_name};
 use crate::fabric::{CLIENTS, Node};
 use crate::history::RequestInfo;
 use crate::sandbox::scratch_directory;
@@ -92,7 +92,8 @@ impl Nemesis<'_> {
         let survivor = self.follower(leader);
         let status = self.cluster.terminal(survivor).run(&["cluster", "status", "-o", "json"]).await?;
         let status: Value = serde_json::from_str(&status)?;
-        let cluster = status["header"]["clusterId"].as_str().context("the cluster status has no cluster id")?.to_owned();
+        let cluster =
+            status["header"]["clusterId"].as_str().context("the cluster status has no cluster id")?.to_owned();
         let request = self.send_marker_acquire().await;
         let ended = self.cut_off().await?;
         let (began, last) = (Instant::now(), self.workers_at(survivor).await?);
@@ -210,7 +211,11 @@ impl Nemesis<'_> {
             if remaining.is_empty() {
                 return self.cluster.undo_operator_actions(false).await;
             }
-            ensure!(began.elapsed() < LEASE_END_TIMEOUT, "{} leases inherited from the previous cluster did not end in time", remaining.len());
+            ensure!(
+                began.elapsed() < LEASE_END_TIMEOUT,
+                "{} leases inherited from the previous cluster did not end in time",
+                remaining.len()
+            );
             for worker in remaining {
                 // Ignore errors, because the lease may have ended in the meantime.
                 let _ = self.cluster.drain(worker.name, true).await;

@@ -198,8 +198,15 @@ impl Drawing<'_> {
 
     /// Draws the intervals during which no change was acknowledged.
     pub(super) fn gaps(&self) -> Result<String> {
-        let long = gaps(self.stored).into_iter().filter(|gap| gap.length() >= MIN_DRAWN_GAP_NANOS).map(|gap| (gap.from, gap.until));
-        self.bars("No change acknowledged", ORANGE, vec![(format!("{} or more", duration(MIN_DRAWN_GAP_NANOS)), long.collect())])
+        let long = gaps(self.stored)
+            .into_iter()
+            .filter(|gap| gap.length() >= MIN_DRAWN_GAP_NANOS)
+            .map(|gap| (gap.from, gap.until));
+        self.bars(
+            "No change acknowledged",
+            ORANGE,
+            vec![(format!("{} or more", duration(MIN_DRAWN_GAP_NANOS)), long.collect())],
+        )
     }
 
     /// Draws call latency as either quantile lines or a scatter plot. Overlapping points are merged.
@@ -240,8 +247,9 @@ impl Drawing<'_> {
 
     /// Draws the intervals during which each replica was the leader.
     pub(super) fn leaders(&self, leader_terms: &[LeaderTerm], replicas: u64) -> Result<String> {
-        let led =
-            |id| leader_terms.iter().filter(move |reign| reign.leader == Some(id)).map(|reign| (reign.from, reign.until));
+        let led = |id| {
+            leader_terms.iter().filter(move |reign| reign.leader == Some(id)).map(|reign| (reign.from, reign.until))
+        };
         let last = leader_terms.iter().filter_map(|reign| reign.leader).fold(replicas, u64::max);
         self.bars("Leader", BLUE, (1..=last.min(64)).map(|id| (format!("replica {id}"), led(id).collect())).collect())
     }

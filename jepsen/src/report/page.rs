@@ -5,7 +5,7 @@
 
 use std::fmt::Write as _;
 
-use super::charts::{MAX_DRAWN_WORKERS, Drawing};
+use super::charts::{Drawing, MAX_DRAWN_WORKERS};
 use super::evidence::Evidence;
 use super::faults::{Fault, Gap, Outcome, describe, failovers, percentile};
 use super::lives::{STATES, Timeline};

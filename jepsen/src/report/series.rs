@@ -10,7 +10,8 @@ use super::stored::{CallEnd, StoredRun, call_end, waits};
 /// The maximum number of steps in a chart.
 const MAX_STEPS: u64 = 300;
 /// The round step lengths to choose from, in milliseconds.
-const STEP_LENGTHS_MS: [u64; 12] = [100, 200, 250, 500, 1_000, 2_000, 5_000, 10_000, 30_000, 60_000, 300_000, 3_600_000];
+const STEP_LENGTHS_MS: [u64; 12] =
+    [100, 200, 250, 500, 1_000, 2_000, 5_000, 10_000, 30_000, 60_000, 300_000, 3_600_000];
 
 /// The statistics of one time step.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -38,7 +39,8 @@ impl Series {
     /// Computes the counts and latencies of a run's calls.
     pub(super) fn of(stored: &StoredRun) -> Self {
         let fits = |millis: &&u64| stored.until / (**millis * 1_000_000) < MAX_STEPS;
-        let length = STEP_LENGTHS_MS.iter().find(fits).unwrap_or(&STEP_LENGTHS_MS[STEP_LENGTHS_MS.len() - 1]) * 1_000_000;
+        let length =
+            STEP_LENGTHS_MS.iter().find(fits).unwrap_or(&STEP_LENGTHS_MS[STEP_LENGTHS_MS.len() - 1]) * 1_000_000;
         let place = |time: u64| usize::try_from(time / length).expect("a run has few steps");
         let mut steps = vec![Step::default(); place(stored.until) + 1];
         let mut times: Vec<Vec<u64>> = vec![Vec::new(); steps.len()];

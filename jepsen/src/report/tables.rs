@@ -90,8 +90,11 @@ pub(super) fn log(evidence: &Evidence<'_>) -> String {
     if evidence.log.is_empty() {
         return String::new();
     }
-    let whose =
-        if evidence.worker.is_empty() { "The log".into() } else { format!("The log of {}", escape_html(&evidence.worker)) };
+    let whose = if evidence.worker.is_empty() {
+        "The log".into()
+    } else {
+        format!("The log of {}", escape_html(&evidence.worker))
+    };
     let mut rows = String::new();
     for (event, named) in &evidence.log {
         let _ = write!(
@@ -151,7 +154,8 @@ pub(super) fn checkers_table(stored: &StoredRun) -> String {
         let (class, word) = word(finding.validity);
         let all: Vec<&String> = finding.violations.iter().chain(&finding.missing).collect();
         let more = (all.len().saturating_sub(MAX_LISTED_VIOLATIONS)) as u64 + finding.more;
-        let mut said: String = all.iter().take(MAX_LISTED_VIOLATIONS).map(|what| format!("<li>{}</li>", escape_html(what))).collect();
+        let mut said: String =
+            all.iter().take(MAX_LISTED_VIOLATIONS).map(|what| format!("<li>{}</li>", escape_html(what))).collect();
         if more > 0 {
             let _ = write!(said, "<li class=\"dim\">and {} more; results.json has the first of them</li>", count(more));
         }

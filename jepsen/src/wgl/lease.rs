@@ -144,7 +144,9 @@ pub(crate) fn run_checker(trial: &Trial) -> Finding {
                     calls[stuck].call
                 ));
             }
-            SearchResult::Unknown => missing.push(format!("{name}: {} calls need more than {MAX_SEARCH_STEPS} steps", ops.len())),
+            SearchResult::Unknown => {
+                missing.push(format!("{name}: {} calls need more than {MAX_SEARCH_STEPS} steps", ops.len()))
+            }
         }
     }
     Finding::new("wgl", judged, wrong, missing)
