@@ -216,12 +216,12 @@ pub(crate) fn show(results: &Results) -> String {
         text.push_str(&format!("covered  {:<18} {count:>9} times\n", value_name(*criterion)));
     }
     for finding in &results.findings {
-        let value_name = match finding.validity {
+        let label = match finding.validity {
             Validity::Valid => "valid  ",
             Validity::Unknown => "UNKNOWN",
             Validity::Invalid => "INVALID",
         };
-        text.push_str(&format!("{value_name}  {:<18} {:>9} judged\n", finding.checker, finding.judged));
+        text.push_str(&format!("{label}  {:<18} {:>9} judged\n", finding.checker, finding.judged));
         let reasons = finding.violations.iter().chain(&finding.missing);
         text.extend(reasons.take(10).map(|what| format!("         {what}\n")));
         if finding.more > 0 || finding.violations.len() > 10 {

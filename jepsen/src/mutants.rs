@@ -76,7 +76,7 @@ enum Detection {
 struct Row {
     bug: String,
     seed: u64,
-    /// Whether it was a longer run, with faults of all families.
+    /// Whether this was a longer run, with faults of all families.
     #[serde(default)]
     full: bool,
     detection: Detection,

@@ -34,7 +34,7 @@ const GUESTS: usize = 6;
 const SHARERS: usize = 3;
 
 /// Returns the number of watchers that repeatedly disconnect and resume.
-fn restless(workload: Workload, full: bool) -> u64 {
+fn reconnecting_watcher_count(workload: Workload, full: bool) -> u64 {
     match workload {
         _ if !full => 1,
         Workload::Watch => 6,
@@ -63,9 +63,9 @@ impl Traffic {
             (1..=options.replicas).map(|id| cluster.new_client_for_replica(id)).collect::<Result<_>>()?;
         let mut watchers = JoinSet::new();
         watchers.spawn(watcher::watch_continuously(cluster.new_client(options.replicas)?, store.file("watch-1.jsonl")));
-        for number in 2..2 + restless(options.workload, options.full) {
+        for number in 2..2 + reconnecting_watcher_count(options.workload, options.full) {
             let file = store.file(&format!("watch-{number}.jsonl"));
-            watchers.spawn(watcher::restless(replica_clients.clone(), seed.stream(&format!("watcher {number}")), file));
+            watchers.spawn(watcher::watch_with_reconnects(replica_clients.clone(), seed.stream(&format!("watcher {number}")), file));
         }
         let workers: Vec<String> = cluster.workers().await?.into_iter().map(|worker| worker.name).collect();
         let directories = workers.iter().map(|worker| {

@@ -94,7 +94,7 @@ pub(crate) enum Reply {
     Empty { pool: Id, zone: Option<usize> },
     /// The job's acquire failed for another reason.
     Denied { job: Id },
-    /// It is unknown whether the job was granted.
+    /// The outcome of the job's acquire is unknown.
     GrantUnknown { job: Id },
     /// An earlier copy of the request was granted a lease, which has ended since.
     GrantEnded { job: Id },
@@ -108,7 +108,7 @@ pub(crate) enum Reply {
     ReturnRefused { worker: Id, epoch: u64, newer: Option<u64> },
     /// The return never reached the log.
     ReturnAbsent { worker: Id, epoch: u64 },
-    /// It is unknown whether the return began.
+    /// The outcome of the return is unknown.
     ReturnUnknown { worker: Id, epoch: u64 },
     /// A cleaning run was accepted as clean.
     Passed { worker: Id, run: u64 },
