@@ -68,15 +68,15 @@ struct Caller {
 
 /// Generates a history from a seed.
 pub(crate) fn make(seed: u64, shape: Shape) -> SyntheticHistory {
-    let mut maker = Generator::new(seed, shape);
-    while let Some(Reverse((now, caller, step))) = maker.due.pop() {
+    let mut generator = Generator::new(seed, shape);
+    while let Some(Reverse((now, caller, step))) = generator.due.pop() {
         match step {
-            Step::Invoke => maker.invoke(now, caller),
-            Step::Effect => maker.effect(now, caller),
-            Step::Answer => maker.answer(now, caller),
+            Step::Invoke => generator.invoke(now, caller),
+            Step::Effect => generator.effect(now, caller),
+            Step::Answer => generator.answer(now, caller),
         }
     }
-    SyntheticHistory { events: maker.registry.events, ops: maker.ops }
+    SyntheticHistory { events: generator.registry.events, ops: generator.ops }
 }
 
 struct Generator {
@@ -95,7 +95,7 @@ impl Generator {
         // Use one agent for every three clients, so that cleaning keeps up.
         let agents = shape.clients.div_ceil(3);
         let callers = (0..shape.clients + agents).map(|n| Caller { process: n as u64, ..Caller::default() });
-        let mut maker = Self {
+        let mut generator = Self {
             shape,
             stream: Seed(seed).stream("synthetic"),
             registry: Registry::new(shape.workers),
@@ -105,11 +105,11 @@ impl Generator {
             processes: (shape.clients + agents) as u64,
             jobs: 0,
         };
-        for caller in 0..maker.callers.len() {
-            let at = maker.stream.between(1, 1_000);
-            maker.due.push(Reverse((at, caller, Step::Invoke)));
+        for caller in 0..generator.callers.len() {
+            let at = generator.stream.between(1, 1_000);
+            generator.due.push(Reverse((at, caller, Step::Invoke)));
         }
-        maker
+        generator
     }
 
     fn later(&mut self, now: u64, caller: usize, step: Step, most: u64) {

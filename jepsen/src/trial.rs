@@ -219,10 +219,10 @@ impl Trial {
         let jobs = Names::of(events.iter().map(|event| event.job.as_str()).chain(ops.iter().map(job_in)));
         let agents = Names::of(events.iter().map(|event| event.agent.as_str()));
         let pool_of = (0..workers.len())
-            .map(|place| pools.id(pool_of(workers.name(u32::try_from(place).expect("a number of Names")))))
+            .map(|index| pools.id(pool_of(workers.name(u32::try_from(index).expect("a number of Names")))))
             .collect();
         let zones =
-            (0..workers.len()).map(|place| zone_of(workers.name(u32::try_from(place).expect("a number of Names"))));
+            (0..workers.len()).map(|index| zone_of(workers.name(u32::try_from(index).expect("a number of Names"))));
         let (zones, fake_agent_pool) = (zones.collect(), pools.id(FAKE_AGENT_POOL));
         let mut trial = Self { workers, pools, jobs, agents, pool_of, zones, fake_agent_pool, ..Self::default() };
         trial.wanted_in = ops

@@ -62,33 +62,33 @@ impl EventFile {
 
 /// Records all events from the first revision on.
 pub(crate) async fn watch_continuously(client: Client, file: impl AsRef<Path>) -> Result<()> {
-    let mut notes = EventFile::create(file.as_ref())?;
-    notes.put(&WatchItem::From(0))?;
+    let mut event_file = EventFile::create(file.as_ref())?;
+    event_file.put(&WatchItem::From(0))?;
     let mut changes = client.watch(WatchOptions { from: From::Revision(1), ..Default::default() });
     while let Some(Ok(part)) = changes.next().await {
-        notes.take(part)?;
+        event_file.take(part)?;
     }
     Ok(())
 }
 
 /// Records events while repeatedly reconnecting to random replicas.
-pub(crate) async fn restless(clients: Vec<Client>, mut stream: RandomStream, file: impl AsRef<Path>) -> Result<()> {
-    let mut notes = EventFile::create(file.as_ref())?;
+pub(crate) async fn watch_with_reconnects(clients: Vec<Client>, mut stream: RandomStream, file: impl AsRef<Path>) -> Result<()> {
+    let mut event_file = EventFile::create(file.as_ref())?;
     loop {
-        let (from, after) = match notes.token.clone().filter(|_| stream.chance(600)) {
-            Some(token) => (From::Token(token), notes.last),
+        let (from, after) = match event_file.token.clone().filter(|_| stream.chance(600)) {
+            Some(token) => (From::Token(token), event_file.last),
             None => {
-                let first = notes.last.saturating_sub(stream.below(MAX_REWIND_REVISIONS)).max(1);
+                let first = event_file.last.saturating_sub(stream.below(MAX_REWIND_REVISIONS)).max(1);
                 (From::Revision(first), first - 1)
             }
         };
-        notes.put(&WatchItem::From(after))?;
+        event_file.put(&WatchItem::From(after))?;
         let until =
             Instant::now() + Duration::from_millis(stream.between(CONNECTION_RANGE_MS.0, CONNECTION_RANGE_MS.1));
         let mut changes = stream.pick(&clients).watch(WatchOptions { from, ..Default::default() });
         while let Ok(Some(part)) = timeout_at(until, changes.next()).await {
             match part {
-                Ok(part) => notes.take(part)?,
+                Ok(part) => event_file.take(part)?,
                 // The replica is unavailable or the revision was compacted, so wait and start a new watch.
                 Err(_) => {
                     tokio::time::sleep_until(until).await;

@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn overlapping_calls_may_stand_in_any_order_and_others_not() {
+    fn only_overlapping_calls_may_be_reordered() {
         let overlapping = [timed(0, 10, Call::Write(1)), timed(5, 6, Call::Read(1)), timed(7, 8, Call::Read(1))];
         assert_eq!(search(&Register, &overlapping, 1_000), SearchResult::Exists);
         let early = [timed(0, 10, Call::Write(1)), timed(1, 2, Call::Read(1)), timed(3, 4, Call::Read(0))];
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_without_an_end_may_have_happened_or_not() {
+    fn incomplete_call_is_optional() {
         let never = u64::MAX;
         for seen in [0, 1] {
             let calls = [timed(0, never, Call::Write(1)), timed(5, 6, Call::Read(seen))];
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_without_an_end_that_did_nothing_cost_nothing() {
+    fn incomplete_calls_do_not_blow_up_the_search() {
         let lost = (0..60).map(|n| timed(n, u64::MAX, Call::Write(1)));
         let reads = (0..60).map(|n| timed(100 + 10 * n, 105 + 10 * n, Call::Read(0)));
         let calls: Vec<_> = lost.chain(reads).collect();

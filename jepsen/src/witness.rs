@@ -38,14 +38,14 @@ pub(crate) fn placed(trial: &Trial) -> usize {
 /// Checks W3: a write's revision exceeds, and a read's is at least, every revision received before the call was sent.
 /// Returns that lower bound for each call.
 fn real_time(trial: &Trial, violations: &mut Vec<String>) -> Vec<u64> {
-    let mut heard: Vec<(u64, u64)> =
+    let mut responses: Vec<(u64, u64)> =
         trial.calls.iter().filter_map(|call| Some((call.returned, call.revision?))).collect();
-    heard.sort_unstable();
+    responses.sort_unstable();
     let (mut floor, mut next) = (0, 0);
     let mut floors = Vec::with_capacity(trial.calls.len());
     for call in &trial.calls {
-        while next < heard.len() && heard[next].0 < call.asked {
-            floor = floor.max(heard[next].1);
+        while next < responses.len() && responses[next].0 < call.asked {
+            floor = floor.max(responses[next].1);
             next += 1;
         }
         floors.push(floor);
@@ -65,7 +65,7 @@ fn real_time(trial: &Trial, violations: &mut Vec<String>) -> Vec<u64> {
 /// Checks W1 and W2 by replaying the facts through the model and testing each response at its revision.
 fn replay<'a>(trial: &'a Trial, violations: &mut Vec<String>) -> Model<'a> {
     let mut order: Vec<(u64, u32)> =
-        (0..).zip(&trial.calls).filter_map(|(place, call)| Some((call.revision?, place))).collect();
+        (0..).zip(&trial.calls).filter_map(|(index, call)| Some((call.revision?, index))).collect();
     order.sort_unstable();
     let mut model = Model::new(trial);
     let (mut next, mut at) = (0, 0);
@@ -73,13 +73,13 @@ fn replay<'a>(trial: &'a Trial, violations: &mut Vec<String>) -> Model<'a> {
     for entry in trial.facts.chunk_by(|a, b| a.revision == b.revision) {
         let revision = entry[0].revision;
         // Entries without facts change nothing, so check their responses against the state before this entry.
-        while let Some((named, place)) = order.get(next).copied().filter(|(named, _)| *named < revision) {
-            check_at_revision(&model, &trial.calls[place as usize], named, violations);
+        while let Some((named, index)) = order.get(next).copied().filter(|(named, _)| *named < revision) {
+            check_at_revision(&model, &trial.calls[index as usize], named, violations);
             next += 1;
         }
         open.clear();
-        while let Some((_, place)) = order.get(next).copied().filter(|(named, _)| *named == revision) {
-            open.push(&trial.calls[place as usize]);
+        while let Some((_, index)) = order.get(next).copied().filter(|(named, _)| *named == revision) {
+            open.push(&trial.calls[index as usize]);
             next += 1;
         }
         // Reads are checked after the whole entry. A write passes if it holds at any point within it.
@@ -94,8 +94,8 @@ fn replay<'a>(trial: &'a Trial, violations: &mut Vec<String>) -> Model<'a> {
         model.end_revision();
         at = revision;
     }
-    while let Some((named, place)) = order.get(next).copied() {
-        check_at_revision(&model, &trial.calls[place as usize], named.max(at), violations);
+    while let Some((named, index)) = order.get(next).copied() {
+        check_at_revision(&model, &trial.calls[index as usize], named.max(at), violations);
         next += 1;
     }
     model

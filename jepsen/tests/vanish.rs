@@ -86,7 +86,7 @@ impl Harness {
 }
 
 #[test]
-fn a_killed_harness_leaves_nothing_behind_and_another_alone() {
+fn killed_harness_leaves_nothing_behind_and_spares_others() {
     let root = Command::new("unshare").args(["--pid", "--mount", "--net", "--fork", "true"]).status();
     if !root.is_ok_and(|status| status.success()) || !Path::new("/dev/net/tun").exists() {
         assert!(std::env::var_os("CI").is_none(), "CI runs this as root, with namespaces and TUN devices");

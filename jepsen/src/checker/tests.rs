@@ -43,7 +43,7 @@ fn public(event: &Event) -> Value {
 const CUT_OFF: Cut = Cut { replica: 9, from: 0, until: u64::MAX };
 
 /// Stores a history as a run that must show `reads` reads.
-fn stored(directory: &Path, made: &SyntheticHistory, reads: u64) -> Store {
+fn stored(directory: &Path, history: &SyntheticHistory, reads: u64) -> Store {
     let required_ok = [("read".to_owned(), reads)].into();
     let test = Test {
         name: "t".into(),
@@ -59,20 +59,20 @@ fn stored(directory: &Path, made: &SyntheticHistory, reads: u64) -> Store {
     };
     std::fs::write(directory.join("test.json"), serde_json::to_vec(&test).unwrap()).unwrap();
     let recorder = Recorder::create(&directory.join("history.jsonl")).unwrap();
-    for (process, op) in (0..).zip(&made.ops) {
+    for (process, op) in (0..).zip(&history.ops) {
         recorder.invoke(process, &op.call, &RequestInfo::default()).unwrap();
         recorder.complete(process, &op.call, op.served_by, &op.answer, 1).unwrap();
     }
-    let (process, asked) = (made.ops.len() as u64, Call::Read { worker: "p/w-1".into(), stale: false });
+    let (process, asked) = (history.ops.len() as u64, Call::Read { worker: "p/w-1".into(), stale: false });
     recorder.invoke(process, &asked, &RequestInfo::default()).unwrap();
     let answer = Answer::Absent { reason: "NO_LEADER".into() };
     recorder.complete(process, &asked, CUT_OFF.replica, &answer, 1).unwrap();
     recorder.flush().unwrap();
-    let last = made.ops.iter().map(|op| revision(&op.answer)).max().unwrap_or(0);
-    let last = last.max(made.events.last().unwrap().revision);
+    let last = history.ops.iter().map(|op| revision(&op.answer)).max().unwrap_or(0);
+    let last = last.max(history.events.last().unwrap().revision);
     let mut lines = String::new();
     let mut items = vec![WatchItem::From(0)];
-    for entry in made.events.chunk_by(|a, b| a.revision == b.revision) {
+    for entry in history.events.chunk_by(|a, b| a.revision == b.revision) {
         let events: Vec<Value> = entry.iter().map(public).collect();
         lines +=
             &format!("{}\n", json!({ "revision": entry[0].revision.to_string(), "events": events, "digest": "d" }));
@@ -88,7 +88,7 @@ fn stored(directory: &Path, made: &SyntheticHistory, reads: u64) -> Store {
     let watched: String = items.iter().map(|item| serde_json::to_string(item).unwrap() + "\n").collect();
     std::fs::write(directory.join("watch-1.jsonl"), watched).unwrap();
     let mut ends: std::collections::BTreeMap<&str, Condition> = [].into();
-    for event in &made.events {
+    for event in &history.events {
         ends.insert(&event.worker, event.to.unwrap());
     }
     let ending = |(worker, state): (&&str, &Condition)| Ending {
@@ -125,10 +125,10 @@ fn require(store: &Store, change: impl FnOnce(&mut Test)) {
 
 /// Returns a small history whose calls are sequential and in log order.
 fn sequential_history() -> SyntheticHistory {
-    let mut made = make(3, SHAPE);
-    made.ops.retain(|op| op.returned_at.is_some());
-    made.ops.sort_by_key(|op| (revision(&op.answer), !op.writes()));
-    made
+    let mut history = make(3, SHAPE);
+    history.ops.retain(|op| op.returned_at.is_some());
+    history.ops.sort_by_key(|op| (revision(&op.answer), !op.writes()));
+    history
 }
 
 fn revision(answer: &Answer) -> u64 {
@@ -155,10 +155,10 @@ fn valid_run_stores_its_results() {
 #[test]
 fn detects_mutation_in_stored_run() {
     let lie = lies::ALL.iter().find(|(name, _)| *name == "a read shows another token").unwrap().1;
-    let mut made = sequential_history();
-    assert!(lie(&mut made, &mut Seed(1).stream("lie")));
+    let mut history = sequential_history();
+    assert!(lie(&mut history, &mut Seed(1).stream("lie")));
     let directory = tempfile::tempdir().unwrap();
-    assert_eq!(check(&stored(directory.path(), &made, 10)).unwrap().validity, Validity::Invalid);
+    assert_eq!(check(&stored(directory.path(), &history, 10)).unwrap().validity, Validity::Invalid);
 }
 
 #[test]
@@ -178,7 +178,7 @@ fn a_run_that_shows_too_little_is_unknown() {
 type Change = fn(&mut Test);
 
 #[test]
-fn each_floor_that_is_missed_makes_a_run_unknown() {
+fn each_missed_minimum_makes_a_run_unknown() {
     let changes: [(&str, Change); 5] = [
         ("calls", |test| test.required_calls = 100_000),
         ("acknowledged changes", |test| test.required_changes = 100_000),
@@ -213,10 +213,10 @@ fn checker_without_input_makes_run_unknown() {
 
 #[test]
 fn a_call_that_is_accepted_after_its_account_was_removed_is_found() {
-    let (directory, made) = (tempfile::tempdir().unwrap(), sequential_history());
-    let store = stored(directory.path(), &made, 10);
+    let (directory, history) = (tempfile::tempdir().unwrap(), sequential_history());
+    let store = stored(directory.path(), &history, 10);
     require(&store, |test| test.required_faults = [("pause-follower".to_owned(), 1)].into());
-    let process = made.ops.iter().position(|op| op.writes() && op.success().is_some()).unwrap() as u64;
+    let process = history.ops.iter().position(|op| op.writes() && op.success().is_some()).unwrap() as u64;
     let account = || "guest-1".to_owned();
     for (answered, found) in [(Some((0, 1)), 1), (None, 0)] {
         let said =
@@ -231,18 +231,18 @@ fn a_call_that_is_accepted_after_its_account_was_removed_is_found() {
 }
 
 #[test]
-fn a_refusal_without_a_revision_cannot_be_judged() {
-    let mut made = sequential_history();
-    let refused = made.ops.iter_mut().find(|op| matches!(op.answer, Answer::Refused { .. })).unwrap();
+fn refusal_without_revision_makes_run_unknown() {
+    let mut history = sequential_history();
+    let refused = history.ops.iter_mut().find(|op| matches!(op.answer, Answer::Refused { .. })).unwrap();
     let Answer::Refused { revision, .. } = &mut refused.answer else { unreachable!("it was found as one") };
     *revision = None;
     let directory = tempfile::tempdir().unwrap();
-    let results = check(&stored(directory.path(), &made, 10)).unwrap();
+    let results = check(&stored(directory.path(), &history, 10)).unwrap();
     assert_eq!(results.validity, Validity::Unknown, "{:#?}", results.findings);
 }
 
 #[test]
-fn a_wiped_replica_owes_no_log() {
+fn wiped_replica_needs_no_log() {
     let directory = tempfile::tempdir().unwrap();
     let store = stored(directory.path(), &sequential_history(), 10);
     require(&store, |test| test.replicas = 3);
@@ -253,7 +253,7 @@ fn a_wiped_replica_owes_no_log() {
 }
 
 #[test]
-fn without_any_log_nothing_is_called_broken() {
+fn missing_logs_are_not_a_violation() {
     let directory = tempfile::tempdir().unwrap();
     let store = stored(directory.path(), &sequential_history(), 10);
     for replica in 1..=2 {

@@ -47,7 +47,7 @@ fn grant_must_match_requested_zone() {
 }
 
 #[test]
-fn a_higher_priority_goes_first_and_none_waits_for_ever() {
+fn higher_priority_goes_first_without_starvation() {
     let granted = |job, entries: u64| {
         let mut log = SampleLog::new(&WORKERS[..1]);
         let epoch = log.lease(WORKERS[0], "first");
@@ -115,7 +115,7 @@ fn a_worker_is_not_used_again_after_its_last_lease() {
 }
 
 #[test]
-fn a_run_is_replaced_by_order_or_by_a_new_session_only() {
+fn only_operator_or_new_session_replaces_a_run() {
     let replaced = |verdict: &str| {
         let mut log = SampleLog::new(&WORKERS[..1]);
         let epoch = log.lease(WORKERS[0], "j");

@@ -48,22 +48,22 @@ impl Registry {
             revision: 0,
             events: Vec::new(),
         };
-        for place in 0..workers {
-            let (name, token) = (format!("p/w-{place:05}"), place as u64 + 1);
+        for index in 0..workers {
+            let (name, token) = (format!("p/w-{index:05}"), index as u64 + 1);
             registry.workers.push(Worker { name, phase: Phase::Free, token, job: String::new(), used: 0 });
-            registry.free.insert((0, place));
+            registry.free.insert((0, index));
             registry.revision += 1;
             let fresh = Event { run: token, attempt: 1, cause: "Joined".into(), ..Event::default() };
-            registry.note(place, "WorkerRegistered", None, Condition::Cleaning, fresh);
+            registry.note(index, "WorkerRegistered", None, Condition::Cleaning, fresh);
             registry.revision += 1;
-            registry.pass(place, token);
+            registry.pass(index, token);
         }
         registry
     }
 
     /// Returns the name of the worker with the given index.
-    pub(super) fn name(&self, place: usize) -> String {
-        self.workers[place].name.clone()
+    pub(super) fn name(&self, index: usize) -> String {
+        self.workers[index].name.clone()
     }
 
     /// Returns a random worker that is awaiting a cleaning report, with its run token.
@@ -89,7 +89,7 @@ impl Registry {
                 Err(refusal) => refusal,
             },
             Call::Return { worker, epoch, .. } => match self.held(worker, *epoch) {
-                Ok(place) => self.return_lease(place, *epoch),
+                Ok(index) => self.return_lease(index, *epoch),
                 Err(refusal) => refusal,
             },
             Call::Report { worker, run, .. } => self.report(worker, *run),
@@ -112,9 +112,9 @@ impl Registry {
     }
 
     fn held(&self, name: &str, epoch: u64) -> Result<usize, Answer> {
-        let place = self.place(name);
-        let worker = &self.workers[place];
-        if worker.phase == Phase::Held(epoch) { Ok(place) } else { Err(self.refuse("STALE_LEASE", Some(worker.token))) }
+        let index = self.place(name);
+        let worker = &self.workers[index];
+        if worker.phase == Phase::Held(epoch) { Ok(index) } else { Err(self.refuse("STALE_LEASE", Some(worker.token))) }
     }
 
     fn next_token(&mut self) -> u64 {
@@ -123,51 +123,51 @@ impl Registry {
     }
 
     fn acquire(&mut self, job: &str) -> Answer {
-        let Some((_, place)) = self.free.pop_first() else { return self.refuse("NO_AVAILABLE_WORKER", None) };
+        let Some((_, index)) = self.free.pop_first() else { return self.refuse("NO_AVAILABLE_WORKER", None) };
         let epoch = self.next_token();
-        let worker = &mut self.workers[place];
+        let worker = &mut self.workers[index];
         (worker.phase, worker.token, worker.job) = (Phase::Held(epoch), epoch, job.to_owned());
         let name = worker.name.clone();
         let lease = Event { epoch, job: job.to_owned(), ..Event::default() };
-        self.note(place, "WorkerLeased", Some(Condition::Available), Condition::Busy, lease);
+        self.note(index, "WorkerLeased", Some(Condition::Available), Condition::Busy, lease);
         self.ok(Effect::Granted { worker: name, epoch })
     }
 
     /// Expires a worker's lease, if it has one.
     pub(super) fn expire(&mut self, name: &str) {
-        let place = self.place(name);
-        if let Phase::Held(epoch) = self.workers[place].phase {
+        let index = self.place(name);
+        if let Phase::Held(epoch) = self.workers[index].phase {
             self.revision += 1;
-            self.end_lease(place, epoch, "LeaseExpired");
+            self.end_lease(index, epoch, "LeaseExpired");
         }
     }
 
-    fn return_lease(&mut self, place: usize, epoch: u64) -> Answer {
-        let run = self.end_lease(place, epoch, "Returned");
+    fn return_lease(&mut self, index: usize, epoch: u64) -> Answer {
+        let run = self.end_lease(index, epoch, "Returned");
         self.ok(Effect::Returned { return_id: run })
     }
 
     /// Moves a worker from Busy to Cleaning, and returns the token of the cleaning run.
-    fn end_lease(&mut self, place: usize, epoch: u64, cause: &str) -> u64 {
+    fn end_lease(&mut self, index: usize, epoch: u64, cause: &str) -> u64 {
         let run = self.next_token();
-        let worker = &mut self.workers[place];
+        let worker = &mut self.workers[index];
         (worker.phase, worker.token, worker.used) = (Phase::Dirty(run), run, self.revision);
         let job = std::mem::take(&mut worker.job);
-        self.dirty.push(place);
+        self.dirty.push(index);
         let end = Event { epoch, run, job, attempt: 1, cause: cause.to_owned(), ..Event::default() };
-        self.note(place, "WorkerReturning", Some(Condition::Busy), Condition::Cleaning, end);
+        self.note(index, "WorkerReturning", Some(Condition::Busy), Condition::Cleaning, end);
         run
     }
 
     fn report(&mut self, name: &str, run: u64) -> Answer {
-        let place = self.place(name);
-        if self.workers[place].phase != Phase::Dirty(run) {
-            return self.refuse("STALE_RUN", Some(self.workers[place].token));
+        let index = self.place(name);
+        if self.workers[index].phase != Phase::Dirty(run) {
+            return self.refuse("STALE_RUN", Some(self.workers[index].token));
         }
-        self.dirty.retain(|dirty| *dirty != place);
-        self.workers[place].phase = Phase::Free;
-        self.free.insert((self.workers[place].used, place));
-        self.pass(place, run);
+        self.dirty.retain(|dirty| *dirty != index);
+        self.workers[index].phase = Phase::Free;
+        self.free.insert((self.workers[index].used, index));
+        self.pass(index, run);
         self.ok(Effect::Judged { accepted: true })
     }
 
@@ -182,13 +182,13 @@ impl Registry {
     }
 
     /// Records a worker's transitions from Cleaning through Ready to Available.
-    fn pass(&mut self, place: usize, run: u64) {
+    fn pass(&mut self, index: usize, run: u64) {
         let passed = Event { run, attempt: 1, ..Event::default() };
-        self.note(place, "WorkerCleaned", Some(Condition::Cleaning), Condition::Ready, passed);
-        self.note(place, "WorkerAdmitted", Some(Condition::Ready), Condition::Available, Event::default());
+        self.note(index, "WorkerCleaned", Some(Condition::Cleaning), Condition::Ready, passed);
+        self.note(index, "WorkerAdmitted", Some(Condition::Ready), Condition::Available, Event::default());
     }
 
-    fn note(&mut self, place: usize, kind: &str, from: Option<Condition>, to: Condition, more: Event) {
+    fn note(&mut self, index: usize, kind: &str, from: Option<Condition>, to: Condition, more: Event) {
         let ordinal =
             self.events.last().map_or(0, |last| if last.revision == self.revision { last.ordinal + 1 } else { 0 });
         self.events.push(Event {
@@ -197,7 +197,7 @@ impl Registry {
             term: 1,
             log_time: self.revision,
             kind: kind.to_owned(),
-            worker: self.workers[place].name.clone(),
+            worker: self.workers[index].name.clone(),
             from,
             to: Some(to),
             ..more

@@ -129,7 +129,7 @@ pub(crate) fn run_checker(trial: &Trial) -> Finding {
             by_worker.entry(worker).or_default().push((call.op, timed));
         }
     }
-    let (mut judged, mut wrong, mut missing) = (0, Vec::new(), Vec::new());
+    let (mut judged, mut violations, mut missing) = (0, Vec::new(), Vec::new());
     for (worker, calls) in by_worker {
         let (ops, calls): (Vec<u64>, Vec<TimedCall<Reply>>) = calls.into_iter().unzip();
         let name = trial.workers.name(worker);
@@ -137,7 +137,7 @@ pub(crate) fn run_checker(trial: &Trial) -> Finding {
         match search(&Lease, &calls, MAX_SEARCH_STEPS) {
             SearchResult::Exists => {}
             SearchResult::None { stuck } => {
-                wrong.push(format!(
+                violations.push(format!(
                     "{name}: no order of {} calls admits op {}: {:?}",
                     ops.len(),
                     ops[stuck],
@@ -149,7 +149,7 @@ pub(crate) fn run_checker(trial: &Trial) -> Finding {
             }
         }
     }
-    Finding::new("wgl", judged, wrong, missing)
+    Finding::new("wgl", judged, violations, missing)
 }
 
 #[cfg(test)]
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_double_lease_has_no_order() {
+    fn double_lease_is_not_linearizable() {
         assert_eq!(found(&[(0, 1, granted(5)), (2, 3, granted(9)), (4, 5, renewed(9))]), SearchResult::Exists);
         let double = [(0, 1, granted(5)), (2, 3, granted(9)), (4, 5, renewed(5))];
         assert_eq!(found(&double), SearchResult::None { stuck: 2 }, "the first lease was renewed beside the second");
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_of_the_past_has_no_order() {
+    fn stale_read_is_not_linearizable() {
         let seen = |state, token| Reply::Seen { worker: 0, state, token, stale: false };
         let past = [(0, 1, granted(5)), (2, 3, returned(5, 6)), (4, 5, seen(Condition::Busy, 5))];
         assert_eq!(found(&past), SearchResult::None { stuck: 2 });

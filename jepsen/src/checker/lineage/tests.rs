@@ -55,21 +55,21 @@ fn good() -> (Vec<Logs>, Vec<Succession>) {
     (vec![log(before), log(after)], vec![succession])
 }
 
-fn judged((logs, successions): &(Vec<Logs>, Vec<Succession>)) -> Finding {
+fn check_lineage((logs, successions): &(Vec<Logs>, Vec<Succession>)) -> Finding {
     Lineage { logs, successions, ops: &[] }.run_checker()
 }
 
 fn rejected(run: &(Vec<Logs>, Vec<Succession>), words: &str) {
-    let found = judged(run);
+    let found = check_lineage(run);
     assert!(found.violations.iter().any(|wrong| wrong.contains(words)), "{words}: {found:#?}");
 }
 
 #[test]
 fn accepts_cluster_that_continues_from_its_backup() {
-    assert_eq!(judged(&good()).validity, Validity::Valid, "{:#?}", judged(&good()));
+    assert_eq!(check_lineage(&good()).validity, Validity::Valid, "{:#?}", check_lineage(&good()));
     let (mut logs, _) = good();
     logs.truncate(1);
-    assert_eq!(judged(&(logs, Vec::new())).validity, Validity::Unknown, "nothing was restored");
+    assert_eq!(check_lineage(&(logs, Vec::new())).validity, Validity::Unknown, "nothing was restored");
 }
 
 #[test]
@@ -138,7 +138,7 @@ fn a_lease_that_its_agent_has_seen_superseded_must_end() {
 }
 
 #[test]
-fn a_request_that_is_done_in_two_clusters_is_rejected_unless_both_are_of_one_backup() {
+fn rejects_duplicate_grant_unless_clusters_share_a_backup() {
     let mut bad = good();
     bad.0[1].events[1].job = "job-3".into();
     rejected(&bad, "job-3 is granted, and was at 31 in cluster 0");
@@ -152,7 +152,7 @@ fn a_request_that_is_done_in_two_clusters_is_rejected_unless_both_are_of_one_bac
     // Keep the lease alive until the second cluster ends, too.
     logs[1].events.truncate(2);
     successions.push(Succession { ended: 3_000, began: 4_000, ..successions[0].clone() });
-    let found = judged(&(logs, successions));
+    let found = check_lineage(&(logs, successions));
     assert_eq!(found.validity, Validity::Valid, "{found:#?}");
 }
 
