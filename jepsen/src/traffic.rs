@@ -65,7 +65,11 @@ impl Traffic {
         watchers.spawn(watcher::watch_continuously(cluster.new_client(options.replicas)?, store.file("watch-1.jsonl")));
         for number in 2..2 + reconnecting_watcher_count(options.workload, options.full) {
             let file = store.file(&format!("watch-{number}.jsonl"));
-            watchers.spawn(watcher::watch_with_reconnects(replica_clients.clone(), seed.stream(&format!("watcher {number}")), file));
+            watchers.spawn(watcher::watch_with_reconnects(
+                replica_clients.clone(),
+                seed.stream(&format!("watcher {number}")),
+                file,
+            ));
         }
         let workers: Vec<String> = cluster.workers().await?.into_iter().map(|worker| worker.name).collect();
         let directories = workers.iter().map(|worker| {

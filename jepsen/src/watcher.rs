@@ -72,7 +72,11 @@ pub(crate) async fn watch_continuously(client: Client, file: impl AsRef<Path>) -
 }
 
 /// Records events while repeatedly reconnecting to random replicas.
-pub(crate) async fn watch_with_reconnects(clients: Vec<Client>, mut stream: RandomStream, file: impl AsRef<Path>) -> Result<()> {
+pub(crate) async fn watch_with_reconnects(
+    clients: Vec<Client>,
+    mut stream: RandomStream,
+    file: impl AsRef<Path>,
+) -> Result<()> {
     let mut event_file = EventFile::create(file.as_ref())?;
     loop {
         let (from, after) = match event_file.token.clone().filter(|_| stream.chance(600)) {
