@@ -89,7 +89,8 @@ impl Nemesis<'_> {
             process.start()?;
         }
         Ok(json!({
-            "target": id, "effective": full && reported_full, "endedBeforeTheKill": exited_before_kill, "endedAfterIt": ended, "newLeader": next,
+            "target": id, "effective": full && reported_full, "endedBeforeTheKill": exited_before_kill,
+            "endedAfterIt": ended, "newLeader": next,
         }))
     }
 
