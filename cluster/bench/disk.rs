@@ -1,9 +1,7 @@
-//! The disk: 2 KiB written and synced, one after the other. What commits alone cannot be faster.
+//! Measures sequential 2 KiB writes with fsync, which is the upper bound for any system that commits one entry at a
+//! time.
 //!
-//! The file is as long as it will be before it is measured, as logs that are made well are: a sync then has no length to
-//! write.
-//!
-//! Never here: anything on top of the file.
+//! The file is preallocated, as a well-designed log is, so that a sync does not have to update the file's length.
 
 use std::fs::File;
 use std::io::{Seek as _, Write as _};
@@ -13,38 +11,38 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use remuda_measure::{LoadResult, Tally};
 
-use crate::figure::{Figure, System, measured};
+use crate::figure::{Benchmark, System, measured};
 use crate::rows::Measurement;
 
-/// What a group of a few commands has in the log.
-const BYTES: usize = 2_048;
-/// Places in the file; after the last comes the first again.
-const PLACES: u64 = 4_096;
+/// The size of each write, which matches a log entry with a few commands.
+const WRITE_BYTES: usize = 2_048;
+/// The number of writes that fit in the file before it wraps around.
+const WRITES_PER_FILE: u64 = 4_096;
 
-/// A folder on the disk.
+/// The disk under test, identified by a directory on it.
 pub(crate) struct Disk {
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl Disk {
-    /// The disk of this folder.
-    pub(crate) fn of(folder: &Path) -> Self {
-        Self { folder: folder.to_owned() }
+    /// Creates a benchmark for the disk that holds `directory`.
+    pub(crate) fn of(directory: &Path) -> Self {
+        Self { directory: directory.to_owned() }
     }
 }
 
 impl System for Disk {
-    fn measure(&mut self, figure: Figure, _clients: u32, time: Duration) -> Result<Measurement> {
-        ensure!(figure == Figure::Sync, "the disk has no {figure:?}");
-        let path = self.folder.join("sync");
-        let (mut file, bytes, tally) = (File::create(&path)?, vec![7; BYTES], Tally::default());
-        for _ in 0..PLACES {
+    fn measure(&mut self, figure: Benchmark, _clients: u32, time: Duration) -> Result<Measurement> {
+        ensure!(figure == Benchmark::Sync, "the disk does not support the {figure:?} benchmark");
+        let path = self.directory.join("sync");
+        let (mut file, bytes, tally) = (File::create(&path)?, vec![7; WRITE_BYTES], Tally::default());
+        for _ in 0..WRITES_PER_FILE {
             file.write_all(&bytes)?;
         }
         file.sync_all()?;
         let (began, mut made) = (Instant::now(), 0);
         while began.elapsed() < time {
-            if made % PLACES == 0 {
+            if made % WRITES_PER_FILE == 0 {
                 file.rewind()?;
             }
             let call = Instant::now();

@@ -1,8 +1,6 @@
-//! The echo: what a unary call costs that does nothing, with the transport that Remuda uses.
+//! Measures the cost of a unary gRPC call that does nothing, over the transport that Remuda uses.
 //!
-//! The server is this program again, in a process of its own as a replica is.
-//!
-//! Never here: streams; anything that is written.
+//! The server is this same executable, running in a separate process as a replica would.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -19,23 +17,23 @@ use tonic::{Request, Response, Status};
 use self::api::echo_service_client::EchoServiceClient;
 use self::api::echo_service_server::{EchoService, EchoServiceServer};
 use self::api::{EchoRequest, EchoResponse};
-use crate::figure::{CONNECTIONS, Figure, ROW_BYTES, System, measured};
+use crate::figure::{Benchmark, CONNECTIONS, ROW_BYTES, System, measured};
 use crate::process::{Process, free_port, until};
-use crate::processor::{Meter, Parties};
+use crate::processor::{CpuMeter, MeasuredProcesses};
 use crate::rows::Measurement;
 
-/// The echo's protocol.
+/// Generated code for the echo protocol.
 #[allow(missing_docs, clippy::all, unreachable_pub)]
 mod api {
     tonic::include_proto!("remuda.bench.v1");
 }
 
-/// The word by which this program is the server.
-pub(crate) const SERVER: &str = "echo-server";
-/// For it to answer.
-const UP: Duration = Duration::from_secs(10);
+/// The subcommand that runs this program as the echo server.
+pub(crate) const SERVER_COMMAND: &str = "echo-server";
+/// How long to wait for the server to start responding.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The server and the connections to it.
+/// A running echo server and the connections to it.
 pub(crate) struct Echo {
     server: Process,
     channels: Arc<[Channel]>,
@@ -51,7 +49,7 @@ impl EchoService for Service {
     }
 }
 
-/// Serves until it is ended.
+/// Runs the echo server until the process is terminated.
 pub(crate) fn serve(address: &str) -> Result<()> {
     let address: SocketAddr = address.parse().with_context(|| address.to_owned())?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
@@ -61,17 +59,17 @@ pub(crate) fn serve(address: &str) -> Result<()> {
 
 impl Echo {
     /// Starts the server.
-    pub(crate) fn start(folder: &Path, runtime: Arc<Runtime>) -> Result<Self> {
+    pub(crate) fn start(directory: &Path, runtime: Arc<Runtime>) -> Result<Self> {
         let address = format!("127.0.0.1:{}", free_port()?);
         let mut command = Command::new(std::env::current_exe()?);
-        command.args([SERVER, &address]);
-        let mut server = Process::start("echo", &mut command, &folder.join("echo.log"))?;
+        command.args([SERVER_COMMAND, &address]);
+        let mut server = Process::start("echo", &mut command, &directory.join("echo.log"))?;
         let _entered = runtime.enter();
         let connect = |_| Ok(Endpoint::from_shared(format!("http://{address}"))?.tcp_nodelay(true).connect_lazy());
         let channels: Result<Vec<Channel>> = (0..CONNECTIONS).map(connect).collect();
         let channels: Arc<[Channel]> = channels?.into();
-        until("the echo", UP, || {
-            server.must_run()?;
+        until("the echo", STARTUP_TIMEOUT, || {
+            server.ensure_running()?;
             runtime.block_on(EchoServiceClient::new(channels[0].clone()).echo(EchoRequest::default()))?;
             Ok(())
         })?;
@@ -80,16 +78,17 @@ impl Echo {
 }
 
 impl System for Echo {
-    fn measure(&mut self, figure: Figure, clients: u32, time: Duration) -> Result<Measurement> {
-        self.server.must_run()?;
-        if figure != Figure::Echo {
-            bail!("the echo has no {figure:?}");
+    fn measure(&mut self, figure: Benchmark, clients: u32, time: Duration) -> Result<Measurement> {
+        self.server.ensure_running()?;
+        if figure != Benchmark::Echo {
+            bail!("the echo server does not support the {figure:?} benchmark");
         }
         let drive = Load { callers: usize::try_from(clients)?, arrival: Arrival::Closed, time, count: None };
         let (channels, tally) = (Arc::clone(&self.channels), Arc::new(Tally::default()));
         let counted = Arc::clone(&tally);
-        let parties = Parties { leader: self.server.id(), followers: Vec::new(), clients: std::process::id() };
-        let meter = Meter::begin(parties, time);
+        let parties =
+            MeasuredProcesses { leader: self.server.id(), followers: Vec::new(), clients: std::process::id() };
+        let meter = CpuMeter::begin(parties, time);
         let driven = self.runtime.block_on(drive.run(move |call| {
             let (channel, tally) = (channels[call.caller % channels.len()].clone(), Arc::clone(&counted));
             async move {

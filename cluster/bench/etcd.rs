@@ -1,14 +1,13 @@
-//! Three etcd members with fsync, and a pool of workers on them as one would write it.
+//! Benchmarks a worker pool built on a three-member etcd cluster with fsync enabled.
 //!
 //! ```text
-//!   change   a transaction: compare the key's revision, put a worker's row; each client has a key of its own
-//!   cycle    list one free worker (from a random place, so that clients rarely meet), compare and swap it to busy, and
-//!            three more transactions: cleaning, ready, available
+//!   change   one transaction that compares a key's revision and puts a worker's row; each client has its own key
+//!   cycle    list one free worker (from a random offset, so that clients rarely collide), compare-and-swap it to busy,
+//!            then run three more transactions: cleaning, ready, available
 //! ```
-//! Its best: clients talk to the leader (no forwarding) over as many connections as Remuda's, the list is serializable
-//! (the swap proves it fresh), nothing is compacted while it is measured, logging is off but for warnings.
-//!
-//! Never here: etcd's leases, which would cost it more.
+//! The setup favors etcd. Clients talk directly to the leader over as many connections as Remuda's clients use. The
+//! list request is serializable, because the swap verifies its result. Compaction is off, only warnings are logged, and
+//! etcd leases are not used because they would add cost.
 
 use std::path::Path;
 use std::process::Command;
@@ -23,26 +22,26 @@ use tonic::transport::{Channel, Endpoint};
 
 use self::api::kv_client::KvClient;
 use self::api::maintenance_client::MaintenanceClient;
-use crate::figure::{CONNECTIONS, Figure, ROW_BYTES, System, measured};
+use crate::figure::{Benchmark, CONNECTIONS, ROW_BYTES, System, measured};
 use crate::process::{Process, free_port, until};
-use crate::processor::{Meter, Parties};
+use crate::processor::{CpuMeter, MeasuredProcesses};
 use crate::rows::Measurement;
 
-/// The part of etcd's protocol that is used.
+/// Generated code for the subset of etcd's API that the benchmark uses.
 #[allow(missing_docs, clippy::all, unreachable_pub, dead_code)]
 mod api {
     tonic::include_proto!("etcdserverpb");
 }
 
-/// For three members to elect.
-const UP: Duration = Duration::from_secs(30);
-/// Lists and swaps that lose against another client before a cycle counts as failed.
-const SWAPS: u32 = 100;
+/// How long to wait for the members to elect a leader.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
+/// How many times a client retries after losing a compare-and-swap race before the cycle counts as failed.
+const MAX_SWAP_ATTEMPTS: u32 = 100;
 
-/// The members and the connections to their leader.
+/// A running etcd cluster and the connections to its leader.
 pub(crate) struct Etcd {
     members: Vec<Process>,
-    /// Which of them led when the connections were made.
+    /// The index of the member that was the leader when the connections were opened.
     leader: usize,
     pool: Arc<Pool>,
     runtime: Arc<Runtime>,
@@ -55,8 +54,8 @@ struct Pool {
 }
 
 impl Etcd {
-    /// Starts three members in `folder`.
-    pub(crate) fn start(program: &Path, folder: &Path, workers: u32, runtime: Arc<Runtime>) -> Result<Self> {
+    /// Starts three members with their data in `directory`.
+    pub(crate) fn start(program: &Path, directory: &Path, workers: u32, runtime: Arc<Runtime>) -> Result<Self> {
         let ports: Result<Vec<(u16, u16)>> = (0..3).map(|_| Ok((free_port()?, free_port()?))).collect();
         let ports = ports?;
         let url = |port: u16| format!("http://127.0.0.1:{port}");
@@ -65,7 +64,7 @@ impl Etcd {
         for (i, (client, peer)) in ports.iter().enumerate() {
             let (client, peer) = (url(*client), url(*peer));
             let mut command = Command::new(program);
-            command.arg("--data-dir").arg(folder.join(format!("etcd-{i}")));
+            command.arg("--data-dir").arg(directory.join(format!("etcd-{i}")));
             command.args([
                 "--name",
                 &format!("m{i}"),
@@ -76,14 +75,14 @@ impl Etcd {
             ]);
             command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
             command.args(["--initial-cluster", &all.join(","), "--initial-cluster-state", "new"]);
-            // The default of 2 GiB is less than an hour of this.
+            // The benchmark would fill the default quota of 2 GiB in less than an hour.
             command.args(["--quota-backend-bytes", "8589934592", "--logger", "zap", "--log-level", "warn"]);
-            members.push(Process::start(&format!("etcd-{i}"), &mut command, &folder.join(format!("etcd-{i}.log")))?);
+            members.push(Process::start(&format!("etcd-{i}"), &mut command, &directory.join(format!("etcd-{i}.log")))?);
         }
         let _entered = runtime.enter();
-        let leader = until("etcd's leader", UP, || {
-            members.iter_mut().try_for_each(Process::must_run)?;
-            ports.iter().position(|(client, _)| leads(&runtime, &url(*client))).context("there is no leader")
+        let leader = until("etcd's leader", STARTUP_TIMEOUT, || {
+            members.iter_mut().try_for_each(Process::ensure_running)?;
+            ports.iter().position(|(client, _)| is_leader(&runtime, &url(*client))).context("there is no leader")
         })?;
         let channels: Result<Vec<Channel>, _> = (0..CONNECTIONS)
             .map(|_| Ok(Endpoint::from_shared(url(ports[leader].0))?.tcp_nodelay(true).connect_lazy()))
@@ -94,15 +93,15 @@ impl Etcd {
         Ok(Self { members, leader, pool, runtime })
     }
 
-    fn parties(&self) -> Parties {
+    fn parties(&self) -> MeasuredProcesses {
         let mut followers: Vec<u32> = self.members.iter().map(Process::id).collect();
         let leader = followers.remove(self.leader);
-        Parties { leader, followers, clients: std::process::id() }
+        MeasuredProcesses { leader, followers, clients: std::process::id() }
     }
 }
 
-/// Whether the member at this URL leads.
-fn leads(runtime: &Runtime, url: &str) -> bool {
+/// Returns `true` if the member at `url` is the leader.
+fn is_leader(runtime: &Runtime, url: &str) -> bool {
     let Ok(endpoint) = Endpoint::from_shared(url.to_owned()) else { return false };
     let mut client = MaintenanceClient::new(endpoint.connect_timeout(Duration::from_secs(1)).connect_lazy());
     let Ok(status) = runtime.block_on(client.status(api::StatusRequest {})) else { return false };
@@ -112,39 +111,39 @@ fn leads(runtime: &Runtime, url: &str) -> bool {
 }
 
 impl System for Etcd {
-    fn measure(&mut self, figure: Figure, clients: u32, time: Duration) -> Result<Measurement> {
-        self.members.iter_mut().try_for_each(Process::must_run)?;
+    fn measure(&mut self, figure: Benchmark, clients: u32, time: Duration) -> Result<Measurement> {
+        self.members.iter_mut().try_for_each(Process::ensure_running)?;
         let callers = usize::try_from(clients)?;
         let drive = Load { callers, arrival: Arrival::Closed, time, count: None };
-        let begin = || Meter::begin(self.parties(), time);
+        let begin = || CpuMeter::begin(self.parties(), time);
         self.runtime.block_on(async {
             let (pool, tally) = (Arc::clone(&self.pool), Arc::new(Tally::default()));
             let (driven, meter) = match figure {
-                Figure::Change => {
+                Benchmark::Change => {
                     let keys: Arc<[AtomicI64]> = pool.revisions(clients).await?.into();
                     let (tally, meter) = (Arc::clone(&tally), begin());
                     let load = drive.run(move |call| {
                         let (pool, keys, tally) = (Arc::clone(&pool), Arc::clone(&keys), Arc::clone(&tally));
-                        async move { note(&tally, call, pool.change(call, &keys[call.caller]).await) }
+                        async move { record_result(&tally, call, pool.change(call, &keys[call.caller]).await) }
                     });
                     (load.await, meter)
                 }
-                Figure::Cycle => {
+                Benchmark::Cycle => {
                     let (tally, meter) = (Arc::clone(&tally), begin());
                     let load = drive.run(move |call| {
                         let (pool, tally) = (Arc::clone(&pool), Arc::clone(&tally));
-                        async move { note(&tally, call, pool.cycle(call).await) }
+                        async move { record_result(&tally, call, pool.cycle(call).await) }
                     });
                     (load.await, meter)
                 }
-                _ => anyhow::bail!("etcd has no {figure:?}"),
+                _ => anyhow::bail!("etcd does not support the {figure:?} benchmark"),
             };
             measured(&tally, driven, Some(meter))
         })
     }
 }
 
-fn note(tally: &Tally, call: Call, ended: Result<()>) {
+fn record_result(tally: &Tally, call: Call, ended: Result<()>) {
     match ended {
         Ok(()) => tally.succeeded("call", call.due.elapsed()),
         Err(error) => tally.failed("call", &error.to_string()),
@@ -157,7 +156,7 @@ fn row(state: &str) -> Vec<u8> {
     row
 }
 
-/// The key is as it was at this revision; zero: it is not there.
+/// Builds the condition that `key` was last modified at `revision`. Revision zero means that the key must not exist.
 fn unchanged(key: &str, revision: i64) -> api::Compare {
     api::Compare {
         result: api::compare::CompareResult::Equal.into(),
@@ -186,36 +185,37 @@ impl Pool {
         KvClient::new(self.channels[caller % self.channels.len()].clone())
     }
 
-    /// Puts every worker on offer.
+    /// Creates all workers and marks them as available.
     async fn fill(&self) -> Result<()> {
         for number in 0..u64::from(self.workers) {
             let (free, worker) = (free_key(number), format!("worker/{number:08}"));
             let done =
                 self.swap(0, vec![unchanged(&free, 0)], vec![put(&free, Vec::new()), put(&worker, row("available"))]);
-            ensure!(done.await?.is_some(), "{free} was there");
+            ensure!(done.await?.is_some(), "the key {free} already exists");
         }
         Ok(())
     }
 
-    /// One transaction: its revision, or none where a comparison did not hold.
+    /// Runs one transaction and returns its revision, or `None` if a comparison failed.
     async fn swap(
         &self,
         caller: usize,
         compare: Vec<api::Compare>,
         success: Vec<api::RequestOp>,
     ) -> Result<Option<i64>> {
-        let answer = self.kv(caller).txn(api::TxnRequest { compare, success, failure: Vec::new() }).await?.into_inner();
-        let revision = answer.header.map_or(0, |header| header.revision);
-        Ok(answer.succeeded.then_some(revision))
+        let response =
+            self.kv(caller).txn(api::TxnRequest { compare, success, failure: Vec::new() }).await?.into_inner();
+        let revision = response.header.map_or(0, |header| header.revision);
+        Ok(response.succeeded.then_some(revision))
     }
 
-    /// The revisions of the clients' own keys.
+    /// Returns the current revision of each client's key.
     async fn revisions(&self, clients: u32) -> Result<Vec<AtomicI64>> {
         let mut found = Vec::new();
         for client in 0..clients {
             let key = format!("change/{client}").into_bytes();
-            let answer = self.kv(0).range(api::RangeRequest { key, ..Default::default() }).await?.into_inner();
-            found.push(AtomicI64::new(answer.kvs.first().map_or(0, |kv| kv.mod_revision)));
+            let response = self.kv(0).range(api::RangeRequest { key, ..Default::default() }).await?.into_inner();
+            found.push(AtomicI64::new(response.kvs.first().map_or(0, |kv| kv.mod_revision)));
         }
         Ok(found)
     }
@@ -224,7 +224,7 @@ impl Pool {
         let key = format!("change/{}", call.caller);
         let compare = unchanged(&key, revision.load(Ordering::Relaxed));
         let changed = self.swap(call.caller, vec![compare], vec![put(&key, row("changed"))]).await?;
-        revision.store(changed.context("another changed it")?, Ordering::Relaxed);
+        revision.store(changed.context("another client modified the key")?, Ordering::Relaxed);
         Ok(())
     }
 
@@ -237,29 +237,30 @@ impl Pool {
                 success.push(put(&free, Vec::new()));
             }
             let swapped = self.swap(call.caller, vec![unchanged(&worker, revision)], success).await?;
-            revision = swapped.context("another changed a worker that is held")?;
+            revision = swapped.context("another client modified a leased worker")?;
         }
         Ok(())
     }
 
-    /// A free worker made busy, and the revision of that.
+    /// Marks a free worker as busy. Returns the worker's number and the revision of the change.
     async fn acquire(&self, caller: usize) -> Result<(u64, i64)> {
-        for _ in 0..SWAPS {
-            // A multiplicative hash spreads the places at which clients look.
-            let place = self.next.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 20;
-            let from = free_key(place % u64::from(self.workers));
+        for _ in 0..MAX_SWAP_ATTEMPTS {
+            // A multiplicative hash spreads the clients' starting offsets across the key range.
+            let offset = self.next.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 20;
+            let from = free_key(offset % u64::from(self.workers));
             let Some((key, revision)) = self.first_free(caller, &from).await? else { continue };
-            let number: u64 = key.rsplit('/').next().and_then(|number| number.parse().ok()).context("a strange key")?;
+            let number: u64 =
+                key.rsplit('/').next().and_then(|number| number.parse().ok()).context("unexpected key format")?;
             let busy = put(&format!("worker/{number:08}"), row("busy"));
             if let Some(revision) = self.swap(caller, vec![unchanged(&key, revision)], vec![delete(&key), busy]).await?
             {
                 return Ok((number, revision));
             }
         }
-        anyhow::bail!("no worker was won")
+        anyhow::bail!("could not acquire a worker: every attempt lost a race or found none free")
     }
 
-    /// The first free worker from a key on.
+    /// Returns the key and revision of the first free worker at or after the key `from`.
     async fn first_free(&self, caller: usize, from: &str) -> Result<Option<(String, i64)>> {
         let request =
             api::RangeRequest { key: from.into(), range_end: b"free0".to_vec(), limit: 1, serializable: true };

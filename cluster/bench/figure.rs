@@ -1,6 +1,4 @@
-//! What is compared, on what, and in what numbers.
-//!
-//! Never here: how any one system does it.
+//! Defines the benchmarks, the systems that they run on and their client counts.
 
 use std::time::Duration;
 
@@ -8,79 +6,83 @@ use anyhow::{Context as _, Result};
 use clap::ValueEnum;
 use remuda_measure::{LoadResult, Tally};
 
-use crate::processor::Meter;
+use crate::processor::CpuMeter;
 use crate::rows::{Costs, Measurement, Slot};
 
-/// Connections of all clients together, of each system that is reached by gRPC.
+/// The number of connections that all clients of a gRPC system share.
 pub(crate) const CONNECTIONS: u32 = 4;
-/// Bytes of a worker's row, or of a call: what an acquire has on the wire and in the log.
+/// The size of a worker's row or a request payload. It matches the size of an acquire on the wire and in the log.
 pub(crate) const ROW_BYTES: usize = 256;
 
-/// Remuda by unary calls, and by streams.
-pub(crate) const OURS: [&str; 2] = ["remuda", "streamed"];
-/// The same with TLS on all ports and required accounts.
-pub(crate) const SECURED: [&str; 2] = ["secure", "secure-streamed"];
-/// The same of an earlier release.
-pub(crate) const EARLIER: [&str; 2] = ["earlier", "earlier-streamed"];
+/// The system names for Remuda with unary calls and with streaming calls.
+pub(crate) const REMUDA_SYSTEMS: [&str; 2] = ["remuda", "streamed"];
+/// The system names for Remuda with TLS on all ports and accounts required.
+pub(crate) const SECURE_SYSTEMS: [&str; 2] = ["secure", "secure-streamed"];
+/// The system names for an earlier release of Remuda.
+pub(crate) const EARLIER_RELEASE_SYSTEMS: [&str; 2] = ["earlier", "earlier-streamed"];
 
-/// A figure.
+/// An operation whose throughput and latency are measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Figure {
-    /// One committed change of one worker: acquires; transactions with a comparison; conditional updates.
+pub(crate) enum Benchmark {
+    /// One committed change to one worker: an acquire, a compare-and-swap transaction or a conditional update.
     Change,
-    /// The whole way of a worker: taken, given back, cleaned, on offer again.
+    /// A worker's full cycle: acquired, returned, cleaned and available again.
     Cycle,
-    /// A unary call that does nothing: no unary call is faster.
+    /// A unary call that does nothing, as an upper bound for unary calls.
     Echo,
-    /// Writing and syncing 2 KiB, one after the other: no commit is faster, unless it is shared.
+    /// Sequential 2 KiB writes with fsync, as an upper bound for unbatched commits.
     Sync,
     /// A read of one worker: a single unary call.
     Read,
     /// Acquires while the leader is killed.
     Failover,
-    /// Reads over a connection for each client.
+    /// Reads in which each client uses its own connection.
     Connection,
 }
 
-/// A system that can be measured.
+/// A system that can be benchmarked.
 pub(crate) trait System {
-    /// Measures one figure with so many clients, for so long.
-    fn measure(&mut self, figure: Figure, clients: u32, time: Duration) -> Result<Measurement>;
+    /// Runs one benchmark with `clients` concurrent clients for the duration `time`.
+    fn measure(&mut self, figure: Benchmark, clients: u32, time: Duration) -> Result<Measurement>;
 }
 
-/// One line of the comparison.
+/// A benchmark together with the client counts and systems to run it with.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Line {
-    /// The figure.
-    pub(crate) figure: Figure,
-    /// How many clients.
+pub(crate) struct BenchmarkCase {
+    /// The operation to measure.
+    pub(crate) figure: Benchmark,
+    /// The numbers of concurrent clients to try.
     pub(crate) clients: &'static [u32],
-    /// On which systems, in the order of measuring.
+    /// The systems to measure, in order.
     pub(crate) systems: &'static [&'static str],
 }
 
-/// What leases workers.
-const ALL: &[&str] = &["remuda", "streamed", "earlier", "earlier-streamed", "etcd", "postgres"];
+/// The systems that can lease workers.
+const POOL_SYSTEMS: &[&str] = &["remuda", "streamed", "earlier", "earlier-streamed", "etcd", "postgres"];
 
-/// Remuda beside other systems, and beside an earlier release where one is asked for.
-pub(crate) const LINES: [Line; 4] = [
-    Line { figure: Figure::Sync, clients: &[1], systems: &["disk"] },
-    Line { figure: Figure::Echo, clients: &[1, 64, 256], systems: &["echo"] },
-    Line { figure: Figure::Change, clients: &[1, 64, 256], systems: ALL },
-    Line { figure: Figure::Cycle, clients: &[1, 16, 64, 256], systems: ALL },
+/// The benchmarks that compare Remuda with other systems and, if requested, with an earlier release.
+pub(crate) const COMPARISON_CASES: [BenchmarkCase; 4] = [
+    BenchmarkCase { figure: Benchmark::Sync, clients: &[1], systems: &["disk"] },
+    BenchmarkCase { figure: Benchmark::Echo, clients: &[1, 64, 256], systems: &["echo"] },
+    BenchmarkCase { figure: Benchmark::Change, clients: &[1, 64, 256], systems: POOL_SYSTEMS },
+    BenchmarkCase { figure: Benchmark::Cycle, clients: &[1, 16, 64, 256], systems: POOL_SYSTEMS },
 ];
 
-/// Remuda with TLS and accounts beside itself in plain text.
-pub(crate) const SECURITY: [Line; 4] = [
-    Line { figure: Figure::Read, clients: &[1, 64], systems: &["remuda", "secure"] },
-    Line { figure: Figure::Cycle, clients: &[1, 64], systems: &["remuda", "secure", "streamed", "secure-streamed"] },
-    Line { figure: Figure::Failover, clients: &[1], systems: &["remuda", "secure"] },
-    // Each client may need two files, and many systems allow a process no more than 1,024.
-    Line { figure: Figure::Connection, clients: &[400], systems: &["remuda", "secure"] },
+/// The benchmarks that compare Remuda with and without TLS and accounts.
+pub(crate) const SECURITY_CASES: [BenchmarkCase; 4] = [
+    BenchmarkCase { figure: Benchmark::Read, clients: &[1, 64], systems: &["remuda", "secure"] },
+    BenchmarkCase {
+        figure: Benchmark::Cycle,
+        clients: &[1, 64],
+        systems: &["remuda", "secure", "streamed", "secure-streamed"],
+    },
+    BenchmarkCase { figure: Benchmark::Failover, clients: &[1], systems: &["remuda", "secure"] },
+    // Each client may need two file descriptors, and many systems limit a process to 1,024.
+    BenchmarkCase { figure: Benchmark::Connection, clients: &[400], systems: &["remuda", "secure"] },
 ];
 
-impl Figure {
-    /// Its name in rows.
+impl Benchmark {
+    /// Returns the name under which results are stored.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Change => "change",
@@ -94,9 +96,15 @@ impl Figure {
     }
 }
 
-/// Everything wanted that one run measures, round after round, so that no system has a better hour than another. Each round
-/// begins with another system.
-pub(crate) fn slots(lines: &[Line], rounds: u32, wanted: impl Fn(Figure, u32, &str) -> bool) -> Vec<(Figure, Slot)> {
+/// Lists the measurements of a run that `wanted` accepts.
+///
+/// Systems are interleaved, and each round starts with a different one, so that changes in machine load affect them all
+/// equally.
+pub(crate) fn slots(
+    lines: &[BenchmarkCase],
+    rounds: u32,
+    wanted: impl Fn(Benchmark, u32, &str) -> bool,
+) -> Vec<(Benchmark, Slot)> {
     let mut slots = Vec::new();
     for round in 1..=rounds {
         for line in lines {
@@ -114,11 +122,11 @@ pub(crate) fn slots(lines: &[Line], rounds: u32, wanted: impl Fn(Figure, u32, &s
     slots
 }
 
-/// What the calls of a load came to, and what they cost where that was looked at.
-pub(crate) fn measured(tally: &Tally, driven: LoadResult, meter: Option<Meter>) -> Result<Measurement> {
+/// Summarizes the calls of a load run, including their CPU time if `meter` is given.
+pub(crate) fn measured(tally: &Tally, driven: LoadResult, meter: Option<CpuMeter>) -> Result<Measurement> {
     let summaries = tally.summaries(driven.took);
-    let summary = summaries.first().context("nothing was called")?;
-    let latency = summary.latency.with_context(|| format!("nothing succeeded: {:?}", summary.failed))?;
+    let summary = summaries.first().context("the benchmark made no calls")?;
+    let latency = summary.latency.with_context(|| format!("no call succeeded: {:?}", summary.failed))?;
     let (per_second, failed) = (summary.per_second, summary.failures());
     let processor = meter.map(|meter| meter.end(per_second)).transpose()?;
     let costs = Costs { processor, ..Costs::default() };
@@ -131,15 +139,15 @@ mod tests {
 
     #[test]
     fn every_round_has_every_slot_once_and_begins_with_another_system() {
-        let slots = slots(&LINES, 4, |_, _, system| !EARLIER.contains(&system));
+        let slots = slots(&COMPARISON_CASES, 4, |_, _, system| !EARLIER_RELEASE_SYSTEMS.contains(&system));
         let per_round = slots.iter().filter(|(_, slot)| slot.round == 1).count();
         assert_eq!(per_round * 4, slots.len());
         let mut seen: Vec<_> = slots.iter().map(|(_, slot)| format!("{slot:?}")).collect();
         seen.sort();
         seen.dedup();
-        assert_eq!(seen.len(), slots.len(), "a slot stands twice");
+        assert_eq!(seen.len(), slots.len(), "duplicate slot");
         let first = |round| {
-            let mut of = slots.iter().filter(|(figure, slot)| *figure == Figure::Cycle && slot.round == round);
+            let mut of = slots.iter().filter(|(figure, slot)| *figure == Benchmark::Cycle && slot.round == round);
             of.next().map(|(_, slot)| slot.system.clone())
         };
         let mut firsts = [first(1), first(2), first(3), first(4)];
@@ -148,12 +156,12 @@ mod tests {
     }
 
     #[test]
-    fn two_systems_take_turns_at_being_the_first() {
-        let wanted = |figure: Figure, clients: u32, system: &str| {
-            (figure, clients) == (Figure::Cycle, 64) && ["remuda", "earlier"].contains(&system)
+    fn two_systems_alternate_running_first() {
+        let wanted = |figure: Benchmark, clients: u32, system: &str| {
+            (figure, clients) == (Benchmark::Cycle, 64) && ["remuda", "earlier"].contains(&system)
         };
-        let order: Vec<_> = slots(&LINES, 3, wanted).into_iter().map(|(_, slot)| slot.system).collect();
+        let order: Vec<_> = slots(&COMPARISON_CASES, 3, wanted).into_iter().map(|(_, slot)| slot.system).collect();
         assert_eq!(order, ["earlier", "remuda", "remuda", "earlier", "earlier", "remuda"]);
-        assert!(slots(&LINES, 3, |_, _, _| false).is_empty());
+        assert!(slots(&COMPARISON_CASES, 3, |_, _, _| false).is_empty());
     }
 }

@@ -1,6 +1,4 @@
-//! Where a run took place: the commit, the build, the machine.
-//!
-//! Never here: names of hosts or people.
+//! Describes the commit, build and machine of a benchmark run. The description contains no host or user names.
 
 use std::path::Path;
 use std::process::Command;
@@ -9,7 +7,7 @@ use anyhow::{Result, ensure};
 
 use crate::rows::Run;
 
-/// What identifies a run with these settings.
+/// Describes a run with the given settings on this machine.
 pub(crate) fn run(seconds: u64, workers: u32) -> Run {
     let build = if cfg!(debug_assertions) { "dev" } else { "release" };
     let (build, choice) = (build.to_owned(), String::new());
@@ -17,8 +15,8 @@ pub(crate) fn run(seconds: u64, workers: u32) -> Run {
 }
 
 fn commit() -> String {
-    let git = |words: &[&str]| {
-        let output = Command::new("git").args(words).output().ok().filter(|output| output.status.success())?;
+    let git = |args: &[&str]| {
+        let output = Command::new("git").args(args).output().ok().filter(|output| output.status.success())?;
         Some(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     };
     let Some(commit) = git(&["rev-parse", "--short=12", "HEAD"]) else { return "unknown".to_owned() };
@@ -36,18 +34,18 @@ fn machine() -> String {
     let memory = field(&read("/proc/meminfo"), "MemTotal");
     let kibibytes: u64 = memory.split(' ').next().and_then(|number| number.parse().ok()).unwrap_or(0);
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
-    // What follows the version says who built it.
+    // Drop the suffix after the version number, which identifies who built the kernel.
     let kernel = release.split('-').next().unwrap_or_default();
     let cpu = field(&read("/proc/cpuinfo"), "model name");
     format!("{cores} cores, {cpu}, {} GiB, Linux {kernel}", kibibytes.div_ceil(1 << 20))
 }
 
-/// Fails where a folder is in memory: syncs would cost nothing there.
-pub(crate) fn on_disk(folder: &Path) -> Result<()> {
-    /// Of tmpfs and of ramfs, in linux/magic.h.
+/// Fails if `directory` is on an in-memory file system, where fsync would be free.
+pub(crate) fn ensure_on_disk(directory: &Path) -> Result<()> {
+    /// The magic numbers of tmpfs and ramfs, from linux/magic.h.
     const IN_MEMORY: [i64; 2] = [0x0102_1994, 0x8584_58f6];
-    let kind = rustix::fs::statfs(folder)?.f_type;
-    ensure!(!IN_MEMORY.contains(&kind), "{} is in memory; give --data a folder on a disk", folder.display());
+    let kind = rustix::fs::statfs(directory)?.f_type;
+    ensure!(!IN_MEMORY.contains(&kind), "{} is in memory; pass --data a directory on a disk", directory.display());
     Ok(())
 }
 
@@ -56,13 +54,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_is_no_disk() {
+    fn rejects_in_memory_file_systems() {
         let shm = Path::new("/dev/shm");
         if shm.exists() {
             let kind = rustix::fs::statfs(shm).expect("a file system").f_type;
-            assert_eq!(on_disk(shm).is_err(), kind == 0x0102_1994, "{kind:x}");
+            assert_eq!(ensure_on_disk(shm).is_err(), kind == 0x0102_1994, "{kind:x}");
         }
-        assert!(on_disk(Path::new("/proc")).is_ok(), "only what is known to be memory is refused");
+        assert!(ensure_on_disk(Path::new("/proc")).is_ok(), "only what is known to be memory is refused");
         assert!(machine().contains("cores"), "{}", machine());
     }
 }

@@ -1,20 +1,16 @@
-//! Remuda beside what people use in its place: the same work on each, on one machine, in one run.
+//! Compares Remuda with common alternatives by running the same workload on each, on one machine and in one run.
 //!
 //! ```text
-//!   start   3 replicas · 3 etcd members · PostgreSQL · an echo      all on one disk, all with fsync
-//!   measure round 1: disk, echo, remuda, etcd, postgres, ..         figure.rs: what and in which order
-//!           round 2: disk, echo, etcd, postgres, remuda, ..         each result is a row at once (rows.rs)
+//!   start   3 replicas · 3 etcd members · PostgreSQL · echo server  all on one disk, all with fsync
+//!   measure round 1: disk, echo, remuda, etcd, postgres, ..         figure.rs defines the order
+//!           round 2: disk, echo, etcd, postgres, remuda, ..         rows.rs saves each result immediately
 //!   report  rows.jsonl · table.md · chart.svg
 //! ```
-//! A run that was broken off goes on where it was: only what has no row is measured. docs/benchmarks.md says which settings
-//! each system gets and why.
+//! An interrupted run resumes where it stopped, because measurements with a stored result are skipped.
+//! docs/benchmarks.md explains the settings of each system.
 //!
-//! With `--earlier` an earlier release takes turns with them. With `--secure` Remuda with TLS and accounts takes turns with
-//! itself in plain text, and nothing else is measured.
-//!
-//! `growth` measures what more workers, agents, watchers and clients cost (growth.rs), on Remuda alone.
-//!
-//! Never here: a result without its row.
+//! `--earlier` adds an earlier release to the comparison. `--secure` instead compares Remuda with and without TLS and
+//! accounts. The `growth` subcommand measures how Remuda scales with more workers, agents, watchers and clients.
 
 mod chart;
 mod disk;
@@ -41,67 +37,70 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Parser, Subcommand};
 use tokio::runtime::Runtime;
 
-use figure::{EARLIER, Figure, LINES, Line, OURS, SECURED, SECURITY, System, slots};
+use figure::{
+    Benchmark, BenchmarkCase, COMPARISON_CASES, EARLIER_RELEASE_SYSTEMS, REMUDA_SYSTEMS, SECURE_SYSTEMS,
+    SECURITY_CASES, System, slots,
+};
 use rows::{Rows, Run};
 
-/// Remuda beside etcd, PostgreSQL and an echo.
+/// Compare Remuda's performance with etcd, PostgreSQL and an echo server.
 #[derive(Debug, Parser)]
 #[command(name = "remuda-bench")]
 struct Args {
     #[command(subcommand)]
     what: Option<BenchCommand>,
-    /// Rounds; the middle one counts
+    /// Number of rounds; the median is reported
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
     rounds: u32,
-    /// Seconds of each measurement
+    /// Duration of each measurement, in seconds
     #[arg(long, global = true, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=600))]
     seconds: u64,
-    /// Workers of each pool
+    /// Number of workers in each pool
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(256..=100_000))]
     workers: u32,
-    /// Where rows, table and chart are kept; by default beside the executables, in `bench`
+    /// Directory for the results, table and chart; defaults to `bench` next to the build directory
     #[arg(long, global = true)]
     out: Option<PathBuf>,
-    /// A folder on the disk to be measured
+    /// A directory on the disk to benchmark
     #[arg(long, global = true, default_value = "/var/tmp")]
     data: PathBuf,
-    /// Remuda's executable, such as that of `make optimized`; by default the one beside this program
+    /// Remuda executable to benchmark, such as the one from `make optimized`; defaults to the one next to this program
     #[arg(long, global = true, value_name = "FILE")]
     remuda: Option<PathBuf>,
-    /// etcd's executable; `cluster/bench/peers` fetches one
+    /// Path to the etcd executable; `cluster/bench/peers` downloads one
     #[arg(long, env = "REMUDA_BENCH_ETCD")]
     etcd: Option<PathBuf>,
-    /// Only these systems, of disk, echo, remuda, streamed, etcd and postgres, with --earlier also earlier and
-    /// earlier-streamed, with --secure also secure and secure-streamed
+    /// Measure only these systems: disk, echo, remuda, streamed, etcd or postgres; with --earlier also earlier and
+    /// earlier-streamed; with --secure also secure and secure-streamed
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
-    /// Only these figures
+    /// Run only these benchmarks
     #[arg(long, value_enum, value_delimiter = ',')]
-    figures: Vec<Figure>,
-    /// Only with these numbers of clients
+    figures: Vec<Benchmark>,
+    /// Use only these numbers of clients
     #[arg(long, value_delimiter = ',')]
     clients: Vec<u32>,
-    /// Also an earlier release, by its commit, such as 23df20b; `.ci/releases` says where its executables are
+    /// Also measure the earlier release at this commit, such as 23df20b; `.ci/releases` locates its executables
     #[arg(long, value_name = "COMMIT")]
     earlier: Option<String>,
-    /// Instead of all that, Remuda with TLS and required accounts beside Remuda in plain text
+    /// Compare Remuda with and without TLS and required accounts, instead of comparing it with other systems
     #[arg(long, conflicts_with = "earlier")]
     secure: bool,
 }
 
 impl Args {
-    fn lines(&self) -> &'static [Line] {
-        if self.secure { &SECURITY } else { &LINES }
+    fn lines(&self) -> &'static [BenchmarkCase] {
+        if self.secure { &SECURITY_CASES } else { &COMPARISON_CASES }
     }
 
-    fn wants(&self, figure: Figure, clients: u32, system: &str) -> bool {
+    fn wants(&self, figure: Benchmark, clients: u32, system: &str) -> bool {
         (self.only.is_empty() || self.only.iter().any(|only| only == system))
             && (self.figures.is_empty() || self.figures.contains(&figure))
             && (self.clients.is_empty() || self.clients.contains(&clients))
-            && (self.earlier.is_some() || !EARLIER.contains(&system))
+            && (self.earlier.is_some() || !EARLIER_RELEASE_SYSTEMS.contains(&system))
     }
 
-    /// The words that chose what is compared.
+    /// Returns the command-line flags that select what is compared.
     fn choice(&self) -> String {
         let figures: Vec<&str> = self.figures.iter().map(|figure| figure.name()).collect();
         let clients: Vec<String> = self.clients.iter().map(u32::to_string).collect();
@@ -120,17 +119,17 @@ impl Args {
     }
 }
 
-/// What else can be measured.
+/// Subcommands that replace the default comparison.
 #[derive(Debug, Subcommand)]
 enum BenchCommand {
-    /// What more workers, agents, watchers and waiting clients cost
+    /// Measure how Remuda scales with more workers, agents, watchers and waiting clients
     Growth(growth::GrowthArgs),
 }
 
 fn main() -> ExitCode {
-    let words: Vec<String> = std::env::args().collect();
-    let done = match words.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
-        [_, word, address] if *word == echo::SERVER => echo::serve(address),
+    let arguments: Vec<String> = std::env::args().collect();
+    let done = match arguments.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
+        [_, word, address] if *word == echo::SERVER_COMMAND => echo::serve(address),
         _ => compare(&Args::parse()),
     };
     match done {
@@ -143,33 +142,37 @@ fn main() -> ExitCode {
 }
 
 fn compare(args: &Args) -> Result<()> {
-    let beside = std::env::current_exe()?.parent().context("an executable has a folder")?.to_owned();
-    let out = args.out.clone().unwrap_or_else(|| beside.with_file_name("bench"));
+    let executable_dir =
+        std::env::current_exe()?.parent().context("the executable has no parent directory")?.to_owned();
+    let out = args.out.clone().unwrap_or_else(|| executable_dir.with_file_name("bench"));
     std::fs::create_dir_all(&out)?;
-    machine::on_disk(&args.data)?;
+    machine::ensure_on_disk(&args.data)?;
     if let Some(BenchCommand::Growth(wanted)) = &args.what {
-        return growth::measure(wanted, &ours(args, &beside)?, &args.data, &out, args.seconds);
+        return growth::measure(wanted, &remuda_executable(args, &executable_dir)?, &args.data, &out, args.seconds);
     }
     let run = Run { choice: args.choice(), ..machine::run(args.seconds, args.workers) };
     let mut rows = Rows::open(&out.join("rows.jsonl"), run)?;
     let slots = slots(args.lines(), args.rounds, |figure, clients, system| args.wants(figure, clients, system));
-    ensure!(!slots.is_empty(), "nothing is left to be measured: `--help` lists systems and figures");
-    let left: Vec<_> = slots.iter().filter(|(_, slot)| !rows.has(slot)).collect();
-    eprintln!("{} measurements of {} s, {} of them to be made", slots.len(), args.seconds, left.len());
-    if !left.is_empty() {
-        let folder = tempfile::Builder::new().prefix("remuda-bench-").tempdir_in(&args.data)?;
-        // PostgreSQL runs as its own user and must reach its folder.
-        std::fs::set_permissions(folder.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
-        let needed: Vec<&str> = left.iter().map(|(_, slot)| slot.system.as_str()).collect();
+    ensure!(
+        !slots.is_empty(),
+        "the filters match no measurement; see `--help` for the available systems and benchmarks"
+    );
+    let remaining: Vec<_> = slots.iter().filter(|(_, slot)| !rows.has(slot)).collect();
+    eprintln!("{} measurements of {} s, {} still to run", slots.len(), args.seconds, remaining.len());
+    if !remaining.is_empty() {
+        let directory = tempfile::Builder::new().prefix("remuda-bench-").tempdir_in(&args.data)?;
+        // PostgreSQL runs as its own user and needs access to its directory.
+        std::fs::set_permissions(directory.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
+        let needed: Vec<&str> = remaining.iter().map(|(_, slot)| slot.system.as_str()).collect();
         let runtime = Arc::new(tokio::runtime::Builder::new_multi_thread().enable_all().build()?);
-        process::end_at_signals(&runtime, folder.path())?;
-        let mut systems = start(args, &beside, folder.path(), &needed, &runtime)?;
-        for (figure, slot) in left {
+        process::install_signal_handlers(&runtime, directory.path())?;
+        let mut systems = start(args, &executable_dir, directory.path(), &needed, &runtime)?;
+        for (figure, slot) in remaining {
             let system = systems.get_mut(&slot.system).with_context(|| slot.system.clone())?;
             let measured = system.measure(*figure, slot.clients, Duration::from_secs(args.seconds));
             let measured = measured.with_context(|| format!("{slot:?}"))?;
-            let words = format!("{} of {}, clients: {}", slot.figure, slot.system, slot.clients);
-            eprintln!("round {}: {words}: {:.0}/s, {} failed", slot.round, measured.per_second, measured.failed);
+            let arguments = format!("{} of {}, clients: {}", slot.figure, slot.system, slot.clients);
+            eprintln!("round {}: {arguments}: {:.0}/s, {} failed", slot.round, measured.per_second, measured.failed);
             let at = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
             rows.add(slot.clone(), measured, at)?;
         }
@@ -181,43 +184,48 @@ fn compare(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// Starts what has something to be measured.
+/// Starts the systems named in `needed`.
 fn start(
     args: &Args,
-    beside: &Path,
-    folder: &Path,
+    executable_dir: &Path,
+    directory: &Path,
     needed: &[&str],
     runtime: &Arc<Runtime>,
 ) -> Result<BTreeMap<String, Box<dyn System>>> {
     let mut systems: BTreeMap<String, Box<dyn System>> = BTreeMap::new();
-    for ways in [OURS, SECURED, EARLIER] {
-        if !needed.iter().any(|name| ways.contains(name)) {
+    for system_names in [REMUDA_SYSTEMS, SECURE_SYSTEMS, EARLIER_RELEASE_SYSTEMS] {
+        if !needed.iter().any(|name| system_names.contains(name)) {
             continue;
         }
-        eprintln!("starting {}", ways[0]);
+        eprintln!("starting {}", system_names[0]);
         let program = match &args.earlier {
-            Some(commit) if ways == EARLIER => released(commit)?,
-            _ => ours(args, beside)?,
+            Some(commit) if system_names == EARLIER_RELEASE_SYSTEMS => release_executable(commit)?,
+            _ => remuda_executable(args, executable_dir)?,
         };
-        let unary = remuda::Remuda::start(&program, &folder.join(ways[0]), args.workers, ways == SECURED)?;
-        let [name, streamed] = ways.map(str::to_owned);
+        let unary = remuda::Remuda::start(
+            &program,
+            &directory.join(system_names[0]),
+            args.workers,
+            system_names == SECURE_SYSTEMS,
+        )?;
+        let [name, streamed] = system_names.map(str::to_owned);
         systems.insert(streamed, Box::new(unary.streamed()));
         systems.insert(name, Box::new(unary));
     }
     for system in ["disk", "echo", "etcd", "postgres"].into_iter().filter(|name| needed.contains(name)) {
         eprintln!("starting {system}");
         let started: Box<dyn System> = match system {
-            "disk" => Box::new(disk::Disk::of(folder)),
-            "echo" => Box::new(echo::Echo::start(folder, Arc::clone(runtime))?),
+            "disk" => Box::new(disk::Disk::of(directory)),
+            "echo" => Box::new(echo::Echo::start(directory, Arc::clone(runtime))?),
             "etcd" => {
                 let fetched =
-                    || process::succeed(&mut Command::new("cluster/bench/peers")).map(|path| path.trim().into());
+                    || process::run_checked(&mut Command::new("cluster/bench/peers")).map(|path| path.trim().into());
                 let program = args.etcd.clone().map_or_else(fetched, Ok)?;
-                Box::new(etcd::Etcd::start(&program, folder, args.workers, Arc::clone(runtime))?)
+                Box::new(etcd::Etcd::start(&program, directory, args.workers, Arc::clone(runtime))?)
             }
             "postgres" => {
                 let programs = postgres::programs().context("PostgreSQL is not installed; see docs/benchmarks.md")?;
-                Box::new(postgres::Postgres::start(&programs, folder, args.workers)?)
+                Box::new(postgres::Postgres::start(&programs, directory, args.workers)?)
             }
             other => bail!("there is no system {other}"),
         };
@@ -226,15 +234,15 @@ fn start(
     Ok(systems)
 }
 
-/// The `remuda` of an earlier release.
-fn released(commit: &str) -> Result<PathBuf> {
-    let folder = process::succeed(Command::new(".ci/releases").args(["find", commit]))?;
-    Ok(Path::new(folder.trim()).join("remuda"))
+/// Returns the path of the `remuda` executable of an earlier release.
+fn release_executable(commit: &str) -> Result<PathBuf> {
+    let directory = process::run_checked(Command::new(".ci/releases").args(["find", commit]))?;
+    Ok(Path::new(directory.trim()).join("remuda"))
 }
 
-/// The `remuda` that is measured.
-fn ours(args: &Args, beside: &Path) -> Result<PathBuf> {
-    let remuda = args.remuda.clone().unwrap_or_else(|| beside.join("remuda"));
+/// Returns the path of the `remuda` executable under test.
+fn remuda_executable(args: &Args, executable_dir: &Path) -> Result<PathBuf> {
+    let remuda = args.remuda.clone().unwrap_or_else(|| executable_dir.join("remuda"));
     anyhow::ensure!(remuda.exists(), "there is no {}; build it first", remuda.display());
     Ok(remuda)
 }
@@ -248,13 +256,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_choose_what_is_compared_and_are_part_of_the_run() {
+    fn flags_select_measurements_and_identify_the_run() {
         Args::command().debug_assert();
-        let chosen = |words: &str| {
-            let args = Args::try_parse_from(format!("remuda-bench{words}").split(' ')).expect("good words");
+        let chosen = |arguments: &str| {
+            let args = Args::try_parse_from(format!("remuda-bench{arguments}").split(' ')).expect("good words");
             let slots = slots(args.lines(), 1, |figure, clients, system| args.wants(figure, clients, system));
             let systems: BTreeSet<String> = slots.iter().map(|(_, slot)| slot.system.clone()).collect();
-            assert_eq!(args.choice(), words);
+            assert_eq!(args.choice(), arguments);
             (slots.len(), systems.into_iter().collect::<Vec<_>>().join(" "))
         };
         assert_eq!(chosen("").1, "disk echo etcd postgres remuda streamed");

@@ -1,9 +1,7 @@
-//! The processes of a comparison: started, waited for, and ended when it ends, however that may be.
+//! Starts the benchmark's child processes and makes sure that they are stopped when it exits.
 //!
-//! Invariants
-//! * No process outlives the value that stands for it, nor this program where a signal ends it, unless it is killed with -9.
-//!
-//! Never here: what a process is for.
+//! # Invariants
+//! * No child outlives its [`Process`] value or this program, unless this program is killed with SIGKILL.
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
@@ -18,99 +16,101 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// For a process to end by itself after it was asked to.
-const ENDS: Duration = Duration::from_secs(10);
-/// Between two looks.
-const LOOK: Duration = Duration::from_millis(20);
+/// How long a process has to exit after a signal before it is killed.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// SIGINT among the signals that a process ignores, as the kernel shows them.
-const INTERRUPT: u64 = 1 << 1;
+/// The bit for SIGINT in the kernel's mask of ignored signals.
+const SIGINT_MASK: u64 = 1 << 1;
 
-/// Every process that runs for this program. None is started while somebody has it.
+/// All running child processes. No process can be started while this lock is held.
 static RUNNING: Mutex<Vec<Pid>> = Mutex::new(Vec::new());
 
 fn spawn(command: &mut Command) -> std::io::Result<Child> {
-    let mut running = RUNNING.lock().expect("nothing panics under it");
+    let mut running = RUNNING.lock().expect("the lock is never poisoned");
     let child = command.spawn()?;
     running.push(Pid::from_child(&child));
     Ok(child)
 }
 
-fn forget(pid: Pid) {
-    RUNNING.lock().expect("nothing panics under it").retain(|running| *running != pid);
+fn unregister(pid: Pid) {
+    RUNNING.lock().expect("the lock is never poisoned").retain(|running| *running != pid);
 }
 
-/// From now on SIGINT and SIGTERM end every process, remove `folder`, and end this program. Both have no effect once `runtime` is
-/// gone.
-pub(crate) fn end_at_signals(runtime: &Runtime, folder: &Path) -> Result<()> {
+/// Installs SIGINT and SIGTERM handlers that stop all children, remove `directory` and exit. Once `runtime` is dropped,
+/// both signals have no effect.
+pub(crate) fn install_signal_handlers(runtime: &Runtime, directory: &Path) -> Result<()> {
     let _entered = runtime.enter();
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-    let folder = folder.to_owned();
+    let directory = directory.to_owned();
     runtime.spawn(async move {
         tokio::select! {
             _ = interrupt.recv() => {}
             _ = terminate.recv() => {}
         }
-        end_all(&folder);
+        stop_all_and_exit(&directory);
     });
     Ok(())
 }
 
-/// Ends every process, and then this program.
-fn end_all(folder: &Path) {
-    // Held to the end: the program's other threads start nothing any more, and do not end it before.
-    let running = RUNNING.lock().expect("nothing panics under it");
+/// Stops all child processes, removes `directory` and exits.
+fn stop_all_and_exit(directory: &Path) {
+    // Hold the lock until exit, so that other threads can neither start a process nor exit first.
+    let running = RUNNING.lock().expect("the lock is never poisoned");
     running.iter().for_each(|pid| interrupt(*pid));
-    let until = Instant::now() + ENDS;
+    let until = Instant::now() + SHUTDOWN_TIMEOUT;
     while Instant::now() < until && running.iter().any(|pid| !ended(*pid)) {
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
     for pid in running.iter().filter(|pid| !ended(**pid)) {
         let _ = kill_process(*pid, Signal::KILL);
     }
-    let _ = std::fs::remove_dir_all(folder);
+    let _ = std::fs::remove_dir_all(directory);
     std::process::exit(130);
 }
 
-/// Asks a process to end at once: PostgreSQL waits for its clients at SIGTERM. What a shell starts in the background ignores
-/// SIGINT, and so does all that such a program starts, unless it says otherwise.
+/// Asks a process to exit immediately.
+///
+/// Prefers SIGINT, because on SIGTERM PostgreSQL waits for its clients. Falls back to SIGTERM if the process ignores
+/// SIGINT, as the descendants of a shell's background job do by default.
 fn interrupt(pid: Pid) {
     let status = procfs::process::Process::new(pid.as_raw_nonzero().get()).and_then(|process| process.status());
-    let ignores = status.is_ok_and(|status| status.sigign & INTERRUPT != 0);
-    // One that has ended by itself needs no signal.
+    let ignores = status.is_ok_and(|status| status.sigign & SIGINT_MASK != 0);
+    // An error means that the process has already exited.
     let _ = kill_process(pid, if ignores { Signal::TERM } else { Signal::INT });
 }
 
-/// Whether a child has ended, waited for or not.
+/// Returns `true` if the child has exited, whether or not it has been reaped.
 fn ended(pid: Pid) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).unwrap_or_default();
     stat.rsplit(')').next().is_none_or(|rest| rest.trim_start().is_empty() || rest.trim_start().starts_with('Z'))
 }
 
-/// Runs a program to its end; what it printed.
-pub(crate) fn succeed(command: &mut Command) -> Result<String> {
-    watched(command, |_, _| {})
+/// Runs a command to completion and returns its stdout. Fails if the command fails.
+pub(crate) fn run_checked(command: &mut Command) -> Result<String> {
+    run_with_stderr_callback(command, |_, _| {})
 }
 
-/// The same. `see` gets the process as soon as it runs, and then each line that it writes to stderr.
-pub(crate) fn watched(command: &mut Command, mut see: impl FnMut(u32, &str)) -> Result<String> {
+/// Runs a command to completion and returns its stdout. Calls `on_stderr` with the process id and an empty line at
+/// startup, and then with each line of stderr.
+pub(crate) fn run_with_stderr_callback(command: &mut Command, mut on_stderr: impl FnMut(u32, &str)) -> Result<String> {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = spawn(command).with_context(|| format!("{command:?}"))?;
     let (pid, id, stderr) = (Pid::from_child(&child), child.id(), child.stderr.take());
-    // Both streams are read at once: a program stops where one is full.
+    // Read both streams concurrently, because the child blocks when either pipe is full.
     let ending = std::thread::spawn(move || child.wait_with_output());
-    see(id, "");
-    let mut said = String::new();
+    on_stderr(id, "");
+    let mut stderr_text = String::new();
     for line in stderr.into_iter().flat_map(|stderr| BufReader::new(stderr).split(b'\n')).map_while(Result::ok) {
         let line = String::from_utf8_lossy(&line);
-        see(id, &line);
-        said.extend([&*line, "\n"]);
+        on_stderr(id, &line);
+        stderr_text.extend([&*line, "\n"]);
     }
     let ended = ending.join().expect("waiting does not panic");
-    forget(pid);
+    unregister(pid);
     let output = ended?;
     let printed = String::from_utf8_lossy(&output.stdout).into_owned();
-    ensure!(output.status.success(), "{command:?}: {printed}{said}");
+    ensure!(output.status.success(), "{command:?}: {printed}{stderr_text}");
     Ok(printed)
 }
 
@@ -122,7 +122,7 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// Starts it, with what it says in `log`.
+    /// Starts `command`, redirecting its output to the file `log`.
     pub(crate) fn start(name: &str, command: &mut Command, log: &Path) -> Result<Self> {
         let log = File::create(log).with_context(|| log.display().to_string())?;
         let command = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
@@ -130,26 +130,26 @@ impl Process {
         Ok(Self { name: name.to_owned(), child })
     }
 
-    /// Its id.
+    /// Returns the process id.
     pub(crate) fn id(&self) -> u32 {
         self.child.id()
     }
 
-    /// Ends it with -9.
+    /// Kills the process with SIGKILL.
     pub(crate) fn kill(mut self) {
-        // One that has ended by itself needs no signal; its drop waits for it.
+        // An error means that the process has already exited. `Drop` reaps it.
         let _ = self.child.kill();
     }
 
-    /// Bytes that it has in memory, and the most that it ever had.
+    /// Returns the process's current and peak resident memory, in bytes.
     pub(crate) fn memory(&self) -> Result<(u64, u64)> {
         let status = procfs::process::Process::new(self.child.id().try_into()?)?.status()?;
-        let bytes = |kibibytes: Option<u64>| kibibytes.map(|count| count << 10).context("it has ended");
+        let bytes = |kibibytes: Option<u64>| kibibytes.map(|count| count << 10).context("the process has exited");
         Ok((bytes(status.vmrss)?, bytes(status.vmhwm)?))
     }
 
-    /// Fails if it has ended.
-    pub(crate) fn must_run(&mut self) -> Result<()> {
+    /// Fails if the process has exited.
+    pub(crate) fn ensure_running(&mut self) -> Result<()> {
         match self.child.try_wait()? {
             None => Ok(()),
             Some(status) => bail!("{} ended with {status}", self.name),
@@ -161,32 +161,32 @@ impl Drop for Process {
     fn drop(&mut self) {
         let pid = Pid::from_child(&self.child);
         interrupt(pid);
-        let until = Instant::now() + ENDS;
+        let until = Instant::now() + SHUTDOWN_TIMEOUT;
         while matches!(self.child.try_wait(), Ok(None)) {
             if Instant::now() > until {
                 let _ = self.child.kill();
                 let _ = self.child.wait();
                 break;
             }
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
-        forget(pid);
+        unregister(pid);
     }
 }
 
-/// A port that is free now.
+/// Returns a TCP port that is currently free.
 pub(crate) fn free_port() -> Result<u16> {
     Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.port())
 }
 
-/// Asks until there is an answer.
-pub(crate) fn until<T>(what: &str, limit: Duration, mut ask: impl FnMut() -> Result<T>) -> Result<T> {
+/// Retries `attempt` until it succeeds or `limit` has elapsed.
+pub(crate) fn until<T>(what: &str, limit: Duration, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
     let end = Instant::now() + limit;
     loop {
-        match ask() {
+        match attempt() {
             Ok(answer) => return Ok(answer),
             Err(error) if Instant::now() > end => return Err(error.context(format!("waited {limit:?} for {what}"))),
-            Err(_) => std::thread::sleep(LOOK),
+            Err(_) => std::thread::sleep(POLL_INTERVAL),
         }
     }
 }
@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_ends_with_its_value_and_is_then_known_to_have_ended() {
+    fn dropping_a_process_stops_and_unregisters_it() {
         let log = tempfile::NamedTempFile::new().expect("a file");
         let process = Process::start("sleep", Command::new("sleep").arg("600"), log.path()).expect("it starts");
         let pid = Pid::from_child(&process.child);
@@ -206,30 +206,33 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_ignores_interrupts_is_not_waited_for_in_vain() {
+    fn process_that_ignores_sigint_stops_promptly() {
         let log = tempfile::NamedTempFile::new().expect("a file");
         let mut program = Command::new("sh");
         let process = Process::start("sleep", program.args(["-c", "trap '' INT; exec sleep 600"]), log.path());
         let process = process.expect("it starts");
-        until("it to ignore them", ENDS, || {
+        until("it to ignore them", SHUTDOWN_TIMEOUT, || {
             let status = procfs::process::Process::new(process.id().try_into()?)?.status()?;
-            ensure!(status.name == "sleep" && status.sigign & INTERRUPT != 0);
+            ensure!(status.name == "sleep" && status.sigign & SIGINT_MASK != 0);
             Ok(())
         })
         .expect("it does");
         let began = Instant::now();
         drop(process);
-        assert!(began.elapsed() < ENDS, "it was killed");
+        assert!(began.elapsed() < SHUTDOWN_TIMEOUT, "it was killed");
     }
 
     #[test]
-    fn what_a_program_says_is_heard_while_it_runs() {
-        let (mut heard, program) = (Vec::new(), "echo one >&2; echo out; echo two >&2; exit $0");
-        let mut run =
-            |status| watched(Command::new("sh").args(["-c", program, status]), |_, line| heard.push(line.to_owned()));
+    fn stderr_is_streamed_to_the_callback() {
+        let (mut lines, program) = (Vec::new(), "echo one >&2; echo out; echo two >&2; exit $0");
+        let mut run = |status| {
+            run_with_stderr_callback(Command::new("sh").args(["-c", program, status]), |_, line| {
+                lines.push(line.to_owned())
+            })
+        };
         assert_eq!(run("0").expect("it succeeds"), "out\n");
         let why = run("3").expect_err("it fails").to_string();
         assert!(why.contains("out\none\ntwo\n"), "{why}");
-        assert_eq!(heard, ["", "one", "two", "", "one", "two"]);
+        assert_eq!(lines, ["", "one", "two", "", "one", "two"]);
     }
 }

@@ -1,18 +1,16 @@
-//! Three replicas on disk with the settings they come with, and `remuda bench` on them.
+//! Benchmarks Remuda by running `remuda bench` against three on-disk replicas with default settings.
 //!
 //! ```text
 //!   change       remuda bench acquire: one command, one commit
-//!   cycle        remuda bench cycle: acquire, return and the simulated agent's report, each a commit
+//!   cycle        remuda bench cycle: acquire, return and the simulated agent's report, one commit each
 //!   read         remuda bench get: one unary call
-//!   failover     remuda bench acquire, and kill -9 of the leader: the longest acquire is the gap
-//!   connection   remuda bench get, with few connections and with many: what more there is in memory, per connection
+//!   failover     remuda bench acquire while the leader is killed: the slowest acquire is the write gap
+//!   connection   remuda bench get with few and with many connections: the extra memory per connection
 //! ```
-//! All by unary calls, and as `streamed` by streams of requests, on the same replicas. An earlier release is measured by its
-//! own `remuda bench`.
+//! The system `remuda` uses unary calls, and `streamed` uses request streams against the same replicas. An earlier
+//! release is measured with its own `remuda bench`.
 //!
-//! `remuda bench` judges the promises after each measurement; one that broke ends the comparison.
-//!
-//! Never here: settings for this comparison alone.
+//! `remuda bench` checks the guarantees after each measurement, and a violation aborts the comparison.
 
 use std::cell::RefCell;
 use std::path::Path;
@@ -25,19 +23,20 @@ use procfs::process::Process;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::figure::{CONNECTIONS, Figure, System};
-use crate::processor::{Meter, Parties};
+use crate::figure::{Benchmark, CONNECTIONS, System};
+use crate::processor::{CpuMeter, MeasuredProcesses};
 use crate::replicas::Replicas;
 use crate::rows::{Costs, Measurement};
 
-/// Acquires from which the leader is taken away: so many that one is always due, and fewer than there are workers.
-const FAILOVER: [&str; 9] = ["acquire", "--clients", "1", "--rate", "100", "--duration", "5s", "--workers", "1000"];
-/// From the first of them to the leader's death.
-const KILLED_AFTER: Duration = Duration::from_secs(1);
-/// Workers where connections are counted: so few that they take no memory worth mentioning.
+/// The load for the failover benchmark. The rate keeps an acquire pending throughout, without exhausting the workers.
+const FAILOVER_ARGS: [&str; 9] =
+    ["acquire", "--clients", "1", "--rate", "100", "--duration", "5s", "--workers", "1000"];
+/// The delay between the start of the load and killing the leader.
+const KILL_DELAY: Duration = Duration::from_secs(1);
+/// The pool size for the connection benchmark, small enough that the workers' memory is negligible.
 const FEW_WORKERS: &str = "10";
 
-/// One way to reach the replicas.
+/// A Remuda cluster under test, called with either unary or streaming requests.
 pub(crate) struct Remuda {
     replicas: Rc<RefCell<Replicas>>,
     workers: u32,
@@ -45,53 +44,56 @@ pub(crate) struct Remuda {
 }
 
 impl Remuda {
-    /// Starts three replicas in `folder`, to be reached by unary calls. With `secure` they have TLS and accounts.
-    pub(crate) fn start(program: &Path, folder: &Path, workers: u32, secure: bool) -> Result<Self> {
-        let replicas = Rc::new(RefCell::new(Replicas::start(program, folder, secure)?));
+    /// Starts three replicas in `directory` for unary calls. `secure` enables TLS and accounts.
+    pub(crate) fn start(program: &Path, directory: &Path, workers: u32, secure: bool) -> Result<Self> {
+        let replicas = Rc::new(RefCell::new(Replicas::start(program, directory, secure)?));
         Ok(Self { replicas, workers, streamed: false })
     }
 
-    /// The same replicas, reached by streams.
+    /// Returns a handle that calls the same replicas with request streams.
     pub(crate) fn streamed(&self) -> Self {
         Self { replicas: Rc::clone(&self.replicas), workers: self.workers, streamed: true }
     }
 }
 
 impl System for Remuda {
-    fn measure(&mut self, figure: Figure, clients: u32, time: Duration) -> Result<Measurement> {
+    fn measure(&mut self, figure: Benchmark, clients: u32, time: Duration) -> Result<Measurement> {
         let mut replicas = self.replicas.borrow_mut();
-        replicas.must_run()?;
+        replicas.ensure_running()?;
         let operation = match figure {
-            Figure::Change => "acquire",
-            Figure::Cycle => "cycle",
-            Figure::Read => "get",
-            Figure::Failover => return failover(&mut replicas),
-            Figure::Connection => return connection(&replicas, clients, time),
-            Figure::Echo | Figure::Sync => bail!("Remuda has no {figure:?}"),
+            Benchmark::Change => "acquire",
+            Benchmark::Cycle => "cycle",
+            Benchmark::Read => "get",
+            Benchmark::Failover => return failover(&mut replicas),
+            Benchmark::Connection => return connection(&replicas, clients, time),
+            Benchmark::Echo | Benchmark::Sync => bail!("Remuda does not support the {figure:?} benchmark"),
         };
-        let leader = replicas.led()?;
+        let leader = replicas.wait_for_leader()?;
         let mut followers = replicas.processes();
         let leading = followers.remove(leader);
         let (clients, duration) = (clients.to_string(), format!("{}ms", time.as_millis()));
         let (workers, connections) = (self.workers.to_string(), CONNECTIONS.to_string());
-        let mut words = vec![operation, "--clients", &clients, "--duration", &duration, "--workers", &workers];
-        words.extend(["--connections", &connections]);
-        words.extend(self.streamed.then_some("--stream"));
-        let (report, meter) =
-            load(&replicas, &words, |clients| Meter::begin(Parties { leader: leading, followers, clients }, time))?;
+        let mut args = vec![operation, "--clients", &clients, "--duration", &duration, "--workers", &workers];
+        args.extend(["--connections", &connections]);
+        args.extend(self.streamed.then_some("--stream"));
+        let (report, meter) = run_load(&replicas, &args, |clients| {
+            CpuMeter::begin(MeasuredProcesses { leader: leading, followers, clients }, time)
+        })?;
         let mut measured = read(&report, operation)?;
-        // Acquires are measured in parts, with returns between them. A leader that was replaced did not do all of its work.
-        if figure != Figure::Change && replicas.led()? == leader {
+        // Skip the CPU time for acquires, which are measured in phases with returns in between, and after a leader
+        // change, when the sampled process did not do all of the leader's work.
+        if figure != Benchmark::Change && replicas.wait_for_leader()? == leader {
             measured.costs.processor = Some(meter.end(measured.per_second)?);
         }
         Ok(measured)
     }
 }
 
-/// Runs `remuda bench` with these words, the operation first. `begin` is given its process when the load begins.
-fn load<T>(replicas: &Replicas, words: &[&str], begin: impl FnOnce(u32) -> T) -> Result<(Value, T)> {
-    let (first, mut begin, mut begun) = (format!("{} with ", words[0]), Some(begin), None);
-    let report = replicas.ask_watched(&[&["bench"], words].concat(), |process, line| {
+/// Runs `remuda bench` with `args`, which start with the operation. Calls `begin` with its process id when the load
+/// starts.
+fn run_load<T>(replicas: &Replicas, args: &[&str], begin: impl FnOnce(u32) -> T) -> Result<(Value, T)> {
+    let (first, mut begin, mut begun) = (format!("{} with ", args[0]), Some(begin), None);
+    let report = replicas.run_cli_with_stderr(&[&["bench"], args].concat(), |process, line| {
         if line.starts_with(&first)
             && let Some(begin) = begin.take()
         {
@@ -103,32 +105,32 @@ fn load<T>(replicas: &Replicas, words: &[&str], begin: impl FnOnce(u32) -> T) ->
     Ok((report, begun.context("`remuda bench` did not say when its load began")?))
 }
 
-/// How long clients can write nothing when the leader is killed.
+/// Measures how long writes are unavailable when the leader is killed.
 fn failover(replicas: &mut Replicas) -> Result<Measurement> {
-    let leader = replicas.in_step()?;
+    let leader = replicas.wait_until_caught_up()?;
     let process = Pid::from_raw(i32::try_from(replicas.processes()[leader])?).context("a process has an id")?;
-    let (report, killed) = load(replicas, &FAILOVER, |_| {
+    let (report, killed) = run_load(replicas, &FAILOVER_ARGS, |_| {
         thread::spawn(move || {
-            thread::sleep(KILLED_AFTER);
+            thread::sleep(KILL_DELAY);
             kill_process(process, Signal::KILL)
         })
     })?;
     killed.join().expect("killing does not panic")?;
     replicas.kill(leader);
     replicas.begin(leader, &[])?;
-    replicas.in_step()?;
-    let gap = figure(&report["legs"][0], FAILOVER[0])?["latency"]["maxUs"].as_f64();
+    replicas.wait_until_caught_up()?;
+    let gap = figure(&report["legs"][0], FAILOVER_ARGS[0])?["latency"]["maxUs"].as_f64();
     let costs = Costs { gap_us: Some(gap.with_context(|| format!("{report}"))?), ..Costs::default() };
-    Ok(Measurement { costs, ..read(&report, FAILOVER[0])? })
+    Ok(Measurement { costs, ..read(&report, FAILOVER_ARGS[0])? })
 }
 
-/// What fresh replicas have more in memory for each connection that they have more, under the same load.
-fn connection(like: &Replicas, clients: u32, time: Duration) -> Result<Measurement> {
-    let folder = tempfile::tempdir_in(like.folder())?;
-    let mut replicas = like.anew(folder.path())?;
+/// Measures the memory per additional connection, using fresh replicas under a constant load.
+fn connection(template: &Replicas, clients: u32, time: Duration) -> Result<Measurement> {
+    let directory = tempfile::tempdir_in(template.directory())?;
+    let mut replicas = template.start_another(directory.path())?;
     let (clients, duration) = (clients.to_string(), format!("{}ms", time.as_millis()));
     let under_load = |connections: &str| {
-        let words = [
+        let args = [
             "get",
             "--clients",
             &clients,
@@ -140,53 +142,53 @@ fn connection(like: &Replicas, clients: u32, time: Duration) -> Result<Measureme
             connections,
         ];
         let processes = replicas.processes();
-        let (report, looked) = load(&replicas, &words, |_| {
+        let (report, sampler) = run_load(&replicas, &args, |_| {
             thread::spawn(move || {
-                // All have called by then.
+                // By this time every client has connected.
                 thread::sleep(time * 3 / 4);
-                held(&processes)
+                memory_and_open_files(&processes)
             })
         })?;
-        anyhow::Ok((read(&report, "get")?, looked.join().expect("looking does not panic")?))
+        anyhow::Ok((read(&report, "get")?, sampler.join().expect("the sampling thread does not panic")?))
     };
     let ((_, few), (measured, many)) = (under_load("1")?, under_load(&clients)?);
-    // Nobody needs what they have, so that they need not end in order.
+    // Their data is disposable, so skip the graceful shutdown.
     (0..replicas.processes().len()).for_each(|replica| replicas.kill(replica));
-    let costs = Costs { connection_bytes: Some(more(few, many)?), ..Costs::default() };
+    let costs = Costs { connection_bytes: Some(bytes_per_connection(few, many)?), ..Costs::default() };
     Ok(Measurement { costs, ..measured })
 }
 
-/// Bytes in memory, and open files, of all these processes together.
-fn held(processes: &[u32]) -> Result<(u64, u64)> {
+/// Returns the total resident memory in bytes and the number of open files of `processes`.
+fn memory_and_open_files(processes: &[u32]) -> Result<(u64, u64)> {
     let (mut bytes, mut files) = (0, 0);
     for id in processes {
         let process = Process::new(i32::try_from(*id)?)?;
-        bytes += process.status()?.vmrss.context("it has ended")? << 10;
+        bytes += process.status()?.vmrss.context("the process has exited")? << 10;
         files += u64::try_from(process.fd_count()?)?;
     }
     Ok((bytes, files))
 }
 
-/// Bytes of each file that there is more. Each connection is one.
-fn more(few: (u64, u64), many: (u64, u64)) -> Result<f64> {
+/// Returns the additional memory per additional open file. Each connection is one file.
+fn bytes_per_connection(few: (u64, u64), many: (u64, u64)) -> Result<f64> {
     ensure!(many.1 > few.1, "no connections were added: {few:?}, {many:?}");
     Ok((many.0 as f64 - few.0 as f64) / (many.1 - few.1) as f64)
 }
 
-/// A figure of the last leg that was asked for.
+/// Extracts the measurement of `operation` from the last leg of a `remuda bench` report.
 pub(crate) fn read(report: &Value, operation: &str) -> Result<Measurement> {
     read_all(report, operation)?.pop().context("no leg")
 }
 
-/// A figure of each leg.
+/// Extracts the measurement of `operation` from every leg of a `remuda bench` report.
 pub(crate) fn read_all(report: &Value, operation: &str) -> Result<Vec<Measurement>> {
-    let legs = report["legs"].as_array().with_context(|| format!("no legs: {report}"))?;
+    let legs = report["legs"].as_array().with_context(|| format!("the benchmark report has no legs: {report}"))?;
     legs.iter().map(|leg| read_leg(leg, operation)).collect()
 }
 
 fn figure<'a>(leg: &'a Value, operation: &str) -> Result<&'a Value> {
     let figure = leg["figures"].as_array().and_then(|all| all.iter().find(|it| it["operation"] == operation));
-    figure.with_context(|| format!("no {operation}: {leg}"))
+    figure.with_context(|| format!("the benchmark report has no result for {operation}: {leg}"))
 }
 
 fn read_leg(leg: &Value, operation: &str) -> Result<Measurement> {
@@ -207,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_report_of_remuda_bench_is_understood() {
+    fn parses_remuda_bench_report() {
         let latency = serde_json::json!({"p50Us": 900, "p99Us": 2_000});
         let failed = serde_json::json!({"A": 2, "B": 1});
         let figure = serde_json::json!({"operation": "cycle", "perSecond": 7.5, "latency": latency, "failed": failed});
@@ -219,8 +221,8 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_has_its_part_of_what_is_more() {
-        assert_eq!(more((1_000_000, 90), (3_000_000, 490)).expect("400 more"), 5_000.0);
-        assert!(more((1_000_000, 90), (3_000_000, 90)).is_err());
+    fn divides_extra_memory_by_extra_connections() {
+        assert_eq!(bytes_per_connection((1_000_000, 90), (3_000_000, 490)).expect("400 more"), 5_000.0);
+        assert!(bytes_per_connection((1_000_000, 90), (3_000_000, 90)).is_err());
     }
 }

@@ -1,8 +1,7 @@
-//! Three replicas on disk with the settings they come with: started, asked, killed and started again.
+//! Starts, queries, kills and restarts three on-disk replicas with default settings.
 //!
-//! They speak plain text, or have TLS on all ports and require accounts, all made by `remuda` as an operator makes it.
-//!
-//! Never here: what is measured on them.
+//! The replicas either use plain text, or use TLS on all ports and require accounts. Certificates and accounts are
+//! created with `remuda`, as an operator would create them.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -14,138 +13,142 @@ use anyhow::{Context as _, Result, ensure};
 use remuda_testbed::Ports;
 use serde_json::Value;
 
-use crate::process::{Process, succeed, until, watched};
+use crate::process::{Process, run_checked, run_with_stderr_callback, until};
 
-/// For three replicas to find each other and elect, or to be led again. With a million workers each has a gigabyte to load.
-const UP: Duration = Duration::from_secs(60);
-/// Where all of them are called.
+/// How long to wait for a leader after a start or restart. With a million workers, each replica has to load a gigabyte.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+/// The address on which all replicas listen.
 const HOST: &str = "127.0.0.1";
-/// What a shell may have set for another cluster.
-const OTHERS: [&str; 3] = ["REMUDA_CACERT", "REMUDA_TOKEN", "REMUDA_TOKEN_FILE"];
+/// Environment variables that the user's shell may have set for another cluster.
+const INHERITED_VARIABLES: [&str; 3] = ["REMUDA_CACERT", "REMUDA_TOKEN", "REMUDA_TOKEN_FILE"];
 
-/// The replicas.
+/// A local cluster of three replicas.
 pub(crate) struct Replicas {
     program: PathBuf,
-    folder: PathBuf,
+    directory: PathBuf,
     running: Vec<Option<Process>>,
-    /// Where clients reach them, as `--endpoints` has it.
+    /// The replicas' client addresses, in the format of `--endpoints`.
     endpoints: String,
     ports: Ports,
-    /// What callers need beside that: a CA and an access token, or nothing.
+    /// The flags that pass the CA and the access token. Empty for a plain-text cluster.
     access: Vec<String>,
 }
 
 impl Replicas {
-    /// Starts them, with all that they keep in `folder`, and waits until one leads. With `secure` they have TLS and accounts.
-    pub(crate) fn start(program: &Path, folder: &Path, secure: bool) -> Result<Self> {
-        std::fs::create_dir_all(folder)?;
-        let protection = if secure { certificates(program, folder)? } else { String::new() };
+    /// Starts the replicas with their files in `directory`, and waits for a leader. `secure` enables TLS and accounts.
+    pub(crate) fn start(program: &Path, directory: &Path, secure: bool) -> Result<Self> {
+        std::fs::create_dir_all(directory)?;
+        let protection = if secure { certificates(program, directory)? } else { String::new() };
         let ports = Ports::take()?;
         for (replica, id) in (1..=3).enumerate() {
-            std::fs::write(settings(folder, replica), ports.settings(id, 3, &data(folder, replica)) + &protection)?;
+            std::fs::write(
+                settings(directory, replica),
+                ports.settings(id, 3, &data(directory, replica)) + &protection,
+            )?;
         }
-        let mut made = Self {
+        let mut replicas = Self {
             program: program.to_owned(),
-            folder: folder.to_owned(),
+            directory: directory.to_owned(),
             running: vec![None, None, None],
             endpoints: [1, 2, 3].map(|id| ports.client(id)).join(","),
             ports,
             access: Vec::new(),
         };
-        (0..3).try_for_each(|replica| made.begin(replica, &[]))?;
+        (0..3).try_for_each(|replica| replicas.begin(replica, &[]))?;
         if secure {
-            made.access = made.first_account()?;
+            replicas.access = replicas.first_account()?;
         }
-        made.led()?;
-        Ok(made)
+        replicas.wait_for_leader()?;
+        Ok(replicas)
     }
 
-    /// Others like these, with all that they keep in `folder`.
-    pub(crate) fn anew(&self, folder: &Path) -> Result<Self> {
-        Self::start(&self.program, folder, !self.access.is_empty())
+    /// Starts a separate cluster with the same configuration in `directory`.
+    pub(crate) fn start_another(&self, directory: &Path) -> Result<Self> {
+        Self::start(&self.program, directory, !self.access.is_empty())
     }
 
-    /// Makes an admin at a replica's own socket; what its calls need.
+    /// Creates an admin account through a replica's admin socket, and returns the flags for calling as that account.
     fn first_account(&mut self) -> Result<Vec<String>> {
-        let socket = format!("unix:{}", data(&self.folder, 0).join("admin.sock").display());
-        let token = self.folder.join("admin.token").display().to_string();
-        let words = ["account", "create", "admin", "--role", "admin", "--out", &token, "--endpoints", &socket];
-        until("the first account", UP, || {
-            self.must_run()?;
-            succeed(command(&self.program).args(words))
+        let socket = format!("unix:{}", data(&self.directory, 0).join("admin.sock").display());
+        let token = self.directory.join("admin.token").display().to_string();
+        let args = ["account", "create", "admin", "--role", "admin", "--out", &token, "--endpoints", &socket];
+        until("the first account", STARTUP_TIMEOUT, || {
+            self.ensure_running()?;
+            run_checked(command(&self.program).args(args))
         })?;
-        let ca = self.folder.join("certs/ca.pem").display().to_string();
+        let ca = self.directory.join("certs/ca.pem").display().to_string();
         Ok(["--ca", &ca, "--token-file", &token].map(str::to_owned).to_vec())
     }
 
-    /// Starts one that does not run, with other settings than it comes with.
-    pub(crate) fn begin(&mut self, replica: usize, other: &[(&str, &str)]) -> Result<()> {
+    /// Starts a stopped replica, overriding its settings with the given environment variables.
+    pub(crate) fn begin(&mut self, replica: usize, overrides: &[(&str, &str)]) -> Result<()> {
         let mut command = Command::new(&self.program);
-        command.args(["server", "--config"]).arg(settings(&self.folder, replica)).envs(other.iter().copied());
+        command.args(["server", "--config"]).arg(settings(&self.directory, replica)).envs(overrides.iter().copied());
         let name = format!("replica-{}", replica + 1);
-        self.running[replica] = Some(Process::start(&name, &mut command, &self.folder.join(format!("{name}.log")))?);
+        self.running[replica] = Some(Process::start(&name, &mut command, &self.directory.join(format!("{name}.log")))?);
         Ok(())
     }
 
-    /// Kills one with -9.
+    /// Kills a replica with SIGKILL.
     pub(crate) fn kill(&mut self, replica: usize) {
         if let Some(process) = self.running[replica].take() {
             process.kill();
         }
     }
 
-    /// Fails if one has ended by itself.
-    pub(crate) fn must_run(&mut self) -> Result<()> {
-        self.running.iter_mut().flatten().try_for_each(Process::must_run)
+    /// Fails if a replica has exited unexpectedly.
+    pub(crate) fn ensure_running(&mut self) -> Result<()> {
+        self.running.iter_mut().flatten().try_for_each(Process::ensure_running)
     }
 
-    /// Waits until one leads and answers reads that are as fresh as any; which one, from 0.
-    pub(crate) fn led(&mut self) -> Result<usize> {
-        until("Remuda's leader", UP, || {
-            self.must_run()?;
-            let status = self.ask(&["cluster", "status"])?;
+    /// Waits until a leader serves linearizable reads, and returns its index.
+    pub(crate) fn wait_for_leader(&mut self) -> Result<usize> {
+        until("Remuda's leader", STARTUP_TIMEOUT, || {
+            self.ensure_running()?;
+            let status = self.run_cli(&["cluster", "status"])?;
             let leader = number(&status["leaderId"]).filter(|id| *id > 0).with_context(|| format!("{status}"))?;
-            self.ask(&["pool", "list"])?;
+            self.run_cli(&["pool", "list"])?;
             Ok(usize::try_from(leader)? - 1)
         })
     }
 
-    /// Waits until all have applied the same; which one leads, from 0.
-    pub(crate) fn in_step(&mut self) -> Result<usize> {
-        until("all replicas to be in step", UP, || {
-            let status = self.ask(&["cluster", "status"])?;
+    /// Waits until all replicas have applied the same revision, and returns the leader's index.
+    pub(crate) fn wait_until_caught_up(&mut self) -> Result<usize> {
+        until("all replicas to be in step", STARTUP_TIMEOUT, || {
+            let status = self.run_cli(&["cluster", "status"])?;
             let replicas = status["replicas"].as_array().with_context(|| format!("{status}"))?;
             let serves = |replica: &Value| replica["role"] == "LEADER" || replica["role"] == "FOLLOWER";
             let same = replicas.windows(2).all(|two| two[0]["applied"] == two[1]["applied"]);
             ensure!(replicas.iter().all(serves) && same, "{status}");
             Ok(())
         })?;
-        self.led()
+        self.wait_for_leader()
     }
 
-    /// What `remuda` answers to these words.
-    pub(crate) fn ask(&self, words: &[&str]) -> Result<Value> {
-        self.ask_watched(words, |_, _| {})
+    /// Runs `remuda` with `args` and returns its JSON output.
+    pub(crate) fn run_cli(&self, args: &[&str]) -> Result<Value> {
+        self.run_cli_with_stderr(args, |_, _| {})
     }
 
-    /// The same. `see` gets the process of this `remuda`, and each line that it writes to stderr meanwhile.
-    pub(crate) fn ask_watched(&self, words: &[&str], see: impl FnMut(u32, &str)) -> Result<Value> {
+    /// Runs `remuda` with `args` and returns its JSON output. Calls `on_stderr` with the process id and each line of
+    /// stderr.
+    pub(crate) fn run_cli_with_stderr(&self, args: &[&str], on_stderr: impl FnMut(u32, &str)) -> Result<Value> {
         let mut command = command(&self.program);
-        command.args(words).args(["-o", "json", "--endpoints", &self.endpoints]).args(&self.access);
-        Ok(serde_json::from_str(&watched(&mut command, see)?)?)
+        command.args(args).args(["-o", "json", "--endpoints", &self.endpoints]).args(&self.access);
+        Ok(serde_json::from_str(&run_with_stderr_callback(&mut command, on_stderr)?)?)
     }
 
-    /// Where they keep everything.
-    pub(crate) fn folder(&self) -> &Path {
-        &self.folder
+    /// Returns the directory that holds the replicas' files.
+    pub(crate) fn directory(&self) -> &Path {
+        &self.directory
     }
 
-    /// The processes of those that run, by their ids.
+    /// Returns the process ids of the running replicas.
     pub(crate) fn processes(&self) -> Vec<u32> {
         self.running.iter().flatten().map(Process::id).collect()
     }
 
-    /// The most memory, in bytes, that any of them has, and that any has ever had.
+    /// Returns the highest current and the highest peak memory use among the replicas, in bytes.
     pub(crate) fn memory(&self) -> Result<(u64, u64)> {
         let each: Result<Vec<_>> = self.running.iter().flatten().map(Process::memory).collect();
         let most = |of: fn(&(u64, u64)) -> u64, each: &[(u64, u64)]| each.iter().map(of).max().unwrap_or(0);
@@ -153,12 +156,12 @@ impl Replicas {
         Ok((most(|it| it.0, &each), most(|it| it.1, &each)))
     }
 
-    /// Bytes in one's data folder.
+    /// Returns the size of a replica's data directory, in bytes.
     pub(crate) fn disk(&self, replica: usize) -> Result<u64> {
-        size(&data(&self.folder, replica))
+        size(&data(&self.directory, replica))
     }
 
-    /// A value among one's figures.
+    /// Returns the value of one of a replica's metrics.
     pub(crate) fn figure(&self, replica: usize, name: &str) -> Result<f64> {
         let mut stream = TcpStream::connect(self.ports.admin(u16::try_from(replica)? + 1))?;
         stream.set_read_timeout(Some(Duration::from_secs(5)))?;
@@ -166,49 +169,49 @@ impl Replicas {
         let mut text = String::new();
         stream.read_to_string(&mut text)?;
         let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
-        value.with_context(|| format!("replica {} has no figure {name}", replica + 1))
+        value.with_context(|| format!("replica {} has no metric {name}", replica + 1))
     }
 }
 
-/// A number that JSON may have as a text: 64 bits do not fit JavaScript's numbers.
+/// Reads a number that may be encoded as a JSON string, as 64-bit integers are for JavaScript's sake.
 pub(crate) fn number(value: &Value) -> Option<u64> {
     value.as_u64().or_else(|| value.as_str()?.parse().ok())
 }
 
 fn command(program: &Path) -> Command {
     let mut command = Command::new(program);
-    OTHERS.iter().for_each(|variable| {
+    INHERITED_VARIABLES.iter().for_each(|variable| {
         command.env_remove(variable);
     });
     command
 }
 
-/// Makes a CA and a certificate that all replicas share; what their settings say about it.
-fn certificates(program: &Path, folder: &Path) -> Result<String> {
-    let folder = folder.join("certs");
-    for words in [&["cert", "ca"][..], &["cert", "replica", HOST]] {
-        succeed(command(program).args(words).arg("--dir").arg(&folder))?;
+/// Creates a CA and a certificate that all replicas share, and returns the settings that enable them.
+fn certificates(program: &Path, directory: &Path) -> Result<String> {
+    let directory = directory.join("certs");
+    for args in [&["cert", "ca"][..], &["cert", "replica", HOST]] {
+        run_checked(command(program).args(args).arg("--dir").arg(&directory))?;
     }
     let [cert, key, ca] =
-        [format!("{HOST}.pem"), format!("{HOST}.key"), "ca.pem".to_owned()].map(|name| folder.join(name));
+        [format!("{HOST}.pem"), format!("{HOST}.key"), "ca.pem".to_owned()].map(|name| directory.join(name));
     Ok(format!("[tls]\ncert = {cert:?}\nkey = {key:?}\nca = {ca:?}\n[access]\nrequired = true\n"))
 }
 
-fn data(folder: &Path, replica: usize) -> PathBuf {
-    folder.join(format!("replica-{}", replica + 1))
+fn data(directory: &Path, replica: usize) -> PathBuf {
+    directory.join(format!("replica-{}", replica + 1))
 }
 
-fn settings(folder: &Path, replica: usize) -> PathBuf {
-    folder.join(format!("replica-{}.toml", replica + 1))
+fn settings(directory: &Path, replica: usize) -> PathBuf {
+    directory.join(format!("replica-{}.toml", replica + 1))
 }
 
-/// Bytes of all files below a folder; files that go meanwhile count nothing.
-fn size(folder: &Path) -> Result<u64> {
+/// Returns the total size of the files below `directory`, ignoring files that disappear during the scan.
+fn size(directory: &Path) -> Result<u64> {
     let mut bytes = 0;
-    for entry in std::fs::read_dir(folder)? {
+    for entry in std::fs::read_dir(directory)? {
         let entry = entry?;
-        let Ok(about) = entry.metadata() else { continue };
-        bytes += if about.is_dir() { size(&entry.path()).unwrap_or(0) } else { about.len() };
+        let Ok(metadata) = entry.metadata() else { continue };
+        bytes += if metadata.is_dir() { size(&entry.path()).unwrap_or(0) } else { metadata.len() };
     }
     Ok(bytes)
 }

@@ -1,18 +1,16 @@
-//! The rows of a run as tables for people: medians of the rounds, how far these lie apart, and how systems compare.
+//! Formats benchmark results as Markdown tables: one for throughput and latency, and one for costs.
 //!
-//! One has rates and times, the other what operations cost.
-//!
-//! Never here: a number that is in no row.
+//! Each table shows the median and range over all rounds, and how each system compares with Remuda.
 
 use std::fmt::Write as _;
 
-use crate::figure::{Figure, Line, OURS};
-use crate::rows::{Costs, Rows, Sum};
+use crate::figure::{Benchmark, BenchmarkCase, REMUDA_SYSTEMS};
+use crate::rows::{Costs, RoundsSummary, Rows};
 
-/// A cost: its name, its value, and how people read that.
+/// Describes a cost by its label, a function that extracts it and a function that formats it.
 type Column = (&'static str, fn(&Costs) -> Option<f64>, fn(f64) -> String);
 
-/// All costs.
+/// The costs shown in the cost table.
 const COSTS: [Column; 6] = [
     ("processor time", |costs| Some(costs.processor?.all_us()), micros),
     ("of it the leader", |costs| Some(costs.processor?.leader_us), micros),
@@ -26,8 +24,8 @@ fn micros(micros: f64) -> String {
     format!("{micros:.0} us")
 }
 
-/// The tables, in Markdown.
-pub(crate) fn of(rows: &Rows, lines: &[Line]) -> String {
+/// Formats the results as Markdown tables.
+pub(crate) fn of(rows: &Rows, lines: &[BenchmarkCase]) -> String {
     let run = rows.run();
     let mut text = format!(
         "`make bench BENCH=\"--rounds {} --seconds {} --workers {}{}\"`, {} build, {}.\n\n\
@@ -43,7 +41,7 @@ pub(crate) fn of(rows: &Rows, lines: &[Line]) -> String {
     text.push_str("|---|---|---|---|---|---|---|---|---|---|\n");
     for line in lines {
         for clients in line.clients {
-            let ours = OURS.map(|way| (way, rows.sum(line.figure.name(), way, *clients)));
+            let ours = REMUDA_SYSTEMS.map(|variant| (variant, rows.sum(line.figure.name(), variant, *clients)));
             for system in line.systems {
                 if let Some(sum) = rows.sum(line.figure.name(), system, *clients) {
                     let compared = compared(&ours, system, &sum);
@@ -57,20 +55,22 @@ pub(crate) fn of(rows: &Rows, lines: &[Line]) -> String {
     text
 }
 
-/// What operations cost, beside Remuda in plain text.
-fn costs(rows: &Rows, lines: &[Line]) -> String {
+/// Formats the table of costs, with each cost relative to Remuda's in plain text.
+fn costs(rows: &Rows, lines: &[BenchmarkCase]) -> String {
     let mut text = String::new();
     for line in lines {
         for (clients, system) in
             line.clients.iter().flat_map(|clients| line.systems.iter().map(move |it| (*clients, *it)))
         {
-            let ours = if system.ends_with(OURS[1]) { OURS[1] } else { OURS[0] };
-            for (name, of, shown) in COSTS {
+            let ours = if system.ends_with(REMUDA_SYSTEMS[1]) { REMUDA_SYSTEMS[1] } else { REMUDA_SYSTEMS[0] };
+            for (name, of, format_cost) in COSTS {
                 let cost = |system| rows.cost((line.figure.name(), system, clients), of);
                 let Some(found) = cost(system) else { continue };
-                let times = cost(ours).filter(|ours| system != OURS[0] && system != OURS[1] && ours.median > 0.0);
+                let times = cost(ours)
+                    .filter(|ours| system != REMUDA_SYSTEMS[0] && system != REMUDA_SYSTEMS[1] && ours.median > 0.0);
                 let times = times.map_or(String::new(), |ours| format!("{:.2}", found.median / ours.median));
-                let (median, least, most) = (shown(found.median), shown(found.spread.0), shown(found.spread.1));
+                let (median, least, most) =
+                    (format_cost(found.median), format_cost(found.spread.0), format_cost(found.spread.1));
                 let figure = line.figure.name();
                 let _ = writeln!(
                     text,
@@ -86,7 +86,7 @@ fn costs(rows: &Rows, lines: &[Line]) -> String {
     text
 }
 
-fn row(figure: Figure, clients: u32, system: &str, sum: &Sum, compared: &str) -> String {
+fn row(figure: Benchmark, clients: u32, system: &str, sum: &RoundsSummary, compared: &str) -> String {
     let millis = |micros: u64| format!("{:.2} ms", micros as f64 / 1e3);
     format!(
         "| {} | {clients} | {system} | {:.0} | {:.0} to {:.0} | {} | {} | {} | {} | {compared} |",
@@ -101,23 +101,23 @@ fn row(figure: Figure, clients: u32, system: &str, sum: &Sum, compared: &str) ->
     )
 }
 
-/// Remuda beside another system, by unary calls and by streams: times as many, at which share of its median time. Beside
-/// unary calls stand the streams.
-fn compared(ours: &[(&str, Option<Sum>)], system: &str, theirs: &Sum) -> String {
+/// Formats Remuda's throughput and median latency relative to another system, for unary and streaming calls. In the row
+/// for unary calls, it compares streaming with them.
+fn compared(ours: &[(&str, Option<RoundsSummary>)], system: &str, theirs: &RoundsSummary) -> String {
     let mut text = Vec::new();
-    for (way, ours) in ours {
-        // The streams were compared in the line before.
-        let same = *way == system || system == OURS[1];
+    for (variant, ours) in ours {
+        // The previous row already compares streaming with unary calls.
+        let same = *variant == system || system == REMUDA_SYSTEMS[1];
         if let Some(ours) = ours.as_ref().filter(|_| !same && theirs.per_second > 0.0 && theirs.p50_us > 0) {
             let (rate, time) = (ours.per_second / theirs.per_second, ours.p50_us as f64 / theirs.p50_us as f64);
-            let how = if *way == OURS[0] { "" } else { "streamed " };
+            let how = if *variant == REMUDA_SYSTEMS[0] { "" } else { "streamed " };
             text.push(format!("{how}{rate:.2} x the rate, {time:.2} x the p50"));
         }
     }
     text.join("; ")
 }
 
-/// How near acquires come to the echo with the same callers.
+/// Formats the acquire rate as a percentage of the echo rate with the same number of clients.
 fn ceiling(rows: &Rows) -> String {
     let mut text = String::new();
     for clients in [1, 64, 256] {
@@ -135,20 +135,20 @@ mod tests {
     use remuda_measure::ProcessorTime;
 
     use super::*;
-    use crate::figure::{LINES, SECURITY};
+    use crate::figure::{COMPARISON_CASES, SECURITY_CASES};
     use crate::rows::tests::{measured, run, slot};
     use crate::rows::{Measurement, Run};
 
     #[test]
-    fn each_system_stands_beside_ours() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let mut rows = Rows::open(&folder.path().join("rows.jsonl"), run("abc")).expect("none yet");
+    fn compares_each_system_with_remuda() {
+        let directory = tempfile::tempdir().expect("a folder");
+        let mut rows = Rows::open(&directory.path().join("rows.jsonl"), run("abc")).expect("none yet");
         for (system, rate) in [("remuda", 600.0), ("etcd", 150.0)] {
             rows.add(slot("cycle", system, 64, 1), measured(rate), 5).expect("written");
         }
         rows.add(slot("change", "remuda", 64, 1), measured(400.0), 5).expect("written");
         rows.add(slot("echo", "echo", 64, 1), measured(1_000.0), 5).expect("written");
-        let table = of(&rows, &LINES);
+        let table = of(&rows, &COMPARISON_CASES);
         assert!(table.contains("--rounds 1 --seconds 3 --workers 10\"`, release build, a machine."), "{table}");
         assert!(
             table.contains("| cycle | 64 | etcd | 150 | 150 to 150 | 1.00 ms | 2.00 ms | 1 | 1 | 4.00 x the rate"),
@@ -160,10 +160,10 @@ mod tests {
     }
 
     #[test]
-    fn what_operations_cost_stands_beside_ours() {
-        let folder = tempfile::tempdir().expect("a folder");
+    fn compares_costs_with_remuda() {
+        let directory = tempfile::tempdir().expect("a folder");
         let run = Run { choice: " --secure".to_owned(), ..run("abc") };
-        let mut rows = Rows::open(&folder.path().join("rows.jsonl"), run).expect("none yet");
+        let mut rows = Rows::open(&directory.path().join("rows.jsonl"), run).expect("none yet");
         let mut add = |figure, system, round, costs| {
             let measurement = Measurement { costs, ..measured(9.0) };
             rows.add(slot(figure, system, 1, round), measurement, 5).expect("written");
@@ -178,7 +178,7 @@ mod tests {
         }
         add("failover", "secure", 1, Costs { gap_us: Some(736_400.0), ..Costs::default() });
         add("connection", "remuda", 1, Costs { connection_bytes: Some(31_250.0), ..Costs::default() });
-        let table = of(&rows, &SECURITY);
+        let table = of(&rows, &SECURITY_CASES);
         for line in [
             "--workers 10 --secure\"`",
             "| cycle | 1 | remuda | of it the leader | 200 us | 180 us to 210 us |  |",

@@ -1,11 +1,9 @@
-//! The two judges against each other, on small random histories.
+//! Cross-checks the two linearizability checkers on small random histories.
 //!
-//! The witness needs a log; the search does not. So for a small history the witness is given every log that there can
-//! be: each order of the calls that real time allows is written down as a log, with revisions in that order, and judged.
-//! The history is linearizable by the witness if one of these logs passes. The search must say the same, with another
-//! model in another form. Half of the histories are changed at random, and most of those cannot be true any more.
-//!
-//! Never here: lies that are known to be lies, see `lies.rs`.
+//! The witness checker needs a log, but the search does not. So for each history, every order of calls that real time
+//! allows is turned into a log and given to the witness. The witness accepts the history if any of these logs passes.
+//! The search, which has an independent model, must reach the same verdict. Half of the histories are randomly mutated,
+//! which makes most of those invalid.
 
 use std::num::NonZero;
 use std::thread::{self, available_parallelism};
@@ -13,35 +11,35 @@ use std::thread::{self, available_parallelism};
 use remuda_tests::guarantees::history::{Answer, Condition, Effect};
 
 use crate::names::NONE;
-use crate::seed::{Seed, Stream};
+use crate::seed::{RandomStream, Seed};
 use crate::synthetic::{Shape, SyntheticHistory, make};
-use crate::trial::{Ending, Fact, JudgedCall, Kind, Reply, Trial};
+use crate::trial::{CheckedCall, Ending, Fact, Kind, Reply, Trial};
 use crate::verdict::Validity;
 use crate::wgl::pool::Pool;
 use crate::wgl::{SearchResult, TimedCall, search};
 use crate::witness;
 
-/// Steps of the search; a history of this size needs some hundred.
-const BUDGET: u64 = 1_000_000;
+/// The maximum number of search steps. A history of this size needs a few hundred.
+const MAX_SEARCH_STEPS: u64 = 1_000_000;
 
-/// What a comparison came to.
+/// The result of comparing the two checkers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Agreement {
-    /// Histories that both accept.
+    /// The number of histories that both checkers accept.
     pub(crate) accepted: u64,
-    /// Histories that both reject.
+    /// The number of histories that both checkers reject.
     pub(crate) rejected: u64,
-    /// The first seed on which they differ.
+    /// The first seed on which the checkers disagree.
     pub(crate) differs: Option<u64>,
 }
 
-/// Compares the judges on `count` histories, of the seeds from `from` on: each processor has its part of them.
+/// Compares the checkers on `count` histories with consecutive seeds starting at `from`, using all CPUs.
 pub(crate) fn compare(from: u64, count: u64) -> Agreement {
     let (seeds, parts) = (from..from + count, available_parallelism().map_or(1, NonZero::get));
     let found: Vec<Agreement> = thread::scope(|scope| {
         let begin = |first| scope.spawn(move || compare_all((first..from + count).step_by(parts)));
         let begun: Vec<_> = seeds.take(parts).map(begin).collect();
-        begun.into_iter().map(|part| part.join().expect("no judge panics")).collect()
+        begun.into_iter().map(|part| part.join().expect("no checker panics")).collect()
     });
     Agreement {
         accepted: found.iter().map(|part| part.accepted).sum(),
@@ -53,7 +51,7 @@ pub(crate) fn compare(from: u64, count: u64) -> Agreement {
 fn compare_all(seeds: impl Iterator<Item = u64>) -> Agreement {
     let mut agreement = Agreement::default();
     for seed in seeds {
-        let trial = small(seed);
+        let trial = small_trial(seed);
         let workers = trial.workers.len();
         let searched = search_order(&trial.calls, workers);
         let witnessed = some_log_passes(trial);
@@ -69,8 +67,8 @@ fn compare_all(seeds: impl Iterator<Item = u64>) -> Agreement {
     agreement
 }
 
-/// A history of a few calls; of odd seeds answers and times are changed.
-fn small(seed: u64) -> Trial {
+/// Generates a history of a few calls. For odd seeds, responses and timestamps are mutated.
+fn small_trial(seed: u64) -> Trial {
     let mut stream = Seed(seed).stream("agreement");
     let shape = Shape {
         workers: stream.index(2) + 1,
@@ -79,26 +77,26 @@ fn small(seed: u64) -> Trial {
         stale: 300,
         lost: 0,
     };
-    let mut made = make(seed, shape);
+    let mut history = make(seed, shape);
     if seed % 2 == 1 {
         for _ in 0..3 {
-            change(&mut made, &mut stream);
+            mutate(&mut history, &mut stream);
         }
     }
-    // Calls whose answer is not heard within the history are answered after all of it.
-    let last = made.ops.iter().filter_map(|op| op.returned_at).max().unwrap_or(0);
-    for op in &mut made.ops {
+    // Treat calls without a response as returning after the end of the history.
+    let last = history.ops.iter().filter_map(|op| op.returned_at).max().unwrap_or(0);
+    for op in &mut history.ops {
         op.returned_at.get_or_insert(last + 1);
     }
-    Trial::new(&made.events, &made.ops, &[])
+    Trial::new(&history.events, &history.ops, &[])
 }
 
-/// Changes an answer, or the time of a call.
-fn change(made: &mut SyntheticHistory, stream: &mut Stream) {
-    let tokens: Vec<u64> = made.events.iter().map(|event| event.epoch.max(event.run)).collect();
-    let place = stream.index(made.ops.len());
-    let other = made.ops[stream.index(made.ops.len())].answer.clone();
-    let op = &mut made.ops[place];
+/// Randomly mutates the response or the timing of one call.
+fn mutate(history: &mut SyntheticHistory, stream: &mut RandomStream) {
+    let tokens: Vec<u64> = history.events.iter().map(|event| event.epoch.max(event.run)).collect();
+    let index = stream.index(history.ops.len());
+    let other = history.ops[stream.index(history.ops.len())].answer.clone();
+    let op = &mut history.ops[index];
     match stream.below(4) {
         0 => match &mut op.answer {
             Answer::Ok {
@@ -113,7 +111,7 @@ fn change(made: &mut SyntheticHistory, stream: &mut Stream) {
             _ => {}
         },
         1 => {
-            // The answer of another call of the same kind.
+            // Substitute the response of another call of the same kind.
             let fits = std::mem::discriminant(&op.answer) == std::mem::discriminant(&other);
             if fits && same_effect(&op.answer, &other) {
                 op.answer = other;
@@ -140,43 +138,44 @@ fn same_effect(a: &Answer, b: &Answer) -> bool {
     }
 }
 
-fn search_order(calls: &[JudgedCall], workers: usize) -> bool {
+fn search_order(calls: &[CheckedCall], workers: usize) -> bool {
     let calls: Vec<_> = calls
         .iter()
         .map(|call| TimedCall { invoked: call.invoked, returned: call.returned, call: call.reply })
         .collect();
-    match search(&Pool { workers, newest: 1_000_000 }, &calls, BUDGET) {
+    match search(&Pool { workers, newest: 1_000_000 }, &calls, MAX_SEARCH_STEPS) {
         SearchResult::Exists => true,
         SearchResult::None { .. } => false,
-        SearchResult::Unknown => unreachable!("{} calls need fewer than {BUDGET} steps", calls.len()),
+        SearchResult::Unknown => unreachable!("{} calls need fewer than {MAX_SEARCH_STEPS} steps", calls.len()),
     }
 }
 
-/// Whether one of the logs that the calls can have left satisfies the witness.
+/// Returns `true` if the witness accepts any log that the calls could have produced.
 fn some_log_passes(mut trial: Trial) -> bool {
     let setup = trial.workers.len() * 2;
     trial.facts.retain(|fact| fact.revision <= setup as u64);
-    let mut left: Vec<usize> = (0..trial.calls.len()).collect();
+    let mut remaining: Vec<usize> = (0..trial.calls.len()).collect();
     let mut order = Vec::new();
-    extend(&mut trial, &mut left, &mut order, setup as u64)
+    extend(&mut trial, &mut remaining, &mut order, setup as u64)
 }
 
-/// Tries every next call that no other call still left was answered before.
-fn extend(trial: &mut Trial, left: &mut Vec<usize>, order: &mut Vec<usize>, setup: u64) -> bool {
-    if left.is_empty() {
+/// Recursively extends `order` with each remaining call that real time allows next. Returns `true` if any complete
+/// order passes.
+fn extend(trial: &mut Trial, remaining: &mut Vec<usize>, order: &mut Vec<usize>, setup: u64) -> bool {
+    if remaining.is_empty() {
         return passes(trial, order, setup);
     }
-    let first_return = left.iter().map(|call| trial.calls[*call].returned).min().unwrap_or(u64::MAX);
-    for place in 0..left.len() {
-        let call = left[place];
+    let first_return = remaining.iter().map(|call| trial.calls[*call].returned).min().unwrap_or(u64::MAX);
+    for index in 0..remaining.len() {
+        let call = remaining[index];
         if trial.calls[call].invoked > first_return {
             continue;
         }
-        left.remove(place);
+        remaining.remove(index);
         order.push(call);
-        let found = extend(trial, left, order, setup);
+        let found = extend(trial, remaining, order, setup);
         order.pop();
-        left.insert(place, call);
+        remaining.insert(index, call);
         if found {
             return true;
         }
@@ -184,7 +183,7 @@ fn extend(trial: &mut Trial, left: &mut Vec<usize>, order: &mut Vec<usize>, setu
     false
 }
 
-/// Writes the log of one order, and asks the witness.
+/// Builds the log for one order of calls, and returns `true` if the witness accepts it.
 fn passes(trial: &mut Trial, order: &[usize], setup: u64) -> bool {
     let kept = trial.facts.len();
     let mut revision = setup;
@@ -193,15 +192,15 @@ fn passes(trial: &mut Trial, order: &[usize], setup: u64) -> bool {
         revision += u64::from(judged.writes);
         judged.revision = Some(revision);
         let reply = judged.reply;
-        trial.facts.extend(left_by(trial, &reply, revision));
+        trial.facts.extend(facts_for_reply(trial, &reply, revision));
     }
-    let valid = witness::judge(trial).validity == Validity::Valid;
+    let valid = witness::run_checker(trial).validity == Validity::Valid;
     trial.facts.truncate(kept);
     valid
 }
 
-/// What a call with this answer leaves in the log.
-fn left_by(trial: &Trial, reply: &Reply, revision: u64) -> Vec<Fact> {
+/// Returns the log entries that a call with this reply would produce.
+fn facts_for_reply(trial: &Trial, reply: &Reply, revision: u64) -> Vec<Fact> {
     let fact = |worker: u32, from, to| Fact {
         revision,
         ordinal: 0,
@@ -236,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_judges_say_the_same_of_every_small_history() {
+    fn checkers_agree_on_small_histories() {
         let agreement = compare(0, 100_000);
         assert_eq!(agreement.differs, None, "replay it with this seed");
         assert!(agreement.accepted > 30_000 && agreement.rejected > 10_000, "{agreement:?}");

@@ -1,6 +1,4 @@
-//! The table of `answers.md` against the protocol: each field has somebody who would object if it were false.
-//!
-//! Never here: whether they would object; every judge has tests of its own.
+//! Tests that the table in `answers.md` names a checker or test for every field of the protocol.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -8,27 +6,27 @@ use std::path::{Path, PathBuf};
 use clap::ValueEnum as _;
 use remuda_wire::json::descriptors;
 
-use crate::generator::{Fault, QUICK, Workload, word};
-use crate::report::is_judge;
+use crate::generator::{Fault, QUICK_FAULTS, Workload, value_name};
+use crate::report::is_checker;
 
 const PACKAGE: &str = "remuda.v1";
-/// What means the same wherever it is: a field that holds one of them needs no row.
-const SHARED: [&str; 3] = ["ResponseHeader", "ReadOptions", "RequestOptions"];
-/// The judge of what no program acts on.
-const NOBODY: &str = "nobody";
-/// Workloads and clients that have no part in a quick run. The roles of the other workloads are in `mixed`.
+/// Messages that mean the same everywhere. Fields of these types need no row in the table.
+const SHARED_MESSAGES: [&str; 3] = ["ResponseHeader", "ReadOptions", "RequestOptions"];
+/// The placeholder in the checker column for fields that no program acts on.
+const NO_CHECKER: &str = "nobody";
+/// Workloads and clients that a quick run does not include. The `mixed` workload covers the roles of all others.
 const NOT_QUICK: [&str; 5] = ["share", "sharer", "guest", "keeper", "earlier"];
 
-/// A field, by its message and its name.
+/// A protocol field, identified by its message name and field name.
 type Field = (String, String);
 
-/// The top of the repository.
+/// Returns the root directory of the repository.
 fn root() -> PathBuf {
     let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo, or .ci/test, says where the package is");
     Path::new(&package).join("..")
 }
 
-/// Every field that a call asks with or answers with.
+/// Returns every field that can occur in a request or a response.
 fn fields() -> BTreeSet<Field> {
     let services = descriptors().services().filter(|service| service.package_name() == PACKAGE);
     let mut todo: Vec<_> = services
@@ -42,7 +40,7 @@ fn fields() -> BTreeSet<Field> {
         for field in message.fields() {
             let kind = field.kind();
             let ours = kind.as_message().filter(|held| held.package_name() == PACKAGE && !held.is_map_entry());
-            if ours.is_none_or(|held| !SHARED.contains(&held.name())) {
+            if ours.is_none_or(|held| !SHARED_MESSAGES.contains(&held.name())) {
                 found.insert((message.name().to_owned(), field.name().to_owned()));
             }
             todo.extend(ours.cloned());
@@ -51,37 +49,42 @@ fn fields() -> BTreeSet<Field> {
     found
 }
 
-/// A row of the table: what stands in code in each cell, and the last cell as it is.
+/// A row of the table: the code spans in each cell, plus the raw text of the last cell.
 struct Row {
     messages: Vec<String>,
     fields: Vec<String>,
-    judges: Vec<String>,
+    checkers: Vec<String>,
     seen: Vec<String>,
-    words: String,
+    last_cell: String,
 }
 
-/// All rows; a table's head and the line below it have no code in them.
+/// Parses the table's rows. Header and separator lines are skipped because they contain no code spans.
 fn rows(page: &str) -> Vec<Row> {
     let code = |cell: &str| cell.split('`').skip(1).step_by(2).map(str::to_owned).collect::<Vec<_>>();
     let row = |line: &str| {
         let cells: Vec<&str> = line.trim_matches('|').split('|').map(str::trim).collect();
-        let [messages, fields, judges, last] = cells[..] else { panic!("it has not four cells: {line}") };
-        let (messages, fields, judges) = (code(messages), code(fields), code(judges));
-        Row { messages, fields, judges, seen: code(last), words: last.to_owned() }
+        let [messages, fields, checkers, last] = cells[..] else { panic!("expected four cells: {line}") };
+        let (messages, fields, checkers) = (code(messages), code(fields), code(checkers));
+        Row { messages, fields, checkers, seen: code(last), last_cell: last.to_owned() }
     };
     page.lines().filter(|line| line.starts_with("| `")).map(row).collect()
 }
 
-/// What is wrong with who judges, and with what makes it visible.
-fn faults(row: &Row) -> Vec<String> {
-    if row.judges == [NOBODY] {
-        return if row.words.is_empty() { vec!["it does not say what it is there for".to_owned()] } else { Vec::new() };
+/// Returns the problems with a row, such as checkers, tests or workloads that do not exist.
+fn row_problems(row: &Row) -> Vec<String> {
+    if row.checkers == [NO_CHECKER] {
+        return if row.last_cell.is_empty() {
+            vec!["it does not say what it is there for".to_owned()]
+        } else {
+            Vec::new()
+        };
     }
-    let (tests, ours): (Vec<&String>, Vec<&String>) = row.judges.iter().partition(|judge| judge.contains('/'));
+    let (tests, ours): (Vec<&String>, Vec<&String>) = row.checkers.iter().partition(|judge| judge.contains('/'));
     let tests: Vec<PathBuf> = tests.into_iter().map(|test| root().join(test)).collect();
-    let mut faults: Vec<String> = tests.iter().filter(|test| !test.exists()).map(|test| format!("{test:?}")).collect();
+    let mut row_problems: Vec<String> =
+        tests.iter().filter(|test| !test.exists()).map(|test| format!("{test:?}")).collect();
     let by_harness = !ours.is_empty();
-    faults.extend(ours.into_iter().filter(|judge| !is_judge(judge)).cloned());
+    row_problems.extend(ours.into_iter().filter(|judge| !is_checker(judge)).cloned());
     let has = |test: &PathBuf, name: &str| {
         let function =
             format!("{} {name}(", if test.extension().is_some_and(|end| end == "py") { "def" } else { "fn" });
@@ -90,33 +93,33 @@ fn faults(row: &Row) -> Vec<String> {
     let in_a_run = |name: &str| {
         let client = root().join("jepsen/src/client").join(format!("{name}.rs"));
         client.exists()
-            || Workload::value_variants().iter().any(|known| word(*known) == name)
+            || Workload::value_variants().iter().any(|known| value_name(*known) == name)
             || Fault::value_variants().iter().any(|known| known.name() == name)
     };
     let exists = |name: &str| (by_harness && in_a_run(name)) || tests.iter().any(|test| has(test, name));
     let is_long = |name: &String| {
         NOT_QUICK.contains(&name.as_str())
-            || Fault::value_variants().iter().any(|fault| fault.name() == *name && !QUICK.contains(fault))
+            || Fault::value_variants().iter().any(|fault| fault.name() == *name && !QUICK_FAULTS.contains(fault))
     };
     if tests.is_empty() && !row.seen.is_empty() && row.seen.iter().all(is_long) {
-        faults.push("quick run or test that asks".to_owned());
+        row_problems.push("quick run or test that asks".to_owned());
     }
-    faults.extend(row.seen.iter().filter(|name| !exists(name)).cloned());
-    if row.judges.is_empty() || row.seen.is_empty() {
-        faults.push("an empty cell".to_owned());
+    row_problems.extend(row.seen.iter().filter(|name| !exists(name)).cloned());
+    if row.checkers.is_empty() || row.seen.is_empty() {
+        row_problems.push("an empty cell".to_owned());
     }
-    faults
+    row_problems
 }
 
 #[test]
-fn every_field_has_somebody_who_would_object() {
+fn every_protocol_field_has_a_checker() {
     let page = std::fs::read_to_string(root().join("jepsen/answers.md")).unwrap();
     let (fields, rows) = (fields(), rows(&page));
     assert!(fields.len() > 500 && rows.len() > 100, "{} fields, {} rows: the scan is broken", fields.len(), rows.len());
     let mut left = fields.clone();
     for row in &rows {
-        let faults = faults(row);
-        assert!(faults.is_empty(), "{:?} {:?}: there is no {faults:?}", row.messages, row.fields);
+        let row_problems = row_problems(row);
+        assert!(row_problems.is_empty(), "{:?} {:?}: there is no {row_problems:?}", row.messages, row.fields);
         for field in &row.fields {
             let named = row.messages.iter().map(|message| (message.clone(), field.clone()));
             let named: Vec<Field> = named.filter(|field| fields.contains(field)).collect();
@@ -128,18 +131,19 @@ fn every_field_has_somebody_who_would_object() {
         let used = |message: &String| row.fields.iter().any(|field| fields.contains(&(message.clone(), field.clone())));
         assert!(row.messages.iter().all(used), "one of {:?} has none of {:?}", row.messages, row.fields);
     }
-    assert!(left.is_empty(), "who would object if these were false? Add them to jepsen/answers.md: {left:#?}");
+    assert!(left.is_empty(), "these fields have no checker; add them to jepsen/answers.md: {left:#?}");
 }
 
 #[test]
-fn a_row_without_a_judge_is_a_fault() {
-    let faults = |judge: &str, seen: &str| faults(&rows(&format!("| `Lease` | `epoch` | {judge} | {seen} |"))[0]);
-    assert_eq!(faults("`witness`", "`mixed`"), [""; 0]);
-    assert_eq!(faults("`nobody`", "for people"), [""; 0]);
-    assert_eq!(faults("`jury`", "`mixed`"), ["jury"]);
-    assert_eq!(faults("`witness`", "`quiet`"), ["quiet"]);
-    assert_eq!(faults("`jepsen/src/answers.rs`", "`nothing`"), ["nothing"]);
-    assert_eq!(faults("`witness`", "`kill-leader`"), [""; 0]);
-    assert_eq!(faults("`members`", "`resize`"), ["quick run or test that asks"]);
-    assert_eq!(faults("`witness`", ""), ["an empty cell"]);
+fn reports_rows_without_a_valid_checker() {
+    let row_problems =
+        |judge: &str, seen: &str| row_problems(&rows(&format!("| `Lease` | `epoch` | {judge} | {seen} |"))[0]);
+    assert_eq!(row_problems("`witness`", "`mixed`"), [""; 0]);
+    assert_eq!(row_problems("`nobody`", "for people"), [""; 0]);
+    assert_eq!(row_problems("`jury`", "`mixed`"), ["jury"]);
+    assert_eq!(row_problems("`witness`", "`quiet`"), ["quiet"]);
+    assert_eq!(row_problems("`jepsen/src/answers.rs`", "`nothing`"), ["nothing"]);
+    assert_eq!(row_problems("`witness`", "`kill-leader`"), [""; 0]);
+    assert_eq!(row_problems("`members`", "`resize`"), ["quick run or test that asks"]);
+    assert_eq!(row_problems("`witness`", ""), ["an empty cell"]);
 }

@@ -1,6 +1,4 @@
-//! How fast the judges are: a good history from a seed, judged whole, on one core.
-//!
-//! Never here: making the figures look better; what a judge must do first is timed with it.
+//! Measures the checkers' speed on a valid synthetic history, on one core. Preprocessing is timed too.
 
 use std::time::Instant;
 
@@ -9,40 +7,40 @@ use crate::trial::Trial;
 use crate::verdict::Validity;
 use crate::{wgl, witness};
 
-/// What was measured.
+/// The size of a history and the time taken to check it.
 #[derive(Debug)]
-pub(crate) struct Speed {
-    /// Calls in the history.
+pub(crate) struct CheckerTimings {
+    /// The number of calls in the history.
     pub(crate) calls: usize,
-    /// Facts in its log.
+    /// The number of facts in the history's log.
     pub(crate) facts: usize,
-    /// Seconds for names into numbers, and for putting in order.
+    /// The seconds spent interning names and sorting.
     pub(crate) reading: f64,
-    /// Seconds of the witness.
+    /// The seconds spent in the witness checker.
     pub(crate) witness: f64,
-    /// Seconds of the search, worker by worker.
+    /// The seconds spent in the per-worker linearizability search.
     pub(crate) search: f64,
 }
 
-/// Judges a history of `calls` calls, and says how long that took.
-pub(crate) fn run(seed: u64, calls: usize) -> Result<Speed, String> {
-    let made = make(seed, Shape { workers: 200, clients: 48, calls, stale: 50, lost: 5 });
+/// Generates and checks a history of `calls` calls, and returns the timings.
+pub(crate) fn run(seed: u64, calls: usize) -> Result<CheckerTimings, String> {
+    let history = make(seed, Shape { workers: 200, clients: 48, calls, stale: 50, lost: 5 });
     let began = Instant::now();
-    let trial = Trial::new(&made.events, &made.ops, &[]);
+    let trial = Trial::new(&history.events, &history.ops, &[]);
     let reading = began.elapsed().as_secs_f64();
     let began = Instant::now();
-    let found = witness::judge(&trial);
+    let found = witness::run_checker(&trial);
     let witness = began.elapsed().as_secs_f64();
     let began = Instant::now();
-    let searched = wgl::lease::judge(&trial);
+    let searched = wgl::lease::run_checker(&trial);
     let search = began.elapsed().as_secs_f64();
     for found in [found, searched] {
         if found.validity != Validity::Valid {
             return Err(format!(
-                "a good history was judged {:?}: {:?} {:?}",
+                "a valid history got the verdict {:?}: {:?} {:?}",
                 found.validity, found.violations, found.missing
             ));
         }
     }
-    Ok(Speed { calls: trial.calls.len(), facts: trial.facts.len(), reading, witness, search })
+    Ok(CheckerTimings { calls: trial.calls.len(), facts: trial.facts.len(), reading, witness, search })
 }

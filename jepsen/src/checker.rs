@@ -1,23 +1,21 @@
-//! The checker: all judges over one stored run, and the verdict of the whole.
+//! Runs all checkers over a stored run and combines their findings into a verdict.
 //!
 //! ```text
-//!   history.jsonl ──> ops ─────┬──> witness     every call, by revision
-//!   log-N.jsonl ──> merged ────┼──> wgl         every worker, without revisions
-//!   watch-N, endings ──────────┼──> promises    one judge each, shared with the simulation
-//!                              ├──> receipts    what made each worker count as clean
-//!   details.jsonl ─────────────┼──> details     how long leases last, how workers are shown
+//!   history.jsonl ──> ops ─────┬──> witness     every call, at its revision
+//!   log-N.jsonl ──> merged ────┼──> wgl         every worker, ignoring revisions
+//!   watch-N, endings ──────────┼──> promises    one checker per guarantee, shared with the simulation
+//!                              ├──> receipts    the evidence that each worker was clean
+//!   details.jsonl ─────────────┼──> details     lease durations and reported worker state
 //!                              ├──> acceptance  health checks, cleanup and metrics against the true state of a host
 //!                              ├──> recovers    healthy workers are back in service at the end
 //!   jobs.json ─────────────────┼──> jobs        the list of ended jobs
 //!   work.jsonl ────────────────┼──> resource    tokens and leftovers as the workers' hosts saw them
-//!   members.jsonl ─────────────┼──> members     ids, stores and promotions, in runs that change the members
-//!   successions, cluster-K/ ───┼──> clusters    one after the other, and by `lineage` for what each keeps of them
-//!   test.json ─────────────────┴──> coverage    was enough seen to say "valid"?
+//!   members.jsonl ─────────────┼──> members     ids, stores and promotions, in runs that change the membership
+//!   successions, cluster-K/ ───┼──> clusters    each restored cluster in turn, and `lineage` for what carries over
+//!   test.json ─────────────────┴──> coverage    whether enough happened to call the run valid
 //! ```
 //!
-//! The worst finding is the run's.
-//!
-//! Never here: how any one judge works.
+//! The run's verdict is that of its worst finding.
 
 mod acceptance;
 mod clusters;
@@ -39,7 +37,7 @@ use clap::ValueEnum as _;
 use remuda_tests::guarantees::history::{Answer, Call, Effect, Event, Op, WatchItem};
 use serde::{Deserialize, Serialize};
 
-use crate::generator::{Family, Fault, word};
+use crate::generator::{Family, Fault, value_name};
 use crate::history::{self, Line};
 use crate::store::Store;
 use crate::trial::Trial;
@@ -48,43 +46,43 @@ use crate::{dump, edn, wgl, witness};
 pub(crate) use acceptance::CriterionCounts;
 use clusters::Run;
 
-/// What the judging of a run came to.
+/// The results of checking a run, as stored in `results.json`.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Results {
-    /// Of the whole.
+    /// The overall verdict.
     pub(crate) validity: Validity,
-    /// Calls of clients.
+    /// The number of client calls.
     pub(crate) calls: u64,
-    /// Of these, those that the witness judged at a revision.
+    /// The number of calls that the witness checked at a specific revision.
     pub(crate) calls_placed: u64,
-    /// Events of the committed log.
+    /// The number of events in the committed log.
     pub(crate) events: u64,
-    /// Seconds of the judging.
+    /// The time spent checking, in seconds.
     pub(crate) seconds: f64,
-    /// What there was to see.
+    /// Statistics about the run's activity.
     #[serde(default)]
-    pub(crate) seen: RunFigures,
+    pub(crate) seen: RunStats,
     /// How often each acceptance criterion was exercised. It is empty if the run restored a cluster or has no log.
     #[serde(default)]
     pub(crate) criteria: CriterionCounts,
-    /// By checker.
+    /// The finding of each checker.
     pub(crate) findings: Vec<Finding>,
 }
 
-/// Figures of a run, for the rows of many.
+/// Statistics about a run, used in tables that summarize many runs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct RunFigures {
-    /// Acknowledged changes.
+pub(crate) struct RunStats {
+    /// The number of acknowledged changes.
     pub(crate) changes: u64,
-    /// Changes of the leader's term.
+    /// The number of times that the leader's term changed.
     pub(crate) failovers: u64,
-    /// How often each fault was shown to take effect.
+    /// The number of times that each fault had a measured effect.
     pub(crate) faults: BTreeMap<String, u64>,
 }
 
-/// Judges a stored run, and stores what that came to.
+/// Checks a stored run and writes `results.json` and `history.edn`.
 pub(crate) fn check(store: &Store) -> Result<Results> {
     let began = std::time::Instant::now();
     let test = store.test()?;
@@ -101,57 +99,57 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
     dump::name_waiters(&mut waiting, logs.events.iter_mut());
     for watch in &mut watches {
         let agents = endings.as_ref().map(|endings| &endings.agents);
-        dump::name_waiters(&mut waiting, watch.items.iter_mut().filter_map(sent).flatten());
+        dump::name_waiters(&mut waiting, watch.items.iter_mut().filter_map(batch_events).flatten());
         if let Some(agents) = agents {
-            dump::name_agents(watch.items.iter_mut().filter_map(sent).flatten(), agents);
+            dump::name_agents(watch.items.iter_mut().filter_map(batch_events).flatten(), agents);
         }
     }
-    let mut ops = first_answers(ops, &logs.events);
+    let mut ops = use_first_attempt_revisions(ops, &logs.events);
     let places = endings.as_ref().map(|endings| &endings.places);
     for op in &mut ops {
-        // A replica that came back with an empty disk has another id; faults name its place.
+        // Faults identify a replica by its slot, so map the new id of a wiped replica back to that slot.
         op.served_by = places.and_then(|places| places.get(&op.served_by)).copied().unwrap_or(op.served_by);
     }
-    let seen = coverage::look(&lines, &logs);
-    let mut findings = vec![coverage::judge(&test, &lines, &dumps, &logs, endings.as_ref(), &seen)];
+    let seen = coverage::collect_stats(&lines, &logs);
+    let mut findings = vec![coverage::run_checker(&test, &lines, &dumps, &logs, endings.as_ref(), &seen)];
     if let Some(samples) = store.members()? {
         let lost = endings.as_ref().map_or(0, |endings| endings.wiped.len());
         let voters = usize::try_from(test.replicas)?.saturating_sub(lost);
-        findings.push(members::judge(&samples, &kept_ids(&lines), last_fault(&lines), voters));
+        findings.push(members::run_checker(&samples, &ids_kept_after_wipe(&lines), last_fault(&lines), voters));
     }
     let events = logs.events.len() as u64;
     let (calls, mut placed) = (ops.len() as u64, 0);
-    let (successions, said) = (store.successions()?, store.details()?);
+    let (successions, recorded_details) = (store.successions()?, store.details()?);
     let mut criteria = CriterionCounts::new();
     if !successions.is_empty() {
-        let (work, details) = (store.work()?, said.unwrap_or_default());
+        let (work, details) = (store.work()?, recorded_details.unwrap_or_default());
         let run = Run { logs, ops, watches, endings, work, details };
-        findings.extend(clusters::judge(store, &successions, run)?);
+        findings.extend(clusters::run_checker(store, &successions, run)?);
     } else if !dumps.is_empty() {
-        // Without any log nothing that was answered can be judged; coverage has said that all are missing.
-        let trial = Trial::new(&logs.events, &ops, said.as_deref().unwrap_or_default());
+        // Responses cannot be checked without a log. In that case `coverage` has already reported the missing logs.
+        let trial = Trial::new(&logs.events, &ops, recorded_details.as_deref().unwrap_or_default());
         let planned = |fault: &Fault| test.required_faults.contains_key(&fault.name());
         let guests = Fault::value_variants().iter().any(|fault| fault.family() == Family::Access && planned(fault));
-        let removals = guests.then(|| promises::removals(said.as_deref().unwrap_or_default()));
-        findings.extend([witness::judge(&trial), wgl::lease::judge(&trial)]);
+        let removals = guests.then(|| promises::removals(recorded_details.as_deref().unwrap_or_default()));
+        findings.extend([witness::run_checker(&trial), wgl::lease::run_checker(&trial)]);
         let input = acceptance::Input {
             events: &logs.events,
             ops: &ops,
-            details: said.as_deref().unwrap_or_default(),
+            details: recorded_details.as_deref().unwrap_or_default(),
             watches: &watches,
         };
-        let (acceptance, counts) = acceptance::judge(&input, &test.required_criteria);
+        let (acceptance, counts) = acceptance::run_checker(&input, &test.required_criteria);
         criteria = counts;
         findings.push(acceptance);
-        findings.extend(endings.as_ref().map(|endings| recovers::judge(&logs.events, &ops, &endings.workers)));
-        findings.extend(said.map(|said| details::judge(&trial, &said)));
+        findings.extend(endings.as_ref().map(|endings| recovers::run_checker(&logs.events, &ops, &endings.workers)));
+        findings.extend(recorded_details.map(|recorded_details| details::run_checker(&trial, &recorded_details)));
         placed = witness::placed(&trial) as u64;
-        findings.extend(store.work()?.map(|work| resource::judge(&work, &logs.events)));
-        findings.push(receipts::judge(&logs.accepted, &logs.events));
-        findings.extend(store.jobs()?.map(|listed| jobs::judge(&listed, &logs.events, &ops)));
-        findings.extend(session::judge(&ops));
+        findings.extend(store.work()?.map(|work| resource::run_checker(&work, &logs.events)));
+        findings.push(receipts::run_checker(&logs.accepted, &logs.events));
+        findings.extend(store.jobs()?.map(|listed| jobs::run_checker(&listed, &logs.events, &ops)));
+        findings.extend(session::run_checker(&ops));
         let isolated = test.required_faults.contains_key(Fault::IsolateLeader.name().as_str());
-        findings.extend(promises::judge(logs, ops, watches, endings, BTreeSet::new(), isolated, removals));
+        findings.extend(promises::run_checker(logs, ops, watches, endings, BTreeSet::new(), isolated, removals));
     }
     let results = Results {
         validity: findings.iter().map(|finding| finding.validity).max().unwrap_or(Validity::Unknown),
@@ -168,34 +166,37 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
     Ok(results)
 }
 
-/// When the last fault was over, on the history's clock.
+/// Returns the time at which the last fault ended, on the history's clock.
 fn last_fault(lines: &[Line]) -> u64 {
     let faults = lines.iter().filter(|line| line.value["outcome"].is_string());
     faults.map(|line| line.time).next_back().unwrap_or(0)
 }
 
-/// Ids under which replicas vote that have lost their disks.
-fn kept_ids(lines: &[Line]) -> Vec<u64> {
+/// Returns the ids of replicas that kept their id although their disk was wiped.
+fn ids_kept_after_wipe(lines: &[Line]) -> Vec<u64> {
     let wiped = lines.iter().filter(|line| line.f == Fault::Wipe.name());
     let kept = wiped.filter(|line| line.value["idAfter"] == line.value["idBefore"]);
     kept.filter_map(|line| line.value["idAfter"].as_u64()).collect()
 }
 
-/// The events of a watch's item.
-fn sent(item: &mut WatchItem) -> Option<&mut Vec<Event>> {
+/// Returns the events in a watch item, or `None` if it is not a batch.
+fn batch_events(item: &mut WatchItem) -> Option<&mut Vec<Event>> {
     match item {
         WatchItem::Batch(events) => Some(events),
         WatchItem::From(_) | WatchItem::Bookmark(_) | WatchItem::Compacted(_) => None,
     }
 }
 
-/// A return that the library asked for again is answered where the last copy was committed; it happened where its first
-/// was. The log says where that is, by the return's own number.
-fn first_answers(mut ops: Vec<Op>, events: &[Event]) -> Vec<Op> {
+/// Moves each retried return to the revision at which it took effect.
+///
+/// The response to a retry carries the revision of the last attempt, but the return happened at the first. That
+/// revision is found in the log by the return's id.
+fn use_first_attempt_revisions(mut ops: Vec<Op>, events: &[Event]) -> Vec<Op> {
     let begun = events.iter().filter(|event| event.kind == "WorkerReturning");
     let begun: HashMap<u64, u64> = begun.map(|event| (event.run, event.revision)).collect();
     for op in ops.iter_mut().filter(|op| op.attempt > 1) {
-        // Of an operator's order the answer names the last copy's revision, where it may have been taken back long ago.
+        // A retried operator action reports the revision of its last attempt, by which time the action may have been
+        // undone.
         if let Call::Operate { verb, .. } = &mut op.call {
             verb.insert_str(0, "repeated ");
         }
@@ -208,19 +209,19 @@ fn first_answers(mut ops: Vec<Op>, events: &[Event]) -> Vec<Op> {
     ops
 }
 
-/// The results for people.
+/// Formats the results for the terminal.
 pub(crate) fn show(results: &Results) -> String {
     let mut text = String::new();
     for (criterion, count) in &results.criteria {
-        text.push_str(&format!("covered  {:<18} {count:>9} times\n", word(*criterion)));
+        text.push_str(&format!("covered  {:<18} {count:>9} times\n", value_name(*criterion)));
     }
     for finding in &results.findings {
-        let word = match finding.validity {
+        let label = match finding.validity {
             Validity::Valid => "valid  ",
             Validity::Unknown => "UNKNOWN",
             Validity::Invalid => "INVALID",
         };
-        text.push_str(&format!("{word}  {:<18} {:>9} judged\n", finding.checker, finding.judged));
+        text.push_str(&format!("{label}  {:<18} {:>9} judged\n", finding.checker, finding.judged));
         let reasons = finding.violations.iter().chain(&finding.missing);
         text.extend(reasons.take(10).map(|what| format!("         {what}\n")));
         if finding.more > 0 || finding.violations.len() > 10 {
@@ -233,9 +234,9 @@ pub(crate) fn show(results: &Results) -> String {
         "{calls} calls ({calls_placed} at a revision), {events} events, judged in {seconds:.2} s\n"
     ));
     text.push_str(match validity {
-        Validity::Valid => "Everything that was answered is true.\n",
-        Validity::Unknown => "Nothing was found wrong, but too little was seen to call it valid.\n",
-        Validity::Invalid => "A promise is broken.\n",
+        Validity::Valid => "All responses were correct.\n",
+        Validity::Unknown => "No violation was found, but too little happened to call the run valid.\n",
+        Validity::Invalid => "A guarantee was violated.\n",
     });
     text
 }

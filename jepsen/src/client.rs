@@ -1,19 +1,18 @@
-//! Client workers: each does what its stream wishes, through the project's client library, and writes down the answers.
+//! The simulated clients, which perform random actions through the client library and record the responses.
 //!
-//! The library tries again, follows the leader and makes request ids; one of its calls is one call of the history. What it
-//! could not find out is `info`, and the worker goes on as a new process that holds nothing.
+//! The library retries, follows the leader and generates request ids, so one library call is one call in the history. A
+//! call with an unknown outcome is recorded as `info`, and the client then continues as a new process that holds no
+//! lease.
 //!
 //! ```text
-//!   client    acquire, renew, return, read     repeater  requests under ids of the harness's own, sent again or once
-//!   operator  orders for workers               hosts     who may work on them, by token alone, and what is left there
-//!   holder    leases that outlive themselves   keeper    the same for minutes, renewed by the library
-//!   lister    workers in pages                 puppet    an agent that reports late
-//!   guest     calls under accounts that end    earlier   an earlier release's command as one more client
-//!   sharer    teams in a shared pool           quitter   acquires that are cancelled
-//!   scenarios health checks on a defective host
+//!   client     acquire, renew, return, read       repeater  sends requests under the harness's own ids, once or repeatedly
+//!   operator   cordons, drains and resumes        hosts     simulated hosts that check tokens and keep leftovers
+//!   holder     renews short leases many times     keeper    holds leases for long, renewed by the library
+//!   lister     lists workers page by page         puppet    a fake agent that sends stale reports
+//!   guest      calls while its account is removed earlier   runs an earlier release's CLI as another client
+//!   sharer     teams in a shared pool             quitter   cancels its acquires
+//!   scenarios  health checks on a defective host
 //! ```
-//!
-//! Never here: a judgment, and faults.
 
 mod answer;
 mod earlier;
@@ -42,78 +41,81 @@ use serde_json::json;
 
 use crate::cluster::{POOL, PRIORITY_MAX};
 use crate::details::{Detail, Details, ZONES, selector};
-use crate::dump::{bare, condition};
-use crate::generator::{Role, Wish, wish};
+use crate::dump::{condition, short_name};
+use crate::generator::{Action, Role, next_action};
 use crate::history::{Recorder, RequestInfo, name};
-use crate::seed::Stream;
+use crate::seed::RandomStream;
 use crate::trial::pool_of;
-pub(crate) use earlier::call_by_command;
+pub(crate) use earlier::run_cli_client;
 pub(crate) use hosts::{Hosts, Work};
-pub(crate) use keeper::KEPT;
+pub(crate) use keeper::KEEPER_JOB_PREFIX;
 pub(crate) use scenarios::ScenarioProgress;
 
-/// Bounds of one call.
+/// Timeouts and limits for client calls.
 mod limits {
     use std::time::Duration;
 
-    /// All attempts of a call: an election and a little more; a longer call would only hide what an operation saw.
-    pub(super) const CALL: Duration = Duration::from_secs(3);
-    /// For the return of a worker that was held for long: a cluster may have to be restored meanwhile.
-    pub(super) const KEEPER: Duration = Duration::from_secs(30);
-    /// For the removal of an account: some elections.
-    pub(super) const REMOVAL: Duration = Duration::from_secs(10);
-    /// For the one answer to a hasty client: a leader that has lost its quorum says so within a second or so.
-    pub(super) const ONE_ANSWER: Duration = Duration::from_secs(2);
-    /// For an asker or a reader: several calls fit into the time for which its replica is cut off.
-    pub(super) const SHORT: Duration = Duration::from_millis(400);
-    /// An asker asks this much less often than others: it shall be there when its replica is cut off, not make the load.
-    pub(super) const ASKER_PAUSES: u64 = 3;
-    /// And who asks for a whole list, or lives through a worker's life: each time is worth many calls.
-    pub(super) const LONG_PAUSES: u64 = 20;
-    /// Ended leases that a client remembers, to present them again.
-    pub(super) const REMEMBERED: usize = 4;
-    /// Looks at a worker that was returned, and the time between two: a return takes some ten milliseconds.
-    pub(super) const LOOKS: u32 = 20;
-    pub(super) const BETWEEN_LOOKS: Duration = Duration::from_millis(20);
+    /// The timeout for all attempts of a call. It covers an election; a longer one would only blur when the call took
+    /// effect.
+    pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+    /// The timeout for returning a long-held worker, which allows for a cluster restore.
+    pub(super) const KEEPER_TIMEOUT: Duration = Duration::from_secs(30);
+    /// The timeout for removing an account, which allows for several elections.
+    pub(super) const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
+    /// The timeout for a client that sends each request only once. A leader that lost its quorum reports this within
+    /// about a second.
+    pub(super) const SINGLE_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+    /// The timeout for single-replica clients, short enough that several calls fit into a partition of their replica.
+    pub(super) const SHORT_TIMEOUT: Duration = Duration::from_millis(400);
+    /// The factor by which single-replica clients pause longer than others. Their job is to be active during
+    /// partitions, not to create load.
+    pub(super) const SINGLE_REPLICA_PAUSE_FACTOR: u64 = 3;
+    /// The pause factor for clients whose actions consist of many calls, such as listing all workers.
+    pub(super) const LONG_PAUSE_FACTOR: u64 = 20;
+    /// The number of ended leases that a client keeps in order to replay their stale tokens.
+    pub(super) const MAX_ENDED_LEASES: usize = 4;
+    /// How many times a client polls a worker that it has returned. A return takes some tens of milliseconds.
+    pub(super) const MAX_RETURN_POLLS: u32 = 20;
+    pub(super) const RETURN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 }
 
-/// What all client workers share.
+/// The state shared by all simulated clients.
 pub(crate) struct Load {
-    /// Where calls are written down.
+    /// The recorder for the call history.
     pub(crate) recorder: Arc<Recorder>,
-    /// Where the rest of what they say is.
+    /// The recorder for response details that the history does not hold.
     pub(crate) details: Details,
-    /// True once they shall end.
+    /// Set to `true` to make the clients stop.
     pub(crate) over: AtomicBool,
     /// The next process number.
     pub(crate) processes: AtomicU64,
-    /// The next job's number.
+    /// The next job number.
     pub(crate) jobs: AtomicU64,
-    /// The workers, by their full names.
+    /// The full resource names of the workers.
     pub(crate) workers: Vec<String>,
-    /// Their hosts.
+    /// The workers' simulated hosts.
     pub(crate) hosts: Hosts,
     /// The longest pause between two calls of one client.
     pub(crate) pause: Duration,
-    /// Only planned steps are taken, in which no patient client's call may fail.
+    /// Whether the run consists only of planned maintenance, during which no call of a retrying client may fail.
     pub(crate) planned: bool,
-    /// When the clients began.
+    /// The time at which the clients started.
     pub(crate) began: std::time::Instant,
     /// The progress of the health scenarios.
     pub(crate) scenarios: ScenarioProgress,
 }
 
 impl Load {
-    /// Notes that a patient client's call failed, where none may.
-    fn note_failure(&self, f: &str, reason: &str) -> Result<()> {
-        if self.planned { self.recorder.nemesis(FAILED, json!({ "call": f, "reason": reason })) } else { Ok(()) }
+    /// Records a retrying client's failed call if this run does not allow failures.
+    fn record_failure(&self, f: &str, reason: &str) -> Result<()> {
+        if self.planned { self.recorder.nemesis(FAILED_CALL, json!({ "call": f, "reason": reason })) } else { Ok(()) }
     }
 }
 
-/// What a failed call is noted as in a run of planned steps.
-pub(crate) const FAILED: &str = "failed-call";
+/// The history operation that records a failed call during planned maintenance.
+pub(crate) const FAILED_CALL: &str = "failed-call";
 
-/// A lease as its holder knows it.
+/// A lease held by a simulated client.
 #[derive(Debug, Clone)]
 struct HeldLease {
     worker: String,
@@ -137,142 +139,144 @@ impl HeldLease {
     }
 }
 
-/// What an acquire asks for.
+/// The parameters of an acquire.
 #[derive(Debug, Clone, Copy)]
-struct Demand<'a> {
+struct AcquireParams<'a> {
     pool: &'a str,
-    /// How long it may wait, in milliseconds.
+    /// How long the acquire may wait for a worker, in milliseconds.
     wait_ms: u64,
-    /// Seconds that the lease lasts without a renewal; zero: as the pool has it.
+    /// The lease's time to live in seconds, or zero for the pool's default.
     ttl: u32,
-    /// In the shared pool.
+    /// The job's team, for acquires in the shared pool.
     team: Option<&'static str>,
 }
 
-impl Demand<'_> {
+impl AcquireParams<'_> {
     fn waiting(wait_ms: u64) -> Self {
         Self { pool: POOL, wait_ms, ttl: 0, team: None }
     }
 }
 
-/// One client worker.
+/// One simulated client.
 struct Worker {
     load: Arc<Load>,
     client: Client,
     role: Role,
-    stream: Stream,
+    stream: RandomStream,
     process: u64,
     held: Option<HeldLease>,
     ended: Vec<HeldLease>,
-    /// The newest revision in its answers.
+    /// The newest revision that this client has read.
     seen: u64,
-    repeats: repeater::Repeats,
-    puppet: puppet::Puppet,
-    /// The guest's account that it calls under.
+    repeats: repeater::RepeaterState,
+    puppet: puppet::FakeAgent,
+    /// The guest account that this client is currently using, if any.
     account: Option<String>,
 }
 
-/// Works until the load is over; returns what it holds then. `singles`: a client for each replica, to send one request to
-/// several.
+/// Runs one client until the load is over, then returns any worker that it still holds.
+///
+/// `single_replica_clients` has one client per replica, for sending the same request to several of them.
 pub(crate) async fn work(
     load: Arc<Load>,
     client: Client,
-    singles: Vec<Client>,
+    single_replica_clients: Vec<Client>,
     role: Role,
-    stream: Stream,
+    stream: RandomStream,
 ) -> Result<()> {
     let process = load.processes.fetch_add(1, Ordering::Relaxed);
-    let pauses = match role {
-        Role::Asker(_) | Role::Reader(_) => limits::ASKER_PAUSES,
-        Role::Lister | Role::Puppet | Role::Tender | Role::Quitter => limits::LONG_PAUSES,
+    let pause_factor = match role {
+        Role::PinnedReader(_) | Role::StaleReader(_) => limits::SINGLE_REPLICA_PAUSE_FACTOR,
+        Role::Lister | Role::FakeAgent | Role::SharedPoolAgent | Role::Canceller => limits::LONG_PAUSE_FACTOR,
         _ => 1,
     };
-    let most = u64::try_from(load.pause.as_micros()).context("a pause is short")? * pauses;
-    let (repeats, puppet) = (repeater::Repeats::new(process, singles), puppet::Puppet::default());
+    let max_pause_us = u64::try_from(load.pause.as_micros()).context("a pause is short")? * pause_factor;
+    let (repeats, puppet) =
+        (repeater::RepeaterState::new(process, single_replica_clients), puppet::FakeAgent::default());
     let (held, ended, seen, account) = (None, Vec::new(), 0, None);
     let mut worker = Worker { load, client, role, stream, process, held, ended, seen, repeats, puppet, account };
     while !worker.load.over.load(Ordering::Relaxed) {
-        let wish = wish(&mut worker.stream, role, worker.held.is_some(), !worker.ended.is_empty());
-        worker.fulfil(wish).await?;
-        tokio::time::sleep(Duration::from_micros(worker.stream.below(most.max(1)))).await;
+        let action = next_action(&mut worker.stream, role, worker.held.is_some(), !worker.ended.is_empty());
+        worker.perform(action).await?;
+        tokio::time::sleep(Duration::from_micros(worker.stream.below(max_pause_us.max(1)))).await;
     }
     if worker.held.is_some() {
-        worker.fulfil(Wish::Return).await?;
+        worker.perform(Action::Return).await?;
     }
     Ok(())
 }
 
 impl Worker {
-    async fn fulfil(&mut self, wish: Wish) -> Result<()> {
-        let old = |ended: &[HeldLease], stream: &mut Stream| ended.get(stream.index(ended.len().max(1))).cloned();
-        let own_ids = matches!(self.role, Role::Repeater | Role::Hasty(_));
-        match wish {
-            Wish::Acquire if own_ids => self.acquire_under_an_id().await,
-            Wish::Operate => self.operate().await,
-            Wish::Keep => self.keep().await,
-            Wish::Hold => self.hold().await,
-            Wish::List => self.list().await,
-            Wish::Quit => self.quit().await,
-            Wish::Play => self.play().await,
-            Wish::Tend => self.tend().await,
-            Wish::Share(team) => self.share(team).await,
-            Wish::Scenario(scenario) => self.run_scenario(scenario).await,
-            Wish::Visit => self.visit().await,
-            Wish::Acquire => self.acquire(Demand::waiting(0)).await,
-            Wish::Wait(millis) => self.acquire(Demand::waiting(millis)).await,
-            Wish::Read => self.read().await,
-            Wish::Forget => {
+    async fn perform(&mut self, action: Action) -> Result<()> {
+        let old = |ended: &[HeldLease], stream: &mut RandomStream| ended.get(stream.index(ended.len().max(1))).cloned();
+        let own_ids = matches!(self.role, Role::Repeater | Role::SendOnce(_));
+        match action {
+            Action::Acquire if own_ids => self.acquire_with_request_id().await,
+            Action::Operate => self.operate().await,
+            Action::Keep => self.keep().await,
+            Action::Hold => self.hold().await,
+            Action::List => self.list().await,
+            Action::AcquireAndCancel => self.acquire_and_cancel().await,
+            Action::ActAsFakeAgent => self.act_as_fake_agent().await,
+            Action::CleanSharedPool => self.clean_shared_pool().await,
+            Action::Share(team) => self.run_team_job(team).await,
+            Action::Scenario(scenario) => self.run_scenario(scenario).await,
+            Action::ActAsGuest => self.act_as_guest().await,
+            Action::Acquire => self.acquire(AcquireParams::waiting(0)).await,
+            Action::Wait(millis) => self.acquire(AcquireParams::waiting(millis)).await,
+            Action::Read => self.read().await,
+            Action::Forget => {
                 if let Some(held) = self.held.take() {
-                    self.remember(held);
+                    self.remember_ended_lease(held);
                 }
                 Ok(())
             }
-            Wish::Renew => match self.held.clone() {
+            Action::Renew => match self.held.clone() {
                 Some(held) => self.renew(held, true).await.map(drop),
                 None => Ok(()),
             },
-            Wish::Return => match self.held.take() {
-                Some(held) if own_ids => self.return_under_an_id(held).await,
-                Some(held) => self.give_back(held).await,
+            Action::Return => match self.held.take() {
+                Some(held) if own_ids => self.return_with_request_id(held).await,
+                Some(held) => self.return_lease(held).await,
                 None => Ok(()),
             },
-            Wish::RenewStale => match old(&self.ended, &mut self.stream) {
+            Action::RenewStale => match old(&self.ended, &mut self.stream) {
                 Some(held) => {
-                    self.work_on(&held)?;
+                    self.use_host(&held)?;
                     self.renew(held, false).await.map(drop)
                 }
                 None => Ok(()),
             },
-            Wish::ReturnStale => match old(&self.ended, &mut self.stream) {
+            Action::ReturnStale => match old(&self.ended, &mut self.stream) {
                 Some(held) => {
-                    self.work_on(&held)?;
-                    self.give_back(held).await
+                    self.use_host(&held)?;
+                    self.return_lease(held).await
                 }
                 None => Ok(()),
             },
         }
     }
 
-    /// The zone and the priority that it wants: often none.
-    fn wants(&mut self, demand: &Demand<'_>) -> (Option<usize>, u32) {
+    /// Picks a random zone and priority for an acquire. Most acquires have neither.
+    fn pick_zone_and_priority(&mut self, demand: &AcquireParams<'_>) -> (Option<usize>, u32) {
         if demand.pool != POOL {
             return (None, 0);
         }
         let zone = self.stream.chance(250).then(|| self.stream.index(ZONES.len()));
-        // One step more than there is: it counts as the highest.
+        // Include one priority above the maximum, which the cluster must treat as the highest.
         let steps = if demand.wait_ms > 0 { PRIORITY_MAX + 2 } else { 1 };
         (zone, u32::try_from(self.stream.below(steps.into())).unwrap_or(0))
     }
 
-    async fn acquire(&mut self, demand: Demand<'_>) -> Result<()> {
+    async fn acquire(&mut self, demand: AcquireParams<'_>) -> Result<()> {
         let job = format!("job-{}", self.load.jobs.fetch_add(1, Ordering::Relaxed));
         let job = demand.team.map_or_else(|| job.clone(), |team| in_turn::job(&job, team, true));
-        let (zone, priority) = self.wants(&demand);
+        let (zone, priority) = self.pick_zone_and_priority(&demand);
         if zone.is_some() || priority > 0 {
             self.load.details.put(&Detail::Wanted { job: job.clone(), zone, priority })?;
         }
-        let Demand { pool, wait_ms, ttl, team } = demand;
-        // The model knows no teams, and so judges no order of their jobs.
+        let AcquireParams { pool, wait_ms, ttl, team } = demand;
+        // The model has no teams, so it must not check the order in which their jobs are served.
         let call =
             Call::Acquire { pool: pool.into(), job: job.clone(), wait_ms, any: zone.is_none() && team.is_none() };
         let secret = Secret::random();
@@ -298,43 +302,44 @@ impl Worker {
         if let Answer::Ok { effect: Effect::Granted { epoch, .. }, .. } = &answer {
             let answered = answered.context("it was granted")?;
             let lease = answered.answer.lease.context("it was granted")?;
-            // A later attempt, or one that waited, is told how long the lease lasts by then.
+            // After a retry or a wait, the response shows only the remaining time, so the exact TTL cannot be checked.
             let exact = answered.attempt == 1 && wait_ms == 0;
-            self.note_grant(&lease, if exact { u64::from(ttl) * 1_000 } else { 0 })?;
+            self.record_grant(&lease, if exact { u64::from(ttl) * 1_000 } else { 0 })?;
             let held = HeldLease { worker: lease.worker, job, epoch: *epoch, secret: *secret.bytes() };
-            self.work_on(&held)?;
+            self.use_host(&held)?;
             self.held = Some(held);
             self.complete(&call, node, answer, 1)?;
-            // A grant to one who waited must be claimed; claiming one that need not be is a renewal like any other.
-            return if wait_ms > 0 { self.fulfil_renewal().await } else { Ok(()) };
+            // A grant to a waiter must be claimed by renewing it. If the acquire did not have to wait, this is an
+            // ordinary renewal.
+            return if wait_ms > 0 { self.renew_held_lease().await } else { Ok(()) };
         }
         self.complete(&call, node, answer, 1)
     }
 
-    async fn fulfil_renewal(&mut self) -> Result<()> {
+    async fn renew_held_lease(&mut self) -> Result<()> {
         match self.held.clone() {
             Some(held) => self.renew(held, true).await.map(drop),
             None => Ok(()),
         }
     }
 
-    fn note_grant(&self, lease: &v1::Lease, ttl: u64) -> Result<()> {
-        let (worker, epoch) = (bare(&lease.worker), lease.epoch);
+    fn record_grant(&self, lease: &v1::Lease, ttl: u64) -> Result<()> {
+        let (worker, epoch) = (short_name(&lease.worker), lease.epoch);
         let (revision, until) = (lease.granted_revision, lease.deadline_ms);
         self.load.details.put(&Detail::Granted { worker, epoch, revision, until, ttl })
     }
 
-    fn note_renewal(&self, answer: &v1::RenewLeasesResponse) -> Result<()> {
+    fn record_renewal(&self, answer: &v1::RenewLeasesResponse) -> Result<()> {
         let (Some(header), Some(result)) = (&answer.header, answer.results.first()) else { return Ok(()) };
         let Some(granted) = result.granted.filter(|_| result.refused.is_empty()) else { return Ok(()) };
         let lasts = u64::try_from(Duration::try_from(granted)?.as_millis())?;
-        let (worker, epoch, revision) = (bare(&result.worker), result.epoch, header.revision);
+        let (worker, epoch, revision) = (short_name(&result.worker), result.epoch, header.revision);
         self.load.details.put(&Detail::Renewed { worker, epoch, revision, lasts })
     }
 
     /// Renews a lease. Returns `true` if it was granted more time.
     async fn renew(&mut self, held: HeldLease, live: bool) -> Result<bool> {
-        let call = Call::Renew { worker: bare(&held.worker), epoch: held.epoch };
+        let call = Call::Renew { worker: short_name(&held.worker), epoch: held.epoch };
         let renewal =
             v1::Renewal { worker: held.worker.clone(), epoch: held.epoch, secret: held.secret.to_vec(), ttl: None };
         let request = v1::RenewLeasesRequest { renewals: vec![renewal] };
@@ -342,40 +347,42 @@ impl Worker {
         let patience = self.patience().with_effect();
         let (answer, node) = match self.client.ask_with(patience, request).await {
             Ok(answered) => {
-                self.note_renewal(&answered.answer)?;
+                self.record_renewal(&answered.answer)?;
                 answer::renewed(&answered.answer)?
             }
             Err(error) => answer::failed(&error),
         };
         if live && matches!(answer, Answer::Refused { .. }) {
             self.held = None;
-            self.remember(held);
+            self.remember_ended_lease(held);
         } else if live && matches!(answer, Answer::Ok { .. }) {
-            self.work_on(&held)?;
+            self.use_host(&held)?;
         }
         let renewed = matches!(answer, Answer::Ok { .. });
         self.complete(&call, node, answer, 1)?;
         Ok(renewed)
     }
 
-    /// Does something on the worker's host, which looks at nothing but the token. A puppet has none.
-    fn work_on(&self, held: &HeldLease) -> Result<()> {
+    /// Presents the lease's token to the worker's simulated host. Does nothing for workers outside the main pool, which
+    /// have no such host.
+    fn use_host(&self, held: &HeldLease) -> Result<()> {
         if pool_of(&held.worker) != POOL {
             return Ok(());
         }
-        self.load.hosts.work(bare(&held.worker), held.epoch, &held.job).map(drop)
+        self.load.hosts.work(short_name(&held.worker), held.epoch, &held.job).map(drop)
     }
 
-    async fn give_back(&mut self, held: HeldLease) -> Result<()> {
+    async fn return_lease(&mut self, held: HeldLease) -> Result<()> {
         let worker = held.worker.clone();
         let begun = matches!(self.return_with_outcome(held, v1::JobOutcome::Success).await?, Answer::Ok { .. });
-        if begun && self.role == Role::Follower { self.follow(&worker).await } else { Ok(()) }
+        if begun && self.role == Role::ReturnPoller { self.poll_until_cleaned(&worker).await } else { Ok(()) }
     }
 
     /// Returns a worker, records the call, and returns the response.
     async fn return_with_outcome(&mut self, held: HeldLease, outcome: v1::JobOutcome) -> Result<Answer> {
         let declared = matches!(outcome, v1::JobOutcome::DoNotReuse | v1::JobOutcome::Broken);
-        let call = Call::Return { worker: bare(&held.worker), job: held.job.clone(), epoch: held.epoch, declared };
+        let call =
+            Call::Return { worker: short_name(&held.worker), job: held.job.clone(), epoch: held.epoch, declared };
         self.invoke(&call)?;
         let answered = self.client.write_with(self.patience(), held.return_request(outcome)).await;
         let attempt = answered.as_ref().map_or(1, |answered| answered.attempt);
@@ -383,16 +390,16 @@ impl Worker {
             Ok(answered) => answer::returned(&answered.answer)?,
             Err(error) => answer::failed(error),
         };
-        self.remember(held);
+        self.remember_ended_lease(held);
         self.complete(&call, node, answer.clone(), attempt)?;
         Ok(answer)
     }
 
-    /// Looks at a worker until it is clean, or another client's.
-    async fn follow(&mut self, worker: &str) -> Result<()> {
-        for _ in 0..limits::LOOKS {
-            tokio::time::sleep(limits::BETWEEN_LOOKS).await;
-            if self.look_at(worker.to_owned()).await? != Some(Condition::Cleaning) {
+    /// Polls a returned worker until it leaves the Cleaning state.
+    async fn poll_until_cleaned(&mut self, worker: &str) -> Result<()> {
+        for _ in 0..limits::MAX_RETURN_POLLS {
+            tokio::time::sleep(limits::RETURN_POLL_INTERVAL).await;
+            if self.read_state(worker.to_owned()).await? != Some(Condition::Cleaning) {
                 break;
             }
         }
@@ -401,18 +408,18 @@ impl Worker {
 
     async fn read(&mut self) -> Result<()> {
         let name = self.stream.pick(&self.load.workers).clone();
-        self.look_at(name).await.map(drop)
+        self.read_state(name).await.map(drop)
     }
 
-    /// The worker's state, where a replica answered.
-    async fn look_at(&mut self, name: String) -> Result<Option<Condition>> {
-        Ok(self.see(name).await?.map(|(state, _)| state))
+    /// Reads a worker's state. Returns `None` if the read failed.
+    async fn read_state(&mut self, name: String) -> Result<Option<Condition>> {
+        Ok(self.read_state_and_token(name).await?.map(|(state, _)| state))
     }
 
-    /// The same with its newest token.
-    async fn see(&mut self, name: String) -> Result<Option<(Condition, u64)>> {
-        let stale = matches!(self.role, Role::Reader(_)) || (self.role == Role::Guest && self.stream.chance(300));
-        let call = Call::Read { worker: bare(&name), stale };
+    /// Reads a worker's state and newest token. Returns `None` if the read failed.
+    async fn read_state_and_token(&mut self, name: String) -> Result<Option<(Condition, u64)>> {
+        let stale = matches!(self.role, Role::StaleReader(_)) || (self.role == Role::Guest && self.stream.chance(300));
+        let call = Call::Read { worker: short_name(&name), stale };
         let consistency = v1::Consistency::Stale.into();
         let read = stale.then_some(v1::ReadOptions { consistency, min_revision: self.seen });
         self.invoke(&call)?;
@@ -430,49 +437,53 @@ impl Worker {
         Ok(found)
     }
 
-    fn remember(&mut self, held: HeldLease) {
+    fn remember_ended_lease(&mut self, held: HeldLease) {
         self.ended.retain(|ended| ended.epoch != held.epoch);
         self.ended.push(held);
-        if self.ended.len() > limits::REMEMBERED {
+        if self.ended.len() > limits::MAX_ENDED_LEASES {
             self.ended.remove(0);
         }
     }
 
     fn patience(&self) -> Patience {
         match self.role {
-            Role::Hasty(_) => Patience::once(limits::ONE_ANSWER),
-            Role::Asker(_) | Role::Reader(_) | Role::Guest => Patience::within(limits::SHORT),
-            Role::Patient
+            Role::SendOnce(_) => Patience::once(limits::SINGLE_ATTEMPT_TIMEOUT),
+            Role::PinnedReader(_) | Role::StaleReader(_) | Role::Guest => Patience::within(limits::SHORT_TIMEOUT),
+            Role::Retrying
             | Role::Crowd
             | Role::Repeater
-            | Role::Follower
+            | Role::ReturnPoller
             | Role::Operator(_)
             | Role::Lister
-            | Role::Quitter
-            | Role::Tender
+            | Role::Canceller
+            | Role::SharedPoolAgent
             | Role::Sharer(_)
             | Role::Scenario(_)
-            | Role::Puppet => Patience::within(limits::CALL),
-            // It soon asks another replica: its lease may end meanwhile.
-            Role::Holder => Patience { total: limits::CALL, attempt: limits::SHORT, ..Patience::default() },
-            Role::Keeper => Patience::within(limits::KEEPER),
+            | Role::FakeAgent => Patience::within(limits::CALL_TIMEOUT),
+            // Switch to another replica quickly, or the short lease may expire.
+            Role::Holder => {
+                Patience { total: limits::CALL_TIMEOUT, attempt: limits::SHORT_TIMEOUT, ..Patience::default() }
+            }
+            Role::Keeper => Patience::within(limits::KEEPER_TIMEOUT),
         }
     }
 
     fn waiting(&self, wait: Duration) -> Patience {
         match self.role {
-            Role::Hasty(_) => Patience::once(wait + limits::ONE_ANSWER),
-            Role::Asker(_) | Role::Reader(_) | Role::Guest => Patience::within(wait + limits::SHORT),
-            Role::Patient
+            Role::SendOnce(_) => Patience::once(wait + limits::SINGLE_ATTEMPT_TIMEOUT),
+            Role::PinnedReader(_) | Role::StaleReader(_) | Role::Guest => {
+                Patience::within(wait + limits::SHORT_TIMEOUT)
+            }
+            Role::Retrying
             | Role::Crowd
             | Role::Repeater
-            | Role::Follower
+            | Role::ReturnPoller
             | Role::Operator(_)
             | Role::Holder
             | Role::Lister
-            | Role::Quitter
-            | Role::Puppet
-            | Role::Tender
+            | Role::Canceller
+            | Role::FakeAgent
+            | Role::SharedPoolAgent
             | Role::Sharer(_)
             | Role::Scenario(_)
             | Role::Keeper => Patience::waiting(wait),
@@ -484,16 +495,16 @@ impl Worker {
     }
 
     fn complete(&mut self, call: &Call, node: u64, answer: Answer, attempt: u32) -> Result<()> {
-        // Where no answer names a replica, one that was the only one asked is known all the same.
+        // If the response names no replica but the client only talks to one, attribute the call to that one.
         let node = match self.role {
-            Role::Hasty(only) | Role::Asker(only) | Role::Reader(only) if node == 0 => only,
+            Role::SendOnce(only) | Role::PinnedReader(only) | Role::StaleReader(only) if node == 0 => only,
             _ => node,
         };
         self.load.recorder.complete(self.process, call, node, &answer, attempt)?;
         if let Answer::Absent { reason } | Answer::Unknown { reason } = &answer
-            && matches!(self.role, Role::Patient | Role::Crowd | Role::Follower | Role::Operator(_) | Role::Keeper)
+            && matches!(self.role, Role::Retrying | Role::Crowd | Role::ReturnPoller | Role::Operator(_) | Role::Keeper)
         {
-            self.load.note_failure(name(call), reason)?;
+            self.load.record_failure(name(call), reason)?;
         }
         if matches!(answer, Answer::Unknown { .. }) {
             self.held = None;
@@ -502,7 +513,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Goes on as another process.
+    /// Continues under a new process number in the history.
     fn begin_process(&mut self) -> Result<()> {
         self.process = self.load.processes.fetch_add(1, Ordering::Relaxed);
         match self.account.clone() {

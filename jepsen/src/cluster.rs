@@ -1,15 +1,16 @@
-//! The cluster: replicas and agents as real processes, each in a network namespace of its own, each replica on a disk of
-//! its own.
+//! Runs the cluster under test. Every replica and agent is a real process in its own network namespace, and every
+//! replica has its own disk.
 //!
 //! ```text
-//!   replica i   namespace r{i}   fabric 10.77.0.{i}        disk: ext4 on a loop device, mounted at {room}/disk-{i}
-//!                                side way 10.78.{i}.2      never broken: for its admin port
+//!   replica i   namespace r{i}   fabric 10.77.0.{i}        disk: ext4 on a loop device, mounted at {scratch}/disk-{i}
+//!                                admin link 10.78.{i}.2    serves the admin port and is never affected by faults
 //!   agent j     namespace a{j}   fabric 10.77.0.{50+j}
 //!   health agent, the same with j = 9: see `health_host.rs`
 //!   clients     the harness      fabric 10.77.0.100
 //! ```
 //!
-//! Never here: faults, and calls of clients.
+//! The number `i` is the replica's *slot*. It stays the same when the replica loses its disk and rejoins under a new
+//! id.
 
 mod disk;
 mod health_host;
@@ -38,54 +39,59 @@ pub(crate) use health_host::{UntidyJob, set_healthy};
 pub(crate) use members::{Member, Sample};
 pub(crate) use process::Process;
 pub(crate) use replica::Replica;
-pub(crate) use security::{Security, account, has_curl, trusted};
-pub(crate) use shape::{Gates, Health, PRIORITY_MAX, PUPPET_STEP, PUPPET_USES, Shape, has_failpoints, has_word};
+pub(crate) use security::{Security, account, has_curl, with_credentials};
+pub(crate) use shape::{
+    ClusterConfig, FAKE_AGENT_MAX_USES, FAKE_AGENT_STEP, Failpoints, PRIORITY_MAX, ProbeBehavior, binary_contains,
+    has_failpoints,
+};
 pub(crate) use terminal::Terminal;
 
 use crate::fabric::{CLIENTS, Fabric, Node, address};
-use crate::sandbox::tool;
+use crate::sandbox::run_tool;
 use crate::scenario::Scenario;
 use crate::trial::pool_of;
 
-/// Bounds on a loaded machine.
+/// Timeouts for operations on the cluster, chosen to suit a busy machine.
 mod limits {
     use std::time::Duration;
 
-    /// For a leader, for every worker's first cleaning, and for everything to come to rest at the end.
-    pub(super) const REST: Duration = Duration::from_secs(60);
-    /// For a lease that a restore has brought back and whose holder had given it up before, as the manual says.
-    pub(super) const INHERITED: Duration = Duration::from_secs(600);
-    /// Between two looks.
-    pub(super) const LOOK: Duration = Duration::from_millis(20);
-    /// One question of the harness's own.
-    pub(super) const ASK: Duration = Duration::from_secs(3);
-    /// One question to one replica, which may be down.
-    pub(super) const GLANCE: Duration = Duration::from_millis(400);
-    /// For the whole log of a replica: ten minutes under load leave some hundred thousand events.
-    pub(super) const LOG: Duration = Duration::from_secs(300);
+    /// How long to wait for a leader, for the workers' first cleaning, and for the cluster to settle at the end of a
+    /// run.
+    pub(super) const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+    /// How long a lease may last if a restore revived it after its holder had given it up. The manual documents this
+    /// limit.
+    pub(super) const INHERITED_LEASE_TIMEOUT: Duration = Duration::from_secs(600);
+    /// The interval at which the cluster's state is polled.
+    pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
+    /// The timeout for one of the harness's own requests.
+    pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+    /// The timeout for a request to a single replica, which may be down.
+    pub(super) const REPLICA_QUERY_TIMEOUT: Duration = Duration::from_millis(400);
+    /// The timeout for downloading a replica's log. Ten minutes of load produce several hundred thousand events.
+    pub(super) const LOG_DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(300);
 }
 
 /// The time in which a healthy worker must be back in service once faults have stopped.
-pub(crate) const RECOVERY_TIMEOUT: Duration = limits::REST;
+pub(crate) const RECOVERY_TIMEOUT: Duration = limits::SETTLE_TIMEOUT;
 
-/// The clients' port.
+/// The port on which replicas serve clients.
 const CLIENT_PORT: u16 = 7400;
-/// The peers' port.
+/// The port on which replicas serve their peers.
 const PEER_PORT: u16 = 7401;
-/// The operators' port, on the side way.
+/// The admin port, which listens on the admin link.
 const ADMIN_PORT: u16 = 7402;
-/// A replica that has moved serves clients and peers at ports that lie so much further.
-const MOVED: u16 = 10;
-/// Agents' nodes begin here.
-const AGENT_NODES: Node = 50;
-/// The pool of all workers that have an agent.
+/// The offset added to a replica's client and peer ports when it moves to a new address.
+const MOVED_PORT_OFFSET: u16 = 10;
+/// The offset of the agents' node numbers in the fabric.
+const AGENT_NODE_OFFSET: Node = 50;
+/// The main pool, whose workers are served by real agents.
 pub(crate) const POOL: &str = "default";
-/// A pool of workers whose agent is a client of the harness.
-pub(crate) const PUPPETS: &str = "puppets";
-/// Another such pool, which teams share.
-pub(crate) const SHARED: &str = "shared";
+/// The pool whose workers are served by the harness's fake agent.
+pub(crate) const FAKE_AGENT_POOL: &str = "puppets";
+/// The pool that teams share in the `share` workload. It also has a fake agent.
+pub(crate) const SHARED_POOL: &str = "shared";
 
-/// The cluster did not come to what it must come to by itself once nothing is broken any more.
+/// An error indicating that the cluster did not recover by itself after the faults were removed.
 #[derive(Debug)]
 pub(crate) struct StuckError(String);
 
@@ -99,48 +105,48 @@ impl std::error::Error for StuckError {}
 
 /// A running cluster.
 pub(crate) struct Cluster {
-    /// Those who found the cluster, by place. After each fault they are its members again.
+    /// The founding replicas, in slot order. They are the members again after every fault.
     pub(crate) replicas: Vec<Replica>,
-    /// Machines that can take a replica's place for a while.
+    /// Spare machines that can temporarily replace a replica.
     pub(crate) spares: Vec<Replica>,
-    /// Agents' processes.
+    /// The processes of the main pool's agents.
     pub(crate) agents: Vec<Process>,
     /// The agent of the health scenarios, in runs that have them. Agent faults do not target it.
     pub(crate) health_agent: Option<Process>,
-    /// The harness's own client, for questions that are no part of the history.
+    /// The harness's own client, for requests that are not recorded in the history.
     pub(crate) client: Client,
     /// One client for each replica and each spare.
-    singles: Vec<Client>,
-    shape: Shape,
-    /// Places by the ids that the cluster has for them, as far as they differ.
+    replica_clients: Vec<Client>,
+    shape: ClusterConfig,
+    /// A cache that maps the cluster's replica ids to slots.
     places: Mutex<BTreeMap<u64, u64>>,
-    /// It was made from what was left of another one, and its log does not begin with revision 1.
+    /// Whether this cluster was restored from another one, in which case its log does not start at revision 1.
     pub(crate) restored: bool,
-    /// Epochs of the leases that it had then.
+    /// The epochs of the leases that the cluster inherited when it was restored.
     pub(crate) inherited: BTreeSet<u64>,
 }
 
-/// A replica's node.
+/// Returns the fabric node of the replica in the given slot.
 pub(crate) fn node(replica: u64) -> Node {
     Node::try_from(replica).expect("a cluster has few replicas")
 }
 
-/// A replica's address on the side way.
-fn side_address(replica: u64) -> String {
+/// Returns a replica's IP address on the admin link.
+fn admin_link_address(replica: u64) -> String {
     format!("10.78.{replica}.2")
 }
 
-/// Where its admin port is.
+/// Returns the address of a replica's admin port.
 fn admin(replica: u64) -> String {
-    format!("{}:{ADMIN_PORT}", side_address(replica))
+    format!("{}:{ADMIN_PORT}", admin_link_address(replica))
 }
 
 impl Cluster {
-    /// Builds namespaces, devices, disks and configurations, and starts the replicas.
-    pub(crate) fn start(shape: Shape, fabric: &mut Fabric) -> Result<Self> {
+    /// Creates the namespaces, network devices, disks and settings, and starts the replicas.
+    pub(crate) fn start(shape: ClusterConfig, fabric: &mut Fabric) -> Result<Self> {
         std::fs::create_dir_all(&shape.logs)?;
         fabric.attach(CLIENTS, None)?;
-        Health::Well.say()?;
+        ProbeBehavior::Passing.install()?;
         let mut replicas = Vec::new();
         for id in 1..=shape.replicas + shape.spares {
             replicas.push(Replica::make(id, &shape, fabric)?);
@@ -150,7 +156,7 @@ impl Cluster {
         for id in 1..=shape.agents {
             let name = format!("a{id}");
             add_namespace(&name)?;
-            fabric.attach(AGENT_NODES + node(id), Some(&name))?;
+            fabric.attach(AGENT_NODE_OFFSET + node(id), Some(&name))?;
             shape.write(&format!("agent-{id}"), &shape.agent_config(id))?;
             agents.push(shape.process(format!("agent-{id}"), &name, "agent", shape.earlier.is_some()));
         }
@@ -158,29 +164,40 @@ impl Cluster {
         if shape.scenarios {
             let name = format!("a{}", health_host::AGENT);
             add_namespace(&name)?;
-            fabric.attach(AGENT_NODES + node(health_host::AGENT), Some(&name))?;
+            fabric.attach(AGENT_NODE_OFFSET + node(health_host::AGENT), Some(&name))?;
             health_agent = Some(health_host::create(&shape, &name)?);
         }
         fabric.start();
         let all = 1..=shape.replicas + shape.spares;
         let client = shape.client((1..=shape.replicas).flat_map(|id| shape.endpoints(id))).build()?;
-        let singles = all.map(|id| shape.client(shape.endpoints(id)).fixed().build()).collect::<Result<_, _>>()?;
+        let replica_clients =
+            all.map(|id| shape.client(shape.endpoints(id)).fixed().build()).collect::<Result<_, _>>()?;
         let (places, restored, inherited) = (Mutex::default(), false, BTreeSet::new());
-        let mut cluster =
-            Self { replicas, spares, agents, health_agent, client, singles, shape, places, restored, inherited };
+        let mut cluster = Self {
+            replicas,
+            spares,
+            agents,
+            health_agent,
+            client,
+            replica_clients,
+            shape,
+            places,
+            restored,
+            inherited,
+        };
         for id in 1..=cluster.shape.replicas {
             cluster.start_replica(id)?;
         }
         Ok(cluster)
     }
 
-    /// A replica or a spare, by its place.
+    /// Returns the replica or spare in slot `id`.
     pub(crate) fn replica(&mut self, id: u64) -> &mut Replica {
         let mut all = self.replicas.iter_mut().chain(&mut self.spares);
-        all.find(|replica| replica.id == id).expect("there is a machine at each place")
+        all.find(|replica| replica.id == id).expect("every slot has a machine")
     }
 
-    /// Starts a replica with the settings that it has by now.
+    /// Rewrites a replica's settings file from its current settings, and starts it.
     pub(crate) fn start_replica(&mut self, id: u64) -> Result<()> {
         let moved: Vec<u64> =
             self.replicas.iter().filter(|replica| replica.settings.moved).map(|replica| replica.id).collect();
@@ -191,39 +208,39 @@ impl Cluster {
         self.replica(id).process.start()
     }
 
-    /// Where a replica that has not moved is reached by the others.
+    /// Returns a replica's peer address, assuming that it has not moved.
     pub(crate) fn peer(&self, id: u64) -> String {
         format!("{}:{PEER_PORT}", address(node(id)))
     }
 
-    /// The nodes of all agents.
+    /// Returns the fabric nodes of the main pool's agents.
     pub(crate) fn agent_nodes(&self) -> impl Iterator<Item = Node> + use<> {
-        (1..=self.shape.agents).map(|id| AGENT_NODES + node(id))
+        (1..=self.shape.agents).map(|id| AGENT_NODE_OFFSET + node(id))
     }
 
-    /// The settings file of a replica.
+    /// Returns the path of a replica's settings file.
     pub(crate) fn settings_file(&self, id: u64) -> PathBuf {
         self.shape.config(&format!("replica-{id}"))
     }
 
-    /// Where clients reach replicas, with commas between.
+    /// Returns the replicas' client endpoints as a comma-separated list.
     pub(crate) fn endpoints(&self) -> String {
         (1..=self.shape.replicas).flat_map(|id| self.shape.endpoints(id)).collect::<Vec<_>>().join(",")
     }
 
-    /// The terminal of a replica's machine.
+    /// Returns a terminal for running operator commands on a replica's machine.
     pub(crate) fn terminal(&self, id: u64) -> Terminal {
         let (remuda, log) = (self.shape.remuda.clone(), self.shape.logs.join("operator.log"));
         Terminal { remuda, namespace: format!("r{id}"), endpoints: self.endpoints(), log }
     }
 
-    /// Makes the pools, starts the agents, and waits until every worker can be leased.
+    /// Creates the pools, starts the agents, and waits until every worker is Available.
     pub(crate) async fn ready(&mut self) -> Result<()> {
         if let Some(security) = &self.shape.security {
             security.make_accounts(&self.replicas[0].data().join("admin.sock")).await?;
         }
         self.make_pool(POOL, self.shape.pool()).await?;
-        self.make_pool(PUPPETS, shape::puppets()).await?;
+        self.make_pool(FAKE_AGENT_POOL, shape::fake_agent_pool()).await?;
         if self.shape.scenarios {
             health_host::start_service().await?;
             for scenario in Scenario::all() {
@@ -233,7 +250,7 @@ impl Cluster {
         for agent in self.agents.iter_mut().chain(&mut self.health_agent) {
             agent.start()?;
         }
-        self.at_rest().await?;
+        self.wait_until_settled().await?;
         let available = self.await_scenario_workers().await;
         ensure!(available, "the workers of the health scenarios did not become Available; see nodes/agent-health.log");
         Ok(())
@@ -250,15 +267,15 @@ impl Cluster {
         };
         let all_available = async {
             while self.all_workers().await.unwrap_or_default().iter().filter(is_available).count() < expected {
-                tokio::time::sleep(limits::LOOK).await;
+                tokio::time::sleep(limits::POLL_INTERVAL).await;
             }
         };
         tokio::time::timeout(RECOVERY_TIMEOUT, all_available).await.is_ok()
     }
 
-    /// Makes the pool of workload `share`.
+    /// Creates the pool for the `share` workload.
     pub(crate) async fn make_shared_pool(&self) -> Result<()> {
-        self.make_pool(SHARED, shape::shared()).await
+        self.make_pool(SHARED_POOL, shape::shared()).await
     }
 
     async fn make_pool(&self, name: &str, spec: v1::PoolSpec) -> Result<()> {
@@ -266,118 +283,126 @@ impl Cluster {
         loop {
             let request =
                 v1::CreatePoolRequest { pool_id: name.into(), spec: Some(spec.clone()), ..Default::default() };
-            match self.client.write_with(Patience::within(limits::ASK), request).await {
+            match self.client.write_with(Patience::within(limits::REQUEST_TIMEOUT), request).await {
                 Ok(_) => return Ok(()),
                 Err(error) if error.is("POOL_EXISTS") => return Ok(()),
-                Err(error) if began.elapsed() > limits::REST => return Err(error).context("no leader made the pool"),
-                Err(_) => tokio::time::sleep(limits::LOOK).await,
+                Err(error) if began.elapsed() > limits::SETTLE_TIMEOUT => {
+                    return Err(error).context("timed out creating a pool");
+                }
+                Err(_) => tokio::time::sleep(limits::POLL_INTERVAL).await,
             }
         }
     }
 
-    /// A client of its own that knows all replicas, beginning with the one of this number.
+    /// Creates a client for all replicas. `number` determines which replica it tries first.
     pub(crate) fn new_client(&self, number: u64) -> Result<Client> {
         let count = self.shape.replicas;
         let endpoints = (0..count).flat_map(|place| self.shape.endpoints((number + place) % count + 1));
         Ok(self.shape.client(endpoints).build()?)
     }
 
-    /// A client that calls one replica only, also where another leads: it hears what that replica says while it is cut off.
-    pub(crate) fn new_client_of(&self, replica: u64) -> Result<Client> {
+    /// Creates a client that calls only one replica, even if it is not the leader. This exposes what the replica says
+    /// while partitioned.
+    pub(crate) fn new_client_for_replica(&self, replica: u64) -> Result<Client> {
         Ok(self.shape.client(self.shape.endpoints(replica)).fixed().build()?)
     }
 
     /// Waits for a leader other than `except`.
     pub(crate) async fn await_leader(&self, except: Option<u64>) -> Result<u64> {
-        let found = self.successor(except, limits::REST).await;
-        found.ok_or_else(|| StuckError(format!("no leader in {:?}", limits::REST)).into())
+        let found = self.successor(except, limits::SETTLE_TIMEOUT).await;
+        found.ok_or_else(|| StuckError(format!("no leader in {:?}", limits::SETTLE_TIMEOUT)).into())
     }
 
-    /// A leader other than `except`, if there is one in time.
+    /// Waits up to `limit` for a leader other than `except`, and returns its slot.
     pub(crate) async fn successor(&self, except: Option<u64>, limit: Duration) -> Option<u64> {
         let began = Instant::now();
         while began.elapsed() < limit {
             match self.leader().await {
                 Some(leader) if Some(leader) != except => return Some(leader),
-                _ => tokio::time::sleep(limits::LOOK).await,
+                _ => tokio::time::sleep(limits::POLL_INTERVAL).await,
             }
         }
         None
     }
 
-    /// Hands leadership over.
+    /// Transfers leadership to another replica and returns the new leader's slot.
     pub(crate) async fn transfer(&self) -> Result<u64> {
-        let ask = self.client.ask_with(Patience::within(limits::ASK), v1::TransferLeaderRequest { to: 0 });
-        self.place_of(ask.await?.answer.leader_id).context("the new leader is none of ours")
+        let ask = self.client.ask_with(Patience::within(limits::REQUEST_TIMEOUT), v1::TransferLeaderRequest { to: 0 });
+        self.slot_of(ask.await?.answer.leader_id).context("the new leader has an unknown replica id")
     }
 
-    /// Waits until every worker is Available, and no puppet is leased, and says which they are.
-    pub(crate) async fn at_rest(&self) -> Result<Vec<v1::Worker>> {
+    /// Waits until all workers of the main pool are Available and no other worker is leased. Returns the main pool's
+    /// workers.
+    pub(crate) async fn wait_until_settled(&self) -> Result<Vec<v1::Worker>> {
         let began = Instant::now();
         let wanted = usize::try_from(self.shape.agents * self.shape.workers)?;
-        let (mut until, mut last) = (began + limits::REST, String::new());
+        let (mut until, mut last) = (began + limits::SETTLE_TIMEOUT, String::new());
         while Instant::now() < until {
             let request = v1::ListWorkersRequest { page_size: 1000, ..Default::default() };
-            match tokio::time::timeout(limits::ASK, self.client.list(request)).await {
+            match tokio::time::timeout(limits::REQUEST_TIMEOUT, self.client.list(request)).await {
                 Ok(Ok(list)) => {
-                    let (ours, puppets): (Vec<_>, Vec<_>) = list.workers.into_iter().partition(is_ours);
-                    let free = ours.iter().filter(|worker| worker.state() == v1::worker::State::Available);
-                    let leased = puppets.iter().any(|worker| worker.state() == v1::worker::State::Busy);
-                    if free.count() == wanted && ours.len() == wanted && !leased {
-                        return Ok(ours);
+                    let (main_workers, other_workers): (Vec<_>, Vec<_>) =
+                        list.workers.into_iter().partition(is_in_main_pool);
+                    let free = main_workers.iter().filter(|worker| worker.state() == v1::worker::State::Available);
+                    let leased = other_workers.iter().any(|worker| worker.state() == v1::worker::State::Busy);
+                    if free.count() == wanted && main_workers.len() == wanted && !leased {
+                        return Ok(main_workers);
                     }
-                    last = ours.iter().map(|worker| format!("{:?} ", worker.state())).collect();
-                    if began.elapsed() < limits::INHERITED && only_inherited_are_leased(&ours, &self.inherited) {
-                        until = Instant::now() + limits::REST;
+                    last = main_workers.iter().map(|worker| format!("{:?} ", worker.state())).collect();
+                    if began.elapsed() < limits::INHERITED_LEASE_TIMEOUT
+                        && only_inherited_are_leased(&main_workers, &self.inherited)
+                    {
+                        until = Instant::now() + limits::SETTLE_TIMEOUT;
                     }
                 }
                 Ok(Err(error)) => last = error.to_string(),
                 Err(_) => last = "no answer".to_owned(),
             }
-            tokio::time::sleep(limits::LOOK).await;
+            tokio::time::sleep(limits::POLL_INTERVAL).await;
         }
         Err(StuckError(format!("after {} s not all of {wanted} workers are free: {last}", began.elapsed().as_secs()))
             .into())
     }
 
-    /// A replica's own committed log, at least up to `revision`, into a file; the last revision in it.
+    /// Saves a replica's committed log to `file` once it has reached `revision` or the wait times out. Returns the last
+    /// revision saved.
     pub(crate) async fn dump(&self, replica: u64, revision: u64, file: &Path) -> Result<u64> {
         let began = Instant::now();
-        // Of a cluster's own first entries none may be missing.
+        // Ask explicitly for revision 1, so that a log with a missing beginning is an error.
         let path = if self.restored { "/log" } else { "/log?from=1" };
         loop {
-            let log = self.page(replica, path, limits::LOG).await;
+            let log = self.admin_get(replica, path, limits::LOG_DOWNLOAD_TIMEOUT).await;
             if let Ok(text) = &log {
                 let last = text.lines().last().map_or(0, last_revision);
-                if last >= revision || began.elapsed() > limits::REST {
+                if last >= revision || began.elapsed() > limits::SETTLE_TIMEOUT {
                     std::fs::write(file, text)?;
                     return Ok(last);
                 }
-            } else if began.elapsed() > limits::REST {
-                log.with_context(|| format!("the log of replica {replica}"))?;
+            } else if began.elapsed() > limits::SETTLE_TIMEOUT {
+                log.with_context(|| format!("cannot download the log of replica {replica}"))?;
             }
-            tokio::time::sleep(limits::LOOK).await;
+            tokio::time::sleep(limits::POLL_INTERVAL).await;
         }
     }
 
-    /// A page of a replica's admin port.
-    async fn page(&self, replica: u64, path: &str, limit: Duration) -> Result<String> {
+    /// Fetches `path` from a replica's admin port.
+    async fn admin_get(&self, replica: u64, path: &str, limit: Duration) -> Result<String> {
         match &self.shape.security {
-            Some(security) => security.page(&admin(replica), path, limit).await,
+            Some(security) => security.admin_get(&admin(replica), path, limit).await,
             None => http::get(&admin(replica), path, limit).await,
         }
     }
 
-    /// The last revision that the cluster acknowledges.
+    /// Returns the cluster's current revision, using a linearizable read.
     pub(crate) async fn revision(&self) -> Result<u64> {
         let request = v1::ListPoolsRequest { page_size: 1, ..Default::default() };
-        let answered = self.client.ask_with(Patience::within(limits::ASK), request).await?;
-        answered.answer.header.map(|header| header.revision).context("every answer has a header")
+        let answered = self.client.ask_with(Patience::within(limits::REQUEST_TIMEOUT), request).await?;
+        answered.answer.header.map(|header| header.revision).context("the response has no header")
     }
 }
 
-/// Whether a worker has an agent's process behind it.
-pub(crate) fn is_ours(worker: &v1::Worker) -> bool {
+/// Returns `true` if the worker belongs to the main pool.
+pub(crate) fn is_in_main_pool(worker: &v1::Worker) -> bool {
     pool_of(&worker.name) == POOL
 }
 
@@ -387,20 +412,20 @@ fn last_revision(line: &str) -> u64 {
 }
 
 fn add_namespace(name: &str) -> Result<()> {
-    tool(&format!("ip netns add {name}"))?;
-    tool(&format!("ip -n {name} link set lo up"))
+    run_tool(&format!("ip netns add {name}"))?;
+    run_tool(&format!("ip -n {name} link set lo up"))
 }
 
-/// The way to a replica that no fault ever breaks.
-fn add_side_way(id: u64, namespace: &str) -> Result<()> {
-    tool(&format!("ip link add side{id} type veth peer name side netns {namespace}"))?;
-    tool(&format!("ip addr add 10.78.{id}.1/24 dev side{id}"))?;
-    tool(&format!("ip link set side{id} up"))?;
-    tool(&format!("ip -n {namespace} addr add 10.78.{id}.2/24 dev side"))?;
-    tool(&format!("ip -n {namespace} link set side up"))
+/// Creates a replica's admin link, which bypasses the fabric and therefore all network faults.
+fn add_admin_link(id: u64, namespace: &str) -> Result<()> {
+    run_tool(&format!("ip link add side{id} type veth peer name side netns {namespace}"))?;
+    run_tool(&format!("ip addr add 10.78.{id}.1/24 dev side{id}"))?;
+    run_tool(&format!("ip link set side{id} up"))?;
+    run_tool(&format!("ip -n {namespace} addr add 10.78.{id}.2/24 dev side"))?;
+    run_tool(&format!("ip -n {namespace} link set side up"))
 }
 
-/// Whether all workers are free but those whose leases a restored cluster began with.
+/// Returns `true` if every worker is either Available or held under a lease that was inherited in a restore.
 fn only_inherited_are_leased(workers: &[v1::Worker], inherited: &BTreeSet<u64>) -> bool {
     let is_inherited =
         |worker: &v1::Worker| worker.lease.as_ref().is_some_and(|lease| inherited.contains(&lease.epoch));
@@ -408,11 +433,12 @@ fn only_inherited_are_leased(workers: &[v1::Worker], inherited: &BTreeSet<u64>) 
     others.all(|worker| worker.state() == v1::worker::State::Busy && is_inherited(worker))
 }
 
-/// Makes sure that the executable is one.
+/// Returns the absolute path of the `remuda` executable, which defaults to the one next to the harness. Fails if it
+/// does not exist.
 pub(crate) fn executable(path: Option<PathBuf>) -> Result<PathBuf> {
-    let beside = std::env::current_exe()?.with_file_name("remuda");
-    let path = std::path::absolute(path.unwrap_or(beside))?;
-    ensure!(path.is_file(), "{} is not there; give --remuda PATH", path.display());
+    let default_path = std::env::current_exe()?.with_file_name("remuda");
+    let path = std::path::absolute(path.unwrap_or(default_path))?;
+    ensure!(path.is_file(), "{} does not exist; build it, or pass --remuda PATH", path.display());
     Ok(path)
 }
 
@@ -421,7 +447,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_leases_from_before_a_restore_may_last() {
+    fn only_inherited_leases_may_outlast_the_run() {
         let worker = |state: v1::worker::State, epoch| {
             let lease = Some(v1::Lease { epoch, ..Default::default() });
             v1::Worker { state: state.into(), lease, ..Default::default() }

@@ -1,18 +1,16 @@
-//! `hours`: so many hours of faults of each family, in runs side by side, each with a seed of its own.
+//! The `hours` command, which accumulates a given number of hours of faults per family over many parallel runs.
 //!
-//! A run has at most twenty minutes of faults. A machine with processors enough carries several at a time: each has a sandbox of its own,
-//! and shares nothing with the others but processors, memory and the kernel.
+//! Each run has its own seed and sandbox, and at most twenty minutes of faults. Runs share only CPUs, memory and the
+//! kernel.
 //!
 //! ```text
-//!   goals: member=2 upgrade=1 ──> next part: family, seed, seconds ──> a run, N at a time ──> rows.jsonl, table.md
-//!                                       └── what has a row in the store is not run again ──────────┘
+//!   goals: member=2 upgrade=1 ──> next run: family, seed, seconds ──> N runs at a time ──> rows.jsonl, table.md
+//!                                       └── runs with a stored row are not repeated ───────────┘
 //! ```
 //!
-//! Invariants
-//! * Only the time of runs counts that were judged; one that ends unknown is made up for by another seed.
-//! * Of a run that was not valid everything is kept.
-//!
-//! Never here: a judgment over several runs.
+//! # Invariants
+//! * Only runs with a definite verdict count toward a goal. An unknown run is replaced by one with another seed.
+//! * All files of a run that was not valid are kept.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -22,90 +20,95 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use clap::ValueEnum as _;
 
-use crate::FAULTS_MAX;
+use crate::MAX_FAULT_SECONDS;
 use crate::cluster::executable;
 use crate::generator::{self, Family, Workload};
 use crate::rows::{self, Row, RunOptions};
 use crate::verdict::Validity;
 
-/// Runs of a family in a row that may end without a verdict: more, and the machine cannot carry them.
-const FAILURES: usize = 3;
+/// The number of consecutive runs without a verdict after which a family is abandoned, because the machine evidently
+/// cannot handle it.
+const MAX_INCONCLUSIVE_RUNS: usize = 3;
 
-/// What to run.
+/// The options of the `hours` command.
 pub(crate) struct Options {
     /// The executable under test.
     pub(crate) remuda: Option<PathBuf>,
-    /// Where rows, the table and runs that were not valid are stored.
+    /// The directory for the results, the table and the files of runs that were not valid.
     pub(crate) store: PathBuf,
-    /// The first run's seed, of each family.
+    /// The seed of each family's first run.
     pub(crate) seed: u64,
-    /// Runs at a time.
+    /// The number of concurrent runs.
     pub(crate) side_by_side: u64,
-    /// What is to be reached.
+    /// The fault time to accumulate for each family.
     pub(crate) goals: Vec<Goal>,
 }
 
-/// How long a family is to be tried, or several whose faults strike the same clusters.
+/// The amount of fault time to accumulate for a family, or for several families combined in the same runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Goal {
-    /// Their names, with commas between.
+    /// The family names, separated by commas.
     family: String,
-    /// Seconds of faults.
+    /// The fault time to accumulate, in seconds.
     seconds: u64,
 }
 
 impl FromStr for Goal {
     type Err = anyhow::Error;
 
-    /// `member=2`, `member,kill=0.5`.
+    /// Parses a goal such as `member=2` or `member,kill=0.5`, in hours.
     fn from_str(text: &str) -> Result<Self> {
-        let (family, hours) = text.split_once('=').context("say for how many hours, as in member=2")?;
+        let (family, hours) = text.split_once('=').context("expected FAMILY=HOURS, such as member=2")?;
         let families = family.split(',').map(|name| Family::from_str(name, false)).collect::<Result<Vec<_>, _>>();
-        let families = families.map_err(|_| anyhow!("{family} is no family of faults; the README lists them"))?;
+        let families =
+            families.map_err(|_| anyhow!("unknown fault family {family}; jepsen/README.md lists the families"))?;
         generator::kinds(&families, &[], |_| None)?;
-        let hours: f64 = hours.parse().with_context(|| format!("{hours} is no number of hours"))?;
-        ensure!(hours > 0.0 && hours <= 1_000.0, "{hours} hours are too few or too many");
+        let hours: f64 = hours.parse().with_context(|| format!("invalid number of hours: {hours}"))?;
+        ensure!(
+            hours > 0.0 && hours <= 1_000.0,
+            "the number of hours must be above 0 and at most 1000, but is {hours}"
+        );
         Ok(Self { family: family.to_owned(), seconds: (hours * 3_600.0).round().max(1.0) as u64 })
     }
 }
 
-/// One run.
+/// One run that counts toward a goal.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Part {
+struct PlannedRun {
     family: String,
     seed: u64,
     faults_for: u64,
 }
 
-impl Part {
-    /// The name of its folder.
+impl PlannedRun {
+    /// Returns the name of the run's directory.
     fn name(&self) -> String {
         format!("{}-{}", self.family.replace(',', "+"), self.seed)
     }
 }
 
-/// What there is to do, and what came of what is done.
+/// The goals, along with the finished and in-progress runs.
 struct Plan {
     goals: Vec<Goal>,
     seed: u64,
     rows: Vec<Row>,
-    under_way: Vec<Part>,
-    /// Runs without a verdict since the last one that had one.
+    in_progress: Vec<PlannedRun>,
+    /// The number of consecutive runs without a verdict, by family.
     failures: BTreeMap<String, usize>,
 }
 
-/// Runs what is missing, and shows all. Invalid: a run was, and is kept.
+/// Performs the missing runs and prints all results. The verdict is invalid if any run was invalid.
 pub(crate) fn run(options: &Options) -> Result<Validity> {
     let remuda = executable(options.remuda.clone())?;
-    let upgrades = |goal: &Goal| goal.family.split(',').any(|name| name == generator::word(Family::Upgrade));
+    let upgrades = |goal: &Goal| goal.family.split(',').any(|name| name == generator::value_name(Family::Upgrade));
     let earlier = std::env::var_os("REMUDA_EARLIER").is_some();
     ensure!(earlier || !options.goals.iter().any(upgrades), "set REMUDA_EARLIER to the `remuda` of an earlier release");
     let store = std::path::absolute(&options.store)?;
     std::fs::create_dir_all(&store)?;
     let version = rows::version(&remuda)?;
     let plan = Plan::new(options, rows::read(&store.join("rows.jsonl"))?);
-    let plan = side_by_side(plan, options.side_by_side, &store, |part, folder| {
-        let asked = RunOptions {
+    let plan = side_by_side(plan, options.side_by_side, &store, |part, directory| {
+        let run_options = RunOptions {
             remuda: Some(&remuda),
             family: part.family.clone(),
             seed: part.seed,
@@ -114,45 +117,45 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
             faults_for: part.faults_for,
             at_a_time: options.side_by_side,
         };
-        rows::run(&asked, folder, &version)
+        rows::run(&run_options, directory, &version)
     })?;
     print!("{}", plan.table());
     Ok(plan.verdict())
 }
 
-/// Has so many runs at a time until the plan has no more.
+/// Executes the plan's runs on `count` threads until none is left.
 fn side_by_side(
     plan: Plan,
     count: u64,
     store: &Path,
-    run: impl Fn(&Part, &Path) -> Result<Row> + Sync,
+    run: impl Fn(&PlannedRun, &Path) -> Result<Row> + Sync,
 ) -> Result<Plan> {
     let plan = Mutex::new(plan);
     let work = || -> Result<()> {
         loop {
-            let Some(part) = lock(&plan).next_part() else { return Ok(()) };
+            let Some(part) = lock(&plan).next_run() else { return Ok(()) };
             eprintln!("{}: {} s of faults", part.name(), part.faults_for);
-            let folder = store.join(part.name());
-            // This thread must live as long as the run, which dies with whoever started it.
-            let row = run(&part, &folder)?;
+            let directory = store.join(part.name());
+            // This thread must outlive the run, because the parent-death signal is tied to the spawning thread.
+            let row = run(&part, &directory)?;
             eprintln!("{}: {} in {:.0} s {}", part.name(), row.verdict(), row.seconds, row.because.join("; "));
             if row.validity == Some(Validity::Valid) {
-                std::fs::remove_dir_all(&folder)?;
+                std::fs::remove_dir_all(&directory)?;
             } else {
-                eprintln!("{}: kept in {}", part.name(), folder.display());
+                eprintln!("{}: kept in {}", part.name(), directory.display());
             }
             let mut plan = lock(&plan);
             rows::add(&store.join("rows.jsonl"), &row)?;
-            plan.take(&part, row);
+            plan.record_result(&part, row);
             std::fs::write(store.join("table.md"), plan.table())?;
         }
     };
     std::thread::scope(|scope| {
         let workers: Vec<_> = (0..count).map(|_| scope.spawn(work)).collect();
-        // All go on to their end, whatever becomes of one.
+        // Wait for all threads, even if one fails.
         let ends: Vec<Result<()>> = workers
             .into_iter()
-            .map(|worker| worker.join().unwrap_or_else(|_| Err(anyhow!("a thread that watched a run has panicked"))))
+            .map(|worker| worker.join().unwrap_or_else(|_| Err(anyhow!("a thread that supervised a run panicked"))))
             .collect();
         ends.into_iter().collect::<Result<()>>()
     })?;
@@ -166,67 +169,70 @@ fn lock(plan: &Mutex<Plan>) -> MutexGuard<'_, Plan> {
 impl Plan {
     fn new(options: &Options, rows: Vec<Row>) -> Self {
         let (goals, seed) = (options.goals.clone(), options.seed);
-        Self { goals, seed, rows, under_way: Vec::new(), failures: BTreeMap::new() }
+        Self { goals, seed, rows, in_progress: Vec::new(), failures: BTreeMap::new() }
     }
 
-    /// Seconds of faults of a family that were judged.
-    fn judged(&self, family: &str) -> u64 {
+    /// Returns the seconds of fault time in a family's runs that reached a verdict.
+    fn completed_seconds(&self, family: &str) -> u64 {
         let rows = self.rows.iter().filter(|row| row.family == family);
         rows.filter(|row| matches!(row.validity, Some(Validity::Valid | Validity::Invalid)))
             .map(|row| row.faults_for)
             .sum()
     }
 
-    /// Seconds that no run has had or is having.
-    fn left(&self, goal: &Goal) -> u64 {
-        let under_way = self.under_way.iter().filter(|part| part.family == goal.family);
-        goal.seconds.saturating_sub(self.judged(&goal.family) + under_way.map(|part| part.faults_for).sum::<u64>())
+    /// Returns the seconds of a goal that no finished or in-progress run covers.
+    fn remaining_seconds(&self, goal: &Goal) -> u64 {
+        let in_progress = self.in_progress.iter().filter(|part| part.family == goal.family);
+        goal.seconds
+            .saturating_sub(self.completed_seconds(&goal.family) + in_progress.map(|part| part.faults_for).sum::<u64>())
     }
 
-    /// The next run, of the goal that is furthest away; none where nothing is left that can be reached.
-    fn next_part(&mut self) -> Option<Part> {
-        let given_up = |goal: &&Goal| self.failures.get(&goal.family).is_some_and(|failures| *failures >= FAILURES);
+    /// Plans the next run, for the goal with the most time left. Returns `None` if no reachable goal needs one.
+    fn next_run(&mut self) -> Option<PlannedRun> {
+        let given_up =
+            |goal: &&Goal| self.failures.get(&goal.family).is_some_and(|failures| *failures >= MAX_INCONCLUSIVE_RUNS);
         let goals = self.goals.iter().filter(|goal| !given_up(goal));
-        let (left, goal) = goals.map(|goal| (self.left(goal), goal)).max_by_key(|(left, _)| *left)?;
+        let (left, goal) = goals.map(|goal| (self.remaining_seconds(goal), goal)).max_by_key(|(left, _)| *left)?;
         if left == 0 {
             return None;
         }
         let family = goal.family.clone();
         let had = self.rows.iter().filter(|row| row.family == family).map(|row| row.seed);
-        let has = self.under_way.iter().filter(|part| part.family == family).map(|part| part.seed);
+        let has = self.in_progress.iter().filter(|part| part.family == family).map(|part| part.seed);
         let taken: Vec<u64> = had.chain(has).collect();
         let seed = (self.seed..).find(|seed| !taken.contains(seed))?;
-        let part = Part { family, seed, faults_for: left.min(FAULTS_MAX) };
-        self.under_way.push(part.clone());
+        let part = PlannedRun { family, seed, faults_for: left.min(MAX_FAULT_SECONDS) };
+        self.in_progress.push(part.clone());
         Some(part)
     }
 
-    /// What came of a run.
-    fn take(&mut self, part: &Part, row: Row) {
-        self.under_way.retain(|other| other != part);
+    /// Records the result of a run.
+    fn record_result(&mut self, part: &PlannedRun, row: Row) {
+        self.in_progress.retain(|other| other != part);
         let failures = self.failures.entry(part.family.clone()).or_default();
         let judged = matches!(row.validity, Some(Validity::Valid | Validity::Invalid));
         *failures = if judged { 0 } else { *failures + 1 };
         self.rows.push(row);
     }
 
-    /// Of the whole: unknown as long as a goal is not reached.
+    /// Returns the overall verdict: invalid if any run was, otherwise unknown until every goal is reached.
     fn verdict(&self) -> Validity {
         let wanted = |row: &&Row| self.goals.iter().any(|goal| goal.family == row.family);
         if self.rows.iter().filter(wanted).any(|row| row.validity == Some(Validity::Invalid)) {
             return Validity::Invalid;
         }
-        let reached = self.goals.iter().all(|goal| self.judged(&goal.family) >= goal.seconds);
+        let reached = self.goals.iter().all(|goal| self.completed_seconds(&goal.family) >= goal.seconds);
         if reached { Validity::Valid } else { Validity::Unknown }
     }
 
-    /// All runs, and how far each goal is reached, for people.
+    /// Formats all runs and the progress toward each goal.
     fn table(&self) -> String {
         let mut text = rows::table(&self.rows);
         for goal in &self.goals {
             let runs = self.rows.iter().filter(|row| row.family == goal.family);
             let broken = runs.filter(|row| row.validity == Some(Validity::Invalid)).count();
-            let (judged, wanted) = (self.judged(&goal.family) as f64 / 3_600.0, goal.seconds as f64 / 3_600.0);
+            let (judged, wanted) =
+                (self.completed_seconds(&goal.family) as f64 / 3_600.0, goal.seconds as f64 / 3_600.0);
             text.push_str(&format!(
                 "\n{}: {judged:.2} of {wanted:.2} hours were judged, {broken} run(s) broken\n",
                 goal.family
@@ -248,7 +254,7 @@ mod tests {
         Options { remuda: None, store: PathBuf::new(), seed: 5, side_by_side: 3, goals }
     }
 
-    fn row(part: &Part, validity: Option<Validity>) -> Row {
+    fn row(part: &PlannedRun, validity: Option<Validity>) -> Row {
         Row {
             family: part.family.clone(),
             seed: part.seed,
@@ -266,15 +272,15 @@ mod tests {
         }
     }
 
-    /// What a run leaves, and its row.
-    fn ended(part: &Part, folder: &Path, validity: Option<Validity>) -> Result<Row> {
-        std::fs::create_dir_all(folder)?;
-        std::fs::write(folder.join("history.jsonl"), "")?;
+    /// Creates a fake run directory and returns the run's row.
+    fn ended(part: &PlannedRun, directory: &Path, validity: Option<Validity>) -> Result<Row> {
+        std::fs::create_dir_all(directory)?;
+        std::fs::write(directory.join("history.jsonl"), "")?;
         Ok(row(part, validity))
     }
 
     #[test]
-    fn a_goal_is_a_family_or_some_that_go_together_and_its_hours() {
+    fn parses_goals() {
         let goal = |text: &str| text.parse::<Goal>();
         assert_eq!(goal("member=2").unwrap(), Goal { family: "member".into(), seconds: 7_200 });
         assert_eq!(goal("member,kill=0.5").unwrap(), Goal { family: "member,kill".into(), seconds: 1_800 });
@@ -284,12 +290,12 @@ mod tests {
     }
 
     #[test]
-    fn runs_go_on_side_by_side_until_each_goal_is_reached_and_what_is_not_valid_is_kept() {
+    fn runs_in_parallel_until_goals_are_reached_and_keeps_failed_runs() {
         let store = tempfile::tempdir().unwrap();
         let (now, most) = (AtomicUsize::new(0), AtomicUsize::new(0));
-        let run = |part: &Part, folder: &Path| {
+        let run = |part: &PlannedRun, directory: &Path| {
             most.fetch_max(now.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
-            // Until the others have begun as well, or never will.
+            // Wait for the other runs to start, with a timeout.
             for _ in 0..500 {
                 if most.load(Ordering::SeqCst) >= 3 {
                     break;
@@ -302,7 +308,7 @@ mod tests {
                 ("restore", 5) => Some(Validity::Invalid),
                 _ => Some(Validity::Valid),
             };
-            ended(part, folder, validity)
+            ended(part, directory, validity)
         };
         let plan =
             side_by_side(Plan::new(&options(&["member=2", "restore=0.5"]), vec![]), 3, store.path(), run).unwrap();
@@ -326,38 +332,38 @@ mod tests {
     }
 
     #[test]
-    fn what_was_broken_off_goes_on_with_the_seeds_that_are_missing() {
+    fn resumes_with_missing_seeds() {
         let store = tempfile::tempdir().unwrap();
         let file = store.path().join("rows.jsonl");
-        let part = |seed| Part { family: "member".into(), seed, faults_for: 1_200 };
+        let part = |seed| PlannedRun { family: "member".into(), seed, faults_for: 1_200 };
         for seed in [5, 7] {
             rows::add(&file, &row(&part(seed), Some(Validity::Valid))).unwrap();
         }
         let options = options(&["member=1.2"]);
         let mut plan = Plan::new(&options, rows::read(&file).unwrap());
         assert_eq!(plan.verdict(), Validity::Unknown, "it is not done");
-        assert_eq!(plan.next_part(), Some(part(6)));
-        assert_eq!(plan.next_part(), Some(Part { faults_for: 720, ..part(8) }));
-        assert_eq!(plan.next_part(), None);
-        // Broken off again, with neither at its end.
+        assert_eq!(plan.next_run(), Some(part(6)));
+        assert_eq!(plan.next_run(), Some(PlannedRun { faults_for: 720, ..part(8) }));
+        assert_eq!(plan.next_run(), None);
+        // Simulate another interruption before either run has finished.
         let again = Plan::new(&options, rows::read(&file).unwrap());
-        let run = |part: &Part, folder: &Path| ended(part, folder, Some(Validity::Valid));
+        let run = |part: &PlannedRun, directory: &Path| ended(part, directory, Some(Validity::Valid));
         let plan = side_by_side(again, 1, store.path(), run).unwrap();
         assert_eq!(plan.rows.iter().map(|row| row.seed).collect::<Vec<_>>(), [5, 7, 6, 8]);
         assert_eq!((plan.verdict(), rows::read::<Row>(&file).unwrap()), (Validity::Valid, plan.rows));
     }
 
     #[test]
-    fn a_machine_that_cannot_carry_a_family_is_not_asked_for_ever() {
+    fn abandons_family_after_repeated_inconclusive_runs() {
         let store = tempfile::tempdir().unwrap();
-        let run = |part: &Part, folder: &Path| {
+        let run = |part: &PlannedRun, directory: &Path| {
             let validity = if part.family == "member" { Validity::Unknown } else { Validity::Valid };
-            ended(part, folder, Some(validity))
+            ended(part, directory, Some(validity))
         };
         let plan = Plan::new(&options(&["member=1", "restore=1"]), vec![]);
         let plan = side_by_side(plan, 1, store.path(), run).unwrap();
         let runs = |family: &str| plan.rows.iter().filter(|row| row.family == family).count();
-        assert_eq!((runs("member"), runs("restore")), (FAILURES, 3));
+        assert_eq!((runs("member"), runs("restore")), (MAX_INCONCLUSIVE_RUNS, 3));
         assert_eq!(plan.verdict(), Validity::Unknown);
     }
 }

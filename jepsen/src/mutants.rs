@@ -1,17 +1,16 @@
-//! The kill matrix: bugs planted on purpose, one short run each, and which judge found them. That is a quick run, or one of the
-//! faults that a bug needs. Those that no run has found have up to five longer runs with faults of all families, and the clean
-//! build has as many.
+//! The `mutants` command, which tests the harness by enabling planted bugs and recording which checkers catch them.
 //!
-//! The build of `.ci/mutants bugs` holds all of them, and its environment chooses one. Each run is a process of its own in a
-//! sandbox of its own, so that one that ends badly ends alone. A row is stored as its run ends, and a run that has a row is
-//! not done again: a matrix can be begun, left and gone on with.
+//! Each bug gets a quick run, or a short run with the faults that it needs. With `--full`, bugs that are still uncaught
+//! get up to five longer runs with faults of all families, and so does the clean build.
 //!
-//! Invariants
-//! * A bug counts as caught only if a process said that it acted and a judge found something wrong.
-//! * The clean build has rows with the same seeds; whatever is found wrong there is a false alarm, and so is what is found in a run
-//!   whose bug never acted.
+//! The executable from `.ci/mutants bugs` contains all bugs in `bugs.toml`, and an environment variable enables one.
+//! Each run has its own process and sandbox. Results are stored as runs finish, so an interrupted series can be
+//! resumed.
 //!
-//! Never here: how a bug is planted, see `bugs.toml`; judging.
+//! # Invariants
+//! * A bug counts as caught only if a process logged that it triggered and a checker found a violation.
+//! * The clean build runs with the same seeds. A violation there, or in a run whose bug never triggered, is a false
+//!   alarm.
 
 mod bugs;
 
@@ -26,74 +25,78 @@ use serde::{Deserialize, Serialize};
 
 use crate::checker::Results;
 use crate::child;
-use crate::cluster::{executable, has_word};
+use crate::cluster::{binary_contains, executable};
 use crate::verdict::Validity;
-use bugs::{BUGS, Bug, CLEAN};
+use bugs::{BUGS, Bug, NO_BUG};
 
-/// Longer runs for a bug that none has found.
+/// The maximum number of longer runs for a bug that has not been caught.
 const FULL_RUNS: u64 = 5;
-/// What they are: a minute of faults, drawn from all families.
-const FULL: &str = "--faults-for=60";
-/// A run of a bug's own faults: each once.
-const SHORT: &str = "--faults-for=1";
+/// The flag for a longer run, which has one minute of faults.
+const FULL_RUN_FLAG: &str = "--faults-for=60";
+/// The flag for a run that injects each of a bug's required faults once.
+const SHORT_RUN_FLAG: &str = "--faults-for=1";
 
-/// What to run.
+/// The options of the `mutants` command.
 pub(crate) struct Options {
     /// The executable with planted bugs.
     pub(crate) remuda: Option<PathBuf>,
-    /// The folder of runs.
+    /// The directory in which runs are stored.
     pub(crate) store: PathBuf,
-    /// The file of rows.
+    /// The results file.
     pub(crate) rows: PathBuf,
-    /// The runs' seed, or the first one's.
+    /// The seed of the runs, or of each bug's first run if `full` is set.
     pub(crate) seed: u64,
-    /// Longer runs for what no run has found.
+    /// Whether to do longer runs for the bugs that have not been caught.
     pub(crate) full: bool,
-    /// Only these, if any.
+    /// The bugs to test, or empty for all.
     pub(crate) only: Vec<String>,
 }
 
-/// What came of a run.
+/// The outcome of a run with a planted bug.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 enum Detection {
-    /// The bug acted, and was found.
+    /// The bug triggered and a checker found a violation.
     Caught,
-    /// It acted, and nothing was found.
+    /// The bug triggered, but no checker found a violation.
     Missed,
-    /// It never acted, and nothing was found.
+    /// The bug never triggered and no checker found a violation.
     Dormant,
-    /// The clean build, and nothing was found.
+    /// No bug was enabled and no checker found a violation.
     Clean,
-    /// Something was found where no bug acted.
+    /// A checker found a violation although no bug triggered.
     FalseAlarm,
     /// The run ended without a verdict.
     Failed,
 }
 
-/// A row of the matrix.
+/// The stored result of one run with a planted bug.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Row {
     bug: String,
     seed: u64,
-    /// Whether it was a longer run, with faults of all families.
+    /// Whether this was a longer run, with faults of all families.
     #[serde(default)]
     full: bool,
     detection: Detection,
-    /// The judges that found something wrong.
+    /// The checkers that found a violation.
     found_by: Vec<String>,
     seconds: f64,
-    /// The version that the executable tells of itself.
+    /// The output of the executable's `--version`.
     version: String,
 }
 
-/// Runs what has no row yet, and shows the matrix.
+/// Performs the runs that have no result yet, and prints all results.
 pub(crate) fn run(options: &Options) -> Result<Validity> {
     let remuda = executable(options.remuda.clone())?;
-    ensure!(has_word(&remuda, "REMUDA_MUTANT")?, "{} has no planted bugs; `make bugs` builds them", remuda.display());
+    ensure!(
+        binary_contains(&remuda, "REMUDA_MUTANT")?,
+        "{} has no planted bugs; `make bugs` builds them",
+        remuda.display()
+    );
     for name in &options.only {
-        ensure!(BUGS.iter().any(|bug| bug.name == *name), "there is no mutant {name}");
+        ensure!(BUGS.iter().any(|bug| bug.name == *name), "unknown bug {name}; jepsen/bugs.toml lists the bugs");
     }
     std::fs::create_dir_all(&options.store)?;
     let file = &options.rows;
@@ -107,7 +110,7 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
                 continue;
             }
             eprintln!("{}, seed {seed}", bug.name);
-            let row = one(bug, seed, &remuda, options, &version)?;
+            let row = run_with_bug(bug, seed, &remuda, options, &version)?;
             eprintln!("  {:?} in {:.0} s {}", row.detection, row.seconds, row.found_by.join(", "));
             let mut out = OpenOptions::new().create(true).append(true).open(file)?;
             out.write_all(format!("{}\n", serde_json::to_string(&row)?).as_bytes())?;
@@ -128,25 +131,26 @@ fn version(remuda: &Path) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
-/// One run with one bug.
-fn one(bug: &Bug, seed: u64, remuda: &Path, options: &Options, version: &str) -> Result<Row> {
+/// Performs one run with `bug` enabled.
+fn run_with_bug(bug: &Bug, seed: u64, remuda: &Path, options: &Options, version: &str) -> Result<Row> {
     let store = options.store.join(format!("{}-{seed}", bug.name));
-    let mutant = if bug.name == CLEAN { "" } else { &bug.name };
-    let remuda = remuda.to_str().with_context(|| format!("{} is no text", remuda.display()))?;
-    let (seed_word, mut words) = (seed.to_string(), vec!["test"]);
-    words.extend(match (options.full, bug.faults.as_str()) {
+    let mutant = if bug.name == NO_BUG { "" } else { &bug.name };
+    let remuda = remuda.to_str().with_context(|| format!("the path {} is not valid UTF-8", remuda.display()))?;
+    let (seed_arg, mut args) = (seed.to_string(), vec!["test"]);
+    args.extend(match (options.full, bug.faults.as_str()) {
         (false, "") => vec!["--quick"],
-        (true, "") => vec![FULL],
-        (full, faults) => vec![if full { FULL } else { SHORT }, "--fault", faults],
+        (true, "") => vec![FULL_RUN_FLAG],
+        (full, faults) => vec![if full { FULL_RUN_FLAG } else { SHORT_RUN_FLAG }, "--fault", faults],
     });
-    words.extend(["--seed", &seed_word, "--remuda", remuda]);
-    // After a restore leases may last ten minutes.
-    let limit = if options.full || !bug.faults.is_empty() { child::QUICK_MAX * 4 } else { child::QUICK_MAX };
-    let ran = child::run(&words, &store, mutant, limit)?;
-    let acted = ran.folder.as_deref().map_or(Ok(false), |run| acted(run, &bug.name))?;
-    let (results, seconds) = (ran.results, ran.seconds);
+    args.extend(["--seed", &seed_arg, "--remuda", remuda]);
+    // Allow more time for these runs, because leases may last ten minutes after a restore.
+    let limit =
+        if options.full || !bug.faults.is_empty() { child::QUICK_RUN_TIMEOUT * 4 } else { child::QUICK_RUN_TIMEOUT };
+    let outcome = child::run(&args, &store, mutant, limit)?;
+    let triggered = outcome.directory.as_deref().map_or(Ok(false), |run| has_triggered(run, &bug.name))?;
+    let (results, seconds) = (outcome.results, outcome.seconds);
     let found_by = found_by(results.as_ref());
-    let detection = detection(bug, acted, results.map(|results| results.validity));
+    let detection = detection(bug, triggered, results.map(|results| results.validity));
     let bug = bug.name.clone();
     Ok(Row { bug, seed, full: options.full, detection, found_by, seconds, version: version.to_owned() })
 }
@@ -156,25 +160,25 @@ fn found_by(results: Option<&Results>) -> Vec<String> {
     findings.filter(|finding| finding.validity == Validity::Invalid).map(|finding| finding.checker.clone()).collect()
 }
 
-fn detection(bug: &Bug, acted: bool, validity: Option<Validity>) -> Detection {
+fn detection(bug: &Bug, triggered: bool, validity: Option<Validity>) -> Detection {
     match validity {
         None => Detection::Failed,
-        Some(Validity::Invalid) if acted => Detection::Caught,
+        Some(Validity::Invalid) if triggered => Detection::Caught,
         Some(Validity::Invalid) => Detection::FalseAlarm,
-        Some(Validity::Valid | Validity::Unknown) if bug.name == CLEAN => Detection::Clean,
-        Some(Validity::Valid | Validity::Unknown) if acted => Detection::Missed,
+        Some(Validity::Valid | Validity::Unknown) if bug.name == NO_BUG => Detection::Clean,
+        Some(Validity::Valid | Validity::Unknown) if triggered => Detection::Missed,
         Some(Validity::Valid | Validity::Unknown) => Detection::Dormant,
     }
 }
 
-/// Whether some process of the run said that the bug acted.
-fn acted(run: &Path, name: &str) -> Result<bool> {
-    let said = format!("the planted bug {name} acts");
+/// Returns `true` if any process of the run logged that the bug triggered.
+fn has_triggered(run: &Path, name: &str) -> Result<bool> {
+    let marker = format!("the planted bug {name} acts");
     for entry in std::fs::read_dir(run.join("nodes"))? {
         let path = entry?.path();
         if path.extension().is_some_and(|end| end == "log") {
             let text = std::fs::read(&path)?;
-            if String::from_utf8_lossy(&text).contains(&said) {
+            if String::from_utf8_lossy(&text).contains(&marker) {
                 return Ok(true);
             }
         }
@@ -182,7 +186,7 @@ fn acted(run: &Path, name: &str) -> Result<bool> {
     Ok(false)
 }
 
-/// The matrix as a table for people.
+/// Formats the results as a Markdown table with a summary line.
 fn matrix(rows: &[Row]) -> String {
     let mut text =
         String::from("| bug | what it breaks | run | outcome | found by | seconds |\n|---|---|---|---|---|---|\n");
@@ -201,7 +205,7 @@ fn matrix(rows: &[Row]) -> String {
         }
     }
     let names = |rows: &mut dyn Iterator<Item = &Row>| rows.map(|row| row.bug.clone()).collect::<BTreeSet<_>>();
-    let planted = names(&mut rows.iter().filter(|row| row.bug != CLEAN)).len();
+    let planted = names(&mut rows.iter().filter(|row| row.bug != NO_BUG)).len();
     let caught = names(&mut rows.iter().filter(|row| row.detection == Detection::Caught)).len();
     let quickly = names(&mut rows.iter().filter(|row| row.detection == Detection::Caught && !row.full)).len();
     let alarms = rows.iter().filter(|row| row.detection == Detection::FalseAlarm).count();
@@ -212,11 +216,12 @@ fn matrix(rows: &[Row]) -> String {
     text
 }
 
-/// Invalid where a judge has failed: a false alarm, or a bug that acted, that a quick run should find, and that none did.
+/// Returns the overall verdict. It is invalid if there was a false alarm, or if a bug triggered but was never caught
+/// and is not a known miss.
 fn verdict(rows: &[Row]) -> Validity {
     let known = |row: &Row| {
-        let hidden = BUGS.iter().find(|bug| bug.name == row.bug).is_some_and(|bug| bug.missed.is_some());
-        hidden || rows.iter().any(|other| other.bug == row.bug && other.detection == Detection::Caught)
+        let is_known_miss = BUGS.iter().find(|bug| bug.name == row.bug).is_some_and(|bug| bug.missed.is_some());
+        is_known_miss || rows.iter().any(|other| other.bug == row.bug && other.detection == Detection::Caught)
     };
     let worst = rows.iter().map(|row| match row.detection {
         Detection::Caught | Detection::Clean => Validity::Valid,
@@ -244,9 +249,9 @@ mod tests {
     }
 
     #[test]
-    fn only_a_bug_that_acted_can_be_caught() {
+    fn only_a_triggered_bug_counts_as_caught() {
         let bug = BUGS.iter().find(|bug| bug.name == "drop-event").unwrap();
-        let clean = BUGS.iter().find(|bug| bug.name == CLEAN).unwrap();
+        let clean = BUGS.iter().find(|bug| bug.name == NO_BUG).unwrap();
         assert_eq!(detection(bug, true, Some(Validity::Invalid)), Detection::Caught);
         assert_eq!(detection(bug, false, Some(Validity::Invalid)), Detection::FalseAlarm);
         assert_eq!(detection(bug, true, Some(Validity::Unknown)), Detection::Missed);
@@ -257,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_miss_and_a_false_alarm_fail_the_matrix_and_a_known_miss_does_not() {
+    fn unexpected_misses_and_false_alarms_are_invalid() {
         let known = &BUGS.iter().find(|bug| bug.missed.is_some()).unwrap().name;
         assert_eq!(verdict(&[row("drop-event", Detection::Caught), row(known, Detection::Missed)]), Validity::Valid);
         assert_eq!(verdict(&[row("drop-event", Detection::Missed)]), Validity::Invalid);
@@ -267,17 +272,17 @@ mod tests {
             Validity::Valid,
             "a longer run has found it"
         );
-        assert_eq!(verdict(&[row(CLEAN, Detection::FalseAlarm)]), Validity::Invalid);
+        assert_eq!(verdict(&[row(NO_BUG, Detection::FalseAlarm)]), Validity::Invalid);
         assert_eq!(verdict(&[row("drop-event", Detection::Failed)]), Validity::Unknown);
         assert_eq!(verdict(&[]), Validity::Unknown);
     }
 
     #[test]
-    fn rows_come_back_from_their_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("rows.jsonl");
+    fn rows_round_trip_through_the_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("rows.jsonl");
         assert!(read(&file).unwrap().is_empty());
-        let rows = [row("drop-event", Detection::Caught), row(CLEAN, Detection::Clean)];
+        let rows = [row("drop-event", Detection::Caught), row(NO_BUG, Detection::Clean)];
         let lines: String = rows.iter().map(|row| serde_json::to_string(row).unwrap() + "\n").collect();
         std::fs::write(&file, lines).unwrap();
         assert_eq!(read(&file).unwrap(), rows);

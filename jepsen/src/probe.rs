@@ -1,8 +1,6 @@
-//! The probe: what of the harness this machine can carry, tried and not guessed.
+//! The `probe` command, which tests whether this machine supports each feature that the harness needs.
 //!
-//! Everything is tried inside the sandbox, so that a machine is left as it was.
-//!
-//! Never here: a run.
+//! All probes run inside the sandbox, so they leave the machine unchanged.
 
 use std::io::ErrorKind;
 use std::net::UdpSocket;
@@ -12,23 +10,23 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::cluster::{Disk, has_curl};
 use crate::fabric::{CLIENTS, Fabric, Policy, address};
-use crate::sandbox::tool;
+use crate::sandbox::run_tool;
 use crate::seed::Seed;
 
-/// One thing that was tried.
+/// The result of probing one feature.
 pub(crate) struct ProbeResult {
-    /// What.
+    /// The name of the feature.
     pub(crate) what: &'static str,
-    /// What it showed, or why it cannot be done.
-    pub(crate) showed: Result<String>,
-    /// Quick runs need it too; others leave out what cannot be done.
-    pub(crate) needed: bool,
+    /// A description of what was observed, or the reason why the feature is unavailable.
+    pub(crate) outcome: Result<String>,
+    /// Whether every run needs the feature. Otherwise, only the faults that depend on it are skipped.
+    pub(crate) required: bool,
 }
 
-/// Shows that something can be done here.
+/// A function that tests one feature and describes what it observed.
 type Probe = fn() -> Result<String>;
 
-/// Tries everything.
+/// Runs all probes.
 pub(crate) fn run() -> Vec<ProbeResult> {
     let tries: [(&'static str, Probe, bool); 8] = [
         ("network namespaces", namespaces, true),
@@ -38,44 +36,44 @@ pub(crate) fn run() -> Vec<ProbeResult> {
         ("frozen disk", frozen, false),
         ("slow disk by blkio cgroup", slow, false),
         ("wall clocks by libfaketime", clocks, false),
-        ("pages over TLS by curl", pages, false),
+        ("pages over TLS by curl", curl, false),
     ];
-    tries.into_iter().map(|(what, showed, needed)| ProbeResult { what, showed: showed(), needed }).collect()
+    tries.into_iter().map(|(what, outcome, required)| ProbeResult { what, outcome: outcome(), required }).collect()
 }
 
 fn namespaces() -> Result<String> {
     for name in ["probe1", "probe2"] {
-        tool(&format!("ip netns add {name}"))?;
-        tool(&format!("ip -n {name} link set lo up"))?;
+        run_tool(&format!("ip netns add {name}"))?;
+        run_tool(&format!("ip -n {name} link set lo up"))?;
     }
-    tool("ip link add side type veth peer name side2 netns probe1")?;
-    Ok("two made, a veth pair into one of them".to_owned())
+    run_tool("ip link add side type veth peer name side2 netns probe1")?;
+    Ok("created two namespaces and a veth pair".to_owned())
 }
 
-/// A node on a fabric, and this process as another. A packet to a port where no process listens is answered by an error, so
-/// that the way there and back is shown without a program at the other end.
+/// Tests delivery, cuts and delays on a two-node fabric. It sends to a closed port, whose ICMP error proves the round
+/// trip without needing a server.
 fn fabric() -> Result<String> {
     let mut fabric = Fabric::new(Seed(1));
     fabric.attach(CLIENTS, None)?;
     fabric.attach(1, Some("probe1"))?;
     fabric.start();
     let began = Instant::now();
-    ensure!(answered()?, "nothing came back over a good link");
+    ensure!(round_trip_succeeds()?, "no reply arrived over a healthy link");
     let good = began.elapsed();
     fabric.set(CLIENTS, 1, Policy { cut: true, ..Policy::default() });
-    ensure!(!answered()?, "a cut link carried a packet");
-    let cut = fabric.counted(|from, to| (from, to) == (CLIENTS, 1)).cut;
-    ensure!(cut > 0, "a cut link counted nothing");
-    fabric.set(CLIENTS, 1, Policy { delay: SLOW, ..Policy::default() });
+    ensure!(!round_trip_succeeds()?, "a cut link carried a packet");
+    let cut = fabric.sum_counters(|from, to| (from, to) == (CLIENTS, 1)).cut;
+    ensure!(cut > 0, "a cut link did not count the dropped packet");
+    fabric.set(CLIENTS, 1, Policy { delay: TEST_DELAY, ..Policy::default() });
     let began = Instant::now();
-    ensure!(answered()? && began.elapsed() >= SLOW, "a slow link was not slow");
-    Ok(format!("there and back in {good:.1?}, a cut met {cut} packet(s), a delay was kept"))
+    ensure!(round_trip_succeeds()? && began.elapsed() >= TEST_DELAY, "a delayed link did not delay the packet");
+    Ok(format!("round trip in {good:.1?}; a cut dropped {cut} packet(s); a delay was applied"))
 }
 
-/// What a slow link adds.
-const SLOW: Duration = Duration::from_millis(30);
+/// The delay used to test slow links and frozen disks.
+const TEST_DELAY: Duration = Duration::from_millis(30);
 
-fn answered() -> Result<bool> {
+fn round_trip_succeeds() -> Result<bool> {
     let socket = UdpSocket::bind((address(CLIENTS), 0))?;
     socket.set_read_timeout(Some(Duration::from_millis(300)))?;
     socket.connect((address(1), 9))?;
@@ -87,11 +85,11 @@ fn disk() -> Result<String> {
     let disk = Disk::make(91)?;
     std::fs::write(disk.mount().join("file"), b"kept")?;
     disk.reboot()?;
-    ensure!(std::fs::read(disk.mount().join("file"))? == b"kept", "a file was lost by an orderly reboot");
-    Ok("made, mounted, taken out and put in again".to_owned())
+    ensure!(std::fs::read(disk.mount().join("file"))? == b"kept", "a file was lost by a clean remount");
+    Ok("created, mounted and remounted a disk".to_owned())
 }
 
-/// What was synced survives the cut; what was not is lost; after the cut nothing is accepted.
+/// Tests that a power cut keeps synced data, loses unsynced data and rejects further writes.
 fn power() -> Result<String> {
     let disk = Disk::make(92)?;
     let write = |name: &str, sync: bool| -> Result<()> {
@@ -106,32 +104,32 @@ fn power() -> Result<String> {
     write("synced", true)?;
     write("unsynced", false)?;
     disk.cut_power()?;
-    ensure!(write("late", false).is_err(), "the filesystem took a file after its power was cut");
+    ensure!(write("late", false).is_err(), "the filesystem accepted a write after its power was cut");
     disk.reboot()?;
     ensure!(std::fs::read(disk.mount().join("synced"))?.len() == 4096, "a synced file was lost");
     let lost = std::fs::read(disk.mount().join("unsynced")).map_or(true, |bytes| bytes.len() < 4096);
-    ensure!(lost, "an unsynced file survived: the cut takes nothing away");
+    ensure!(lost, "an unsynced file survived, so simulated power cuts have no effect here");
     Ok("a synced file survived, an unsynced one was lost".to_owned())
 }
 
-/// A write waits for the thaw, and is done then.
+/// Tests that a write to a frozen disk blocks, and completes after the thaw.
 fn frozen() -> Result<String> {
     let disk = Disk::make(93)?;
     let frozen = disk.freeze()?;
     let file = disk.mount().join("file");
     let write = std::thread::spawn(move || std::fs::write(file, b"late"));
-    std::thread::sleep(SLOW);
+    std::thread::sleep(TEST_DELAY);
     let waited = !write.is_finished();
     drop(frozen);
     ensure!(write.join().is_ok_and(|written| written.is_ok()), "a write failed after the thaw");
-    ensure!(waited, "a frozen disk took a write");
+    ensure!(waited, "a frozen disk accepted a write");
     Ok("a write waited for the thaw".to_owned())
 }
 
-/// What is written takes as long as the rate says.
+/// Tests that a throttled disk slows writes down to its rate.
 fn slow() -> Result<String> {
     let disk = Disk::make(94)?;
-    let slow = disk.slow_down(1 << 20)?.context("there is no such cgroup here")?;
+    let slow = disk.slow_down(1 << 20)?.context("the blkio cgroup controller is not available")?;
     let file = std::fs::File::create(disk.mount().join("file"))?;
     let began = Instant::now();
     std::io::Write::write_all(&mut &file, &[7; 256 << 10])?;
@@ -147,7 +145,7 @@ fn clocks() -> Result<String> {
     Ok(library.display().to_string())
 }
 
-fn pages() -> Result<String> {
+fn curl() -> Result<String> {
     ensure!(has_curl(), "it is not installed");
     Ok("it is installed".to_owned())
 }

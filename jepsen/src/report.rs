@@ -1,16 +1,14 @@
-//! The report of a run: a page that needs nothing but itself, its charts as files, and exports for other checkers.
+//! Generates a run's report: a self-contained HTML page, its charts as SVG files, and exports for external checkers.
 //!
 //! ```text
-//!   history.jsonl, log-N.jsonl ──> Stored ──┬──> charts, tables, evidence ──> report.html, *.svg
-//!   results.json, test.json                 └──> knossos/*.edn, elle-append.edn, repro.sh
+//!   history.jsonl, log-N.jsonl ──> StoredRun ──┬──> charts, tables, evidence ──> report.html, *.svg
+//!   results.json, test.json                    └──> knossos/*.edn, elle-append.edn, repro.sh
 //! ```
 //!
-//! All of it is made from what a run has stored, so that it can be made anew for any run.
+//! The report uses only a run's stored files, so it can be regenerated at any time.
 //!
-//! Invariants
-//! * A run's verdict is what the judges said; whatever happens here does not change it.
-//!
-//! Never here: a judgment.
+//! # Invariants
+//! * Nothing that happens while generating the report changes the run's verdict.
 
 mod charts;
 mod clock;
@@ -43,14 +41,14 @@ use page::Page;
 use series::Series;
 use stored::StoredRun;
 #[cfg(test)]
-pub(crate) use words::is_judge;
+pub(crate) use words::is_checker;
 
-/// The page.
-const PAGE: &str = "report.html";
-/// The line that runs it again, as a script.
-const REPRO: &str = "repro.sh";
-/// What a run's folder has beside it, where it has it.
-const FILES: [&str; 9] = [
+/// The file name of the report page.
+const REPORT_FILE: &str = "report.html";
+/// The file name of the script that replays the run.
+const REPRO_SCRIPT: &str = "repro.sh";
+/// The files in a run's directory that the report links to, if they exist.
+const LINKED_FILES: [&str; 9] = [
     "test.json",
     "results.json",
     "history.jsonl",
@@ -59,30 +57,30 @@ const FILES: [&str; 9] = [
     "links.json",
     "gaps.json",
     "elle-append.edn",
-    REPRO,
+    REPRO_SCRIPT,
 ];
 
-/// Writes the report at the end of a run, whose verdict stands already: what goes wrong here is printed, and nothing more.
-pub(crate) fn beside(store: &Store) {
+/// Writes the report for a finished run. Errors and panics are only printed, so that they cannot affect the verdict.
+pub(crate) fn write_best_effort(store: &Store) {
     let wrote = catch_unwind(AssertUnwindSafe(|| write(store))).unwrap_or_else(|_| Err(anyhow!("it panicked")));
     if let Err(error) = wrote {
-        eprintln!("there is no report: {error:#}");
+        eprintln!("cannot write the report: {error:#}");
     }
 }
 
-/// Writes the reports of stored runs, and says how long their faults kept the clusters from writing.
-pub(crate) fn anew(runs: &[PathBuf]) -> Result<()> {
+/// Regenerates the reports of stored runs, and prints how long each kind of fault blocked writes.
+pub(crate) fn regenerate(runs: &[PathBuf]) -> Result<()> {
     let mut faults = Vec::new();
     for run in runs {
         let store = Store::open(run)?;
         faults.extend(write(&store).with_context(|| run.display().to_string())?);
-        println!("{}", store.file(PAGE).display());
+        println!("{}", store.file(REPORT_FILE).display());
     }
     print!("{}", gaps(&faults));
     Ok(())
 }
 
-/// Writes everything; the run's faults.
+/// Writes the report, charts and exports, and returns the run's faults.
 fn write(store: &Store) -> Result<Vec<Fault>> {
     let stored = StoredRun::read(store)?;
     let clock = Clock::of(&stored.ops, stored.until);
@@ -98,17 +96,17 @@ fn write(store: &Store) -> Result<Vec<Fault>> {
         ("gaps.svg", drawing.gaps()?),
         ("latency-raw.svg", drawing.latency(false)?),
         ("latency-quantiles.svg", drawing.latency(true)?),
-        ("leaders.svg", drawing.leaders(&reigns(&stored, &clock), replicas)?),
+        ("leaders.svg", drawing.leaders(&leader_terms(&stored, &clock), replicas)?),
         ("workers.svg", drawing.workers(&lives)?),
     ];
     charts.iter().try_for_each(|(name, svg)| save(store, name, svg))?;
     export(store, &stored, &clock)?;
     let again = again(&stored);
     let head = "#!/bin/sh\n# Runs this run's schedule again, beside it.\ncd \"$(dirname \"$0\")/..\" || exit 2\n";
-    save(store, REPRO, &format!("{head}{again}\n"))?;
-    std::fs::set_permissions(store.file(REPRO), Permissions::from_mode(0o755))?;
+    save(store, REPRO_SCRIPT, &format!("{head}{again}\n"))?;
+    std::fs::set_permissions(store.file(REPRO_SCRIPT), Permissions::from_mode(0o755))?;
     let evidence = evidence::of(&stored);
-    let files = beside_it(store, &charts);
+    let files = linked_files(store, &charts);
     let page = Page {
         drawing,
         remarks: &remarks,
@@ -118,7 +116,7 @@ fn write(store: &Store) -> Result<Vec<Fault>> {
         files: &files,
         again: &again,
     };
-    save(store, PAGE, &page.html())?;
+    save(store, REPORT_FILE, &page.html())?;
     Ok(faults)
 }
 
@@ -142,23 +140,23 @@ fn export(store: &Store, stored: &StoredRun, clock: &Clock) -> Result<()> {
     Ok(())
 }
 
-/// The files that a reader of the page may want.
-fn beside_it(store: &Store, charts: &[(&str, String)]) -> Vec<String> {
-    let known = FILES.iter().map(|name| (*name).to_owned());
+/// Lists the run's files that the report page links to.
+fn linked_files(store: &Store, charts: &[(&str, String)]) -> Vec<String> {
+    let known = LINKED_FILES.iter().map(|name| (*name).to_owned());
     let charts = charts.iter().map(|(name, _)| (*name).to_owned());
     let logs = (1..=64).map(|replica| format!("log-{replica}.jsonl"));
-    let folders = ["knossos/".to_owned(), "nodes/".to_owned()];
-    known.chain(charts).chain(logs).chain(folders).filter(|name| store.file(name).exists()).collect()
+    let directories = ["knossos/".to_owned(), "nodes/".to_owned()];
+    known.chain(charts).chain(logs).chain(directories).filter(|name| store.file(name).exists()).collect()
 }
 
-/// The line that runs it again from the folder that it is in, with the bug that was planted.
+/// Returns the command that replays the run from its parent directory, including any planted bug.
 fn again(stored: &StoredRun) -> String {
     let mutant = stored.test.as_ref().and_then(|test| test.options["mutant"].as_str()).unwrap_or_default();
     let planted = if mutant.is_empty() { String::new() } else { format!("REMUDA_MUTANT={} ", quoted(mutant)) };
     format!("{planted}remuda-jepsen replay {} --store .", quoted(&stored.name))
 }
 
-/// A word that a shell takes as it is.
+/// Quotes an argument for the shell if necessary.
 fn quoted(word: &str) -> String {
     let plain = |letter: char| letter.is_ascii_alphanumeric() || "-_./:=".contains(letter);
     if word.chars().all(plain) && !word.is_empty() {
@@ -168,8 +166,8 @@ fn quoted(word: &str) -> String {
     }
 }
 
-/// Who led when. A term that began after the last call is none of the history's.
-fn reigns(stored: &StoredRun, clock: &Clock) -> Vec<LeaderTerm> {
+/// Returns the time span and leader of each term, omitting terms that began after the last call.
+fn leader_terms(stored: &StoredRun, clock: &Clock) -> Vec<LeaderTerm> {
     let begins = stored.terms.iter().map(|(revision, _)| clock.by(*revision));
     let ends = begins.clone().skip(1).chain([stored.until]);
     let reign = |((from, until), (_, term)): ((u64, u64), &(u64, u64))| LeaderTerm {
@@ -180,7 +178,7 @@ fn reigns(stored: &StoredRun, clock: &Clock) -> Vec<LeaderTerm> {
     begins.zip(ends).zip(&stored.terms).map(reign).filter(|reign| reign.from < reign.until).collect()
 }
 
-/// The longest write gaps by kind of fault, as a table for documents.
+/// Formats the longest write gaps by kind of fault as a Markdown table.
 fn gaps(faults: &[Fault]) -> String {
     let mut text = String::from("| fault | times | no write for: p50 | p99 | longest |\n|---|---|---|---|---|\n");
     for (kind, gaps) in failovers(faults) {

@@ -1,10 +1,9 @@
-//! One run: a cluster, clients and the nemesis beside each other, the end, and the judging.
+//! Executes one run: starts a cluster, runs the clients and the nemesis concurrently, collects the logs and checks the
+//! results.
 //!
 //! ```text
-//!   start ─> workers free ─> calm ─> faults by schedule ─> heal ─> calm ─> clients end ─> at rest ─> logs ─> check
+//!   start ─> workers free ─> warm-up ─> scheduled faults ─> heal ─> cool-down ─> stop clients ─> settle ─> logs ─> check
 //! ```
-//!
-//! Never here: what any of these does.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -20,8 +19,8 @@ use serde_json::json;
 use tokio::task::JoinSet;
 
 use crate::checker::{self, Results};
-use crate::cluster::{Cluster, Security, Shape, StuckError, executable, has_failpoints, is_ours};
-use crate::dump::{bare, condition};
+use crate::cluster::{Cluster, ClusterConfig, Security, StuckError, executable, has_failpoints, is_in_main_pool};
+use crate::dump::{condition, short_name};
 use crate::fabric::Fabric;
 use crate::generator::{Family, Fault, PlannedFault, Workload};
 use crate::history::Recorder;
@@ -33,73 +32,73 @@ use crate::store::{Endings, Store, Test};
 use crate::traffic::Traffic;
 use crate::verdict::Validity;
 
-/// The quick run's times.
+/// The durations of a run's phases.
 mod limits {
     use std::time::Duration;
 
-    /// Before the first fault.
-    pub(super) const CALM: Duration = Duration::from_secs(3);
-    /// The quick run's faults start over for so long where a slow machine has not shown enough yet.
-    pub(super) const LONGER: Duration = Duration::from_secs(240);
-    /// Clients go on this long after the last fault.
-    pub(super) const AFTER: Duration = Duration::from_secs(5);
+    /// How long the clients run before the first fault.
+    pub(super) const WARM_UP: Duration = Duration::from_secs(3);
+    /// How long a quick run may keep repeating its faults if a slow machine has not reached the minimums yet.
+    pub(super) const MAX_EXTENSION: Duration = Duration::from_secs(240);
+    /// How long the clients keep running after the last fault.
+    pub(super) const COOL_DOWN: Duration = Duration::from_secs(5);
 }
 
-/// What a run must show to be called valid: the least that a reader of "nothing was found" may expect.
-mod floors {
-    /// Successes of each kind of call.
+/// The minimum activity that a run needs in order to be called valid.
+mod minimums {
+    /// The minimum number of successes of each kind of call.
     pub(super) const OK: u64 = 500;
-    /// Calls.
+    /// The minimum number of calls.
     pub(super) const CALLS: u64 = 20_000;
-    /// Acknowledged changes.
+    /// The minimum number of acknowledged changes.
     pub(super) const CHANGES: u64 = 8_000;
-    /// Changes of the leader's term.
+    /// The minimum number of leader changes.
     pub(super) const FAILOVERS: u64 = 6;
-    /// Of a run that is not the quick one, so much for each minute of its schedule: some families leave the cluster without
-    /// a leader half of the time. More than a quick run's floors is asked of none.
+    /// The fraction of these minimums that other runs need per scheduled minute, capped at the full amount. It is low
+    /// because some families leave the cluster leaderless half of the time.
     pub(super) const PER_MINUTE: f64 = 0.2;
-    /// Of every ten faults of a kind, so many must be shown to take effect; of a single one, that one.
+    /// How many of every ten faults of one kind must have a measured effect. At least one always must.
     pub(super) const EFFECTIVE: u64 = 9;
     /// A run other than the quick one must exercise the acceptance criteria if its schedule lasts this many milliseconds. Unlike the
     /// quick run, it cannot continue until it has done so.
     pub(super) const CRITERIA_FROM_MS: u64 = 300_000;
 }
 
-/// Agents: one is killed, another goes on.
+/// The number of agents. With two, one keeps running while the other is killed.
 const AGENTS: u64 = 2;
-/// Machines that can take a replica's place: with them three replicas become five.
+/// The number of spare machines, enough to grow three replicas to five.
 const SPARES: u64 = 2;
-/// Workers of each: one is away for up to half a second for each lease, and a quick run needs thousands of those. The
-/// holders keep some for longer.
+/// The number of workers per agent. A quick run needs thousands of leases, each of which occupies a worker for up to
+/// half a second, and some for longer.
 const WORKERS: u64 = 18;
 
-/// What to run.
+/// The options of one run.
 #[derive(Debug, Clone)]
 pub(crate) struct Options {
-    /// Its name: `quick`, `full`, or what it is about.
+    /// The run's name, such as `quick`, `full` or a fault family.
     pub(crate) name: String,
-    /// All faults, not only those that a quick run has time for.
+    /// Whether this is a full run rather than a quick one.
     pub(crate) full: bool,
-    /// The seed of everything.
+    /// The seed for all random choices.
     pub(crate) seed: u64,
-    /// The product's executable.
+    /// The `remuda` executable under test.
     pub(crate) remuda: Option<PathBuf>,
-    /// An earlier release's, with which an upgrade begins.
+    /// The executable of the earlier release that an upgrade run starts with.
     pub(crate) earlier: Option<PathBuf>,
-    /// The folder below which runs are stored.
+    /// The directory in which runs are stored.
     pub(crate) store: PathBuf,
-    /// What the nemesis does.
+    /// The faults to inject, in order.
     pub(crate) schedule: Vec<PlannedFault>,
-    /// Client workers.
+    /// The number of concurrent clients.
     pub(crate) clients: u64,
-    /// Replicas.
+    /// The number of replicas.
     pub(crate) replicas: u64,
-    /// What clients are there for.
+    /// The client workload.
     pub(crate) workload: Workload,
 }
 
 impl Options {
-    /// Whether a fault of this family is planned.
+    /// Returns `true` if the schedule contains a fault of this family.
     pub(crate) fn has(&self, family: Family) -> bool {
         self.schedule.iter().any(|planned| planned.fault.family() == family)
     }
@@ -111,29 +110,29 @@ impl Options {
     }
 }
 
-/// What a run's folder keeps of its options, so that it can be run again.
+/// The options that are stored with a run so that it can be replayed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct StoredOptions {
-    /// The seed of everything.
+    /// The seed for all random choices.
     pub(crate) seed: u64,
-    /// The product's executable.
+    /// The `remuda` executable under test.
     pub(crate) remuda: PathBuf,
-    /// An earlier release's, where the run was an upgrade.
+    /// The executable of the earlier release, if the run was an upgrade.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) earlier: Option<PathBuf>,
-    /// Whether all faults were drawn from.
+    /// Whether this was a full run rather than a quick one.
     pub(crate) full: bool,
-    /// Client workers.
+    /// The number of concurrent clients.
     pub(crate) clients: u64,
-    /// Replicas.
+    /// The number of replicas.
     pub(crate) replicas: u64,
-    /// What clients were there for.
+    /// The client workload.
     #[serde(default)]
     pub(crate) workload: Workload,
-    /// What the nemesis did.
+    /// The faults that were scheduled.
     pub(crate) schedule: Vec<PlannedFault>,
-    /// The planted bug, if one was.
+    /// The name of the enabled planted bug, or an empty string.
     pub(crate) mutant: String,
 }
 
@@ -144,12 +143,12 @@ impl StoredOptions {
         Self { seed, remuda, earlier, full, clients, replicas, workload, schedule, mutant: planted() }
     }
 
-    /// What a stored run was.
+    /// Reads the options from a stored run's configuration.
     pub(crate) fn of(test: &Test) -> Result<Self> {
-        serde_json::from_value(test.options.clone()).context("this run does not say how to run it again")
+        serde_json::from_value(test.options.clone()).context("the stored run lacks the options needed to replay it")
     }
 
-    /// The options to run it again, into that store.
+    /// Returns the options for replaying the run into the directory `store`.
     pub(crate) fn again(self, store: PathBuf) -> Result<Options> {
         ensure!(self.mutant == planted(), "this run had a bug planted: set REMUDA_MUTANT={}", self.mutant);
         let Self { seed, remuda, earlier, full, clients, replicas, workload, schedule, .. } = self;
@@ -158,22 +157,23 @@ impl StoredOptions {
     }
 }
 
-/// The bug that the environment plants in the replicas and agents to come.
+/// Returns the name of the planted bug that the environment enables, or an empty string.
 fn planted() -> String {
     std::env::var("REMUDA_MUTANT").unwrap_or_default()
 }
 
-/// Runs, judges, and says where all of it is.
+/// Executes and checks a run. Returns the results and the run's directory.
 pub(crate) fn test(options: &Options) -> Result<(Results, PathBuf)> {
     let remuda = executable(options.remuda.clone())?;
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).context("the clock is set")?.as_secs();
-    let folder = std::path::absolute(&options.store)?.join(format!("{}-{}-{since}", options.name, options.seed));
-    std::fs::create_dir_all(&folder).with_context(|| format!("cannot make {}", folder.display()))?;
+    let since =
+        SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).context("the system clock is before 1970")?.as_secs();
+    let directory = std::path::absolute(&options.store)?.join(format!("{}-{}-{since}", options.name, options.seed));
+    std::fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
     let test = required(options, &remuda)?;
-    std::fs::write(folder.join("test.json"), serde_json::to_vec_pretty(&test)?)?;
-    let store = Store::open(&folder)?;
+    std::fs::write(directory.join("test.json"), serde_json::to_vec_pretty(&test)?)?;
+    let store = Store::open(&directory)?;
     let changes = options.schedule.iter().any(|planned| planned.fault.changes_members());
-    let shape = Shape {
+    let shape = ClusterConfig {
         replicas: options.replicas,
         spares: if changes { SPARES } else { 0 },
         agents: AGENTS,
@@ -187,53 +187,54 @@ pub(crate) fn test(options: &Options) -> Result<(Results, PathBuf)> {
         full: options.full,
     };
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    let ran = runtime.block_on(async {
+    let outcome = runtime.block_on(async {
         tokio::select! {
-            ran = run(options, shape, &store) => ran,
+            outcome = run(options, shape, &store) => outcome,
             _ = tokio::signal::ctrl_c() => bail!("interrupted"),
         }
     });
-    // What was seen up to here is judged whatever happened; a run that did not get to its end is at best unknown.
+    // Check whatever was recorded, even after an error. An incomplete run is unknown at best.
     let results = checker::check(&store);
-    report::beside(&store);
+    report::write_best_effort(&store);
     let results = results?;
     runtime.shutdown_timeout(Duration::from_secs(1));
-    let ran = ran.with_context(|| format!("the run in {} did not get to its end", folder.display()));
-    match ran {
+    let outcome = outcome.with_context(|| format!("the run in {} did not finish", directory.display()));
+    match outcome {
         Err(error) if results.validity == Validity::Invalid => eprintln!("{error:#}"),
-        ran => ran?,
+        outcome => outcome?,
     }
-    Ok((results, folder))
+    Ok((results, directory))
 }
 
-/// What the run must show.
+/// Computes the minimums that the run must reach to be valid.
 fn required(options: &Options, remuda: &Path) -> Result<Test> {
     let mut planned: BTreeMap<Fault, u64> = BTreeMap::new();
     for PlannedFault { fault, .. } in &options.schedule {
         *planned.entry(*fault).or_default() += 1;
     }
-    // A fault that may cost a replica may be the last that can be tried.
-    let shown = |fault: Fault, n: u64| if fault.costs_a_replica() { 1 } else { (n * floors::EFFECTIVE / 10).max(1) };
+    // Require only one effect from a fault that may lose a replica, because later ones may have to be skipped.
+    let shown =
+        |fault: Fault, n: u64| if fault.may_lose_a_replica() { 1 } else { (n * minimums::EFFECTIVE / 10).max(1) };
     let millis: u64 = options.schedule.iter().map(|planned| planned.lasts + planned.quiet).sum();
-    let share = if options.full { (millis as f64 / 60_000.0 * floors::PER_MINUTE).min(1.0) } else { 1.0 };
+    let share = if options.full { (millis as f64 / 60_000.0 * minimums::PER_MINUTE).min(1.0) } else { 1.0 };
     let least = |floor: u64| (floor as f64 * share) as u64;
     let failovers = if options.full {
-        let deposing = options.schedule.iter().filter(|planned| planned.fault.deposes()).count() as u64;
-        (deposing * floors::EFFECTIVE / 10).min(floors::FAILOVERS)
+        let deposing = options.schedule.iter().filter(|planned| planned.fault.forces_failover()).count() as u64;
+        (deposing * minimums::EFFECTIVE / 10).min(minimums::FAILOVERS)
     } else {
-        floors::FAILOVERS
+        minimums::FAILOVERS
     };
-    let requires_criteria = options.has_scenarios() && (!options.full || millis >= floors::CRITERIA_FROM_MS);
+    let requires_criteria = options.has_scenarios() && (!options.full || millis >= minimums::CRITERIA_FROM_MS);
     let is_required = |criterion: &Criterion| {
-        requires_criteria && (*criterion != Criterion::AtomicUpdate || failovers == floors::FAILOVERS)
+        requires_criteria && (*criterion != Criterion::AtomicUpdate || failovers == minimums::FAILOVERS)
     };
     Ok(Test {
         name: options.name.clone(),
         seed: options.seed,
         replicas: options.replicas,
-        required_ok: ["acquire", "renew", "return", "read"].map(|f| (f.to_owned(), least(floors::OK))).into(),
-        required_calls: least(floors::CALLS),
-        required_changes: least(floors::CHANGES),
+        required_ok: ["acquire", "renew", "return", "read"].map(|f| (f.to_owned(), least(minimums::OK))).into(),
+        required_calls: least(minimums::CALLS),
+        required_changes: least(minimums::CHANGES),
         required_faults: planned.into_iter().map(|(fault, n)| (fault.name(), shown(fault, n))).collect(),
         required_failovers: failovers,
         required_criteria: Criterion::all().filter(is_required).map(|criterion| (criterion, 1)).collect(),
@@ -241,20 +242,22 @@ fn required(options: &Options, remuda: &Path) -> Result<Test> {
     })
 }
 
-async fn run(options: &Options, shape: Shape, store: &Store) -> Result<()> {
+async fn run(options: &Options, shape: ClusterConfig, store: &Store) -> Result<()> {
     let began = Instant::now();
-    let say = |what: &str| eprintln!("{:>6.1} s  {what}", began.elapsed().as_secs_f64());
+    let log_progress = |what: &str| eprintln!("{:>6.1} s  {what}", began.elapsed().as_secs_f64());
     let recorder = Arc::new(Recorder::create(&store.file("history.jsonl"))?);
     let mut fabric = Fabric::new(Seed(options.seed));
     let mut cluster = Cluster::start(shape, &mut fabric)?;
     cluster.ready().await?;
-    say("every worker is free");
+    log_progress("every worker is free");
     let mut traffic = Traffic::begin(options, &cluster, &recorder, store).await?;
-    let mut census = JoinSet::new();
+    let mut sampler_tasks = JoinSet::new();
     if !cluster.spares.is_empty() {
-        census.spawn(cluster.census().take(Arc::clone(&recorder), File::create(store.file("members.jsonl"))?));
+        sampler_tasks.spawn(
+            cluster.membership_sampler().take(Arc::clone(&recorder), File::create(store.file("members.jsonl"))?),
+        );
     }
-    tokio::time::sleep(limits::CALM).await;
+    tokio::time::sleep(limits::WARM_UP).await;
     let (cuts, gaps, successions) = (Vec::new(), Vec::new(), Vec::new());
     let recorded = Arc::clone(&recorder);
     let mut nemesis =
@@ -263,30 +266,30 @@ async fn run(options: &Options, shape: Shape, store: &Store) -> Result<()> {
     let mut until = None;
     for (turn, planned) in options.schedule.iter().cycle().enumerate() {
         if turn >= options.schedule.len() {
-            let until = *until.get_or_insert_with(|| Instant::now() + limits::LONGER);
+            let until = *until.get_or_insert_with(|| Instant::now() + limits::MAX_EXTENSION);
             if options.full || has_seen_enough(&recorder, &traffic) || Instant::now() > until {
                 break;
             }
         }
-        say(&planned.fault.name());
-        if let Err(error) = nemesis.strike(planned).await {
-            nemesis.give_up(&error)?;
+        log_progress(&planned.fault.name());
+        if let Err(error) = nemesis.run_fault(planned).await {
+            nemesis.record_failure(&error)?;
             return Err(error);
         }
     }
     nemesis.end()?;
     traffic.scenarios().set_active(false);
     let (cuts, gaps) = (std::mem::take(&mut nemesis.cuts), std::mem::take(&mut nemesis.gaps));
-    say("healed");
-    tokio::time::sleep(limits::AFTER).await;
+    log_progress("healed");
+    tokio::time::sleep(limits::COOL_DOWN).await;
     traffic.end_clients().await?;
-    let at_rest = rest(&cluster).await;
-    match &at_rest {
-        Ok(()) => say("at rest"),
+    let settled = settle(&cluster).await;
+    match &settled {
+        Ok(()) => log_progress("at rest"),
         Err(error) => record_stuck(&recorder, error)?,
     }
     let workers = cluster.all_workers().await?;
-    // A cluster that began with an earlier release has not noted all.
+    // A cluster that started on an earlier release has not recorded all ended jobs.
     if options.earlier.is_none() {
         store.write("jobs.json", &cluster.ended_jobs().await?)?;
     }
@@ -296,7 +299,7 @@ async fn run(options: &Options, shape: Shape, store: &Store) -> Result<()> {
         cluster.dump(replica, revision, &store.file(&format!("log-{replica}.jsonl"))).await?;
     }
     traffic.end().await;
-    census.shutdown().await;
+    sampler_tasks.shutdown().await;
     recorder.flush()?;
     let (revision, places) = (Some(revision), cluster.places().into_iter().collect());
     store.write("endings.json", &Endings { wiped, revision, places, ..endings(&workers, cuts) })?;
@@ -304,26 +307,27 @@ async fn run(options: &Options, shape: Shape, store: &Store) -> Result<()> {
         fabric.all().into_iter().map(|(from, to, did)| json!({ "from": from, "to": to, "did": did })).collect();
     store.write("links.json", &links)?;
     store.write("gaps.json", &gaps)?;
-    say("logs read");
-    at_rest
+    log_progress("logs read");
+    settled
 }
 
-/// Whether a quick run may end: the rest of what it must show does not depend on the machine's speed.
+/// Returns `true` once a quick run has reached the minimums that depend on the machine's speed.
 fn has_seen_enough(recorder: &Recorder, traffic: &Traffic) -> bool {
     let seen = recorder.progress();
-    seen.calls >= floors::CALLS && seen.changes >= floors::CHANGES && traffic.scenarios().is_complete()
+    seen.calls >= minimums::CALLS && seen.changes >= minimums::CHANGES && traffic.scenarios().is_complete()
 }
 
-/// Every order of an operator is taken back, and every worker free.
-async fn rest(cluster: &Cluster) -> Result<()> {
-    cluster.back_in_use(true).await?;
-    cluster.at_rest().await?;
+/// Undoes all operator actions and waits until every worker is free.
+async fn settle(cluster: &Cluster) -> Result<()> {
+    cluster.undo_operator_actions(true).await?;
+    cluster.wait_until_settled().await?;
     // The checker `recovers` reports the workers that do not come back.
     cluster.await_scenario_workers().await;
     Ok(())
 }
 
-/// A cluster that does not come to rest with nothing broken breaks its promise; a harness that cannot go on breaks none.
+/// Records a failure to recover in the history, where it counts as a violation. Other errors are the harness's own and
+/// are not recorded.
 pub(crate) fn record_stuck(recorder: &Recorder, error: &anyhow::Error) -> Result<()> {
     match error.downcast_ref::<StuckError>() {
         Some(stuck) => recorder.nemesis("stuck", json!({ "what": stuck.to_string() })),
@@ -333,16 +337,16 @@ pub(crate) fn record_stuck(recorder: &Recorder, error: &anyhow::Error) -> Result
 
 fn endings(workers: &[v1::Worker], cuts: Vec<remuda_tests::guarantees::history::Cut>) -> Endings {
     let ending = |worker: &v1::Worker| Ending {
-        worker: bare(&worker.name),
+        worker: short_name(&worker.name),
         state: condition(worker.state().as_str_name()),
         cordoned: worker.cordon.is_some(),
-        // A puppet's agent has ended with the clients.
-        agent_alive: is_ours(worker) || Scenario::of_worker(&worker.name).is_some(),
+        // The fake agent stops together with the clients.
+        agent_alive: is_in_main_pool(worker) || Scenario::of_worker(&worker.name).is_some(),
         holder_alive: false,
     };
     Endings {
         workers: workers.iter().map(ending).collect(),
-        agents: workers.iter().map(|worker| (bare(&worker.name), worker.agent.clone())).collect(),
+        agents: workers.iter().map(|worker| (short_name(&worker.name), worker.agent.clone())).collect(),
         cuts,
         ..Endings::default()
     }

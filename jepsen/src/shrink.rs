@@ -1,10 +1,8 @@
-//! Shrinking: the fewest faults of a broken run that still break it.
+//! The `shrink` command, which finds the smallest set of faults that reproduces an invalid run.
 //!
-//! Faults are left out by halves, quarters and one by one, and each shorter schedule is run. It still breaks the product if
-//! one of the judges that found the first run broken finds the new one broken, in one of some tries: what the machine makes of
-//! a schedule differs from run to run, so the result has the rate with which the shortest one does.
-//!
-//! Never here: shorter histories; the witness names the calls.
+//! It removes halves of the schedule, then quarters, and finally single faults. A shorter schedule reproduces the
+//! failure if one of the original checkers reports a violation in any of several tries. Timing varies between runs, so
+//! the result includes the reproduction rate.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -18,26 +16,30 @@ use crate::run::StoredOptions;
 use crate::store::Store;
 use crate::verdict::Validity;
 
-/// What to shrink.
+/// The options of the `shrink` command.
 pub(crate) struct Options {
-    /// The broken run.
+    /// The directory of the invalid run.
     pub(crate) run: PathBuf,
-    /// Where the runs of shorter schedules go, and the shortest.
+    /// The directory for the trial runs and the shortest schedule.
     pub(crate) store: PathBuf,
-    /// Runs of a schedule before it is taken for one that breaks nothing.
+    /// How many times to run a schedule before concluding that it does not reproduce the failure.
     pub(crate) tries: u32,
 }
 
-/// Finds the shortest schedule, says how often it breaks, and stores it.
+/// Finds and stores the shortest failing schedule, and prints how often it fails.
 pub(crate) fn run(options: &Options) -> Result<Validity> {
     let store = Store::open(&options.run)?;
-    let kept = StoredOptions::of(&store.test()?)?;
+    let stored = StoredOptions::of(&store.test()?)?;
     let judges = judges(&store)?;
-    ensure!(!judges.is_empty(), "{} is not broken: there is nothing to shrink", options.run.display());
-    eprintln!("{} faults, found by {}", kept.schedule.len(), judges.join(", "));
+    ensure!(
+        !judges.is_empty(),
+        "the run in {} has no violations, so there is nothing to shrink",
+        options.run.display()
+    );
+    eprintln!("{} faults, found by {}", stored.schedule.len(), judges.join(", "));
     std::fs::create_dir_all(&options.store)?;
-    let once = |schedule: &[PlannedFault]| broken(options, &kept, schedule, &judges);
-    let shortest = shorten(kept.schedule.clone(), |schedule| {
+    let once = |schedule: &[PlannedFault]| broken(options, &stored, schedule, &judges);
+    let shortest = shorten(stored.schedule.clone(), |schedule| {
         for _ in 0..options.tries {
             if once(schedule)? {
                 eprintln!("still broken with {} fault(s)", schedule.len());
@@ -51,7 +53,7 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
         times += u32::from(once(&shortest)?);
     }
     let names: Vec<String> = shortest.iter().map(|planned| planned.fault.name()).collect();
-    let scenario = json!({ "seed": kept.seed, "schedule": shortest, "judges": judges, "mutant": kept.mutant });
+    let scenario = json!({ "seed": stored.seed, "schedule": shortest, "judges": judges, "mutant": stored.mutant });
     let file = options.store.join("scenario.json");
     std::fs::write(&file, serde_json::to_vec_pretty(&scenario)?)?;
     println!("{} fault(s) break it in {times} of {} runs: {}", names.len(), options.tries, names.join(", "));
@@ -59,31 +61,31 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
     Ok(if times > 0 { Validity::Valid } else { Validity::Unknown })
 }
 
-/// The judges that found a stored run broken.
+/// Returns the names of the checkers that find a stored run invalid.
 fn judges(store: &Store) -> Result<Vec<String>> {
     let results = crate::checker::check(store)?;
     let broken = results.findings.into_iter().filter(|finding| finding.validity == Validity::Invalid);
     Ok(broken.map(|finding| finding.checker).collect())
 }
 
-/// Whether a run of this schedule is found broken by one of these judges.
-fn broken(options: &Options, kept: &StoredOptions, schedule: &[PlannedFault], judges: &[String]) -> Result<bool> {
+/// Runs a schedule once, and returns `true` if one of the given checkers reports a violation.
+fn broken(options: &Options, stored: &StoredOptions, schedule: &[PlannedFault], judges: &[String]) -> Result<bool> {
     let file = options.store.join("schedule.json");
     std::fs::write(&file, serde_json::to_vec(schedule)?)?;
     let (run, file) = (text(&options.run)?, text(&file)?);
     let planned: u64 = schedule.iter().map(|planned| planned.lasts + planned.quiet).sum();
-    let limit = child::QUICK_MAX + Duration::from_millis(planned * 2);
-    let ran = child::run(&["replay", run, "--schedule", file], &options.store.join("run"), &kept.mutant, limit)?;
+    let limit = child::QUICK_RUN_TIMEOUT + Duration::from_millis(planned * 2);
+    let ran = child::run(&["replay", run, "--schedule", file], &options.store.join("run"), &stored.mutant, limit)?;
     let findings = ran.results.iter().flat_map(|results| &results.findings);
     let mut broken = findings.filter(|finding| finding.validity == Validity::Invalid);
     Ok(broken.any(|finding| judges.contains(&finding.checker)))
 }
 
 fn text(path: &Path) -> Result<&str> {
-    path.to_str().with_context(|| format!("{} is no text", path.display()))
+    path.to_str().with_context(|| format!("the path {} is not valid UTF-8", path.display()))
 }
 
-/// The shortest list that is found by leaving out, for which `fails` still holds. It is taken to hold for the whole.
+/// Removes elements from `list` for as long as `fails` stays true. Assumes that it is true for the whole list.
 fn shorten<T: Clone>(mut list: Vec<T>, mut fails: impl FnMut(&[T]) -> Result<bool>) -> Result<Vec<T>> {
     let mut size = list.len().div_ceil(2);
     while size > 0 {
@@ -97,7 +99,8 @@ fn shorten<T: Clone>(mut list: Vec<T>, mut fails: impl FnMut(&[T]) -> Result<boo
                 from = to;
             }
         }
-        // One by one until none can be spared: what was needed beside another may not be needed without it.
+        // Repeat the single-element pass until it removes nothing, because one removal can make another element
+        // unnecessary.
         size = if size > 1 { size.div_ceil(2) } else { usize::from(list.len() < before) };
     }
     Ok(list)
@@ -108,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_left_is_needed_and_enough() {
+    fn result_is_minimal_and_still_fails() {
         let whole: Vec<u32> = (0..17).collect();
         let needed = |needs: &'static [u32]| move |list: &[u32]| Ok(needs.iter().all(|need| list.contains(need)));
         for needs in [&[3][..], &[0, 16], &[4, 5, 11], &[]] {
@@ -116,7 +119,7 @@ mod tests {
         }
         let either = |list: &[u32]| Ok(list.contains(&2) || list.contains(&9));
         assert_eq!(shorten(whole.clone(), either).unwrap().len(), 1);
-        // 1 can be spared once 5 is gone, and 6 once 1 is.
+        // Element 1 can be removed only after 5, and 6 only after 1.
         let chained = |list: &[u32]| {
             let has = |what| list.contains(&what);
             Ok(has(2) && (has(1) || !has(5)) && (has(6) || !has(1)))

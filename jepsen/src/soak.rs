@@ -1,10 +1,8 @@
-//! `soak`: epoch after epoch, each a run of its own in a process of its own, until its time is over or one fails.
+//! The `soak` command, which executes runs, called epochs, one after another until the time is up or one is invalid.
 //!
-//! Every epoch has another seed, and every other one five replicas; the workloads take turns. So the harness needs no more
-//! memory for hours than for minutes, and one seed is enough to have a broken epoch again. Only the last run and broken ones
-//! are kept; of the others a row is left, in a table that people read and that grows by a line per epoch.
-//!
-//! Never here: a judgment over several epochs.
+//! Each epoch has its own process and seed, so memory use stays bounded and a failure can be replayed by itself. Epochs
+//! alternate between three and five replicas and cycle through the workloads. Only the last run and invalid runs are
+//! kept; every epoch adds a row to a table.
 
 use std::fs::OpenOptions;
 use std::io::Write as _;
@@ -15,30 +13,30 @@ use anyhow::{Result, ensure};
 use clap::ValueEnum as _;
 
 use crate::cluster::executable;
-use crate::generator::{Workload, word};
+use crate::generator::{Workload, value_name};
 use crate::rows::{self, Row, RunOptions};
 use crate::verdict::Validity;
 
-/// Epochs in a row that may end without a verdict: more, and the machine cannot carry the harness.
-const FAILURES: usize = 3;
+/// The number of consecutive epochs without a verdict after which the soak is aborted.
+const MAX_INCONCLUSIVE_EPOCHS: usize = 3;
 
-/// How long, and with what.
+/// The options of the `soak` command.
 pub(crate) struct Options {
     /// The executable under test.
     pub(crate) remuda: Option<PathBuf>,
-    /// Where rows and runs are stored.
+    /// The directory in which results and runs are stored.
     pub(crate) store: PathBuf,
-    /// The table for people.
+    /// The Markdown file that gets one table row per epoch.
     pub(crate) table: PathBuf,
     /// The first epoch's seed.
     pub(crate) seed: u64,
-    /// Seconds of all together.
+    /// The total duration of all epochs, in seconds.
     pub(crate) lasts: u64,
-    /// Seconds of faults of each.
+    /// The duration of each epoch's fault phase, in seconds.
     pub(crate) epoch: u64,
 }
 
-/// Runs epochs. Invalid: one was, and is kept.
+/// Runs the epochs and returns the worst verdict. Stops at the first invalid epoch and keeps its files.
 pub(crate) fn run(options: &Options) -> Result<Validity> {
     let remuda = executable(options.remuda.clone())?;
     let store = std::path::absolute(&options.store)?;
@@ -47,33 +45,33 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
     let mut worst = Validity::Valid;
     let mut failures = 0;
     while began.elapsed() < Duration::from_secs(options.lasts) {
-        // Goes on after the last epoch of any soak into this store.
+        // Continue numbering after the epochs that are already in this store.
         let number = rows::read::<Row>(&file)?.len() as u64;
         let asked = asked(options, &remuda, number);
-        eprintln!("epoch {number}: seed {}, {} replicas, {}", asked.seed, asked.replicas, word(asked.workload));
-        let folder = store.join("epoch");
-        let row = rows::run(&asked, &folder, &version)?;
+        eprintln!("epoch {number}: seed {}, {} replicas, {}", asked.seed, asked.replicas, value_name(asked.workload));
+        let directory = store.join("epoch");
+        let row = rows::run(&asked, &directory, &version)?;
         eprintln!("  {} in {:.0} s {}", row.verdict(), row.seconds, row.because.join("; "));
         rows::add(&file, &row)?;
-        note(&options.table, &row)?;
+        append_table_row(&options.table, &row)?;
         worst = worst.max(row.validity.unwrap_or(Validity::Unknown));
         if row.validity == Some(Validity::Invalid) {
             let kept = store.join(format!("broken-{}", row.seed));
-            std::fs::rename(&folder, &kept)?;
+            std::fs::rename(&directory, &kept)?;
             eprintln!("kept in {}", kept.display());
             break;
         }
         failures = if row.validity.is_none() { failures + 1 } else { 0 };
         ensure!(
-            failures < FAILURES,
+            failures < MAX_INCONCLUSIVE_EPOCHS,
             "{failures} epochs in a row had no verdict; {} has their output",
-            folder.display()
+            directory.display()
         );
     }
     Ok(worst)
 }
 
-/// What an epoch is, by its number.
+/// Returns the parameters of the epoch with the given number.
 fn asked<'a>(options: &Options, remuda: &'a Path, number: u64) -> RunOptions<'a> {
     let workloads = Workload::value_variants();
     RunOptions {
@@ -81,15 +79,15 @@ fn asked<'a>(options: &Options, remuda: &'a Path, number: u64) -> RunOptions<'a>
         family: String::new(),
         seed: options.seed + number,
         replicas: if number.is_multiple_of(2) { 3 } else { 5 },
-        // Each workload meets both numbers of replicas: there is an even number of them.
+        // Use each workload for two epochs, so that it runs with both cluster sizes.
         workload: workloads[usize::try_from(number / 2).unwrap_or(0) % workloads.len()],
         faults_for: options.epoch,
         at_a_time: 1,
     }
 }
 
-/// Adds a line to the table, with its head where there is none.
-fn note(table: &Path, row: &Row) -> Result<()> {
+/// Appends a row to the Markdown table, creating the file with a header if necessary.
+fn append_table_row(table: &Path, row: &Row) -> Result<()> {
     let mut text = String::new();
     if !table.exists() {
         text.push_str(
@@ -103,7 +101,7 @@ fn note(table: &Path, row: &Row) -> Result<()> {
         "| {} | {} | {} | {} | {cuts} | {} | {} | {} | {} | {:.1} | {} |\n",
         row.seed,
         row.replicas,
-        word(row.workload),
+        value_name(row.workload),
         row.effective(),
         row.failovers,
         row.calls,
@@ -126,15 +124,16 @@ mod tests {
         let options =
             Options { remuda: None, store: PathBuf::new(), table: PathBuf::new(), seed: 10, lasts: 1, epoch: 60 };
         let asked: Vec<_> = (0..16).map(|number| asked(&options, Path::new("remuda"), number)).collect();
-        let kinds: BTreeSet<(u64, String)> = asked.iter().map(|asked| (asked.replicas, word(asked.workload))).collect();
+        let kinds: BTreeSet<(u64, String)> =
+            asked.iter().map(|asked| (asked.replicas, value_name(asked.workload))).collect();
         assert_eq!(kinds.len(), 16);
         assert_eq!((asked[0].seed, asked[15].seed), (10, 25));
     }
 
     #[test]
     fn a_table_grows_by_a_line_per_epoch_below_one_head() {
-        let folder = tempfile::tempdir().unwrap();
-        let (table, file) = (folder.path().join("SOAK.md"), folder.path().join("rows.jsonl"));
+        let directory = tempfile::tempdir().unwrap();
+        let (table, file) = (directory.path().join("SOAK.md"), directory.path().join("rows.jsonl"));
         let row = Row {
             family: String::new(),
             seed: 3,
@@ -151,7 +150,7 @@ mod tests {
             version: "v".into(),
         };
         for _ in 0..2 {
-            note(&table, &row).unwrap();
+            append_table_row(&table, &row).unwrap();
             rows::add(&file, &row).unwrap();
         }
         let text = std::fs::read_to_string(&table).unwrap();

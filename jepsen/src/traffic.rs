@@ -1,6 +1,4 @@
-//! Everyone who uses the cluster during a run: clients by their roles, and watchers.
-//!
-//! Never here: what any of them does.
+//! Starts and stops the clients and watchers that use the cluster during a run.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -11,11 +9,11 @@ use remuda_client::Client;
 use remuda_tests::guarantees::in_turn::TEAMS;
 use tokio::task::JoinSet;
 
-use crate::client::{Hosts, Load, ScenarioProgress, call_by_command, work};
+use crate::client::{Hosts, Load, ScenarioProgress, run_cli_client, work};
 use crate::cluster::Cluster;
 use crate::details::Details;
-use crate::dump::bare;
-use crate::generator::{Family, Role, Workload, roles, standing};
+use crate::dump::short_name;
+use crate::generator::{Family, Role, Workload, common_roles, roles};
 use crate::history::Recorder;
 use crate::run::Options;
 use crate::scenario::Scenario;
@@ -23,20 +21,20 @@ use crate::seed::Seed;
 use crate::store::Store;
 use crate::watcher;
 
-/// For clients to end their last call.
-const CLIENTS_END: Duration = Duration::from_secs(60);
-/// The longest pause of a client between two calls.
+/// How long to wait for the clients to finish their last calls.
+const CLIENT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
+/// The longest pause between two calls of a client.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Holders that keep their workers through everything, where clusters are restored.
+/// The number of long-running lease holders in a restore run.
 const KEEPERS: usize = 6;
-/// Guests, where accounts are removed: some removals in each second.
+/// The number of guest clients in an access run, which yields several account removals per second.
 const GUESTS: usize = 6;
-/// Clients of each team in the shared pool: as many as it has workers.
+/// The number of clients per team in the shared pool, which equals the pool's size.
 const SHARERS: usize = 3;
 
-/// Watchers that break off and begin again.
-fn restless(workload: Workload, full: bool) -> u64 {
+/// Returns the number of watchers that repeatedly disconnect and resume.
+fn reconnecting_watcher_count(workload: Workload, full: bool) -> u64 {
     match workload {
         _ if !full => 1,
         Workload::Watch => 6,
@@ -45,7 +43,7 @@ fn restless(workload: Workload, full: bool) -> u64 {
     }
 }
 
-/// Clients and watchers at work.
+/// The running clients and watchers.
 pub(crate) struct Traffic {
     load: Arc<Load>,
     clients: JoinSet<Result<()>>,
@@ -53,7 +51,7 @@ pub(crate) struct Traffic {
 }
 
 impl Traffic {
-    /// Lets them begin.
+    /// Starts all clients and watchers.
     pub(crate) async fn begin(
         options: &Options,
         cluster: &Cluster,
@@ -61,20 +59,27 @@ impl Traffic {
         store: &Store,
     ) -> Result<Self> {
         let seed = Seed(options.seed);
-        let singles: Vec<Client> = (1..=options.replicas).map(|id| cluster.new_client_of(id)).collect::<Result<_>>()?;
+        let replica_clients: Vec<Client> =
+            (1..=options.replicas).map(|id| cluster.new_client_for_replica(id)).collect::<Result<_>>()?;
         let mut watchers = JoinSet::new();
-        watchers.spawn(watcher::patient(cluster.new_client(options.replicas)?, store.file("watch-1.jsonl")));
-        for number in 2..2 + restless(options.workload, options.full) {
+        watchers.spawn(watcher::watch_continuously(cluster.new_client(options.replicas)?, store.file("watch-1.jsonl")));
+        for number in 2..2 + reconnecting_watcher_count(options.workload, options.full) {
             let file = store.file(&format!("watch-{number}.jsonl"));
-            watchers.spawn(watcher::restless(singles.clone(), seed.stream(&format!("watcher {number}")), file));
+            watchers.spawn(watcher::watch_with_reconnects(
+                replica_clients.clone(),
+                seed.stream(&format!("watcher {number}")),
+                file,
+            ));
         }
         let workers: Vec<String> = cluster.workers().await?.into_iter().map(|worker| worker.name).collect();
-        let folders = workers.iter().map(|worker| {
-            let worker = bare(worker);
-            let folder = cluster.folder_of(&worker).with_context(|| format!("{worker} has no agent of ours"))?;
-            anyhow::Ok((worker, folder))
+        let directories = workers.iter().map(|worker| {
+            let worker = short_name(worker);
+            let directory = cluster
+                .worker_directory_of(&worker)
+                .with_context(|| format!("no agent of this run serves {worker}"))?;
+            anyhow::Ok((worker, directory))
         });
-        let hosts = Hosts::create(&store.file("work.jsonl"), folders.collect::<Result<Vec<_>>>()?)?;
+        let hosts = Hosts::create(&store.file("work.jsonl"), directories.collect::<Result<Vec<_>>>()?)?;
         let load = Arc::new(Load {
             recorder: Arc::clone(recorder),
             details: Details::create(&store.file("details.jsonl"))?,
@@ -90,17 +95,17 @@ impl Traffic {
         });
         let mut clients = JoinSet::new();
         if let Some(remuda) = &options.earlier {
-            clients.spawn(call_by_command(Arc::clone(&load), remuda.clone(), cluster.endpoints()));
+            clients.spawn(run_cli_client(Arc::clone(&load), remuda.clone(), cluster.endpoints()));
         }
-        // A cluster that is restored is judged by what it keeps of the one before, of which the others say nothing.
+        // Restore runs need long-lived leases instead of the common roles, to show what a restored cluster preserves.
         let restored = options.has(Family::Restore);
-        let mut others = if restored { vec![Role::Keeper; KEEPERS] } else { standing(!options.full) };
+        let mut others = if restored { vec![Role::Keeper; KEEPERS] } else { common_roles(!options.full) };
         if options.has(Family::Access) {
             others.extend([Role::Guest; GUESTS]);
         }
         if options.workload == Workload::Share {
             cluster.make_shared_pool().await?;
-            others.push(Role::Tender);
+            others.push(Role::SharedPoolAgent);
             others.extend((0..SHARERS * TEAMS.len()).map(|number| Role::Sharer(number % TEAMS.len())));
         }
         if options.has_scenarios() {
@@ -109,13 +114,13 @@ impl Traffic {
         let roles = roles(options.workload, !options.full, options.clients, options.replicas);
         for (number, role) in (0..).zip(roles.into_iter().chain(others)) {
             let client = match role {
-                Role::Hasty(replica) | Role::Asker(replica) | Role::Reader(replica) => {
-                    cluster.new_client_of(replica)?
+                Role::SendOnce(replica) | Role::PinnedReader(replica) | Role::StaleReader(replica) => {
+                    cluster.new_client_for_replica(replica)?
                 }
                 _ => cluster.new_client(number)?,
             };
             let stream = seed.stream(&format!("client {number}"));
-            clients.spawn(work(Arc::clone(&load), client, singles.clone(), role, stream));
+            clients.spawn(work(Arc::clone(&load), client, replica_clients.clone(), role, stream));
         }
         Ok(Self { load, clients, watchers })
     }
@@ -125,20 +130,20 @@ impl Traffic {
         &self.load.scenarios
     }
 
-    /// Clients end their last call; watchers stay.
+    /// Stops the clients and waits for their last calls. The watchers keep running.
     pub(crate) async fn end_clients(&mut self) -> Result<()> {
         self.load.over.store(true, Ordering::Relaxed);
-        let ended = tokio::time::timeout(CLIENTS_END, async {
+        let ended = tokio::time::timeout(CLIENT_SHUTDOWN_TIMEOUT, async {
             while let Some(client) = self.clients.join_next().await {
                 client??;
             }
             anyhow::Ok(())
         });
-        ended.await.context("the clients did not end")??;
+        ended.await.context("the clients did not stop in time")??;
         self.load.hosts.flush()
     }
 
-    /// Watchers end too.
+    /// Stops the watchers.
     pub(crate) async fn end(mut self) {
         self.watchers.shutdown().await;
     }

@@ -1,9 +1,7 @@
-//! Watchers: what each is sent, as it comes, in a file of its own.
+//! Watchers, each of which records the events that it receives in its own file for `faithful_events` to check.
 //!
-//! The first watches from the first revision on, through every fault. The restless ones break off and begin again at some
-//! replica, after what they saw last or far before it, and must get every event from there on.
-//!
-//! Never here: a judgment, see `faithful_events`.
+//! One watcher follows the log from the first revision through every fault. The others keep reconnecting to random
+//! replicas and resume either where they stopped or much earlier.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -17,14 +15,14 @@ use remuda_wire::json::to_json;
 use tokio::time::{Instant, timeout_at};
 
 use crate::dump::event_from;
-use crate::seed::Stream;
+use crate::seed::RandomStream;
 
-/// The longest and the shortest time for which a restless watcher stays, in milliseconds.
-const STAYS: (u64, u64) = (200, 4_000);
-/// How many revisions it may go back: more would only send the same again.
-const BACK: u64 = 1_500;
+/// The range of time for which a reconnecting watcher stays connected, in milliseconds.
+const CONNECTION_RANGE_MS: (u64, u64) = (200, 4_000);
+/// The maximum number of revisions by which a reconnecting watcher rewinds.
+const MAX_REWIND_REVISIONS: u64 = 1_500;
 
-/// Where a watcher writes, and how far it has come.
+/// A watcher's output file and its position in the event stream.
 struct EventFile {
     out: File,
     last: u64,
@@ -36,7 +34,7 @@ impl EventFile {
         Ok(Self { out: File::create(file)?, last: 0, token: None })
     }
 
-    /// One line at once, so that a watcher that is ended leaves whole ones.
+    /// Appends an item with a single write, so that cancellation cannot leave a partial line.
     fn put(&mut self, item: &WatchItem) -> Result<()> {
         let mut line = serde_json::to_vec(item)?;
         line.push(b'\n');
@@ -62,35 +60,40 @@ impl EventFile {
     }
 }
 
-/// Watches over the fabric from the first revision on.
-pub(crate) async fn patient(client: Client, file: impl AsRef<Path>) -> Result<()> {
-    let mut notes = EventFile::create(file.as_ref())?;
-    notes.put(&WatchItem::From(0))?;
+/// Records all events from the first revision on.
+pub(crate) async fn watch_continuously(client: Client, file: impl AsRef<Path>) -> Result<()> {
+    let mut event_file = EventFile::create(file.as_ref())?;
+    event_file.put(&WatchItem::From(0))?;
     let mut changes = client.watch(WatchOptions { from: From::Revision(1), ..Default::default() });
     while let Some(Ok(part)) = changes.next().await {
-        notes.take(part)?;
+        event_file.take(part)?;
     }
     Ok(())
 }
 
-/// Watches here for a while, then there.
-pub(crate) async fn restless(clients: Vec<Client>, mut stream: Stream, file: impl AsRef<Path>) -> Result<()> {
-    let mut notes = EventFile::create(file.as_ref())?;
+/// Records events while repeatedly reconnecting to random replicas.
+pub(crate) async fn watch_with_reconnects(
+    clients: Vec<Client>,
+    mut stream: RandomStream,
+    file: impl AsRef<Path>,
+) -> Result<()> {
+    let mut event_file = EventFile::create(file.as_ref())?;
     loop {
-        let (from, after) = match notes.token.clone().filter(|_| stream.chance(600)) {
-            Some(token) => (From::Token(token), notes.last),
+        let (from, after) = match event_file.token.clone().filter(|_| stream.chance(600)) {
+            Some(token) => (From::Token(token), event_file.last),
             None => {
-                let first = notes.last.saturating_sub(stream.below(BACK)).max(1);
+                let first = event_file.last.saturating_sub(stream.below(MAX_REWIND_REVISIONS)).max(1);
                 (From::Revision(first), first - 1)
             }
         };
-        notes.put(&WatchItem::From(after))?;
-        let until = Instant::now() + Duration::from_millis(stream.between(STAYS.0, STAYS.1));
+        event_file.put(&WatchItem::From(after))?;
+        let until =
+            Instant::now() + Duration::from_millis(stream.between(CONNECTION_RANGE_MS.0, CONNECTION_RANGE_MS.1));
         let mut changes = stream.pick(&clients).watch(WatchOptions { from, ..Default::default() });
         while let Ok(Some(part)) = timeout_at(until, changes.next()).await {
             match part {
-                Ok(part) => notes.take(part)?,
-                // No replica serves it, or what it asked for is gone: it begins anew.
+                Ok(part) => event_file.take(part)?,
+                // The replica is unavailable or the revision was compacted, so wait and start a new watch.
                 Err(_) => {
                     tokio::time::sleep_until(until).await;
                     break;

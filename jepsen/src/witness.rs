@@ -1,57 +1,51 @@
-//! The first judge: revisions as the witness of a linearization, every call judged, in one sweep.
+//! A linearizability checker that uses revisions as the witness of the order, and checks every call in one pass.
 //!
-//! Revision order is published as the linearization order. So nothing has to be searched: the committed facts go through
-//! the [model](crate::model), and each answer must be true at the revision that it names. If all hold, the log's order with the
-//! reads put in is a linearization; if one does not, the contract is broken.
+//! Remuda guarantees that revision order is the linearization order, so no search is needed. The committed facts are
+//! replayed through the [model](crate::model), and each response must be true at its revision.
 //!
-//! ```text
-//!   W1  what was acknowledged is in the log, at its revision          W4  what is unknown happened at most once, and
-//!   W2  every answer, and every no, is true at its revision               after it was asked
-//!   W3  no revision contradicts real time                             W5  what was denied is not in the log
-//! ```
+//! * W1: Every acknowledged write is in the log at its revision.
+//! * W2: Every response, including a refusal, is true at its revision.
+//! * W3: No revision contradicts real time.
+//! * W4: A call with an unknown outcome took effect at most once, and after it was sent.
+//! * W5: A denied call is not in the log.
 //!
-//! An entry holds several commands, and an answer does not say which place within the entry is its own. It must be true
-//! at one of them; reads see an entry as a whole.
-//!
-//! An acquire that was answered "no worker" is placed and so judged by W2; its job has no grant either, or it was asked twice.
-//!
-//! Costs O(n log n) over calls and facts.
-//!
-//! Never here: searching for an order, see `wgl.rs`.
+//! A log entry holds several commands, so a write must be true at some position within its entry. Reads see whole
+//! entries. The cost is O(n log n) in the number of calls and facts.
 
 use std::collections::BTreeMap;
 
 use crate::model::Model;
-use crate::trial::{JudgedCall, Reply, Trial};
+use crate::trial::{CheckedCall, Reply, Trial};
 use crate::verdict::Finding;
 
-/// Judges every call.
-pub(crate) fn judge(trial: &Trial) -> Finding {
-    let mut wrong = Vec::new();
-    let floors = real_time(trial, &mut wrong);
-    let model = replay(trial, &mut wrong);
-    wrong.extend(model.wrong.iter().cloned());
-    judge_grants(trial, &model, &floors, &mut wrong);
-    judge_denied_returns(trial, &model, &mut wrong);
+/// Checks every call against the log.
+pub(crate) fn run_checker(trial: &Trial) -> Finding {
+    let mut violations = Vec::new();
+    let floors = real_time(trial, &mut violations);
+    let model = replay(trial, &mut violations);
+    violations.extend(model.wrong.iter().cloned());
+    check_grants(trial, &model, &floors, &mut violations);
+    check_denied_returns(trial, &model, &mut violations);
     let judged = trial.calls.len() + trial.facts.len();
-    Finding::new("witness", judged as u64, wrong, Vec::new())
+    Finding::new("witness", judged as u64, violations, Vec::new())
 }
 
-/// Calls that name a revision, and how many were judged by it.
+/// Returns the number of calls whose response has a revision.
 pub(crate) fn placed(trial: &Trial) -> usize {
     trial.calls.iter().filter(|call| call.revision.is_some()).count()
 }
 
-/// W3: a write lies above, a read not below, what had been answered when it was sent. Returns that floor for each call.
-fn real_time(trial: &Trial, wrong: &mut Vec<String>) -> Vec<u64> {
-    let mut heard: Vec<(u64, u64)> =
+/// Checks W3: a write's revision exceeds, and a read's is at least, every revision received before the call was sent.
+/// Returns that lower bound for each call.
+fn real_time(trial: &Trial, violations: &mut Vec<String>) -> Vec<u64> {
+    let mut responses: Vec<(u64, u64)> =
         trial.calls.iter().filter_map(|call| Some((call.returned, call.revision?))).collect();
-    heard.sort_unstable();
+    responses.sort_unstable();
     let (mut floor, mut next) = (0, 0);
     let mut floors = Vec::with_capacity(trial.calls.len());
     for call in &trial.calls {
-        while next < heard.len() && heard[next].0 < call.asked {
-            floor = floor.max(heard[next].1);
+        while next < responses.len() && responses[next].0 < call.asked {
+            floor = floor.max(responses[next].1);
             next += 1;
         }
         floors.push(floor);
@@ -59,7 +53,7 @@ fn real_time(trial: &Trial, wrong: &mut Vec<String>) -> Vec<u64> {
         let Some(revision) = call.revision.filter(|_| !stale) else { continue };
         let late_enough = if call.writes { revision > floor || floor == 0 } else { revision >= floor };
         if !late_enough {
-            wrong.push(format!(
+            violations.push(format!(
                 "op {}: {:?} at {revision}, though {floor} had been answered before it was sent",
                 call.op, call.reply
             ));
@@ -68,54 +62,54 @@ fn real_time(trial: &Trial, wrong: &mut Vec<String>) -> Vec<u64> {
     floors
 }
 
-/// W1 and W2: the facts through the model, each answer at its revision.
-fn replay<'a>(trial: &'a Trial, wrong: &mut Vec<String>) -> Model<'a> {
+/// Checks W1 and W2 by replaying the facts through the model and testing each response at its revision.
+fn replay<'a>(trial: &'a Trial, violations: &mut Vec<String>) -> Model<'a> {
     let mut order: Vec<(u64, u32)> =
-        (0..).zip(&trial.calls).filter_map(|(place, call)| Some((call.revision?, place))).collect();
+        (0..).zip(&trial.calls).filter_map(|(index, call)| Some((call.revision?, index))).collect();
     order.sort_unstable();
     let mut model = Model::new(trial);
     let (mut next, mut at) = (0, 0);
-    let mut open: Vec<&JudgedCall> = Vec::new();
+    let mut open: Vec<&CheckedCall> = Vec::new();
     for entry in trial.facts.chunk_by(|a, b| a.revision == b.revision) {
         let revision = entry[0].revision;
-        // Entries without facts change nothing: what was answered there is true of the state before this one.
-        while let Some((named, place)) = order.get(next).copied().filter(|(named, _)| *named < revision) {
-            judge_here(&model, &trial.calls[place as usize], named, wrong);
+        // Entries without facts change nothing, so check their responses against the state before this entry.
+        while let Some((named, index)) = order.get(next).copied().filter(|(named, _)| *named < revision) {
+            check_at_revision(&model, &trial.calls[index as usize], named, violations);
             next += 1;
         }
         open.clear();
-        while let Some((_, place)) = order.get(next).copied().filter(|(named, _)| *named == revision) {
-            open.push(&trial.calls[place as usize]);
+        while let Some((_, index)) = order.get(next).copied().filter(|(named, _)| *named == revision) {
+            open.push(&trial.calls[index as usize]);
             next += 1;
         }
-        // Reads see the entry as a whole; a write is judged somewhere within it.
+        // Reads are checked after the whole entry. A write passes if it holds at any point within it.
         open.retain(|call| !call.writes || model.holds(&call.reply, revision) == Some(false));
         for fact in entry {
             model.apply(fact);
             open.retain(|call| !call.writes || model.holds(&call.reply, revision) == Some(false));
         }
         for call in &open {
-            judge_here(&model, call, revision, wrong);
+            check_at_revision(&model, call, revision, violations);
         }
         model.end_revision();
         at = revision;
     }
-    while let Some((named, place)) = order.get(next).copied() {
-        judge_here(&model, &trial.calls[place as usize], named.max(at), wrong);
+    while let Some((named, index)) = order.get(next).copied() {
+        check_at_revision(&model, &trial.calls[index as usize], named.max(at), violations);
         next += 1;
     }
     model
 }
 
-fn judge_here(model: &Model<'_>, call: &JudgedCall, revision: u64, wrong: &mut Vec<String>) {
+fn check_at_revision(model: &Model<'_>, call: &CheckedCall, revision: u64, violations: &mut Vec<String>) {
     if model.holds(&call.reply, revision) == Some(false) {
-        wrong.push(format!("op {}: {:?} is not true at {revision}", call.op, call.reply));
+        violations.push(format!("op {}: {:?} is not true at {revision}", call.op, call.reply));
     }
 }
 
-/// W4 and W5 for acquires: a job that was denied each time has no grant, one whose answer is unknown has it above what
-/// had been answered when it was asked, and no job gets a worker without an acquire.
-fn judge_grants(trial: &Trial, model: &Model<'_>, floors: &[u64], wrong: &mut Vec<String>) {
+/// Checks W4 and W5 for acquires: every grant needs an acquire that was not denied, and must come after that acquire
+/// was sent.
+fn check_grants(trial: &Trial, model: &Model<'_>, floors: &[u64], violations: &mut Vec<String>) {
     let mut asked: Vec<Option<(bool, u64)>> = vec![None; trial.jobs.len()];
     for (call, floor) in trial.calls.iter().zip(floors) {
         let (job, denied) = match call.reply {
@@ -130,18 +124,18 @@ fn judge_grants(trial: &Trial, model: &Model<'_>, floors: &[u64], wrong: &mut Ve
         let Some((revision, ..)) = *grant else { continue };
         let name = || trial.jobs.name(u32::try_from(job).expect("a number of Names"));
         match asked[job] {
-            None => wrong.push(format!("{} was granted at {revision} without an acquire", name())),
-            Some((true, _)) => wrong.push(format!("{} was denied and is granted at {revision}", name())),
+            None => violations.push(format!("{} was granted at {revision} without an acquire", name())),
+            Some((true, _)) => violations.push(format!("{} was denied and is granted at {revision}", name())),
             Some((false, floor)) if revision <= floor => {
-                wrong.push(format!("{} is granted at {revision}, though it was asked for after {floor}", name()));
+                violations.push(format!("{} is granted at {revision}, though it was asked for after {floor}", name()));
             }
             Some((false, _)) => {}
         }
     }
 }
 
-/// W5 for returns: where every call for a lease's return was denied, no holder's return ended it.
-fn judge_denied_returns(trial: &Trial, model: &Model<'_>, wrong: &mut Vec<String>) {
+/// Checks W5 for returns: a lease must not end by a return if every attempt to return it was denied.
+fn check_denied_returns(trial: &Trial, model: &Model<'_>, violations: &mut Vec<String>) {
     let mut denied: BTreeMap<(u32, u64), Option<u64>> = BTreeMap::new();
     for call in &trial.calls {
         match call.reply {
@@ -156,7 +150,7 @@ fn judge_denied_returns(trial: &Trial, model: &Model<'_>, wrong: &mut Vec<String
     }
     for ((worker, epoch), op) in denied {
         if let (Some(op), Some((revision, true))) = (op, model.returns.get(&(worker, epoch))) {
-            wrong.push(format!("op {op}: the return of epoch {epoch} was denied and began at {revision}"));
+            violations.push(format!("op {op}: the return of epoch {epoch} was denied and began at {revision}"));
         }
     }
 }

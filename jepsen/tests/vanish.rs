@@ -1,10 +1,8 @@
-//! A harness that is killed leaves nothing behind: no process, no loop device, no mount, no network namespace. Another one that
-//! runs beside it goes on.
+//! Tests that a killed harness leaves no process, loop device, mount or network namespace behind, and does not affect
+//! another harness.
 //!
-//! The executable under test is one that ends at once, so that the harness waits for a leader that never comes, with
-//! everything built up around it.
-//!
-//! Never here: the product.
+//! The executable under test exits immediately, so the harness sets everything up and then waits for a leader that
+//! never comes.
 
 use std::collections::BTreeSet;
 use std::fs::DirEntry;
@@ -12,18 +10,18 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// For building everything up, and for all of it to be gone.
-const LIMIT: Duration = Duration::from_secs(60);
+/// How long to wait for a harness to set everything up, or for all of it to disappear.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Loop devices over disks of a harness, this one's or another's: files of different harnesses have the same names.
+/// Returns the loop devices that back the disks of any harness on this machine.
 fn loops() -> BTreeSet<PathBuf> {
     let devices = std::fs::read_dir("/sys/block").into_iter().flatten().flatten().map(|device| device.path());
     let file = |device: &PathBuf| std::fs::read_to_string(device.join("loop/backing_file")).unwrap_or_default();
     devices.filter(|device| file(device).contains("/run/remuda/disk-")).collect()
 }
 
-/// Processes of a pid namespace.
-fn inhabitants(namespace: &Path) -> usize {
+/// Returns the number of processes in a PID namespace.
+fn process_count(namespace: &Path) -> usize {
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let lives_there =
         |process: &DirEntry| std::fs::read_link(process.path().join("ns/pid")).is_ok_and(|of| of == namespace);
@@ -38,16 +36,16 @@ fn children(pid: u32) -> Vec<u32> {
 fn until(what: &str, done: impl Fn() -> bool) {
     let began = Instant::now();
     while !done() {
-        assert!(began.elapsed() < LIMIT, "waited {LIMIT:?} for {what}");
+        assert!(began.elapsed() < TIMEOUT, "waited {TIMEOUT:?} for {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// A harness with everything built up around it.
+/// A running harness whose sandbox is fully set up.
 struct Harness {
     process: Child,
     disks: BTreeSet<PathBuf>,
-    /// Process 1 of its pid namespace, and that.
+    /// The host PID of process 1 in the harness's PID namespace.
     first: u32,
     processes: PathBuf,
 }
@@ -75,20 +73,20 @@ impl Harness {
     }
 
     fn is_whole(&self) -> bool {
-        inhabitants(&self.processes) > 0 && self.disks.is_subset(&loops())
+        process_count(&self.processes) > 0 && self.disks.is_subset(&loops())
     }
 
     fn vanishes(mut self) {
         self.process.kill().unwrap();
         self.process.wait().unwrap();
         until("process 1 to be gone", || !Path::new(&format!("/proc/{}", self.first)).exists());
-        until("all its processes to be gone", || inhabitants(&self.processes) == 0);
+        until("all its processes to be gone", || process_count(&self.processes) == 0);
         until("the loop devices to be gone", || loops().is_disjoint(&self.disks));
     }
 }
 
 #[test]
-fn a_killed_harness_leaves_nothing_behind_and_another_alone() {
+fn killed_harness_leaves_nothing_behind_and_spares_others() {
     let root = Command::new("unshare").args(["--pid", "--mount", "--net", "--fork", "true"]).status();
     if !root.is_ok_and(|status| status.success()) || !Path::new("/dev/net/tun").exists() {
         assert!(std::env::var_os("CI").is_none(), "CI runs this as root, with namespaces and TUN devices");

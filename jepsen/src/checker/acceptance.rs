@@ -14,7 +14,7 @@ use remuda_tests::guarantees::history::Condition::{Available, Busy, Cleaning, Ma
 use remuda_tests::guarantees::history::{Call, Event, Op, Watch, WatchItem};
 
 use crate::details::Detail;
-use crate::generator::word;
+use crate::generator::value_name;
 use crate::scenario::{Criterion, LEASE_MAX, Leftovers, Observation, QUARANTINE_STREAK, Scenario};
 use crate::verdict::Finding;
 
@@ -35,7 +35,7 @@ pub(super) struct Input<'a> {
 }
 
 /// Checks a run. The finding is unknown if a criterion was exercised less often than `required` says.
-pub(super) fn judge(input: &Input<'_>, required: &CriterionCounts) -> (Finding, CriterionCounts) {
+pub(super) fn run_checker(input: &Input<'_>, required: &CriterionCounts) -> (Finding, CriterionCounts) {
     let mut checker = Checker::new(input.events);
     for detail in input.details {
         checker.check_detail(detail);
@@ -49,7 +49,7 @@ pub(super) fn judge(input: &Input<'_>, required: &CriterionCounts) -> (Finding, 
     let Checker { counts, violations, .. } = checker;
     let missing =
         required.iter().filter(|(criterion, least)| counts[*criterion] < **least).map(|(criterion, least)| {
-            format!("{} was exercised {} times, and the minimum is {least}", word(*criterion), counts[criterion])
+            format!("{} was exercised {} times, and the minimum is {least}", value_name(*criterion), counts[criterion])
         });
     (Finding::new("acceptance", counts.values().sum(), violations, missing.collect()), counts)
 }
@@ -213,7 +213,7 @@ impl<'a> Checker<'a> {
     fn check_failing_jobs(&mut self) {
         let mut streaks = Vec::new();
         for worker in Scenario::FailingJobs.worker_names() {
-            let worker = crate::dump::bare(&worker);
+            let worker = crate::dump::short_name(&worker);
             let transitions = self.transitions.get(worker.as_str()).map_or(&[][..], Vec::as_slice);
             if let Some(event) = transitions.iter().find(|event| is_rejection(event, JOBS_FAILED)) {
                 self.violations.push(format!(

@@ -1,13 +1,14 @@
-//! Runs in which one cluster followed another: the first is judged as that of any run, those after it by the promises, and by
-//! `lineage` for what each must keep of the ones before. To the workers' hosts all of them are one.
+//! Checks runs in which a cluster was destroyed and restored.
 //!
-//! Never here: how any one judge works.
+//! The first cluster gets the usual linearizability checks. Every cluster is checked against the guarantees, and
+//! `lineage` checks what each must inherit from its predecessors. `resource` treats all clusters as one, as the
+//! workers' hosts do.
 
 use anyhow::Result;
 use remuda_tests::guarantees::history::{Event, Op, Watch};
 
 use super::lineage::Lineage;
-use super::{first_answers, promises, receipts, resource, sent};
+use super::{batch_events, promises, receipts, resource, use_first_attempt_revisions};
 use crate::client::Work;
 use crate::details::Detail;
 use crate::dump::{self, JobsByWaiter, Logs};
@@ -16,24 +17,24 @@ use crate::trial::Trial;
 use crate::verdict::{Finding, Validity};
 use crate::{wgl, witness};
 
-/// What a run left beside the logs of the clusters that were destroyed.
+/// The recorded data of a run, except for the logs of destroyed clusters.
 pub(super) struct Run {
-    /// The last cluster's.
+    /// The logs of the last cluster.
     pub(super) logs: Logs,
-    /// All calls.
+    /// The client calls to all clusters.
     pub(super) ops: Vec<Op>,
-    /// All watches; none outlives the cluster that it began with.
+    /// The watches on all clusters. A watch never outlives the cluster on which it started.
     pub(super) watches: Vec<Watch>,
-    /// The end of the last cluster.
+    /// The final state of the last cluster.
     pub(super) endings: Option<Endings>,
-    /// What workers' hosts were asked for.
+    /// The requests that the workers' simulated hosts received.
     pub(super) work: Option<Vec<Work>>,
-    /// What jobs asked for, and more, of which nothing else is judged here.
+    /// The recorded details. Only the jobs' selectors are used here.
     pub(super) details: Vec<Detail>,
 }
 
-/// Judges all clusters.
-pub(super) fn judge(store: &Store, successions: &[Succession], run: Run) -> Result<Vec<Finding>> {
+/// Checks every cluster of the run.
+pub(super) fn run_checker(store: &Store, successions: &[Succession], run: Run) -> Result<Vec<Finding>> {
     let Run { logs: last, ops, mut watches, endings, work, details } = run;
     let mut logs =
         (0..successions.len()).map(|number| Ok(dump::merge(&store.dumps_of(number)?))).collect::<Result<Vec<_>>>()?;
@@ -45,34 +46,35 @@ pub(super) fn judge(store: &Store, successions: &[Succession], run: Run) -> Resu
     let mut waiting = JobsByWaiter::new();
     dump::name_waiters(&mut waiting, logs[0].events.iter_mut());
     for watch in &mut watches {
-        dump::name_waiters(&mut waiting, watch.items.iter_mut().filter_map(sent).flatten());
+        dump::name_waiters(&mut waiting, watch.items.iter_mut().filter_map(batch_events).flatten());
     }
     let lineage = Lineage { logs: &logs, successions, ops: &ops };
-    let mut findings = vec![lineage.judge()];
+    let mut findings = vec![lineage.run_checker()];
     let all: Vec<Event> = logs.iter().flat_map(|logs| logs.events.iter().cloned()).collect();
-    findings.extend(work.map(|work| resource::judge(&work, &all)));
+    findings.extend(work.map(|work| resource::run_checker(&work, &all)));
     for number in 0..logs.len() {
         let events = lineage.events(number);
-        let ops = first_answers(lineage.ops(number), &events);
-        let mut found = vec![receipts::judge(&logs[number].accepted, &events)];
+        let ops = use_first_attempt_revisions(lineage.ops(number), &events);
+        let mut found = vec![receipts::run_checker(&logs[number].accepted, &events)];
         let mut endings = endings.clone().unwrap_or_default();
         if number == 0 {
             let trial = Trial::new(&events, &ops, &details);
-            found.extend([witness::judge(&trial), wgl::lease::judge(&trial)]);
+            found.extend([witness::run_checker(&trial), wgl::lease::run_checker(&trial)]);
         }
         if number < successions.len() {
             endings.workers.clear();
         }
         let watches = if number == 0 { std::mem::take(&mut watches) } else { Vec::new() };
         let logs = logs[number].with_events(events);
-        found.extend(promises::judge(logs, ops, watches, Some(endings), lineage.forgotten(number), false, None));
-        findings.extend(found.into_iter().filter_map(|finding| relevant(number, finding)));
+        found.extend(promises::run_checker(logs, ops, watches, Some(endings), lineage.forgotten(number), false, None));
+        findings.extend(found.into_iter().filter_map(|finding| filter_finding(number, finding)));
     }
     Ok(findings)
 }
 
-/// A cluster that lived for some seconds need not have shown everything: of those after the first only what is wrong counts.
-fn relevant(number: usize, finding: Finding) -> Option<Finding> {
+/// Filters the findings of restored clusters down to violations. Such a cluster may live for only a few seconds, so
+/// missing coverage is expected.
+fn filter_finding(number: usize, finding: Finding) -> Option<Finding> {
     if number == 0 {
         return Some(finding);
     }

@@ -1,63 +1,61 @@
-//! Whether enough was seen to say "valid".
+//! Checks whether a run did enough to be called valid.
 //!
-//! A run in which nothing happened breaks no promise. So each run says beforehand what it must show (calls, successes of
-//! each kind, faults that took effect, failovers, every replica's log to its end), and what is missing makes it unknown.
-//! So does a call that no judge can place: every success and every refusal must say at which revision it is true.
+//! A run in which nothing happens violates no guarantee. Each run therefore declares its minimums in advance: calls,
+//! successes of each kind, effective faults, failovers and complete replica logs. If any is missed, the verdict is
+//! unknown. The same applies if a success or refusal lacks a revision, because no checker can place such a call.
 //!
-//! Three things it finds wrong itself: a process that ended without being ended, a cluster that did not come to rest though
-//! nothing was broken any more, and a patient client's call that failed though only planned steps were taken.
-//!
-//! Never here: what answers say.
+//! This checker also reports three violations of its own: a process that exited unexpectedly, a cluster that did not
+//! recover after the faults ended, and a retrying client's call that failed during planned maintenance.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::RunFigures;
-use crate::client::FAILED;
+use super::RunStats;
+use crate::client::FAILED_CALL;
 use crate::dump::{Dump, Logs};
 use crate::history::{Kind, Line, Process};
 use crate::store::{Endings, Test};
 use crate::verdict::Finding;
 
-/// Counts what there was to see.
-pub(super) fn look(lines: &[Line], logs: &Logs) -> RunFigures {
+/// Counts the changes, failovers and effective faults of a run.
+pub(super) fn collect_stats(lines: &[Line], logs: &Logs) -> RunStats {
     let terms: BTreeSet<u64> = logs.events.iter().map(|event| event.term).collect();
-    let changes = count_ok(lines).iter().filter(|(f, _)| **f != "read").map(|(_, had)| had).sum();
-    RunFigures { changes, failovers: (terms.len() as u64).saturating_sub(1), faults: count_effects(lines) }
+    let changes = count_ok(lines).iter().filter(|(f, _)| **f != "read").map(|(_, count)| count).sum();
+    RunStats { changes, failovers: (terms.len() as u64).saturating_sub(1), faults: count_effects(lines) }
 }
 
-/// Says what is missing.
-pub(super) fn judge(
+/// Reports the minimums that the run missed, along with crashes and failures to recover.
+pub(super) fn run_checker(
     test: &Test,
     lines: &[Line],
     dumps: &[Dump],
     logs: &Logs,
     endings: Option<&Endings>,
-    seen: &RunFigures,
+    seen: &RunStats,
 ) -> Finding {
     let mut missing = Vec::new();
     let successes = count_ok(lines);
-    for (f, least) in &test.required_ok {
-        let had = successes.get(f.as_str()).copied().unwrap_or(0);
-        if had < *least {
-            missing.push(format!("{had} successes of {f}, {least} are required"));
+    for (f, minimum) in &test.required_ok {
+        let count = successes.get(f.as_str()).copied().unwrap_or(0);
+        if count < *minimum {
+            missing.push(format!("{count} successes of {f}, {minimum} are required"));
         }
     }
     let calls = lines.iter().filter(|line| line.kind == Kind::Invoke).count() as u64;
     if calls < test.required_calls {
         missing.push(format!("{calls} calls, {} are required", test.required_calls));
     }
-    let RunFigures { changes, failovers, faults } = seen;
+    let RunStats { changes, failovers, faults } = seen;
     if *changes < test.required_changes {
         missing.push(format!("{changes} acknowledged changes, {} are required", test.required_changes));
     }
-    let placeless = lines.iter().filter(|line| line.refused && line.rev.is_none()).count();
-    if placeless > 0 {
-        missing.push(format!("the revisions of {placeless} refusals: they cannot be judged"));
+    let without_revision = lines.iter().filter(|line| line.refused && line.rev.is_none()).count();
+    if without_revision > 0 {
+        missing.push(format!("the revisions of {without_revision} refusals: they cannot be judged"));
     }
-    for (fault, least) in &test.required_faults {
-        let had = faults.get(fault.as_str()).copied().unwrap_or(0);
-        if had < *least {
-            missing.push(format!("{fault} was shown to take effect {had} times, {least} are required"));
+    for (fault, minimum) in &test.required_faults {
+        let count = faults.get(fault.as_str()).copied().unwrap_or(0);
+        if count < *minimum {
+            missing.push(format!("{fault} was shown to take effect {count} times, {minimum} are required"));
         }
     }
     if *failovers < test.required_failovers {
@@ -80,7 +78,7 @@ pub(super) fn judge(
     for dump in dumps {
         missing.extend(dump.errors.iter().map(|error| format!("replica {} ended its log with {error}", dump.replica)));
     }
-    // No fault that the harness knows ends a process by itself.
+    // No injected fault should make a process exit on its own.
     let crashed = lines.iter().filter(|line| line.f == "crashed");
     let crashed = crashed.map(|line| format!("{} ended by itself: {}", line.value["process"], line.value["status"]));
     let stuck = lines.iter().filter(|line| line.f == "stuck");
@@ -97,7 +95,7 @@ fn count_ok(lines: &[Line]) -> BTreeMap<&str, u64> {
     counts
 }
 
-/// The nemesis says after each fault whether it was shown to take effect.
+/// Counts, for each fault, how often the nemesis measured an effect.
 fn count_effects(lines: &[Line]) -> BTreeMap<String, u64> {
     let mut counts = BTreeMap::new();
     let faults = lines.iter().filter(|line| matches!(line.process, Process::Nemesis(_)));
@@ -107,10 +105,10 @@ fn count_effects(lines: &[Line]) -> BTreeMap<String, u64> {
     counts
 }
 
-/// Calls that failed in planned steps. That no worker became free in time is an answer, which an acquire that was sent again hears
-/// by another word.
+/// Describes the calls that failed during planned maintenance. `WAITER_EXPIRED` is not a failure: it is how a retried
+/// acquire learns that no worker became free in time.
 fn failed_calls(lines: &[Line]) -> impl Iterator<Item = String> {
-    let failed = lines.iter().filter(|line| line.f == FAILED && line.value["reason"] != "WAITER_EXPIRED");
+    let failed = lines.iter().filter(|line| line.f == FAILED_CALL && line.value["reason"] != "WAITER_EXPIRED");
     failed.map(|line| format!("a {} failed in a planned step: {}", line.value["call"], line.value["reason"]))
 }
 
@@ -119,10 +117,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_queue_that_ran_out_is_no_failed_call() {
+    fn expired_waiter_is_not_a_failed_call() {
         let line = |reason: &str| -> Line {
             let value = serde_json::json!({ "call": "acquire", "reason": reason });
-            let line = serde_json::json!({ "index": 1, "time": 2, "type": "info", "process": "nemesis", "f": FAILED, "value": value });
+            let line = serde_json::json!({ "index": 1, "time": 2, "type": "info", "process": "nemesis", "f": FAILED_CALL, "value": value });
             serde_json::from_value(line).unwrap()
         };
         let failed: Vec<_> = failed_calls(&[line("WAITER_EXPIRED"), line("NO_LEADER")]).collect();

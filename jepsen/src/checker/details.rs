@@ -1,18 +1,16 @@
-//! Details against the log: what answers say beyond the history's own words has its consequence, or is a lie.
+//! Checks the extra information in responses, such as deadlines and worker state, against the log.
 //!
 //! ```text
-//!   granted until T, renewed until T'    no clock ends the lease before T', in log time
-//!   drained until T                      no renewal goes beyond T, and the drain does not end the lease before
-//!   drained at once                      the drain's deadline is the time of the order
-//!   cancelled at revision R              the job does not wait at R, nor later
-//!   a return ended at R, in a state      there its worker went from Cleaning to that state
-//!   shown at revision R                  each worker is as the model has it there; a list has all of them, in order
+//!   granted until T, renewed until T'    the lease does not expire before T', in log time
+//!   drained until T                      no renewal extends past T, and the drain does not end the lease earlier
+//!   drained immediately                  the drain's deadline is the time of the request
+//!   cancelled at revision R              the job is not waiting at R or later
+//!   a return ended at R, in a state      the worker moved from Cleaning to that state at R
+//!   shown at revision R                  each worker matches the model at R; a list has all workers, in order
 //! ```
 //!
-//! Log time is known where something happened. Between two facts the earlier one's is taken: a lease may then be asked to last
-//! for some milliseconds less than was promised, never for more.
-//!
-//! Never here: what the model does, see [`crate::model`].
+//! Log time is known only at revisions that have events. In between, the time of the earlier event is used, so the
+//! checker may require a lease to last a few milliseconds less than was promised, but never longer.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,54 +23,55 @@ use crate::names::{Id, NONE};
 use crate::trial::{Ending, Fact, Kind, Trial};
 use crate::verdict::Finding;
 
-/// What a lease's holder was told.
+/// The deadlines that a lease's holder was given.
 #[derive(Debug, Clone, Copy)]
 struct Granted {
-    /// Until when with the grant, in log time.
+    /// The deadline in the original grant, in log time.
     first: u64,
-    /// Until when by the latest answer.
+    /// The latest deadline in any response, in log time.
     until: u64,
 }
 
-/// What is known at a revision.
-struct Judge<'a> {
+/// The checker's state while it replays the log.
+struct DetailsChecker<'a> {
     trial: &'a Trial,
     model: Model<'a>,
-    /// Leases that are held, by worker and epoch.
+    /// The active leases, by worker and epoch.
     leases: BTreeMap<(Id, u64), Granted>,
-    /// Workers that are drained: the revision of the order, and until when, where the answer to it is known.
+    /// The workers being drained, with the revision of the drain request and its deadline if the response was received.
     drains: BTreeMap<Id, (u64, Option<u64>)>,
-    /// Jobs that wait, and jobs whose acquires were cancelled.
+    /// The jobs that are waiting for a worker.
     waiting: BTreeSet<Id>,
     cancelled: BTreeSet<Id>,
-    /// Returns that have ended: at which revision, and in which state.
+    /// The revision and final worker state of each finished return, by return id.
     returns: BTreeMap<u64, (u64, Condition)>,
-    /// When answers were heard, each with the highest revision up to then.
-    heard: Vec<(u64, u64)>,
-    wrong: Vec<String>,
-    judged: u64,
-    /// Leases that lasted longer than they were first granted, and lists.
+    /// The time of each response, paired with the highest revision seen in any response up to then.
+    response_times: Vec<(u64, u64)>,
+    violations_found: Vec<String>,
+    checked: u64,
+    /// The number of leases that outlived their first grant, and the number of worker lists checked.
     seen: (u64, u64),
 }
 
-/// Judges all details.
-pub(super) fn judge(trial: &Trial, details: &[Detail]) -> Finding {
-    let mut said: Vec<(u64, &Detail)> = details.iter().filter_map(|detail| Some((revision(detail)?, detail))).collect();
-    said.sort_by_key(|(revision, _)| *revision);
-    let mut said = said.into_iter().peekable();
-    let mut judge = Judge::new(trial);
+/// Checks all recorded details against the log.
+pub(super) fn run_checker(trial: &Trial, details: &[Detail]) -> Finding {
+    let mut pending: Vec<(u64, &Detail)> =
+        details.iter().filter_map(|detail| Some((revision(detail)?, detail))).collect();
+    pending.sort_by_key(|(revision, _)| *revision);
+    let mut pending = pending.into_iter().peekable();
+    let mut checker = DetailsChecker::new(trial);
     for entry in trial.facts.chunk_by(|a, b| a.revision == b.revision) {
-        while let Some((_, detail)) = said.next_if(|(revision, _)| *revision < entry[0].revision) {
-            judge.hear(detail);
+        while let Some((_, detail)) = pending.next_if(|(revision, _)| *revision < entry[0].revision) {
+            checker.check_detail(detail);
         }
         for fact in entry {
-            judge.watch(fact);
-            judge.model.apply(fact);
+            checker.observe_fact(fact);
+            checker.model.apply(fact);
         }
-        judge.model.end_revision();
+        checker.model.end_revision();
     }
-    said.for_each(|(_, detail)| judge.hear(detail));
-    let Judge { wrong, judged, seen: (outlived, lists), .. } = judge;
+    pending.for_each(|(_, detail)| checker.check_detail(detail));
+    let DetailsChecker { violations_found, checked, seen: (outlived, lists), .. } = checker;
     let mut missing = Vec::new();
     if outlived == 0 {
         missing.push("a lease that lasted longer than it was first granted: no renewal had a consequence".to_owned());
@@ -80,10 +79,10 @@ pub(super) fn judge(trial: &Trial, details: &[Detail]) -> Finding {
     if lists == 0 {
         missing.push("a list of workers".to_owned());
     }
-    Finding::new("details", judged, wrong, missing)
+    Finding::new("details", checked, violations_found, missing)
 }
 
-/// Where it is true; `None` of what is no answer.
+/// Returns the revision at which a detail holds, or `None` if the detail does not come from a response.
 fn revision(detail: &Detail) -> Option<u64> {
     match detail {
         Detail::Wanted { .. } | Detail::Guest { .. } | Detail::Removed { .. } | Detail::Observed(_) => None,
@@ -97,13 +96,13 @@ fn revision(detail: &Detail) -> Option<u64> {
     }
 }
 
-impl<'a> Judge<'a> {
+impl<'a> DetailsChecker<'a> {
     fn new(trial: &'a Trial) -> Self {
-        let mut heard: Vec<(u64, u64)> =
+        let mut response_times: Vec<(u64, u64)> =
             trial.calls.iter().filter_map(|call| Some((call.returned, call.revision?))).collect();
-        heard.sort_unstable();
+        response_times.sort_unstable();
         let mut highest = 0;
-        for (_, revision) in &mut heard {
+        for (_, revision) in &mut response_times {
             highest = highest.max(*revision);
             *revision = highest;
         }
@@ -117,22 +116,22 @@ impl<'a> Judge<'a> {
             waiting,
             cancelled,
             returns,
-            heard,
-            wrong: Vec::new(),
-            judged: 0,
+            response_times,
+            violations_found: Vec::new(),
+            checked: 0,
             seen: (0, 0),
         }
     }
 
-    fn require(&mut self, holds: bool, tell: impl FnOnce() -> String) {
-        self.judged += 1;
+    fn require(&mut self, holds: bool, describe: impl FnOnce() -> String) {
+        self.checked += 1;
         if !holds {
-            self.wrong.push(tell());
+            self.violations_found.push(describe());
         }
     }
 
-    /// An answer that is true from here on. The facts of its own revision are known.
-    fn hear(&mut self, detail: &Detail) {
+    /// Checks and records one response. The events of its revision must already be applied.
+    fn check_detail(&mut self, detail: &Detail) {
         let now = self.model.now();
         match detail {
             Detail::Wanted { .. } | Detail::Guest { .. } | Detail::Removed { .. } | Detail::Observed(_) => {}
@@ -147,7 +146,7 @@ impl<'a> Judge<'a> {
             Detail::Renewed { worker, epoch, revision, lasts } => {
                 let until = now + lasts;
                 let drain = self.drains.get(&self.trial.workers.id(worker)).and_then(|(_, until)| *until);
-                // One that comes after the deadline, and before the lease's end, is told that nothing is left.
+                // A renewal that arrives after the drain deadline, but before the lease ends, is granted zero time.
                 self.require(*lasts == 0 || drain.is_none_or(|drain| until <= drain), || {
                     format!(
                         "{worker} epoch {epoch}: renewed at {revision} until {until}, though drained until {drain:?}"
@@ -156,7 +155,7 @@ impl<'a> Judge<'a> {
                 self.grant(worker, *epoch, until);
             }
             Detail::Drained { worker, revision, until } => {
-                // Another order may have followed before this one was answered.
+                // Another drain may have replaced this one before its response arrived.
                 if let Some((ordered, end)) = self.drains.get_mut(&self.trial.workers.id(worker))
                     && ordered == revision
                 {
@@ -182,11 +181,12 @@ impl<'a> Judge<'a> {
                     format!("return {return_id} is told as {state:?} at {revision}, while the log has {known:?}")
                 });
             }
-            Detail::Shown(shown) => self.look(shown),
+            Detail::Shown(shown) => self.check_read(shown),
         }
     }
 
-    /// A lease that has ended by now cannot be kept any more: its holder gave it back, or the witness has found the lie.
+    /// Records a lease's deadline. Ignores leases that have already ended: either the holder returned the worker, or
+    /// the witness reports the violation.
     fn grant(&mut self, worker: &str, epoch: u64, until: u64) {
         let id = self.trial.workers.id(worker);
         if self.model.worker(id).is_some_and(|worker| worker.epoch == epoch) {
@@ -195,8 +195,8 @@ impl<'a> Judge<'a> {
         }
     }
 
-    /// A fact before the model takes it.
-    fn watch(&mut self, fact: &Fact) {
+    /// Updates the checker's state for a fact. Must be called before the model applies it.
+    fn observe_fact(&mut self, fact: &Fact) {
         if let (Some(Condition::Cleaning), Some(to), Some(worker)) =
             (fact.from, fact.to, self.model.worker(fact.worker))
             && to != Condition::Cleaning
@@ -207,7 +207,8 @@ impl<'a> Judge<'a> {
             Kind::Queued => {
                 let job = self.trial.jobs.name(fact.job);
                 if self.cancelled.contains(&fact.job) {
-                    self.wrong.push(format!("{job} begins to wait at {}, though it was cancelled", fact.revision));
+                    self.violations_found
+                        .push(format!("{job} begins to wait at {}, though it was cancelled", fact.revision));
                 }
                 self.waiting.insert(fact.job);
             }
@@ -225,17 +226,17 @@ impl<'a> Judge<'a> {
         }
     }
 
-    /// A lease ends.
+    /// Checks that a lease does not end before its promised deadline.
     fn end(&mut self, fact: &Fact, by: Ending) {
         let drain = self.drains.remove(&fact.worker).and_then(|(_, until)| until);
         let Some(granted) = self.leases.remove(&(fact.worker, fact.epoch)) else { return };
         self.seen.0 += u64::from(fact.log_time > granted.first);
-        // What was said to the holder of a job that is gone was said before that.
+        // Deadlines that were promised before the job was interrupted no longer apply.
         let interrupted = self.model.worker(fact.worker).is_some_and(|worker| worker.interrupted);
         let until = match (by, drain) {
             _ if interrupted => return,
             (Ending::Clock, _) => granted.until,
-            // One whose answer is not known may have been ordered to end the lease at once.
+            // Only check drains whose response is known, because any other may have been an immediate drain.
             (Ending::Drain, Some(drain)) => granted.until.max(drain),
             _ => return,
         };
@@ -248,11 +249,11 @@ impl<'a> Judge<'a> {
         });
     }
 
-    /// Workers as a read showed them.
-    fn look(&mut self, shown: &Shown) {
+    /// Checks the workers that a read returned against the model.
+    fn check_read(&mut self, shown: &Shown) {
         let (trial, at) = (self.trial, shown.revisions[0]);
-        let floor = self.heard.partition_point(|(returned, _)| *returned < shown.asked).checked_sub(1);
-        let floor = floor.map_or(0, |place| self.heard[place].1);
+        let floor = self.response_times.partition_point(|(returned, _)| *returned < shown.asked).checked_sub(1);
+        let floor = floor.map_or(0, |index| self.response_times[index].1);
         self.require(at >= floor, || format!("a read at {at}, though {floor} had been answered before it was sent"));
         let one = shown.revisions.iter().all(|revision| *revision == at);
         self.require(one, || format!("the pages of a list show the revisions {:?}", shown.revisions));
@@ -284,14 +285,17 @@ mod tests {
     const WORKER: &str = "default/w-1";
 
     fn violations(log: &SampleLog, ops: &[Op], details: &[Detail]) -> Vec<String> {
-        judge(&Trial::new(&log.events, ops, details), details).violations
+        run_checker(&Trial::new(&log.events, ops, details), details).violations
     }
 
-    fn assert_found(wrong: &[String], words: &str) {
-        assert!(wrong.iter().any(|wrong| wrong.contains(words)), "{words:?} is not in {wrong:#?}");
+    fn assert_found(violations_found: &[String], expected: &str) {
+        assert!(
+            violations_found.iter().any(|violations_found| violations_found.contains(expected)),
+            "{expected:?} is not in {violations_found:#?}"
+        );
     }
 
-    /// A lease of two seconds at revision `at`, renewed in the next entry for three.
+    /// Adds a two-second lease to the log, and a three-second renewal in the next entry.
     fn held(log: &mut SampleLog) -> (u64, Vec<Detail>) {
         let (epoch, worker) = (log.lease(WORKER, "j"), WORKER.to_owned());
         let at = log.events.last().unwrap().revision;
@@ -301,7 +305,7 @@ mod tests {
         (epoch, vec![granted, Detail::Renewed { worker, epoch, revision: at + 1, lasts: 3_000 }])
     }
 
-    /// What is wrong with the end of that lease after so many seconds.
+    /// Returns the violations found if that lease ends `after` seconds later with `cause`.
     fn ended(after: u64, cause: &str, interrupted: bool) -> Vec<String> {
         let mut log = SampleLog::new(&[WORKER]);
         let (epoch, details) = held(&mut log);
@@ -316,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_that_is_not_kept_is_found() {
+    fn detects_expiry_before_renewed_deadline() {
         assert_eq!(ended(3, "LeaseExpired", false), [""; 0]);
         assert_found(&ended(2, "LeaseExpired", false), "though granted until");
         assert_eq!(ended(1, "Returned", false), [""; 0], "its holder may end it at any time");
@@ -325,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_that_is_shorter_than_asked_for_is_found() {
+    fn detects_lease_shorter_than_requested() {
         let mut log = SampleLog::new(&[WORKER]);
         let (_, mut details) = held(&mut log);
         assert_eq!(violations(&log, &[], &details), [""; 0]);
@@ -336,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drain_ends_a_lease_at_its_deadline_and_no_renewal_goes_beyond() {
+    fn checks_drain_deadline_against_lease_end_and_renewals() {
         let drained = |known: bool, after: u64, renewed: Option<(u64, u64)>| {
             let mut log = SampleLog::new(&[WORKER]);
             let (epoch, mut details) = held(&mut log);
@@ -363,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drain_at_once_that_lets_the_lease_run_on_is_found() {
+    fn detects_immediate_drain_with_future_deadline() {
         let drained = |later: u64| {
             let mut log = SampleLog::new(&[WORKER]);
             let (_, mut details) = held(&mut log);
@@ -376,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_that_waits_after_its_cancel_is_found() {
+    fn detects_job_waiting_after_cancel() {
         let mut log = SampleLog::new(&[WORKER]);
         let [queued, ended] = ["WaiterQueued", "WaiterEnded"].map(|kind| {
             let revision = log.note("", kind, "");
@@ -390,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn a_return_that_is_told_with_another_end_is_found() {
+    fn detects_misreported_return_outcome() {
         let mut log = SampleLog::new(&[WORKER]);
         let clean = log.events.iter().find(|event| event.to == Some(Condition::Ready)).unwrap().clone();
         log.note(WORKER, "AgentBack", "");
@@ -401,7 +405,7 @@ mod tests {
         assert_found(&told(clean.revision + 1, Condition::Ready), "while the log has");
     }
 
-    /// The worker as it is while its lease is held.
+    /// Leases the worker, and returns the revision and the state that a correct read would show.
     fn shown(log: &mut SampleLog) -> (u64, ShownWorker) {
         let epoch = log.lease(WORKER, "j");
         let at = log.events.last().unwrap().revision;
@@ -420,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_that_is_shown_as_it_is_not_is_found() {
+    fn detects_misreported_worker_state() {
         let changes: [fn(&mut ShownWorker); 6] = [
             |_| {},
             |worker| worker.token += 1,
@@ -429,19 +433,19 @@ mod tests {
             |worker| worker.last_return += 1,
             |worker| worker.entered.0 -= 1,
         ];
-        for (place, change) in changes.iter().enumerate() {
+        for (index, change) in changes.iter().enumerate() {
             let mut log = SampleLog::new(&[WORKER]);
             let (at, mut worker) = shown(&mut log);
             change(&mut worker);
             let workers = vec![worker];
             let read = Shown { asked: 0, revisions: vec![at], list: false, zone: None, workers };
-            let wrong = violations(&log, &[], &[Detail::Shown(read)]);
-            assert_eq!(wrong.len(), usize::from(place > 0), "change {place}: {wrong:#?}");
+            let violations_found = violations(&log, &[], &[Detail::Shown(read)]);
+            assert_eq!(violations_found.len(), usize::from(index > 0), "change {index}: {violations_found:#?}");
         }
     }
 
     #[test]
-    fn a_list_that_lacks_a_worker_or_shows_two_revisions_is_found() {
+    fn detects_incomplete_or_inconsistent_list() {
         let listed = |known: &[&str], revisions: &[u64], zone: Option<usize>| {
             let mut log = SampleLog::new(known);
             let (at, worker) = shown(&mut log);
@@ -457,15 +461,15 @@ mod tests {
     }
 
     #[test]
-    fn a_list_of_the_past_is_found() {
+    fn detects_stale_read() {
         let read = |asked| {
             let mut log = SampleLog::new(&[WORKER]);
             let (at, worker) = shown(&mut log);
             let answer = Answer::Ok { revision: at + 1, effect: Effect::Done };
             let call = Call::Renew { worker: WORKER.into(), epoch: worker.token };
-            let heard = Op { returned_at: Some(5), answer, ..lost(1, call) };
+            let response_times = Op { returned_at: Some(5), answer, ..lost(1, call) };
             let shown = Shown { asked, revisions: vec![at], list: false, zone: None, workers: vec![worker] };
-            violations(&log, &[heard], &[Detail::Shown(shown)])
+            violations(&log, &[response_times], &[Detail::Shown(shown)])
         };
         assert_eq!(read(5), [""; 0]);
         assert_found(&read(6), "had been answered before");

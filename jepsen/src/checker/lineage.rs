@@ -1,41 +1,39 @@
-//! Clusters that followed each other: each was made from a backup of an earlier one, or from the one disk of it that was left.
+//! Checks what a cluster inherits when it is restored from a backup or recovered from the last surviving disk.
 //!
 //! ```text
-//!   cluster 0 ── events ──┬── backup ──> workers that cluster 1 began with ── events of cluster 1 ── ...
-//!                         └── what only cluster 0 knew: undone, but on the workers' hosts it has happened
+//!   cluster 0 ── events ──┬── backup ──> initial workers of cluster 1 ── events of cluster 1 ── ...
+//!                         └── changes after the backup: lost to the cluster, but the workers' hosts saw them
 //! ```
-//! * Each keeps all promises by itself, of what it began with too.
-//! * What was acknowledged before a backup is in it, and nothing of it has gone back in the next cluster.
-//! * Revisions and tokens only grow from one cluster to the next; a request is done in one of them.
-//! * A lease that its worker's agent and its holder both still know goes on; one that the agent has seen superseded does not.
+//! * Each cluster upholds all guarantees on its own, including for the state that it inherited.
+//! * Everything acknowledged before a backup is in the backup, and the next cluster does not roll it back.
+//! * Revisions and tokens only grow from one cluster to the next, and a request takes effect in only one cluster.
+//! * A lease continues if both its holder and the worker's agent still know it. It ends if the agent saw it superseded.
 //!
-//! Hosts that work for two, and workers that come dirty, are found by `resource`, for which all clusters are one.
-//!
-//! Never here: what one cluster promises its clients, see the promises.
+//! The `resource` checker detects hosts that serve two holders and workers that are leased dirty, across all clusters.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use remuda_tests::guarantees::history::{Answer, Call, Condition, Event, Op};
 
-use crate::client::KEPT;
+use crate::client::KEEPER_JOB_PREFIX;
 use crate::dump::Logs;
 use crate::store::{InheritedWorker, Succession};
 use crate::verdict::Finding;
 
-/// The end of a lease by its own time to live, in the words of events.
+/// The event cause of a lease that ended because its time to live ran out.
 const EXPIRED: &str = "LeaseExpired";
 
-/// What a run of several clusters left.
+/// The recorded data of a run with several successive clusters.
 pub(super) struct Lineage<'a> {
-    /// Each one's log.
+    /// The log of each cluster, oldest first.
     pub(super) logs: &'a [Logs],
-    /// What lies between them: one less.
+    /// The restore or recovery between each pair of consecutive clusters.
     pub(super) successions: &'a [Succession],
-    /// All calls.
+    /// The client calls to all clusters.
     pub(super) ops: &'a [Op],
 }
 
-/// A worker as a log has it at some revision.
+/// A worker's state at some revision, reconstructed from the log.
 #[derive(Debug, Clone, Copy)]
 struct WorkerRow<'a> {
     state: Condition,
@@ -43,8 +41,8 @@ struct WorkerRow<'a> {
     lease: Option<(u64, &'a str)>,
 }
 
-/// All workers after these events.
-fn known(events: &[Event]) -> BTreeMap<&str, WorkerRow<'_>> {
+/// Replays `events` and returns the resulting state of every worker.
+fn replay_workers(events: &[Event]) -> BTreeMap<&str, WorkerRow<'_>> {
     let mut workers: BTreeMap<&str, WorkerRow<'_>> = BTreeMap::new();
     for event in events.iter().filter(|event| event.moves()) {
         let Some(state) = event.to else {
@@ -57,20 +55,20 @@ fn known(events: &[Event]) -> BTreeMap<&str, WorkerRow<'_>> {
             Condition::Busy => before.and_then(|known| known.lease),
             _ => None,
         };
-        let drawn = match state {
+        let issued_token = match state {
             Condition::Busy => event.epoch,
             Condition::Cleaning => event.run,
             _ => 0,
         };
-        let token = drawn.max(before.map_or(0, |known| known.token));
+        let token = issued_token.max(before.map_or(0, |known| known.token));
         workers.insert(&event.worker, WorkerRow { state, token, lease });
     }
     workers
 }
 
-/// What a cluster began with, as events of the revision before its own first one: the judges of the promises read events
-/// only.
-fn beginning(workers: &[InheritedWorker], first: &Event) -> Vec<Event> {
+/// Converts a cluster's inherited workers into synthetic events just before its first revision, because the guarantee
+/// checkers read only events.
+fn inherited_events(workers: &[InheritedWorker], first: &Event) -> Vec<Event> {
     let (revision, term, log_time) = (first.revision.saturating_sub(1), first.term, first.log_time);
     let mut events = Vec::new();
     for InheritedWorker { worker, state, token, lease } in workers {
@@ -94,15 +92,15 @@ fn beginning(workers: &[InheritedWorker], first: &Event) -> Vec<Event> {
 }
 
 impl Lineage<'_> {
-    /// The events of a cluster, and before them what it began with.
+    /// Returns a cluster's events, preceded by synthetic events for its inherited state.
     pub(super) fn events(&self, cluster: usize) -> Vec<Event> {
         let own = &self.logs[cluster].events;
         let before = cluster.checked_sub(1).map(|before| &self.successions[before].workers);
-        let inherited = own.first().zip(before).map(|(first, workers)| beginning(workers, first));
+        let inherited = own.first().zip(before).map(|(first, workers)| inherited_events(workers, first));
         inherited.into_iter().flatten().chain(own.iter().cloned()).collect()
     }
 
-    /// Leases that earlier clusters granted and this one never knew, since what it was made from is older.
+    /// Returns the epochs of leases that earlier clusters granted after the backup from which `cluster` descends.
     pub(super) fn forgotten(&self, cluster: usize) -> BTreeSet<u64> {
         let granted = |cluster: usize, until: u64| {
             let events = self.logs[cluster].events.iter().filter(move |event| event.revision <= until);
@@ -119,7 +117,8 @@ impl Lineage<'_> {
         all.filter(|epoch| !known.contains(epoch)).collect()
     }
 
-    /// The calls that a cluster answered, by their revisions; those without one that it may have received.
+    /// Returns the calls that `cluster` responded to, identified by revision, plus the calls without a revision that it
+    /// may have received.
     pub(super) fn ops(&self, cluster: usize) -> Vec<Op> {
         let of = |revision: u64| self.logs[..self.successions.len()].iter().filter(|log| log.last < revision).count();
         let from = cluster.checked_sub(1).map_or(0, |before| self.successions[before].began);
@@ -131,73 +130,74 @@ impl Lineage<'_> {
         self.ops.iter().filter(here).cloned().collect()
     }
 
-    /// Judges what one cluster must keep of those before it.
-    pub(super) fn judge(&self) -> Finding {
-        let (mut wrong, mut judged) = (Vec::new(), 0);
-        for (place, succession) in self.successions.iter().enumerate() {
-            let next = place + 1;
-            judged += succession.workers.len() as u64;
-            self.judge_growth(next, &mut wrong);
-            self.judge_beginning(next, succession, &mut wrong);
-            self.judge_leases(next, succession, &mut wrong);
-            self.judge_requests(next, &mut wrong);
+    /// Checks that each cluster preserves what it must from its predecessors.
+    pub(super) fn run_checker(&self) -> Finding {
+        let (mut violations, mut checked) = (Vec::new(), 0);
+        for (index, succession) in self.successions.iter().enumerate() {
+            let next = index + 1;
+            checked += succession.workers.len() as u64;
+            self.check_monotonicity(next, &mut violations);
+            self.check_initial_state(next, succession, &mut violations);
+            self.check_inherited_leases(next, succession, &mut violations);
+            self.check_duplicate_grants(next, &mut violations);
         }
-        let missing = if judged == 0 { vec!["no cluster was followed by another".to_owned()] } else { Vec::new() };
-        Finding::new("lineage", judged, wrong, missing)
+        let missing = if checked == 0 { vec!["no cluster was followed by another".to_owned()] } else { Vec::new() };
+        Finding::new("lineage", checked, violations, missing)
     }
 
-    /// Nothing is handed out twice, and no client sees a revision fall.
-    fn judge_growth(&self, next: usize, wrong: &mut Vec<String>) {
+    /// Checks that revisions and tokens in cluster `next` are higher than in all earlier clusters.
+    fn check_monotonicity(&self, next: usize, violations: &mut Vec<String>) {
         let before = &self.logs[..next];
-        let drawn = |event: &Event| match event.to {
+        let issued_token = |event: &Event| match event.to {
             Some(Condition::Busy) if event.from != Some(Condition::Busy) => event.epoch,
             Some(Condition::Cleaning) => event.run,
             _ => 0,
         };
-        let newest = before.iter().flat_map(|log| &log.events).map(drawn).max().unwrap_or(0);
+        let newest = before.iter().flat_map(|log| &log.events).map(issued_token).max().unwrap_or(0);
         let last = before.iter().map(|log| log.last).max().unwrap_or(0);
         let own = &self.logs[next].events;
         if let Some(first) = own.first().filter(|first| first.revision <= last) {
-            wrong.push(format!(
+            violations.push(format!(
                 "cluster {next} begins with revision {}, though {last} was known before",
                 first.revision
             ));
         }
-        if let Some(event) = own.iter().find(|event| drawn(event) > 0 && drawn(event) <= newest) {
-            let (at, token) = (event.position(), drawn(event));
-            wrong.push(format!("{at:?} {}: token {token} is drawn, though {newest} was before", event.worker));
+        if let Some(event) = own.iter().find(|event| issued_token(event) > 0 && issued_token(event) <= newest) {
+            let (at, token) = (event.position(), issued_token(event));
+            violations.push(format!("{at:?} {}: token {token} is drawn, though {newest} was before", event.worker));
         }
     }
 
-    /// All that was acknowledged before the backup is in it, and its workers are as they were then, but for those that only their
-    /// agents can speak for.
-    fn judge_beginning(&self, next: usize, succession: &Succession, wrong: &mut Vec<String>) {
+    /// Checks that the backup holds everything acknowledged before it, and that cluster `next` starts with the same
+    /// workers. No worker may be offered before its agent has reconnected.
+    fn check_initial_state(&self, next: usize, succession: &Succession, violations: &mut Vec<String>) {
         let Succession { parent, revision, acknowledged, workers, .. } = succession;
         if revision < acknowledged {
-            wrong.push(format!("cluster {next} holds {revision} of what had been acknowledged up to {acknowledged}"));
+            violations
+                .push(format!("cluster {next} holds {revision} of what had been acknowledged up to {acknowledged}"));
         }
         let mut events = self.events(*parent);
         events.retain(|event| event.revision <= *revision);
         let found: BTreeMap<&str, &InheritedWorker> = workers.iter().map(|one| (one.worker.as_str(), one)).collect();
-        for (worker, was) in known(&events) {
+        for (worker, was) in replay_workers(&events) {
             let Some(is) = found.get(worker) else {
-                wrong.push(format!("cluster {next} lacks {worker}, which was {:?}", was.state));
+                violations.push(format!("cluster {next} lacks {worker}, which was {:?}", was.state));
                 continue;
             };
             let same = is.lease.as_ref().map(|(epoch, job)| (*epoch, job.as_str())) == was.lease;
             if is.token < was.token || (is.token == was.token && !same) {
-                wrong.push(format!("cluster {next} begins with {is:?}, which had been {was:?}"));
+                violations.push(format!("cluster {next} begins with {is:?}, which had been {was:?}"));
             }
             if matches!(is.state, Condition::Ready | Condition::Available) {
-                wrong.push(format!("cluster {next} offers {worker} before its agent was heard"));
+                violations.push(format!("cluster {next} offers {worker} before its agent was heard"));
             }
         }
     }
 
-    /// Inherited leases, by what the agents know: they have seen all that the last cluster did.
-    fn judge_leases(&self, next: usize, succession: &Succession, wrong: &mut Vec<String>) {
+    /// Checks that inherited leases continue or end according to what the agents saw in the previous cluster.
+    fn check_inherited_leases(&self, next: usize, succession: &Succession, violations: &mut Vec<String>) {
         let before = self.events(next - 1);
-        let before = known(&before);
+        let before = replay_workers(&before);
         let returned: BTreeSet<(&str, u64)> = self
             .ops
             .iter()
@@ -217,29 +217,31 @@ impl Lineage<'_> {
                 .find(|event| event.from == Some(Condition::Busy) && event.to != Some(Condition::Busy));
             let agent_knows =
                 before.get(worker.as_str()).and_then(|known| known.lease).is_some_and(|known| known.0 == *epoch);
-            let holder_knows = job.starts_with(KEPT) && !returned.contains(&(worker.as_str(), *epoch));
+            let holder_knows = job.starts_with(KEEPER_JOB_PREFIX) && !returned.contains(&(worker.as_str(), *epoch));
             match ended {
-                Some(event) if agent_knows && holder_knows && !ends_rightly(event) => wrong.push(format!(
+                Some(event) if agent_knows && holder_knows && !is_deliberate_end(event) => violations.push(format!(
                     "{:?} {worker}: the lease of {job} ended by {}, though its holder and the agent both knew it",
                     event.position(),
                     event.cause
                 )),
-                Some(event) if !agent_knows && event.cause == EXPIRED => wrong.push(format!(
+                Some(event) if !agent_knows && event.cause == EXPIRED => violations.push(format!(
                     "{:?} {worker}: the lease of {job} went on until it expired, though the agent had seen its end",
                     event.position()
                 )),
-                // Of one that was soon destroyed as well it is unknown.
+                // Only check the last cluster, because any other may have been destroyed before it could end the lease.
                 None if !agent_knows && next == self.successions.len() => {
-                    wrong.push(format!("{worker}: the lease of {job} goes on, though the agent had seen its end"));
+                    violations.push(format!("{worker}: the lease of {job} goes on, though the agent had seen its end"));
                 }
                 _ => {}
             }
         }
     }
 
-    /// A job is asked for once, so it is granted once, in whichever cluster. A backup that is restored twice is the exception
-    /// that the manual names: what was asked for between the two may be done in both.
-    fn judge_requests(&self, next: usize, wrong: &mut Vec<String>) {
+    /// Checks that no job is granted a worker in two clusters.
+    ///
+    /// The manual documents one exception: if a backup is restored twice, a request made in between may take effect in
+    /// both copies.
+    fn check_duplicate_grants(&self, next: usize, violations: &mut Vec<String>) {
         let origin = |cluster: usize| {
             cluster.checked_sub(1).map(|before| (self.successions[before].parent, self.successions[before].revision))
         };
@@ -253,15 +255,16 @@ impl Lineage<'_> {
             for event in granted(next) {
                 if let Some(first) = before.get(event.job.as_str()) {
                     let at = event.position();
-                    wrong.push(format!("{at:?}: {} is granted, and was at {first} in cluster {earlier}", event.job));
+                    violations
+                        .push(format!("{at:?}: {} is granted, and was at {first} in cluster {earlier}", event.job));
                 }
             }
         }
     }
 }
 
-/// By the holder's own return, or by an operator's order.
-fn ends_rightly(event: &Event) -> bool {
+/// Returns `true` if the lease was ended by its holder or by an operator.
+fn is_deliberate_end(event: &Event) -> bool {
     ["Returned", "Drained", "Revoked"].contains(&event.cause.as_str())
 }
 

@@ -1,10 +1,8 @@
-//! Cleanings as the log has them: a run that counts as clean has a receipt in which every step was seen to be done and every
-//! health check passed.
+//! Checks that every cleaning run accepted as clean has a receipt in which all steps were observed and all health
+//! checks passed.
 //!
-//! This is the registry's half of `observed_clean`. The agent's half, that the receipt is true, is seen on the workers' hosts;
-//! see `resource`.
-//!
-//! Never here: what a step does.
+//! This covers the registry's half of `observed_clean`. The `resource` checker covers the agent's half, that the
+//! receipt is true.
 
 use std::collections::BTreeMap;
 
@@ -13,28 +11,28 @@ use remuda_tests::guarantees::history::Event;
 use crate::dump::AcceptedRun;
 use crate::verdict::Finding;
 
-/// Judges the receipts that were accepted. A check that is suspended is in them and does not count.
-pub(super) fn judge(accepted: &[AcceptedRun], events: &[Event]) -> Finding {
+/// Checks the accepted receipts, ignoring the failures of suspended probes.
+pub(super) fn run_checker(accepted: &[AcceptedRun], events: &[Event]) -> Finding {
     let suspended: BTreeMap<(u64, u32), bool> = events
         .iter()
         .filter(|event| event.kind == "ProbeSuspended" || event.kind == "ProbeResumed")
         .map(|event| ((event.revision, event.ordinal), event.kind == "ProbeSuspended"))
         .collect();
-    // An entry holds many commands: what was suspended before this one may be resumed by a later one of the same entry.
-    let counts = |at: (u64, u32)| !suspended.range(..at).next_back().is_some_and(|(_, suspended)| *suspended);
-    let mut wrong = Vec::new();
-    for AcceptedRun { revision, ordinal, worker, unseen, failed } in accepted {
-        let against = unseen.iter().chain(failed.iter().filter(|_| counts((*revision, *ordinal))));
-        let against: Vec<&str> = against.map(String::as_str).collect();
-        if !against.is_empty() {
-            wrong.push(format!(
+    // Compare ordinals too, because a later command in the same log entry may resume a suspended probe.
+    let probes_apply = |at: (u64, u32)| !suspended.range(..at).next_back().is_some_and(|(_, suspended)| *suspended);
+    let mut violations = Vec::new();
+    for AcceptedRun { revision, ordinal, worker, unobserved_steps, failed } in accepted {
+        let problems = unobserved_steps.iter().chain(failed.iter().filter(|_| probes_apply((*revision, *ordinal))));
+        let problems: Vec<&str> = problems.map(String::as_str).collect();
+        if !problems.is_empty() {
+            violations.push(format!(
                 "{worker} counts as clean at {revision}, and its receipt says no: {}",
-                against.join(", ")
+                problems.join(", ")
             ));
         }
     }
     let missing = if accepted.is_empty() { vec!["no receipt is known".to_owned()] } else { Vec::new() };
-    Finding::new("receipts", accepted.len() as u64, wrong, missing)
+    Finding::new("receipts", accepted.len() as u64, violations, missing)
 }
 
 #[cfg(test)]
@@ -42,35 +40,43 @@ mod tests {
     use super::*;
     use crate::verdict::Validity;
 
-    fn accepted(revision: u64, unseen: &[&str], failed: &[&str]) -> AcceptedRun {
+    fn accepted(revision: u64, unobserved_steps: &[&str], failed: &[&str]) -> AcceptedRun {
         let owned = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect();
-        AcceptedRun { revision, ordinal: 2, worker: "p/w".into(), unseen: owned(unseen), failed: owned(failed) }
+        AcceptedRun {
+            revision,
+            ordinal: 2,
+            worker: "p/w".into(),
+            unobserved_steps: owned(unobserved_steps),
+            failed: owned(failed),
+        }
     }
 
-    fn about(revision: u64, kind: &str) -> Event {
+    fn event_at(revision: u64, kind: &str) -> Event {
         Event { revision, kind: kind.into(), ..Event::default() }
     }
 
     #[test]
-    fn a_receipt_that_says_no_is_rejected_wherever_it_says_so() {
-        assert_eq!(judge(&[accepted(5, &[], &[])], &[]).validity, Validity::Valid);
-        assert_eq!(judge(&[accepted(5, &["files"], &[])], &[]).validity, Validity::Invalid);
-        assert_eq!(judge(&[accepted(5, &[], &["check"])], &[]).validity, Validity::Invalid);
-        assert_eq!(judge(&[], &[]).validity, Validity::Unknown);
+    fn rejects_unobserved_steps_and_failed_checks() {
+        assert_eq!(run_checker(&[accepted(5, &[], &[])], &[]).validity, Validity::Valid);
+        assert_eq!(run_checker(&[accepted(5, &["files"], &[])], &[]).validity, Validity::Invalid);
+        assert_eq!(run_checker(&[accepted(5, &[], &["check"])], &[]).validity, Validity::Invalid);
+        assert_eq!(run_checker(&[], &[]).validity, Validity::Unknown);
     }
 
     #[test]
-    fn a_suspended_check_does_not_count_and_a_step_always_does() {
-        let events = [about(4, "ProbeSuspended"), about(8, "ProbeResumed")];
-        let at = |revision, unseen: &[&str]| judge(&[accepted(revision, unseen, &["check"])], &events).validity;
+    fn suspension_excuses_checks_but_not_steps() {
+        let events = [event_at(4, "ProbeSuspended"), event_at(8, "ProbeResumed")];
+        let at = |revision, unobserved_steps: &[&str]| {
+            run_checker(&[accepted(revision, unobserved_steps, &["check"])], &events).validity
+        };
         assert_eq!([at(3, &[]), at(5, &[]), at(9, &[])], [Validity::Invalid, Validity::Valid, Validity::Invalid]);
         assert_eq!(at(5, &["files"]), Validity::Invalid);
     }
 
     #[test]
-    fn within_an_entry_what_came_before_counts() {
-        let resumed = |ordinal| [about(4, "ProbeSuspended"), Event { ordinal, ..about(5, "ProbeResumed") }];
-        let at = |ordinal| judge(&[accepted(5, &[], &["check"])], &resumed(ordinal)).validity;
+    fn suspension_respects_order_within_an_entry() {
+        let resumed = |ordinal| [event_at(4, "ProbeSuspended"), Event { ordinal, ..event_at(5, "ProbeResumed") }];
+        let at = |ordinal| run_checker(&[accepted(5, &[], &["check"])], &resumed(ordinal)).validity;
         assert_eq!([at(1), at(2), at(7)], [Validity::Invalid, Validity::Valid, Validity::Valid]);
     }
 }

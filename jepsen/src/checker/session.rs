@@ -1,8 +1,7 @@
-//! Reads that may be stale, within one client's session: never older than what it has read before.
+//! Checks that a client's stale reads are monotonic: no read is older than one that the same client made before.
 //!
-//! Such a read names the newest revision that its client knows, and waits at its replica until that has come.
-//!
-//! Never here: reads that must be fresh, see `witness`.
+//! Each stale read carries the newest revision that its client has seen, and the replica waits until it has applied
+//! that revision. Linearizable reads are checked by `witness`.
 
 use std::collections::BTreeMap;
 
@@ -10,21 +9,22 @@ use remuda_tests::guarantees::history::{Call, Op};
 
 use crate::verdict::Finding;
 
-/// Judges all stale reads; `None` where there are none.
-pub(super) fn judge(ops: &[Op]) -> Option<Finding> {
+/// Checks all stale reads. Returns `None` if the run has none.
+pub(super) fn run_checker(ops: &[Op]) -> Option<Finding> {
     let stale = ops.iter().filter(|op| matches!(op.call, Call::Read { stale: true, .. }));
-    let (mut newest, mut judged, mut wrong): (BTreeMap<&str, (u64, u64)>, _, _) = (BTreeMap::new(), 0, Vec::new());
+    let (mut newest, mut checked, mut violations): (BTreeMap<&str, (u64, u64)>, _, _) =
+        (BTreeMap::new(), 0, Vec::new());
     for op in stale {
         let Some((revision, _)) = op.success() else { continue };
-        judged += 1;
+        checked += 1;
         let (before, first) = newest.entry(&op.process).or_default();
         if revision < *before {
-            wrong.push(format!("op {}: read at {revision}, though op {first} had read at {before}", op.id));
+            violations.push(format!("op {}: read at {revision}, though op {first} had read at {before}", op.id));
         } else {
             (*before, *first) = (revision, op.id);
         }
     }
-    (judged > 0).then(|| Finding::new("session", judged, wrong, Vec::new()))
+    (checked > 0).then(|| Finding::new("session", checked, violations, Vec::new()))
 }
 
 #[cfg(test)]
@@ -50,10 +50,10 @@ mod tests {
     }
 
     #[test]
-    fn a_session_that_goes_back_is_rejected_and_two_may_differ() {
+    fn reads_must_be_monotonic_per_client() {
         let good = [read(1, "a", 5, true), read(2, "b", 3, true), read(3, "a", 5, true)];
-        assert_eq!(judge(&good).unwrap().validity, Validity::Valid);
-        assert_eq!(judge(&[read(1, "a", 5, true), read(2, "a", 4, true)]).unwrap().validity, Validity::Invalid);
-        assert!(judge(&[read(1, "a", 5, false)]).is_none());
+        assert_eq!(run_checker(&good).unwrap().validity, Validity::Valid);
+        assert_eq!(run_checker(&[read(1, "a", 5, true), read(2, "a", 4, true)]).unwrap().validity, Validity::Invalid);
+        assert!(run_checker(&[read(1, "a", 5, false)]).is_none());
     }
 }

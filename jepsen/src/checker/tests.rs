@@ -1,4 +1,4 @@
-//! Stored runs that are valid, broken, or say too little, made from synthetic histories.
+//! Tests the combined checkers on valid, invalid and inconclusive runs built from synthetic histories.
 
 use std::path::Path;
 
@@ -15,11 +15,11 @@ use crate::store::{Endings, Store, Test};
 use crate::synthetic::{Shape, SyntheticHistory, make};
 use crate::verdict::Validity;
 
-/// One client and one agent.
+/// A history shape with one client and one agent.
 const SHAPE: Shape = Shape { workers: 4, clients: 1, calls: 400, stale: 100, lost: 0 };
 
-/// `WorkerLeased` as `WORKER_LEASED`.
-fn shout(word: &str) -> String {
+/// Converts a name such as `WorkerLeased` to `WORKER_LEASED`.
+fn to_upper_snake_case(word: &str) -> String {
     let letter = |(place, letter): (usize, char)| {
         let gap = if letter.is_ascii_uppercase() && place > 0 { "_" } else { "" };
         format!("{gap}{}", letter.to_ascii_uppercase())
@@ -28,21 +28,22 @@ fn shout(word: &str) -> String {
 }
 
 fn public(event: &Event) -> Value {
-    let state = |state: Option<Condition>| state.map(|state| format!("STATE_{}", shout(&format!("{state:?}"))));
+    let state =
+        |state: Option<Condition>| state.map(|state| format!("STATE_{}", to_upper_snake_case(&format!("{state:?}"))));
     json!({
         "revision": event.revision.to_string(), "ordinal": event.ordinal, "term": event.term.to_string(),
-        "logTimeMs": event.log_time.to_string(), "kind": shout(&event.kind), "cause": shout(&event.cause),
+        "logTimeMs": event.log_time.to_string(), "kind": to_upper_snake_case(&event.kind), "cause": to_upper_snake_case(&event.cause),
         "worker": event.worker.replace('/', "/workers/").replace("p/", "pools/p/"), "from": state(event.from),
         "to": state(event.to), "epoch": event.epoch.to_string(), "run": event.run.to_string(),
         "attempt": event.attempt, "jobId": event.job,
     })
 }
 
-/// A replica that is cut off throughout, and says so to the one who asks it.
+/// A partition that isolates one replica for the whole run.
 const CUT_OFF: Cut = Cut { replica: 9, from: 0, until: u64::MAX };
 
 /// Stores a history as a run that must show `reads` reads.
-fn stored(folder: &Path, made: &SyntheticHistory, reads: u64) -> Store {
+fn stored(directory: &Path, history: &SyntheticHistory, reads: u64) -> Store {
     let required_ok = [("read".to_owned(), reads)].into();
     let test = Test {
         name: "t".into(),
@@ -56,22 +57,22 @@ fn stored(folder: &Path, made: &SyntheticHistory, reads: u64) -> Store {
         required_criteria: [].into(),
         options: Value::Null,
     };
-    std::fs::write(folder.join("test.json"), serde_json::to_vec(&test).unwrap()).unwrap();
-    let recorder = Recorder::create(&folder.join("history.jsonl")).unwrap();
-    for (process, op) in (0..).zip(&made.ops) {
+    std::fs::write(directory.join("test.json"), serde_json::to_vec(&test).unwrap()).unwrap();
+    let recorder = Recorder::create(&directory.join("history.jsonl")).unwrap();
+    for (process, op) in (0..).zip(&history.ops) {
         recorder.invoke(process, &op.call, &RequestInfo::default()).unwrap();
         recorder.complete(process, &op.call, op.served_by, &op.answer, 1).unwrap();
     }
-    let (process, asked) = (made.ops.len() as u64, Call::Read { worker: "p/w-1".into(), stale: false });
+    let (process, asked) = (history.ops.len() as u64, Call::Read { worker: "p/w-1".into(), stale: false });
     recorder.invoke(process, &asked, &RequestInfo::default()).unwrap();
     let answer = Answer::Absent { reason: "NO_LEADER".into() };
     recorder.complete(process, &asked, CUT_OFF.replica, &answer, 1).unwrap();
     recorder.flush().unwrap();
-    let last = made.ops.iter().map(|op| revision(&op.answer)).max().unwrap_or(0);
-    let last = last.max(made.events.last().unwrap().revision);
+    let last = history.ops.iter().map(|op| revision(&op.answer)).max().unwrap_or(0);
+    let last = last.max(history.events.last().unwrap().revision);
     let mut lines = String::new();
     let mut items = vec![WatchItem::From(0)];
-    for entry in made.events.chunk_by(|a, b| a.revision == b.revision) {
+    for entry in history.events.chunk_by(|a, b| a.revision == b.revision) {
         let events: Vec<Value> = entry.iter().map(public).collect();
         lines +=
             &format!("{}\n", json!({ "revision": entry[0].revision.to_string(), "events": events, "digest": "d" }));
@@ -82,12 +83,12 @@ fn stored(folder: &Path, made: &SyntheticHistory, reads: u64) -> Store {
         json!({ "receipt": { "steps": [step] }, "result": { "verdict": "CLEAN", "worker": "pools/p/workers/w" } });
     lines += &format!("{}\n", json!({ "revision": last.to_string(), "digest": "d", "commands": [cleaned] }));
     for replica in 1..=2 {
-        std::fs::write(folder.join(format!("log-{replica}.jsonl")), &lines).unwrap();
+        std::fs::write(directory.join(format!("log-{replica}.jsonl")), &lines).unwrap();
     }
     let watched: String = items.iter().map(|item| serde_json::to_string(item).unwrap() + "\n").collect();
-    std::fs::write(folder.join("watch-1.jsonl"), watched).unwrap();
+    std::fs::write(directory.join("watch-1.jsonl"), watched).unwrap();
     let mut ends: std::collections::BTreeMap<&str, Condition> = [].into();
-    for event in &made.events {
+    for event in &history.events {
         ends.insert(&event.worker, event.to.unwrap());
     }
     let ending = |(worker, state): (&&str, &Condition)| Ending {
@@ -97,15 +98,15 @@ fn stored(folder: &Path, made: &SyntheticHistory, reads: u64) -> Store {
         agent_alive: false,
         holder_alive: true,
     };
-    let store = Store::open(folder).unwrap();
+    let store = Store::open(directory).unwrap();
     let workers = ends.iter().map(ending).collect();
     store.write("endings.json", &Endings { workers, cuts: vec![CUT_OFF], ..Endings::default() }).unwrap();
     store
 }
 
 /// Adds a line of the nemesis at the end of a stored history.
-fn remark(folder: &Path, f: &str, value: Value) {
-    let path = folder.join("history.jsonl");
+fn remark(directory: &Path, f: &str, value: Value) {
+    let path = directory.join("history.jsonl");
     let text = std::fs::read_to_string(&path).unwrap();
     let last: Value = serde_json::from_str(text.lines().last().unwrap()).unwrap();
     let index = last["index"].as_u64().unwrap() + 1;
@@ -115,19 +116,19 @@ fn remark(folder: &Path, f: &str, value: Value) {
     std::fs::write(&path, format!("{text}{line}\n")).unwrap();
 }
 
-/// Changes what a stored run must show.
+/// Modifies the required coverage of a stored run.
 fn require(store: &Store, change: impl FnOnce(&mut Test)) {
     let mut test = store.test().unwrap();
     change(&mut test);
     store.write("test.json", &test).unwrap();
 }
 
-/// The calls of a small history, one after the other in the order of the log.
-fn lone() -> SyntheticHistory {
-    let mut made = make(3, SHAPE);
-    made.ops.retain(|op| op.returned_at.is_some());
-    made.ops.sort_by_key(|op| (revision(&op.answer), !op.writes()));
-    made
+/// Returns a small history whose calls are sequential and in log order.
+fn sequential_history() -> SyntheticHistory {
+    let mut history = make(3, SHAPE);
+    history.ops.retain(|op| op.returned_at.is_some());
+    history.ops.sort_by_key(|op| (revision(&op.answer), !op.writes()));
+    history
 }
 
 fn revision(answer: &Answer) -> u64 {
@@ -139,44 +140,45 @@ fn revision(answer: &Answer) -> u64 {
 }
 
 #[test]
-fn a_good_run_is_valid_and_its_folder_says_so() {
-    let folder = tempfile::tempdir().unwrap();
-    let results = check(&stored(folder.path(), &lone(), 10)).unwrap();
+fn valid_run_stores_its_results() {
+    let directory = tempfile::tempdir().unwrap();
+    let results = check(&stored(directory.path(), &sequential_history(), 10)).unwrap();
     assert_eq!(results.validity, Validity::Valid, "{:#?}", results.findings);
     assert_eq!(results.calls, results.calls_placed + 1, "all but the one without an answer");
-    let written: Value = serde_json::from_slice(&std::fs::read(folder.path().join("results.json")).unwrap()).unwrap();
+    let written: Value =
+        serde_json::from_slice(&std::fs::read(directory.path().join("results.json")).unwrap()).unwrap();
     assert_eq!(written["validity"], "valid");
-    let edn = std::fs::read_to_string(folder.path().join("history.edn")).unwrap();
+    let edn = std::fs::read_to_string(directory.path().join("history.edn")).unwrap();
     assert_eq!(edn.lines().count() as u64, results.calls * 2);
 }
 
 #[test]
-fn a_lie_in_a_stored_run_is_found() {
+fn detects_mutation_in_stored_run() {
     let lie = lies::ALL.iter().find(|(name, _)| *name == "a read shows another token").unwrap().1;
-    let mut made = lone();
-    assert!(lie(&mut made, &mut Seed(1).stream("lie")));
-    let folder = tempfile::tempdir().unwrap();
-    assert_eq!(check(&stored(folder.path(), &made, 10)).unwrap().validity, Validity::Invalid);
+    let mut history = sequential_history();
+    assert!(lie(&mut history, &mut Seed(1).stream("lie")));
+    let directory = tempfile::tempdir().unwrap();
+    assert_eq!(check(&stored(directory.path(), &history, 10)).unwrap().validity, Validity::Invalid);
 }
 
 #[test]
 fn a_run_that_shows_too_little_is_unknown() {
-    let folder = tempfile::tempdir().unwrap();
-    let few = check(&stored(folder.path(), &lone(), 100_000)).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let few = check(&stored(directory.path(), &sequential_history(), 100_000)).unwrap();
     assert_eq!(few.validity, Validity::Unknown, "{:#?}", few.findings);
-    let store = stored(folder.path(), &lone(), 10);
-    std::fs::remove_file(folder.path().join("log-2.jsonl")).unwrap();
+    let store = stored(directory.path(), &sequential_history(), 10);
+    std::fs::remove_file(directory.path().join("log-2.jsonl")).unwrap();
     assert_eq!(check(&store).unwrap().validity, Validity::Unknown, "a replica's log is missing");
-    let store = stored(folder.path(), &lone(), 10);
-    std::fs::remove_file(folder.path().join("endings.json")).unwrap();
+    let store = stored(directory.path(), &sequential_history(), 10);
+    std::fs::remove_file(directory.path().join("endings.json")).unwrap();
     assert_eq!(check(&store).unwrap().validity, Validity::Unknown, "the run did not get to its end");
 }
 
-/// A change of what a run must show.
+/// A modification of a run's required coverage.
 type Change = fn(&mut Test);
 
 #[test]
-fn each_floor_that_is_missed_makes_a_run_unknown() {
+fn each_missed_minimum_makes_a_run_unknown() {
     let changes: [(&str, Change); 5] = [
         ("calls", |test| test.required_calls = 100_000),
         ("acknowledged changes", |test| test.required_changes = 100_000),
@@ -185,8 +187,8 @@ fn each_floor_that_is_missed_makes_a_run_unknown() {
         ("kill-leader", |test| test.required_faults = [("kill-leader".to_owned(), 1)].into()),
     ];
     for (missing, change) in changes {
-        let folder = tempfile::tempdir().unwrap();
-        let store = stored(folder.path(), &lone(), 10);
+        let directory = tempfile::tempdir().unwrap();
+        let store = stored(directory.path(), &sequential_history(), 10);
         require(&store, change);
         let results = check(&store).unwrap();
         assert_eq!(results.validity, Validity::Unknown, "{missing}: {:#?}", results.findings);
@@ -196,9 +198,9 @@ fn each_floor_that_is_missed_makes_a_run_unknown() {
 }
 
 #[test]
-fn a_judge_that_had_nothing_to_judge_makes_a_run_unknown() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = stored(folder.path(), &lone(), 10);
+fn checker_without_input_makes_run_unknown() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = stored(directory.path(), &sequential_history(), 10);
     let endings = Endings { cuts: vec![], ..store.endings().unwrap().unwrap() };
     store.write("endings.json", &endings).unwrap();
     assert_eq!(check(&store).unwrap().validity, Validity::Valid, "no replica was to be cut off");
@@ -211,16 +213,16 @@ fn a_judge_that_had_nothing_to_judge_makes_a_run_unknown() {
 
 #[test]
 fn a_call_that_is_accepted_after_its_account_was_removed_is_found() {
-    let (folder, made) = (tempfile::tempdir().unwrap(), lone());
-    let store = stored(folder.path(), &made, 10);
+    let (directory, history) = (tempfile::tempdir().unwrap(), sequential_history());
+    let store = stored(directory.path(), &history, 10);
     require(&store, |test| test.required_faults = [("pause-follower".to_owned(), 1)].into());
-    let process = made.ops.iter().position(|op| op.writes() && op.success().is_some()).unwrap() as u64;
+    let process = history.ops.iter().position(|op| op.writes() && op.success().is_some()).unwrap() as u64;
     let account = || "guest-1".to_owned();
     for (answered, found) in [(Some((0, 1)), 1), (None, 0)] {
         let said =
             [Detail::Guest { process, account: account() }, Detail::Removed { account: account(), asked: 0, answered }];
         let lines: String = said.iter().map(|detail| serde_json::to_string(detail).unwrap() + "\n").collect();
-        std::fs::write(folder.path().join("details.jsonl"), lines).unwrap();
+        std::fs::write(directory.path().join("details.jsonl"), lines).unwrap();
         let findings = check(&store).unwrap().findings;
         let access = findings.iter().find(|finding| finding.checker == "access_ends").unwrap();
         assert_eq!(access.violations.len(), found, "{access:?}");
@@ -229,20 +231,20 @@ fn a_call_that_is_accepted_after_its_account_was_removed_is_found() {
 }
 
 #[test]
-fn a_refusal_without_a_revision_cannot_be_judged() {
-    let mut made = lone();
-    let refused = made.ops.iter_mut().find(|op| matches!(op.answer, Answer::Refused { .. })).unwrap();
+fn refusal_without_revision_makes_run_unknown() {
+    let mut history = sequential_history();
+    let refused = history.ops.iter_mut().find(|op| matches!(op.answer, Answer::Refused { .. })).unwrap();
     let Answer::Refused { revision, .. } = &mut refused.answer else { unreachable!("it was found as one") };
     *revision = None;
-    let folder = tempfile::tempdir().unwrap();
-    let results = check(&stored(folder.path(), &made, 10)).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let results = check(&stored(directory.path(), &history, 10)).unwrap();
     assert_eq!(results.validity, Validity::Unknown, "{:#?}", results.findings);
 }
 
 #[test]
-fn a_wiped_replica_owes_no_log() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = stored(folder.path(), &lone(), 10);
+fn wiped_replica_needs_no_log() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = stored(directory.path(), &sequential_history(), 10);
     require(&store, |test| test.replicas = 3);
     assert_eq!(check(&store).unwrap().validity, Validity::Unknown, "the log of replica 3 is missing");
     let endings = Endings { wiped: vec![3], ..store.endings().unwrap().unwrap() };
@@ -251,25 +253,25 @@ fn a_wiped_replica_owes_no_log() {
 }
 
 #[test]
-fn without_any_log_nothing_is_called_broken() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = stored(folder.path(), &lone(), 10);
+fn missing_logs_are_not_a_violation() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = stored(directory.path(), &sequential_history(), 10);
     for replica in 1..=2 {
-        std::fs::remove_file(folder.path().join(format!("log-{replica}.jsonl"))).unwrap();
+        std::fs::remove_file(directory.path().join(format!("log-{replica}.jsonl"))).unwrap();
     }
     assert_eq!(check(&store).unwrap().validity, Validity::Unknown);
 }
 
 #[test]
-fn a_crash_and_a_cluster_that_does_not_recover_are_broken_promises() {
+fn crash_or_failure_to_recover_is_a_violation() {
     let remarks = [
         ("crashed", json!({ "process": "replica-2", "status": "signal: 6" })),
         ("stuck", json!({ "what": "no leader in 60s" })),
     ];
     for (f, value) in remarks {
-        let folder = tempfile::tempdir().unwrap();
-        let store = stored(folder.path(), &lone(), 10);
-        remark(folder.path(), f, value);
+        let directory = tempfile::tempdir().unwrap();
+        let store = stored(directory.path(), &sequential_history(), 10);
+        remark(directory.path(), f, value);
         let results = check(&store).unwrap();
         assert_eq!(results.validity, Validity::Invalid, "{:#?}", results.findings);
     }

@@ -1,34 +1,33 @@
-//! Answers of the API in the history's words.
+//! Converts API responses and errors to the history's `Answer` type, paired with the id of the replica that responded.
 //!
-//! A refusal was decided by the replicated log, and says where; an error says that nothing happened, or that this is unknown.
-//!
-//! Never here: sending.
+//! A refusal is decided by the replicated log and carries its revision. Any other error means either that the call had
+//! no effect or that its outcome is unknown.
 
 use anyhow::{Context as _, Result, ensure};
 use remuda_client::{Error, Outcome};
 use remuda_tests::guarantees::history::{Answer, Condition, Effect};
 use remuda_wire::v1;
 
-use crate::dump::bare;
+use crate::dump::short_name;
 
-fn head(header: Option<&v1::ResponseHeader>) -> Result<(u64, u64)> {
-    let header = header.context("an answer without a header")?;
+fn revision_and_replica(header: Option<&v1::ResponseHeader>) -> Result<(u64, u64)> {
+    let header = header.context("the response has no header")?;
     Ok((header.revision, header.served_by))
 }
 
-/// A lease.
-pub(super) fn granted(answer: &v1::AcquireWorkerResponse) -> Result<(Answer, u64)> {
-    let (_, node) = head(answer.header.as_ref())?;
-    let lease = answer.lease.as_ref().context("an acquire was answered without a lease")?;
-    let effect = Effect::Granted { worker: bare(&lease.worker), epoch: lease.epoch };
+/// Converts the response to an acquire.
+pub(super) fn granted(response: &v1::AcquireWorkerResponse) -> Result<(Answer, u64)> {
+    let (_, node) = revision_and_replica(response.header.as_ref())?;
+    let lease = response.lease.as_ref().context("the acquire response has no lease")?;
+    let effect = Effect::Granted { worker: short_name(&lease.worker), epoch: lease.epoch };
     Ok((Answer::Ok { revision: lease.granted_revision, effect }, node))
 }
 
-/// One renewal.
+/// Converts the response to a single renewal.
 pub(super) fn renewed(answer: &v1::RenewLeasesResponse) -> Result<(Answer, u64)> {
-    let (revision, node) = head(answer.header.as_ref())?;
-    let result = answer.results.first().context("a renewal without a result")?;
-    // A lease from before a restore waits for the word of its worker's agent. Nothing is written until then.
+    let (revision, node) = revision_and_replica(answer.header.as_ref())?;
+    let result = answer.results.first().context("the renewal response has no result")?;
+    // A lease from before a restore gets no time until its worker's agent confirms it, and the renewal writes nothing.
     if result.granted == Some(prost_types::Duration::default()) {
         return Ok((Answer::Absent { reason: "UNCONFIRMED".to_owned() }, node));
     }
@@ -36,44 +35,45 @@ pub(super) fn renewed(answer: &v1::RenewLeasesResponse) -> Result<(Answer, u64)>
     if refused.is_empty() {
         return Ok((Answer::Ok { revision, effect: Effect::Done }, node));
     }
-    // A renewal's refusal names what superseded the lease in words only; a token is the number in them.
-    let superseded_by = result.detail.split(|letter: char| !letter.is_ascii_digit()).rfind(|part| part.len() > 12);
+    // A refused renewal names the superseding token only in its message, so extract the last long number from it.
+    let superseded_by =
+        result.detail.split(|character: char| !character.is_ascii_digit()).rfind(|part| part.len() > 12);
     let superseded_by = superseded_by.and_then(|part| part.parse().ok());
     Ok((Answer::Refused { revision: Some(revision), reason: refused.to_owned(), superseded_by }, node))
 }
 
-/// The begin of a return.
+/// Converts the response to a return.
 pub(super) fn returned(answer: &v1::ReturnWorkerResponse) -> Result<(Answer, u64)> {
-    let (revision, node) = head(answer.header.as_ref())?;
-    let return_id = last_number(&answer.return_name).context("a return without a number")?;
+    let (revision, node) = revision_and_replica(answer.header.as_ref())?;
+    let return_id = last_number(&answer.return_name).context("the return's name does not end in an id")?;
     Ok((Answer::Ok { revision, effect: Effect::Returned { return_id } }, node))
 }
 
-/// A worker.
+/// Converts the response to reading a worker.
 pub(super) fn seen(
     answer: &v1::GetWorkerResponse,
     condition: impl Fn(&str) -> Option<Condition>,
 ) -> Result<(Answer, u64)> {
-    let (revision, node) = head(answer.header.as_ref())?;
-    let worker = answer.worker.as_ref().context("a read without a worker")?;
-    let state = condition(worker.state().as_str_name()).context("a worker without a state")?;
-    ensure!(revision > 0, "a read at no revision");
+    let (revision, node) = revision_and_replica(answer.header.as_ref())?;
+    let worker = answer.worker.as_ref().context("the read response has no worker")?;
+    let state = condition(worker.state().as_str_name()).context("the worker in the response has no state")?;
+    ensure!(revision > 0, "the read response has no revision");
     Ok((Answer::Ok { revision, effect: Effect::Seen { state, token: worker.token } }, node))
 }
 
-/// A session.
+/// Converts the response to opening an agent session.
 pub(super) fn opened(answer: &v1::OpenSessionResponse) -> Result<(Answer, u64)> {
-    let (revision, node) = head(answer.header.as_ref())?;
+    let (revision, node) = revision_and_replica(answer.header.as_ref())?;
     Ok((Answer::Ok { revision, effect: Effect::Opened { session: answer.session } }, node))
 }
 
-/// What was said to a report.
-pub(super) fn judged(answer: &v1::ReportCleaningResponse) -> Result<(Answer, u64)> {
-    let (revision, node) = head(answer.header.as_ref())?;
+/// Converts the response to a cleaning report.
+pub(super) fn reported(answer: &v1::ReportCleaningResponse) -> Result<(Answer, u64)> {
+    let (revision, node) = revision_and_replica(answer.header.as_ref())?;
     Ok((Answer::Ok { revision, effect: Effect::Judged { accepted: answer.accepted } }, node))
 }
 
-/// What came instead of an answer.
+/// Classifies a failed call as refused, without effect or of unknown outcome.
 pub(super) fn failed(error: &Error) -> (Answer, u64) {
     let number = |fact: &str| error.fact(fact).and_then(|text| text.parse().ok());
     let (reason, node) = (error.reason().to_owned(), number("served_by").unwrap_or(0));
@@ -91,7 +91,8 @@ pub(super) fn failed(error: &Error) -> (Answer, u64) {
     (answer, node)
 }
 
-/// Where it was decided what a refusal says: the first answer's place, where it repeats that. None: the log did not refuse it.
+/// Returns the revision at which a refusal holds, which for a replayed refusal is that of the original. Returns `None`
+/// if the refusal did not come from the log.
 fn decided_at(number: impl Fn(&str) -> Option<u64>) -> Option<u64> {
     number("decided_revision").and_then(|_| number("revision"))
 }
@@ -105,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_renewal_that_waits_for_an_agent_has_changed_nothing() {
+    fn unconfirmed_renewal_has_no_effect() {
         let renewal = |seconds| {
             let granted = Some(prost_types::Duration { seconds, nanos: 0 });
             let result = v1::RenewalResult { granted, ..Default::default() };
@@ -117,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_placed_where_what_it_says_was_decided() {
+    fn refusal_is_placed_at_its_deciding_revision() {
         let at = |facts: &[(&str, u64)]| {
             decided_at(|name| facts.iter().find(|(known, _)| *known == name).map(|(_, revision)| *revision))
         };

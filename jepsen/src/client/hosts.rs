@@ -1,19 +1,18 @@
-//! The workers' own hosts. Each remembers the highest token that it has worked for, and turns lower ones away. That is all
-//! that a resource can do by itself, and enough: the holder of a lease says so to its worker first.
+//! Simulates the workers' hosts as external resources that enforce fencing tokens.
 //!
-//! Each also looks whether its worker comes clean: the first work of a lease leaves a file where jobs may leave some, and
-//! the next lease must not find it.
+//! Each host remembers the highest token that it has seen and rejects lower ones. This suffices because a new holder
+//! contacts the host as soon as it has the lease.
+//!
+//! The hosts also detect missed cleanups. The first request under a lease leaves a file in the worker's directory,
+//! which the next lease must not find. A worker that is held for examination must still have its last job's file.
 //!
 //! ```text
-//!   holder ── token 5 ──> host: works, leaves work-of-5     work.jsonl: worker, token, job, taken, found
-//!   holder ── token 7 ──> host: 7 ≥ 5, works; work-of-5 is still there: found
-//!   zombie ── token 5 ──> host: 5 < 7, turned away
+//!   holder ── token 5 ──> host: accepts, leaves work-of-5     work.jsonl: worker, token, job, taken, found
+//!   holder ── token 7 ──> host: 7 ≥ 5, accepts; records that work-of-5 is still there
+//!   zombie ── token 5 ──> host: 5 < 7, rejects
 //! ```
 //!
-//! A worker that an operator holds for examination must still have what its last job left.
-//!
-//! Never here: what the registry thinks; whether a token was rightly taken or turned away, and whether what was found had
-//! to be gone, is judged later, by the log.
+//! The hosts only record what they see. The `resource` checker compares it with the log afterward.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -24,29 +23,29 @@ use std::sync::{Mutex, PoisonError};
 use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 
-/// What work leaves is named by this and its token.
-const LEFT: &str = "work-of-";
+/// The name prefix of the marker file that a lease leaves. The token follows it.
+const MARKER_PREFIX: &str = "work-of-";
 
-/// One piece of work that was asked for.
+/// One request to a simulated host, as stored in `work.jsonl`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Work {
-    /// On this worker.
+    /// The worker whose host received the request.
     pub(crate) worker: String,
-    /// With this token.
+    /// The fencing token of the request.
     pub(crate) token: u64,
-    /// For this job.
+    /// The job that made the request.
     pub(crate) job: String,
-    /// It was done.
+    /// Whether the host accepted the token.
     pub(crate) taken: bool,
-    /// Older tokens whose work had left something that was still there as this lease's work began.
+    /// The tokens whose marker files were present at this lease's first request, or at the examination.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) found: Vec<u64>,
-    /// No work: the worker is held, and an operator looks for what the work of this token has left.
+    /// Whether this record is an operator's examination of a held worker rather than a job's request.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) examined: bool,
 }
 
-/// All hosts.
+/// The simulated hosts of all workers.
 pub(crate) struct Hosts {
     inner: Mutex<Inner>,
 }
@@ -57,77 +56,79 @@ struct Inner {
 }
 
 impl Inner {
-    fn note(&mut self, work: &Work) -> Result<()> {
+    fn record(&mut self, work: &Work) -> Result<()> {
         serde_json::to_writer(&mut self.out, work)?;
         Ok(self.out.write_all(b"\n")?)
     }
 }
 
-/// What one host remembers.
+/// The state of one simulated host.
 #[derive(Default)]
 struct Host {
-    /// The highest token that it has worked for.
+    /// The highest token that the host has accepted.
     newest: u64,
-    /// Where its worker's jobs may leave something.
-    folder: PathBuf,
+    /// The directory in which the worker's jobs leave their marker files.
+    directory: PathBuf,
 }
 
 impl Host {
-    /// The tokens whose work has left something that is still there.
-    fn left(&self) -> io::Result<Vec<u64>> {
+    /// Returns the tokens whose marker files exist.
+    fn marker_tokens(&self) -> io::Result<Vec<u64>> {
         let mut found = Vec::new();
-        for entry in self.folder.read_dir()? {
+        for entry in self.directory.read_dir()? {
             let name = entry?.file_name();
-            found.extend(name.to_str().and_then(|name| name.strip_prefix(LEFT)?.parse::<u64>().ok()));
+            found.extend(name.to_str().and_then(|name| name.strip_prefix(MARKER_PREFIX)?.parse::<u64>().ok()));
         }
         Ok(found)
     }
 
-    /// The first work of a lease.
+    /// Handles the first request of a lease: leaves its marker file, and returns the tokens of existing markers.
     fn begin(&mut self, token: u64) -> io::Result<Vec<u64>> {
-        let found = self.left()?;
+        let found = self.marker_tokens()?;
         self.newest = token;
-        std::fs::write(self.folder.join(format!("{LEFT}{token}")), "")?;
+        std::fs::write(self.directory.join(format!("{MARKER_PREFIX}{token}")), "")?;
         Ok(found)
     }
 }
 
 impl Hosts {
-    /// Hosts that have not worked yet, by their workers, each with the folder in which its jobs may leave something; what
-    /// they are asked for goes to `path`.
-    pub(crate) fn create(path: &Path, folders: impl IntoIterator<Item = (String, PathBuf)>) -> Result<Self> {
+    /// Creates a host for each pair of worker name and job directory. Requests are recorded in the file at `path`.
+    pub(crate) fn create(path: &Path, directories: impl IntoIterator<Item = (String, PathBuf)>) -> Result<Self> {
         let out = BufWriter::new(File::create(path)?);
-        let hosts = folders.into_iter().map(|(worker, folder)| (worker, Host { folder, ..Host::default() })).collect();
+        let hosts = directories
+            .into_iter()
+            .map(|(worker, directory)| (worker, Host { directory, ..Host::default() }))
+            .collect();
         Ok(Self { inner: Mutex::new(Inner { hosts, out }) })
     }
 
-    /// Asks a worker's host to work; whether it does.
+    /// Presents a token to a worker's host, and returns `true` if the host accepts it.
     pub(crate) fn work(&self, worker: String, token: u64, job: &str) -> Result<bool> {
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
         let host = inner.hosts.get_mut(&worker).with_context(|| format!("{worker} has no host"))?;
         let taken = token >= host.newest;
         let found = if token > host.newest { host.begin(token)? } else { Vec::new() };
-        inner.note(&Work { worker, token, job: job.to_owned(), taken, found, examined: false })?;
+        inner.record(&Work { worker, token, job: job.to_owned(), taken, found, examined: false })?;
         Ok(taken)
     }
 
-    /// Looks for what the work of this token has left; `None` where it was not done, or was not the last.
-    pub(crate) fn look(&self, worker: &str, token: u64) -> Result<Option<Work>> {
+    /// Lists the marker files on a held worker. Returns `None` unless `token` is the newest one that the host has seen.
+    pub(crate) fn examine(&self, worker: &str, token: u64) -> Result<Option<Work>> {
         let inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
         let host = inner.hosts.get(worker).with_context(|| format!("{worker} has no host"))?;
         if host.newest != token {
             return Ok(None);
         }
-        let (found, worker, job) = (host.left()?, worker.to_owned(), String::new());
+        let (found, worker, job) = (host.marker_tokens()?, worker.to_owned(), String::new());
         Ok(Some(Work { worker, token, job, taken: true, found, examined: true }))
     }
 
-    /// Writes down what was found.
-    pub(crate) fn note(&self, work: &Work) -> Result<()> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner).note(work)
+    /// Appends a record to the file.
+    pub(crate) fn record(&self, work: &Work) -> Result<()> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner).record(work)
     }
 
-    /// Everything said so far is in the file.
+    /// Flushes all records to the file.
     pub(crate) fn flush(&self) -> Result<()> {
         Ok(self.inner.lock().unwrap_or_else(PoisonError::into_inner).out.flush()?)
     }
@@ -138,16 +139,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_that_has_worked_for_a_newer_token_turns_the_older_away() {
-        let (file, folder) = (tempfile::NamedTempFile::new().unwrap(), tempfile::tempdir().unwrap());
-        let folders = ["p/a", "p/b"].map(|worker| (worker.to_owned(), folder.path().join(&worker[2..])));
-        folders.iter().for_each(|(_, folder)| std::fs::create_dir(folder).unwrap());
-        let hosts = Hosts::create(file.path(), folders).unwrap();
-        let asked = [("p/a", 5), ("p/b", 4), ("p/a", 7), ("p/a", 5), ("p/a", 7)];
-        let taken = asked.map(|(worker, token)| hosts.work(worker.to_owned(), token, "j").unwrap());
+    fn host_rejects_tokens_older_than_its_newest() {
+        let (file, directory) = (tempfile::NamedTempFile::new().unwrap(), tempfile::tempdir().unwrap());
+        let directories = ["p/a", "p/b"].map(|worker| (worker.to_owned(), directory.path().join(&worker[2..])));
+        directories.iter().for_each(|(_, directory)| std::fs::create_dir(directory).unwrap());
+        let hosts = Hosts::create(file.path(), directories).unwrap();
+        let requests = [("p/a", 5), ("p/b", 4), ("p/a", 7), ("p/a", 5), ("p/a", 7)];
+        let taken = requests.map(|(worker, token)| hosts.work(worker.to_owned(), token, "j").unwrap());
         assert_eq!(taken, [true, true, true, false, true]);
-        assert_eq!(hosts.look("p/a", 5).unwrap(), None);
-        hosts.note(&hosts.look("p/a", 7).unwrap().unwrap()).unwrap();
+        assert_eq!(hosts.examine("p/a", 5).unwrap(), None);
+        hosts.record(&hosts.examine("p/a", 7).unwrap().unwrap()).unwrap();
         hosts.flush().unwrap();
         let text = std::fs::read_to_string(file.path()).unwrap();
         let works: Vec<Work> = text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();

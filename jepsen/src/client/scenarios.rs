@@ -14,10 +14,10 @@ use remuda_client::{LeaseKey, Secret};
 use remuda_tests::guarantees::history::{Answer, Condition};
 use remuda_wire::v1::{self, JobOutcome};
 
-use super::{Demand, HeldLease, Worker, answer};
+use super::{AcquireParams, HeldLease, Worker, answer};
 use crate::cluster::{UntidyJob, set_healthy};
 use crate::details::Detail;
-use crate::dump::bare;
+use crate::dump::short_name;
 use crate::scenario::{LEASE_MAX, Observation, QUARANTINE_STREAK, ReturnMetrics, Scenario};
 
 /// The pause between two reads of a worker whose return is in progress.
@@ -130,7 +130,7 @@ impl Worker {
             }
             // A grant whose response was lost expires, and its worker then fails the probe too.
             for worker in &workers {
-                if self.look_at(worker.clone()).await? == Some(Condition::Maintenance) {
+                if self.read_state(worker.clone()).await? == Some(Condition::Maintenance) {
                     checked.insert(worker.clone());
                 }
             }
@@ -138,7 +138,7 @@ impl Worker {
         }
         let mut tokens = Vec::new();
         for worker in &workers {
-            tokens.extend(self.see(worker.clone()).await?.map(|(_, token)| (worker, token)));
+            tokens.extend(self.read_state_and_token(worker.clone()).await?.map(|(_, token)| (worker, token)));
         }
         for (worker, rejected) in tokens {
             let retried = |state, token| state == Condition::Maintenance && token > rejected;
@@ -155,7 +155,7 @@ impl Worker {
     async fn run_untidy_job(&mut self) -> Result<bool> {
         let Some(lease) = self.lease_from(Scenario::Leftovers).await? else { return Ok(false) };
         let job = UntidyJob { epoch: lease.epoch };
-        let worker = bare(&lease.worker);
+        let worker = short_name(&lease.worker);
         // A fault may keep the job from starting. The host shows whether it did.
         let started = Instant::now();
         let _ = tokio::time::timeout(UntidyJob::START_TIMEOUT, self.start_job(&lease, job.command())).await;
@@ -211,7 +211,7 @@ impl Worker {
         };
         if let Some((accepted, revision)) = decision {
             self.observe(Observation::WrongJobId {
-                worker: bare(&lease.worker),
+                worker: short_name(&lease.worker),
                 epoch: lease.epoch,
                 accepted,
                 revision,
@@ -260,7 +260,7 @@ impl Worker {
 
     /// Acquires a worker of the scenario's pool. Returns `None` if none is free or the call fails.
     async fn lease_from(&mut self, scenario: Scenario) -> Result<Option<HeldLease>> {
-        self.acquire(Demand { pool: &scenario.pool(), wait_ms: 0, ttl: 0, team: None }).await?;
+        self.acquire(AcquireParams { pool: &scenario.pool(), wait_ms: 0, ttl: 0, team: None }).await?;
         Ok(self.held.take())
     }
 
@@ -284,7 +284,7 @@ impl Worker {
     async fn wait_for(&mut self, worker: &str, is_done: impl Fn(Condition, u64) -> bool) -> Result<Option<Condition>> {
         while self.load.scenarios.is_active() {
             tokio::time::sleep(POLL_INTERVAL).await;
-            if let Some((state, token)) = self.see(worker.to_owned()).await?
+            if let Some((state, token)) = self.read_state_and_token(worker.to_owned()).await?
                 && is_done(state, token)
             {
                 return Ok(Some(state));
@@ -295,7 +295,12 @@ impl Worker {
 
     /// Records the host's health since the return of `lease`. It must be called before that health changes.
     fn observe_health(&self, lease: &HeldLease, healthy: bool) -> Result<()> {
-        self.observe(Observation::Health { worker: bare(&lease.worker), epoch: lease.epoch, healthy, until: self.seen })
+        self.observe(Observation::Health {
+            worker: short_name(&lease.worker),
+            epoch: lease.epoch,
+            healthy,
+            until: self.seen,
+        })
     }
 
     async fn observe_metrics(&self, scenario: Scenario) -> Result<()> {

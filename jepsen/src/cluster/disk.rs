@@ -1,12 +1,10 @@
-//! One replica's disk: ext4 on a loop device over a sparse file.
+//! A replica's disk: an ext4 file system on a loop device, backed by a sparse file.
 //!
-//! The filesystem commits its journal only when it is asked to or after five minutes, and allocates late, so that what was
-//! not synced is really not there after the power was cut.
+//! The file system uses delayed allocation and commits its journal only on request or after five minutes, so a
+//! simulated power cut really loses unsynced data.
 //!
-//! Invariants
-//! * The loop device is one that goes away with its mount.
-//!
-//! Never here: processes that use it.
+//! # Invariants
+//! * The loop device is released automatically when it is unmounted.
 
 use std::fs::File;
 use std::io::{ErrorKind, Seek as _, SeekFrom, Write as _};
@@ -18,14 +16,14 @@ use anyhow::Result;
 use rustix::fs::FallocateFlags;
 
 use crate::kernel;
-use crate::sandbox::{room, tool, undo_at_the_end};
+use crate::sandbox::{run_tool, scratch_directory, undo_at_the_end};
 
-/// Enough for some minutes of log and state.
-const MEBIBYTES: u64 = 512;
-/// A killed process lets go of its files within this time.
-const LET_GO: Duration = Duration::from_secs(10);
+/// The size of each disk, which is enough for several minutes of log and state.
+const DISK_SIZE_MIB: u64 = 512;
+/// How long to retry an unmount while a killed process releases its files.
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A disk that neither takes nor refuses anything.
+/// A guard that keeps a disk frozen, blocking all writes, until it is dropped.
 #[derive(Debug)]
 pub(crate) struct FrozenDisk {
     thaw: String,
@@ -33,13 +31,13 @@ pub(crate) struct FrozenDisk {
 
 impl Drop for FrozenDisk {
     fn drop(&mut self) {
-        if let Err(error) = tool(&self.thaw) {
+        if let Err(error) = run_tool(&self.thaw) {
             eprintln!("{error:#}");
         }
     }
 }
 
-/// A disk that takes little.
+/// A guard that throttles a disk's writes until it is dropped.
 #[derive(Debug)]
 pub(crate) struct SlowDisk {
     limits: PathBuf,
@@ -49,18 +47,19 @@ pub(crate) struct SlowDisk {
 impl Drop for SlowDisk {
     fn drop(&mut self) {
         if let Err(error) = std::fs::write(&self.limits, format!("{} 0", self.device)) {
-            eprintln!("{} stays slow: {error}", self.device);
+            eprintln!("cannot remove the write limit of device {}: {error}", self.device);
         }
     }
 }
 
-/// Where the first version of cgroups takes limits of devices; `None` where there is none. The mount is the sandbox's own.
+/// Mounts the cgroup v1 blkio controller inside the sandbox and returns its write limit file. Returns `None` if the
+/// controller is unavailable.
 pub(crate) fn throttle() -> Option<PathBuf> {
-    let folder = room().join("blkio");
-    let limits = folder.join("blkio.throttle.write_bps_device");
+    let directory = scratch_directory().join("blkio");
+    let limits = directory.join("blkio.throttle.write_bps_device");
     if !limits.exists() {
-        std::fs::create_dir_all(&folder).ok()?;
-        tool(&format!("mount -t cgroup -o blkio remuda-jepsen {}", folder.display())).ok()?;
+        std::fs::create_dir_all(&directory).ok()?;
+        run_tool(&format!("mount -t cgroup -o blkio remuda-jepsen {}", directory.display())).ok()?;
     }
     limits.exists().then_some(limits)
 }
@@ -73,35 +72,38 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    /// A new, empty disk.
+    /// Creates and mounts an empty disk.
     pub(crate) fn make(id: u64) -> Result<Self> {
-        let disk = Self { image: room().join(format!("disk-{id}.img")), mount: room().join(format!("disk-{id}")) };
+        let disk = Self {
+            image: scratch_directory().join(format!("disk-{id}.img")),
+            mount: scratch_directory().join(format!("disk-{id}")),
+        };
         std::fs::create_dir_all(&disk.mount)?;
         disk.format()?;
-        disk.put_in()?;
+        disk.mount_image()?;
         Ok(disk)
     }
 
-    /// Where it is mounted.
+    /// Returns the disk's mount point.
     pub(crate) fn mount(&self) -> &Path {
         &self.mount
     }
 
-    /// From now on nothing reaches it; what was not synced is lost.
+    /// Simulates a power cut: unsynced data is lost, and further writes fail.
     pub(crate) fn cut_power(&self) -> Result<()> {
         kernel::cut_power(&self.mount)
     }
 
-    /// Takes it out and puts it in again, as a reboot does. The processes that used it must have ended.
+    /// Remounts the disk, as a reboot does. All processes that used it must have exited.
     pub(crate) fn reboot(&self) -> Result<()> {
-        self.take_out()?;
-        self.put_in()
+        self.unmount()?;
+        self.mount_image()
     }
 
-    fn take_out(&self) -> Result<()> {
+    fn unmount(&self) -> Result<()> {
         let began = Instant::now();
-        while let Err(error) = tool(&format!("umount {}", self.mount.display())) {
-            if began.elapsed() > LET_GO {
+        while let Err(error) = run_tool(&format!("umount {}", self.mount.display())) {
+            if began.elapsed() > UNMOUNT_TIMEOUT {
                 return Err(error);
             }
             std::thread::sleep(Duration::from_millis(5));
@@ -109,10 +111,11 @@ impl Disk {
         Ok(())
     }
 
-    /// Takes every block that is left. Whether it did: there is no room for another.
+    /// Fills all free space. Returns `true` if a write then failed because the disk was full.
     pub(crate) fn fill(&self) -> Result<bool> {
         let mut file = File::create(self.filler())?;
-        // Allocated without being written, so that the image behind it does not grow; the rest block by block.
+        // Allocate most of the space without writing, so that the backing file stays sparse. The rest is written block
+        // by block.
         let free = rustix::fs::fstatvfs(&file)?;
         let mut size = free.f_bfree * free.f_frsize;
         while size > 0 && rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, size).is_err() {
@@ -127,26 +130,26 @@ impl Disk {
         Ok(full)
     }
 
-    /// Gives back what `fill` took.
-    pub(crate) fn make_room(&self) -> Result<()> {
+    /// Frees the space that `fill` used.
+    pub(crate) fn free_space(&self) -> Result<()> {
         Ok(std::fs::remove_file(self.filler())?)
     }
 
-    /// From now on every writer waits, until what is returned is dropped.
+    /// Blocks all writes until the returned guard is dropped.
     pub(crate) fn freeze(&self) -> Result<FrozenDisk> {
         let thaw = format!("fsfreeze --unfreeze {}", self.mount.display());
         undo_at_the_end(&thaw)?;
-        tool(&format!("fsfreeze --freeze {}", self.mount.display()))?;
+        run_tool(&format!("fsfreeze --freeze {}", self.mount.display()))?;
         Ok(FrozenDisk { thaw })
     }
 
-    /// From now on it takes so many bytes in a second, until what is returned is dropped. `None`: this machine has no
-    /// cgroup that can do it.
+    /// Limits writes to `rate` bytes per second until the returned guard is dropped. Returns `None` if this machine
+    /// lacks the blkio cgroup.
     pub(crate) fn slow_down(&self, rate: u64) -> Result<Option<SlowDisk>> {
         let Some(limits) = throttle() else { return Ok(None) };
         let device = std::fs::metadata(&self.mount)?.dev();
         let device = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
-        // By then the number may be that of another harness's disk, which is to stay as it is.
+        // Check the device number first, because by the end it may belong to the disk of another harness.
         let (mount, limits_file) = (self.mount.display(), limits.display());
         undo_at_the_end(&format!("[ \"$(mountpoint -d {mount})\" != {device} ] || echo {device} 0 >{limits_file}"))?;
         std::fs::write(&limits, format!("{device} {rate}"))?;
@@ -157,20 +160,20 @@ impl Disk {
         self.mount.join("filler")
     }
 
-    /// Puts in a new, empty one in its place. The processes that used it must have ended.
+    /// Replaces the disk with an empty one. All processes that used it must have exited.
     pub(crate) fn wipe(&self) -> Result<()> {
-        self.take_out()?;
+        self.unmount()?;
         self.format()?;
-        self.put_in()
+        self.mount_image()
     }
 
     fn format(&self) -> Result<()> {
-        File::create(&self.image)?.set_len(MEBIBYTES << 20)?;
-        tool(&format!("mkfs.ext4 -q -F -m 0 -E lazy_itable_init=1,lazy_journal_init=1 {}", self.image.display()))
+        File::create(&self.image)?.set_len(DISK_SIZE_MIB << 20)?;
+        run_tool(&format!("mkfs.ext4 -q -F -m 0 -E lazy_itable_init=1,lazy_journal_init=1 {}", self.image.display()))
     }
 
-    fn put_in(&self) -> Result<()> {
+    fn mount_image(&self) -> Result<()> {
         let options = "loop,commit=300,noauto_da_alloc";
-        tool(&format!("mount -t ext4 -o {options} {} {}", self.image.display(), self.mount.display()))
+        run_tool(&format!("mount -t ext4 -o {options} {} {}", self.image.display(), self.mount.display()))
     }
 }

@@ -1,6 +1,4 @@
-//! One question to an admin port: HTTP/1.0, so that the answer is everything up to the end of the connection.
-//!
-//! Never here: anything that a real client of HTTP would need.
+//! A minimal HTTP client for the admin port. It uses HTTP/1.0, so the response ends when the connection closes.
 
 use std::time::Duration;
 
@@ -8,18 +6,20 @@ use anyhow::{Context as _, Result, bail};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-/// The body of a successful answer.
+/// Sends a GET request and returns the response body. Fails unless the status is 200.
 pub(super) async fn get(address: &str, path: &str, limit: Duration) -> Result<String> {
-    let ask = async {
+    let exchange = async {
         let mut stream = TcpStream::connect(address).await?;
         let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await?;
-        String::from_utf8(answer).context("the answer is no text")
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).await?;
+        String::from_utf8(response).context("the HTTP response is not valid UTF-8")
     };
-    let answer = tokio::time::timeout(limit, ask).await.with_context(|| format!("{address}{path}: no answer"))??;
-    let (head, body) = answer.split_once("\r\n\r\n").context("the answer has no end of its head")?;
+    let response = tokio::time::timeout(limit, exchange)
+        .await
+        .with_context(|| format!("{address}{path}: request timed out"))??;
+    let (head, body) = response.split_once("\r\n\r\n").context("the HTTP response has incomplete headers")?;
     let status = head.lines().next().unwrap_or_default();
     if !status.contains(" 200 ") {
         bail!("{address}{path}: {status}: {body}");

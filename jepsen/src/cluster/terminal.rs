@@ -1,6 +1,5 @@
-//! Commands as an operator types them at a replica's machine, whatever becomes of the way between clients and replicas.
-//!
-//! Never here: what a command means.
+//! Runs operator commands in a replica's network namespace, so that faults between clients and replicas do not affect
+//! them.
 
 use std::fs::OpenOptions;
 use std::io::Write as _;
@@ -11,39 +10,41 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use tokio::process::Command;
 
-/// For a command that waits until a replica answers and then until it votes, and a little more: it gives up by itself.
-const LIMIT: Duration = Duration::from_secs(150);
+/// The timeout for a command. It slightly exceeds the time after which a command that adds a replica gives up by
+/// itself.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(150);
 
-/// A machine's terminal.
+/// A way to run `remuda` commands on one replica's machine.
 #[derive(Debug, Clone)]
 pub(crate) struct Terminal {
-    /// The command under test.
+    /// The `remuda` executable under test.
     pub(super) remuda: PathBuf,
     /// The machine's network namespace.
     pub(super) namespace: String,
-    /// Clients' endpoints of all replicas, with commas between.
+    /// The client endpoints of all replicas, separated by commas.
     pub(super) endpoints: String,
-    /// Where commands and what they say on standard error are noted.
+    /// The file to which commands, their stderr and their exit status are appended.
     pub(super) log: PathBuf,
 }
 
 impl Terminal {
-    /// Runs `remuda` with these words; what it printed.
+    /// Runs `remuda` with `args` and returns its stdout.
     ///
     /// # Errors
-    /// What it said on standard error, where it failed.
-    pub(crate) async fn run(&self, words: &[&str]) -> Result<String> {
+    /// Fails if the command times out or exits unsuccessfully, in which case the error includes its stderr.
+    pub(crate) async fn run(&self, args: &[&str]) -> Result<String> {
         let mut command = Command::new("nsenter");
-        command.arg(format!("--net=/run/netns/{}", self.namespace)).arg(&self.remuda).args(words);
+        command.arg(format!("--net=/run/netns/{}", self.namespace)).arg(&self.remuda).args(args);
         command.env("REMUDA_ENDPOINTS", &self.endpoints).env("NO_COLOR", "1").stdin(Stdio::null()).kill_on_drop(true);
-        let typed = words.join(" ");
-        let output = tokio::time::timeout(LIMIT, command.output()).await;
-        let output = output.with_context(|| format!("remuda {typed}: no end after {LIMIT:?}"))??;
-        let said = String::from_utf8_lossy(&output.stderr);
+        let command_line = args.join(" ");
+        let output = tokio::time::timeout(COMMAND_TIMEOUT, command.output()).await;
+        let output =
+            output.with_context(|| format!("remuda {command_line}: timed out after {COMMAND_TIMEOUT:?}"))??;
+        let stderr = String::from_utf8_lossy(&output.stderr);
         let mut log = OpenOptions::new().create(true).append(true).open(&self.log)?;
-        write!(log, "{}$ remuda {typed}\n{said}{}\n", self.namespace, output.status)?;
+        write!(log, "{}$ remuda {command_line}\n{stderr}{}\n", self.namespace, output.status)?;
         if !output.status.success() {
-            bail!("remuda {typed}: {}: {}", output.status, said.trim());
+            bail!("remuda {command_line}: {}: {}", output.status, stderr.trim());
         }
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }

@@ -1,50 +1,48 @@
-//! One direction between two nodes: what it does to packets, and how often it did.
-//!
-//! Never here: packets.
+//! A one-way link between two nodes, which decides the fate of each packet and counts its decisions.
 
 use std::ops::{Add, Sub};
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
-use crate::seed::Stream;
+use crate::seed::RandomStream;
 
-/// A narrow link holds packets back for no longer than this; then its queue is full, and they are lost.
-const QUEUE: Duration = Duration::from_millis(500);
+/// The longest time that a rate-limited link queues a packet. Packets that would wait longer are dropped.
+const MAX_QUEUE_DELAY: Duration = Duration::from_millis(500);
 
-/// What a link does to each packet.
+/// The faults that a link applies to packets.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Policy {
-    /// Nothing passes.
+    /// Whether the link drops all packets.
     pub(crate) cut: bool,
-    /// So many of 1000 are lost.
+    /// The probability that a packet is lost, in parts per thousand.
     pub(crate) loss: u32,
-    /// So many of 1000 arrive twice.
+    /// The probability that a packet is duplicated, in parts per thousand.
     pub(crate) double: u32,
-    /// Each arrives this much later.
+    /// The fixed delay added to every packet.
     pub(crate) delay: Duration,
-    /// And up to this much more, drawn for each, so that packets overtake each other.
+    /// The maximum random delay added to each packet, which reorders packets.
     pub(crate) jitter: Duration,
-    /// So many bytes pass in a second, and the rest waits; zero: as many as come.
+    /// The bandwidth limit in bytes per second, or zero for no limit.
     pub(crate) rate: u64,
 }
 
-/// What a link did.
+/// Packet statistics for a link.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct Counters {
-    /// Packets that arrived, copies included.
+    /// The number of packets delivered, including duplicates.
     pub(crate) carried: u64,
-    /// Packets that met a cut.
+    /// The number of packets dropped because the link was cut.
     pub(crate) cut: u64,
-    /// Packets that were lost by chance.
+    /// The number of packets dropped at random or because the queue was full.
     pub(crate) lost: u64,
-    /// Packets that arrived twice.
+    /// The number of packets that were duplicated.
     pub(crate) doubled: u64,
-    /// Packets that were held back.
+    /// The number of packets that were delayed.
     pub(crate) late: u64,
-    /// Packets that waited for others to pass a narrow link.
+    /// The number of packets that queued behind others on a rate-limited link.
     pub(crate) queued: u64,
-    /// Packets that overtook an earlier one.
+    /// The number of packets that overtook an earlier one.
     pub(crate) overtook: u64,
 }
 
@@ -67,7 +65,7 @@ impl Add for Counters {
 impl Sub for Counters {
     type Output = Self;
 
-    /// What was done since `before`.
+    /// Returns the increase in each counter since `before`.
     fn sub(self, before: Self) -> Self {
         Self {
             carried: self.carried - before.carried,
@@ -81,24 +79,25 @@ impl Sub for Counters {
     }
 }
 
-/// A link.
+/// The policy and state of a one-way link.
 #[derive(Debug)]
 pub(super) struct Link {
     pub(super) policy: Policy,
     pub(super) counters: Counters,
-    stream: Stream,
-    /// When a narrow link has passed on all that it was given.
+    stream: RandomStream,
+    /// The time at which a rate-limited link will have sent everything in its queue.
     free_at: Option<Instant>,
-    /// The latest time at which a packet arrives.
+    /// The latest arrival time of any packet so far.
     latest: Option<Instant>,
 }
 
 impl Link {
-    pub(super) fn new(stream: Stream) -> Self {
+    pub(super) fn new(stream: RandomStream) -> Self {
         Self { policy: Policy::default(), counters: Counters::default(), stream, free_at: None, latest: None }
     }
 
-    /// When the copies of the next packet, of this length, arrive, counted from now; none: it is lost.
+    /// Applies the policy to a packet of `length` bytes. Returns the delay of each copy to deliver, which is empty if
+    /// the packet is dropped.
     pub(super) fn next(&mut self, now: Instant, length: usize) -> Vec<Duration> {
         let Policy { cut, loss, double, .. } = self.policy;
         if cut {
@@ -109,14 +108,14 @@ impl Link {
             self.counters.lost += 1;
             return Vec::new();
         }
-        let Some(passed) = self.pass(now, length) else {
+        let Some(passed) = self.rate_limit_delay(now, length) else {
             self.counters.lost += 1;
             return Vec::new();
         };
         let copies = 1 + u64::from(self.stream.chance(double));
         self.counters.doubled += copies - 1;
         self.counters.carried += copies;
-        let arrivals: Vec<Duration> = (0..copies).map(|_| passed + self.arrival()).collect();
+        let arrivals: Vec<Duration> = (0..copies).map(|_| passed + self.random_delay()).collect();
         self.counters.late += u64::from(arrivals.iter().any(|after| !after.is_zero()));
         if let Some(first) = arrivals.iter().min() {
             self.counters.overtook += u64::from(self.latest.is_some_and(|latest| now + *first < latest));
@@ -125,14 +124,14 @@ impl Link {
         arrivals
     }
 
-    /// How long a packet needs for a narrow link, behind those before it; none: there are too many.
-    fn pass(&mut self, now: Instant, length: usize) -> Option<Duration> {
+    /// Returns a packet's delay due to the rate limit, or `None` if the queue is full.
+    fn rate_limit_delay(&mut self, now: Instant, length: usize) -> Option<Duration> {
         if self.policy.rate == 0 {
             return Some(Duration::ZERO);
         }
         let free_at = self.free_at.map_or(now, |free_at| free_at.max(now));
         let waits = free_at - now;
-        if waits > QUEUE {
+        if waits > MAX_QUEUE_DELAY {
             return None;
         }
         self.counters.queued += u64::from(!waits.is_zero());
@@ -141,10 +140,10 @@ impl Link {
         Some(waits + takes)
     }
 
-    fn arrival(&mut self) -> Duration {
-        let most = u64::try_from(self.policy.jitter.as_micros()).expect("less than an age");
-        let more = if most == 0 { 0 } else { self.stream.between(0, most) };
-        self.policy.delay + Duration::from_micros(more)
+    fn random_delay(&mut self) -> Duration {
+        let max_jitter_us = u64::try_from(self.policy.jitter.as_micros()).expect("the jitter fits in 64 bits");
+        let jitter_us = if max_jitter_us == 0 { 0 } else { self.stream.between(0, max_jitter_us) };
+        self.policy.delay + Duration::from_micros(jitter_us)
     }
 }
 
@@ -158,21 +157,21 @@ mod tests {
     }
 
     #[test]
-    fn a_good_link_carries_everything_at_once() {
+    fn default_link_delivers_without_delay() {
         let mut link = link(Policy::default());
         assert!((0..100).all(|_| link.next(Instant::now(), 100) == [Duration::ZERO]));
         assert_eq!(link.counters, Counters { carried: 100, ..Counters::default() });
     }
 
     #[test]
-    fn a_cut_link_carries_nothing_and_counts_it() {
+    fn cut_link_drops_and_counts_packets() {
         let mut link = link(Policy { cut: true, ..Policy::default() });
         assert!((0..100).all(|_| link.next(Instant::now(), 100).is_empty()));
         assert_eq!(link.counters, Counters { cut: 100, ..Counters::default() });
     }
 
     #[test]
-    fn a_bad_link_is_bad_to_its_measure_and_the_same_again() {
+    fn lossy_link_follows_policy_deterministically() {
         let (delay, jitter) = (Duration::from_millis(20), Duration::from_millis(10));
         let policy = Policy { loss: 200, double: 100, delay, jitter, ..Policy::default() };
         let now = Instant::now();
@@ -187,7 +186,7 @@ mod tests {
         assert_eq!(run(), (arrivals, counters));
     }
     #[test]
-    fn a_narrow_link_passes_its_measure_and_loses_what_does_not_fit_its_queue() {
+    fn rate_limited_link_queues_and_drops_overflow() {
         let mut link = link(Policy { rate: 10_000, ..Policy::default() });
         let now = Instant::now();
         let arrivals: Vec<_> = (0..10).map(|_| link.next(now, 1_000)).collect();
@@ -199,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn packets_overtake_each_other_where_their_delays_differ() {
+    fn jitter_reorders_packets() {
         let mut link = link(Policy { jitter: Duration::from_millis(50), ..Policy::default() });
         let now = Instant::now();
         (0..100).for_each(|_| drop(link.next(now, 100)));

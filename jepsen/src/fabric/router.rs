@@ -1,8 +1,7 @@
-//! The router: takes each packet from its sender's device, asks the link, and puts it into the receiver's when it is due.
+//! The router thread, which reads packets from the senders' devices, applies each link's policy and delivers them when
+//! they are due.
 //!
-//! One thread. Packets that are held back wait in a heap; the wait for the devices lasts no longer than the first of them.
-//!
-//! Never here: decisions about packets, see `link.rs`.
+//! Delayed packets wait in a heap, and the earliest of them bounds the timeout for polling the devices.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -15,21 +14,21 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::{Links, Node};
 
-/// The longest packet that a device gives.
-const PACKET: usize = 65_536;
-/// Packets that are held back; more are lost, as in any queue.
-const HELD: usize = 100_000;
+/// The maximum size of a packet read from a device.
+const MAX_PACKET_BYTES: usize = 65_536;
+/// The maximum number of delayed packets. Any more are dropped.
+const MAX_DELAYED_PACKETS: usize = 100_000;
 
-/// A packet that waits, ordered by when it is due and then as it came.
+/// A delayed packet, ordered by delivery time and then by arrival order.
 type DelayedPacket = Reverse<(Instant, u64, Node, Vec<u8>)>;
 
-/// Carries packets until the process ends.
+/// Routes packets until the process exits.
 pub(super) fn run(devices: &[(Node, File)], links: &Mutex<Links>) {
-    let mut held: BinaryHeap<DelayedPacket> = BinaryHeap::new();
-    let mut buffer = vec![0; PACKET];
-    let mut came = 0;
+    let mut delayed: BinaryHeap<DelayedPacket> = BinaryHeap::new();
+    let mut buffer = vec![0; MAX_PACKET_BYTES];
+    let mut sequence = 0;
     loop {
-        let timeout = held.peek().map(|Reverse((due, ..))| due.saturating_duration_since(Instant::now()));
+        let timeout = delayed.peek().map(|Reverse((due, ..))| due.saturating_duration_since(Instant::now()));
         let ready = wait(devices, timeout);
         for device in ready {
             let (from, tun) = &devices[device];
@@ -41,45 +40,45 @@ pub(super) fn run(devices: &[(Node, File)], links: &Mutex<Links>) {
             for after in arrivals {
                 if after.is_zero() {
                     deliver(devices, to, packet);
-                } else if held.len() < HELD {
-                    came += 1;
-                    held.push(Reverse((Instant::now() + after, came, to, packet.to_vec())));
+                } else if delayed.len() < MAX_DELAYED_PACKETS {
+                    sequence += 1;
+                    delayed.push(Reverse((Instant::now() + after, sequence, to, packet.to_vec())));
                 }
             }
         }
         let now = Instant::now();
-        while held.peek().is_some_and(|Reverse((due, ..))| *due <= now) {
-            if let Some(Reverse((_, _, to, packet))) = held.pop() {
+        while delayed.peek().is_some_and(|Reverse((due, ..))| *due <= now) {
+            if let Some(Reverse((_, _, to, packet))) = delayed.pop() {
                 deliver(devices, to, &packet);
             }
         }
     }
 }
 
-/// Devices with something to read.
+/// Waits until some devices are readable or `timeout` elapses, and returns their indexes.
 fn wait(devices: &[(Node, File)], timeout: Option<Duration>) -> Vec<usize> {
     let mut fds: Vec<_> = devices.iter().map(|(_, tun)| PollFd::new(tun, PollFlags::IN)).collect();
     let timeout = timeout.map(|after| Timespec {
         tv_sec: i64::try_from(after.as_secs()).unwrap_or(i64::MAX),
         tv_nsec: i64::from(after.subsec_nanos()),
     });
-    // An interrupted wait is a short one.
+    // Treat an interrupted poll as an early timeout.
     if poll(&mut fds, timeout.as_ref()).is_err() {
         return Vec::new();
     }
     let ready = fds.iter().enumerate().filter(|(_, fd)| fd.revents().contains(PollFlags::IN));
-    ready.map(|(place, _)| place).collect()
+    ready.map(|(index, _)| index).collect()
 }
 
 fn read(mut tun: &File, buffer: &mut [u8]) -> Option<usize> {
     match tun.read(buffer) {
         Ok(length) => Some(length),
         Err(error) if matches!(error.kind(), ErrorKind::Interrupted | ErrorKind::WouldBlock) => None,
-        Err(error) => panic!("a device of the fabric cannot be read: {error}"),
+        Err(error) => panic!("cannot read from a fabric device: {error}"),
     }
 }
 
-/// The last part of an IPv4 packet's destination; other packets have none.
+/// Returns the destination node of an IPv4 packet, or `None` for any other packet.
 fn receiver(packet: &[u8]) -> Option<Node> {
     let version = packet.first()? >> 4;
     (version == 4).then(|| packet.get(19).copied()).flatten()
@@ -87,7 +86,7 @@ fn receiver(packet: &[u8]) -> Option<Node> {
 
 fn deliver(devices: &[(Node, File)], to: Node, packet: &[u8]) {
     if let Some((_, tun)) = devices.iter().find(|(node, _)| *node == to) {
-        // A device that is full or down loses packets, as networks do.
+        // Ignore errors: a device that is full or down drops packets, as a real network would.
         let _ = (&mut &*tun).write(packet);
     }
 }

@@ -1,199 +1,203 @@
-//! What clients will want: workloads, the roles in them, and each role's next wish.
-//!
-//! Never here: calls.
+//! Defines the workloads, the client roles in each, and how each role picks its next action.
 
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
 use crate::scenario::Scenario;
-use crate::seed::Stream;
+use crate::seed::RandomStream;
 
-/// What clients are mostly there for.
+/// The mix of clients in a run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Workload {
-    /// A little of everything.
+    /// A mix of the other workloads.
     #[default]
     Mixed,
-    /// Acquire, renew, return, read.
+    /// Clients acquire, renew, return and read.
     Lease,
-    /// More clients than workers: an empty pool, and queues before it.
+    /// More clients than workers, so that the pool is empty and acquires queue.
     Pool,
-    /// Clients that die in the middle of a call; the same request then goes to another replica.
+    /// Clients that crash mid-call and resend the same request to another replica.
     Retry,
-    /// Whole returns, which are followed until the worker is on offer again.
+    /// Clients that follow each return until the worker is clean.
     Cycle,
-    /// Watchers that break off and begin again, here and there, also far back.
+    /// Watchers that disconnect and resume at other replicas, sometimes from far back.
     Watch,
-    /// Operators that cordon, drain and maintain while others work.
+    /// Operators that cordon, drain and maintain workers while other clients use them.
     Drain,
-    /// Reads that may be stale, at every replica.
+    /// Stale reads at every replica.
     FollowerRead,
-    /// Beside the others, teams in a pool with `share_by`, a limit and `make_way`.
+    /// Adds teams that compete in a pool with `share_by`, a limit and `make_way`.
     Share,
 }
 
-/// What a client is there for.
+/// The behavior of one simulated client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// It speaks to any replica, and stays with a call until it knows what became of it.
-    Patient,
-    /// The same at one replica only, and it sends each request once: it takes that replica at its word.
-    Hasty(u64),
-    /// It asks one replica, again and again, and soon gives up: a replica that is cut off must not answer it.
-    Asker(u64),
-    /// It wants a worker more often than there is one, and soon gives it back.
+    /// Calls any replica, and retries until it knows the outcome.
+    Retrying,
+    /// Calls only the given replica, sends each request once and trusts the response.
+    SendOnce(u64),
+    /// Reads repeatedly from the given replica with a short timeout. The reads must fail while that replica is
+    /// partitioned.
+    PinnedReader(u64),
+    /// Acquires workers more often than they are free, and returns them quickly.
     Crowd,
-    /// It gives up in the middle of a call, and sends the same request to another replica.
+    /// Abandons calls midway and resends the same request to another replica.
     Repeater,
-    /// Patient; after a return it looks at the worker until that is over.
-    Follower,
-    /// It asks one replica for what it has, however old, but never older than what it has read before.
-    Reader(u64),
-    /// It takes workers out of the offer and puts them back: those whose place, divided by [`OPERATORS`], leaves this.
+    /// Retries its calls, and polls each worker that it returns until the cleaning ends.
+    ReturnPoller,
+    /// Makes stale reads at the given replica, which must never be older than its previous read.
+    StaleReader(u64),
+    /// Takes workers out of service and restores them. It handles the workers whose index modulo [`OPERATORS`] is the
+    /// given number.
     Operator(u64),
-    /// It holds a worker for long, and the library renews its lease, whatever becomes of the cluster.
+    /// Holds a worker for a long time while the client library renews the lease.
     Keeper,
-    /// It holds a worker for several times to live, and renews its lease.
+    /// Holds a worker for several TTLs and renews the lease itself.
     Holder,
-    /// It lists workers, page by page.
+    /// Lists workers page by page.
     Lister,
-    /// It cancels its acquires.
-    Quitter,
-    /// It is an agent, whose reports come late.
-    Puppet,
-    /// It has an account of its own, which is removed while it is at work.
+    /// Cancels its own acquires.
+    Canceller,
+    /// Acts as an agent that sends stale reports.
+    FakeAgent,
+    /// Calls under its own account, which is removed in the meantime.
     Guest,
-    /// It is the agent of the shared pool.
-    Tender,
-    /// It runs jobs of this team there.
+    /// Acts as the agent of the shared pool.
+    SharedPoolAgent,
+    /// Runs the given team's jobs in the shared pool.
     Sharer(usize),
     /// The client runs this health scenario.
     Scenario(Scenario),
 }
 
-/// Operators at most. Each has workers of its own, so that none undoes what another has just done.
+/// The maximum number of operator clients. Each has its own workers, so that they do not undo each other's actions.
 pub(crate) const OPERATORS: u64 = 4;
 
-/// Hasty clients of each replica: a replica that is cut off has some of their requests in its hands by then.
-const HASTY: usize = 3;
+/// The number of send-once clients per replica, enough that a replica has requests in flight when it is partitioned.
+const SEND_ONCE_CLIENTS_PER_REPLICA: usize = 3;
 
-/// The roles of so many clients: for each replica an asker and some hasty ones, the others by the workload. A quick run has
-/// patient ones only.
+/// Assigns roles to `clients` clients.
+///
+/// Each replica gets one reader and several send-once clients, and the workload determines the rest. In a quick run,
+/// the rest are ordinary retrying clients.
 pub(crate) fn roles(workload: Workload, quick: bool, clients: u64, replicas: u64) -> Vec<Role> {
-    let askers = (1..=replicas).map(Role::Asker);
-    let hasty = std::iter::repeat_n(1..=replicas, HASTY).flatten().map(Role::Hasty);
-    let others = (0..).map(|place| if quick { Role::Patient } else { role(workload, place, replicas) });
+    let askers = (1..=replicas).map(Role::PinnedReader);
+    let hasty = std::iter::repeat_n(1..=replicas, SEND_ONCE_CLIENTS_PER_REPLICA).flatten().map(Role::SendOnce);
+    let others = (0..).map(|index| if quick { Role::Retrying } else { role(workload, index, replicas) });
     askers.chain(hasty).chain(others).take(usize::try_from(clients).unwrap_or(0)).collect()
 }
 
-/// Those who are there in every run beside the clients: for what few calls show, and no workload is about.
-pub(crate) fn standing(quick: bool) -> Vec<Role> {
-    let mut roles = vec![Role::Holder, Role::Holder, Role::Holder, Role::Lister, Role::Puppet, Role::Quitter];
-    // Other runs have operators where their workload has them.
+/// Returns the roles that are added to every workload, to cover calls that no workload exercises.
+pub(crate) fn common_roles(quick: bool) -> Vec<Role> {
+    let mut roles = vec![Role::Holder, Role::Holder, Role::Holder, Role::Lister, Role::FakeAgent, Role::Canceller];
+    // Other runs have operators only if their workload includes them.
     roles.extend(quick.then_some(Role::Operator(0)));
     roles
 }
 
-fn role(workload: Workload, place: u64, replicas: u64) -> Role {
-    let one_of_two = |role: Role| if place.is_multiple_of(2) { role } else { Role::Patient };
+fn role(workload: Workload, index: u64, replicas: u64) -> Role {
+    let one_of_two = |role: Role| if index.is_multiple_of(2) { role } else { Role::Retrying };
     match workload {
-        Workload::Lease | Workload::Watch | Workload::Share => Role::Patient,
+        Workload::Lease | Workload::Watch | Workload::Share => Role::Retrying,
         Workload::Pool => Role::Crowd,
-        Workload::Cycle => Role::Follower,
+        Workload::Cycle => Role::ReturnPoller,
         Workload::Retry => one_of_two(Role::Repeater),
-        Workload::FollowerRead => one_of_two(Role::Reader(place / 2 % replicas + 1)),
-        Workload::Drain if place < OPERATORS => Role::Operator(place),
-        Workload::Drain => Role::Patient,
-        Workload::Mixed => match place % 10 {
-            0 if place == 0 => Role::Operator(0),
+        Workload::FollowerRead => one_of_two(Role::StaleReader(index / 2 % replicas + 1)),
+        Workload::Drain if index < OPERATORS => Role::Operator(index),
+        Workload::Drain => Role::Retrying,
+        Workload::Mixed => match index % 10 {
+            0 if index == 0 => Role::Operator(0),
             1 | 2 => Role::Repeater,
-            3 => Role::Follower,
-            4 => Role::Reader(place / 10 % replicas + 1),
+            3 => Role::ReturnPoller,
+            4 => Role::StaleReader(index / 10 % replicas + 1),
             5 => Role::Crowd,
-            _ => Role::Patient,
+            _ => Role::Retrying,
         },
     }
 }
 
-/// What a client wants next.
+/// The next thing that a client does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Wish {
-    /// A worker now, or none.
+pub(crate) enum Action {
+    /// Acquire a worker without waiting.
     Acquire,
-    /// A worker, and to wait for it for so many milliseconds.
+    /// Acquire a worker, waiting up to this many milliseconds.
     Wait(u64),
-    /// More time for the lease that it holds.
+    /// Renew the current lease.
     Renew,
-    /// To return what it holds.
+    /// Return the current worker.
     Return,
-    /// More time for a lease that it knows to have ended.
+    /// Try to renew a lease that has ended.
     RenewStale,
-    /// To return what it has returned before.
+    /// Try to return a lease that has ended.
     ReturnStale,
-    /// To see some worker.
+    /// Read a random worker.
     Read,
-    /// To leave what it holds to its end, as a holder does that dies.
+    /// Abandon the current lease and let it expire, as a crashed holder would.
     Forget,
-    /// To take a worker out of the offer, and to put it back.
+    /// Take a worker out of service, then restore it.
     Operate,
-    /// To hold a worker for a long time.
+    /// Hold a worker for a long time, with renewals by the library.
     Keep,
-    /// To hold one for several times to live.
+    /// Hold a worker for several TTLs, renewing it explicitly.
     Hold,
-    /// To see all workers.
+    /// List all workers.
     List,
-    /// To wait for a worker, and to cancel that.
-    Quit,
-    /// To clean a worker, and to report it in every wrong way first.
-    Play,
-    /// To call under an account until that is removed, and some time longer.
-    Visit,
-    /// To clean the workers of the shared pool.
-    Tend,
-    /// To run a job of this team there.
+    /// Start an acquire, then cancel it.
+    AcquireAndCancel,
+    /// Clean a worker as the fake agent, sending stale reports first.
+    ActAsFakeAgent,
+    /// Make calls under a guest account, both before and after its removal.
+    ActAsGuest,
+    /// Clean the workers of the shared pool.
+    CleanSharedPool,
+    /// Run a job of the given team in the shared pool.
     Share(usize),
-    /// To run one round of this health scenario.
+    /// Run one round of the given health scenario.
     Scenario(Scenario),
 }
 
-/// What a client that holds a worker wants next; `had`: it remembers an ended lease.
-pub(crate) fn wish(stream: &mut Stream, role: Role, holds: bool, had: bool) -> Wish {
-    let stale = u32::from(had) * 30;
-    match (role, holds) {
-        (Role::Asker(_) | Role::Reader(_), _) => Wish::Read,
-        (Role::Operator(_), _) => Wish::Operate,
-        (Role::Keeper, _) => Wish::Keep,
-        (Role::Holder, _) => Wish::Hold,
-        (Role::Lister, _) => Wish::List,
-        (Role::Quitter, _) => Wish::Quit,
-        (Role::Puppet, _) => Wish::Play,
-        (Role::Guest, _) => Wish::Visit,
-        (Role::Tender, _) => Wish::Tend,
-        (Role::Sharer(team), _) => Wish::Share(team),
-        (Role::Scenario(scenario), _) => Wish::Scenario(scenario),
-        (Role::Crowd, true) => *stream.weighted(&[(200, Wish::Renew), (700, Wish::Return), (stale, Wish::RenewStale)]),
+/// Picks a client's next action at random, depending on whether it holds a lease and whether it remembers an ended one.
+pub(crate) fn next_action(stream: &mut RandomStream, role: Role, holds_lease: bool, has_ended_lease: bool) -> Action {
+    let stale = u32::from(has_ended_lease) * 30;
+    match (role, holds_lease) {
+        (Role::PinnedReader(_) | Role::StaleReader(_), _) => Action::Read,
+        (Role::Operator(_), _) => Action::Operate,
+        (Role::Keeper, _) => Action::Keep,
+        (Role::Holder, _) => Action::Hold,
+        (Role::Lister, _) => Action::List,
+        (Role::Canceller, _) => Action::AcquireAndCancel,
+        (Role::FakeAgent, _) => Action::ActAsFakeAgent,
+        (Role::Guest, _) => Action::ActAsGuest,
+        (Role::SharedPoolAgent, _) => Action::CleanSharedPool,
+        (Role::Sharer(team), _) => Action::Share(team),
+        (Role::Scenario(scenario), _) => Action::Scenario(scenario),
+        (Role::Crowd, true) => {
+            *stream.weighted(&[(200, Action::Renew), (700, Action::Return), (stale, Action::RenewStale)])
+        }
         (Role::Crowd, false) => *stream.weighted(&[
-            (500, Wish::Acquire),
-            (400, Wish::Wait(500)),
-            (50, Wish::Read),
-            (stale, Wish::ReturnStale),
+            (500, Action::Acquire),
+            (400, Action::Wait(500)),
+            (50, Action::Read),
+            (stale, Action::ReturnStale),
         ]),
         (_, true) => *stream.weighted(&[
-            (300, Wish::Renew),
-            (300, Wish::Return),
-            (100, Wish::Read),
-            (stale, Wish::RenewStale),
-            (stale, Wish::ReturnStale),
-            // One lease of some hundred: its worker is kept from the others until the lease runs out.
-            (1, Wish::Forget),
+            (300, Action::Renew),
+            (300, Action::Return),
+            (100, Action::Read),
+            (stale, Action::RenewStale),
+            (stale, Action::ReturnStale),
+            // Abandon only one lease in several hundred, because it blocks its worker until it expires.
+            (1, Action::Forget),
         ]),
         (_, false) => *stream.weighted(&[
-            (400, Wish::Acquire),
-            (80, Wish::Wait(1_000)),
-            (200, Wish::Read),
-            (stale, Wish::RenewStale),
-            (stale, Wish::ReturnStale),
+            (400, Action::Acquire),
+            (80, Action::Wait(1_000)),
+            (200, Action::Read),
+            (stale, Action::RenewStale),
+            (stale, Action::ReturnStale),
         ]),
     }
 }
@@ -204,24 +208,24 @@ mod tests {
     use crate::seed::Seed;
 
     #[test]
-    fn a_seed_gives_the_same_wishes_again() {
-        let wishes = |seed: u64| {
+    fn actions_are_deterministic_per_seed() {
+        let actions = |seed: u64| {
             let mut stream = Seed(seed).stream("client 1");
-            (0..50).map(|step| wish(&mut stream, Role::Patient, step % 3 == 0, step > 9)).collect::<Vec<_>>()
+            (0..50).map(|step| next_action(&mut stream, Role::Retrying, step % 3 == 0, step > 9)).collect::<Vec<_>>()
         };
-        assert_eq!(wishes(7), wishes(7));
-        assert_ne!(wishes(7), wishes(8));
+        assert_eq!(actions(7), actions(7));
+        assert_ne!(actions(7), actions(8));
     }
 
     #[test]
-    fn each_replica_has_clients_that_speak_to_no_other() {
+    fn each_replica_has_dedicated_clients() {
         for (workload, quick) in [(Workload::Mixed, true), (Workload::Pool, false)] {
             let roles = roles(workload, quick, 40, 3);
             assert_eq!(roles.len(), 40);
             for replica in 1..=3 {
-                assert!(roles.contains(&Role::Asker(replica)) && roles.contains(&Role::Hasty(replica)));
+                assert!(roles.contains(&Role::PinnedReader(replica)) && roles.contains(&Role::SendOnce(replica)));
             }
-            let others = if quick { Role::Patient } else { Role::Crowd };
+            let others = if quick { Role::Retrying } else { Role::Crowd };
             assert_eq!(roles.iter().filter(|role| **role == others).count(), 28);
         }
     }
@@ -229,9 +233,9 @@ mod tests {
     #[test]
     fn a_mixed_run_has_every_role() {
         let roles = roles(Workload::Mixed, false, 40, 3);
-        for role in [Role::Patient, Role::Crowd, Role::Repeater, Role::Follower, Role::Operator(0)] {
+        for role in [Role::Retrying, Role::Crowd, Role::Repeater, Role::ReturnPoller, Role::Operator(0)] {
             assert!(roles.contains(&role), "{role:?}");
         }
-        assert!((1..=3).all(|replica| roles.contains(&Role::Reader(replica))));
+        assert!((1..=3).all(|replica| roles.contains(&Role::StaleReader(replica))));
     }
 }

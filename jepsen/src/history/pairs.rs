@@ -1,9 +1,7 @@
-//! Between a call with its answer, as the judges have it, and two lines of a history.
+//! Converts between the checkers' `Op` type and the pair of history lines that records a call.
 //!
-//! Invariants
-//! * `ops(lines of calls) == calls`: nothing that a judge reads is lost on the way through the file.
-//!
-//! Never here: files.
+//! # Invariants
+//! * The conversion is lossless: `ops(lines of calls) == calls`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::{Kind, Line, Process, RequestInfo};
 
-/// A line that says nothing but who, what and how.
+/// Creates a line with only its process, type and operation name set.
 pub(super) fn blank(process: Process, kind: Kind, f: &str) -> Line {
     Line {
         index: 0,
@@ -33,7 +31,7 @@ pub(super) fn blank(process: Process, kind: Kind, f: &str) -> Line {
     }
 }
 
-/// A call's name, as a history has it.
+/// Returns a call's operation name in the history.
 pub(crate) fn name(call: &Call) -> &'static str {
     match call {
         Call::Acquire { .. } => "acquire",
@@ -47,21 +45,21 @@ pub(crate) fn name(call: &Call) -> &'static str {
     }
 }
 
-/// The line that begins a call.
-pub(super) fn invocation(process: Process, call: &Call, asked: &RequestInfo) -> Line {
-    // The judges' types are tagged by their variant; its fields are the value.
+/// Builds the line that starts a call.
+pub(super) fn invocation(process: Process, call: &Call, request: &RequestInfo) -> Line {
+    // `Call` serializes as an externally tagged enum. Keep only the variant's fields.
     let value = serde_json::to_value(call).expect("a call is plain data");
     let value = value.as_object().and_then(|tagged| tagged.values().next().cloned()).unwrap_or(Value::Null);
     Line {
         value,
-        request_id: asked.request_id.clone(),
-        not_after: asked.not_after,
-        attempt: (asked.attempt > 1).then_some(asked.attempt),
+        request_id: request.request_id.clone(),
+        not_after: request.not_after,
+        attempt: (request.attempt > 1).then_some(request.attempt),
         ..blank(process, Kind::Invoke, name(call))
     }
 }
 
-/// The line that ends a call.
+/// Builds the line that ends a call.
 pub(super) fn completion(process: Process, call: &Call, node: u64, answer: &Answer) -> Line {
     let line = |kind| Line { node: (node > 0).then_some(node), ..blank(process, kind, name(call)) };
     match answer {
@@ -81,7 +79,7 @@ pub(super) fn completion(process: Process, call: &Call, node: u64, answer: &Answ
     }
 }
 
-/// The variant's tag for a call's name.
+/// Returns the name of the `Call` variant for an operation name.
 fn tag(f: &str) -> Option<&'static str> {
     Some(match f {
         "acquire" => "Acquire",
@@ -96,27 +94,31 @@ fn tag(f: &str) -> Option<&'static str> {
     })
 }
 
-/// The calls of a history. One that never ended is unknown.
+/// Pairs up a history's lines into calls. A call without a completion has an unknown outcome.
 pub(crate) fn ops(lines: &[Line]) -> Result<Vec<Op>> {
     let mut open: BTreeMap<u64, Op> = BTreeMap::new();
-    let mut gone: BTreeSet<u64> = BTreeSet::new();
+    let mut retired: BTreeSet<u64> = BTreeSet::new();
     let mut ops = Vec::new();
     let mut time = 0;
-    for (place, line) in (0..).zip(lines) {
-        ensure!(line.index == place, "line {place} has index {}", line.index);
-        ensure!(line.time >= time, "line {place}: time falls from {time} to {}", line.time);
+    for (index, line) in (0..).zip(lines) {
+        ensure!(line.index == index, "line {index} has index {}", line.index);
+        ensure!(line.time >= time, "line {index}: time goes backward from {time} to {}", line.time);
         time = line.time;
         let Process::Client(process) = line.process else { continue };
         if line.kind == Kind::Invoke {
-            ensure!(!gone.contains(&process), "line {place}: process {process} calls after its call ended info");
-            let other = open.insert(process, begun(line, process)?);
-            ensure!(other.is_none(), "line {place}: process {process} has a call open");
+            ensure!(
+                !retired.contains(&process),
+                "line {index}: process {process} starts a call after an earlier one ended with info"
+            );
+            let other = open.insert(process, op_from_invocation(line, process)?);
+            ensure!(other.is_none(), "line {index}: process {process} already has a call in flight");
         } else {
-            let mut op =
-                open.remove(&process).with_context(|| format!("line {place}: process {process} calls nothing"))?;
-            ensure!(name(&op.call) == line.f, "line {place}: {} ends {:?}", line.f, op.call);
+            let mut op = open
+                .remove(&process)
+                .with_context(|| format!("line {index}: process {process} completes a call that it never started"))?;
+            ensure!(name(&op.call) == line.f, "line {index}: {} ends {:?}", line.f, op.call);
             if line.kind == Kind::Info {
-                gone.insert(process);
+                retired.insert(process);
             }
             op.returned_at = (line.kind != Kind::Info).then_some(line.time);
             op.served_by = line.node.unwrap_or(0);
@@ -130,8 +132,8 @@ pub(crate) fn ops(lines: &[Line]) -> Result<Vec<Op>> {
     Ok(ops)
 }
 
-fn begun(line: &Line, process: u64) -> Result<Op> {
-    let tag = tag(&line.f).with_context(|| format!("line {}: {} is no call", line.index, line.f))?;
+fn op_from_invocation(line: &Line, process: u64) -> Result<Op> {
+    let tag = tag(&line.f).with_context(|| format!("line {}: unknown operation {}", line.index, line.f))?;
     let call = serde_json::from_value(json!({ tag: line.value })).with_context(|| format!("line {}", line.index))?;
     Ok(Op {
         id: line.index,
@@ -161,7 +163,7 @@ fn answer(line: &Line) -> Result<Answer> {
         }
         Kind::Fail => Answer::Absent { reason: reason() },
         Kind::Info => Answer::Unknown { reason: reason() },
-        Kind::Invoke => bail!("line {}: an invocation is no answer", line.index),
+        Kind::Invoke => bail!("line {}: expected a completion, but found an invocation", line.index),
     })
 }
 
@@ -171,8 +173,8 @@ mod tests {
     use super::*;
 
     fn written(write: impl FnOnce(&Recorder) -> Result<()>) -> Vec<Line> {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("history.jsonl");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("history.jsonl");
         let recorder = Recorder::create(&path).unwrap();
         write(&recorder).unwrap();
         recorder.flush().unwrap();
@@ -180,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_come_back_from_the_file_as_they_were() {
+    fn calls_round_trip_through_the_file() {
         let acquire = Call::Acquire { pool: "p".into(), job: "j".into(), wait_ms: 5, any: true };
         let renew = Call::Renew { worker: "p/w".into(), epoch: 7 };
         let answers = [
@@ -189,11 +191,11 @@ mod tests {
             Answer::Absent { reason: "NO_LEADER".into() },
             Answer::Unknown { reason: "UNREACHABLE".into() },
         ];
-        let asked = RequestInfo { request_id: Some("c/1".into()), not_after: Some(60_000), attempt: 2 };
+        let request = RequestInfo { request_id: Some("c/1".into()), not_after: Some(60_000), attempt: 2 };
         let lines = written(|recorder| {
             for (process, answer) in (0..).zip(&answers) {
                 let call = if process == 0 { &acquire } else { &renew };
-                recorder.invoke(process, call, &asked)?;
+                recorder.invoke(process, call, &request)?;
                 recorder.nemesis("kill", json!({ "replica": 1 }))?;
                 recorder.complete(process, call, 2, answer, 1)?;
             }
@@ -211,23 +213,23 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_goes_on_after_info_is_a_malformed_history() {
+    fn rejects_process_reused_after_info() {
         let renew = Call::Renew { worker: "p/w".into(), epoch: 7 };
         let lines = written(|recorder| {
             recorder.invoke(1, &renew, &RequestInfo::default())?;
             recorder.complete(1, &renew, 0, &Answer::Unknown { reason: "TIMEOUT".into() }, 1)?;
             recorder.invoke(1, &renew, &RequestInfo::default())
         });
-        assert!(ops(&lines).unwrap_err().to_string().contains("after its call ended info"));
+        assert!(ops(&lines).unwrap_err().to_string().contains("after an earlier one ended with info"));
     }
 
     #[test]
-    fn two_open_calls_of_one_process_are_a_malformed_history() {
+    fn rejects_concurrent_calls_of_one_process() {
         let renew = Call::Renew { worker: "p/w".into(), epoch: 7 };
         let lines = written(|recorder| {
             recorder.invoke(1, &renew, &RequestInfo::default())?;
             recorder.invoke(1, &renew, &RequestInfo::default())
         });
-        assert!(ops(&lines).unwrap_err().to_string().contains("has a call open"));
+        assert!(ops(&lines).unwrap_err().to_string().contains("already has a call in flight"));
     }
 }

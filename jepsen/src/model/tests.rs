@@ -1,18 +1,18 @@
-//! What the model allows and does not, of what no synthetic history has.
+//! Tests the model's rules for situations that synthetic histories do not cover.
 
 use remuda_tests::guarantees::history::Condition::{Cleaning, Retired};
 use remuda_tests::guarantees::history::{Call, Event};
 
 use super::Model;
 use super::sample::{SampleLog, lost};
-use crate::cluster::PUPPET_USES;
+use crate::cluster::FAKE_AGENT_MAX_USES;
 use crate::details::Detail;
 use crate::trial::Trial;
 
-/// Number 1 is in zone b, number 2 in zone a.
+/// Two workers, of which `w-1` is in zone b and `w-2` is in zone a.
 const WORKERS: [&str; 2] = ["default/w-1", "default/w-2"];
 
-/// What is wrong with a log in which these jobs asked for a worker.
+/// Returns the model's violations for a log in which `jobs` requested workers.
 fn wrong(log: &SampleLog, jobs: &[&str], details: &[Detail]) -> Vec<String> {
     let acquire = |job: &&str| Call::Acquire { pool: "default".into(), job: (*job).into(), wait_ms: 9, any: true };
     let ops: Vec<_> = (0..).zip(jobs).map(|(id, job)| lost(id, acquire(job))).collect();
@@ -34,7 +34,7 @@ fn assert_found(wrong: &[String], words: &str) {
 }
 
 #[test]
-fn who_asks_for_a_zone_gets_a_worker_of_it() {
+fn grant_must_match_requested_zone() {
     let leased = |worker, zone| {
         let mut log = SampleLog::new(&WORKERS);
         log.lease(worker, "j");
@@ -47,7 +47,7 @@ fn who_asks_for_a_zone_gets_a_worker_of_it() {
 }
 
 #[test]
-fn a_higher_priority_goes_first_and_none_waits_for_ever() {
+fn higher_priority_goes_first_without_starvation() {
     let granted = |job, entries: u64| {
         let mut log = SampleLog::new(&WORKERS[..1]);
         let epoch = log.lease(WORKERS[0], "first");
@@ -72,7 +72,7 @@ fn a_higher_priority_goes_first_and_none_waits_for_ever() {
 }
 
 #[test]
-fn what_was_ordered_out_of_use_is_not_offered() {
+fn worker_taken_out_of_service_is_not_offered() {
     let returned = |orders: &[(&str, &str)]| {
         let mut log = SampleLog::new(&WORKERS[..1]);
         let epoch = log.lease(WORKERS[0], "j");
@@ -109,13 +109,13 @@ fn a_worker_is_not_used_again_after_its_last_lease() {
         }
         wrong(&log, &[], &[])
     };
-    assert_eq!(leased(PUPPET_USES - 1, false), [""; 0]);
-    assert_eq!(leased(PUPPET_USES, true), [""; 0]);
-    assert_found(&leased(PUPPET_USES, false), "of which it may have no more");
+    assert_eq!(leased(FAKE_AGENT_MAX_USES - 1, false), [""; 0]);
+    assert_eq!(leased(FAKE_AGENT_MAX_USES, true), [""; 0]);
+    assert_found(&leased(FAKE_AGENT_MAX_USES, false), "of which it may have no more");
 }
 
 #[test]
-fn a_run_is_replaced_by_order_or_by_a_new_session_only() {
+fn only_operator_or_new_session_replaces_a_run() {
     let replaced = |verdict: &str| {
         let mut log = SampleLog::new(&WORKERS[..1]);
         let epoch = log.lease(WORKERS[0], "j");

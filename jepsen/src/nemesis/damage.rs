@@ -1,13 +1,13 @@
-//! Damaged disks: files of one replica that are not what it wrote.
+//! Damage faults, which corrupt the files of one replica.
 //!
-//! A replica may stop for it, or go on with what it can make good from the others; it may never answer by it, which the
-//! judges see. One that refuses to start gets its files back as they were when it died, as from the other half of a mirror:
-//! it has promised nothing since. One that has started again keeps its damage for good, and may end by it at any later time.
+//! A damaged replica may stop, or continue and repair itself from the others. It must never serve corrupt data, which
+//! the checkers would detect.
 //!
-//! Invariants
-//! * Never more than one replica of three, or two of five, is damaged or lost.
+//! If the replica refuses to start, it gets its undamaged files back, as if from a mirror. That is safe because it has
+//! acknowledged nothing in between. If it does start, it keeps the damage and may exit at any later time.
 //!
-//! Never here: what the files mean.
+//! # Invariants
+//! * At most one replica of three, or two of five, is damaged or lost.
 
 use std::fs::{File, OpenOptions};
 use std::io::Read as _;
@@ -20,44 +20,45 @@ use serde_json::{Value, json};
 
 use super::{Nemesis, skipped};
 use crate::generator::PlannedFault;
-use crate::sandbox::tool;
-use crate::seed::Stream;
+use crate::sandbox::run_tool;
+use crate::seed::RandomStream;
 
-/// What is done to a file.
+/// The way in which a file is corrupted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Harm {
-    /// One bit is another.
+pub(super) enum Corruption {
+    /// One bit is flipped.
     Flip,
-    /// Its end is gone.
+    /// The file is truncated.
     Cut,
-    /// A part is what it was before.
+    /// A region is reverted to its earlier contents.
     Old,
 }
 
-/// Whose file.
+/// The kind of file to corrupt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Place {
-    /// The log's.
+pub(super) enum DamageTarget {
+    /// A file of the Raft log.
     Log,
-    /// The state's database.
+    /// A file of the state database.
     State,
-    /// The newest snapshot's.
+    /// A file of the newest snapshot.
     Snapshot,
 }
 
-/// The first snapshot is some hundred entries away, and only a snapshot has the state's own files written to.
-const SNAPSHOT: Duration = Duration::from_secs(90);
-/// A replica has refused its files, or serves, within this time.
-const DECIDED: Duration = Duration::from_secs(30);
-/// Bytes of a part that is set back.
-const PART: usize = 16 << 10;
-/// What a replica says when it serves.
-const SERVES: &str = "serving";
-/// Characters that are kept of its last error.
+/// How long to wait for suitable files. The first snapshot takes a few hundred entries, and only a snapshot writes the
+/// state's files.
+const FILE_WAIT_TIMEOUT: Duration = Duration::from_secs(90);
+/// How long a restarted replica has to either reject its files or start serving.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
+/// The size of a region that is reverted, in bytes.
+const REGION_BYTES: usize = 16 << 10;
+/// The message that a replica logs when it starts serving.
+const SERVING_MESSAGE: &str = "serving";
+/// The maximum length of the replica's error message that is recorded, in characters.
 const MESSAGE_CHARS_MAX: usize = 300;
 
-/// A part of a file at one time.
-struct Part {
+/// A copy of a region of a file.
+struct FileRegion {
     file: PathBuf,
     from: u64,
     bytes: Vec<u8>,
@@ -68,71 +69,76 @@ impl Nemesis<'_> {
         &mut self,
         planned: &PlannedFault,
         leader: u64,
-        harm: Harm,
-        place: Place,
+        corruption: Corruption,
+        target: DamageTarget,
     ) -> Result<Value> {
-        let Some(id) = self.patient(leader) else {
+        let Some(id) = self.pick_victim(leader) else {
             return Ok(skipped(leader, "one more damaged replica would be one too many"));
         };
         let mut stream = planned.stream();
-        let (data, sound) =
+        let (data, backup) =
             (self.replica(id).disk.mount().join("data/replica"), self.replica(id).disk.mount().join("sound"));
         let began = Instant::now();
-        // While the replica lives its files come and go.
-        while files(&data, place).unwrap_or_default().is_empty() && began.elapsed() < SNAPSHOT {
+        // Ignore errors, because a running replica keeps creating and deleting files.
+        while files(&data, target).unwrap_or_default().is_empty() && began.elapsed() < FILE_WAIT_TIMEOUT {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        let before = if harm == Harm::Old { ends(&data, place).unwrap_or_default() } else { Vec::new() };
+        let before = if corruption == Corruption::Old {
+            copy_tail_regions(&data, target).unwrap_or_default()
+        } else {
+            Vec::new()
+        };
         tokio::time::sleep(Duration::from_millis(planned.lasts)).await;
-        while harm == Harm::Old && !before.iter().any(is_written_on) && began.elapsed() < SNAPSHOT {
+        while corruption == Corruption::Old && !before.iter().any(has_changed) && began.elapsed() < FILE_WAIT_TIMEOUT {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         self.replica(id).process.kill()?;
-        tool(&format!("cp -a {} {}", data.display(), sound.display()))?;
-        let spoilt = match harm {
-            Harm::Old => before.iter().find(|part| is_written_on(part)).map_or(Ok(None), set_back)?,
-            Harm::Flip | Harm::Cut => spoil(&data, harm, place, &mut stream)?,
+        run_tool(&format!("cp -a {} {}", data.display(), backup.display()))?;
+        let change = match corruption {
+            Corruption::Old => before.iter().find(|part| has_changed(part)).map_or(Ok(None), revert_region)?,
+            Corruption::Flip | Corruption::Cut => corrupt_file(&data, corruption, target, &mut stream)?,
         };
-        let said = self.replica(id).process.said();
+        let log_offset = self.replica(id).process.log_size();
         self.replica(id).process.start()?;
-        let outcome = self.decided(id, said).await?;
-        let words = self.replica(id).process.words_since(said)?;
+        let outcome = self.wait_for_startup(id, log_offset).await?;
+        let output = self.replica(id).process.log_since(log_offset)?;
         if outcome == "stopped" {
             let process = &mut self.replica(id).process;
             process.kill()?;
             std::fs::remove_dir_all(&data)?;
-            std::fs::rename(&sound, &data)?;
-            // The next power cut must find them.
-            tool(&format!("sync --file-system {}", data.display()))?;
+            std::fs::rename(&backup, &data)?;
+            // Sync the restored files, so that they survive the next power cut.
+            run_tool(&format!("sync --file-system {}", data.display()))?;
             process.start()?;
         } else {
-            std::fs::remove_dir_all(&sound)?;
-            self.replica(id).damaged |= spoilt.is_some();
+            std::fs::remove_dir_all(&backup)?;
+            self.replica(id).damaged |= change.is_some();
         }
-        let last = words.lines().rfind(|line| line.contains("rror")).unwrap_or_default();
+        let last = output.lines().rfind(|line| line.contains("rror")).unwrap_or_default();
         let last: String =
             if outcome == "stopped" { last.chars().take(MESSAGE_CHARS_MAX).collect() } else { String::new() };
-        let effective = spoilt.is_some() && outcome != "undecided";
-        Ok(json!({ "target": id, "effective": effective, "spoilt": spoilt, "replica": outcome, "saying": last }))
+        let effective = change.is_some() && outcome != "undecided";
+        Ok(json!({ "target": id, "effective": effective, "spoilt": change, "replica": outcome, "saying": last }))
     }
 
-    /// Who may be damaged: one that already is, or a follower while there is one to spare.
-    fn patient(&self, leader: u64) -> Option<u64> {
-        let sick = self.cluster.replicas.iter().find(|replica| replica.damaged && !replica.lost);
+    /// Picks the replica to damage: one that is already damaged, or else a follower if the cluster can afford to lose
+    /// one.
+    fn pick_victim(&self, leader: u64) -> Option<u64> {
+        let damaged_replica = self.cluster.replicas.iter().find(|replica| replica.damaged && !replica.lost);
         let lost = self.cluster.replicas.iter().filter(|replica| replica.lost).count();
         let spare = (self.cluster.replicas.len() - 1) / 2 > lost;
-        sick.map(|replica| replica.id).or_else(|| spare.then(|| self.follower(leader)))
+        damaged_replica.map(|replica| replica.id).or_else(|| spare.then(|| self.follower(leader)))
     }
 
-    /// What a replica does with what it finds.
-    async fn decided(&mut self, id: u64, said: u64) -> Result<&'static str> {
+    /// Waits for a restarted replica to either stop or serve, and returns which it did.
+    async fn wait_for_startup(&mut self, id: u64, log_offset: u64) -> Result<&'static str> {
         let began = Instant::now();
-        while began.elapsed() < DECIDED {
+        while began.elapsed() < STARTUP_TIMEOUT {
             let process = &mut self.replica(id).process;
             if process.ended().is_some() {
                 return Ok("stopped");
             }
-            if process.words_since(said)?.contains(SERVES) {
+            if process.log_since(log_offset)?.contains(SERVING_MESSAGE) {
                 return Ok("serves");
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -141,24 +147,24 @@ impl Nemesis<'_> {
     }
 }
 
-/// The files that matter: databases have notes for people beside them.
-fn files(data: &Path, place: Place) -> Result<Vec<PathBuf>> {
-    let folder = match place {
-        Place::Log => data.join("log"),
-        Place::State => newest(&data.join("state"), "db-")?,
-        Place::Snapshot => newest(&data.join("state"), "snap-")?,
+/// Lists the data files of `target`, skipping the databases' informational files.
+fn files(data: &Path, target: DamageTarget) -> Result<Vec<PathBuf>> {
+    let directory = match target {
+        DamageTarget::Log => data.join("log"),
+        DamageTarget::State => newest(&data.join("state"), "db-")?,
+        DamageTarget::Snapshot => newest(&data.join("state"), "snap-")?,
     };
-    if !folder.is_dir() {
+    if !directory.is_dir() {
         return Ok(Vec::new());
     }
     let mut files = Vec::new();
-    collect(&folder, &mut files)?;
+    collect(&directory, &mut files)?;
     files.sort();
     Ok(files)
 }
 
-fn collect(folder: &Path, files: &mut Vec<PathBuf>) -> Result<()> {
-    for entry in std::fs::read_dir(folder)? {
+fn collect(directory: &Path, files: &mut Vec<PathBuf>) -> Result<()> {
+    for entry in std::fs::read_dir(directory)? {
         let path = entry?.path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         if path.is_dir() {
@@ -173,82 +179,88 @@ fn collect(folder: &Path, files: &mut Vec<PathBuf>) -> Result<()> {
     Ok(())
 }
 
-/// The last folder by name; one that does not exist where there is none.
-fn newest(folder: &Path, prefix: &str) -> Result<PathBuf> {
-    let mut found = folder.join("none");
+/// Returns the directory with `prefix` that sorts last, or a nonexistent path if there is none.
+fn newest(directory: &Path, prefix: &str) -> Result<PathBuf> {
+    let mut found = directory.join("none");
     let mut last = String::new();
-    for entry in std::fs::read_dir(folder)? {
+    for entry in std::fs::read_dir(directory)? {
         let name = entry?.file_name().to_string_lossy().into_owned();
         if name.starts_with(prefix) && name > last {
-            found = folder.join(&name);
+            found = directory.join(&name);
             last = name;
         }
     }
     Ok(found)
 }
 
-/// What is in a file, without the zeros that were allocated for later.
-fn written(file: &Path) -> Result<Vec<u8>> {
+/// Reads a file without its trailing preallocated zeros.
+fn read_without_padding(file: &Path) -> Result<Vec<u8>> {
     let mut bytes = std::fs::read(file)?;
     bytes.truncate(bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1));
     Ok(bytes)
 }
 
-fn named(file: &Path) -> String {
+fn last_two_components(file: &Path) -> String {
     let parts: Vec<_> = file.iter().rev().take(2).map(|part| part.to_string_lossy().into_owned()).collect();
     parts.into_iter().rev().collect::<Vec<_>>().join("/")
 }
 
-/// Does it to some file; nothing where there is none.
-fn spoil(data: &Path, harm: Harm, place: Place, stream: &mut Stream) -> Result<Option<Value>> {
-    let mut files = files(data, place)?;
+/// Flips a bit in or truncates a random file. Returns a description of the change, or `None` if there is no suitable
+/// file.
+fn corrupt_file(
+    data: &Path,
+    corruption: Corruption,
+    target: DamageTarget,
+    stream: &mut RandomStream,
+) -> Result<Option<Value>> {
+    let mut files = files(data, target)?;
     while !files.is_empty() {
         let file = files.swap_remove(stream.index(files.len()));
-        let bytes = written(&file)?;
+        let bytes = read_without_padding(&file)?;
         if bytes.is_empty() {
             continue;
         }
         let at = stream.below(bytes.len() as u64);
         let open = OpenOptions::new().write(true).open(&file)?;
-        if harm == Harm::Cut {
+        if corruption == Corruption::Cut {
             open.set_len(at)?;
             let gone = bytes.len() as u64 - at;
-            return Ok(Some(json!({ "file": named(&file), "bytesGone": gone })));
+            return Ok(Some(json!({ "file": last_two_components(&file), "bytesGone": gone })));
         }
         let byte = bytes[usize::try_from(at)?] ^ (1 << stream.below(8));
         open.write_all_at(&[byte], at)?;
-        return Ok(Some(json!({ "file": named(&file), "bitAt": at })));
+        return Ok(Some(json!({ "file": last_two_components(&file), "bitAt": at })));
     }
     Ok(None)
 }
 
-/// The end of each file, and what is after it: nothing yet.
-fn ends(data: &Path, place: Place) -> Result<Vec<Part>> {
+/// Copies the region around the current end of each file, where the next writes will land.
+fn copy_tail_regions(data: &Path, target: DamageTarget) -> Result<Vec<FileRegion>> {
     let end = |file: PathBuf| {
-        let length = written(&file)?.len();
-        let from = (length - length.min(PART / 4)) as u64;
-        let bytes = part(&file, from)?;
-        Ok(Part { file, from, bytes })
+        let length = read_without_padding(&file)?.len();
+        let from = (length - length.min(REGION_BYTES / 4)) as u64;
+        let bytes = read_region(&file, from)?;
+        Ok(FileRegion { file, from, bytes })
     };
-    files(data, place)?.into_iter().map(end).collect()
+    files(data, target)?.into_iter().map(end).collect()
 }
 
-/// A part of a file, with zeros for what is not there yet.
-fn part(file: &Path, from: u64) -> Result<Vec<u8>> {
-    let mut bytes = vec![0; PART];
+/// Reads a region of a file, padding it with zeros beyond the end.
+fn read_region(file: &Path, from: u64) -> Result<Vec<u8>> {
+    let mut bytes = vec![0; REGION_BYTES];
     let opened = File::open(file).with_context(|| file.display().to_string())?;
     let read = opened.read_at(&mut bytes, from)?;
     bytes[read..].fill(0);
     Ok(bytes)
 }
 
-/// Whether something was written to a part since; not where its file is gone.
-fn is_written_on(before: &Part) -> bool {
-    part(&before.file, before.from).is_ok_and(|now| now != before.bytes)
+/// Returns `true` if the region has changed since it was copied. Returns `false` if the file is gone.
+fn has_changed(before: &FileRegion) -> bool {
+    read_region(&before.file, before.from).is_ok_and(|now| now != before.bytes)
 }
 
-/// Writes a part as it was; nothing where that changes nothing, or the file is gone.
-fn set_back(part: &Part) -> Result<Option<Value>> {
+/// Reverts a region to its copy. Returns a description of the change, or `None` if nothing changed or the file is gone.
+fn revert_region(part: &FileRegion) -> Result<Option<Value>> {
     let Ok(mut file) = OpenOptions::new().read(true).write(true).open(&part.file) else { return Ok(None) };
     let mut now = Vec::new();
     file.read_to_end(&mut now)?;
@@ -257,7 +269,7 @@ fn set_back(part: &Part) -> Result<Option<Value>> {
     let old = &part.bytes[..until - from];
     let changed = now[from..until].iter().zip(old).filter(|(now, old)| now != old).count();
     file.write_all_at(old, part.from)?;
-    Ok((changed > 0).then(|| json!({ "file": named(&part.file), "bytesAsBefore": changed })))
+    Ok((changed > 0).then(|| json!({ "file": last_two_components(&part.file), "bytesAsBefore": changed })))
 }
 
 #[cfg(test)]
@@ -265,39 +277,39 @@ mod tests {
     use super::*;
     use crate::seed::Seed;
 
-    fn folder() -> tempfile::TempDir {
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::create_dir_all(folder.path().join("log")).unwrap();
-        std::fs::write(folder.path().join("log/LOG"), "for people").unwrap();
-        std::fs::write(folder.path().join("log/000001.log"), [[7; 1000], [0; 1000]].concat()).unwrap();
-        folder
+    fn directory() -> tempfile::TempDir {
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::create_dir_all(directory.path().join("log")).unwrap();
+        std::fs::write(directory.path().join("log/LOG"), "for people").unwrap();
+        std::fs::write(directory.path().join("log/000001.log"), [[7; 1000], [0; 1000]].concat()).unwrap();
+        directory
     }
 
     #[test]
-    fn a_bit_is_flipped_and_an_end_is_cut_where_something_was_written() {
+    fn corrupts_only_written_data() {
         for seed in 0..20 {
-            let folder = folder();
-            let (data, file) = (folder.path(), folder.path().join("log/000001.log"));
+            let directory = directory();
+            let (data, file) = (directory.path(), directory.path().join("log/000001.log"));
             let mut stream = Seed(seed).stream("damage");
-            assert!(spoil(data, Harm::Flip, Place::Log, &mut stream).unwrap().is_some());
+            assert!(corrupt_file(data, Corruption::Flip, DamageTarget::Log, &mut stream).unwrap().is_some());
             let bytes = std::fs::read(&file).unwrap();
             let bits: u32 = bytes[..1000].iter().map(|byte| (byte ^ 7).count_ones()).sum();
             assert_eq!((bits, bytes.len()), (1, 2000));
-            assert!(spoil(data, Harm::Cut, Place::Log, &mut stream).unwrap().is_some());
+            assert!(corrupt_file(data, Corruption::Cut, DamageTarget::Log, &mut stream).unwrap().is_some());
             assert!(std::fs::metadata(&file).unwrap().len() < 1000);
             assert_eq!(std::fs::read(data.join("log/LOG")).unwrap(), b"for people");
         }
     }
 
     #[test]
-    fn a_part_that_is_set_back_loses_what_was_written_since() {
-        let folder = folder();
-        let file = folder.path().join("log/000001.log");
-        let part = ends(folder.path(), Place::Log).unwrap().remove(0);
-        assert!(!is_written_on(&part) && set_back(&part).unwrap().is_none(), "nothing was written since");
+    fn reverting_a_region_discards_later_writes() {
+        let directory = directory();
+        let file = directory.path().join("log/000001.log");
+        let part = copy_tail_regions(directory.path(), DamageTarget::Log).unwrap().remove(0);
+        assert!(!has_changed(&part) && revert_region(&part).unwrap().is_none(), "nothing was written since");
         std::fs::write(&file, [[7; 1000], [8; 1000]].concat()).unwrap();
-        assert!(is_written_on(&part));
-        let change = set_back(&part).unwrap().unwrap();
+        assert!(has_changed(&part));
+        let change = revert_region(&part).unwrap().unwrap();
         assert_eq!(change["bytesAsBefore"], 1000);
         assert_eq!(std::fs::read(&file).unwrap(), [[7; 1000], [0; 1000]].concat());
     }

@@ -1,33 +1,31 @@
-//! Faults of disks: power that is cut, no room, no answer, little speed.
-//!
-//! Never here: a disk's mechanics, see `cluster/disk.rs`.
+//! Disk faults: power cuts, and disks that are full, failing, frozen or slow.
 
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use serde_json::{Value, json};
 
-use super::{Nemesis, SUCCESSOR, skipped};
-use crate::cluster::Gates;
+use super::{FAILOVER_TIMEOUT, Nemesis, skipped};
+use crate::cluster::Failpoints;
 use crate::generator::Fault;
 
-/// A process that met the end of its disk is gone within this time.
-const ENDING: Duration = Duration::from_millis(500);
-/// What one says whose Raft has failed: it ends, once it has parted from those whom it serves.
-const FAILED: &str = "openraft has failed";
-/// Such a one is gone within this time.
-const NOTICED: Duration = Duration::from_secs(20);
-/// What one says that met the end of its disk.
-const NO_ROOM: &str = "No space left on device";
-/// Bytes in a second that a slow disk takes: less than the log and the state want.
-const SLOW: u64 = 64 << 10;
-/// What is written to a slow disk to see it, and the least that it must take then: half of what the rate says.
-const TRIED: usize = 32 << 10;
-const TRIED_FOR: Duration = Duration::from_millis(250);
+/// How long to wait for a process to exit after it has run out of disk space.
+const EXIT_TIMEOUT: Duration = Duration::from_millis(500);
+/// The message that a replica logs when its Raft core fails. It then exits once it has closed its connections.
+const RAFT_FAILED_MESSAGE: &str = "openraft has failed";
+/// How long to wait for a replica to exit after its Raft core has failed.
+const RAFT_FAILURE_EXIT_TIMEOUT: Duration = Duration::from_secs(20);
+/// The message that a replica logs when its disk is full.
+const DISK_FULL_MESSAGE: &str = "No space left on device";
+/// The write rate of a slow disk in bytes per second, which is less than the log and state need.
+const SLOW_DISK_BYTES_PER_SEC: u64 = 64 << 10;
+/// The size of the test write to a slow disk. It must take at least half as long as the rate implies.
+const TEST_WRITE_BYTES: usize = 32 << 10;
+const MIN_TEST_WRITE_TIME: Duration = Duration::from_millis(250);
 
 impl Nemesis<'_> {
-    /// Stands still, loses its power, dies, and finds on its disk what had been synced.
-    pub(super) async fn power(&mut self, targets: Vec<u64>, lasts: Duration, fault: Fault) -> Result<Value> {
+    /// Cuts the power of `targets`: suspends them, discards their unsynced data, then kills and restarts them.
+    pub(super) async fn power(&mut self, targets: Vec<u64>, duration: Duration, fault: Fault) -> Result<Value> {
         let began = Instant::now();
         for id in &targets {
             self.replica(*id).process.pause()?;
@@ -41,41 +39,47 @@ impl Nemesis<'_> {
         for id in &targets {
             self.replica(*id).process.kill()?;
         }
-        tokio::time::sleep(lasts).await;
+        tokio::time::sleep(duration).await;
         for id in &targets {
             self.replica(*id).disk.reboot()?;
             self.replica(*id).process.start()?;
         }
         let leader = self.cluster.await_leader(None).await?;
-        let gap = self.gap(fault, began, Some(leader));
+        let gap_ms = self.record_failover_time(fault, began, Some(leader));
         let effective = refused == targets.len();
         Ok(
-            json!({ "targets": targets, "effective": effective, "disksThatRefused": refused, "leader": leader, "gapMs": gap }),
+            json!({ "targets": targets, "effective": effective, "disksThatRefused": refused, "leader": leader, "gapMs": gap_ms }),
         )
     }
 
-    /// The leader's disk has no block left. It goes on for a while, since RocksDB allocates its logs ahead; then it is
-    /// killed, and must not come back before there is room.
-    pub(super) async fn fill_disk(&mut self, id: u64, lasts: Duration) -> Result<Value> {
+    /// Fills a replica's disk and restarts the replica halfway through.
+    ///
+    /// The replica keeps running at first because RocksDB preallocates its logs. After the restart, it must not serve
+    /// until space is freed.
+    pub(super) async fn fill_disk(&mut self, id: u64, duration: Duration) -> Result<Value> {
         let began = Instant::now();
         let full = self.replica(id).disk.fill()?;
-        let filled = self.replica(id).process.said();
-        tokio::time::sleep(lasts / 2).await;
+        let filled = self.replica(id).process.log_size();
+        tokio::time::sleep(duration / 2).await;
         let process = &mut self.replica(id).process;
-        let alone = process.ended();
+        let exited_before_kill = process.ended();
         process.kill()?;
-        let killed = process.said();
+        let killed = process.log_size();
         process.start()?;
-        let next = self.cluster.successor(Some(id), SUCCESSOR).await;
-        tokio::time::sleep(lasts.saturating_sub(began.elapsed())).await;
+        let next = self.cluster.successor(Some(id), FAILOVER_TIMEOUT).await;
+        tokio::time::sleep(duration.saturating_sub(began.elapsed())).await;
         let replica = self.replica(id);
-        let met = replica.process.words_since(filled)?.contains(NO_ROOM);
-        replica.disk.make_room()?;
+        let reported_full = replica.process.log_since(filled)?.contains(DISK_FULL_MESSAGE);
+        replica.disk.free_space()?;
         let (freed, process) = (Instant::now(), &mut replica.process);
         let ended = loop {
             let ended = process.ended();
-            let patience = if process.words_since(killed)?.contains(FAILED) { NOTICED } else { ENDING };
-            if ended.is_some() || freed.elapsed() > patience {
+            let timeout = if process.log_since(killed)?.contains(RAFT_FAILED_MESSAGE) {
+                RAFT_FAILURE_EXIT_TIMEOUT
+            } else {
+                EXIT_TIMEOUT
+            };
+            if ended.is_some() || freed.elapsed() > timeout {
                 break ended;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -85,82 +89,88 @@ impl Nemesis<'_> {
             process.start()?;
         }
         Ok(json!({
-            "target": id, "effective": full && met, "endedBeforeTheKill": alone, "endedAfterIt": ended, "newLeader": next,
+            "target": id, "effective": full && reported_full, "endedBeforeTheKill": exited_before_kill,
+            "endedAfterIt": ended, "newLeader": next,
         }))
     }
 
-    /// From one moment on every write fails, and what was not synced is gone; the process lives on and must not go on as if
-    /// nothing were.
-    pub(super) async fn kill_disk(&mut self, id: u64, lasts: Duration) -> Result<Value> {
+    /// Makes every write to a replica's disk fail and discards its unsynced data. The process keeps running, and must
+    /// notice the failure.
+    pub(super) async fn kill_disk(&mut self, id: u64, duration: Duration) -> Result<Value> {
         let began = Instant::now();
         let replica = self.replica(id);
         replica.disk.cut_power()?;
         let refused = std::fs::write(replica.disk.mount().join("after-the-end"), b"x").is_err();
-        let next = self.cluster.successor(Some(id), SUCCESSOR).await;
-        let gap = self.gap(Fault::DiskDead, began, next);
-        tokio::time::sleep(lasts.saturating_sub(began.elapsed())).await;
+        let next = self.cluster.successor(Some(id), FAILOVER_TIMEOUT).await;
+        let gap_ms = self.record_failover_time(Fault::DiskDead, began, next);
+        tokio::time::sleep(duration.saturating_sub(began.elapsed())).await;
         let replica = self.replica(id);
         let ended = replica.process.ended();
         replica.process.kill()?;
         replica.disk.reboot()?;
         replica.process.start()?;
         Ok(json!({
-            "target": id, "effective": refused && next.is_some(), "endedByItself": ended, "newLeader": next, "gapMs": gap,
+            "target": id, "effective": refused && next.is_some(), "endedByItself": ended, "newLeader": next, "gapMs": gap_ms,
         }))
     }
 
-    /// Writers wait. A leader that cannot sync may lead on for a while, but can acknowledge nothing alone.
-    pub(super) async fn freeze_disk(&mut self, id: u64, lasts: Duration) -> Result<Value> {
+    /// Blocks all writes to a replica's disk. A leader that cannot sync may keep leading for a while, but cannot
+    /// acknowledge anything on its own.
+    pub(super) async fn freeze_disk(&mut self, id: u64, duration: Duration) -> Result<Value> {
         let disk = self.replica(id).disk.clone();
         let frozen = disk.freeze()?;
         let file = disk.mount().join("while-frozen");
         let writes = std::thread::spawn(move || std::fs::write(file, b"x"));
-        tokio::time::sleep(lasts).await;
+        tokio::time::sleep(duration).await;
         let waited = !writes.is_finished();
         let leader = self.cluster.leader().await;
         drop(frozen);
         let written = writes.join().is_ok_and(|written| written.is_ok());
-        let ended = self.revive(id)?;
+        let ended = self.restart_exited(id)?;
         Ok(json!({ "target": id, "effective": waited && written, "leaderThen": leader, "endedByItself": ended }))
     }
 
-    pub(super) async fn slow_disk(&mut self, id: u64, lasts: Duration) -> Result<Value> {
+    pub(super) async fn slow_disk(&mut self, id: u64, duration: Duration) -> Result<Value> {
         let disk = self.replica(id).disk.clone();
-        let Some(slow) = disk.slow_down(SLOW)? else { return Ok(skipped(id, "there is no blkio cgroup")) };
+        let Some(slow) = disk.slow_down(SLOW_DISK_BYTES_PER_SEC)? else {
+            return Ok(skipped(id, "there is no blkio cgroup"));
+        };
         let file = disk.mount().join("while-slow");
-        let tried = tokio::task::spawn_blocking(move || -> std::io::Result<Duration> {
+        let test_write = tokio::task::spawn_blocking(move || -> std::io::Result<Duration> {
             let (began, file) = (Instant::now(), std::fs::File::create(file)?);
-            std::io::Write::write_all(&mut &file, &[7; TRIED])?;
+            std::io::Write::write_all(&mut &file, &[7; TEST_WRITE_BYTES])?;
             file.sync_data()?;
             Ok(began.elapsed())
         });
-        tokio::time::sleep(lasts).await;
+        tokio::time::sleep(duration).await;
         let leader = self.cluster.leader().await;
         drop(slow);
-        let took = tried.await??;
-        let (millis, ended) = (u64::try_from(took.as_millis())?, self.revive(id)?);
+        let took = test_write.await??;
+        let (millis, ended) = (u64::try_from(took.as_millis())?, self.restart_exited(id)?);
         Ok(json!({
-            "target": id, "effective": took >= TRIED_FOR, "syncMs": millis, "leaderThen": leader, "endedByItself": ended,
+            "target": id, "effective": took >= MIN_TEST_WRITE_TIME, "syncMs": millis, "leaderThen": leader, "endedByItself": ended,
         }))
     }
 
-    /// The leader's own syncs take a tenth of a second more.
-    pub(super) async fn slow_syncs(&mut self, id: u64, lasts: Duration) -> Result<Value> {
-        let Some(gates) = self.replica(id).gates.clone() else { return Ok(skipped(id, "it has no failpoints")) };
-        let before = gates.acted(Gates::SYNC);
-        gates.open(Gates::SYNC)?;
-        tokio::time::sleep(lasts).await;
-        gates.close(Gates::SYNC)?;
-        let (slow, ended) = (gates.acted(Gates::SYNC) - before, self.revive(id)?);
+    /// Adds 100 ms to each sync of a replica's log.
+    pub(super) async fn slow_syncs(&mut self, id: u64, duration: Duration) -> Result<Value> {
+        let Some(failpoints) = self.replica(id).gates.clone() else { return Ok(skipped(id, "it has no failpoints")) };
+        let before = failpoints.times_fired(Failpoints::SYNC);
+        failpoints.open(Failpoints::SYNC)?;
+        tokio::time::sleep(duration).await;
+        failpoints.close(Failpoints::SYNC)?;
+        let (slow, ended) = (failpoints.times_fired(Failpoints::SYNC) - before, self.restart_exited(id)?);
         let leader = self.cluster.leader().await;
         Ok(json!({
             "target": id, "effective": slow > 0, "slowSyncs": slow, "leaderThen": leader, "endedByItself": ended,
         }))
     }
 
-    /// A replica whose log makes no progress for some seconds ends by itself, so that no client waits for it. That is as it
-    /// must be; its supervisor starts it again. Says how it ended.
-    fn revive(&mut self, id: u64) -> Result<Option<String>> {
+    /// Restarts a replica if it has exited, and returns its exit status.
+    ///
+    /// A replica deliberately exits when its log stalls for several seconds, so that clients do not wait for it. In
+    /// production, its supervisor would restart it.
+    fn restart_exited(&mut self, id: u64) -> Result<Option<String>> {
         let process = &mut self.replica(id).process;
         let ended = process.ended();
         if ended.is_some() {

@@ -1,45 +1,47 @@
-//! Members that change: disks that are lost or older than they were, machines that are replaced, clusters that grow and shrink,
-//! replicas that move, and leaders that die in the middle of it.
+//! Membership faults: lost or rolled-back disks, replaced machines, resizing, address changes, and leader crashes
+//! during a change.
 //!
-//! Operators type their commands at some replica's machine, as often as it takes: each is safe to repeat. Every fault ends with
-//! the founders' places as the members again, each voting and in step, or the cluster is stuck.
+//! Operator commands run on a replica's machine and are retried until they succeed, since they are idempotent. Every
+//! fault must end with the founding slots as the only members, all voting and caught up. Otherwise the cluster counts
+//! as stuck.
 //!
 //! ```text
-//!   wipe, old-disk      no command: another id votes at the same place
-//!   replace-*, resize   add a spare, remove a replica, and back
+//!   wipe, old-disk      no command: the slot rejoins under a new id
+//!   replace-*, resize   add a spare, remove a replica, then undo both
 //! ```
 //!
-//! Never here: whether an id or a promotion was right, see `checker/members.rs`.
+//! `checker/members.rs` checks that ids and promotions were correct.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
 
-use super::{Nemesis, SUCCESSOR};
-use crate::cluster::{Gates, Terminal};
+use super::{FAILOVER_TIMEOUT, Nemesis};
+use crate::cluster::{Failpoints, Terminal};
 use crate::generator::{Fault, PlannedFault};
-use crate::sandbox::tool;
+use crate::sandbox::run_tool;
 
-/// A command that is refused for what another one has not ended yet is typed again after this, for so long.
-const AGAIN: Duration = Duration::from_millis(500);
-const COMMAND: Duration = Duration::from_secs(60);
-/// A leader that is to die between two entries reaches them within this time, and a replica hears that it is no member. Longer
-/// than the judge leaves it, so that one that does not hear it is found.
-const REACHED: Duration = Duration::from_secs(40);
-/// After this an order is on its way, and no entry of it is written: the leader looks at the newcomer first.
-const ON_THE_WAY: Duration = Duration::from_millis(20);
+/// The delay before retrying a command, which may have been refused because another change is in progress.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+const COMMAND_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long to wait for a leader to reach a failpoint, or for a replica to learn that it was removed. This exceeds the
+/// checker's grace period, so a replica that never learns it is reported.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(40);
+/// A delay after which an add command is in flight but not yet in the log, because the leader contacts the new replica
+/// first.
+const IN_FLIGHT_DELAY: Duration = Duration::from_millis(20);
 
-/// Types a command until it is done; how often it was refused.
-pub(super) async fn insist(terminal: &Terminal, words: &[&str]) -> Result<u64> {
+/// Runs a command until it succeeds, and returns the number of failed attempts.
+pub(super) async fn run_with_retries(terminal: &Terminal, args: &[&str]) -> Result<u64> {
     let (began, mut refused) = (Instant::now(), 0);
     loop {
-        match terminal.run(words).await {
+        match terminal.run(args).await {
             Ok(_) => return Ok(refused),
-            Err(error) if began.elapsed() > COMMAND => return Err(error),
+            Err(error) if began.elapsed() > COMMAND_RETRY_TIMEOUT => return Err(error),
             Err(_) => refused += 1,
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
@@ -52,92 +54,95 @@ impl Nemesis<'_> {
         Ok(self.cluster.spares.get(number).context("there is no spare machine")?.id)
     }
 
-    /// The founders' places and these.
-    fn with(&self, spares: &[u64]) -> Vec<u64> {
+    /// Returns the founding slots followed by `spares`.
+    fn founders_and(&self, spares: &[u64]) -> Vec<u64> {
         [self.founders(), spares.to_vec()].concat()
     }
 
-    /// Adds machines that run and are empty, in the words of an operator at a founder's machine.
-    pub(super) async fn add(&self, at: u64, places: &[u64]) -> Result<u64> {
-        let peers: Vec<String> = places.iter().map(|place| self.cluster.peer(*place)).collect();
-        let words: Vec<&str> = ["cluster", "add"].into_iter().chain(peers.iter().map(String::as_str)).collect();
-        insist(&self.cluster.terminal(at), &words).await
+    /// Adds running, empty replicas to the cluster by running `remuda cluster add` on the machine in slot `at`.
+    pub(super) async fn add(&self, at: u64, slots: &[u64]) -> Result<u64> {
+        let peers: Vec<String> = slots.iter().map(|slot| self.cluster.peer(*slot)).collect();
+        let args: Vec<&str> = ["cluster", "add"].into_iter().chain(peers.iter().map(String::as_str)).collect();
+        run_with_retries(&self.cluster.terminal(at), &args).await
     }
 
-    /// Removes the replica at this place, by its id: so the command can be repeated.
-    async fn remove(&self, at: u64, place: u64) -> Result<u64> {
-        let id = self.cluster.id_at(place).context("a member has an id")?.to_string();
-        insist(&self.cluster.terminal(at), &["cluster", "remove", &id]).await
+    /// Removes the replica in `slot` from the cluster. The command names it by id, which makes it safe to retry.
+    async fn remove(&self, at: u64, slot: u64) -> Result<u64> {
+        let id = self.cluster.id_at(slot).context("cannot read the member's replica id")?.to_string();
+        run_with_retries(&self.cluster.terminal(at), &["cluster", "remove", &id]).await
     }
 
-    /// Puts an empty disk into a machine whose replica is no member any more.
-    fn retire(&mut self, place: u64) -> Result<()> {
-        let replica = self.replica(place);
+    /// Stops a removed replica and wipes its disk.
+    fn retire(&mut self, slot: u64) -> Result<()> {
+        let replica = self.replica(slot);
         replica.process.kill()?;
         replica.disk.wipe()
     }
 
-    /// Adds a place again that was retired, and removes the spare that stood in for it.
-    async fn bring_back(&mut self, place: u64, spare: u64) -> Result<u64> {
-        let at = self.founders().into_iter().find(|founder| *founder != place).context("there are others")?;
-        self.cluster.start_replica(place)?;
-        let refused = self.add(at, &[place]).await? + self.remove(at, spare).await?;
+    /// Adds a retired slot back to the cluster, and removes the spare that replaced it.
+    async fn bring_back(&mut self, slot: u64, spare: u64) -> Result<u64> {
+        let at =
+            self.founders().into_iter().find(|founder| *founder != slot).context("the cluster has no other replica")?;
+        self.cluster.start_replica(slot)?;
+        let refused = self.add(at, &[slot]).await? + self.remove(at, spare).await?;
         self.retire(spare)?;
         self.cluster.await_voters(&self.founders()).await?;
         Ok(refused)
     }
 
-    /// A replica comes back with an empty disk. Another one must vote in its place, without a command.
+    /// Restarts a replica with an empty disk. It must rejoin under a new id without any operator command.
     pub(super) async fn wipe(&mut self, id: u64) -> Result<Value> {
         let (before, alive) = (self.replica(id).identity(), self.replica(id).process.kill()?);
         self.replica(id).disk.wipe()?;
         self.replica(id).process.start()?;
-        self.replaced(id, before, alive).await
+        self.await_new_identity(id, before, alive).await
     }
 
-    /// A disk is put back from an image that lacks what its replica has acknowledged since. It must not vote with that.
-    pub(super) async fn set_disk_back(&mut self, id: u64, lasts: Duration) -> Result<Value> {
+    /// Rolls a replica's disk back to an image that lacks acknowledged writes. The replica must not vote with that
+    /// state.
+    pub(super) async fn roll_back_disk(&mut self, id: u64, duration: Duration) -> Result<Value> {
         let (data, image) = (self.replica(id).data(), self.replica(id).disk.mount().join("image"));
         self.replica(id).process.kill()?;
-        tool(&format!("cp -a {} {}", data.display(), image.display()))?;
+        run_tool(&format!("cp -a {} {}", data.display(), image.display()))?;
         self.replica(id).process.start()?;
         self.cluster.await_voters(&self.founders()).await?;
-        tokio::time::sleep(lasts).await;
+        tokio::time::sleep(duration).await;
         let (before, alive) = (self.replica(id).identity(), self.replica(id).process.kill()?);
         std::fs::remove_dir_all(&data)?;
         std::fs::rename(&image, &data)?;
         self.replica(id).process.start()?;
-        self.replaced(id, before, alive).await
+        self.await_new_identity(id, before, alive).await
     }
 
-    /// Another replica votes at this place.
-    async fn replaced(&mut self, id: u64, before: Option<(u64, String)>, alive: bool) -> Result<Value> {
+    /// Waits until the replica in slot `id` votes under a new identity, and returns the fault's effect.
+    async fn await_new_identity(&mut self, id: u64, before: Option<(u64, String)>, alive: bool) -> Result<Value> {
         let founders = self.founders();
         let began = Instant::now();
-        let mut present = before.clone();
-        // The old one is a member until it is replaced, and may be seen as one for a moment.
-        while present == before && began.elapsed() < REACHED {
-            self.cluster.revive(&[id])?;
+        let mut current = before.clone();
+        // Wait for the identity to change first, because the old replica still appears as a member until it is
+        // replaced.
+        while current == before && began.elapsed() < CHANGE_TIMEOUT {
+            self.cluster.restart_exited(&[id])?;
             tokio::time::sleep(Duration::from_millis(50)).await;
-            present = self.replica(id).identity().or(present);
+            current = self.replica(id).identity().or(current);
         }
         self.cluster.await_voters(&founders).await?;
-        let present = self.replica(id).identity();
+        let current = self.replica(id).identity();
         let took = u64::try_from(began.elapsed().as_millis())?;
         let number = |of: &Option<(u64, String)>| of.as_ref().map(|(id, _)| *id);
-        let effective = alive && before.is_some() && present != before;
+        let effective = alive && before.is_some() && current != before;
         Ok(json!({
-            "target": id, "effective": effective, "idBefore": number(&before), "idAfter": number(&present), "tookMs": took,
+            "target": id, "effective": effective, "idBefore": number(&before), "idAfter": number(&current), "tookMs": took,
         }))
     }
 
-    /// Another machine takes the place of one that is well, and gives it back.
+    /// Replaces a healthy replica with a spare, then swaps them back.
     pub(super) async fn replace(&mut self, id: u64) -> Result<Value> {
         let (spare, at) = (self.spare(0)?, self.follower(id));
         let before = self.replica(id).identity();
         self.cluster.start_replica(spare)?;
         let mut refused = self.add(at, &[spare]).await? + self.remove(at, id).await?;
-        let others: Vec<u64> = self.with(&[spare]).into_iter().filter(|place| *place != id).collect();
+        let others: Vec<u64> = self.founders_and(&[spare]).into_iter().filter(|slot| *slot != id).collect();
         self.cluster.await_voters(&others).await?;
         self.retire(id)?;
         refused += self.bring_back(id, spare).await?;
@@ -145,19 +150,20 @@ impl Nemesis<'_> {
         Ok(json!({ "target": id, "effective": effective, "refused": refused }))
     }
 
-    /// Three replicas become five, and three again. One of the new ones takes long to get its copy, and must not vote before.
+    /// Adds two replicas and removes them again. One of them installs its snapshot slowly, and must not vote before it
+    /// has finished.
     pub(super) async fn resize(&mut self, leader: u64) -> Result<Value> {
         let spares = [self.spare(0)?, self.spare(1)?];
         for spare in spares {
             self.cluster.start_replica(spare)?;
         }
         let slow = self.replica(spares[0]).gates.clone();
-        slow.as_ref().map_or(Ok(()), |gates| gates.open(Gates::COPY))?;
+        slow.as_ref().map_or(Ok(()), |failpoints| failpoints.open(Failpoints::COPY))?;
         let began = Instant::now();
         let mut refused = self.add(leader, &spares).await?;
-        self.cluster.await_voters(&self.with(&spares)).await?;
+        self.cluster.await_voters(&self.founders_and(&spares)).await?;
         let grown = began.elapsed();
-        slow.as_ref().map_or(Ok(()), |gates| gates.close(Gates::COPY))?;
+        slow.as_ref().map_or(Ok(()), |failpoints| failpoints.close(Failpoints::COPY))?;
         for spare in spares {
             refused += self.remove(leader, spare).await?;
             self.retire(spare)?;
@@ -167,15 +173,15 @@ impl Nemesis<'_> {
         Ok(json!({ "effective": true, "refused": refused, "grownMs": grown }))
     }
 
-    /// Two operators change the members at the same time, each at a machine of its own.
-    pub(super) async fn let_two_operate(&mut self, leader: u64) -> Result<Value> {
+    /// Has two operators on different machines change the membership concurrently.
+    pub(super) async fn change_members_concurrently(&mut self, leader: u64) -> Result<Value> {
         let (spares, other) = ([self.spare(0)?, self.spare(1)?], self.follower(leader));
         for spare in spares {
             self.cluster.start_replica(spare)?;
         }
         let (first, second) = tokio::join!(self.add(leader, &spares[..1]), self.add(other, &spares[1..]));
         let mut refused = first? + second?;
-        self.cluster.await_voters(&self.with(&spares)).await?;
+        self.cluster.await_voters(&self.founders_and(&spares)).await?;
         let (first, second) = tokio::join!(self.remove(leader, spares[0]), self.remove(other, spares[1]));
         refused += first? + second?;
         for spare in spares {
@@ -185,64 +191,65 @@ impl Nemesis<'_> {
         Ok(json!({ "effective": true, "refused": refused }))
     }
 
-    /// Replicas move to other addresses, all at once or one, and back.
-    pub(super) async fn relocate(&mut self, places: Vec<u64>, lasts: Duration) -> Result<Value> {
+    /// Moves the replicas in `slots` to their alternate addresses and back.
+    pub(super) async fn relocate(&mut self, slots: Vec<u64>, duration: Duration) -> Result<Value> {
         let (founders, mut took) = (self.founders(), Vec::new());
         for moved in [true, false] {
-            for place in &places {
-                self.replica(*place).process.stop().await?;
-                self.replica(*place).settings.moved = moved;
+            for slot in &slots {
+                self.replica(*slot).process.stop().await?;
+                self.replica(*slot).settings.moved = moved;
             }
-            for place in &places {
-                self.cluster.start_replica(*place)?;
+            for slot in &slots {
+                self.cluster.start_replica(*slot)?;
             }
             took.push(u64::try_from(self.cluster.await_voters(&founders).await?.as_millis())?);
-            tokio::time::sleep(lasts).await;
+            tokio::time::sleep(duration).await;
         }
-        Ok(json!({ "targets": places, "effective": true, "foundMs": took[0], "foundAgainMs": took[1] }))
+        Ok(json!({ "targets": slots, "effective": true, "foundMs": took[0], "foundAgainMs": took[1] }))
     }
 
-    /// A replica is removed while its machine is off, and comes back with what it had.
-    pub(super) async fn bring_removed_back(&mut self, id: u64, lasts: Duration) -> Result<Value> {
+    /// Removes a stopped replica from the cluster, then restarts it with its old data.
+    pub(super) async fn restart_removed_replica(&mut self, id: u64, duration: Duration) -> Result<Value> {
         let (spare, at) = (self.spare(0)?, self.founders().into_iter().find(|founder| *founder != id));
-        let at = at.context("there are others")?;
+        let at = at.context("the cluster has no other replica")?;
         self.cluster.start_replica(spare)?;
         let mut refused = self.add(at, &[spare]).await?;
         let (before, alive) = (self.replica(id).identity(), self.replica(id).process.kill()?);
         refused += self.remove(at, id).await?;
         self.replica(id).process.start()?;
         let began = Instant::now();
-        let mut present = before.clone();
-        while present == before && began.elapsed() < REACHED {
-            self.cluster.revive(&[id])?;
+        let mut current = before.clone();
+        while current == before && began.elapsed() < CHANGE_TIMEOUT {
+            self.cluster.restart_exited(&[id])?;
             tokio::time::sleep(Duration::from_millis(50)).await;
-            present = self.replica(id).identity();
+            current = self.replica(id).identity();
         }
-        let set_aside = present != before;
-        tokio::time::sleep(lasts).await;
+        let set_aside = current != before;
+        tokio::time::sleep(duration).await;
         self.retire(id)?;
         refused += self.bring_back(id, spare).await?;
         Ok(json!({ "target": id, "effective": alive && set_aside, "refused": refused }))
     }
 
-    /// The leader dies while a replica is added: before the first of the two entries, between them, or after the second.
-    pub(super) async fn kill_changing(&mut self, planned: &PlannedFault, leader: u64) -> Result<Value> {
+    /// Crashes the leader while a replica is being added: before, between or after the two log entries of the change.
+    pub(super) async fn crash_during_member_change(&mut self, planned: &PlannedFault, leader: u64) -> Result<Value> {
         let (spare, at) = (self.spare(0)?, self.follower(leader));
-        let gates = self.replica(leader).gates.clone();
-        let moments: &[&str] = if gates.is_some() { &["before", "between", "after"] } else { &["before", "after"] };
+        let failpoints = self.replica(leader).gates.clone();
+        let moments: &[&str] =
+            if failpoints.is_some() { &["before", "between", "after"] } else { &["before", "after"] };
         let mut moment = *planned.stream().pick(moments);
         self.cluster.start_replica(spare)?;
-        let gates = gates.filter(|_| moment == "between");
-        gates.as_ref().map_or(Ok(()), |gates| gates.open(Gates::JOINT))?;
+        let failpoints = failpoints.filter(|_| moment == "between");
+        failpoints.as_ref().map_or(Ok(()), |failpoints| failpoints.open(Failpoints::JOINT))?;
         let (terminal, peer) = (self.cluster.terminal(at), self.cluster.peer(spare));
-        let mut added = tokio::spawn(async move { insist(&terminal, &["cluster", "add", &peer]).await });
+        let mut added = tokio::spawn(async move { run_with_retries(&terminal, &["cluster", "add", &peer]).await });
         let mut refused = None;
         match moment {
-            "before" => tokio::time::sleep(ON_THE_WAY).await,
+            "before" => tokio::time::sleep(IN_FLIGHT_DELAY).await,
             "between" => {
                 let began = Instant::now();
-                while self.replica(leader).process.ended().is_none() && began.elapsed() < REACHED {
-                    // The second entry may follow so soon that the leader never sees the first alone.
+                while self.replica(leader).process.ended().is_none() && began.elapsed() < CHANGE_TIMEOUT {
+                    // The second entry may follow so quickly that the failpoint between them is never reached.
                     if added.is_finished() {
                         moment = "after";
                         break;
@@ -252,24 +259,24 @@ impl Nemesis<'_> {
             }
             _ => refused = Some((&mut added).await??),
         }
-        gates.as_ref().map_or(Ok(()), |gates| gates.close(Gates::JOINT))?;
+        failpoints.as_ref().map_or(Ok(()), |failpoints| failpoints.close(Failpoints::JOINT))?;
         let died = moment != "between" || self.replica(leader).process.ended().is_some();
         let began = Instant::now();
         let killed = self.replica(leader).process.kill()?;
-        let next = self.cluster.successor(Some(leader), SUCCESSOR).await;
-        let gap = self.gap(Fault::KillChanging, began, next);
+        let next = self.cluster.successor(Some(leader), FAILOVER_TIMEOUT).await;
+        let gap_ms = self.record_failover_time(Fault::KillChanging, began, next);
         self.replica(leader).process.start()?;
         let refused = match refused {
             Some(refused) => refused,
             None => added.await??,
         };
-        self.cluster.await_voters(&self.with(&[spare])).await?;
+        self.cluster.await_voters(&self.founders_and(&[spare])).await?;
         let refused = refused + self.remove(at, spare).await?;
         self.retire(spare)?;
         self.cluster.await_voters(&self.founders()).await?;
         let effective = died && (killed || moment == "between") && next.is_some();
         Ok(json!({
-            "target": leader, "effective": effective, "moment": moment, "newLeader": next, "gapMs": gap, "refused": refused,
+            "target": leader, "effective": effective, "moment": moment, "newLeader": next, "gapMs": gap_ms, "refused": refused,
         }))
     }
 }

@@ -1,54 +1,52 @@
-//! Deaths at a line of the code, where only a failpoint can stop a leader: with a report in its hands, and at each step of
-//! an entry on its way into the log and the state.
-//!
-//! Never here: what the lines do.
+//! Crashes the leader at failpoints: while it holds an uncommitted report, or at any step of appending and applying an
+//! entry.
 
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use serde_json::{Value, json};
 
-use super::{Nemesis, SUCCESSOR, skipped};
-use crate::cluster::Gates;
+use super::{FAILOVER_TIMEOUT, Nemesis, skipped};
+use crate::cluster::Failpoints;
 use crate::generator::{Fault, PlannedFault};
 
-/// Under load a leader is at every such line within this time.
-const REACHED: Duration = Duration::from_secs(10);
+/// How long to wait for a leader under load to reach a failpoint.
+const FAILPOINT_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Nemesis<'_> {
-    /// An agent has reported that a worker is clean, and the leader dies before that is in the log: the next one must hear it
-    /// again.
-    pub(super) async fn kill_between(&mut self, leader: u64) -> Result<Value> {
-        self.die_at(Fault::KillBetween, leader, Gates::REPORT).await
+    /// Crashes the leader after it receives an agent's report but before it commits it. The agent must resend the
+    /// report to the next leader.
+    pub(super) async fn crash_before_proposing_report(&mut self, leader: u64) -> Result<Value> {
+        self.crash_at(Fault::KillBetween, leader, Failpoints::REPORT).await
     }
 
-    pub(super) async fn kill_writing(&mut self, planned: &PlannedFault, leader: u64) -> Result<Value> {
-        let place = *planned.stream().pick(&Gates::STEPS);
-        self.die_at(Fault::KillWriting, leader, place).await
+    pub(super) async fn crash_while_writing(&mut self, planned: &PlannedFault, leader: u64) -> Result<Value> {
+        let failpoint = *planned.stream().pick(&Failpoints::STEPS);
+        self.crash_at(Fault::KillWriting, leader, failpoint).await
     }
 
-    async fn die_at(&mut self, fault: Fault, leader: u64, place: &str) -> Result<Value> {
-        let Some(gates) = self.replica(leader).gates.clone() else {
+    async fn crash_at(&mut self, fault: Fault, leader: u64, failpoint: &str) -> Result<Value> {
+        let Some(failpoints) = self.replica(leader).gates.clone() else {
             return Ok(skipped(leader, "it has no failpoints"));
         };
-        let before = gates.acted(place);
-        gates.open(place)?;
+        let before = failpoints.times_fired(failpoint);
+        failpoints.open(failpoint)?;
         let mut began = Instant::now();
-        while self.replica(leader).process.ended().is_none() && began.elapsed() < REACHED {
+        while self.replica(leader).process.ended().is_none() && began.elapsed() < FAILPOINT_TIMEOUT {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        gates.close(place)?;
+        failpoints.close(failpoint)?;
         let ended = self.replica(leader).process.ended();
         if ended.is_none() {
-            return Ok(json!({ "target": leader, "effective": false, "place": place }));
+            return Ok(json!({ "target": leader, "effective": false, "place": failpoint }));
         }
         began = Instant::now();
-        let died = gates.acted(place) > before;
-        let next = self.cluster.successor(Some(leader), SUCCESSOR).await;
-        let gap = self.gap(fault, began, next);
+        let died = failpoints.times_fired(failpoint) > before;
+        let next = self.cluster.successor(Some(leader), FAILOVER_TIMEOUT).await;
+        let gap_ms = self.record_failover_time(fault, began, next);
         self.replica(leader).process.kill()?;
         self.replica(leader).process.start()?;
         let effective = died && next.is_some();
-        Ok(json!({ "target": leader, "effective": effective, "place": place, "newLeader": next, "gapMs": gap }))
+        Ok(json!({ "target": leader, "effective": effective, "place": failpoint, "newLeader": next, "gapMs": gap_ms }))
     }
 }

@@ -1,13 +1,12 @@
-//! Everything is destroyed, and a new cluster is made of what is left: of a backup, also twice of the same, or of the one disk
-//! that survived.
+//! Restore faults, which destroy the cluster and rebuild it from a backup or from one surviving disk.
 //!
 //! ```text
-//!   backup ──> more work ──> clients and agents cut off ──> logs kept ──> disks destroyed ──> restore ──> add two ──> healed
+//!   backup ──> more load ──> cut off clients and agents ──> save logs ──> destroy disks ──> restore ──> add replicas ──> heal
 //! ```
-//! Who was cut off hears nothing of the old cluster any more, which to them is its end; so the log that is kept holds all that
-//! it had ever acknowledged. They are let in again once their last calls to it have ended.
+//! Clients and agents are cut off before the logs are saved, so those logs contain everything that the old cluster
+//! acknowledged. They are reconnected only after their last calls to the old cluster have timed out.
 //!
-//! Never here: what must have been kept, see `checker/lineage.rs`.
+//! `checker/lineage.rs` checks what the new cluster must have preserved.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -20,56 +19,57 @@ use remuda_wire::v1;
 use serde_json::{Value, json};
 
 use super::Nemesis;
-use super::links::NOTHING;
-use super::members::insist;
-use crate::client::KEPT;
+use super::links::DROP_ALL;
+use super::members::run_with_retries;
+use crate::client::KEEPER_JOB_PREFIX;
 use crate::cluster::{POOL, node};
-use crate::dump::{bare, condition, number};
+use crate::dump::{condition, number, short_name};
 use crate::fabric::{CLIENTS, Node};
 use crate::history::RequestInfo;
-use crate::sandbox::room;
+use crate::sandbox::scratch_directory;
 use crate::store::{InheritedWorker, Succession};
 
-/// The longest call of a client, with all its attempts, and a little more.
-const CALLS_END: Duration = Duration::from_secs(9);
-/// What was on its way when the links were cut has been applied everywhere after this.
-const APPLIED: Duration = Duration::from_millis(500);
-/// Between two restores of one backup: clients work with the first.
-const BETWEEN: Duration = Duration::from_secs(6);
-/// All leases that nobody holds any more are ended within this time.
-const ENDED: Duration = Duration::from_secs(30);
-/// The request that both clusters are asked waits so many seconds: a restored one cleans its workers first.
-const WAIT: u32 = 5;
-/// Log time in milliseconds for which the request that is sent to both clusters is good.
-const WINDOW: u64 = 60_000;
-/// The harness's own process numbers begin here; clients count from 0.
-const PROCESS: u64 = 1 << 32;
+/// How long to keep clients cut off. This slightly exceeds the longest client call, including its retries.
+const CLIENT_CALL_DRAIN_TIME: Duration = Duration::from_secs(9);
+/// The time after cutting the links by which in-flight requests have been applied on all replicas.
+const IN_FLIGHT_DELAY: Duration = Duration::from_millis(500);
+/// The pause between two restores of the same backup, during which clients use the first restored cluster.
+const PAUSE_BETWEEN_RESTORES: Duration = Duration::from_secs(6);
+/// How long to wait for abandoned leases to end.
+const LEASE_END_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the acquire that is sent to both clusters may wait, in seconds. A restored cluster has to clean its workers
+/// first.
+const ACQUIRE_WAIT_SECS: u32 = 5;
+/// How long the acquire that is sent to both clusters stays valid, in milliseconds of log time.
+const REQUEST_WINDOW_MS: u64 = 60_000;
+/// The first process number for the nemesis's own calls. Clients count up from 0.
+const FIRST_PROCESS_NUMBER: u64 = 1 << 32;
 
-/// A backup.
+/// A backup file and what it is known to contain.
 struct Backup {
     file: PathBuf,
-    /// Of which cluster, counted from 0.
+    /// The index of the cluster that was backed up, starting at 0.
     cluster: usize,
-    /// What it holds.
+    /// The last revision in the backup.
     revision: u64,
-    /// What had been acknowledged before it was asked for.
+    /// The last revision acknowledged before the backup was requested.
     acknowledged: u64,
 }
 
 impl Nemesis<'_> {
-    /// All disks are destroyed, and a backup is restored; `again`: some seconds later the same once more.
-    pub(super) async fn restore(&mut self, lasts: Duration, again: bool) -> Result<Value> {
+    /// Destroys all disks and restores a backup. If `again` is set, does so a second time a few seconds later.
+    pub(super) async fn restore(&mut self, duration: Duration, again: bool) -> Result<Value> {
         let backup = self.save().await?;
-        tokio::time::sleep(lasts).await;
+        tokio::time::sleep(duration).await;
         let mut took = Vec::new();
         for _ in 0..=u32::from(again) {
             if !took.is_empty() {
-                tokio::time::sleep(BETWEEN).await;
+                tokio::time::sleep(PAUSE_BETWEEN_RESTORES).await;
             }
-            let request = self.ask_for_one().await;
+            let request = self.send_marker_acquire().await;
             let ended = self.cut_off().await?;
             let (began, last) = (Instant::now(), self.workers_at(1).await?);
-            self.keep_logs(&self.founders()).await?;
+            self.save_logs(&self.founders()).await?;
             for id in self.founders() {
                 let replica = self.replica(id);
                 replica.process.kill()?;
@@ -80,26 +80,27 @@ impl Nemesis<'_> {
             self.cluster.terminal(1).run(&["backup", "restore", &file, "--config", &settings]).await?;
             let (parent, revision, acknowledged) = (backup.cluster, backup.revision, backup.acknowledged);
             let succession = Succession { ended, began: 0, parent, revision, acknowledged, workers: Vec::new() };
-            took.push(self.succeed(1, succession, &last, began).await?);
-            self.ask_the_successor(request).await;
+            took.push(self.start_successor(1, succession, &last, began).await?);
+            self.resend_marker_acquire(request).await;
         }
         Ok(json!({ "effective": true, "tookMs": took, "heldUpTo": backup.revision }))
     }
 
-    /// All disks but one are destroyed, and that one's replica goes on alone.
-    pub(super) async fn recover(&mut self, leader: u64, lasts: Duration) -> Result<Value> {
-        tokio::time::sleep(lasts).await;
+    /// Destroys all disks but one, and recovers the cluster from the surviving replica.
+    pub(super) async fn recover(&mut self, leader: u64, duration: Duration) -> Result<Value> {
+        tokio::time::sleep(duration).await;
         let survivor = self.follower(leader);
         let status = self.cluster.terminal(survivor).run(&["cluster", "status", "-o", "json"]).await?;
         let status: Value = serde_json::from_str(&status)?;
-        let cluster = status["header"]["clusterId"].as_str().context("a cluster has an id")?.to_owned();
-        let request = self.ask_for_one().await;
+        let cluster =
+            status["header"]["clusterId"].as_str().context("the cluster status has no cluster id")?.to_owned();
+        let request = self.send_marker_acquire().await;
         let ended = self.cut_off().await?;
         let (began, last) = (Instant::now(), self.workers_at(survivor).await?);
         let others: Vec<u64> = self.founders().into_iter().filter(|id| *id != survivor).collect();
-        self.keep_logs(&others).await?;
-        // While it hears a leader: alone it would tell only its newest entries.
-        let revision = self.keep_logs(&[survivor]).await?;
+        self.save_logs(&others).await?;
+        // Save the survivor's log while it still has a leader. Without one, it would serve only its newest entries.
+        let revision = self.save_logs(&[survivor]).await?;
         for id in self.founders() {
             self.replica(id).process.kill()?;
         }
@@ -112,57 +113,60 @@ impl Nemesis<'_> {
         terminal.run(&["recover", "--config", &settings, "--confirm", &cluster]).await?;
         let (parent, workers) = (self.successions.len(), Vec::new());
         let succession = Succession { ended, began: 0, parent, revision, acknowledged: 0, workers };
-        let took = self.succeed(survivor, succession, &last, began).await?;
-        // As the manual says. Otherwise the same replica could not be recovered once more.
+        let took = self.start_successor(survivor, succession, &last, began).await?;
+        // Remove the saved copy as the manual instructs. Otherwise this replica could not be recovered a second time.
         std::fs::remove_dir_all(self.replica(survivor).data().join("replica.before-recover"))?;
-        self.ask_the_successor(request).await;
+        self.resend_marker_acquire(request).await;
         Ok(json!({ "target": survivor, "effective": true, "tookMs": took, "heldUpTo": revision }))
     }
 
     /// Takes a backup under load.
     async fn save(&self) -> Result<Backup> {
         let cluster = self.successions.len();
-        let file = room().join(format!("backup-{cluster}"));
+        let file = scratch_directory().join(format!("backup-{cluster}"));
         let acknowledged = self.cluster.revision().await?;
         self.cluster.terminal(1).run(&["backup", "save", &file.display().to_string()]).await?;
         let tar = tokio::process::Command::new("tar").args(["-xOf"]).arg(&file).arg("MANIFEST.json").output().await?;
-        let manifest: Value = serde_json::from_slice(&tar.stdout).context("a backup begins with its manifest")?;
+        let manifest: Value = serde_json::from_slice(&tar.stdout).context("cannot read the backup's manifest")?;
         Ok(Backup { file, cluster, revision: number(&manifest["revision"]), acknowledged })
     }
 
-    /// From now on neither clients nor agents reach any replica. When that was, on the history's clock.
+    /// Disconnects all clients and agents from all replicas. Returns the time of the cut, on the history's clock.
     async fn cut_off(&mut self) -> Result<u64> {
         let outside: Vec<Node> = self.cluster.agent_nodes().chain([CLIENTS]).collect();
         for id in self.founders() {
             for other in &outside {
-                self.fabric.set(node(id), *other, NOTHING);
-                self.fabric.set(*other, node(id), NOTHING);
+                self.fabric.set(node(id), *other, DROP_ALL);
+                self.fabric.set(*other, node(id), DROP_ALL);
             }
         }
         let ended = self.recorder.now();
-        tokio::time::sleep(APPLIED).await;
+        tokio::time::sleep(IN_FLIGHT_DELAY).await;
         Ok(ended)
     }
 
-    /// Keeps these replicas' logs of the cluster that is about to end; the last revision of the last one.
-    async fn keep_logs(&self, places: &[u64]) -> Result<u64> {
-        let (folder, mut last) = (self.store.of_cluster(self.successions.len())?, 0);
-        for place in places {
-            last = self.cluster.dump(*place, 0, &folder.join(format!("log-{place}.jsonl"))).await?;
+    /// Saves the logs of the given replicas before their cluster is destroyed. Returns the last revision in the last
+    /// log saved.
+    async fn save_logs(&self, slots: &[u64]) -> Result<u64> {
+        let (directory, mut last) = (self.store.cluster_directory(self.successions.len())?, 0);
+        for slot in slots {
+            last = self.cluster.dump(*slot, 0, &directory.join(format!("log-{slot}.jsonl"))).await?;
         }
         Ok(last)
     }
 
-    /// The workers as an operator at this replica's machine sees them.
-    async fn workers_at(&self, place: u64) -> Result<Vec<InheritedWorker>> {
-        let workers = self.cluster.terminal(place).run(&["worker", "list", "-o", "json"]).await?;
+    /// Lists the workers by running the CLI on the machine in `slot`.
+    async fn workers_at(&self, slot: u64) -> Result<Vec<InheritedWorker>> {
+        let workers = self.cluster.terminal(slot).run(&["worker", "list", "-o", "json"]).await?;
         let workers: Value = serde_json::from_str(&workers)?;
         Ok(workers["workers"].as_array().into_iter().flatten().filter_map(inherited).collect())
     }
 
-    /// The new cluster begins at one place, the two others are added to it, and all clients are let in. `last`: the workers of
-    /// the cluster before at its end.
-    async fn succeed(
+    /// Starts the new cluster in slot `first`, adds the other replicas and reconnects the clients.
+    ///
+    /// `last` holds the final state of the previous cluster's workers. Returns the milliseconds from `since` until the
+    /// replicas were added.
+    async fn start_successor(
         &mut self,
         first: u64,
         succession: Succession,
@@ -172,7 +176,7 @@ impl Nemesis<'_> {
         let terminal = self.cluster.terminal(first);
         self.cluster.restored = true;
         self.cluster.start_replica(first)?;
-        insist(&terminal, &["cluster", "status"]).await?;
+        run_with_retries(&terminal, &["cluster", "status"]).await?;
         let workers = self.workers_at(first).await?;
         self.cluster.inherited = workers.iter().filter_map(|worker| Some(worker.lease.as_ref()?.0)).collect();
         let others: Vec<u64> = self.founders().into_iter().filter(|id| *id != first).collect();
@@ -181,7 +185,7 @@ impl Nemesis<'_> {
         }
         self.add(first, &others).await?;
         let took = u64::try_from(since.elapsed().as_millis())?;
-        tokio::time::sleep(CALLS_END.saturating_sub(since.elapsed())).await;
+        tokio::time::sleep(CLIENT_CALL_DRAIN_TIME.saturating_sub(since.elapsed())).await;
         self.fabric.heal();
         let began = self.recorder.now();
         self.successions.push(Succession { began, workers, ..succession });
@@ -191,81 +195,88 @@ impl Nemesis<'_> {
         Ok(took)
     }
 
-    /// Ends what the cluster before had leased at its end and nobody holds any more: most clients gave their workers up when
-    /// they were cut off, and the new cluster would wait ten minutes for them. Those who keep a worker for long hold it still.
-    /// Older leases the new cluster must end by itself.
+    /// Ends the leases that clients abandoned when they were cut off, for which the new cluster would otherwise wait
+    /// ten minutes.
+    ///
+    /// This spares long-running jobs, whose holders still have their leases. It also spares leases that had ended
+    /// before the cut, which the new cluster must end by itself.
     async fn end_abandoned_leases(&self, last: &[InheritedWorker]) -> Result<()> {
         let leases = last.iter().filter_map(|worker| worker.lease.as_ref());
         let abandoned: BTreeSet<u64> =
-            leases.filter(|(_, job)| !job.starts_with(KEPT)).map(|(epoch, _)| *epoch).collect();
+            leases.filter(|(_, job)| !job.starts_with(KEEPER_JOB_PREFIX)).map(|(epoch, _)| *epoch).collect();
         let began = Instant::now();
         loop {
-            let mut left = self.cluster.workers().await?;
-            left.retain(|worker| worker.lease.as_ref().is_some_and(|lease| abandoned.contains(&lease.epoch)));
-            if left.is_empty() {
-                return self.cluster.back_in_use(false).await;
+            let mut remaining = self.cluster.workers().await?;
+            remaining.retain(|worker| worker.lease.as_ref().is_some_and(|lease| abandoned.contains(&lease.epoch)));
+            if remaining.is_empty() {
+                return self.cluster.undo_operator_actions(false).await;
             }
-            ensure!(began.elapsed() < ENDED, "{} leases of a former cluster do not end", left.len());
-            for worker in left {
-                // It may have ended meanwhile.
+            ensure!(
+                began.elapsed() < LEASE_END_TIMEOUT,
+                "{} leases inherited from the previous cluster did not end in time",
+                remaining.len()
+            );
+            for worker in remaining {
+                // Ignore errors, because the lease may have ended in the meantime.
                 let _ = self.cluster.drain(worker.name, true).await;
             }
         }
     }
 
-    /// Asks for a worker under a request of the harness's own, which is not in the backup. What became of it, the log says.
-    async fn ask_for_one(&self) -> v1::AcquireWorkerRequest {
+    /// Sends an acquire with a fixed request id after the backup was taken, and returns the request. The log shows its
+    /// outcome.
+    async fn send_marker_acquire(&self) -> v1::AcquireWorkerRequest {
         let number = self.successions.len() as u64;
         let now = self.cluster.client.ask(v1::GetTimeRequest {}).await.ok().and_then(|answer| answer.header);
         let mut request = v1::AcquireWorkerRequest {
             pool: format!("pools/{POOL}"),
             job_id: format!("across-{number}"),
             secret_sha256: vec![7; 32],
-            wait: Some(prost_types::Duration { seconds: WAIT.into(), nanos: 0 }),
+            wait: Some(prost_types::Duration { seconds: ACQUIRE_WAIT_SECS.into(), nanos: 0 }),
             ..Default::default()
         };
         request.stamp(v1::RequestOptions {
             request_id: format!("across-{number}"),
-            not_after_ms: now.map_or(0, |header| header.log_time_ms) + WINDOW,
+            not_after_ms: now.map_or(0, |header| header.log_time_ms) + REQUEST_WINDOW_MS,
             attempt: 1,
             answered_below: 0,
         });
-        self.send(PROCESS + 2 * number, &request).await;
+        self.send(FIRST_PROCESS_NUMBER + 2 * number, &request).await;
         request
     }
 
-    /// Sends the same request to the next cluster, which must not do it a second time.
-    async fn ask_the_successor(&self, mut request: v1::AcquireWorkerRequest) {
+    /// Resends that acquire to the new cluster, which must not execute it a second time.
+    async fn resend_marker_acquire(&self, mut request: v1::AcquireWorkerRequest) {
         if let Some(options) = &mut request.request {
             options.attempt = 2;
         }
-        self.send(PROCESS + 2 * self.successions.len() as u64 + 1, &request).await;
+        self.send(FIRST_PROCESS_NUMBER + 2 * self.successions.len() as u64 + 1, &request).await;
     }
 
     async fn send(&self, process: u64, request: &v1::AcquireWorkerRequest) {
         let call = Call::Acquire {
             pool: POOL.into(),
             job: request.job_id.clone(),
-            wait_ms: u64::from(WAIT) * 1_000,
+            wait_ms: u64::from(ACQUIRE_WAIT_SECS) * 1_000,
             any: true,
         };
         let _ = self.recorder.invoke(process, &call, &RequestInfo::default());
-        let patience = Patience::waiting(Duration::from_secs(WAIT.into())).with_effect();
+        let patience = Patience::waiting(Duration::from_secs(ACQUIRE_WAIT_SECS.into())).with_effect();
         let sent = |attempt: remuda_client::Attempt| {
             remuda_client::Call::send(request.clone(), attempt.channel, attempt.timeout)
         };
         let _ = self.cluster.client.call(&patience, sent).await;
-        // The answer is not judged: only how often it was done.
+        // Record the outcome as unknown. Only the number of grants in the logs is checked.
         let answer = Answer::Unknown { reason: "NOT_JUDGED".into() };
         let _ = self.recorder.complete(process, &call, 0, &answer, 1);
     }
 }
 
-/// A worker of a list in canonical JSON.
+/// Parses a worker from the JSON output of `remuda worker list`.
 fn inherited(worker: &Value) -> Option<InheritedWorker> {
     let lease = &worker["lease"];
     Some(InheritedWorker {
-        worker: bare(worker["name"].as_str()?),
+        worker: short_name(worker["name"].as_str()?),
         state: condition(worker["state"].as_str()?)?,
         token: number(&worker["token"]),
         lease: lease
@@ -281,7 +292,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_worker_is_read_from_the_commands_json() {
+    fn parses_worker_from_cli_json() {
         let text = json!({
             "name": "pools/p/workers/w", "state": "STATE_BUSY", "token": "1885115735980638216",
             "lease": { "epoch": "1885115735980638216", "jobId": "j" },

@@ -1,53 +1,48 @@
-//! `report.html`: one page that tells a run from its verdict down to its details.
+//! Renders `report.html`, which starts with a run's verdict and continues with violations, charts, faults, workers and
+//! checkers.
 //!
-//! ```text
-//!   verdict in words, figures ── what went wrong ── the run over time ── failovers ── faults ── workers ── judges ── again
-//! ```
-//!
-//! It needs nothing but itself: it has no script, and its policy forbids styles and fonts from outside.
-//!
-//! Never here: what is charted, see `charts.rs`; which calls show a violation, see `evidence.rs`.
+//! The page is self-contained. It has no scripts, and its content security policy forbids external styles and fonts.
 
 use std::fmt::Write as _;
 
-use super::charts::{DRAWN, Drawing};
+use super::charts::{Drawing, MAX_DRAWN_WORKERS};
 use super::evidence::Evidence;
 use super::faults::{Fault, Gap, Outcome, describe, failovers, percentile};
 use super::lives::{STATES, Timeline};
 use super::stored::{CallEnd, Remark, call_end};
-use super::tables::{calls, judges, log, required};
-use super::words::{self, count, counted, duration, escaped, moment};
+use super::tables::{calls, checkers_table, log, required};
+use super::words::{self, count, counted, duration, escape_html, format_time};
 use crate::verdict::Validity;
 
-/// Rows of a table of faults or workers, at most: a soak has thousands.
+/// The maximum number of rows in the fault and worker tables. A soak run can have thousands.
 const ROWS: usize = 300;
 
-/// Everything on the page.
+/// The contents of the report page.
 pub(super) struct Page<'a> {
     pub(super) drawing: Drawing<'a>,
     pub(super) remarks: &'a [Remark],
     pub(super) evidence: &'a [Evidence<'a>],
     pub(super) lives: &'a [Timeline],
-    /// From the top down: each with its file's name, as SVG.
+    /// The file name and SVG source of each chart, from top to bottom.
     pub(super) charts: &'a [(&'a str, String)],
-    /// The names of the files beside it.
+    /// The names of the run's files to link to.
     pub(super) files: &'a [String],
-    /// How to run it again.
+    /// The command that replays the run.
     pub(super) again: &'a str,
 }
 
 impl Page<'_> {
-    /// The whole page.
+    /// Renders the whole page.
     pub(super) fn html(&self) -> String {
-        let name = escaped(&self.drawing.stored.name);
+        let name = escape_html(&self.drawing.stored.name);
         let sections = [
             self.verdict(),
-            self.wrong(),
+            self.violations_section(),
             self.time(),
             self.failovers(),
             self.faults(),
             self.workers(),
-            self.judged(),
+            self.checkers_section(),
             self.repeat(),
         ];
         format!(
@@ -65,12 +60,12 @@ impl Page<'_> {
         self.drawing.stored.results.as_ref().map_or(Validity::Unknown, |results| results.validity)
     }
 
-    /// Its class, and the verdict in few words.
+    /// Returns the verdict's CSS class and headline.
     fn headline(&self) -> (&'static str, &'static str) {
         match (self.validity(), &self.drawing.stored.results) {
-            (_, None) => ("unknown", "This run was never judged"),
-            (Validity::Valid, _) => ("valid", "Every promise was kept"),
-            (Validity::Invalid, _) => ("invalid", "A promise is broken"),
+            (_, None) => ("unknown", "This run was never checked"),
+            (Validity::Valid, _) => ("valid", "All guarantees held"),
+            (Validity::Invalid, _) => ("invalid", "A guarantee was violated"),
             (Validity::Unknown, _) => ("unknown", "Nothing wrong was found, but too little was seen"),
         }
     }
@@ -86,7 +81,7 @@ impl Page<'_> {
         let mut text = format!(
             "<header class=\"{class}\">\n<p class=\"run\">{}</p>\n<h1><svg width=\"34\" height=\"34\" viewBox=\"0 0 24 24\" \
              aria-hidden=\"true\"><circle cx=\"12\" cy=\"12\" r=\"12\"/><path d=\"{mark}\"/></svg>{headline}</h1>\n<p class=\"lead\">{}</p>\n",
-            escaped(&stored.name),
+            escape_html(&stored.name),
             self.summary()
         );
         text.push_str(&self.reasons());
@@ -106,7 +101,7 @@ impl Page<'_> {
         let mutant = stored.test.as_ref().and_then(|test| test.options["mutant"].as_str()).unwrap_or_default();
         let planted = match mutant {
             "" => String::new(),
-            name => format!(" The bug <code>{}</code> had been planted on purpose.", escaped(name)),
+            name => format!(" The bug <code>{}</code> had been planted on purpose.", escape_html(name)),
         };
         format!(
             "{} took {calls} in {} while {} took effect, in the order that seed {seed} gives.{planted}",
@@ -116,18 +111,18 @@ impl Page<'_> {
         )
     }
 
-    /// What is broken, or what is missing, as a list.
+    /// Renders the list of violations or missing coverage.
     fn reasons(&self) -> String {
         let mut items = Vec::new();
         for finding in self.drawing.stored.findings(self.validity()) {
             match finding.validity {
                 Validity::Valid => {}
                 Validity::Unknown => {
-                    items.extend(finding.missing.iter().map(|missing| format!("Missing: {}", escaped(missing))))
+                    items.extend(finding.missing.iter().map(|missing| format!("Missing: {}", escape_html(missing))))
                 }
                 Validity::Invalid => {
                     let times = finding.violations.len() as u64 + finding.more;
-                    let promise = escaped(words::promise(&finding.checker));
+                    let promise = escape_html(words::promise(&finding.checker));
                     items.push(format!(
                         "<b>Broken:</b> {promise} <span class=\"dim\">{}</span>",
                         counted(times, "violation")
@@ -135,7 +130,7 @@ impl Page<'_> {
                 }
             }
         }
-        items.extend(self.drawing.stored.unread.iter().map(|what| format!("Could not be read: {}", escaped(what))));
+        items.extend(self.drawing.stored.unread.iter().map(|what| format!("Could not be read: {}", escape_html(what))));
         if items.is_empty() {
             String::new()
         } else {
@@ -154,12 +149,12 @@ impl Page<'_> {
             (format!("{effective}<small> of {}</small>", faults.len()), "faults with a measured effect"),
             (count(stored.terms.len().saturating_sub(1) as u64), "changes of leader"),
             (longest.map_or("–".into(), duration), "longest time without a write"),
-            (time(50), "half of the answers came within"),
-            (time(99), "99 of 100 came within"),
+            (time(50), "median latency"),
+            (time(99), "99th percentile latency"),
         ]
     }
 
-    fn wrong(&self) -> String {
+    fn violations_section(&self) -> String {
         if self.evidence.is_empty() {
             return String::new();
         }
@@ -175,8 +170,8 @@ impl Page<'_> {
             let _ = writeln!(
                 text,
                 "<article><p class=\"dim\">Broken promise</p><h3>{}</h3><p class=\"says\">{}</p>{}{}</article>",
-                escaped(title),
-                escaped(&evidence.says),
+                escape_html(title),
+                escape_html(&evidence.says),
                 calls(self.drawing.stored, evidence),
                 log(evidence)
             );
@@ -185,11 +180,11 @@ impl Page<'_> {
     }
 
     fn time(&self) -> String {
-        // The namespace is for files of their own.
+        // The XML namespace is needed only in standalone SVG files.
         let charts = self.charts.iter().map(|(_, svg)| svg.replacen(" xmlns=\"http://www.w3.org/2000/svg\"", "", 1));
         let left_out = match self.lives.len() {
-            0..=DRAWN => String::new(),
-            all => format!(" Of {all} workers the {DRAWN} are drawn that were out of use for longest."),
+            0..=MAX_DRAWN_WORKERS => String::new(),
+            all => format!(" Of {all} workers the {MAX_DRAWN_WORKERS} are drawn that were out of use for longest."),
         };
         format!(
             "<section id=\"time\">\n<h2>The run over time</h2>\n<p class=\"dim\">Grey bands are faults, from their begin until \
@@ -214,7 +209,7 @@ impl Page<'_> {
                 rows,
                 "<tr><th scope=\"row\">{}</th><td>{}</td><td>{half}</td><td>{most_of_them}</td><td>{longest}</td><td class=\"bar\" \
                  aria-hidden=\"true\"><i style=\"width:{bar:.1}%\"></i></td></tr>",
-                escaped(name),
+                escape_html(name),
                 gaps.len(),
             );
         }
@@ -241,15 +236,15 @@ impl Page<'_> {
             let _ = write!(
                 others,
                 "<li><b>{}</b> at {}: {}</li>",
-                escaped(&remark.f),
-                moment(remark.time),
-                escaped(&describe(&remark.value, &[]))
+                escape_html(&remark.f),
+                format_time(remark.time),
+                escape_html(&describe(&remark.value, &[]))
             );
         }
-        let others = if others.is_empty() { others } else { format!("<h3>Beside the faults</h3><ul>{others}</ul>") };
+        let others = if others.is_empty() { others } else { format!("<h3>Other events</h3><ul>{others}</ul>") };
         format!(
             "<section id=\"faults\">\n<h2>Faults</h2>\n<p class=\"dim\">A fault counts only where its effect was \
-             measured.</p>\n<div class=\"scroll\" tabindex=\"0\"><table class=\"faults\"><thead><tr><th>#</th><th>meant</th><th>whom</th><th>when</th>\
+             measured.</p>\n<div class=\"scroll\" tabindex=\"0\"><table class=\"faults\"><thead><tr><th>#</th><th>fault</th><th>target</th><th>when</th>\
              <th>outcome</th><th>measured</th><th>no write for</th></tr></thead><tbody>{rows}</tbody></table></div>{more}{others}\n</section>\n"
         )
     }
@@ -275,7 +270,7 @@ impl Page<'_> {
             let _ = write!(
                 rows,
                 "<tr><th scope=\"row\">{}</th><td>{}</td>{}<td>{}</td></tr>",
-                escaped(&life.worker),
+                escape_html(&life.worker),
                 count(life.leases),
                 known.iter().map(share).collect::<String>(),
                 life.last.map_or("gone", words::state)
@@ -293,23 +288,23 @@ impl Page<'_> {
         )
     }
 
-    fn judged(&self) -> String {
+    fn checkers_section(&self) -> String {
         let stored = self.drawing.stored;
         format!(
             "<section id=\"judges\">\n<h2>What was judged</h2>\n{}<h3>What the run had to show</h3>\n{}</section>\n",
-            judges(stored),
+            checkers_table(stored),
             required(stored, self.drawing.faults)
         )
     }
 
     fn repeat(&self) -> String {
-        let files = self.files.iter().map(|file| format!("<li><a href=\"{0}\">{0}</a></li>", escaped(file)));
+        let files = self.files.iter().map(|file| format!("<li><a href=\"{0}\">{0}</a></li>", escape_html(file)));
         format!(
             "<section id=\"again\">\n<h2>Run it again</h2>\n<p class=\"dim\">The same schedule of faults and the same wishes of \
              clients; what the machine makes of them differs. In the folder that \
              this run's folder is in:</p>\n<pre><code>{}</code></pre>\n<details><summary>Files beside this \
              page</summary><ul class=\"files\">{}</ul></details>\n</section>\n",
-            escaped(self.again),
+            escape_html(self.again),
             files.collect::<String>()
         )
     }
@@ -319,7 +314,7 @@ fn row(place: usize, fault: &Fault) -> String {
     let (class, outcome) = match &fault.outcome {
         Outcome::Effective => ("yes", "took effect".to_owned()),
         Outcome::NotShown => ("no", "no effect was measured".to_owned()),
-        Outcome::Skipped(why) => ("no", format!("skipped: {}", escaped(why))),
+        Outcome::Skipped(why) => ("no", format!("skipped: {}", escape_html(why))),
         Outcome::Unfinished => ("no", "the run ended before it did".to_owned()),
     };
     let lasts = if fault.lasts > 0 { format!(", for {}", duration(fault.lasts)) } else { String::new() };
@@ -333,12 +328,12 @@ fn row(place: usize, fault: &Fault) -> String {
     format!(
         "<tr><td>{place}</td><th scope=\"row\">{}<small>{}{lasts}</small></th><td>{}</td><td>{} – {}</td><td class=\"{class}\">{outcome}</td>\
          <td>{}</td><td>{}</td></tr>",
-        escaped(&fault.name),
-        escaped(words::fault(&fault.name)),
-        escaped(&fault.target),
-        moment(fault.begun),
-        moment(fault.ended),
-        escaped(&effect),
+        escape_html(&fault.name),
+        escape_html(words::fault(&fault.name)),
+        escape_html(&fault.target),
+        format_time(fault.begun),
+        format_time(fault.ended),
+        escape_html(&effect),
         fault.gap.map_or("–".into(), |gap| duration(gap.length()))
     )
 }

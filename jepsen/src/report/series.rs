@@ -1,46 +1,46 @@
-//! Calls over time, in as many steps as a chart can show: how many ended how, and how long they took.
+//! Groups calls into time steps for the charts, with their results and latencies.
 //!
-//! What was answered is counted when it was heard; how long a call took stands at its sending, so that a call that met a
-//! fault stands within it. Only answers are timed: when a client gives up says more of its patience, and how long an acquire
-//! waits that was ready to wait says more of the pool.
-//!
-//! Never here: drawing.
+//! A result is counted when it arrives, but its latency is plotted at the time of sending, so that a call delayed by a
+//! fault appears within that fault. Timeouts and waiting acquires are excluded from latency, because they reflect the
+//! client's timeout or the pool's load.
 
 use super::faults::percentile;
 use super::stored::{CallEnd, StoredRun, call_end, waits};
 
-/// Steps of a chart, at most.
-const STEPS: u64 = 300;
-/// Lengths of a step, in milliseconds: those that people can count with.
-const LENGTHS: [u64; 12] = [100, 200, 250, 500, 1_000, 2_000, 5_000, 10_000, 30_000, 60_000, 300_000, 3_600_000];
+/// The maximum number of steps in a chart.
+const MAX_STEPS: u64 = 300;
+/// The round step lengths to choose from, in milliseconds.
+const STEP_LENGTHS_MS: [u64; 12] =
+    [100, 200, 250, 500, 1_000, 2_000, 5_000, 10_000, 30_000, 60_000, 300_000, 3_600_000];
 
-/// One step.
+/// The statistics of one time step.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Step {
-    /// Calls that ended in it: by their [`CallEnd`].
+    /// The number of calls that ended in this step, indexed by [`CallEnd`].
     pub(super) ended: [u32; 5],
-    /// Half of the answers to what was sent in it took no longer, in nanoseconds.
-    pub(super) half: Option<u64>,
-    /// 99 of 100.
-    pub(super) most: Option<u64>,
+    /// The median latency of the calls sent in this step, in nanoseconds.
+    pub(super) p50: Option<u64>,
+    /// The 99th percentile latency of the calls sent in this step, in nanoseconds.
+    pub(super) p99: Option<u64>,
 }
 
-/// All steps.
+/// The statistics of all time steps of a run.
 #[derive(Debug, Default)]
 pub(super) struct Series {
-    /// Nanoseconds of a step.
+    /// The length of a step, in nanoseconds.
     pub(super) length: u64,
-    /// From the history's begin to its end.
+    /// The steps from the start of the history to its end.
     pub(super) steps: Vec<Step>,
-    /// Of all calls that were timed, in rising order.
+    /// The latencies of all timed calls, in ascending order.
     pub(super) times: Vec<u64>,
 }
 
 impl Series {
-    /// Counts and times a run's calls.
+    /// Computes the counts and latencies of a run's calls.
     pub(super) fn of(stored: &StoredRun) -> Self {
-        let fits = |millis: &&u64| stored.until / (**millis * 1_000_000) < STEPS;
-        let length = LENGTHS.iter().find(fits).unwrap_or(&LENGTHS[LENGTHS.len() - 1]) * 1_000_000;
+        let fits = |millis: &&u64| stored.until / (**millis * 1_000_000) < MAX_STEPS;
+        let length =
+            STEP_LENGTHS_MS.iter().find(fits).unwrap_or(&STEP_LENGTHS_MS[STEP_LENGTHS_MS.len() - 1]) * 1_000_000;
         let place = |time: u64| usize::try_from(time / length).expect("a run has few steps");
         let mut steps = vec![Step::default(); place(stored.until) + 1];
         let mut times: Vec<Vec<u64>> = vec![Vec::new(); steps.len()];
@@ -54,14 +54,14 @@ impl Series {
         }
         for (step, times) in steps.iter_mut().zip(&mut times) {
             times.sort_unstable();
-            (step.half, step.most) = (percentile(times, 50), percentile(times, 99));
+            (step.p50, step.p99) = (percentile(times, 50), percentile(times, 99));
         }
         let mut times = times.concat();
         times.sort_unstable();
         Self { length, steps, times }
     }
 
-    /// Per second, what a step counted.
+    /// Converts a step's call count to a rate per second.
     pub(super) fn per_second(&self, calls: u32) -> f64 {
         f64::from(calls) * 1e9 / self.length as f64
     }

@@ -1,13 +1,10 @@
-//! Names of the harness in plain words, and numbers with their units.
-//!
-//! A name that stands in no list here is shown as it is: faults and judges are added elsewhere.
-//!
-//! Never here: markup, but for `escaped`.
+//! Formats names, numbers and durations for the report. Checkers and faults without a description here are shown by
+//! name.
 
 use remuda_tests::guarantees::history::Condition;
 
-/// What each judge holds to be true.
-const PROMISES: [(&str, &str); 26] = [
+/// The guarantee that each checker verifies.
+const GUARANTEES: [(&str, &str); 26] = [
     ("single_holder", "A worker has at most one holder."),
     ("one_door", "A worker is on offer only after it was cleaned and checked."),
     ("fenced", "A lease or a run that has ended has no effect any more."),
@@ -18,9 +15,9 @@ const PROMISES: [(&str, &str); 26] = [
     ("faithful_events", "Watchers are sent every event, once and in order."),
     ("honest_answer", "A replica without a quorum claims no success."),
     ("same_state", "Replicas that applied the same log have the same state."),
-    ("resumed_return", "A return goes on where it was under the next leader."),
+    ("resumed_return", "A new leader resumes a return at the step that it had reached."),
     ("observed_clean", "A worker counts as clean once it was seen to be clean."),
-    ("access_ends", "Whoever lost an account is refused everywhere, and nobody else."),
+    ("access_ends", "Every replica rejects removed accounts, and only those."),
     ("in_turn", "In a shared pool the team with the fewest goes first, within its limits."),
     ("witness", "Every answer is true at the revision that it names."),
     ("wgl", "There is an order in which all answers are true, whatever revisions say."),
@@ -30,17 +27,17 @@ const PROMISES: [(&str, &str); 26] = [
     ("jobs", "The list of ended jobs says what became of each lease."),
     ("receipts", "A worker counts as clean only by a receipt that says so."),
     ("resource", "Workers' hosts work for their newest holder, not for earlier ones, and come clean."),
-    ("members", "Who lost its memory has another id, and votes once it has caught up."),
+    ("members", "A replica that lost its disk gets a new id, and votes only after catching up."),
     ("lineage", "A restored cluster has what was acknowledged before the backup, and gives out nothing twice."),
     ("session", "What a client reads is never older than what it read before."),
     ("coverage", "Enough was seen, no process ended by itself, and the cluster recovered."),
 ];
 
-/// What each fault does.
+/// Short descriptions of the faults.
 const FAULTS: [(&str, &str); 27] = [
     ("kill-leader", "kill -9 of the leader"),
     ("kill-follower", "kill -9 of a follower"),
-    ("pause-leader", "the leader stands still for longer than an election"),
+    ("pause-leader", "the leader is suspended for longer than an election"),
     ("isolate-leader", "the leader is cut off from the other replicas, not from clients"),
     ("deaf-leader", "the leader hears no other replica"),
     ("mute-leader", "no other replica hears the leader"),
@@ -53,7 +50,7 @@ const FAULTS: [(&str, &str); 27] = [
     ("clock-jump", "the leader's wall clock is an hour ahead"),
     ("clock-strobe", "the leader's wall clock jumps to and fro"),
     ("disk-full", "the leader's disk is full"),
-    ("zombie-agent", "an agent stands still until it is given up, and comes back"),
+    ("zombie-agent", "an agent is suspended until its session ends, then resumed"),
     ("wipe", "a replica comes back without its data, and another takes its place"),
     ("old-disk", "a replica comes back with an older state of its disk"),
     ("replace-leader", "another machine takes the leader's place"),
@@ -64,30 +61,30 @@ const FAULTS: [(&str, &str); 27] = [
     ("restore", "all disks are destroyed, and a backup is restored"),
     ("recover", "all disks but one are destroyed"),
     ("isolate-follower", "a follower is cut off from the other replicas, not from clients"),
-    ("pause-follower", "a follower stands still, and then answers by what it knew"),
+    ("pause-follower", "a follower is suspended, and resumes with stale state"),
 ];
 
 fn find(list: &[(&'static str, &'static str)], name: &str) -> Option<&'static str> {
     list.iter().find(|(known, _)| *known == name).map(|(_, words)| *words)
 }
 
-/// Whether there is a judge of this name.
+/// Returns `true` if a checker with this name exists.
 #[cfg(test)]
-pub(crate) fn is_judge(name: &str) -> bool {
-    find(&PROMISES, name).is_some()
+pub(crate) fn is_checker(name: &str) -> bool {
+    find(&GUARANTEES, name).is_some()
 }
 
-/// What a judge holds to be true.
+/// Returns the guarantee that a checker verifies, or its name if there is no description.
 pub(super) fn promise(judge: &str) -> &str {
-    find(&PROMISES, judge).unwrap_or(judge)
+    find(&GUARANTEES, judge).unwrap_or(judge)
 }
 
-/// What a fault does; empty where only its name is known.
+/// Returns a fault's description, or an empty string if there is none.
 pub(super) fn fault(name: &str) -> &'static str {
     find(&FAULTS, name).unwrap_or_default()
 }
 
-/// A state by its name.
+/// Returns the display name of a worker state.
 pub(super) fn state(state: Condition) -> &'static str {
     match state {
         Condition::Cleaning => "Cleaning",
@@ -100,24 +97,24 @@ pub(super) fn state(state: Condition) -> &'static str {
     }
 }
 
-/// `disksThatRefused` and `disks_that_refused` as `disks that refused`.
+/// Converts a camel-case or snake-case name to lowercase words separated by spaces.
 pub(super) fn spaced(name: &str) -> String {
     let mut text = String::with_capacity(name.len() + 4);
-    for letter in name.chars() {
-        if letter.is_ascii_uppercase() {
+    for character in name.chars() {
+        if character.is_ascii_uppercase() {
             text.push(' ');
         }
-        text.push(if letter == '_' { ' ' } else { letter.to_ascii_lowercase() });
+        text.push(if character == '_' { ' ' } else { character.to_ascii_lowercase() });
     }
     text.trim().to_owned()
 }
 
-/// `61240` as `61,240`.
+/// Formats a number with thousands separators, such as `61,240`.
 pub(super) fn count(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::with_capacity(digits.len() + digits.len() / 3);
-    for (place, digit) in digits.chars().enumerate() {
-        if place > 0 && (digits.len() - place).is_multiple_of(3) {
+    for (index, digit) in digits.chars().enumerate() {
+        if index > 0 && (digits.len() - index).is_multiple_of(3) {
             text.push(',');
         }
         text.push(digit);
@@ -125,26 +122,26 @@ pub(super) fn count(number: u64) -> String {
     text
 }
 
-/// A name by which `w2` comes before `w10`.
+/// Returns a natural sort key, under which `w2` comes before `w10`.
 pub(super) fn order(name: &str) -> String {
-    let digit = |letter: char| letter.is_ascii_digit();
+    let digit = |character: char| character.is_ascii_digit();
     let mut key = String::with_capacity(name.len() + 16);
     let mut rest = name;
-    while let Some(place) = rest.find(digit) {
-        let (before, number) = rest.split_at(place);
-        let end = number.find(|letter| !digit(letter)).unwrap_or(number.len());
+    while let Some(index) = rest.find(digit) {
+        let (before, number) = rest.split_at(index);
+        let end = number.find(|character| !digit(character)).unwrap_or(number.len());
         key.push_str(&format!("{before}{:0>20}", &number[..end]));
         rest = &number[end..];
     }
     key + rest
 }
 
-/// `1 fault`, `12 faults`.
+/// Formats a count with a singular or plural noun, such as `1 fault` or `12 faults`.
 pub(super) fn counted(number: u64, one: &str) -> String {
     format!("{} {one}{}", count(number), if number == 1 { "" } else { "s" })
 }
 
-/// Nanoseconds with the unit that fits and three digits.
+/// Formats nanoseconds with three significant digits and a suitable unit.
 pub(super) fn duration(nanos: u64) -> String {
     let (value, unit) = match nanos {
         0 => return "0 s".into(),
@@ -160,22 +157,22 @@ pub(super) fn duration(nanos: u64) -> String {
     }
 }
 
-/// A moment of the run.
-pub(super) fn moment(nanos: u64) -> String {
+/// Formats a time since the start of the run, in seconds.
+pub(super) fn format_time(nanos: u64) -> String {
     format!("{:.1} s", nanos as f64 / 1e9)
 }
 
-/// Text that no browser takes for markup.
-pub(super) fn escaped(text: &str) -> String {
+/// Escapes text for use in HTML or XML.
+pub(super) fn escape_html(text: &str) -> String {
     let mut safe = String::with_capacity(text.len());
-    for letter in text.chars() {
-        match letter {
+    for character in text.chars() {
+        match character {
             '&' => safe.push_str("&amp;"),
             '<' => safe.push_str("&lt;"),
             '>' => safe.push_str("&gt;"),
             '"' => safe.push_str("&quot;"),
             '\'' => safe.push_str("&#39;"),
-            // XML has no other control characters, and standalone charts are XML.
+            // XML forbids other control characters, and the standalone charts are XML.
             other if other.is_control() && !matches!(other, '\n' | '\t') => safe.push('\u{fffd}'),
             other => safe.push(other),
         }

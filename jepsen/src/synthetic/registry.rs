@@ -1,17 +1,15 @@
-//! The registry in memory that synthetic histories come from.
-//!
-//! Never here: time, and callers.
+//! The minimal in-memory registry from which synthetic histories are generated.
 
 use std::collections::BTreeSet;
 
 use remuda_tests::guarantees::history::{Answer, Call, Condition, Effect, Event};
 
-use crate::seed::Stream;
+use crate::seed::RandomStream;
 
-/// The first epoch; below it are the tokens of the first runs.
+/// The value after which epochs start. Lower tokens belong to the workers' initial cleaning runs.
 const FIRST_TOKEN: u64 = 1_000_000;
 
-/// The worker's state with the token that it has by it.
+/// A worker's state, with the token of its lease or cleaning run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Free,
@@ -28,7 +26,7 @@ struct Worker {
     used: u64,
 }
 
-/// All workers, and the log.
+/// The state of all workers, and the log of their events.
 #[derive(Debug)]
 pub(super) struct Registry {
     workers: Vec<Worker>,
@@ -40,7 +38,7 @@ pub(super) struct Registry {
 }
 
 impl Registry {
-    /// Workers that have just become Available for the first time.
+    /// Creates a registry whose workers are all registered and Available.
     pub(super) fn new(workers: usize) -> Self {
         let mut registry = Self {
             workers: Vec::new(),
@@ -50,26 +48,26 @@ impl Registry {
             revision: 0,
             events: Vec::new(),
         };
-        for place in 0..workers {
-            let (name, token) = (format!("p/w-{place:05}"), place as u64 + 1);
+        for index in 0..workers {
+            let (name, token) = (format!("p/w-{index:05}"), index as u64 + 1);
             registry.workers.push(Worker { name, phase: Phase::Free, token, job: String::new(), used: 0 });
-            registry.free.insert((0, place));
+            registry.free.insert((0, index));
             registry.revision += 1;
             let fresh = Event { run: token, attempt: 1, cause: "Joined".into(), ..Event::default() };
-            registry.note(place, "WorkerRegistered", None, Condition::Cleaning, fresh);
+            registry.note(index, "WorkerRegistered", None, Condition::Cleaning, fresh);
             registry.revision += 1;
-            registry.pass(place, token);
+            registry.pass(index, token);
         }
         registry
     }
 
-    /// A worker's name.
-    pub(super) fn name(&self, place: usize) -> String {
-        self.workers[place].name.clone()
+    /// Returns the name of the worker with the given index.
+    pub(super) fn name(&self, index: usize) -> String {
+        self.workers[index].name.clone()
     }
 
-    /// Some worker that waits for a report, with its run.
-    pub(super) fn dirty(&self, stream: &mut Stream) -> Option<(String, u64)> {
+    /// Returns a random worker that is awaiting a cleaning report, with its run token.
+    pub(super) fn dirty(&self, stream: &mut RandomStream) -> Option<(String, u64)> {
         if self.dirty.is_empty() {
             return None;
         }
@@ -78,7 +76,7 @@ impl Registry {
         Some((worker.name.clone(), run))
     }
 
-    /// Serves a call: one entry for a write, the present revision for a read.
+    /// Executes a call. A write takes a new revision, and a read uses the current one.
     pub(super) fn serve(&mut self, call: &Call) -> Answer {
         if let Call::Read { worker, .. } = call {
             return self.read(worker);
@@ -91,7 +89,7 @@ impl Registry {
                 Err(refusal) => refusal,
             },
             Call::Return { worker, epoch, .. } => match self.held(worker, *epoch) {
-                Ok(place) => self.give_back(place, *epoch),
+                Ok(index) => self.return_lease(index, *epoch),
                 Err(refusal) => refusal,
             },
             Call::Report { worker, run, .. } => self.report(worker, *run),
@@ -109,67 +107,67 @@ impl Registry {
         Answer::Ok { revision: self.revision, effect }
     }
 
-    fn no(&self, reason: &str, superseded_by: Option<u64>) -> Answer {
+    fn refuse(&self, reason: &str, superseded_by: Option<u64>) -> Answer {
         Answer::Refused { revision: Some(self.revision), reason: reason.into(), superseded_by }
     }
 
     fn held(&self, name: &str, epoch: u64) -> Result<usize, Answer> {
-        let place = self.place(name);
-        let worker = &self.workers[place];
-        if worker.phase == Phase::Held(epoch) { Ok(place) } else { Err(self.no("STALE_LEASE", Some(worker.token))) }
+        let index = self.place(name);
+        let worker = &self.workers[index];
+        if worker.phase == Phase::Held(epoch) { Ok(index) } else { Err(self.refuse("STALE_LEASE", Some(worker.token))) }
     }
 
-    fn draw(&mut self) -> u64 {
+    fn next_token(&mut self) -> u64 {
         self.token += 1;
         self.token
     }
 
     fn acquire(&mut self, job: &str) -> Answer {
-        let Some((_, place)) = self.free.pop_first() else { return self.no("NO_AVAILABLE_WORKER", None) };
-        let epoch = self.draw();
-        let worker = &mut self.workers[place];
+        let Some((_, index)) = self.free.pop_first() else { return self.refuse("NO_AVAILABLE_WORKER", None) };
+        let epoch = self.next_token();
+        let worker = &mut self.workers[index];
         (worker.phase, worker.token, worker.job) = (Phase::Held(epoch), epoch, job.to_owned());
         let name = worker.name.clone();
         let lease = Event { epoch, job: job.to_owned(), ..Event::default() };
-        self.note(place, "WorkerLeased", Some(Condition::Available), Condition::Busy, lease);
+        self.note(index, "WorkerLeased", Some(Condition::Available), Condition::Busy, lease);
         self.ok(Effect::Granted { worker: name, epoch })
     }
 
-    /// The clock ends a worker's lease, if it has one.
+    /// Expires a worker's lease, if it has one.
     pub(super) fn expire(&mut self, name: &str) {
-        let place = self.place(name);
-        if let Phase::Held(epoch) = self.workers[place].phase {
+        let index = self.place(name);
+        if let Phase::Held(epoch) = self.workers[index].phase {
             self.revision += 1;
-            self.end_lease(place, epoch, "LeaseExpired");
+            self.end_lease(index, epoch, "LeaseExpired");
         }
     }
 
-    fn give_back(&mut self, place: usize, epoch: u64) -> Answer {
-        let run = self.end_lease(place, epoch, "Returned");
+    fn return_lease(&mut self, index: usize, epoch: u64) -> Answer {
+        let run = self.end_lease(index, epoch, "Returned");
         self.ok(Effect::Returned { return_id: run })
     }
 
-    /// Busy → Cleaning.
-    fn end_lease(&mut self, place: usize, epoch: u64, cause: &str) -> u64 {
-        let run = self.draw();
-        let worker = &mut self.workers[place];
+    /// Moves a worker from Busy to Cleaning, and returns the token of the cleaning run.
+    fn end_lease(&mut self, index: usize, epoch: u64, cause: &str) -> u64 {
+        let run = self.next_token();
+        let worker = &mut self.workers[index];
         (worker.phase, worker.token, worker.used) = (Phase::Dirty(run), run, self.revision);
         let job = std::mem::take(&mut worker.job);
-        self.dirty.push(place);
+        self.dirty.push(index);
         let end = Event { epoch, run, job, attempt: 1, cause: cause.to_owned(), ..Event::default() };
-        self.note(place, "WorkerReturning", Some(Condition::Busy), Condition::Cleaning, end);
+        self.note(index, "WorkerReturning", Some(Condition::Busy), Condition::Cleaning, end);
         run
     }
 
     fn report(&mut self, name: &str, run: u64) -> Answer {
-        let place = self.place(name);
-        if self.workers[place].phase != Phase::Dirty(run) {
-            return self.no("STALE_RUN", Some(self.workers[place].token));
+        let index = self.place(name);
+        if self.workers[index].phase != Phase::Dirty(run) {
+            return self.refuse("STALE_RUN", Some(self.workers[index].token));
         }
-        self.dirty.retain(|dirty| *dirty != place);
-        self.workers[place].phase = Phase::Free;
-        self.free.insert((self.workers[place].used, place));
-        self.pass(place, run);
+        self.dirty.retain(|dirty| *dirty != index);
+        self.workers[index].phase = Phase::Free;
+        self.free.insert((self.workers[index].used, index));
+        self.pass(index, run);
         self.ok(Effect::Judged { accepted: true })
     }
 
@@ -183,14 +181,14 @@ impl Registry {
         self.ok(Effect::Seen { state, token: worker.token })
     }
 
-    /// Cleaning → Ready → Available.
-    fn pass(&mut self, place: usize, run: u64) {
+    /// Records a worker's transitions from Cleaning through Ready to Available.
+    fn pass(&mut self, index: usize, run: u64) {
         let passed = Event { run, attempt: 1, ..Event::default() };
-        self.note(place, "WorkerCleaned", Some(Condition::Cleaning), Condition::Ready, passed);
-        self.note(place, "WorkerAdmitted", Some(Condition::Ready), Condition::Available, Event::default());
+        self.note(index, "WorkerCleaned", Some(Condition::Cleaning), Condition::Ready, passed);
+        self.note(index, "WorkerAdmitted", Some(Condition::Ready), Condition::Available, Event::default());
     }
 
-    fn note(&mut self, place: usize, kind: &str, from: Option<Condition>, to: Condition, more: Event) {
+    fn note(&mut self, index: usize, kind: &str, from: Option<Condition>, to: Condition, more: Event) {
         let ordinal =
             self.events.last().map_or(0, |last| if last.revision == self.revision { last.ordinal + 1 } else { 0 });
         self.events.push(Event {
@@ -199,7 +197,7 @@ impl Registry {
             term: 1,
             log_time: self.revision,
             kind: kind.to_owned(),
-            worker: self.workers[place].name.clone(),
+            worker: self.workers[index].name.clone(),
             from,
             to: Some(to),
             ..more

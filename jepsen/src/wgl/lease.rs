@@ -1,10 +1,7 @@
-//! One worker as its clients see it: a register of tokens that is held or not.
+//! Models one worker as its clients see it: a token register that is either held or free.
 //!
-//! Clients do not see everything: a deadline ends a lease, an agent cleans. So a lease may have ended before its holder
-//! hears of it, and a worker may have got newer tokens; but no token comes back, an ended lease stays ended, and two
-//! leases are never live at once.
-//!
-//! Never here: revisions.
+//! Clients do not see expiries or cleanings, so a lease may end and tokens may advance unobserved. But tokens never
+//! repeat, an ended lease stays ended, and two leases are never live at once.
 
 use std::collections::BTreeMap;
 
@@ -15,18 +12,18 @@ use crate::names::Id;
 use crate::trial::{Reply, Trial};
 use crate::verdict::Finding;
 
-/// Steps for one worker; a worker whose calls hardly overlap needs one or two per call.
-const BUDGET: u64 = 5_000_000;
+/// The maximum number of search steps per worker. Calls that barely overlap need one or two each.
+const MAX_SEARCH_STEPS: u64 = 5_000_000;
 
-/// One worker.
+/// The sequential specification of one worker's leases.
 pub(crate) struct Lease;
 
-/// What its clients know.
+/// The state of a worker as far as its clients know it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct LeaseView {
-    /// The newest token that anyone heard of.
+    /// The newest token that any client has seen.
     token: u64,
-    /// It is the epoch of a lease that no client knows to have ended.
+    /// Whether that token is the epoch of a lease that is not known to have ended.
     held: bool,
 }
 
@@ -72,7 +69,7 @@ impl Spec for Lease {
     }
 
     fn settled(&self, known: &LeaseView, reply: &Reply) -> bool {
-        // No token comes back: what was heard of and is not held will not be.
+        // Tokens never repeat, so a known token that is not held can never be held again.
         let over = |epoch: u64| epoch <= known.token && !(known.held && known.token == epoch);
         match *reply {
             Reply::Granted { .. } | Reply::Returned { .. } => false,
@@ -97,8 +94,8 @@ impl Spec for Lease {
     }
 }
 
-/// The worker that an answer says something about.
-fn about(reply: &Reply) -> Option<Id> {
+/// Returns the worker that a response makes a linearizable claim about.
+fn worker_of(reply: &Reply) -> Option<Id> {
     match *reply {
         Reply::Seen { stale: true, .. } => None,
         Reply::Granted { worker, .. }
@@ -122,35 +119,37 @@ fn about(reply: &Reply) -> Option<Id> {
     }
 }
 
-/// Searches an order for each worker.
-pub(crate) fn judge(trial: &Trial) -> Finding {
+/// Checks that each worker's calls are linearizable.
+pub(crate) fn run_checker(trial: &Trial) -> Finding {
     let mut by_worker: BTreeMap<Id, Vec<(u64, TimedCall<Reply>)>> = BTreeMap::new();
     for call in &trial.calls {
-        if let Some(worker) = about(&call.reply) {
-            // Of a request that was sent again, the first copy may have been the one that was done.
+        if let Some(worker) = worker_of(&call.reply) {
+            // Use the time of the first attempt, because that may be the one that took effect.
             let timed = TimedCall { invoked: call.asked, returned: call.returned, call: call.reply };
             by_worker.entry(worker).or_default().push((call.op, timed));
         }
     }
-    let (mut judged, mut wrong, mut missing) = (0, Vec::new(), Vec::new());
+    let (mut judged, mut violations, mut missing) = (0, Vec::new(), Vec::new());
     for (worker, calls) in by_worker {
         let (ops, calls): (Vec<u64>, Vec<TimedCall<Reply>>) = calls.into_iter().unzip();
         let name = trial.workers.name(worker);
         judged += calls.len() as u64;
-        match search(&Lease, &calls, BUDGET) {
+        match search(&Lease, &calls, MAX_SEARCH_STEPS) {
             SearchResult::Exists => {}
             SearchResult::None { stuck } => {
-                wrong.push(format!(
+                violations.push(format!(
                     "{name}: no order of {} calls admits op {}: {:?}",
                     ops.len(),
                     ops[stuck],
                     calls[stuck].call
                 ));
             }
-            SearchResult::Unknown => missing.push(format!("{name}: {} calls need more than {BUDGET} steps", ops.len())),
+            SearchResult::Unknown => {
+                missing.push(format!("{name}: {} calls need more than {MAX_SEARCH_STEPS} steps", ops.len()))
+            }
         }
     }
-    Finding::new("wgl", judged, wrong, missing)
+    Finding::new("wgl", judged, violations, missing)
 }
 
 #[cfg(test)]
@@ -178,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_double_lease_has_no_order() {
+    fn double_lease_is_not_linearizable() {
         assert_eq!(found(&[(0, 1, granted(5)), (2, 3, granted(9)), (4, 5, renewed(9))]), SearchResult::Exists);
         let double = [(0, 1, granted(5)), (2, 3, granted(9)), (4, 5, renewed(5))];
         assert_eq!(found(&double), SearchResult::None { stuck: 2 }, "the first lease was renewed beside the second");
@@ -196,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_of_the_past_has_no_order() {
+    fn stale_read_is_not_linearizable() {
         let seen = |state, token| Reply::Seen { worker: 0, state, token, stale: false };
         let past = [(0, 1, granted(5)), (2, 3, returned(5, 6)), (4, 5, seen(Condition::Busy, 5))];
         assert_eq!(found(&past), SearchResult::None { stuck: 2 });

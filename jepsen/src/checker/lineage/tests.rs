@@ -1,9 +1,9 @@
-//! Clusters that followed each other, each test with one rule broken.
+//! Tests of the lineage checker, each of which violates one rule.
 
 use super::*;
 use crate::verdict::Validity;
 
-/// A revision and a token of the second cluster.
+/// A number large enough to serve as a revision or token of the second cluster.
 const LATER: u64 = 1 << 32;
 
 fn moved(revision: u64, worker: &str, from: Condition, to: Condition, more: Event) -> Event {
@@ -30,7 +30,8 @@ fn inherited(worker: &str, state: Condition, token: u64, job: &str) -> Inherited
     InheritedWorker { worker: format!("p/{worker}"), state, token, lease }
 }
 
-/// The backup is of revision 20. `a` is kept through everything, `b` was returned after it, and `c` was leased after it.
+/// Returns a valid run with a backup at revision 20. Worker `a` stays leased, `b` is returned after the backup, and `c`
+/// is leased after it.
 fn good() -> (Vec<Logs>, Vec<Succession>) {
     let before = vec![
         leased(10, "a", 100, "kept-1"),
@@ -54,25 +55,25 @@ fn good() -> (Vec<Logs>, Vec<Succession>) {
     (vec![log(before), log(after)], vec![succession])
 }
 
-fn judged((logs, successions): &(Vec<Logs>, Vec<Succession>)) -> Finding {
-    Lineage { logs, successions, ops: &[] }.judge()
+fn check_lineage((logs, successions): &(Vec<Logs>, Vec<Succession>)) -> Finding {
+    Lineage { logs, successions, ops: &[] }.run_checker()
 }
 
 fn rejected(run: &(Vec<Logs>, Vec<Succession>), words: &str) {
-    let found = judged(run);
+    let found = check_lineage(run);
     assert!(found.violations.iter().any(|wrong| wrong.contains(words)), "{words}: {found:#?}");
 }
 
 #[test]
-fn a_cluster_that_goes_on_where_its_backup_was_is_as_it_must_be() {
-    assert_eq!(judged(&good()).validity, Validity::Valid, "{:#?}", judged(&good()));
+fn accepts_cluster_that_continues_from_its_backup() {
+    assert_eq!(check_lineage(&good()).validity, Validity::Valid, "{:#?}", check_lineage(&good()));
     let (mut logs, _) = good();
     logs.truncate(1);
-    assert_eq!(judged(&(logs, Vec::new())).validity, Validity::Unknown, "nothing was restored");
+    assert_eq!(check_lineage(&(logs, Vec::new())).validity, Validity::Unknown, "nothing was restored");
 }
 
 #[test]
-fn a_revision_or_a_token_of_before_is_rejected() {
+fn rejects_reused_revision_or_token() {
     let mut bad = good();
     bad.0[1].events[0].revision = 25;
     rejected(&bad, "begins with revision 25, though 31 was known");
@@ -105,11 +106,11 @@ fn a_worker_that_is_offered_before_its_agent_was_heard_is_rejected() {
 }
 
 #[test]
-fn a_lease_that_both_know_must_go_on() {
+fn lease_known_to_holder_and_agent_must_continue() {
     let mut bad = good();
     bad.0[1].events[2].cause = "LeaseExpired".into();
     rejected(&bad, "though its holder and the agent both knew it");
-    // Where the holder had given it back before, it may end in any way.
+    // If the holder had already returned the worker, the lease may end in any way.
     let returned = Op {
         id: 1,
         process: "1".into(),
@@ -122,7 +123,7 @@ fn a_lease_that_both_know_must_go_on() {
         call: Call::Return { worker: "p/a".into(), job: "kept-1".into(), epoch: 100, declared: false },
         answer: Answer::Unknown { reason: "TIMEOUT".into() },
     };
-    let found = Lineage { logs: &bad.0, successions: &bad.1, ops: &[returned] }.judge();
+    let found = Lineage { logs: &bad.0, successions: &bad.1, ops: &[returned] }.run_checker();
     assert_eq!(found.validity, Validity::Valid, "{found:#?}");
 }
 
@@ -137,7 +138,7 @@ fn a_lease_that_its_agent_has_seen_superseded_must_end() {
 }
 
 #[test]
-fn a_request_that_is_done_in_two_clusters_is_rejected_unless_both_are_of_one_backup() {
+fn rejects_duplicate_grant_unless_clusters_share_a_backup() {
     let mut bad = good();
     bad.0[1].events[1].job = "job-3".into();
     rejected(&bad, "job-3 is granted, and was at 31 in cluster 0");
@@ -148,10 +149,10 @@ fn a_request_that_is_done_in_two_clusters_is_rejected_unless_both_are_of_one_bac
         leased(again + 1, "b", again * 10 + 5, "job-4"),
         ended(again + 2, "a", 100, "Returned"),
     ]));
-    // Both know it until the second cluster ends, too.
+    // Keep the lease alive until the second cluster ends, too.
     logs[1].events.truncate(2);
     successions.push(Succession { ended: 3_000, began: 4_000, ..successions[0].clone() });
-    let found = judged(&(logs, successions));
+    let found = check_lineage(&(logs, successions));
     assert_eq!(found.validity, Validity::Valid, "{found:#?}");
 }
 
@@ -167,7 +168,7 @@ fn what_was_leased_after_the_backup_is_forgotten() {
 }
 
 #[test]
-fn each_cluster_is_judged_by_its_own_calls_and_with_what_it_began_with() {
+fn each_cluster_gets_its_own_calls_and_inherited_state() {
     let (logs, successions) = good();
     let lineage = Lineage { logs: &logs, successions: &successions, ops: &[] };
     let events = lineage.events(1);
