@@ -1,17 +1,19 @@
-//! Taking a worker: at once, or by waiting in the pool's queue through whatever happens to replicas meanwhile.
+//! Acquires workers, either immediately or by waiting in the pool's queue.
 //!
-//! A waiting acquire is one request under one id. The library sends it again, to any replica that answers, and the replica
-//! finds the waiter or the grant by that id. A grant made to a waiter must be claimed by a renewal, which is done here
-//! before the lease is returned.
+//! A waiting acquire survives replica failures because it keeps one request id. The library resends the request to any
+//! replica that responds, and that replica finds the waiter or the grant by the id. A lease that was granted to a
+//! waiter must be claimed with a renewal, which this module does before it returns the lease. Later renewals are
+//! handled in `lease/`.
 //!
 //! ```text
 //!   send ──lease──> claim (renew) ──> Lease
-//!    ├─ no answer ───────> the same id elsewhere        ┐ while there is time left; then, and when the
-//!    ├─ WAITER_DROPPED ──> a new id                     ├ future is dropped: CancelAcquire, so that no
-//!    └─ QUEUE_FULL ──────> a new id after a pause       ┘ unused lease is left
+//!    ├─ no response ─────> the same id at another replica
+//!    ├─ WAITER_DROPPED ──> a new id
+//!    └─ QUEUE_FULL ──────> a new id after a delay
 //! ```
 //!
-//! Never here: keeping the lease, see `lease/`.
+//! When the wait runs out or the future is dropped, the library sends `CancelAcquire` so that no unused lease is left
+//! behind.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -27,41 +29,45 @@ use crate::name::{JobId, WorkerId};
 use crate::requests::{self, Ticket};
 use crate::retry::{Patience, is_transient};
 
-/// Bounds of acquiring.
+/// Timeouts and retry limits for acquires.
 mod limits {
     use std::time::Duration;
 
-    /// Added to the wait for the call's deadline: the way there and back, and one election.
+    /// The minimum time allowed for a waiting acquire, however short its wait. It covers a round trip and one election.
     pub(super) const BEYOND_WAIT: Duration = Duration::from_secs(5);
-    /// For the cancel that follows an acquire which was given up.
+    /// The timeout for cancelling an abandoned acquire.
     pub(super) const CANCEL: Duration = Duration::from_secs(10);
-    /// Between two tries at a full queue, unless the cluster asks for another pause.
+    /// The delay before retrying when the queue is full, unless the cluster suggests a different delay.
     pub(super) const QUEUE_FULL: Duration = Duration::from_millis(500);
-    /// How often an acquire that does not wait is made, where the cluster finds it too old.
+    /// The maximum number of request ids that a non-waiting acquire uses if the cluster rejects them as too old.
     pub(super) const ANEW: u32 = 2;
 }
 
-/// A request for a worker.
+/// The parameters of a request to lease a worker. Pass it to [`Client::acquire`].
 #[derive(Debug, Clone)]
 pub struct Acquire {
-    /// Resource name of the pool, `pools/{pool}`; or that of a worker, `pools/{pool}/workers/{worker}`, for this very one.
+    /// The resource name of the pool to lease from, `pools/{pool}`. To lease one specific worker, give its name
+    /// instead: `pools/{pool}/workers/{worker}`.
     pub pool: String,
-    /// The job that will hold the worker; an id of your choice.
+    /// The id of the job that will hold the worker. The caller chooses this id.
     pub job: JobId,
-    /// Labels of the job; the pool's `faults.job_key` names the one that groups jobs.
+    /// The labels of the job. The pool's `faults.job_key` setting names the label that groups related jobs.
     pub job_labels: HashMap<String, String>,
-    /// Labels that the worker must have, in Kubernetes selector syntax; empty accepts any worker.
+    /// The labels that the worker must have, in Kubernetes selector syntax. An empty selector matches any worker.
     pub selector: String,
-    /// How long the lease lasts without renewal, 1 s to 24 h; by default the pool's `lease.ttl`.
+    /// How long the lease lasts without a renewal, from 1 second to 24 hours. Defaults to the pool's `lease.ttl`
+    /// setting.
     pub ttl: Option<Duration>,
-    /// How long to wait for a free worker, at most 24 h; zero fails at once if none is free.
+    /// How long to wait for a free worker, up to 24 hours. If this is zero, the acquire fails immediately when no
+    /// worker is free.
     pub wait: Duration,
-    /// Priority in the queue, higher first; capped at the pool's `priority_max`.
+    /// The request's priority in the pool's queue. Higher values are served first, and the pool's `priority_max`
+    /// setting caps the value.
     pub priority: u32,
 }
 
 impl Acquire {
-    /// Requests any free worker of `pool` for `job`, without waiting.
+    /// Creates a request that leases any free worker in `pool` to `job`, and fails immediately if none is free.
     pub fn new(pool: impl Into<String>, job: JobId) -> Self {
         Self {
             pool: pool.into(),
@@ -81,21 +87,22 @@ impl Acquire {
         self
     }
 
-    /// Accepts only workers with these labels, such as `os=linux,!gpu`.
+    /// Restricts the request to workers whose labels match `selector`, such as `os=linux,!gpu`.
     #[must_use]
     pub fn selector(mut self, selector: impl Into<String>) -> Self {
         self.selector = selector.into();
         self
     }
 
-    /// Adds a label of the job. The value of the label that the pool's `faults.job_key` names is the job key.
+    /// Adds a label to the job. The label named by the pool's `faults.job_key` setting is the job key, which groups
+    /// related jobs.
     #[must_use]
     pub fn label(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
         self.job_labels.insert(key.into(), value.into());
         self
     }
 
-    /// All of it but who asks.
+    /// Builds the protobuf request. The caller still has to fill in the holder, the secret hash and the request id.
     fn request(&self, wait: Duration, count: u32) -> Result<v1::AcquireWorkerRequest, Error> {
         let wait = (!wait.is_zero()).then(|| to_proto("wait", wait)).transpose()?;
         Ok(v1::AcquireWorkerRequest {
@@ -112,35 +119,38 @@ impl Acquire {
     }
 }
 
-/// What follows a request that brought no lease.
+/// The next step after an acquire request that did not produce a lease.
 enum Next {
-    /// A request with a new id, after this long.
+    /// Send a request with a new id after this delay.
     Again(Duration),
-    /// The acquire fails.
+    /// Fail the acquire with this error.
     Failed(Error),
 }
 
 impl Client {
-    /// Leases a worker. The lease is renewed in the background until the worker is returned or the lease is lost.
+    /// Leases a worker. The client renews the lease in the background until the worker is returned or the lease is
+    /// lost.
     ///
-    /// Dropping the future cancels the request, including a grant that was on its way.
+    /// Dropping the future cancels the request, even if the cluster has just granted it.
     ///
     /// # Errors
-    /// `NO_AVAILABLE_WORKER` if no worker became free in time; otherwise the refusal of the cluster, or `UNREACHABLE` and
-    /// the like if no replica answered.
+    /// Returns `NO_AVAILABLE_WORKER` if no worker became free in time. Also fails if the cluster refuses the request,
+    /// or with a reason such as `UNREACHABLE` if no replica responds.
     pub async fn acquire(&self, acquire: &Acquire) -> Result<Lease, Error> {
         let (lease, _) = self.acquire_one(acquire).await?;
         self.renew_in_background();
         Ok(lease)
     }
 
-    /// Leases several workers to one job, at most 64: all at once, or none. Each lease is renewed and returned by itself.
+    /// Leases `count` workers to one job atomically: the caller gets all of them or none. `count` can be at most 64.
+    /// Each lease is renewed and returned independently.
     ///
     /// # Errors
-    /// As [`Client::acquire`], and `UPGRADE_UNFINISHED` until all replicas have a release that can do it.
+    /// Returns the same errors as [`Client::acquire`], and `UPGRADE_UNFINISHED` until every replica runs a release that
+    /// supports this call.
     pub async fn acquire_all(&self, acquire: &Acquire, count: u32) -> Result<Vec<Lease>, Error> {
         if count == 0 {
-            // In a request it stands for one.
+            // The server would treat a count of zero as one.
             return Ok(Vec::new());
         }
         let granted = self.acquire_granted(acquire, count).await?;
@@ -148,19 +158,21 @@ impl Client {
         Ok(granted.into_iter().map(|(lease, _)| lease).collect())
     }
 
-    /// One lease, and how the cluster described it. Nobody renews it yet.
+    /// Acquires one lease without starting background renewal. Returns the lease handle and the cluster's description
+    /// of the lease.
     pub(crate) async fn acquire_one(&self, acquire: &Acquire) -> Result<(Lease, v1::Lease), Error> {
         let granted = self.acquire_granted(acquire, 1).await?;
         granted.into_iter().next().ok_or_else(|| Error::bad_answer("lease"))
     }
 
-    /// The leases, and how the cluster described each. Nobody renews them yet.
+    /// Acquires `count` leases without starting background renewal. Returns each lease handle with the cluster's
+    /// description of it.
     pub(crate) async fn acquire_granted(
         &self,
         acquire: &Acquire,
         count: u32,
     ) -> Result<Vec<(Lease, v1::Lease)>, Error> {
-        // Checked here, since later only the rest of it is sent.
+        // Validate the full wait here, because each request below carries only the remaining time.
         to_proto("wait", acquire.wait)?;
         let until = deadline(acquire.wait);
         let mut made = 0;
@@ -182,11 +194,13 @@ impl Client {
         }
     }
 
-    /// Leases a worker without renewing the lease in the background: the caller renews it with [`Client::renew`]. Also
-    /// returns the lease as the cluster described it. Nothing is awaited after the grant, so that cancellation cannot lose it.
+    /// Leases a worker without renewing the lease in the background. The caller must renew it with [`Client::renew`].
+    ///
+    /// Returns the key of the lease and the cluster's description of it. The method does not await anything after the
+    /// grant, so cancelling the future cannot lose the lease.
     ///
     /// # Errors
-    /// As [`Client::acquire`].
+    /// Returns the same errors as [`Client::acquire`].
     pub async fn acquire_unheld(&self, acquire: &Acquire) -> Result<(LeaseKey, v1::Lease), Error> {
         let (lease, granted) = self.acquire_one(acquire).await?;
         let key = lease.key().clone();
@@ -194,16 +208,16 @@ impl Client {
         Ok((key, granted))
     }
 
-    /// Reads the current lease of a worker.
+    /// Returns the current lease of a worker.
     ///
     /// # Errors
-    /// `LEASE_NOT_FOUND` if the worker is not leased, or that no replica answered.
+    /// Returns `LEASE_NOT_FOUND` if the worker is not leased. Also fails if no replica responds.
     pub async fn lease(&self, worker: &WorkerId) -> Result<v1::Lease, Error> {
         let request = v1::GetLeaseRequest { worker: worker.to_string(), read: None };
         self.ask(request).await?.lease.ok_or_else(|| Error::bad_answer("lease"))
     }
 
-    /// One request id, from its first send to its end.
+    /// Sends an acquire under a single request id, and retries it until it is granted, refused or abandoned.
     async fn acquire_once(
         &self,
         acquire: &Acquire,
@@ -237,13 +251,14 @@ impl Client {
         let Some(ended) = leases.iter().find_map(|lease| lease.standing().ended) else {
             return Ok(leases.into_iter().zip(granted).collect());
         };
-        // All or none. Where this future is dropped meanwhile, the others run out.
+        // One lease has already ended, and the acquire is all-or-nothing, so return the others. If this future is
+        // dropped in the meantime, they expire instead.
         let others: Vec<_> = leases.iter().filter(|lease| lease.standing().ended.is_none()).collect();
         others.iter().for_each(|lease| self.let_go(lease));
         for lease in others {
             let _ = self.return_unused(lease.key()).await;
         }
-        // The claim came too late: the cluster took the worker back, and the wait goes on.
+        // The claim arrived too late and the cluster took the worker back. A waiting acquire continues to wait.
         Err(if wait.is_zero() {
             Next::Failed(Error::own(&ended.reason, Code::FailedPrecondition, Outcome::Absent, ended.detail))
         } else {
@@ -251,15 +266,14 @@ impl Client {
         })
     }
 
-    /// What follows an acquire that brought no lease. Where it is not known to have had no effect it is cancelled, so
-    /// that it will have none.
+    /// Decides what to do after an acquire request has failed. If the request may still take effect, cancels it first.
     async fn gave_up(&self, cancel: &mut CancelOnDrop, acquire: &Acquire, error: Error, wait: Duration) -> Next {
         if error.outcome() == Outcome::Absent {
             cancel.ticket = None;
             return match error.reason() {
                 "WAITER_DROPPED" => Next::Again(Duration::ZERO),
                 "WAITER_EXPIRED" => Next::Failed(no_worker(acquire)),
-                // No attempt was executed: the request is as good as never made.
+                // The cluster executed none of the attempts, so it is safe to start over.
                 "REQUEST_TOO_OLD" if !wait.is_zero() => Next::Again(Duration::ZERO),
                 "QUEUE_FULL" if !wait.is_zero() => Next::Again(error.retry_after().unwrap_or(limits::QUEUE_FULL)),
                 _ => Next::Failed(error),
@@ -272,19 +286,22 @@ impl Client {
         };
         cancel.ticket = None;
         if prior_state == "HELD" {
-            // It was granted at once, and the answer was lost. The lease is not renewed and runs out.
+            // The lease was granted immediately, but the response was lost. Nothing renews the lease, so it will
+            // expire.
             return Next::Failed(error);
         }
         match error.code() {
             Code::DeadlineExceeded | Code::Cancelled if !wait.is_zero() => Next::Failed(no_worker(acquire)),
             _ if waited_in_vain(&error, &prior_state) => Next::Failed(no_worker(acquire)),
-            // An outage outlasted the request, not the wait: it can have no effect now, and another takes its place.
+            // The request expired during an outage, but there is still time to wait. It has been cancelled, so send a
+            // new one.
             _ if !wait.is_zero() && error.is("REQUEST_TOO_OLD") => Next::Again(Duration::ZERO),
             _ => Next::Failed(error.with_outcome(Outcome::Absent)),
         }
     }
 
-    /// Makes sure that an acquire has no effect from now on, unless its lease is held already. Returns its state before.
+    /// Cancels an acquire so that it can no longer take effect, unless its lease is already held. Returns the state
+    /// that the acquire was in before the cancellation.
     async fn cancel_acquire(&self, acquire: &Ticket) -> Result<String, Error> {
         let request = v1::CancelAcquireRequest {
             acquire_request_id: acquire.request_id(),
@@ -306,7 +323,7 @@ fn key_of(acquire: &Acquire, secret: Secret, granted: &v1::Lease) -> Result<Leas
     })
 }
 
-/// Refuses fewer leases than were asked for. Dropping the acquire then gives them back.
+/// Fails if the cluster granted fewer leases than requested. Dropping the [`CancelOnDrop`] guard then gives them back.
 fn check_count(granted: &[v1::Lease], count: u32) -> Result<(), Error> {
     if granted.is_empty() {
         return Err(Error::bad_answer("lease"));
@@ -318,8 +335,8 @@ fn check_count(granted: &[v1::Lease], count: u32) -> Result<(), Error> {
     Err(Error::own("UPGRADE_UNFINISHED", Code::FailedPrecondition, Outcome::Absent, message))
 }
 
-/// Whether an acquire stood in the queue until its time was over. If its replica died just before that, the error speaks of the
-/// replica, or of an election; the cancel has found the waiter.
+/// Returns `true` if the acquire waited in the queue until its time ran out. If its replica died just before that,
+/// `error` reports the replica failure or an election, but the cancellation shows that the waiter existed.
 fn waited_in_vain(error: &Error, prior_state: &str) -> bool {
     prior_state == "WAITER" && is_transient(error)
 }
@@ -333,11 +350,11 @@ fn no_worker(acquire: &Acquire) -> Error {
     Error::own(reason::NO_AVAILABLE_WORKER, Code::ResourceExhausted, Outcome::Absent, message)
 }
 
-/// Cancels an acquire that is dropped, or fails, before it has ended.
+/// A guard that cancels an acquire if its future is dropped, or fails, before the acquire completes.
 struct CancelOnDrop {
     client: Client,
     ticket: Option<Ticket>,
-    /// The leases, where there are any already. The caller never got them, so they must not be renewed in the background.
+    /// The leases granted so far. The caller has not received them, so they must not be renewed in the background.
     leases: Vec<Lease>,
 }
 
@@ -346,10 +363,11 @@ impl Drop for CancelOnDrop {
         let Some(ticket) = self.ticket.take() else { return };
         let client = self.client.clone();
         for lease in &self.leases {
-            // Where a renewal came before the cancel, which ends no lease that is held, it runs out.
+            // Cancelling does not end a lease that a renewal has already claimed. Stop renewing such a lease so that it
+            // expires.
             client.let_go(lease);
         }
-        // Outside a runtime nothing can be sent any more; the waiter is dropped by the cluster after its 10 s.
+        // Nothing can be sent without a runtime. In that case the cluster drops the waiter after 10 seconds.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move {
                 if let Err(error) = client.cancel_acquire(&ticket).await {

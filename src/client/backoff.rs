@@ -1,13 +1,11 @@
-//! Backoff: pauses between tries that grow up to a limit. Each is a random part of its bound, so that callers that failed
-//! together do not try again together.
-//!
-//! Never here: deciding whether to try again.
+//! Exponential backoff with jitter. Each delay is a random fraction of a growing bound, so that callers that failed at
+//! the same time do not retry at the same time.
 
 use std::time::Duration;
 
 use crate::error::Error;
 
-/// The pauses of one series of tries.
+/// Generates the delays between retries, using exponential backoff with full jitter.
 #[derive(Debug, Clone)]
 pub struct Backoff {
     bound: Duration,
@@ -16,27 +14,27 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// The first pause is at most `min`; the bound doubles with each pause, up to `max`.
+    /// Creates a backoff whose first delay is at most `min`. The upper bound doubles after each delay, up to `max`.
     pub const fn new(min: Duration, max: Duration) -> Self {
         Self { bound: min, min, max }
     }
 
-    /// The next pause.
+    /// Returns the next delay, which is a random duration below the current bound, and then doubles the bound.
     pub fn pause(&mut self) -> Duration {
         let pause = self.bound.mul_f64(rand::random());
         self.bound = (self.bound * 2).min(self.max);
         pause
     }
 
-    /// Begins again with `min`, after a success.
+    /// Resets the upper bound to `min`. Call this after a success.
     pub fn reset(&mut self) {
         self.bound = self.min;
     }
 }
 
-/// The pauses between rounds of attempts at all replicas.
+/// Generates the delays between retry rounds. In each round, a call is tried at every replica.
 ///
-/// A crashed leader has a successor within tens of milliseconds, so the first pauses are very short. They grow by half each
+/// A crashed leader is replaced within tens of milliseconds, so the first delays are very short. They grow by half each
 /// round, which limits a call to about a dozen rounds in the first second of an outage and a few per second after that.
 #[derive(Debug, Clone)]
 pub(crate) struct RoundBackoff {
@@ -51,16 +49,17 @@ impl Default for RoundBackoff {
 
 impl RoundBackoff {
     const FIRST: Duration = Duration::from_millis(5);
-    /// A leader whose host has vanished is replaced within about a second. Longer pauses would only add to that.
+    /// The longest delay between rounds. A leader whose host has vanished is replaced within about a second, so longer
+    /// delays would only prolong the outage.
     const MAX: Duration = Duration::from_millis(500);
-    /// The reasons that replicas give while the leader changes.
+    /// The error reasons that replicas return during a leader change.
     const ELECTION: [&str; 7] =
         ["LOG_BEHIND", "NOT_ACCEPTED", "NO_LEADER", "NO_QUORUM", "OUTCOME_UNKNOWN", "SHUTTING_DOWN", "UNATTENDED"];
 
-    /// Returns the pause after a round in which `error` was the most telling failure.
+    /// Returns the delay after a failed round. `error` is the most informative failure of that round.
     ///
-    /// A delay that the replica suggests is only an upper limit during an election. Otherwise the replica is overloaded, and the
-    /// delay applies from the first round.
+    /// During an election, the delay that a replica suggests is only an upper limit. Any other suggestion means that
+    /// the replica is overloaded, so it applies from the first round.
     pub(crate) fn pause(&mut self, error: Option<&Error>) -> Duration {
         let is_election = error.is_some_and(|error| Self::ELECTION.contains(&error.reason()));
         let limit = match error.and_then(Error::retry_after) {

@@ -1,6 +1,4 @@
-//! How a client is made that needs more than endpoints.
-//!
-//! Never here: what the client does.
+//! The builder for clients that need TLS, an access token or other options.
 
 use std::path::{Path, PathBuf};
 
@@ -12,7 +10,7 @@ use crate::endpoints::Endpoints;
 use crate::error::Error;
 use crate::token::Credentials;
 
-/// A client in the making; [`Client::builder`] begins one.
+/// A builder for a [`Client`] with TLS, an access token or other options. Created by [`Client::builder`].
 #[derive(Debug, Clone)]
 pub struct ClientBuilder {
     endpoints: Vec<String>,
@@ -35,7 +33,9 @@ enum Token {
 }
 
 impl Client {
-    /// Begins a client with more than endpoints, which are as in [`Client::new`].
+    /// Returns a builder for configuring a client. `endpoints` has the same format as in [`Client::new`].
+    ///
+    /// # Examples
     ///
     /// ```no_run
     /// # fn example() -> Result<(), remuda_client::Error> {
@@ -51,47 +51,51 @@ impl Client {
 }
 
 impl ClientBuilder {
-    /// Uses only these endpoints, as [`Client::fixed`] does.
+    /// Restricts the client to the configured endpoints, so that it does not discover other replicas. See
+    /// [`Client::fixed`].
     #[must_use]
     pub fn fixed(self) -> Self {
         Self { fixed: true, ..self }
     }
 
-    /// Stays with one endpoint for as long as it answers, as [`Client::sticky`] does.
+    /// Makes the client keep using one endpoint for as long as it responds. See [`Client::sticky`].
     #[must_use]
     pub fn sticky(self) -> Self {
         Self { sticky: true, ..self }
     }
 
-    /// Speaks TLS with the replicas, whatever their endpoints begin with, and trusts the CAs in this PEM file. It is read again
-    /// when it has changed.
+    /// Enables TLS for all replicas, regardless of the endpoints' URL scheme, and trusts the certificate authorities in
+    /// the PEM file at `path`. The file is reloaded when it changes.
     #[must_use]
     pub fn ca_file(self, path: impl Into<PathBuf>) -> Self {
         Self { ca: Some(Ca::InFile(path.into())), ..self }
     }
 
-    /// The same with the CAs themselves, as PEM.
+    /// Enables TLS for all replicas, and trusts the certificate authorities in the PEM text `pem`. See also
+    /// [`ClientBuilder::ca_file`].
     #[must_use]
     pub fn ca(self, pem: impl Into<String>) -> Self {
         Self { ca: Some(Ca::Given(pem.into())), ..self }
     }
 
-    /// Calls with this access token. It is sent only where nobody on the way can read it.
+    /// Authenticates calls with `token`. The token is only sent over TLS or to endpoints on this machine.
     #[must_use]
     pub fn token(self, token: AccessToken) -> Self {
         Self { token: Some(Token::Given(token)), ..self }
     }
 
-    /// Calls with the access token in this file. It is read again when the cluster refuses the one that it had.
+    /// Authenticates calls with the access token in the file at `path`. The file is reloaded whenever the cluster
+    /// rejects the current token.
     #[must_use]
     pub fn token_file(self, path: impl Into<PathBuf>) -> Self {
         Self { token: Some(Token::InFile(path.into())), ..self }
     }
 
-    /// Makes the client. It connects on first use.
+    /// Builds the client. It does not connect until it is first used.
     ///
     /// # Errors
-    /// `INVALID_FIELD` if the endpoints, the CA or the token cannot be used, or a token has no private way to an endpoint.
+    /// Returns `INVALID_FIELD` if the endpoints, the CA or the token are invalid, or if the token would have to be sent
+    /// unencrypted to another machine.
     pub fn build(self) -> Result<Client, Error> {
         let dialer = self.ca.map(|ca| match ca {
             Ca::Given(pem) => Dialer::trusting_text(Path::new("the CA"), &pem),

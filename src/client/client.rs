@@ -1,9 +1,7 @@
-//! The client: one handle for all calls to a cluster.
+//! The [`Client`] type and its generic methods for reads, writes and lists.
 //!
-//! It is cheap to clone; clones share connections, what is known of the leader and of log time, the request sequence,
-//! and the leases held. When the last clone goes, renewal stops and the leases run out.
-//!
-//! Never here: what any one call means.
+//! A client is cheap to clone. Clones share their connections, their knowledge of the leader and of log time, their
+//! request sequence and their leases. When the last clone is dropped, renewal stops and the leases expire.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,18 +20,22 @@ use crate::retry::{self, Answered, Attempt, Headed, Patience};
 use crate::rpc::{Call, Paged, Write};
 use crate::streams::Streams;
 
-/// How often a list is begun anew because its pages expired, before the error is given back.
+/// The maximum number of times that a listing is started when its page tokens keep expiring.
 const LIST_ANEW: u32 = 3;
-/// How often a write that the cluster found too old is made, before the error is given back.
+/// The maximum number of request ids that a write uses if the cluster rejects them as too old.
 const WRITE_ANEW: u32 = 2;
 
-/// A client of a cluster. Clones are cheap and share connections and leases.
+/// A client for a Remuda cluster.
+///
+/// The client finds the leader, retries calls when replicas fail, and renews its leases in the background. It is cheap
+/// to clone, and clones share their connections and leases. When the last clone is dropped, renewal stops and the
+/// leases expire.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) inner: Arc<Inner>,
-    /// Set where leases go over streams.
+    /// The shared streams that carry lease calls, or `None` if this client uses unary calls.
     streams: Option<Arc<Streams>>,
-    /// Who asks for workers, for people.
+    /// A human-readable name for the lease holder, sent with each acquire.
     pub(crate) holder: Arc<str>,
 }
 
@@ -42,7 +44,7 @@ pub(crate) struct Inner {
     pub(crate) clock: LogClock,
     pub(crate) requests: Arc<Requests>,
     pub(crate) leases: Leases,
-    /// Ends the background renewal.
+    /// Cancelled when the last clone of the client is dropped, which stops background renewal.
     pub(crate) closed: CancellationToken,
 }
 
@@ -53,28 +55,34 @@ impl Drop for Inner {
 }
 
 impl Client {
-    /// Creates a client from client endpoints of the replicas, `host:port` or `http://host:port`. One reachable replica is
-    /// enough; the others are learned from it. It connects on first use.
+    /// Creates a client from the replicas' client endpoints, each written as `host:port` or `http://host:port`.
+    ///
+    /// One reachable replica is enough, because the client discovers the others through it. The client does not connect
+    /// until it is first used.
     ///
     /// # Errors
-    /// `INVALID_FIELD` if the list is empty or contains something that is not an endpoint.
+    /// Returns `INVALID_FIELD` if the list is empty or contains an invalid endpoint.
     pub fn new<S: AsRef<str>>(endpoints: impl IntoIterator<Item = S>) -> Result<Self, Error> {
         Ok(Self::over(Endpoints::new(endpoints)?))
     }
 
-    /// Like [`Client::new`], but uses only these endpoints, for clients that cannot reach the others.
+    /// Creates a client that only uses the given endpoints. Use this instead of [`Client::new`] when the other replicas
+    /// are not reachable from this machine.
     ///
     /// # Errors
-    /// As [`Client::new`].
+    /// Returns the same errors as [`Client::new`].
     pub fn fixed<S: AsRef<str>>(endpoints: impl IntoIterator<Item = S>) -> Result<Self, Error> {
         Ok(Self::over(Endpoints::new(endpoints)?.fixed()))
     }
 
-    /// Like [`Client::fixed`], but stays with one of the endpoints, chosen at random, for as long as it answers, whether or
-    /// not it leads. For programs that run in thousands: they spread over the replicas and do not all call the leader.
+    /// Creates a client that picks one of the given endpoints at random and keeps using it for as long as it responds,
+    /// even if it is not the leader.
+    ///
+    /// Use this for programs that run in thousands of instances, so that they spread across the replicas instead of all
+    /// calling the leader. Like [`Client::fixed`], the client does not discover other replicas.
     ///
     /// # Errors
-    /// As [`Client::new`].
+    /// Returns the same errors as [`Client::new`].
     pub fn sticky<S: AsRef<str>>(endpoints: impl IntoIterator<Item = S>) -> Result<Self, Error> {
         Ok(Self::over(Endpoints::new(endpoints)?.sticky()))
     }
@@ -94,18 +102,22 @@ impl Client {
         Self { inner, streams: None, holder: Arc::default() }
     }
 
-    /// The same client, which says with each lease who holds it, such as `alice@laptop`: for people, at most 64 characters.
+    /// Returns a clone of this client that records `holder` as the holder of each lease that it acquires. The name is
+    /// only for display, such as `alice@laptop`, and can have at most 64 characters.
     #[must_use]
     pub fn held_by(&self, holder: &str) -> Self {
         Self { holder: holder.into(), ..self.clone() }
     }
 
-    /// The same client, which sends acquires, renewals, returns and cancels over one shared gRPC stream. Concurrent calls
-    /// are then sent, committed and answered in batches, which costs a fraction of as many unary calls.
+    /// Returns a clone of this client that sends acquires, renewals, returns and cancellations over one shared gRPC
+    /// stream.
     ///
-    /// Methods, errors and retries stay the same, also when the leader changes. Answers arrive as calls end, not in the
-    /// order of sending. The original client keeps using unary calls. At most 4,000 writes of a client are in flight;
-    /// further ones wait.
+    /// Concurrent calls are then sent, committed and answered in batches, which is much cheaper than the same number of
+    /// unary calls. Methods, errors and retries work the same way, even when the leader changes. Responses arrive in
+    /// the order in which the calls complete. The original client keeps using unary calls. A client has at most 4,000
+    /// writes in flight, and further writes wait.
+    ///
+    /// # Examples
     ///
     /// ```no_run
     /// # async fn example(client: remuda_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -134,40 +146,43 @@ impl Client {
         Self { streams: Some(Streams::of(&self.inner)), ..self.clone() }
     }
 
-    /// The replicas that this client knows, configured and learned.
+    /// Returns the replica endpoints that this client knows, both configured and discovered.
     pub fn endpoints(&self) -> &Endpoints {
         &self.inner.endpoints
     }
 
-    /// Sends a read request of the gRPC API, such as `GetWorkerRequest`, and retries it for up to 10 s.
+    /// Sends a read request of the gRPC API, such as `GetWorkerRequest`, and retries it for up to 10 seconds.
     ///
     /// # Errors
-    /// The refusal of the cluster, or that no replica answered.
+    /// Fails if the cluster refuses the request or no replica responds in time.
     pub async fn ask<R: Call>(&self, request: R) -> Result<R::Answer, Error> {
         Ok(self.ask_with(Patience::default(), request).await?.answer)
     }
 
-    /// Like [`Client::ask`], with other time limits.
+    /// Sends a read request like [`Client::ask`], using the timeouts in `patience`.
     ///
     /// # Errors
-    /// As [`Client::ask`].
+    /// Returns the same errors as [`Client::ask`].
     pub async fn ask_with<R: Call>(&self, patience: Patience, request: R) -> Result<Answered<R::Answer>, Error> {
         self.call_for(request.purpose(), &patience, |attempt| self.send(request.clone(), attempt)).await
     }
 
-    /// Sends a write request of the gRPC API, such as `CordonWorkerRequest`, and retries it for up to 10 s. The request id
-    /// that this method adds makes sure that it takes effect once, however often it is sent.
+    /// Sends a write request of the gRPC API, such as `CordonWorkerRequest`, and retries it for up to 10 seconds.
+    ///
+    /// The method adds a request id, which ensures that the write takes effect only once, no matter how often it is
+    /// sent.
     ///
     /// # Errors
-    /// The refusal of the cluster, or that no replica answered. [`Error::outcome`] says whether the write may have happened.
+    /// Fails if the cluster refuses the request or no replica responds in time. [`Error::outcome`] tells whether the
+    /// write may still have taken effect.
     pub async fn write<R: Write>(&self, request: R) -> Result<R::Answer, Error> {
         Ok(self.write_with(Patience::default(), request).await?.answer)
     }
 
-    /// Like [`Client::write`], with other time limits.
+    /// Sends a write request like [`Client::write`], using the timeouts in `patience`.
     ///
     /// # Errors
-    /// As [`Client::write`].
+    /// Returns the same errors as [`Client::write`].
     pub async fn write_with<R: Write>(&self, patience: Patience, request: R) -> Result<Answered<R::Answer>, Error> {
         let deadline = deadline(patience.total);
         let window = requests::limits::WINDOW.max(patience.total);
@@ -175,23 +190,25 @@ impl Client {
         loop {
             made += 1;
             let ticket = if request.waits() { self.separate_ticket(window).await } else { self.ticket(window).await };
-            // This has sent nothing, but the first one may have had its effect.
+            // Failing to get a ticket sends no write, but the previous request may have taken effect.
             let ticket = ticket.map_err(|error| if unknown { error.with_outcome(Outcome::Unknown) } else { error })?;
             let total = deadline.saturating_duration_since(Instant::now());
             match self.write_under(&ticket, Patience { total, ..patience.clone() }, &request).await {
                 Err(error) if error.was_too_old() && made < WRITE_ANEW => {}
-                // So ends a call during which the cluster was restored from a backup: it forgets all requests of before.
+                // This happens if the cluster is restored from a backup during the call, because it then forgets all
+                // earlier requests.
                 Err(error) if error.is(reason::REQUEST_TOO_OLD) && request.is_fenced() && made < WRITE_ANEW => {
                     unknown = true;
                 }
-                // Perhaps only because the first one had its effect.
+                // This request may have failed only because the previous one took effect.
                 Err(error) if unknown => return Err(error.with_outcome(Outcome::Unknown)),
                 done => return done,
             }
         }
     }
 
-    /// Writes under a ticket that the caller keeps.
+    /// Sends a write under the request id of `ticket`. The caller keeps the ticket, so it can refer to the request
+    /// later.
     pub(crate) async fn write_under<R: Write>(
         &self,
         ticket: &Ticket,
@@ -206,7 +223,7 @@ impl Client {
         .await
     }
 
-    /// Sends one attempt.
+    /// Sends one attempt of a call, over the shared stream if this client uses one.
     async fn send<R: Call>(&self, request: R, attempt: Attempt) -> Result<Response<R::Answer>, Status> {
         match &self.streams {
             Some(streams) => streams.send(request, attempt).await,
@@ -214,16 +231,16 @@ impl Client {
         }
     }
 
-    /// Sends a list request and collects all pages.
+    /// Sends a list request, fetches all pages and merges them into one response.
     ///
     /// # Errors
-    /// As [`Client::ask`].
+    /// Returns the same errors as [`Client::ask`].
     pub async fn list<R: Paged>(&self, request: R) -> Result<R::Answer, Error> {
         let mut begun = 0;
         loop {
             begun += 1;
             match self.list_once(request.clone()).await {
-                // The replica that kept the pages is gone or forgot them: the list begins anew elsewhere.
+                // The replica that held the pages has failed or discarded them, so restart the listing.
                 Err(e) if e.is("PAGE_EXPIRED") && begun < LIST_ANEW => {}
                 done => return done,
             }
@@ -235,7 +252,7 @@ impl Client {
         let (mut whole, url) = (first.answer, first.url);
         while !R::next_page(&whole).is_empty() {
             request.at_page(R::next_page(&whole).to_owned());
-            // A page token belongs to the replica that made it.
+            // A page token is only valid at the replica that issued it.
             let patience = Patience { first: Some(url.clone()), ..Patience::default() };
             let page = self.ask_with(patience, request.clone()).await?;
             R::join(&mut whole, page.answer);
@@ -243,10 +260,13 @@ impl Client {
         Ok(whole)
     }
 
-    /// Retries any call until it is answered, refused or out of time, for gRPC calls that this crate does not know.
+    /// Runs a custom gRPC call with the client's failover and retry logic. Use this for calls that this crate has no
+    /// method for.
+    ///
+    /// `send` is invoked once per attempt, until the call succeeds, is refused or times out.
     ///
     /// # Errors
-    /// The refusal of the cluster, or that no replica answered.
+    /// Fails if the cluster refuses the request or no replica responds in time.
     pub async fn call<T, F, Fut>(&self, patience: &Patience, send: F) -> Result<Answered<T>, Error>
     where
         T: Headed,
@@ -265,20 +285,21 @@ impl Client {
         retry::call(&self.inner.endpoints, &self.inner.clock, purpose, patience, send).await
     }
 
-    /// A new request id, good for `window` of log time from now on.
+    /// Allocates a new request id that stays valid for `window` of log time.
     pub(crate) async fn ticket(&self, window: Duration) -> Result<Ticket, Error> {
         let now = self.log_time().await?;
         Ok(self.inner.requests.ticket(now, window).await)
     }
 
-    /// The same for a request that may wait for long. It is outside the sequence, so that the cluster can forget the answers of
-    /// later requests meanwhile.
+    /// Allocates a request id for a call that may wait for a long time. The id is outside the client's sequence, so the
+    /// cluster can discard the stored responses of later requests in the meantime.
     pub(crate) async fn separate_ticket(&self, window: Duration) -> Result<Ticket, Error> {
         let now = self.log_time().await?;
         Ok(self.inner.requests.separate_ticket(now, window))
     }
 
-    /// Log time, from a recent answer or else asked for.
+    /// Returns the cluster's log time in milliseconds. Estimates it from a recent response if possible, and otherwise
+    /// asks a replica.
     async fn log_time(&self) -> Result<u64, Error> {
         match self.inner.clock.now(BootInstant::now()) {
             Some(now) => Ok(now),
@@ -286,7 +307,7 @@ impl Client {
         }
     }
 
-    /// Asks for log time; a replica that does not know it is passed over.
+    /// Asks the cluster for its log time, skipping replicas that do not know it.
     async fn ask_log_time(&self) -> Result<u64, Error> {
         let known =
             |r: &tonic::Response<GetTimeResponse>| r.get_ref().header.as_ref().is_some_and(|h| h.log_time_ms > 0);

@@ -1,48 +1,51 @@
-//! Two clocks of a client: the cluster's log time, estimated from its answers, and the boot clock, on which leases are timed.
+//! The client's two clocks: the cluster's log time, which is estimated from responses, and the boot clock, which times
+//! leases.
 //!
-//! Log time never runs faster than real time. So the log time of an answer plus the time since is behind by no more than
-//! the latency of that answer. It may be ahead after an election, by as long as log time stood still. A `not_after` made
-//! from it is therefore late at worst, never in the past. Only a virtual machine that was paused as a whole does not see
-//! that time has passed: when the cluster finds a request too old, the client asks for log time again.
+//! Log time never runs faster than real time. The estimate is the log time in the last response plus the time elapsed
+//! since, so it lags by at most the latency of that response. After an election it can be ahead by as long as log time
+//! was stalled. A `not_after` deadline derived from it is therefore late at worst, and never in the past. The exception
+//! is a paused virtual machine, which does not notice that time has passed. If the cluster then rejects a request as
+//! too old, the client fetches the log time again.
 //!
-//! Never here: wall clock.
+//! Neither clock depends on the wall clock.
 
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 
-/// Bounds of both clocks.
+/// Limits for the clocks.
 mod limits {
     use std::time::Duration;
 
-    /// An older answer no longer counts: so the difference of two machines' clock rates stays negligible.
+    /// The maximum age of a response that is used to estimate log time. This keeps the clock drift between two machines
+    /// negligible.
     pub(super) const ANSWER_AGE: Duration = Duration::from_secs(30);
-    /// A deadline later than this is none: thirty years.
+    /// The longest timeout, 30 years. Longer timeouts are clamped to it so that deadlines do not overflow.
     pub(super) const FAR: Duration = Duration::from_secs(30 * 365 * 86_400);
 }
 
-/// Log time, estimated from the cluster's answers.
+/// Estimates the cluster's log time from the timestamps in its responses.
 #[derive(Debug, Default)]
 pub(crate) struct LogClock {
-    /// The log time of the last answer, and when it came.
+    /// The log time in the most recent response, and the instant at which that response arrived.
     last: Mutex<Option<(u64, BootInstant)>>,
 }
 
 impl LogClock {
-    /// Takes note of an answer's log time; zero means that the replica does not know it.
+    /// Records the log time of a response. Ignores zero, which means that the replica does not know the log time.
     pub(crate) fn observe(&self, log_time_ms: u64, at: BootInstant) {
         if log_time_ms > 0 {
             *self.last.lock() = Some((log_time_ms, at));
         }
     }
 
-    /// The last answer's log time was wrong.
+    /// Discards the recorded log time after it has turned out to be wrong.
     pub(crate) fn forget(&self) {
         *self.last.lock() = None;
     }
 
-    /// Log time now in milliseconds, if there was an answer recently enough.
+    /// Returns the estimated log time at `at` in milliseconds, or `None` if there has been no recent response.
     pub(crate) fn now(&self, at: BootInstant) -> Option<u64> {
         let (last, when) = (*self.last.lock())?;
         let since = at.left(when);
@@ -50,7 +53,7 @@ impl LogClock {
     }
 }
 
-/// When a time limit that begins now ends. One that is too long for the clock has no end in practice.
+/// Returns the deadline of a timeout that starts now. A timeout that would overflow the clock is clamped to 30 years.
 pub(crate) fn deadline(limit: Duration) -> Instant {
     Instant::now() + limit.min(limits::FAR)
 }
@@ -59,12 +62,13 @@ pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// An instant of CLOCK_BOOTTIME, which goes on while the machine sleeps.
+/// A point in time on the `CLOCK_BOOTTIME` clock. Unlike [`Instant`], this clock keeps running while the machine is
+/// suspended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BootInstant(Duration);
 
 impl BootInstant {
-    /// Now.
+    /// Returns the current instant.
     pub fn now() -> Self {
         let now = clock_gettime(ClockId::Boottime);
         let seconds = u64::try_from(now.tv_sec).unwrap_or(0);
@@ -72,13 +76,13 @@ impl BootInstant {
         Self(Duration::new(seconds, nanos))
     }
 
-    /// This much later.
+    /// Returns the instant that is `duration` after this one, saturating on overflow.
     #[must_use]
     pub fn after(self, duration: Duration) -> Self {
         Self(self.0.saturating_add(duration))
     }
 
-    /// Time from `now` until this instant; zero when it has passed.
+    /// Returns the time from `now` until this instant, or zero if this instant has already passed.
     pub fn left(self, now: Self) -> Duration {
         self.0.saturating_sub(now.0)
     }

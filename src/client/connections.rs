@@ -1,20 +1,18 @@
-//! The connections to one replica. Each kind of call has its own, so that none holds up another.
+//! The connections to one replica. Each kind of call uses separate connections, so that no kind can block another.
 //!
-//! A replica takes 1,024 calls at once on a connection. The next call waits until another has ended, and every later one
-//! waits behind it. An acquire that waits for a worker is a call that stays open for its whole wait, and a watch that is not
-//! read uses up what the connection may carry: on one connection with them, a renewal could come too late.
+//! A replica accepts 1,024 concurrent calls per connection, and further calls queue up behind them. A waiting acquire
+//! stays open for its whole wait, and a watch that is not being read uses up the connection's flow-control window. A
+//! renewal that shared a connection with either of them could arrive too late.
 //!
 //! ```text
 //!   leases   renewals, returns, cancels, log time ── short calls that leases depend on
-//!   waits    acquires that wait ──────────────────── up to 8 connections with 1,000 calls each, opened on demand
-//!   watches  watches ─────────────────────────────── the same; each may have 256 KiB unread without holding up others
-//!   others   all else
+//!   waits    waiting acquires ────────────────────── up to 8 connections with 1,000 calls each, opened on demand
+//!   watches  watches ─────────────────────────────── likewise; each may have 256 KiB unread without blocking others
+//!   others   all other calls
 //! ```
 //!
-//! Invariants
-//! * The number of connections is bounded, whatever is called.
-//!
-//! Never here: which replica to call.
+//! # Invariants
+//! * The number of connections is bounded, regardless of the number of calls.
 
 use std::sync::Arc;
 
@@ -23,33 +21,34 @@ use tonic::transport::Channel;
 
 use crate::route::Route;
 
-/// Bounds of connections.
+/// Limits for the connections to one replica.
 mod limits {
-    /// Connections of one kind to one replica; further calls share them.
+    /// The maximum number of connections to one replica for each kind of call. Further calls share these connections.
     pub(super) const CONNECTIONS: usize = 8;
-    /// Calls on a connection before another is opened: a little less than a replica takes.
+    /// The number of calls on a connection at which another connection is opened. It is slightly below the replica's
+    /// limit.
     pub(super) const CALLS: usize = 1_000;
-    /// Bytes that a watch may have unread.
+    /// The HTTP/2 flow-control window of one watch: the number of bytes that it may leave unread.
     pub(super) const WATCH_WINDOW: u32 = 256 << 10;
-    /// Bytes that all watches of a connection may have unread: so many that none takes them from another.
+    /// The flow-control window of a whole watch connection. It is large enough that no watch can starve another.
     pub(super) const WATCHES_WINDOW: u32 = WATCH_WINDOW * 1_024;
 }
 
-/// What a call needs of its connection.
+/// The kind of a call, which determines the connection that carries it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Purpose {
-    /// Leases depend on it: a renewal, a return, a cancel.
+    /// A short call that a lease depends on, such as a renewal, a return or a cancellation.
     Lease,
-    /// It stays open until a worker is free.
+    /// An acquire that stays open until a worker is free.
     Wait,
-    /// It stays open and sends events.
+    /// A watch, which stays open and streams events.
     Watch,
-    /// Anything else.
+    /// Any other call.
     #[default]
     Other,
 }
 
-/// A call in progress on a connection; the connection counts it until this is dropped.
+/// A guard that counts a call as in flight on its connection until the guard is dropped.
 #[derive(Debug, Clone)]
 pub(crate) struct InUse {
     _call: Arc<()>,
@@ -58,9 +57,9 @@ pub(crate) struct InUse {
 #[derive(Debug)]
 struct Connection {
     channel: Channel,
-    /// Cloned for each call in progress.
+    /// Counts the calls in flight: each call holds a clone of this `Arc`.
     calls: Arc<()>,
-    /// Ends with the runtime that drives the connection.
+    /// A task that never completes by itself. It finishes only when the runtime that drives this connection shuts down.
     driven: AbortOnDropHandle<()>,
 }
 
@@ -75,7 +74,7 @@ pub(crate) struct Connections {
 }
 
 impl Connections {
-    /// None yet.
+    /// Creates an empty set of connections. They are opened on first use.
     pub(crate) fn new(route: Route) -> Self {
         let none = Vec::new;
         Self { route, leases: none(), waits: none(), watches: none(), others: none() }
@@ -86,7 +85,7 @@ impl Connections {
         self.route.closed_connections()
     }
 
-    /// The connection for a call, made when it is first used. Needs a tokio runtime.
+    /// Returns the least loaded connection for `purpose`, opening one if needed. Must be called within a Tokio runtime.
     pub(crate) fn take(&mut self, purpose: Purpose) -> (Channel, InUse) {
         let open = match purpose {
             Purpose::Lease => &mut self.leases,
@@ -94,7 +93,8 @@ impl Connections {
             Purpose::Watch => &mut self.watches,
             Purpose::Other => &mut self.others,
         };
-        // A client may outlive the runtime that it was first used in.
+        // A client can outlive the runtime in which it was first used, so discard connections whose runtime has shut
+        // down.
         open.retain(|connection| !connection.driven.is_finished());
         let full = |connection: &Connection| connection.in_use() >= limits::CALLS;
         if open.iter().all(full) && open.len() < limits::CONNECTIONS {

@@ -1,16 +1,14 @@
-//! The replicas that a client may call: their endpoints, which one leads, and which have failed recently.
+//! Tracks the replicas that a client can call: their endpoints, the current leader and recent failures.
 //!
-//! Any replica serves any call, so the leader is only the shortest way. It is learned from the hints that answers and
-//! errors carry; a hint may name an endpoint that was not configured, which is then added, unless the set is fixed. A sticky
-//! set follows no hints: its owner is one of thousands, which spread over the replicas in this way. An added endpoint may lead to a
-//! different cluster, so `identity.rs` checks it before it is used.
+//! Any replica can serve any call, so calling the leader only saves a hop. The client learns the leader from hints in
+//! responses and errors. If a hint names an endpoint that was not configured, the endpoint is added, unless the set is
+//! fixed. A sticky set ignores hints, so that thousands of clients spread across the replicas. An added endpoint may
+//! belong to a different cluster, so `identity.rs` checks it before it is used.
 //!
-//! Invariants
-//! * A hint of an older term never replaces a newer one.
-//! * The set is bounded, whatever hints say.
-//! * Where the client has an access token, every endpoint is one to which nobody on the way can read it.
-//!
-//! Never here: sending, or deciding when to try again; which connection carries a call, see `connections.rs`.
+//! # Invariants
+//! * A hint from an older term never replaces a newer hint.
+//! * The size of the set is bounded, regardless of the hints received.
+//! * If the client has an access token, every endpoint either uses TLS or is on this machine.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,27 +25,28 @@ use crate::private::transport_is_private;
 use crate::route::{Route, SOCKET, normal};
 use crate::token::{Credentials, Header};
 
-/// Bounds of the set.
+/// Limits for the endpoint set.
 mod limits {
     use std::time::Duration;
 
-    /// Endpoints in all, configured and learned: clusters have seven voters at most.
+    /// The maximum number of endpoints, configured and discovered. A cluster has at most seven voters.
     pub(super) const ENDPOINTS: usize = 32;
-    /// An endpoint that failed is passed over for this long while there are others: about one election.
+    /// How long a failed endpoint is skipped while others are available. This is about the duration of one election.
     pub(super) const PASSED_OVER: Duration = Duration::from_secs(1);
-    /// A learned address that has never responded is passed over for this long. It is probably private to the cluster's network,
-    /// and each attempt to connect would delay a call.
+    /// How long a discovered address is skipped if it has never responded. It is probably private to the cluster's
+    /// network, and each connection attempt would delay a call.
     pub(super) const NEVER_REACHED: Duration = Duration::from_secs(60);
-    /// Bytes of an HTTP/2 frame from an agent, which has as many for those that it gets. Those of 16 KiB, which are usual, make
-    /// more work than what is in them.
+    /// The maximum size of an HTTP/2 frame from an agent, in bytes. Agents accept frames of the same size. With the
+    /// usual 16 KiB, handling the frames costs more than handling their contents.
     pub(super) const FRAME: u32 = 128 << 10;
 }
 
-/// The endpoints of one cluster.
+/// The set of replica endpoints of one cluster. It tracks the leader and recent failures, and chooses the endpoint for
+/// each attempt.
 #[derive(Debug)]
 pub struct Endpoints {
     set: Mutex<Set>,
-    /// The access token of calls to them.
+    /// The access token that is sent with each call, if any.
     credentials: Option<Credentials>,
 }
 
@@ -55,16 +54,17 @@ pub struct Endpoints {
 struct Set {
     members: Vec<Member>,
     identity: Identity,
-    /// Makes all connections, also to replicas that hints have named; without it they are plain text.
+    /// The TLS dialer for all connections, including those to discovered replicas. If it is `None`, connections use
+    /// plain text.
     dialer: Option<Dialer>,
-    /// Hints add no endpoint.
+    /// Whether leader hints are prevented from adding endpoints.
     fixed: bool,
-    /// One endpoint is chosen until it fails, whether or not it leads.
+    /// Whether to keep using one endpoint until it fails, even if it is not the leader.
     sticky: bool,
-    /// The leader's place in `members`, and the term of the hint. The term stays when the place is forgotten.
+    /// The leader's index in `members`. When this is cleared, `leader_term` still keeps the term of the newest hint.
     leader: Option<usize>,
     leader_term: u64,
-    /// Where the next choice without a leader begins.
+    /// The index at which the next round-robin choice starts when the leader cannot be used.
     next: usize,
 }
 
@@ -111,33 +111,35 @@ impl Member {
     }
 }
 
-/// An endpoint chosen for one attempt.
+/// An endpoint that was chosen for one attempt of a call.
 #[derive(Debug, Clone)]
 pub struct Chosen {
-    /// Its URL.
+    /// The URL of the endpoint.
     pub url: String,
-    /// Its connection.
+    /// The gRPC channel to the endpoint.
     pub channel: Channel,
 }
 
 impl Endpoints {
-    /// A set of `host:port`, `http://host:port`, or `unix:PATH` for a replica's own socket. A text may hold several, separated
-    /// by commas or white space, as variables of the environment do. Connects to nothing yet.
+    /// Creates a set of endpoints without connecting to them.
+    ///
+    /// Each endpoint is written as `host:port`, `http://host:port`, or `unix:PATH` for a replica's local socket. One
+    /// string may contain several endpoints separated by commas or whitespace, as is common in environment variables.
     ///
     /// # Errors
-    /// `INVALID_FIELD` for an empty set, for too many, and for one that is no URL.
+    /// Returns `INVALID_FIELD` if there are no endpoints, more than 32, or one that is not a valid URL.
     pub fn new<S: AsRef<str>>(endpoints: impl IntoIterator<Item = S>) -> Result<Self, Error> {
         Self::with(endpoints, None)
     }
 
-    /// The same, with TLS if there is a dialer.
+    /// Creates a set like [`Endpoints::new`]. Connections use TLS if `dialer` is given.
     pub(crate) fn with<S: AsRef<str>>(
         endpoints: impl IntoIterator<Item = S>,
         dialer: Option<Dialer>,
     ) -> Result<Self, Error> {
         let mut members = Vec::new();
         for endpoints in endpoints {
-            // The path of a socket may have anything in it.
+            // A socket path may contain any character, so do not split it.
             let is_socket = endpoints.as_ref().trim_start().starts_with(SOCKET);
             let endpoints = endpoints.as_ref().split(|c: char| between(c) && !is_socket);
             for endpoint in endpoints.filter(|endpoint| !endpoint.is_empty()) {
@@ -155,17 +157,18 @@ impl Endpoints {
             )));
         }
         let next = rand::random_range(0..members.len());
-        // Whoever is trusted at a replica's own socket is not at the others' ports.
+        // A caller that is trusted on a replica's local socket is not trusted on other replicas' TCP ports, so do not
+        // discover those.
         let fixed = members.iter().any(|member| member.url.starts_with(SOCKET));
         let identity = Identity::new(members.iter().map(|member| member.url.clone()).collect());
         let set = Set { members, identity, dialer, fixed, sticky: false, leader: None, leader_term: 0, next };
         Ok(Self { set: Mutex::new(set), credentials: None })
     }
 
-    /// Calls to them carry an access token from now on.
+    /// Attaches an access token to all future calls.
     ///
     /// # Errors
-    /// `INVALID_FIELD` where somebody on the way could read it.
+    /// Returns `INVALID_FIELD` if the token would be sent unencrypted to another machine.
     pub(crate) fn with_token(mut self, credentials: Credentials) -> Result<Self, Error> {
         if let Some(url) = self.urls().iter().find(|url| !transport_is_private(url)) {
             let why = "others on the way could read the access token";
@@ -175,46 +178,49 @@ impl Endpoints {
         Ok(self)
     }
 
-    /// The access token of the next call.
+    /// Returns the authorization header for the next call, or `None` if the client has no access token.
     pub(crate) fn token(&self) -> Option<Header> {
         self.credentials.as_ref().map(Credentials::header)
     }
 
-    /// Whether calls carry another access token from now on than this one, which was refused.
+    /// Returns `true` if future calls will carry a different access token than `refused`, which the cluster has
+    /// rejected.
     pub(crate) fn has_replaced(&self, refused: Option<&Header>) -> bool {
         self.credentials.as_ref().zip(refused).is_some_and(|(credentials, refused)| credentials.replaced(refused))
     }
 
-    /// From now on hints add no endpoint.
+    /// Stops leader hints from adding endpoints to this set.
     #[must_use]
     pub fn fixed(mut self) -> Self {
         self.set.get_mut().fixed = true;
         self
     }
 
-    /// From now on one endpoint is chosen until it fails, whether or not it leads.
+    /// Makes the set keep choosing the same endpoint until it fails, even if it is not the leader.
     #[must_use]
     pub fn sticky(mut self) -> Self {
         self.set.get_mut().sticky = true;
         self
     }
 
-    /// Returns the configured URLs, and the learned ones that have shown the id of the client's cluster.
+    /// Returns the configured URLs, and the discovered URLs that are confirmed to belong to the client's cluster.
     pub fn urls(&self) -> Vec<String> {
         let set = self.set.lock();
         set.members.iter().map(|m| &m.url).filter(|url| set.identity.is_accepted(url)).cloned().collect()
     }
 
-    /// The leader's URL as the newest hint has it, unless it has failed since.
+    /// Returns the leader's URL according to the newest hint, or `None` if the leader is unknown or has failed since.
     pub fn leader(&self) -> Option<String> {
         let set = self.set.lock();
         set.leader.and_then(|i| set.members.get(i)).map(|m| m.url.clone()).filter(|url| set.identity.is_accepted(url))
     }
 
-    /// Chooses among those whose URL is not in `tried`: the leader, else in turn one that has not failed of late, else
-    /// one that has. None when all were tried. Needs a tokio runtime.
+    /// Chooses an endpoint whose URL is not in `tried`, or returns `None` if all endpoints have been tried.
+    ///
+    /// The leader is preferred. Next come the endpoints that have not failed recently, in round-robin order, and then
+    /// the rest. Must be called within a Tokio runtime.
     pub fn choose(&self, tried: &[String]) -> Option<Chosen> {
-        // The caller cannot check an endpoint, so it gets none that needs a check.
+        // The caller cannot verify an endpoint's cluster id, so exclude the endpoints that are not verified.
         let mut excluded = tried.to_vec();
         let set = self.set.lock();
         let unusable = set.members.iter().filter(|m| !set.identity.is_accepted(&m.url) || set.is_foreign(m));
@@ -223,8 +229,9 @@ impl Endpoints {
         Some(self.choose_for(Purpose::Other, &excluded)?.0)
     }
 
-    /// The same with a connection for a call of this kind, which counts the call until the second part is dropped. The endpoint
-    /// must pass [`check`](crate::identity::check) before it is used.
+    /// Chooses an endpoint like [`Endpoints::choose`], with a connection suited to `purpose`. The connection counts the
+    /// call until the returned guard is dropped. The endpoint must pass [`check`](crate::identity::check) before it is
+    /// used.
     pub(crate) fn choose_for(&self, purpose: Purpose, tried: &[String]) -> Option<(Chosen, InUse)> {
         self.choose_at(purpose, tried, Instant::now())
     }
@@ -250,25 +257,26 @@ impl Endpoints {
         Some(set.members[place].take(purpose))
     }
 
-    /// The endpoint with this URL, if it is in the set. Needs a tokio runtime.
+    /// Returns the endpoint with this URL, or `None` if it is not in the set. Must be called within a Tokio runtime.
     pub fn at(&self, url: &str) -> Option<Chosen> {
         let is_accepted = self.set.lock().identity.is_accepted(url);
         self.at_for(Purpose::Other, url).filter(|_| is_accepted).map(|(chosen, _)| chosen)
     }
 
-    /// The same with a connection for a call of this kind, as in [`Endpoints::choose_for`].
+    /// Returns the endpoint with this URL and a connection suited to `purpose`. See [`Endpoints::choose_for`] for the
+    /// guard.
     pub(crate) fn at_for(&self, purpose: Purpose, url: &str) -> Option<(Chosen, InUse)> {
         self.set.lock().members.iter_mut().find(|m| m.url == url).map(|member| member.take(purpose))
     }
 
-    /// Takes note that an endpoint answered.
+    /// Records that the endpoint at `url` responded, which clears any earlier failure.
     pub fn succeeded(&self, url: &str) {
         if let Some(member) = self.set.lock().members.iter_mut().find(|m| m.url == url) {
             member.failed = None;
         }
     }
 
-    /// Takes note that an endpoint did not serve a call.
+    /// Records that the endpoint at `url` failed to serve a call, so that other endpoints are preferred for a while.
     pub fn failed(&self, url: &str) {
         let mut set = self.set.lock();
         if let Some(place) = set.members.iter().position(|m| m.url == url) {
@@ -294,7 +302,8 @@ impl Endpoints {
         (!set.identity.is_verified(url, member.connections.closed())).then(|| Arc::clone(&member.check))
     }
 
-    /// Records a message that `url` has just sent, and follows its hint. Returns `false` if it came from another cluster.
+    /// Records a message that `url` has just sent, and applies its leader hint. Returns `false` if the message came
+    /// from another cluster.
     pub(crate) fn observe(&self, url: &str, sender: Sender<'_>) -> bool {
         let mut set = self.set.lock();
         let Some(member) = set.members.iter().find(|m| m.url == url) else {
@@ -314,13 +323,14 @@ impl Endpoints {
         true
     }
 
-    /// Records that the client's cluster has served a call whose response does not name it.
+    /// Records that the client's cluster has served a call whose response carries no cluster id.
     pub(crate) fn served(&self) {
         self.set.lock().identity.record_served(Instant::now());
     }
 
-    /// Follows the hint of a message and returns `true` if it came from the client's cluster. Unlike [`Endpoints::observe`], this
-    /// concludes nothing about the sender, so it suits messages of a stream, which may have been buffered for a long time.
+    /// Applies the leader hint of a message, and returns `true` if the message came from the client's cluster. Unlike
+    /// [`Endpoints::observe`], this concludes nothing about the sender, so it suits stream messages, which may have
+    /// been buffered for a long time.
     pub(crate) fn follow(&self, sender: Sender<'_>) -> bool {
         let is_ours = !sender.cluster.is_empty() && sender.cluster == self.set.lock().identity.cluster();
         if is_ours {
@@ -329,7 +339,8 @@ impl Endpoints {
         is_ours
     }
 
-    /// Takes note of the leader, unless the hint is of an older term than the newest.
+    /// Records that `endpoint` is the leader in `term`. The hint is ignored if a hint from a later term has already
+    /// been recorded.
     pub fn hint(&self, endpoint: &str, term: u64) {
         let mut set = self.set.lock();
         if endpoint.is_empty() || set.sticky || term < set.leader_term {
@@ -353,21 +364,25 @@ impl Endpoints {
     }
 }
 
-/// What may stand between two endpoints. Quotes are part of a variable where `docker run --env-file` sets it.
+/// Returns `true` if `c` separates two endpoints. Quotes count too, because `docker run --env-file` keeps them in a
+/// variable's value.
 fn between(c: char) -> bool {
     c.is_whitespace() || matches!(c, ',' | '"' | '\'')
 }
 
-/// Whether a text names no endpoint, such as `$A,$B` where neither is set. A variable with such a text counts as unset.
+/// Returns `true` if `text` contains only separators and no endpoint, such as the expansion of `$A,$B` when neither
+/// variable is set. An environment variable with such a value should be treated as unset.
 pub fn names_none(text: &str) -> bool {
     text.chars().all(between)
 }
 
-/// A connection to `url`, made when it is first used: in plain text, or with TLS to the agent whose certificate the URL names,
-/// as that of a lease does. Needs a tokio runtime.
+/// Creates a gRPC channel to `url` that connects on first use. Must be called within a Tokio runtime.
+///
+/// If the URL names an agent's certificate, as a lease's execution endpoint does, the channel uses TLS and accepts only
+/// that certificate. Otherwise it uses plain text.
 ///
 /// # Errors
-/// `INVALID_FIELD` where `url` is none.
+/// Returns `INVALID_FIELD` if `url` is not a valid URL.
 pub fn channel(url: &str) -> Result<Channel, Error> {
     let route = match ExecutionEndpoint::parse(url) {
         Some(ExecutionEndpoint { address, certificate: Some(certificate) }) => {
@@ -380,7 +395,7 @@ pub fn channel(url: &str) -> Result<Channel, Error> {
     Ok(route.connect())
 }
 
-/// How long an endpoint that failed is passed over.
+/// How long the client skips a failed endpoint while others are available.
 pub const PASSED_OVER: Duration = limits::PASSED_OVER;
 
 #[cfg(test)]

@@ -1,13 +1,12 @@
-//! Errors of calls: a typed reason, a message for people, and whether the call may have had an effect.
+//! The error type for calls. An error has a machine-readable reason, a human-readable message and an outcome, which
+//! tells whether the call may have taken effect.
 //!
-//! Replicas send a `google.rpc.ErrorInfo` of domain `remuda` with every error; its reason is what programs decide by,
-//! never the message. An error without one was made on the way (no connection, a broken stream, a proxy) and gets one
-//! of this crate's own reasons below.
+//! Replicas attach a `google.rpc.ErrorInfo` in the `remuda` domain to every error. Programs should match on its reason,
+//! never on the message. An error without one originated in the transport, for example from a failed connection, a
+//! broken stream or a proxy. It gets one of the reasons in [`reason`].
 //!
-//! Invariants
-//! * [`Outcome::Absent`] is said only where no attempt of the call can have had an effect.
-//!
-//! Never here: deciding whether to try again, see `retry.rs`.
+//! # Invariants
+//! * An error has [`Outcome::Absent`] only if no attempt of the call can have taken effect.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,16 +16,16 @@ use tonic::transport::Uri;
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 
-/// The domain of every reason that a replica or an agent gives.
+/// The `google.rpc.ErrorInfo` domain of all errors that replicas and agents return.
 pub const DOMAIN: &str = "remuda";
 
-/// Reasons that this library gives itself; all others come from the cluster.
+/// The error reasons that this library generates itself. All other reasons come from the cluster.
 pub mod reason {
     macro_rules! reasons {
         ($($(#[$about:meta])+ $name:ident)+) => {
             $($(#[$about])+ pub const $name: &str = stringify!($name);)+
 
-            /// All of them.
+            /// All the reasons that this library generates itself.
             pub const ALL: &[&str] = &[$($name),+];
         };
     }
@@ -34,34 +33,36 @@ pub mod reason {
     reasons! {
         /// No replica could be reached.
         UNREACHABLE
-        /// One side speaks no TLS, or does not accept the other's certificate. The message says what is wrong.
+        /// The TLS handshake failed, because one side does not use TLS or rejects the other's certificate. The error
+        /// message has the details.
         TLS_FAILED
-        /// No answer came within the call's time.
+        /// No response arrived before the call's deadline.
         DEADLINE_PASSED
-        /// The answer came from a proxy or another program, not from a replica.
+        /// The response came from a proxy or another program instead of a replica.
         TRANSPORT
-        /// An endpoint, a name or an id has the wrong form; nothing was sent.
+        /// An endpoint, a name or an id is malformed, so nothing was sent.
         INVALID_FIELD
-        /// An answer lacked a required field.
+        /// A response lacked a required field.
         BAD_ANSWER
-        /// No worker became free while the acquire waited.
+        /// No worker became free while the acquire was waiting.
         NO_AVAILABLE_WORKER
-        /// The worker's agent runs an earlier release, which runs one command under each lease.
+        /// The worker's agent runs an older release that supports only one command per lease.
         AGENT_TOO_OLD
-        /// The program stopped renewing the lease.
+        /// The calling program stopped renewing the lease.
         LET_GO
     }
 
-    /// The cluster's: it did not execute a request, since the time for that had passed.
+    /// The reason that the cluster returns when it does not execute a request because the request has expired.
     pub(crate) const REQUEST_TOO_OLD: &str = "REQUEST_TOO_OLD";
 }
 
-/// Whether a failed call may have had an effect.
+/// Tells whether a failed call may have taken effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// It had no effect and will have none: retry freely, or do something else.
+    /// The call had no effect and never will. It is safe to retry it or to do something else.
     Absent,
-    /// It may have had its effect, or may still have it: look at the state, or repeat the call under the same request id.
+    /// The call may have taken effect, or may still do so. Check the cluster's state, or retry with the same request
+    /// id.
     Unknown,
 }
 
@@ -74,7 +75,10 @@ impl fmt::Display for Outcome {
     }
 }
 
-/// A call that did not succeed.
+/// The error returned by a failed call.
+///
+/// Use [`Error::reason`] to tell errors apart, and [`Error::outcome`] to find out whether the call may have taken
+/// effect.
 #[derive(Clone)]
 pub struct Error(Box<Facts>);
 
@@ -87,21 +91,21 @@ struct Facts {
     metadata: BTreeMap<String, String>,
     violations: Vec<Violation>,
     retry_after: Option<Duration>,
-    /// Whether a replica or an agent said so, with an `ErrorInfo`.
+    /// Whether the error came from a replica or an agent, which is the case if it had an `ErrorInfo`.
     said: bool,
 }
 
-/// A field of a request with an invalid value.
+/// A request field that has an invalid value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    /// Path of the field.
+    /// The path of the field within the request.
     pub field: String,
-    /// What is wrong with it.
+    /// A description of what is wrong with the value.
     pub description: String,
 }
 
 impl Error {
-    /// An error that this library or its caller creates, without an answer from the cluster.
+    /// Creates an error that originates in this library or its caller, rather than in a response from the cluster.
     pub fn own(reason: &str, code: Code, outcome: Outcome, message: impl Into<String>) -> Self {
         Self(Box::new(Facts {
             reason: reason.to_owned(),
@@ -115,17 +119,17 @@ impl Error {
         }))
     }
 
-    /// An error with reason `INVALID_FIELD`.
+    /// Creates an `INVALID_FIELD` error with the given message.
     pub fn invalid(message: impl Into<String>) -> Self {
         Self::own(reason::INVALID_FIELD, Code::InvalidArgument, Outcome::Absent, message)
     }
 
-    /// An answer lacks what it must have.
+    /// Creates a `BAD_ANSWER` error for a response that lacks the required field `what`.
     pub(crate) fn bad_answer(what: &str) -> Self {
         Self::own(reason::BAD_ANSWER, Code::Internal, Outcome::Unknown, format!("the answer has no {what}"))
     }
 
-    /// Reads reason, outcome and details from a gRPC status.
+    /// Converts a gRPC status to an error, extracting its reason, outcome and details.
     pub fn from_status(status: &Status) -> Self {
         if let Some(why) = remuda_transport::misfit(status) {
             return Self::own(reason::TLS_FAILED, Code::Unavailable, Outcome::Absent, why);
@@ -156,62 +160,65 @@ impl Error {
         }))
     }
 
-    /// The reason, such as `NO_AVAILABLE_WORKER`. Decide by this, not by the message.
+    /// Returns the machine-readable reason, such as `NO_AVAILABLE_WORKER`. Match on this rather than on the message.
     pub fn reason(&self) -> &str {
         &self.0.reason
     }
 
-    /// Whether the error has this reason.
+    /// Returns `true` if the error has the given reason.
     pub fn is(&self, reason: &str) -> bool {
         self.0.reason == reason
     }
 
-    /// Explanation for people; it may change between versions.
+    /// Returns a human-readable explanation. The wording may change between releases.
     pub fn message(&self) -> &str {
         &self.0.message
     }
 
-    /// The gRPC code.
+    /// Returns the gRPC status code.
     pub fn code(&self) -> Code {
         self.0.code
     }
 
-    /// Whether the call may have had an effect.
+    /// Returns whether the failed call may have taken effect.
     pub fn outcome(&self) -> Outcome {
         self.0.outcome
     }
 
-    /// Whether the request was not executed because this client was wrong about log time, or sent it late: made anew, it can be.
+    /// Returns `true` if the cluster rejected the request as expired and never executed it. This happens if the
+    /// client's estimate of log time was wrong or the request was sent late, so a new request can succeed.
     pub(crate) fn was_too_old(&self) -> bool {
         self.is(reason::REQUEST_TOO_OLD) && self.outcome() == Outcome::Absent
     }
 
-    /// A detail that belongs to the reason, such as `current_token`.
+    /// Returns the value of `key` in the error's metadata, such as `current_token`, or `None` if it is absent. The
+    /// available keys depend on the reason.
     pub fn fact(&self, key: &str) -> Option<&str> {
         self.0.metadata.get(key).map(String::as_str)
     }
 
-    /// All details that belong to the reason.
+    /// Returns all of the error's metadata. The available keys depend on the reason.
     pub fn facts(&self) -> &BTreeMap<String, String> {
         &self.0.metadata
     }
 
-    /// Every field with an invalid value.
+    /// Returns the request fields that had invalid values.
     pub fn violations(&self) -> &[Violation] {
         &self.0.violations
     }
 
-    /// How long to wait before a retry, if the cluster suggests it.
+    /// Returns how long the cluster suggests waiting before a retry, or `None` if it made no suggestion.
     pub fn retry_after(&self) -> Option<Duration> {
         self.0.retry_after
     }
 
-    /// Whether a replica or an agent returned this error, and not the network or this library.
+    /// Returns `true` if a replica or an agent returned this error, and `false` if it came from the network or from
+    /// this library.
     pub fn said_by_cluster(&self) -> bool {
         self.0.said
     }
 
-    /// The same error, which names the endpoint where nothing of ours answered.
+    /// Prefixes the message with the endpoint's URL, unless the error came from a replica or an agent.
     #[must_use]
     pub(crate) fn on_the_way_to(mut self, url: &str) -> Self {
         if !self.0.said {
@@ -230,7 +237,7 @@ impl Error {
         self
     }
 
-    /// The same error with what is known of the effect of the whole call.
+    /// Replaces the outcome, so that it describes the whole call rather than its last attempt.
     #[must_use]
     pub(crate) fn with_outcome(mut self, outcome: Outcome) -> Self {
         self.0.outcome = outcome;
@@ -238,7 +245,7 @@ impl Error {
     }
 }
 
-/// A connection could not be made, so that nothing was sent.
+/// Returns `true` if the connection could not be established, which means that nothing was sent.
 fn connect_failed(status: &Status) -> bool {
     caused_by::<tonic::ConnectError>(status)
 }
@@ -254,21 +261,23 @@ fn caused_by<E: std::error::Error + 'static>(status: &Status) -> bool {
     false
 }
 
-/// The cause of a status that this library gave a call before it was sent.
+/// Marks a status that this library created before the call was sent. It is attached as the status's source.
 #[derive(Debug, thiserror::Error)]
 #[error("nothing was sent")]
 pub(crate) struct Unsent;
 
-/// Whether a status that no replica gave shows that no replica has seen the call. No other code shows it: HTTP/2 and proxies
-/// end calls that are under way with RESOURCE_EXHAUSTED, PERMISSION_DENIED and others, and an answer that is too large for
-/// this client becomes OUT_OF_RANGE.
+/// Returns `true` if a status without an `ErrorInfo` proves that no replica has seen the call.
+///
+/// Other codes do not prove this. HTTP/2 and proxies abort calls in flight with `RESOURCE_EXHAUSTED`,
+/// `PERMISSION_DENIED` and others, and a response that is too large for this client becomes `OUT_OF_RANGE`.
 fn never_sent(status: &Status) -> bool {
     matches!(status.code(), Code::Unimplemented | Code::Unauthenticated)
         || connect_failed(status)
         || caused_by::<Unsent>(status)
 }
 
-/// tonic keeps the cause of a failed transport out of the message; people need it.
+/// Returns the message of `status` followed by its chain of causes. tonic leaves the cause of a transport failure out
+/// of the message.
 fn message_of(status: &Status) -> String {
     let mut text = status.message().to_owned();
     let mut source = std::error::Error::source(status);
