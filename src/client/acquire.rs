@@ -232,7 +232,7 @@ impl Client {
         let secret = Secret::random_of(&self.inner.endpoints.cluster());
         request.secret_sha256 = secret.sha256();
         let mut cancel = CancelOnDrop { client: self.clone(), ticket: Some(ticket), leases: Vec::new() };
-        let ticket = cancel.ticket.as_ref().expect("the ticket leaves only when the acquire has ended");
+        let ticket = cancel.ticket.as_ref().expect("the ticket is only removed once the acquire has ended");
         let patience =
             if wait.is_zero() { Patience::default() } else { Patience::waiting(wait.max(limits::BEYOND_WAIT)) };
         let answered = match self.write_under(ticket, patience, &request).await {
@@ -371,7 +371,7 @@ impl Drop for CancelOnDrop {
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move {
                 if let Err(error) = client.cancel_acquire(&ticket).await {
-                    tracing::warn!(request = ticket.request_id(), %error, "could not cancel an abandoned acquire; it may still be granted, and then runs out");
+                    tracing::warn!(request = ticket.request_id(), %error, "could not cancel an abandoned acquire; it may still be granted, in which case the lease will expire");
                 }
             });
         }

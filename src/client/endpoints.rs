@@ -171,8 +171,8 @@ impl Endpoints {
     /// Returns `INVALID_FIELD` if the token would be sent unencrypted to another machine.
     pub(crate) fn with_token(mut self, credentials: Credentials) -> Result<Self, Error> {
         if let Some(url) = self.urls().iter().find(|url| !transport_is_private(url)) {
-            let why = "others on the way could read the access token";
-            return Err(Error::invalid(format!("{url} is neither on this machine nor reached by TLS: {why}")));
+            let why = "the access token would be sent unencrypted";
+            return Err(Error::invalid(format!("{url} is not on this machine and does not use TLS: {why}")));
         }
         self.credentials = Some(credentials);
         Ok(self)

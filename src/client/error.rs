@@ -126,7 +126,7 @@ impl Error {
 
     /// Creates a `BAD_ANSWER` error for a response that lacks the required field `what`.
     pub(crate) fn bad_answer(what: &str) -> Self {
-        Self::own(reason::BAD_ANSWER, Code::Internal, Outcome::Unknown, format!("the answer has no {what}"))
+        Self::own(reason::BAD_ANSWER, Code::Internal, Outcome::Unknown, format!("the response has no {what}"))
     }
 
     /// Converts a gRPC status to an error, extracting its reason, outcome and details.
@@ -224,7 +224,7 @@ impl Error {
         if !self.0.said {
             let has_no_port = url.starts_with("http://") && url.parse::<Uri>().is_ok_and(|uri| uri.port().is_none());
             let port =
-                if has_no_port { " (port 80, since it names none; that of replicas is 7400 by default)" } else { "" };
+                if has_no_port { " (no port given, so port 80 was used; replicas listen on 7400 by default)" } else { "" };
             self.0.message = format!("{url}{port}: {}", self.0.message);
         }
         self
@@ -346,7 +346,7 @@ mod tests {
     #[test]
     fn an_endpoint_without_a_port_is_said_to_have_none() {
         let said = |url| Error::from_status(&Status::unavailable("refused")).on_the_way_to(url).message().to_owned();
-        assert!(said("http://r1").starts_with("http://r1 (port 80, since it names none"), "{}", said("http://r1"));
+        assert!(said("http://r1").starts_with("http://r1 (no port given, so port 80 was used"), "{}", said("http://r1"));
         assert_eq!(said("http://r1:7400"), "http://r1:7400: refused");
     }
 
