@@ -63,7 +63,7 @@ impl Client {
     /// # Errors
     /// Returns `INVALID_FIELD` if the list is empty or contains an invalid endpoint.
     pub fn new<S: AsRef<str>>(endpoints: impl IntoIterator<Item = S>) -> Result<Self, Error> {
-        Ok(Self::over(Endpoints::new(endpoints)?))
+        Ok(Self::from_endpoints(Endpoints::new(endpoints)?))
     }
 
     /// Creates a client that only uses the given endpoints. Use this instead of [`Client::new`] when the other replicas
@@ -87,7 +87,7 @@ impl Client {
         Ok(Self::over(Endpoints::new(endpoints)?.sticky()))
     }
 
-    pub(crate) fn over(endpoints: Endpoints) -> Self {
+    pub(crate) fn from_endpoints(endpoints: Endpoints) -> Self {
         let inner = Inner {
             endpoints,
             clock: LogClock::default(),

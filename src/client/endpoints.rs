@@ -32,7 +32,7 @@ mod limits {
     /// The maximum number of endpoints, configured and discovered. A cluster has at most seven voters.
     pub(super) const ENDPOINTS: usize = 32;
     /// How long a failed endpoint is skipped while others are available. This is about the duration of one election.
-    pub(super) const PASSED_OVER: Duration = Duration::from_secs(1);
+    pub(super) const FAILED_COOLDOWN: Duration = Duration::from_secs(1);
     /// How long a discovered address is skipped if it has never responded. It is probably private to the cluster's
     /// network, and each connection attempt would delay a call.
     pub(super) const NEVER_REACHED: Duration = Duration::from_secs(60);
@@ -85,7 +85,7 @@ impl Set {
     /// Returns `true` if `member` has not failed recently and is not known to belong to another cluster.
     fn is_preferred(&self, member: &Member, now: Instant) -> bool {
         let has_recovered = |failed| {
-            let wait = if self.identity.is_accepted(&member.url) { limits::PASSED_OVER } else { limits::NEVER_REACHED };
+            let wait = if self.identity.is_accepted(&member.url) { limits::FAILED_COOLDOWN } else { limits::NEVER_REACHED };
             now.saturating_duration_since(failed) > wait
         };
         member.failed.is_none_or(has_recovered) && !self.is_foreign(member)
@@ -396,7 +396,7 @@ pub fn channel(url: &str) -> Result<Channel, Error> {
 }
 
 /// How long the client skips a failed endpoint while others are available.
-pub const PASSED_OVER: Duration = limits::PASSED_OVER;
+pub const PASSED_OVER: Duration = limits::FAILED_COOLDOWN;
 
 #[cfg(test)]
 mod tests {
@@ -439,7 +439,7 @@ mod tests {
         set.hint("b:1", 5);
         let other = set.choose(&[]).map(|c| c.url);
         assert_ne!(other.as_deref(), Some("http://b:1"), "a follower that still believes in the dead leader");
-        let later = set.choose_at(Purpose::Lease, &[], Instant::now() + limits::PASSED_OVER * 2);
+        let later = set.choose_at(Purpose::Lease, &[], Instant::now() + limits::FAILED_COOLDOWN * 2);
         assert_eq!(later.map(|(c, _)| c.url).as_deref(), Some("http://b:1"));
         set.hint("d:1", 4);
         assert_eq!(set.urls().len(), 3, "an old hint does not even add its endpoint");
@@ -453,7 +453,7 @@ mod tests {
         for _ in 0..3 {
             let first = chosen(Duration::ZERO).expect("there are three");
             set.urls().iter().for_each(|url| set.hint(url, 5));
-            assert!((0..5).all(|_| chosen(limits::PASSED_OVER * 2).as_ref() == Some(&first)));
+            assert!((0..5).all(|_| chosen(limits::FAILED_COOLDOWN * 2).as_ref() == Some(&first)));
             set.failed(&first);
             used.push(first);
         }
