@@ -34,13 +34,13 @@ mod limits {
     use std::time::Duration;
 
     /// The minimum time allowed for a waiting acquire, however short its wait. It covers a round trip and one election.
-    pub(super) const BEYOND_WAIT: Duration = Duration::from_secs(5);
+    pub(super) const MIN_WAITING_TIMEOUT: Duration = Duration::from_secs(5);
     /// The timeout for cancelling an abandoned acquire.
-    pub(super) const CANCEL: Duration = Duration::from_secs(10);
+    pub(super) const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
     /// The delay before retrying when the queue is full, unless the cluster suggests a different delay.
-    pub(super) const QUEUE_FULL: Duration = Duration::from_millis(500);
+    pub(super) const QUEUE_FULL_RETRY_DELAY: Duration = Duration::from_millis(500);
     /// The maximum number of request ids that a non-waiting acquire uses if the cluster rejects them as too old.
-    pub(super) const ANEW: u32 = 2;
+    pub(super) const MAX_TOO_OLD_ATTEMPTS: u32 = 2;
 }
 
 /// The parameters of a request to lease a worker. Pass it to [`Client::acquire`].
@@ -120,9 +120,9 @@ impl Acquire {
 }
 
 /// The next step after an acquire request that did not produce a lease.
-enum Next {
+enum NextStep {
     /// Send a request with a new id after this delay.
-    Again(Duration),
+    RetryAfter(Duration),
     /// Fail the acquire with this error.
     Failed(Error),
 }
@@ -162,7 +162,7 @@ impl Client {
     /// of the lease.
     pub(crate) async fn acquire_one(&self, acquire: &Acquire) -> Result<(Lease, v1::Lease), Error> {
         let granted = self.acquire_granted(acquire, 1).await?;
-        granted.into_iter().next().ok_or_else(|| Error::bad_answer("lease"))
+        granted.into_iter().next().ok_or_else(|| Error::incomplete_response("lease"))
     }
 
     /// Acquires `count` leases without starting background renewal. Returns each lease handle with the cluster's
@@ -174,21 +174,21 @@ impl Client {
     ) -> Result<Vec<(Lease, v1::Lease)>, Error> {
         // Validate the full wait here, because each request below carries only the remaining time.
         to_proto("wait", acquire.wait)?;
-        let until = deadline(acquire.wait);
-        let mut made = 0;
+        let wait_deadline = deadline(acquire.wait);
+        let mut attempts = 0;
         loop {
-            made += 1;
-            let left = until.saturating_duration_since(Instant::now());
-            match self.acquire_once(acquire, count, left).await {
+            attempts += 1;
+            let remaining = wait_deadline.saturating_duration_since(Instant::now());
+            match self.acquire_once(acquire, count, remaining).await {
                 Ok(granted) => return Ok(granted),
-                Err(Next::Failed(error)) if error.was_too_old() && made < limits::ANEW => {}
-                Err(Next::Failed(error)) => return Err(error),
-                Err(Next::Again(pause)) => {
-                    let left = until.saturating_duration_since(Instant::now());
-                    if left.is_zero() {
-                        return Err(no_worker(acquire));
+                Err(NextStep::Failed(error)) if error.was_too_old() && attempts < limits::MAX_TOO_OLD_ATTEMPTS => {}
+                Err(NextStep::Failed(error)) => return Err(error),
+                Err(NextStep::RetryAfter(pause)) => {
+                    let remaining = wait_deadline.saturating_duration_since(Instant::now());
+                    if remaining.is_zero() {
+                        return Err(no_worker_error(acquire));
                     }
-                    tokio::time::sleep(pause.min(left)).await;
+                    tokio::time::sleep(pause.min(remaining)).await;
                 }
             }
         }
@@ -214,7 +214,7 @@ impl Client {
     /// Returns `LEASE_NOT_FOUND` if the worker is not leased. Also fails if no replica responds.
     pub async fn lease(&self, worker: &WorkerId) -> Result<v1::Lease, Error> {
         let request = v1::GetLeaseRequest { worker: worker.to_string(), read: None };
-        self.ask(request).await?.lease.ok_or_else(|| Error::bad_answer("lease"))
+        self.ask(request).await?.lease.ok_or_else(|| Error::incomplete_response("lease"))
     }
 
     /// Sends an acquire under a single request id, and retries it until it is granted, refused or abandoned.
@@ -223,28 +223,28 @@ impl Client {
         acquire: &Acquire,
         count: u32,
         wait: Duration,
-    ) -> Result<Vec<(Lease, v1::Lease)>, Next> {
-        let mut request = acquire.request(wait, count).map_err(Next::Failed)?;
+    ) -> Result<Vec<(Lease, v1::Lease)>, NextStep> {
+        let mut request = acquire.request(wait, count).map_err(NextStep::Failed)?;
         request.holder = self.holder.to_string();
         let window = requests::limits::WINDOW;
         let ticket = if wait.is_zero() { self.ticket(window).await } else { self.separate_ticket(window).await };
-        let ticket = ticket.map_err(Next::Failed)?;
+        let ticket = ticket.map_err(NextStep::Failed)?;
         let secret = Secret::random_of(&self.inner.endpoints.cluster());
         request.secret_sha256 = secret.sha256();
         let mut cancel = CancelOnDrop { client: self.clone(), ticket: Some(ticket), leases: Vec::new() };
         let ticket = cancel.ticket.as_ref().expect("the ticket is only removed once the acquire has ended");
         let patience =
-            if wait.is_zero() { Patience::default() } else { Patience::waiting(wait.max(limits::BEYOND_WAIT)) };
-        let answered = match self.write_under(ticket, patience, &request).await {
+            if wait.is_zero() { Patience::default() } else { Patience::waiting(wait.max(limits::MIN_WAITING_TIMEOUT)) };
+        let answered = match self.write_with_ticket(ticket, patience, &request).await {
             Ok(answered) => answered.answer,
-            Err(error) => return Err(self.gave_up(&mut cancel, acquire, error, wait).await),
+            Err(error) => return Err(self.handle_failed_acquire(&mut cancel, acquire, error, wait).await),
         };
         let granted = if answered.leases.is_empty() { answered.lease.into_iter().collect() } else { answered.leases };
-        let keys = granted.iter().map(|lease| key_of(acquire, secret.clone(), lease)).collect::<Result<Vec<_>, _>>();
-        cancel.leases = keys.map_err(Next::Failed)?.into_iter().map(|key| self.inner.leases.add(key)).collect();
-        check_count(&granted, count).map_err(Next::Failed)?;
+        let keys = granted.iter().map(|lease| lease_key(acquire, secret.clone(), lease)).collect::<Result<Vec<_>, _>>();
+        cancel.leases = keys.map_err(NextStep::Failed)?.into_iter().map(|key| self.inner.leases.add(key)).collect();
+        check_count(&granted, count).map_err(NextStep::Failed)?;
         if answered.waited || granted.iter().any(|lease| lease.unclaimed) {
-            self.renew_held(&cancel.leases).await.map_err(Next::Failed)?;
+            self.renew_held(&cancel.leases).await.map_err(NextStep::Failed)?;
         }
         cancel.ticket = None;
         let leases = std::mem::take(&mut cancel.leases);
@@ -260,43 +260,43 @@ impl Client {
         }
         // The claim arrived too late and the cluster took the worker back. A waiting acquire continues to wait.
         Err(if wait.is_zero() {
-            Next::Failed(Error::own(&ended.reason, Code::FailedPrecondition, Outcome::Absent, ended.detail))
+            NextStep::Failed(Error::own(&ended.reason, Code::FailedPrecondition, Outcome::Absent, ended.detail))
         } else {
-            Next::Again(Duration::ZERO)
+            NextStep::RetryAfter(Duration::ZERO)
         })
     }
 
     /// Decides what to do after an acquire request has failed. If the request may still take effect, cancels it first.
-    async fn gave_up(&self, cancel: &mut CancelOnDrop, acquire: &Acquire, error: Error, wait: Duration) -> Next {
+    async fn handle_failed_acquire(&self, cancel: &mut CancelOnDrop, acquire: &Acquire, error: Error, wait: Duration) -> NextStep {
         if error.outcome() == Outcome::Absent {
             cancel.ticket = None;
             return match error.reason() {
-                "WAITER_DROPPED" => Next::Again(Duration::ZERO),
-                "WAITER_EXPIRED" => Next::Failed(no_worker(acquire)),
+                "WAITER_DROPPED" => NextStep::RetryAfter(Duration::ZERO),
+                "WAITER_EXPIRED" => NextStep::Failed(no_worker_error(acquire)),
                 // The cluster executed none of the attempts, so it is safe to start over.
-                "REQUEST_TOO_OLD" if !wait.is_zero() => Next::Again(Duration::ZERO),
-                "QUEUE_FULL" if !wait.is_zero() => Next::Again(error.retry_after().unwrap_or(limits::QUEUE_FULL)),
-                _ => Next::Failed(error),
+                "REQUEST_TOO_OLD" if !wait.is_zero() => NextStep::RetryAfter(Duration::ZERO),
+                "QUEUE_FULL" if !wait.is_zero() => NextStep::RetryAfter(error.retry_after().unwrap_or(limits::QUEUE_FULL_RETRY_DELAY)),
+                _ => NextStep::Failed(error),
             };
         }
-        let Some(ticket) = &cancel.ticket else { return Next::Failed(error) };
+        let Some(ticket) = &cancel.ticket else { return NextStep::Failed(error) };
         let prior_state = match self.cancel_acquire(ticket).await {
             Ok(prior_state) => prior_state,
-            Err(_) => return Next::Failed(error),
+            Err(_) => return NextStep::Failed(error),
         };
         cancel.ticket = None;
         if prior_state == "HELD" {
             // The lease was granted immediately, but the response was lost. Nothing renews the lease, so it will
             // expire.
-            return Next::Failed(error);
+            return NextStep::Failed(error);
         }
         match error.code() {
-            Code::DeadlineExceeded | Code::Cancelled if !wait.is_zero() => Next::Failed(no_worker(acquire)),
-            _ if waited_in_vain(&error, &prior_state) => Next::Failed(no_worker(acquire)),
+            Code::DeadlineExceeded | Code::Cancelled if !wait.is_zero() => NextStep::Failed(no_worker_error(acquire)),
+            _ if timed_out_in_queue(&error, &prior_state) => NextStep::Failed(no_worker_error(acquire)),
             // The request expired during an outage, but there is still time to wait. It has been cancelled, so send a
             // new one.
-            _ if !wait.is_zero() && error.is("REQUEST_TOO_OLD") => Next::Again(Duration::ZERO),
-            _ => Next::Failed(error.with_outcome(Outcome::Absent)),
+            _ if !wait.is_zero() && error.is("REQUEST_TOO_OLD") => NextStep::RetryAfter(Duration::ZERO),
+            _ => NextStep::Failed(error.with_outcome(Outcome::Absent)),
         }
     }
 
@@ -308,11 +308,11 @@ impl Client {
             acquire_not_after_ms: acquire.not_after_ms(),
             request: None,
         };
-        Ok(self.write_with(Patience::within(limits::CANCEL), request).await?.answer.met)
+        Ok(self.write_with(Patience::within(limits::CANCEL_TIMEOUT), request).await?.answer.met)
     }
 }
 
-fn key_of(acquire: &Acquire, secret: Secret, granted: &v1::Lease) -> Result<LeaseKey, Error> {
+fn lease_key(acquire: &Acquire, secret: Secret, granted: &v1::Lease) -> Result<LeaseKey, Error> {
     Ok(LeaseKey {
         worker: granted.worker.parse()?,
         job: acquire.job.clone(),
@@ -326,7 +326,7 @@ fn key_of(acquire: &Acquire, secret: Secret, granted: &v1::Lease) -> Result<Leas
 /// Fails if the cluster granted fewer leases than requested. Dropping the [`CancelOnDrop`] guard then gives them back.
 fn check_count(granted: &[v1::Lease], count: u32) -> Result<(), Error> {
     if granted.is_empty() {
-        return Err(Error::bad_answer("lease"));
+        return Err(Error::incomplete_response("lease"));
     }
     if granted.len() >= count as usize {
         return Ok(());
@@ -337,11 +337,11 @@ fn check_count(granted: &[v1::Lease], count: u32) -> Result<(), Error> {
 
 /// Returns `true` if the acquire waited in the queue until its time ran out. If its replica died just before that,
 /// `error` reports the replica failure or an election, but the cancellation shows that the waiter existed.
-fn waited_in_vain(error: &Error, prior_state: &str) -> bool {
+fn timed_out_in_queue(error: &Error, prior_state: &str) -> bool {
     prior_state == "WAITER" && is_transient(error)
 }
 
-fn no_worker(acquire: &Acquire) -> Error {
+fn no_worker_error(acquire: &Acquire) -> Error {
     let message = if acquire.wait.is_zero() {
         format!("no worker of {} is free", acquire.pool)
     } else {
@@ -383,11 +383,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_waited_to_the_end_is_not_told_of_an_election() {
+    fn waiter_that_times_out_does_not_report_an_election() {
         let error = |code, reason| Error::own(reason, code, Outcome::Unknown, "");
         let election = error(Code::Unavailable, "NOT_ACCEPTED");
-        assert!(waited_in_vain(&election, "WAITER"));
-        assert!(!waited_in_vain(&election, "ABSENT"), "it never waited: there was no leader");
-        assert!(!waited_in_vain(&error(Code::Unauthenticated, "TOKEN_EXPIRED"), "WAITER"), "it may not wait any more");
+        assert!(timed_out_in_queue(&election, "WAITER"));
+        assert!(!timed_out_in_queue(&election, "ABSENT"), "it never waited: there was no leader");
+        assert!(!timed_out_in_queue(&error(Code::Unauthenticated, "TOKEN_EXPIRED"), "WAITER"), "it may not wait any more");
     }
 }

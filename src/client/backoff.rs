@@ -43,17 +43,17 @@ pub(crate) struct RoundBackoff {
 
 impl Default for RoundBackoff {
     fn default() -> Self {
-        Self { bound: Self::FIRST }
+        Self { bound: Self::INITIAL_DELAY }
     }
 }
 
 impl RoundBackoff {
-    const FIRST: Duration = Duration::from_millis(5);
+    const INITIAL_DELAY: Duration = Duration::from_millis(5);
     /// The longest delay between rounds. A leader whose host has vanished is replaced within about a second, so longer
     /// delays would only prolong the outage.
-    const MAX: Duration = Duration::from_millis(500);
+    const MAX_DELAY: Duration = Duration::from_millis(500);
     /// The error reasons that replicas return during a leader change.
-    const ELECTION: [&str; 7] =
+    const ELECTION_REASONS: [&str; 7] =
         ["LOG_BEHIND", "NOT_ACCEPTED", "NO_LEADER", "NO_QUORUM", "OUTCOME_UNKNOWN", "SHUTTING_DOWN", "UNATTENDED"];
 
     /// Returns the delay after a failed round. `error` is the most informative failure of that round.
@@ -61,13 +61,13 @@ impl RoundBackoff {
     /// During an election, the delay that a replica suggests is only an upper limit. Any other suggestion means that
     /// the replica is overloaded, so it applies from the first round.
     pub(crate) fn pause(&mut self, error: Option<&Error>) -> Duration {
-        let is_election = error.is_some_and(|error| Self::ELECTION.contains(&error.reason()));
+        let is_election = error.is_some_and(|error| Self::ELECTION_REASONS.contains(&error.reason()));
         let limit = match error.and_then(Error::retry_after) {
             Some(suggested) if is_election => suggested.min(self.bound),
-            Some(suggested) => suggested.min(Self::MAX),
+            Some(suggested) => suggested.min(Self::MAX_DELAY),
             None => self.bound,
         };
-        self.bound = self.bound.mul_f64(1.5).min(Self::MAX);
+        self.bound = self.bound.mul_f64(1.5).min(Self::MAX_DELAY);
         limit.mul_f64(rand::random_range(0.5..1.0))
     }
 }
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn pauses_are_random_parts_of_bounds_that_double_up_to_a_limit() {
+    fn delays_are_jittered_and_double_up_to_the_maximum() {
         let (min, max) = (Duration::from_millis(50), Duration::from_secs(1));
         let (mut backoff, mut bound) = (Backoff::new(min, max), min);
         for _ in 0..20 {

@@ -16,18 +16,18 @@ pub struct ClientBuilder {
     endpoints: Vec<String>,
     fixed: bool,
     sticky: bool,
-    ca: Option<Ca>,
-    token: Option<Token>,
+    ca: Option<CaSource>,
+    token: Option<TokenSource>,
 }
 
 #[derive(Debug, Clone)]
-enum Ca {
+enum CaSource {
     Given(String),
     InFile(PathBuf),
 }
 
 #[derive(Debug, Clone)]
-enum Token {
+enum TokenSource {
     Given(AccessToken),
     InFile(PathBuf),
 }
@@ -68,27 +68,27 @@ impl ClientBuilder {
     /// the PEM file at `path`. The file is reloaded when it changes.
     #[must_use]
     pub fn ca_file(self, path: impl Into<PathBuf>) -> Self {
-        Self { ca: Some(Ca::InFile(path.into())), ..self }
+        Self { ca: Some(CaSource::InFile(path.into())), ..self }
     }
 
     /// Enables TLS for all replicas, and trusts the certificate authorities in the PEM text `pem`. See also
     /// [`ClientBuilder::ca_file`].
     #[must_use]
     pub fn ca(self, pem: impl Into<String>) -> Self {
-        Self { ca: Some(Ca::Given(pem.into())), ..self }
+        Self { ca: Some(CaSource::Given(pem.into())), ..self }
     }
 
     /// Authenticates calls with `token`. The token is only sent over TLS or to endpoints on this machine.
     #[must_use]
     pub fn token(self, token: AccessToken) -> Self {
-        Self { token: Some(Token::Given(token)), ..self }
+        Self { token: Some(TokenSource::Given(token)), ..self }
     }
 
     /// Authenticates calls with the access token in the file at `path`. The file is reloaded whenever the cluster
     /// rejects the current token.
     #[must_use]
     pub fn token_file(self, path: impl Into<PathBuf>) -> Self {
-        Self { token: Some(Token::InFile(path.into())), ..self }
+        Self { token: Some(TokenSource::InFile(path.into())), ..self }
     }
 
     /// Builds the client. It does not connect until it is first used.
@@ -98,8 +98,8 @@ impl ClientBuilder {
     /// unencrypted to another machine.
     pub fn build(self) -> Result<Client, Error> {
         let dialer = self.ca.map(|ca| match ca {
-            Ca::Given(pem) => Dialer::trusting_text(Path::new("the CA"), &pem),
-            Ca::InFile(path) => Dialer::trusting(&path),
+            CaSource::Given(pem) => Dialer::trusting_text(Path::new("the CA"), &pem),
+            CaSource::InFile(path) => Dialer::trusting(&path),
         });
         let dialer = dialer.transpose().map_err(|error| Error::invalid(error.to_string()))?;
         let mut endpoints = Endpoints::with(&self.endpoints, dialer)?;
@@ -110,10 +110,10 @@ impl ClientBuilder {
             endpoints = endpoints.sticky();
         }
         match self.token {
-            Some(Token::Given(token)) => endpoints = endpoints.with_token(Credentials::of(&token))?,
-            Some(Token::InFile(path)) => endpoints = endpoints.with_token(Credentials::in_file(path)?)?,
+            Some(TokenSource::Given(token)) => endpoints = endpoints.with_token(Credentials::of(&token))?,
+            Some(TokenSource::InFile(path)) => endpoints = endpoints.with_token(Credentials::in_file(path)?)?,
             None => {}
         }
-        Ok(Client::over(endpoints))
+        Ok(Client::from_endpoints(endpoints))
     }
 }

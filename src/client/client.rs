@@ -21,9 +21,9 @@ use crate::rpc::{Call, Paged, Write};
 use crate::streams::Streams;
 
 /// The maximum number of times that a listing is started when its page tokens keep expiring.
-const LIST_ANEW: u32 = 3;
+const MAX_LIST_ATTEMPTS: u32 = 3;
 /// The maximum number of request ids that a write uses if the cluster rejects them as too old.
-const WRITE_ANEW: u32 = 2;
+const MAX_WRITE_ATTEMPTS: u32 = 2;
 
 /// A client for a Remuda cluster.
 ///
@@ -72,7 +72,7 @@ impl Client {
     /// # Errors
     /// Returns the same errors as [`Client::new`].
     pub fn fixed<S: AsRef<str>>(endpoints: impl IntoIterator<Item = S>) -> Result<Self, Error> {
-        Ok(Self::over(Endpoints::new(endpoints)?.fixed()))
+        Ok(Self::from_endpoints(Endpoints::new(endpoints)?.fixed()))
     }
 
     /// Creates a client that picks one of the given endpoints at random and keeps using it for as long as it responds,
@@ -84,7 +84,7 @@ impl Client {
     /// # Errors
     /// Returns the same errors as [`Client::new`].
     pub fn sticky<S: AsRef<str>>(endpoints: impl IntoIterator<Item = S>) -> Result<Self, Error> {
-        Ok(Self::over(Endpoints::new(endpoints)?.sticky()))
+        Ok(Self::from_endpoints(Endpoints::new(endpoints)?.sticky()))
     }
 
     pub(crate) fn from_endpoints(endpoints: Endpoints) -> Self {
@@ -186,22 +186,22 @@ impl Client {
     pub async fn write_with<R: Write>(&self, patience: Patience, request: R) -> Result<Answered<R::Answer>, Error> {
         let deadline = deadline(patience.total);
         let window = requests::limits::WINDOW.max(patience.total);
-        let (mut made, mut unknown) = (0, false);
+        let (mut attempts, mut outcome_unknown) = (0, false);
         loop {
-            made += 1;
+            attempts += 1;
             let ticket = if request.waits() { self.separate_ticket(window).await } else { self.ticket(window).await };
             // Failing to get a ticket sends no write, but the previous request may have taken effect.
-            let ticket = ticket.map_err(|error| if unknown { error.with_outcome(Outcome::Unknown) } else { error })?;
+            let ticket = ticket.map_err(|error| if outcome_unknown { error.with_outcome(Outcome::Unknown) } else { error })?;
             let total = deadline.saturating_duration_since(Instant::now());
-            match self.write_under(&ticket, Patience { total, ..patience.clone() }, &request).await {
-                Err(error) if error.was_too_old() && made < WRITE_ANEW => {}
+            match self.write_with_ticket(&ticket, Patience { total, ..patience.clone() }, &request).await {
+                Err(error) if error.was_too_old() && attempts < MAX_WRITE_ATTEMPTS => {}
                 // This happens if the cluster is restored from a backup during the call, because it then forgets all
                 // earlier requests.
-                Err(error) if error.is(reason::REQUEST_TOO_OLD) && request.is_fenced() && made < WRITE_ANEW => {
-                    unknown = true;
+                Err(error) if error.is(reason::REQUEST_TOO_OLD) && request.is_fenced() && attempts < MAX_WRITE_ATTEMPTS => {
+                    outcome_unknown = true;
                 }
                 // This request may have failed only because the previous one took effect.
-                Err(error) if unknown => return Err(error.with_outcome(Outcome::Unknown)),
+                Err(error) if outcome_unknown => return Err(error.with_outcome(Outcome::Unknown)),
                 done => return done,
             }
         }
@@ -209,7 +209,7 @@ impl Client {
 
     /// Sends a write under the request id of `ticket`. The caller keeps the ticket, so it can refer to the request
     /// later.
-    pub(crate) async fn write_under<R: Write>(
+    pub(crate) async fn write_with_ticket<R: Write>(
         &self,
         ticket: &Ticket,
         patience: Patience,
@@ -236,12 +236,12 @@ impl Client {
     /// # Errors
     /// Returns the same errors as [`Client::ask`].
     pub async fn list<R: Paged>(&self, request: R) -> Result<R::Answer, Error> {
-        let mut begun = 0;
+        let mut attempts = 0;
         loop {
-            begun += 1;
+            attempts += 1;
             match self.list_once(request.clone()).await {
                 // The replica that held the pages has failed or discarded them, so restart the listing.
-                Err(e) if e.is("PAGE_EXPIRED") && begun < LIST_ANEW => {}
+                Err(e) if e.is("PAGE_EXPIRED") && attempts < MAX_LIST_ATTEMPTS => {}
                 done => return done,
             }
         }
@@ -249,15 +249,15 @@ impl Client {
 
     async fn list_once<R: Paged>(&self, mut request: R) -> Result<R::Answer, Error> {
         let first = self.ask_with(Patience::default(), request.clone()).await?;
-        let (mut whole, url) = (first.answer, first.url);
-        while !R::next_page(&whole).is_empty() {
-            request.at_page(R::next_page(&whole).to_owned());
+        let (mut merged, url) = (first.answer, first.url);
+        while !R::next_page(&merged).is_empty() {
+            request.at_page(R::next_page(&merged).to_owned());
             // A page token is only valid at the replica that issued it.
             let patience = Patience { first: Some(url.clone()), ..Patience::default() };
             let page = self.ask_with(patience, request.clone()).await?;
-            R::join(&mut whole, page.answer);
+            R::join(&mut merged, page.answer);
         }
-        Ok(whole)
+        Ok(merged)
     }
 
     /// Runs a custom gRPC call with the client's failover and retry logic. Use this for calls that this crate has no
@@ -303,13 +303,13 @@ impl Client {
     async fn log_time(&self) -> Result<u64, Error> {
         match self.inner.clock.now(BootInstant::now()) {
             Some(now) => Ok(now),
-            None => self.ask_log_time().await,
+            None => self.fetch_log_time().await,
         }
     }
 
     /// Asks the cluster for its log time, skipping replicas that do not know it.
-    async fn ask_log_time(&self) -> Result<u64, Error> {
-        let known =
+    async fn fetch_log_time(&self) -> Result<u64, Error> {
+        let has_log_time =
             |r: &tonic::Response<GetTimeResponse>| r.get_ref().header.as_ref().is_some_and(|h| h.log_time_ms > 0);
         let answered = self
             .call_for(Purpose::Lease, &Patience::default(), |attempt| async move {
@@ -321,7 +321,7 @@ impl Client {
                 }
             })
             .await?;
-        let header = answered.answer.header.ok_or_else(|| Error::bad_answer("log time"))?;
+        let header = answered.answer.header.ok_or_else(|| Error::incomplete_response("log time"))?;
         Ok(header.log_time_ms)
     }
 }

@@ -20,9 +20,9 @@ mod limits {
 
     /// The maximum age of a response that is used to estimate log time. This keeps the clock drift between two machines
     /// negligible.
-    pub(super) const ANSWER_AGE: Duration = Duration::from_secs(30);
+    pub(super) const MAX_RESPONSE_AGE: Duration = Duration::from_secs(30);
     /// The longest timeout, 30 years. Longer timeouts are clamped to it so that deadlines do not overflow.
-    pub(super) const FAR: Duration = Duration::from_secs(30 * 365 * 86_400);
+    pub(super) const MAX_TIMEOUT: Duration = Duration::from_secs(30 * 365 * 86_400);
 }
 
 /// Estimates the cluster's log time from the timestamps in its responses.
@@ -49,13 +49,13 @@ impl LogClock {
     pub(crate) fn now(&self, at: BootInstant) -> Option<u64> {
         let (last, when) = (*self.last.lock())?;
         let since = at.left(when);
-        (since <= limits::ANSWER_AGE).then(|| last.saturating_add(millis(since)))
+        (since <= limits::MAX_RESPONSE_AGE).then(|| last.saturating_add(millis(since)))
     }
 }
 
 /// Returns the deadline of a timeout that starts now. A timeout that would overflow the clock is clamped to 30 years.
 pub(crate) fn deadline(limit: Duration) -> Instant {
-    Instant::now() + limit.min(limits::FAR)
+    Instant::now() + limit.min(limits::MAX_TIMEOUT)
 }
 
 pub(crate) fn millis(duration: Duration) -> u64 {
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn log_time_goes_on_by_our_own_clock_for_a_while() {
+    fn log_time_is_extrapolated_for_30_seconds() {
         let clock = LogClock::default();
         let start = BootInstant::now();
         assert_eq!(clock.now(start), None);
@@ -104,14 +104,14 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_without_log_time_does_not_count() {
+    fn ignores_a_response_without_log_time() {
         let clock = LogClock::default();
         clock.observe(0, BootInstant::now());
         assert_eq!(clock.now(BootInstant::now()), None);
     }
 
     #[test]
-    fn the_boot_clock_goes_forward() {
+    fn boot_clock_is_monotonic() {
         let first = BootInstant::now();
         assert!(BootInstant::now() >= first);
         assert_eq!(first.after(Duration::from_secs(1)).left(first), Duration::from_secs(1));

@@ -24,14 +24,14 @@ use crate::route::Route;
 /// Limits for the connections to one replica.
 mod limits {
     /// The maximum number of connections to one replica for each kind of call. Further calls share these connections.
-    pub(super) const CONNECTIONS: usize = 8;
+    pub(super) const MAX_CONNECTIONS: usize = 8;
     /// The number of calls on a connection at which another connection is opened. It is slightly below the replica's
     /// limit.
-    pub(super) const CALLS: usize = 1_000;
+    pub(super) const MAX_CALLS_PER_CONNECTION: usize = 1_000;
     /// The HTTP/2 flow-control window of one watch: the number of bytes that it may leave unread.
-    pub(super) const WATCH_WINDOW: u32 = 256 << 10;
+    pub(super) const WATCH_STREAM_WINDOW: u32 = 256 << 10;
     /// The flow-control window of a whole watch connection. It is large enough that no watch can starve another.
-    pub(super) const WATCHES_WINDOW: u32 = WATCH_WINDOW * 1_024;
+    pub(super) const WATCH_CONNECTION_WINDOW: u32 = WATCH_STREAM_WINDOW * 1_024;
 }
 
 /// The kind of a call, which determines the connection that carries it.
@@ -60,7 +60,7 @@ struct Connection {
     /// Counts the calls in flight: each call holds a clone of this `Arc`.
     calls: Arc<()>,
     /// A task that never completes by itself. It finishes only when the runtime that drives this connection shuts down.
-    driven: AbortOnDropHandle<()>,
+    runtime_sentinel: AbortOnDropHandle<()>,
 }
 
 /// All connections to one replica.
@@ -76,8 +76,8 @@ pub(crate) struct Connections {
 impl Connections {
     /// Creates an empty set of connections. They are opened on first use.
     pub(crate) fn new(route: Route) -> Self {
-        let none = Vec::new;
-        Self { route, leases: none(), waits: none(), watches: none(), others: none() }
+        let no_connections = Vec::new;
+        Self { route, leases: no_connections(), waits: no_connections(), watches: no_connections(), others: no_connections() }
     }
 
     /// Returns how many TCP connections to this replica have closed or failed.
@@ -95,13 +95,13 @@ impl Connections {
         };
         // A client can outlive the runtime in which it was first used, so discard connections whose runtime has shut
         // down.
-        open.retain(|connection| !connection.driven.is_finished());
-        let full = |connection: &Connection| connection.in_use() >= limits::CALLS;
-        if open.iter().all(full) && open.len() < limits::CONNECTIONS {
+        open.retain(|connection| !connection.runtime_sentinel.is_finished());
+        let full = |connection: &Connection| connection.in_use() >= limits::MAX_CALLS_PER_CONNECTION;
+        if open.iter().all(full) && open.len() < limits::MAX_CONNECTIONS {
             let mut route = self.route.clone();
             if purpose == Purpose::Watch {
-                let endpoint = route.endpoint.initial_stream_window_size(limits::WATCH_WINDOW);
-                route.endpoint = endpoint.initial_connection_window_size(limits::WATCHES_WINDOW);
+                let endpoint = route.endpoint.initial_stream_window_size(limits::WATCH_STREAM_WINDOW);
+                route.endpoint = endpoint.initial_connection_window_size(limits::WATCH_CONNECTION_WINDOW);
             }
             open.push(Connection::open(&route));
         }
@@ -113,8 +113,8 @@ impl Connections {
 
 impl Connection {
     fn open(route: &Route) -> Self {
-        let driven = AbortOnDropHandle::new(tokio::spawn(std::future::pending()));
-        Self { channel: route.connect(), calls: Arc::default(), driven }
+        let runtime_sentinel = AbortOnDropHandle::new(tokio::spawn(std::future::pending()));
+        Self { channel: route.connect(), calls: Arc::default(), runtime_sentinel }
     }
 
     fn in_use(&self) -> usize {
@@ -126,19 +126,19 @@ impl Connection {
 mod tests {
     use super::*;
 
-    fn none() -> Connections {
+    fn no_connections() -> Connections {
         Connections::new(Route::to("http://127.0.0.1:1", None).expect("a URL"))
     }
 
     #[tokio::test]
-    async fn connections_are_opened_as_calls_need_them_and_never_too_many() {
-        let mut connections = none();
-        let mut calls: Vec<_> = (0..limits::CALLS).map(|_| connections.take(Purpose::Wait)).collect();
+    async fn opens_connections_on_demand_up_to_the_limit() {
+        let mut connections = no_connections();
+        let mut calls: Vec<_> = (0..limits::MAX_CALLS_PER_CONNECTION).map(|_| connections.take(Purpose::Wait)).collect();
         assert_eq!(connections.waits.len(), 1);
         calls.push(connections.take(Purpose::Wait));
         assert_eq!(connections.waits.len(), 2);
-        calls.extend((0..limits::CALLS * limits::CONNECTIONS).map(|_| connections.take(Purpose::Wait)));
-        assert_eq!(connections.waits.len(), limits::CONNECTIONS);
+        calls.extend((0..limits::MAX_CALLS_PER_CONNECTION * limits::MAX_CONNECTIONS).map(|_| connections.take(Purpose::Wait)));
+        assert_eq!(connections.waits.len(), limits::MAX_CONNECTIONS);
         let (most, least) = (
             connections.waits.iter().map(Connection::in_use).max(),
             connections.waits.iter().map(Connection::in_use).min(),
@@ -150,15 +150,15 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_ends_with_its_runtime_and_another_takes_its_place() {
-        let mut connections = none();
+    fn replaces_a_connection_whose_runtime_has_shut_down() {
+        let mut connections = no_connections();
         let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-        for _ in 0..limits::CONNECTIONS * 2 {
+        for _ in 0..limits::MAX_CONNECTIONS * 2 {
             let runtime = runtime();
             runtime.block_on(async { drop(connections.take(Purpose::Lease)) });
-            assert!(!connections.leases[0].driven.is_finished());
+            assert!(!connections.leases[0].runtime_sentinel.is_finished());
             drop(runtime);
-            assert!(connections.leases[0].driven.is_finished());
+            assert!(connections.leases[0].runtime_sentinel.is_finished());
         }
         assert_eq!(connections.leases.len(), 1);
     }

@@ -30,28 +30,28 @@ mod limits {
     use std::time::Duration;
 
     /// The maximum number of endpoints, configured and discovered. A cluster has at most seven voters.
-    pub(super) const ENDPOINTS: usize = 32;
+    pub(super) const MAX_ENDPOINTS: usize = 32;
     /// How long a failed endpoint is skipped while others are available. This is about the duration of one election.
     pub(super) const FAILED_COOLDOWN: Duration = Duration::from_secs(1);
     /// How long a discovered address is skipped if it has never responded. It is probably private to the cluster's
     /// network, and each connection attempt would delay a call.
-    pub(super) const NEVER_REACHED: Duration = Duration::from_secs(60);
+    pub(super) const UNREACHED_COOLDOWN: Duration = Duration::from_secs(60);
     /// The maximum size of an HTTP/2 frame from an agent, in bytes. Agents accept frames of the same size. With the
     /// usual 16 KiB, handling the frames costs more than handling their contents.
-    pub(super) const FRAME: u32 = 128 << 10;
+    pub(super) const MAX_FRAME_SIZE: u32 = 128 << 10;
 }
 
 /// The set of replica endpoints of one cluster. It tracks the leader and recent failures, and chooses the endpoint for
 /// each attempt.
 #[derive(Debug)]
 pub struct Endpoints {
-    set: Mutex<Set>,
+    set: Mutex<EndpointSet>,
     /// The access token that is sent with each call, if any.
     credentials: Option<Credentials>,
 }
 
 #[derive(Debug)]
-struct Set {
+struct EndpointSet {
     members: Vec<Member>,
     identity: Identity,
     /// The TLS dialer for all connections, including those to discovered replicas. If it is `None`, connections use
@@ -76,7 +76,7 @@ struct Member {
     check: Arc<CheckLock>,
 }
 
-impl Set {
+impl EndpointSet {
     /// Returns `true` if `member` is known to belong to another cluster.
     fn is_foreign(&self, member: &Member) -> bool {
         self.identity.is_foreign(&member.url, member.connections.closed())
@@ -85,7 +85,7 @@ impl Set {
     /// Returns `true` if `member` has not failed recently and is not known to belong to another cluster.
     fn is_preferred(&self, member: &Member, now: Instant) -> bool {
         let has_recovered = |failed| {
-            let wait = if self.identity.is_accepted(&member.url) { limits::FAILED_COOLDOWN } else { limits::NEVER_REACHED };
+            let wait = if self.identity.is_accepted(&member.url) { limits::FAILED_COOLDOWN } else { limits::UNREACHED_COOLDOWN };
             now.saturating_duration_since(failed) > wait
         };
         member.failed.is_none_or(has_recovered) && !self.is_foreign(member)
@@ -141,7 +141,7 @@ impl Endpoints {
         for endpoints in endpoints {
             // A socket path may contain any character, so do not split it.
             let is_socket = endpoints.as_ref().trim_start().starts_with(SOCKET);
-            let endpoints = endpoints.as_ref().split(|c: char| between(c) && !is_socket);
+            let endpoints = endpoints.as_ref().split(|c: char| is_separator(c) && !is_socket);
             for endpoint in endpoints.filter(|endpoint| !endpoint.is_empty()) {
                 let url = normal(endpoint, dialer.is_some());
                 if members.iter().all(|m: &Member| m.url != url) {
@@ -149,11 +149,11 @@ impl Endpoints {
                 }
             }
         }
-        if members.is_empty() || members.len() > limits::ENDPOINTS {
+        if members.is_empty() || members.len() > limits::MAX_ENDPOINTS {
             let count = members.len();
             return Err(Error::invalid(format!(
                 "{count} endpoints were given; 1 to {} are allowed",
-                limits::ENDPOINTS
+                limits::MAX_ENDPOINTS
             )));
         }
         let next = rand::random_range(0..members.len());
@@ -161,7 +161,7 @@ impl Endpoints {
         // discover those.
         let fixed = members.iter().any(|member| member.url.starts_with(SOCKET));
         let identity = Identity::new(members.iter().map(|member| member.url.clone()).collect());
-        let set = Set { members, identity, dialer, fixed, sticky: false, leader: None, leader_term: 0, next };
+        let set = EndpointSet { members, identity, dialer, fixed, sticky: false, leader: None, leader_term: 0, next };
         Ok(Self { set: Mutex::new(set), credentials: None })
     }
 
@@ -185,7 +185,7 @@ impl Endpoints {
 
     /// Returns `true` if future calls will carry a different access token than `refused`, which the cluster has
     /// rejected.
-    pub(crate) fn has_replaced(&self, refused: Option<&Header>) -> bool {
+    pub(crate) fn has_replaced_token(&self, refused: Option<&Header>) -> bool {
         self.credentials.as_ref().zip(refused).is_some_and(|(credentials, refused)| credentials.replaced(refused))
     }
 
@@ -239,22 +239,22 @@ impl Endpoints {
     fn choose_at(&self, purpose: Purpose, tried: &[String], now: Instant) -> Option<(Chosen, InUse)> {
         let mut set = self.set.lock();
         let untried = |m: &Member| !tried.contains(&m.url);
-        let well = |m: &Member| set.is_preferred(m, now);
+        let is_preferred = |m: &Member| set.is_preferred(m, now);
         let count = set.members.len();
         let in_turn = |i: usize| (set.next + i) % count;
-        let place = set
+        let index = set
             .leader
-            .filter(|&i| set.members.get(i).is_some_and(|m| untried(m) && well(m)))
-            .or_else(|| (0..count).map(in_turn).find(|&i| untried(&set.members[i]) && well(&set.members[i])))
+            .filter(|&i| set.members.get(i).is_some_and(|m| untried(m) && is_preferred(m)))
+            .or_else(|| (0..count).map(in_turn).find(|&i| untried(&set.members[i]) && is_preferred(&set.members[i])))
             .or_else(|| {
                 let untried = (0..count).map(in_turn).filter(|&i| untried(&set.members[i]));
                 untried
                     .min_by_key(|&i| (set.is_foreign(&set.members[i]), !set.identity.is_accepted(&set.members[i].url)))
             })?;
-        if set.leader != Some(place) {
-            set.next = if set.sticky { place } else { (place + 1) % count };
+        if set.leader != Some(index) {
+            set.next = if set.sticky { index } else { (index + 1) % count };
         }
-        Some(set.members[place].take(purpose))
+        Some(set.members[index].take(purpose))
     }
 
     /// Returns the endpoint with this URL, or `None` if it is not in the set. Must be called within a Tokio runtime.
@@ -279,12 +279,12 @@ impl Endpoints {
     /// Records that the endpoint at `url` failed to serve a call, so that other endpoints are preferred for a while.
     pub fn failed(&self, url: &str) {
         let mut set = self.set.lock();
-        if let Some(place) = set.members.iter().position(|m| m.url == url) {
-            set.members[place].failed = Some(Instant::now());
-            if set.next == place {
-                set.next = (place + 1) % set.members.len();
+        if let Some(index) = set.members.iter().position(|m| m.url == url) {
+            set.members[index].failed = Some(Instant::now());
+            if set.next == index {
+                set.next = (index + 1) % set.members.len();
             }
-            if set.leader == Some(place) {
+            if set.leader == Some(index) {
                 set.leader = None;
             }
         }
@@ -348,17 +348,17 @@ impl Endpoints {
         }
         let url = normal(endpoint, set.dialer.is_some());
         let known = set.members.iter().position(|m| m.url == url);
-        let place = known.or_else(|| {
-            let secret = self.credentials.is_some() && !transport_is_private(&url);
-            if secret || set.fixed || set.members.len() >= limits::ENDPOINTS {
+        let index = known.or_else(|| {
+            let would_leak_token = self.credentials.is_some() && !transport_is_private(&url);
+            if would_leak_token || set.fixed || set.members.len() >= limits::MAX_ENDPOINTS {
                 return None;
             }
             let member = Member::new(url, set.dialer.as_ref()).ok()?;
             set.members.push(member);
             Some(set.members.len() - 1)
         });
-        if place.is_some() {
-            set.leader = place;
+        if index.is_some() {
+            set.leader = index;
             set.leader_term = term;
         }
     }
@@ -366,14 +366,14 @@ impl Endpoints {
 
 /// Returns `true` if `c` separates two endpoints. Quotes count too, because `docker run --env-file` keeps them in a
 /// variable's value.
-fn between(c: char) -> bool {
+fn is_separator(c: char) -> bool {
     c.is_whitespace() || matches!(c, ',' | '"' | '\'')
 }
 
 /// Returns `true` if `text` contains only separators and no endpoint, such as the expansion of `$A,$B` when neither
 /// variable is set. An environment variable with such a value should be treated as unset.
 pub fn names_none(text: &str) -> bool {
-    text.chars().all(between)
+    text.chars().all(is_separator)
 }
 
 /// Creates a gRPC channel to `url` that connects on first use. Must be called within a Tokio runtime.
@@ -391,7 +391,7 @@ pub fn channel(url: &str) -> Result<Channel, Error> {
         _ => Route::to(&normal(url, false), None),
     };
     let mut route = route?;
-    route.endpoint = route.endpoint.max_frame_size(limits::FRAME);
+    route.endpoint = route.endpoint.max_frame_size(limits::MAX_FRAME_SIZE);
     Ok(route.connect())
 }
 
@@ -404,13 +404,13 @@ mod tests {
 
     use super::*;
 
-    fn three() -> Endpoints {
+    fn three_endpoints() -> Endpoints {
         Endpoints::new(["a:1", "http://b:1", "c:1"]).expect("three good endpoints")
     }
 
     #[tokio::test]
-    async fn a_hint_of_an_older_term_changes_nothing() {
-        let set = three();
+    async fn ignores_a_hint_from_an_older_term() {
+        let set = three_endpoints();
         set.hint("http://b:1", 5);
         set.hint("http://c:1", 4);
         assert_eq!(set.leader().as_deref(), Some("http://b:1"));
@@ -422,7 +422,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_fixed_set_follows_hints_within_it_and_learns_no_endpoint() {
-        let set = three().fixed();
+        let set = three_endpoints().fixed();
         set.hint("d:1", 5);
         assert_eq!((set.urls().len(), set.leader()), (3, None));
         set.hint("b:1", 5);
@@ -431,7 +431,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_leader_is_chosen_until_it_fails() {
-        let set = three();
+        let set = three_endpoints();
         set.hint("b:1", 5);
         assert_eq!(set.choose(&[]).map(|c| c.url).as_deref(), Some("http://b:1"));
         set.failed("http://b:1");
@@ -447,7 +447,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_sticky_set_stays_with_one_endpoint_until_that_fails() {
-        let set = three().sticky();
+        let set = three_endpoints().sticky();
         let chosen = |after| set.choose_at(Purpose::Other, &[], Instant::now() + after).map(|(c, _)| c.url);
         let mut used = Vec::new();
         for _ in 0..3 {
@@ -462,8 +462,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_is_tried_once_and_then_none_is_left() {
-        let set = three();
+    async fn chooses_each_endpoint_once() {
+        let set = three_endpoints();
         let mut tried = Vec::new();
         while let Some(chosen) = set.choose(&tried) {
             set.failed(&chosen.url);
@@ -474,9 +474,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_token_goes_nowhere_where_others_can_read_it() {
+    async fn never_sends_a_token_unencrypted_to_another_machine() {
         let token = || Credentials::of(&AccessToken::new("ci".into(), [1; 32]));
-        assert!(three().with_token(token()).is_err());
+        assert!(three_endpoints().with_token(token()).is_err());
         let set = Endpoints::new(["127.0.0.1:1"]).and_then(|set| set.with_token(token())).expect("it stays here");
         set.hint("a:1", 5);
         assert_eq!((set.urls().len(), set.leader()), (1, None));
@@ -485,24 +485,24 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whoever_calls_a_socket_stays_there() {
+    async fn unix_socket_client_discovers_no_endpoints() {
         let set = Endpoints::new(["unix:/srv/r1/admin.sock"]).expect("an endpoint");
         set.hint("127.0.0.1:2", 5);
         assert_eq!(set.urls(), ["unix:/srv/r1/admin.sock"]);
     }
 
     #[tokio::test]
-    async fn hints_cannot_fill_memory() {
-        let set = three();
+    async fn limits_the_number_of_discovered_endpoints() {
+        let set = three_endpoints();
         for i in 0..100 {
             set.hint(&format!("h{i}:1"), i);
         }
-        assert_eq!(set.urls().len(), limits::ENDPOINTS);
+        assert_eq!(set.urls().len(), limits::MAX_ENDPOINTS);
     }
 
     #[test]
-    fn endpoints_are_taken_as_people_write_them() {
-        for (written, meant) in [
+    fn parses_common_endpoint_formats() {
+        for (written, expected) in [
             ("a:1", vec!["http://a:1"]),
             ("http://a:1/", vec!["http://a:1"]),
             (" [::1]:7400\n", vec!["http://[::1]:7400"]),
@@ -515,7 +515,7 @@ mod tests {
         ] {
             assert_eq!(
                 Endpoints::new([written]).map(|set| set.urls()).ok(),
-                Some(meant.into_iter().map(str::to_owned).collect()),
+                Some(expected.into_iter().map(str::to_owned).collect()),
                 "{written:?}"
             );
         }
@@ -523,7 +523,7 @@ mod tests {
     }
 
     #[test]
-    fn a_variable_without_an_endpoint_is_told_from_others() {
+    fn detects_text_without_endpoints() {
         for none in ["", ",", " , \n", "\"\"", "'',"] {
             assert!(names_none(none) && Endpoints::new([none]).is_err(), "{none:?}");
         }
@@ -531,7 +531,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_endpoint_is_refused() {
+    fn rejects_invalid_endpoints() {
         for bad in ["", ",", " ", "ftp://x:1", "https://x:1", "http://", "a:1 http://", "::1:7400"] {
             assert!(Endpoints::new([bad]).is_err(), "{bad:?}");
         }

@@ -80,10 +80,10 @@ impl fmt::Display for Outcome {
 /// Use [`Error::reason`] to tell errors apart, and [`Error::outcome`] to find out whether the call may have taken
 /// effect.
 #[derive(Clone)]
-pub struct Error(Box<Facts>);
+pub struct Error(Box<ErrorInner>);
 
 #[derive(Clone)]
-struct Facts {
+struct ErrorInner {
     reason: String,
     message: String,
     code: Code,
@@ -92,7 +92,7 @@ struct Facts {
     violations: Vec<Violation>,
     retry_after: Option<Duration>,
     /// Whether the error came from a replica or an agent, which is the case if it had an `ErrorInfo`.
-    said: bool,
+    from_cluster: bool,
 }
 
 /// A request field that has an invalid value.
@@ -107,7 +107,7 @@ pub struct Violation {
 impl Error {
     /// Creates an error that originates in this library or its caller, rather than in a response from the cluster.
     pub fn own(reason: &str, code: Code, outcome: Outcome, message: impl Into<String>) -> Self {
-        Self(Box::new(Facts {
+        Self(Box::new(ErrorInner {
             reason: reason.to_owned(),
             message: message.into(),
             code,
@@ -115,7 +115,7 @@ impl Error {
             metadata: BTreeMap::new(),
             violations: Vec::new(),
             retry_after: None,
-            said: false,
+            from_cluster: false,
         }))
     }
 
@@ -125,7 +125,7 @@ impl Error {
     }
 
     /// Creates a `BAD_ANSWER` error for a response that lacks the required field `what`.
-    pub(crate) fn bad_answer(what: &str) -> Self {
+    pub(crate) fn incomplete_response(what: &str) -> Self {
         Self::own(reason::BAD_ANSWER, Code::Internal, Outcome::Unknown, format!("the response has no {what}"))
     }
 
@@ -145,9 +145,9 @@ impl Error {
         };
         let violations = details.bad_request().map(|b| b.field_violations.as_slice()).unwrap_or_default();
         let own_reason = || if connect_failed(status) { reason::UNREACHABLE } else { reason_by_code(status.code()) };
-        Self(Box::new(Facts {
+        Self(Box::new(ErrorInner {
             reason: info.map_or_else(|| own_reason().to_owned(), |i| i.reason.clone()),
-            message: message_of(status),
+            message: message_with_causes(status),
             code: status.code(),
             outcome,
             metadata,
@@ -156,7 +156,7 @@ impl Error {
                 .map(|v| Violation { field: v.field.clone(), description: v.description.clone() })
                 .collect(),
             retry_after: details.retry_info().and_then(|r| r.retry_delay),
-            said: info.is_some(),
+            from_cluster: info.is_some(),
         }))
     }
 
@@ -215,13 +215,13 @@ impl Error {
     /// Returns `true` if a replica or an agent returned this error, and `false` if it came from the network or from
     /// this library.
     pub fn said_by_cluster(&self) -> bool {
-        self.0.said
+        self.0.from_cluster
     }
 
     /// Prefixes the message with the endpoint's URL, unless the error came from a replica or an agent.
     #[must_use]
-    pub(crate) fn on_the_way_to(mut self, url: &str) -> Self {
-        if !self.0.said {
+    pub(crate) fn with_endpoint(mut self, url: &str) -> Self {
+        if !self.0.from_cluster {
             let has_no_port = url.starts_with("http://") && url.parse::<Uri>().is_ok_and(|uri| uri.port().is_none());
             let port =
                 if has_no_port { " (no port given, so port 80 was used; replicas listen on 7400 by default)" } else { "" };
@@ -278,16 +278,16 @@ fn never_sent(status: &Status) -> bool {
 
 /// Returns the message of `status` followed by its chain of causes. tonic leaves the cause of a transport failure out
 /// of the message.
-fn message_of(status: &Status) -> String {
+fn message_with_causes(status: &Status) -> String {
     let mut text = status.message().to_owned();
     let mut source = std::error::Error::source(status);
     while let Some(error) = source {
-        let word = error.to_string();
-        if !text.contains(&word) {
+        let cause = error.to_string();
+        if !text.contains(&cause) {
             if !text.is_empty() {
                 text.push_str(": ");
             }
-            text.push_str(&word);
+            text.push_str(&cause);
         }
         source = error.source();
     }
@@ -344,14 +344,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_endpoint_without_a_port_is_said_to_have_none() {
-        let said = |url| Error::from_status(&Status::unavailable("refused")).on_the_way_to(url).message().to_owned();
-        assert!(said("http://r1").starts_with("http://r1 (no port given, so port 80 was used"), "{}", said("http://r1"));
-        assert_eq!(said("http://r1:7400"), "http://r1:7400: refused");
+    fn message_points_out_a_missing_port() {
+        let message_for = |url| Error::from_status(&Status::unavailable("refused")).with_endpoint(url).message().to_owned();
+        assert!(message_for("http://r1").starts_with("http://r1 (no port given, so port 80 was used"), "{}", message_for("http://r1"));
+        assert_eq!(message_for("http://r1:7400"), "http://r1:7400: refused");
     }
 
     #[test]
-    fn a_reason_of_the_domain_is_taken_with_its_facts() {
+    fn parses_reason_and_metadata_from_error_info() {
         let mut details = ErrorDetails::new();
         let facts = HashMap::from([("outcome".to_owned(), "absent".to_owned()), ("pool".to_owned(), "ci".to_owned())]);
         details.set_error_info("NO_LEADER", DOMAIN, facts).set_retry_info(Some(Duration::from_millis(70)));
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn another_domain_is_not_believed() {
+    fn ignores_error_info_from_another_domain() {
         let mut details = ErrorDetails::new();
         details.set_error_info("NO_LEADER", "elsewhere", HashMap::from([("outcome".to_owned(), "absent".to_owned())]));
         let error = Error::from_status(&Status::with_error_details(Code::Unavailable, "?", details));
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_replica_said_is_unknown_unless_none_has_seen_the_call() {
+    fn transport_errors_have_unknown_outcome_unless_never_sent() {
         for code in (1..=16).map(Code::from) {
             let absent = matches!(code, Code::Unimplemented | Code::Unauthenticated);
             let expected = if absent { Outcome::Absent } else { Outcome::Unknown };

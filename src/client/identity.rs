@@ -203,7 +203,7 @@ pub(crate) async fn check(endpoints: &Endpoints, chosen: &Chosen, timeout: Durat
 
 async fn ask(endpoints: &Endpoints, chosen: &Chosen, timeout: Duration) -> Result<bool, Error> {
     let result = carrying(None, WhoAmIRequest {}.send(chosen.channel.clone(), timeout)).await;
-    let result = result.map_err(|status| Error::from_status(&status).on_the_way_to(&chosen.url));
+    let result = result.map_err(|status| Error::from_status(&status).with_endpoint(&chosen.url));
     let sender = match &result {
         Ok(response) => response.get_ref().header.as_ref().map(Sender::of_header),
         Err(error) if is_transient(error) && !error.said_by_cluster() => return Err(error.clone()),

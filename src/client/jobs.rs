@@ -44,12 +44,12 @@ impl Client {
     pub async fn visit(&self, worker: &WorkerId, epoch: u64, enter: bool, actor: &str) -> Result<LeaseKey, Error> {
         let request = v1::VisitJobRequest { worker: worker.to_string(), epoch, enter, actor: actor.to_owned() };
         let answer = self.ask(request).await?;
-        let job = answer.job.ok_or_else(|| Error::bad_answer("job"))?;
+        let job = answer.job.ok_or_else(|| Error::incomplete_response("job"))?;
         Ok(LeaseKey {
             worker: worker.clone(),
             job: job.job_id.parse()?,
             epoch,
-            secret: Secret::from_bytes(answer.secret.try_into().map_err(|_| Error::bad_answer("secret"))?),
+            secret: Secret::from_bytes(answer.secret.try_into().map_err(|_| Error::incomplete_response("secret"))?),
             granted_revision: 0,
             execution_endpoint: job.execution_endpoint,
         })

@@ -200,7 +200,7 @@ where
                 return Ok(Answered { answer, url, sent, attempt: number });
             }
             Ok(Err(status)) => {
-                let error = Error::from_status(&status).on_the_way_to(&url);
+                let error = Error::from_status(&status).with_endpoint(&url);
                 if Sender::of_error(&error).is_some_and(|sender| !is_ours(endpoints, &url, sender)) {
                     retry.skip(endpoints, &url, error.outcome());
                     continue;
@@ -209,7 +209,7 @@ where
                     clock.forget();
                 }
                 // With another token it is another call, and this one had no effect.
-                if error.code() != Code::Unauthenticated || !endpoints.has_replaced(token.as_ref()) {
+                if error.code() != Code::Unauthenticated || !endpoints.has_replaced_token(token.as_ref()) {
                     retry.failed(endpoints, &url, error)?;
                 }
             }

@@ -198,7 +198,7 @@ impl Client {
             };
             let answer = self.ask_with(Patience::waiting(wait), request).await?.answer;
             min_revision = answer.header.as_ref().map_or(min_revision, |h| h.revision.max(min_revision));
-            let ret = answer.ret.ok_or_else(|| Error::bad_answer("return"))?;
+            let ret = answer.ret.ok_or_else(|| Error::incomplete_response("return"))?;
             if ret.result() != Ended::Unspecified || Instant::now() >= until {
                 return Ok(ret);
             }

@@ -254,7 +254,7 @@ impl Changes {
     async fn open(&mut self) -> Result<(), Error> {
         if self.options.from == From::Now && self.token.is_none() && !self.options.no_follow {
             let now = self.client.ask(ListPoolsRequest { page_size: 1, ..Default::default() }).await?;
-            let revision = now.header.map(|h| h.revision).ok_or_else(|| Error::bad_answer("header"))?;
+            let revision = now.header.map(|h| h.revision).ok_or_else(|| Error::incomplete_response("header"))?;
             self.options.from = From::Revision(revision + 1);
         }
         let Some((chosen, in_use)) = self.client.inner.endpoints.choose_for(Purpose::Watch, &self.tried) else {
@@ -322,7 +322,7 @@ impl Changes {
         tracing::debug!(%error, "a watch was interrupted; resuming it");
         self.leave();
         let endpoints = &self.client.inner.endpoints;
-        let readmitted = error.code() == Code::Unauthenticated && endpoints.has_replaced(self.access.as_ref());
+        let readmitted = error.code() == Code::Unauthenticated && endpoints.has_replaced_token(self.access.as_ref());
         if error.is("SLOW_CONSUMER") || readmitted {
             self.tried.clear();
             return Ok(());

@@ -75,7 +75,7 @@ impl Client {
         let mut renewal = renewal_of(key);
         renewal.ttl = ttl.map(|ttl| to_proto("ttl", ttl)).transpose()?;
         let answered = self.send_renewals(vec![renewal], None).await?;
-        answered.answer.results.into_iter().next().ok_or_else(|| Error::bad_answer("result"))
+        answered.answer.results.into_iter().next().ok_or_else(|| Error::incomplete_response("result"))
     }
 
     /// Renews held leases now and takes the answer, as the background would.
