@@ -1,10 +1,9 @@
-//! Executions: starting commands on a leased worker, and staying attached to them.
+//! Runs commands on a leased worker and streams their input and output.
 //!
-//! The agent keeps the job's output in bounded files, so that attaching is resumable: a broken stream is opened again at
-//! the offsets already seen, also after the agent was restarted, whose new endpoint the registry knows. An attachment that
-//! is read slowly slows the job down, and loses nothing. Input carries offsets as well, so that bytes sent twice arrive once.
-//!
-//! Never here: the job's meaning; returning the worker.
+//! The agent stores a job's output in files of bounded size, so an attachment can resume. If its stream breaks, the
+//! client reopens it at the offsets that it has already received. This also works across an agent restart, because the
+//! client looks up the agent's new endpoint in the registry. Reading an attachment slowly slows the job down rather
+//! than losing output. Input carries offsets too, so bytes that are sent twice reach the command only once.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -33,52 +32,58 @@ use crate::lease::LeaseKey;
 use crate::private::is_loopback;
 use crate::retry::{Patience, is_transient};
 
-/// Bounds of executions.
+/// Timeouts and size limits for executions.
 mod limits {
     use std::time::Duration;
 
-    /// One call; the agent itself waits up to 5 s for the grant's revision, and up to 10 s for the job's start.
+    /// The timeout for one call to an agent. The agent itself waits up to 5 seconds for the revision that granted the
+    /// lease, and up to 10 seconds for the job to start.
     pub(super) const CALL: Duration = Duration::from_secs(20);
-    /// For the question where the agent is served by now; output must not wait for it.
+    /// The timeout for looking up the agent's current endpoint. It is short so that the lookup does not delay output.
     pub(super) const ASK: Duration = Duration::from_secs(2);
-    /// Bytes of input in one call: half of what an agent takes, so that a copy needs few calls.
+    /// The maximum number of input bytes per call. This is half of what an agent accepts, so a file copy needs few
+    /// calls.
     pub(super) const INPUT: usize = 512 * 1024;
-    /// The signal of a process that writes to a closed pipe.
+    /// The signal that a process receives when it writes to a closed pipe.
     pub(super) const SIGPIPE: i32 = 13;
-    /// Longer than the agent's own pause between two looks at an idle job.
+    /// The timeout for opening an output stream. It is longer than the interval at which the agent polls an idle job.
     pub(super) const OPEN: Duration = Duration::from_secs(10);
 }
 
-/// Between two calls to an agent that is not reachable.
+/// The backoff between calls to an unreachable agent.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
-/// Between two writes to a job that is behind with reading its input. A fast one reads what it was given in milliseconds.
+/// The backoff between writes to a command that has not yet read its earlier input. A fast reader catches up within
+/// milliseconds.
 const UNREAD: Backoff = Backoff::new(Duration::from_millis(4), Duration::from_secs(1));
 
-/// How long a call or an attachment waits for an agent that is not reachable, such as one that restarts. The job keeps
-/// running meanwhile.
+/// How long a call or an attachment waits by default for an unreachable agent, such as one that is restarting. The job
+/// keeps running in the meantime.
 pub const OUT_OF_REACH: Duration = Duration::from_secs(60);
 
-/// Output of a command, or its end.
+/// A piece of a command's output, or its exit status. Returned by [`Attachment::next`].
 #[derive(Debug, Clone, PartialEq)]
 pub enum Output {
-    /// Bytes of standard output.
+    /// Bytes that the command wrote to standard output.
     Stdout(Vec<u8>),
-    /// Bytes of standard error.
+    /// Bytes that the command wrote to standard error.
     Stderr(Vec<u8>),
-    /// This many bytes were lost here: the agent keeps a limited amount of output while no caller is attached, or its disk was
-    /// full.
+    /// The number of bytes of output that were lost at this point. This happens if the agent's disk was full, or if the
+    /// command wrote more than the agent retains while no caller was attached.
     Dropped(u64),
-    /// The command has ended; nothing follows.
+    /// The command has exited. No further output follows.
     Exit(ExitStatus),
 }
 
-/// A command that runs under a lease.
+/// A handle to a command on a leased worker. Use it to start the command, write its input, read its output and send it
+/// signals.
+///
+/// Created by [`Client::execution`] or [`Client::execution_with_id`].
 #[derive(Debug)]
 pub struct Execution {
     client: Client,
     key: LeaseKey,
-    /// None for the lease's own command.
+    /// The command's id, or `None` for the lease's main command.
     id: Option<String>,
     reach: Mutex<Reach>,
     give_up: Duration,
@@ -88,7 +93,7 @@ pub struct Execution {
     no_cache: bool,
 }
 
-/// Where the agent is; nowhere while it is silent.
+/// The agent's endpoint and the channel to it. There is no channel while the agent is disconnected from the cluster.
 #[derive(Debug)]
 struct Reach {
     endpoint: String,
@@ -103,10 +108,11 @@ impl Reach {
 }
 
 impl Client {
-    /// Gives access to the command of a lease that has no id; there is one at most. Sends nothing yet.
+    /// Returns a handle to the lease's main command, which has no id. A lease has at most one such command. This method
+    /// does not contact the agent.
     ///
     /// # Errors
-    /// `INVALID_FIELD` if the lease does not name a valid agent endpoint.
+    /// Returns `INVALID_FIELD` if the lease does not name a valid agent endpoint.
     pub fn execution(&self, key: &LeaseKey) -> Result<Execution, Error> {
         Ok(Execution {
             client: self.clone(),
@@ -121,64 +127,71 @@ impl Client {
         })
     }
 
-    /// Gives access to a further command of a lease, which runs after or beside the others, in the same folders. The id, of
-    /// your choice, tells it from them: 1 to 64 letters, digits, `-`, `_` and `.`. To start a command again under its id has no
-    /// effect. Sends nothing yet.
+    /// Returns a handle to an additional command of a lease. This method does not contact the agent.
+    ///
+    /// The commands of a lease share the same directories, and can run one after another or concurrently. `id`
+    /// distinguishes them and consists of 1 to 64 letters, digits, `-`, `_` and `.`. Starting a command a second time
+    /// under the same id has no effect.
     ///
     /// # Errors
-    /// As [`Client::execution`]. Calls fail with `AGENT_TOO_OLD` where the agent runs only one command under each lease.
+    /// Returns the same errors as [`Client::execution`]. Calls on the handle fail with `AGENT_TOO_OLD` if the agent
+    /// supports only one command per lease.
     pub fn execution_with_id(&self, key: &LeaseKey, id: impl Into<String>) -> Result<Execution, Error> {
         Ok(Execution { id: Some(id.into()), ..self.execution(key)? })
     }
 }
 
 impl Execution {
-    /// Has the command started with its standard error going where its standard output goes, like `2>&1`: all arrives as
-    /// [`Output::Stdout`], in the order of writing. An older agent keeps them apart.
+    /// Redirects the command's standard error to its standard output, like `2>&1`. All output then arrives as
+    /// [`Output::Stdout`], in the order in which it was written. Older agents ignore this option.
     #[must_use]
     pub fn merging_output(self) -> Self {
         Self { merge_output: true, ..self }
     }
 
-    /// Has the command started at a terminal of this many lines and characters in a line. What is written is typed there, and
-    /// all output arrives as [`Output::Stdout`]. Only for a command with an id.
+    /// Runs the command in a pseudoterminal of the given size. Input is delivered as if it were typed into the
+    /// terminal, and all output arrives as [`Output::Stdout`]. This is only supported for commands with an id.
     #[must_use]
     pub fn at_terminal(self, rows: u16, columns: u16) -> Self {
         Self { terminal: Some(size(rows, columns)), ..self }
     }
 
-    /// Has the command begin in this folder, a path from the working folder on. An agent that copies no files passes over it.
+    /// Sets the directory in which the command starts, relative to the job's working directory. Older agents that
+    /// cannot copy files ignore this option.
     #[must_use]
     pub fn in_folder(self, folder: impl Into<String>) -> Self {
         Self { folder: folder.into(), ..self }
     }
 
-    /// If this is the first command of its lease, the job begins without the caches of earlier jobs, and replaces them.
+    /// If `no_cache` is `true`, starts the job without the caches of earlier jobs, and replaces those caches with its
+    /// own. This only applies to the first command of a lease.
     #[must_use]
     pub fn without_cache(self, no_cache: bool) -> Self {
         Self { no_cache, ..self }
     }
 
-    /// Waits for so long for an agent that is not reachable, instead of [`OUT_OF_REACH`].
+    /// Sets how long to wait for an unreachable agent. The default is [`OUT_OF_REACH`].
     #[must_use]
     pub fn giving_up_after(self, time: Duration) -> Self {
         Self { give_up: time, ..self }
     }
 
-    /// Starts a command, without a shell. `input`: standard input will be written. Returns true if the same command had been
-    /// started before.
+    /// Starts the command directly, without a shell. Set `input` to `true` if you will write to its standard input.
+    ///
+    /// Returns `true` if the same command had already been started.
     ///
     /// # Errors
-    /// The refusal of the agent, or that it was not reachable.
+    /// Fails if the agent refuses the request or cannot be reached.
     pub async fn start(&self, command: Vec<String>, env: HashMap<String, String>, input: bool) -> Result<bool, Error> {
         let request = ExecuteRequest { command, env, input, ..self.request() };
         Ok(self.execute(request).await?.attached)
     }
 
-    /// The same for a command whose words need not be UTF-8.
+    /// Starts the command like [`Execution::start`], but accepts arguments that are not valid UTF-8.
     ///
     /// # Errors
-    /// As [`Execution::start`]. `AGENT_TOO_OLD` where the agent takes only words that are UTF-8, and there is another.
+    /// Returns the same errors as [`Execution::start`], and `AGENT_TOO_OLD` if an argument is not UTF-8 and the agent
+    /// does not support that.
     pub async fn start_os(
         &self,
         command: Vec<OsString>,
@@ -188,12 +201,13 @@ impl Execution {
         Ok(self.execute_os(command, ExecuteRequest { env, input, ..self.request() }).await?.attached)
     }
 
-    /// Starts the lease's own command, and has the agent take the lease over: it renews it, keeps the files that `results` name
-    /// beside the output, and returns the worker. Unless the answer has `detached`, the agent is an older one and has only started
-    /// the command.
+    /// Starts the lease's main command and hands the lease over to the agent.
+    ///
+    /// The agent renews the lease, keeps the files named in `results` together with the output, and returns the worker.
+    /// If `detached` is not set in the response, the agent is too old to do this and has only started the command.
     ///
     /// # Errors
-    /// As [`Execution::start_os`].
+    /// Returns the same errors as [`Execution::start_os`].
     pub async fn detach(
         &self,
         command: Vec<OsString>,
@@ -217,11 +231,14 @@ impl Execution {
         Err(Error::own(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message))
     }
 
-    /// Has the agent itself copy files, in place of running a command: they are written to standard input, or arrive as standard
-    /// output, as a stream of `CopyPart` or `ProjectPart`. Only for a command with an id. False: an older agent, which does nothing then.
+    /// Asks the agent to copy files instead of running a command. This is only supported for commands with an id.
+    ///
+    /// The files are transferred as a stream of `CopyPart` or `ProjectPart` messages, either written to standard input
+    /// or read from standard output. Returns `false` if the agent is too old to copy files, in which case it does
+    /// nothing.
     ///
     /// # Errors
-    /// The refusal of the agent, or that it was not reachable.
+    /// Fails if the agent refuses the request or cannot be reached.
     pub async fn copy(&self, copy: FileCopy) -> Result<bool, Error> {
         let input = matches!(copy.direction, Some(Direction::Receive(_) | Direction::Project(_)));
         let request = ExecuteRequest { command: none(), copy: Some(copy), input, ..self.request() };
@@ -246,10 +263,10 @@ impl Execution {
         self.call(&request, async |mut agent, r| agent.execute(r).await).await
     }
 
-    /// Whether the command runs, or how it ended.
+    /// Returns the command's status: whether it is still running, or how it exited.
     ///
     /// # Errors
-    /// The refusal of the agent, or that it was not reachable.
+    /// Fails if the agent refuses the request or cannot be reached.
     pub async fn standing(&self) -> Result<GetExecutionResponse, Error> {
         let (lease, execution) = self.subject();
         let request = GetExecutionRequest { lease, execution };
@@ -259,7 +276,7 @@ impl Execution {
     /// Sends a signal to the command.
     ///
     /// # Errors
-    /// The refusal of the agent, or that it was not reachable.
+    /// Fails if the agent refuses the request or cannot be reached.
     pub async fn signal(&self, signal: i32) -> Result<(), Error> {
         let (lease, execution) = self.subject();
         let request = SignalExecutionRequest { lease, execution, signal, ..Default::default() };
@@ -267,11 +284,11 @@ impl Execution {
         Ok(())
     }
 
-    /// Closes output streams that are no longer read. The command gets SIGPIPE when it next writes there, as in a
-    /// pipeline; an older agent sends the signal at once.
+    /// Closes the selected output streams. As in a shell pipeline, the command receives `SIGPIPE` the next time it
+    /// writes to one of them. Older agents send the signal immediately.
     ///
     /// # Errors
-    /// The refusal of the agent, or that it was not reachable.
+    /// Fails if the agent refuses the request or cannot be reached.
     pub async fn close_output(&self, stdout: bool, stderr: bool) -> Result<(), Error> {
         let ((lease, execution), signal) = (self.subject(), limits::SIGPIPE);
         let request = SignalExecutionRequest { lease, execution, signal, close_stdout: stdout, close_stderr: stderr };
@@ -279,10 +296,11 @@ impl Execution {
         Ok(())
     }
 
-    /// Writes `data` at `offset` of the command's standard input, and closes it with `end`. Returns the offset after it.
+    /// Writes `data` to the command's standard input at `offset`, and then closes the input if `end` is `true`. Returns
+    /// the offset for the next write.
     ///
     /// # Errors
-    /// The refusal of the agent, or that it was not reachable.
+    /// Fails if the agent refuses the request or cannot be reached.
     pub async fn write(&self, mut offset: u64, data: &[u8], end: bool) -> Result<u64, Error> {
         let until = offset + data.len() as u64;
         let (mut left, mut unread) = (data, UNREAD);
@@ -299,7 +317,7 @@ impl Execution {
             }
             let taken = accepted.saturating_sub(offset).min(piece.len() as u64);
             if taken == 0 {
-                // The job has not read what it was given; its end shows on the attachment.
+                // The command has not read its earlier input yet. If it exits instead, the attachment reports that.
                 tokio::time::sleep(unread.pause()).await;
             } else {
                 unread.reset();
@@ -309,19 +327,20 @@ impl Execution {
         }
     }
 
-    /// Whether the command has read any of its standard input; `None` where an older agent does not tell.
+    /// Returns whether the command has read any of its standard input, or `None` if the agent is too old to report
+    /// this.
     ///
     /// # Errors
-    /// The refusal of the agent, or that it was not reachable.
+    /// Fails if the agent refuses the request or cannot be reached.
     pub async fn has_read_input(&self) -> Result<Option<bool>, Error> {
         Ok(self.write_nothing().await?.read)
     }
 
-    /// How many bytes of standard input the agent has taken so far: the offset at which [`Execution::write`] goes on where
-    /// another process has written before.
+    /// Returns the number of bytes of standard input that the agent has accepted so far. Pass this offset to
+    /// [`Execution::write`] to continue after input that another process wrote.
     ///
     /// # Errors
-    /// The refusal of the agent, or that it was not reachable.
+    /// Fails if the agent refuses the request or cannot be reached.
     pub async fn written(&self) -> Result<u64, Error> {
         Ok(self.write_nothing().await?.accepted)
     }
@@ -332,28 +351,31 @@ impl Execution {
         self.call(&request, async |mut agent, r| agent.write_input(r).await).await
     }
 
-    /// Gives the command's terminal another size.
+    /// Resizes the command's terminal.
     ///
     /// # Errors
-    /// The refusal of the agent, or that it was not reachable.
+    /// Fails if the agent refuses the request or cannot be reached.
     pub async fn resize(&self, rows: u16, columns: u16) -> Result<(), Error> {
         let request = ResizeTerminalRequest { execution: self.subject().1, size: Some(size(rows, columns)) };
         self.call(&request, async |mut agent, r| agent.resize_terminal(r).await).await?;
         Ok(())
     }
 
-    /// Removes the output that the agent keeps of a command with an id, once that has ended: it takes space on the worker
-    /// until the end of the lease. False if something that the command started still runs.
+    /// Deletes the stored output of a finished command that has an id. The output otherwise takes up disk space on the
+    /// worker until the lease ends.
+    ///
+    /// Returns `false` if a process that the command started is still running.
     ///
     /// # Errors
-    /// The refusal of the agent, or that it was not reachable.
+    /// Fails if the agent refuses the request or cannot be reached.
     pub async fn remove_output(&self) -> Result<bool, Error> {
         let request = RemoveOutputRequest { execution: self.subject().1 };
         Ok(self.call(&request, async |mut agent, r| agent.remove_output(r).await).await?.removed)
     }
 
-    /// Follows the output from its beginning. The command waits while it is far ahead of what was read: drop the attachment
-    /// to let it go on.
+    /// Attaches to the command's output, starting from the beginning.
+    ///
+    /// The command blocks when it gets far ahead of the reader. Drop the attachment to let it continue.
     pub fn attach(&self) -> Attachment<'_> {
         Attachment {
             execution: self,
@@ -367,7 +389,8 @@ impl Execution {
         }
     }
 
-    /// The lease and the command, as requests have them: in one field or in the other.
+    /// Returns the two request fields that can identify this command. The first is set for the main command, and the
+    /// second for a command with an id.
     fn subject(&self) -> (Option<LeaseProof>, Option<NamedExecution>) {
         let lease = Some(proof(&self.key));
         match &self.id {
@@ -376,7 +399,8 @@ impl Execution {
         }
     }
 
-    /// The agent's refusal. One that knows no ids misses the lease, which is in a field that it does not know.
+    /// Converts an error status from the agent, and detects agents that are too old for the request. An agent that does
+    /// not support command ids reports a missing lease, because the lease is nested in a field that it does not know.
     fn refusal(&self, status: &Status) -> Error {
         let error = Error::from_status(status);
         if self.key.secret.is_visit() && error.is("WRONG_SECRET") {
@@ -398,8 +422,8 @@ impl Execution {
         })
     }
 
-    /// Calls until the agent answers or is out of reach for too long. Every call may be repeated: Execute attaches to
-    /// what it finds, input has offsets, and a signal sent twice is a signal.
+    /// Retries a call until the agent responds or has been unreachable for too long. Every call is safe to repeat:
+    /// `Execute` attaches to a command that already exists, input carries offsets, and a duplicate signal is harmless.
     async fn call<Q, A, F>(&self, request: &Q, send: F) -> Result<A, Error>
     where
         Q: Clone,
@@ -408,7 +432,8 @@ impl Execution {
         self.call_anew(|| request.clone(), send).await
     }
 
-    /// The same with a request that is made for each attempt, so that a large one is not copied for it.
+    /// Retries a call like [`Execution::call`], but builds the request for each attempt, which avoids cloning a large
+    /// request.
     async fn call_anew<Q, A, F>(&self, request: impl Fn() -> Q, send: F) -> Result<A, Error>
     where
         F: AsyncFn(ExecutionServiceClient<Channel>, Request<Q>) -> Result<tonic::Response<A>, Status>,
@@ -433,8 +458,9 @@ impl Execution {
         }
     }
 
-    /// Extends the message if an agent at a loopback address denies a lease that the cluster still has. The lease names that
-    /// address as the worker's host sees it, so on another machine it can lead to an agent of a different cluster.
+    /// Adds a hint to the error if an agent at a loopback address denies a lease that the cluster still has. The lease
+    /// contains the address as the worker's host sees it, so on another machine it can lead to an agent of a different
+    /// cluster.
     async fn explain_wrong_agent(&self, error: Error) -> Error {
         let is_denied = error.is("STALE_LEASE") || error.is("WORKER_NOT_FOUND");
         let agent = ExecutionEndpoint::parse(&self.reach.lock().endpoint);
@@ -451,7 +477,7 @@ impl Execution {
         }
     }
 
-    /// Waits a little, and asks the registry whether the agent is served elsewhere by now.
+    /// Sleeps for the next backoff delay, and then asks the registry whether the agent has moved to another endpoint.
     async fn again(&self, backoff: &mut Backoff, error: &Error) {
         tracing::debug!(worker = %self.key.worker, %error, "the agent is not reachable; trying again");
         tokio::time::sleep(backoff.pause()).await;
@@ -473,7 +499,7 @@ pub(crate) fn proof(key: &LeaseKey) -> LeaseProof {
     LeaseProof { worker, epoch: key.epoch, secret, granted_revision: key.granted_revision }
 }
 
-/// A program that no machine has, for agents that know only commands.
+/// Returns a command that exists on no machine. An older agent that ignores the newer request fields then runs nothing.
 fn none() -> Vec<String> {
     vec!["/proc/remuda/none".to_owned()]
 }
@@ -487,26 +513,29 @@ fn silent(endpoint: &str) -> Error {
     Error::own(reason::DEADLINE_PASSED, Code::DeadlineExceeded, Outcome::Unknown, message)
 }
 
-/// The output of a command as it is written.
+/// A stream of a command's output that reconnects automatically. Created by [`Execution::attach`].
 #[derive(Debug)]
 pub struct Attachment<'a> {
     execution: &'a Execution,
     stream: Option<Streaming<AttachExecutionResponse>>,
     stdout: u64,
     stderr: u64,
-    /// Output that follows a gap, which is reported first.
+    /// Output that follows a gap. It is held back until the gap has been reported.
     pending: Option<Output>,
     backoff: Backoff,
-    /// Since when the agent is not reachable. While a stream is open it is, however long the command prints nothing.
+    /// The time at which the agent became unreachable. An open stream counts as reachable, even if the command prints
+    /// nothing.
     lost: Option<Instant>,
     ended: bool,
 }
 
 impl Attachment<'_> {
-    /// The next piece of output; `None` after [`Output::Exit`]. Dropping this future loses nothing.
+    /// Returns the next piece of output, or `None` after [`Output::Exit`]. This method is cancel safe: dropping its
+    /// future loses no output.
     ///
     /// # Errors
-    /// The refusal of the agent, or that it was not reachable for a minute; then the next call tries again.
+    /// Fails if the agent refuses the request or stays unreachable for too long, which is one minute by default. The
+    /// next call then tries again.
     pub async fn next(&mut self) -> Option<Result<Output, Error>> {
         loop {
             if let Some(pending) = self.pending.take() {
@@ -526,7 +555,7 @@ impl Attachment<'_> {
                         return Some(Ok(output));
                     }
                 }
-                // Just opened, or ended without an exit: then it is opened again.
+                // The stream ended without an exit status, so open it again.
                 Ok(None) => self.reopen().await,
                 Err(error) => {
                     self.stream = None;
@@ -541,7 +570,7 @@ impl Attachment<'_> {
         }
     }
 
-    /// Opens the stream where the last one broke; its first message is still to come.
+    /// Opens the output stream at the offsets received so far, and waits for its first message.
     async fn open(&mut self) -> Result<Option<AttachExecutionResponse>, Error> {
         let (lease, execution) = self.execution.subject();
         let request =
@@ -558,7 +587,8 @@ impl Attachment<'_> {
         stream.message().await.map_err(|status| Error::from_status(&status))
     }
 
-    /// A stream that ended without an exit belongs to an agent that is stopping.
+    /// Discards the stream and backs off before it is reopened. A stream that ends without an exit status means that
+    /// the agent is shutting down.
     async fn reopen(&mut self) {
         self.stream = None;
         tokio::time::sleep(self.backoff.pause()).await;

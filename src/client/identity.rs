@@ -1,14 +1,17 @@
-//! Keeps a client with one cluster, whichever addresses it learns.
+//! Keeps a client talking to one cluster, whichever addresses it discovers.
 //!
-//! An address that a replica advertises can lead somewhere else from the client's machine, for example through a port forward.
-//! So an endpoint receives calls only after it has shown the id of the client's cluster. The check is one `WhoAmI` call without an
-//! access token, on the connection that the call itself will use. It holds until a connection to that endpoint closes, because
-//! another process may be listening afterwards.
+//! An address that a replica advertises can lead somewhere else from the client's machine, for example through a port
+//! forward. An endpoint therefore receives calls only after it has reported the id of the client's cluster. The check
+//! is one `WhoAmI` call without an access token, on the connection that the real call will use. The result is valid
+//! until a connection to that endpoint closes, because another process may be listening afterwards.
 //!
-//! Only configured endpoints determine the client's cluster: it is the first one that serves a call. A restore from a backup gives
-//! a cluster a new id, so the client moves on to another id if every configured endpoint shows a different one, or if one does
-//! and the current cluster has served nothing since, for [`TAKEOVER_DELAY`]. A cluster that was seen while the current one was
-//! serving is a different cluster rather than a successor, and never takes over in the second way.
+//! Only configured endpoints determine the client's cluster, which is the first cluster that serves a call. Restoring
+//! from a backup gives a cluster a new id, so the client switches to another id in two cases:
+//!
+//! * Every configured endpoint reports a different id.
+//! * One configured endpoint reports a different id, and the current cluster then serves nothing for
+//!   [`TAKEOVER_DELAY`]. This does not apply to a cluster that was seen while the current one was serving, since that
+//!   cannot be its successor.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -22,20 +25,22 @@ use crate::retry::{is_transient, silent};
 use crate::rpc::Call as _;
 use crate::token::carrying;
 
-/// How long the current cluster must serve nothing before another configured one replaces it. This outlasts an election.
+/// How long the current cluster must go without serving a call before another configured cluster replaces it. This is
+/// longer than an election.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(3);
-/// The timeout of a check. A replica responds without consulting its leader, so this only ends calls to a hung process.
+/// The timeout for checking an endpoint's cluster id. A replica responds without consulting its leader, so only a hung
+/// process hits this.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(2_500);
 
-/// What a response or an error tells about the replica that sent it.
+/// Information about the replica that sent a response or an error.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Sender<'a> {
-    /// The id of its cluster, or empty if the message has none.
+    /// The id of the replica's cluster, or empty if the message has none.
     pub(crate) cluster: &'a str,
-    /// The address of its leader, or empty if it knows none.
+    /// The address of the replica's leader, or empty if it knows no leader.
     pub(crate) leader: &'a str,
     pub(crate) leader_term: u64,
-    /// Whether the message shows that its cluster is working.
+    /// Whether the message shows that the replica's cluster is working.
     pub(crate) is_serving: bool,
 }
 
@@ -49,7 +54,7 @@ impl<'a> Sender<'a> {
         }
     }
 
-    /// Returns `None` if the error came from the network or a proxy.
+    /// Extracts the sender from an error. Returns `None` if the error came from the network or a proxy.
     pub(crate) fn of_error(error: &'a Error) -> Option<Self> {
         let number = |key| error.fact(key).and_then(|text| text.parse::<u64>().ok());
         error.said_by_cluster().then(|| Self {
@@ -61,25 +66,26 @@ impl<'a> Sender<'a> {
     }
 }
 
-/// The cluster of a client, and the cluster that each endpoint has shown.
+/// Tracks the id of a client's cluster, and the cluster id that each endpoint has reported.
 #[derive(Debug, Default)]
 pub(crate) struct Identity {
-    /// The URLs that the program has named.
+    /// The URLs that the client was configured with.
     configured: Vec<String>,
-    /// The id of the client's cluster, or empty until a configured endpoint has shown one.
+    /// The id of the client's cluster, or empty until a configured endpoint has reported one.
     cluster: String,
-    /// When that cluster last served a call.
+    /// The time at which the client's cluster last served a call.
     served_at: Option<Instant>,
-    /// The last id that each endpoint has shown, by URL.
+    /// The cluster id that each endpoint last reported, by URL.
     shown: HashMap<String, Shown>,
 }
 
 #[derive(Debug)]
 struct Shown {
-    /// Empty if the endpoint responded without an id, as a replica does before it has joined a cluster.
+    /// The reported cluster id. It is empty if the endpoint responded without one, as a replica does before it joins a
+    /// cluster.
     cluster: String,
     since: Instant,
-    /// How many connections to the endpoint had closed when it last showed the id.
+    /// The number of connections to the endpoint that had closed when it last reported the id.
     closed: u64,
 }
 
@@ -96,17 +102,18 @@ impl Identity {
         self.configured.iter().any(|configured| configured == url)
     }
 
-    /// Returns `true` if `url` is configured, or has shown the client's cluster when it last responded.
+    /// Returns `true` if `url` is configured, or reported the client's cluster id when it last responded.
     pub(crate) fn is_accepted(&self, url: &str) -> bool {
         self.cluster.is_empty()
             || self.is_configured(url)
             || self.shown.get(url).is_some_and(|shown| shown.cluster == self.cluster)
     }
 
-    /// Returns `true` if a call may go to `url` without a check. `closed` is its current count of closed connections.
+    /// Returns `true` if a call may go to `url` without checking its cluster id. `closed` is the endpoint's current
+    /// count of closed connections.
     pub(crate) fn is_verified(&self, url: &str, closed: u64) -> bool {
         let is_configured = self.is_configured(url);
-        // Whichever id the endpoint shows in these cases becomes the client's.
+        // In these cases the client adopts whichever id the endpoint reports, so there is nothing to check.
         if self.cluster.is_empty() || (is_configured && (self.served_at.is_none() || self.configured.len() == 1)) {
             return true;
         }
@@ -164,7 +171,7 @@ impl Identity {
         }
     }
 
-    /// Returns `true` if the other cluster that `url` has just shown should become the client's.
+    /// Returns `true` if the client should switch to the other cluster that `url` has just reported.
     fn may_take_over(&self, url: &str, now: Instant) -> bool {
         if !self.is_configured(url) {
             return self.cluster.is_empty();
@@ -176,13 +183,16 @@ impl Identity {
     }
 }
 
-/// Lets concurrent calls share one check of an endpoint. It holds the time at which the last check ended, and its result.
+/// A lock that lets concurrent calls share one check of an endpoint. It holds the time at which the last check ended,
+/// and its result.
 pub(crate) type CheckLock = tokio::sync::Mutex<Option<(Instant, Result<bool, Error>)>>;
 
-/// Returns whether the chosen endpoint belongs to the client's cluster, and asks it if that is not known.
+/// Returns `true` if the chosen endpoint belongs to the client's cluster. Queries the endpoint if that is not yet
+/// known.
 ///
 /// # Errors
-/// The endpoint did not respond within `timeout`. The caller's own call was not sent, so the outcome is always absent.
+/// Fails if the endpoint does not respond within `timeout`. The caller's own call has not been sent, so the outcome is
+/// always [`Outcome::Absent`].
 pub(crate) async fn check(endpoints: &Endpoints, chosen: &Chosen, timeout: Duration) -> Result<bool, Error> {
     let Some(lock) = endpoints.pending_check(&chosen.url) else { return Ok(true) };
     let timeout = timeout.min(CHECK_TIMEOUT);
@@ -207,10 +217,10 @@ async fn ask(endpoints: &Endpoints, chosen: &Chosen, timeout: Duration) -> Resul
     let sender = match &result {
         Ok(response) => response.get_ref().header.as_ref().map(Sender::of_header),
         Err(error) if is_transient(error) && !error.said_by_cluster() => return Err(error.clone()),
-        // The first release does not know the call, but its error has the cluster id too.
+        // The first release does not support `WhoAmI`, but its error also contains the cluster id.
         Err(error) => Sender::of_error(error),
     };
-    // A replica that is cut off from its cluster responds as well.
+    // A replica that is cut off from its cluster also responds, so this does not show that the cluster is serving.
     Ok(endpoints.observe(&chosen.url, Sender { is_serving: false, ..sender.unwrap_or_default() }))
 }
 
@@ -228,7 +238,8 @@ mod tests {
         Sender { cluster, is_serving: true, ..Sender::default() }
     }
 
-    /// Returns the identity of a client of `a` and `b` that `a` has served, and a function that gives later times.
+    /// Returns the identity of a client that is configured with `a` and `b` and has been served by `a`. Also returns a
+    /// function that converts elapsed seconds to an instant.
     fn served_by_a() -> (Identity, impl Fn(u64) -> Instant) {
         let start = Instant::now();
         let mut identity = Identity::new(vec!["a".into(), "b".into()]);

@@ -1,6 +1,6 @@
-//! Describing a job, and looking into one: visits, and its commands and output while it runs and afterwards.
+//! Updates a job's name and labels, and gives access to its commands and output while it runs and afterwards.
 //!
-//! Never here: starting commands, see `execution.rs`.
+//! To start commands, see [`execution`](crate::execution).
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -18,17 +18,20 @@ use crate::execution::proof;
 use crate::lease::{LeaseKey, Secret};
 use crate::name::WorkerId;
 
-/// How long the agent is to wait for output.
+/// How long the agent waits for new output before it responds.
 const WAIT: prost_types::Duration = prost_types::Duration { seconds: 2, nanos: 0 };
-/// For one call.
+/// The timeout for one call to the agent.
 const CALL: Duration = Duration::from_secs(10);
 
 impl Client {
-    /// Gives the job of a lease another name, unless `name` is empty, and more labels. The key serves as before. With the label
-    /// `job-result` set to `failed` or `cancelled` the job is listed so after its return.
+    /// Renames the job that holds a lease and adds labels to it. An empty `name` leaves the name unchanged.
+    ///
+    /// The lease key stays valid. If the label `job-result` is set to `failed` or `cancelled`, the job is listed with
+    /// that result after its worker is returned.
     ///
     /// # Errors
-    /// `LEASE_ENDED`, `STALE_LEASE`, `UPGRADE_UNFINISHED`, or that no replica answered.
+    /// Returns `LEASE_ENDED` or `STALE_LEASE` if the lease is no longer valid, and `UPGRADE_UNFINISHED` if the cluster
+    /// does not support this call yet. Also fails if no replica responds.
     pub async fn describe_job(&self, key: &LeaseKey, name: &str, labels: HashMap<String, String>) -> Result<(), Error> {
         let (worker, secret, job_id) = (key.worker.to_string(), key.secret.bytes().to_vec(), name.to_owned());
         self.ask(v1::DescribeJobRequest { worker, epoch: key.epoch, secret, job_id, job_labels: labels })
@@ -36,11 +39,15 @@ impl Client {
             .map(drop)
     }
 
-    /// Has the cluster let this client's account into a job: to read, or with `enter` also to run commands. For an hour the key
-    /// serves [`Logs`] and [`Client::execution_with_id`] as that of the lease would. `actor` says who asks, for people.
+    /// Requests access to a job for this client's account, without holding the job's lease. The access is read-only
+    /// unless `enter` is `true`, which also allows running commands.
+    ///
+    /// For one hour, the returned key works with [`Logs`] and [`Client::execution_with_id`] just like the lease's own
+    /// key. `actor` is a human-readable name for the requester.
     ///
     /// # Errors
-    /// `ROLE_MISSING` for a job of another team, `ACCOUNTS_NOT_REQUIRED`, `JOB_NOT_FOUND`, or that no replica answered.
+    /// Returns `ROLE_MISSING` if the job belongs to another team, `ACCOUNTS_NOT_REQUIRED` if the cluster does not
+    /// require accounts, and `JOB_NOT_FOUND` if there is no such job. Also fails if no replica responds.
     pub async fn visit(&self, worker: &WorkerId, epoch: u64, enter: bool, actor: &str) -> Result<LeaseKey, Error> {
         let request = v1::VisitJobRequest { worker: worker.to_string(), epoch, enter, actor: actor.to_owned() };
         let answer = self.ask(request).await?;
@@ -56,7 +63,7 @@ impl Client {
     }
 }
 
-/// The commands and output of a job, from the agent that its key names. Each call is made once.
+/// Reads a job's commands and output from the agent named in the job's key. Failed calls are not retried.
 #[derive(Debug)]
 pub struct Logs {
     key: LeaseKey,
@@ -64,10 +71,10 @@ pub struct Logs {
 }
 
 impl Logs {
-    /// Sends nothing yet.
+    /// Creates a reader for the job that `key` identifies. This does not contact the agent.
     ///
     /// # Errors
-    /// `UNREACHABLE` if the key names no agent, as while that does not answer the cluster.
+    /// Returns `UNREACHABLE` if the key names no agent, which happens while the agent is disconnected from the cluster.
     pub fn new(key: &LeaseKey) -> Result<Self, Error> {
         if key.execution_endpoint.is_empty() {
             return Err(silent(key));
@@ -75,19 +82,21 @@ impl Logs {
         Ok(Self { key: key.clone(), agent: OutputServiceClient::new(endpoints::channel(&key.execution_endpoint)?) })
     }
 
-    /// The job's commands.
+    /// Lists the job's commands.
     ///
     /// # Errors
-    /// `OUTPUT_NOT_KEPT`, `VISIT_ENDED`, `AGENT_TOO_OLD`, or that the agent did not answer.
+    /// Returns `OUTPUT_NOT_KEPT` if the agent does not have the job's output, `VISIT_ENDED` if the access granted by
+    /// [`Client::visit`] has ended, and `AGENT_TOO_OLD` if the agent does not support this call. Also fails if the
+    /// agent does not respond.
     pub async fn commands(&self) -> Result<ListCommandsResponse, Error> {
         self.answer(self.agent.clone().list_commands(ListCommandsRequest { lease: Some(proof(&self.key)) })).await
     }
 
-    /// The next output of a command from these offsets in standard output and error on. With `wait` the answer takes up to two
-    /// seconds while there is none.
+    /// Reads the output of the command `id`, starting at `offsets` in standard output and standard error. If `wait` is
+    /// `true` and there is no new output, waits up to two seconds for some.
     ///
     /// # Errors
-    /// As [`Logs::commands`].
+    /// Returns the same errors as [`Logs::commands`].
     pub async fn read(&self, id: &str, offsets: [u64; 2], wait: bool) -> Result<ReadOutputResponse, Error> {
         let ([stdout_offset, stderr_offset], lease) = (offsets, Some(proof(&self.key)));
         let (id, wait) = (id.to_owned(), wait.then_some(WAIT));

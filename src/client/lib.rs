@@ -1,7 +1,11 @@
-//! The Rust client of a Remuda cluster.
+//! The Rust client for Remuda, a Raft-replicated registry of reusable workers.
 //!
-//! A [`Client`] finds the leader, retries every call idempotently, renews its leases in the background, and resumes
-//! broken watches where they ended.
+//! A [`Client`] finds the leader, retries calls safely when replicas fail, renews its leases in the background, and
+//! resumes broken watches where they left off.
+//!
+//! # Examples
+//!
+//! Lease a worker, use it and return it to its pool:
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -17,14 +21,17 @@
 //! # }
 //! ```
 //!
-//! For thousands of calls a second, send them over a shared stream: [`Client::streamed`].
+//! To run commands on the worker, see [`execution`]. To make thousands of calls per second, send them over a shared
+//! stream with [`Client::streamed`].
 //!
-//! The messages and enums in [`wire`] grow with the protocol. Build a message with `..Default::default()`, and give every `match`
-//! on an enum a wildcard arm, so that your program compiles with later releases.
+//! # Compatibility
 //!
-//! Never here: storage, Raft, and anything else of the server's.
+//! The messages and enums in [`wire`] grow with the protocol. Build messages with `..Default::default()`, and give
+//! every `match` on an enum a wildcard arm, so that your program keeps compiling with later releases.
+//!
+//! This crate does not depend on the server's storage or Raft code.
 
-/// The examples of the manual, so that they compile.
+/// Includes the manual's client page, so that its examples are compiled as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/client.md")]
 struct Manual;

@@ -1,13 +1,11 @@
-//! The two ids by which a holder speaks of its lease: the worker's and the job's.
-//!
-//! Never here: whether the thing exists.
+//! The identifiers of workers and jobs. Parsing checks only their syntax, not whether they exist.
 
 use std::fmt;
 use std::str::FromStr;
 
 use crate::error::Error;
 
-/// Longest job id in characters, as the API has it.
+/// The maximum length of a job id in characters, as set by the API.
 const JOB_CHARS_MAX: usize = 128;
 
 /// A worker's resource name, `pools/{pool}/workers/{worker}`.
@@ -15,17 +13,17 @@ const JOB_CHARS_MAX: usize = 128;
 pub struct WorkerId(String);
 
 impl WorkerId {
-    /// The resource name.
+    /// Returns the full resource name as a string slice.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// The pool's resource name.
+    /// Returns the resource name of the worker's pool, such as `pools/ci`.
     pub fn pool(&self) -> &str {
         self.0.split("/workers/").next().unwrap_or(&self.0)
     }
 
-    /// The last part of the name.
+    /// Returns the worker's short name, such as `w-1` for `pools/ci/workers/w-1`.
     pub fn bare(&self) -> &str {
         self.0.rsplit('/').next().unwrap_or(&self.0)
     }
@@ -46,12 +44,12 @@ impl fmt::Display for WorkerId {
     }
 }
 
-/// A job's id, chosen by its client.
+/// The id of a job. The client chooses it, and it has 1 to 128 characters.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct JobId(String);
 
 impl JobId {
-    /// The id.
+    /// Returns the id as a string slice.
     pub fn as_str(&self) -> &str {
         &self.0
     }

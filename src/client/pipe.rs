@@ -1,9 +1,9 @@
-//! Streams of calls to replicas: one for each replica and access token. `remuda_transport::calls` batches the calls.
+//! Multiplexes calls to replicas over gRPC streams, with one stream per replica and access token.
+//! `remuda_transport::calls` batches the calls.
 //!
-//! When a stream ends, all unanswered calls fail; their callers decide whether to send them again. A replica of an earlier version
-//! knows no streams. The first call to it fails with UNAVAILABLE; after that [`Pipes::to`] returns no stream.
-//!
-//! Never here: what a call means; trying again.
+//! When a stream ends, all of its pending calls fail, and their callers decide whether to retry. Replicas of older
+//! releases do not support streams. The first call to such a replica fails with `UNAVAILABLE`, and after that
+//! [`Pipes::to`] returns `None` for it.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -23,45 +23,50 @@ use tonic::{Code, Response, Status, Streaming};
 use crate::error::Unsent;
 use crate::token::{Header, carrying, present};
 
-/// Bounds of a stream.
+/// Size limits for call streams.
 pub mod limits {
     use std::time::Duration;
 
-    /// Calls in one message, as the API has it.
+    /// The maximum number of calls in one message, as set by the API.
     pub const CALLS: usize = 1_024;
-    /// Bytes of calls at which a message is full: a quarter of what a replica takes.
+    /// The size in bytes at which a batch of calls is full. This is a quarter of the largest message that a replica
+    /// accepts.
     pub const MESSAGE_BYTES: usize = remuda_transport::calls::MESSAGE_BYTES;
-    /// Bytes of one call: what a replica takes as one message, less what stands around it.
+    /// The maximum size of one call in bytes: the largest message that a replica accepts, minus room for the envelope.
     pub const CALL_BYTES: usize = (4 << 20) - (64 << 10);
-    /// Bytes of one message with answers: a replica sends a quarter of what gRPC takes by default, or one large answer more.
+    /// The maximum size of a response message in bytes. A replica fills a message to a quarter of gRPC's default limit,
+    /// but one large response can exceed that.
     pub const ANSWER_BYTES: usize = 16 << 20;
-    /// With so many calls unanswered others are likely to follow at once. Fewer gain nothing by waiting for each other.
+    /// The number of pending calls at which more are likely to follow immediately. With fewer, delaying a call to batch
+    /// it gains nothing.
     pub(super) const CROWD: usize = 8;
-    /// After this time a stream is opened again to a replica that knew none: it may run a later version by then.
+    /// How long to wait before trying again to open a stream to a replica that did not support streams. It may have
+    /// been upgraded by then.
     pub(super) const UNSERVED_FOR: Duration = Duration::from_secs(60);
 }
 
-/// Answers, each with the tag of its call.
+/// A batch of responses, each paired with the tag of its call.
 pub type Tagged<A> = Vec<(u64, Result<A, Status>)>;
 
-/// A kind of stream: its messages, and how it is opened.
+/// Describes one kind of call stream: its message types and how to open it.
 pub trait Calls: Send + Sync + 'static {
-    /// One call, with its tag.
+    /// A single call, including the tag that matches it to its response.
     type Call: Message + 'static;
-    /// The answer to one.
+    /// The response to a single call.
     type Answer: Send + 'static;
-    /// A message of calls.
+    /// The request message of the stream, which carries a batch of calls.
     type Asked: Send + 'static;
-    /// A message of answers.
+    /// The response message of the stream, which carries a batch of responses.
     type Told: Send + 'static;
 
-    /// A message of these calls.
+    /// Packs a batch of calls into a request message.
     fn asked(calls: Vec<Self::Call>) -> Self::Asked;
 
-    /// What a message of answers says: where it was made, and each answer with its tag.
+    /// Splits a response message into its header and its tagged responses.
     fn told(message: Self::Told) -> (ResponseHeader, Tagged<Self::Answer>);
 
-    /// Opens a stream on `channel`; [`signed`](crate::signed) puts the access token in.
+    /// Opens a stream on `channel`. Implementations should wrap the request with [`signed`](crate::signed) to attach
+    /// the access token.
     fn open(
         channel: Channel,
         asked: Outgoing<Self>,
@@ -70,10 +75,10 @@ pub trait Calls: Send + Sync + 'static {
         Self: Sized;
 }
 
-/// When each was opened, with which access token, and the stream.
+/// Maps a replica's URL to the time at which its stream was opened, the access token that was used, and the stream.
 type ByUrl<C> = HashMap<String, (Instant, Option<Header>, Arc<Pipe<C>>)>;
 
-/// Streams of one kind, by URL.
+/// A cache of open streams of one kind, keyed by the replica's URL.
 pub struct Pipes<C: Calls>(Mutex<ByUrl<C>>);
 
 impl<C: Calls> Default for Pipes<C> {
@@ -83,8 +88,11 @@ impl<C: Calls> Default for Pipes<C> {
 }
 
 impl<C: Calls> Pipes<C> {
-    /// The stream to `url`, opened on its `channel` where there is none. `None` where the replica knows no streams. For
-    /// `hear`, and where to call this, see [`Pipe::open`].
+    /// Returns the stream to `url`, opening one on `channel` if necessary. Returns `None` if the replica does not
+    /// support streams.
+    ///
+    /// `hear` creates the callback for a new stream's response headers. See [`Pipe::open`] for that callback and for
+    /// the runtime requirement.
     pub fn to(
         &self,
         url: &str,
@@ -94,7 +102,8 @@ impl<C: Calls> Pipes<C> {
         self.or_open(url, || Some(Pipe::open(channel.clone(), hear())))
     }
 
-    /// The stream to `url`, opened by `open` where there is none. `None` also where `open` has none.
+    /// Returns the stream to `url`, calling `open` to create one if necessary. Returns `None` if the replica does not
+    /// support streams or `open` returns `None`.
     pub(crate) fn or_open(&self, url: &str, open: impl FnOnce() -> Option<Pipe<C>>) -> Option<Arc<Pipe<C>>> {
         let mut pipes = self.0.lock();
         let token = present();
@@ -111,15 +120,16 @@ impl<C: Calls> Pipes<C> {
     }
 }
 
-/// One stream to one replica. After this is dropped it ends with its last answer.
+/// A stream of calls to one replica. When this handle is dropped, the stream closes after its last pending response.
 pub struct Pipe<C: Calls>(CallStream<C::Call, Result<C::Answer, Status>>);
 
-/// The calls of a stream on their way: the transport takes a message when it can send one.
+/// The outgoing half of a call stream. The transport takes the next batch of calls from it whenever it is ready to
+/// send.
 pub struct Outgoing<C: Calls>(Batches<C::Call, Result<C::Answer, Status>>);
 
 impl<C: Calls> Pipe<C> {
-    /// Opens a stream on `channel`, with the access token of the present task's calls. `hear` is called with the header of each
-    /// message of answers. Needs a tokio runtime.
+    /// Opens a stream on `channel`, using the current task's access token. `hear` is called with the header of each
+    /// response message. Must be called within a Tokio runtime.
     pub fn open(channel: Channel, hear: Box<dyn Fn(&ResponseHeader) + Send>) -> Self {
         let rules = Rules { calls: limits::CALLS, crowd: limits::CROWD, idle: None };
         Self(CallStream::open(rules, |batches| {
@@ -134,27 +144,28 @@ impl<C: Calls> Pipe<C> {
         }))
     }
 
-    /// Sends the call that `call` makes for a tag, and waits for its answer.
+    /// Sends a call and waits for its response. The closure `call` builds the call from the tag that is assigned to it.
     ///
     /// # Errors
-    /// Why the call failed, or how the stream ended.
+    /// Returns the call's error status, or the status with which the stream ended.
     pub async fn call(&self, call: impl FnOnce(u64) -> C::Call) -> Result<C::Answer, Status> {
         let answer = self.0.send(|tag| with_size(call(tag)))?;
         match answer.await.map_err(|_| Status::unavailable("the stream ended"))? {
             Ok(answer) => answer,
-            // Another attempt mends it.
+            // `UNAVAILABLE` makes the caller retry, and the retry will use a unary call.
             Err(Unanswered::Unserved) => Err(Status::unavailable("this replica does not support streams")),
             Err(Unanswered::Unsent(status) | Unanswered::Lost(status)) => Err(status),
         }
     }
 
-    /// How it stands.
+    /// Returns the state of the stream: open, ended or not supported by the replica.
     pub fn standing(&self) -> Standing {
         self.0.standing()
     }
 }
 
-/// Refuses a call that would end the stream for all.
+/// Returns the call with its encoded size. Rejects an oversized call, which would otherwise end the stream for all
+/// callers.
 fn with_size<M: Message>(call: M) -> Result<(M, usize), Status> {
     let size = call.encoded_len();
     if size > limits::CALL_BYTES {
@@ -174,7 +185,7 @@ impl<C: Calls> Stream for Outgoing<C> {
     }
 }
 
-/// The status of a call that failed.
+/// Converts the failure of a streamed call to a gRPC status.
 pub fn status_of(failure: CallFailure) -> Status {
     Status::with_details(Code::from_i32(failure.code), failure.message, failure.details.into())
 }

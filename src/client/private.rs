@@ -1,20 +1,18 @@
-//! Whether others can read what is sent to an endpoint.
-//!
-//! Never here: access tokens, which go nowhere where they can.
+//! Determines whether traffic to an endpoint is safe from eavesdropping. Access tokens are only sent to such endpoints.
 
 use std::net::SocketAddr;
 
 use crate::route::SOCKET;
 
-/// Whether nobody on the way to an endpoint can read what is sent there: it is reached by TLS, or is a socket or a loopback
-/// address of this machine. The endpoint has the form of [`Endpoints::urls`](crate::endpoints::Endpoints::urls).
+/// Returns `true` if traffic to `url` is safe from eavesdropping, because it uses TLS, a Unix socket or a loopback
+/// address. `url` must be in the form that [`Endpoints::urls`](crate::endpoints::Endpoints::urls) returns.
 pub fn transport_is_private(url: &str) -> bool {
     url.starts_with("https://") || url.starts_with(SOCKET) || url.strip_prefix("http://").is_some_and(is_loopback)
 }
 
-/// Whether an address, `host:port`, means the machine that calls it.
+/// Returns `true` if `address`, written as `host:port`, refers to the local machine.
 pub(crate) fn is_loopback(address: &str) -> bool {
-    // What stands before an `@` is no host.
+    // Text before an `@` is user information, not the host.
     let is_named = address.starts_with("localhost:") && !address.contains('@');
     is_named || address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback())
 }

@@ -1,13 +1,13 @@
-//! Held leases: the proof of holding a worker, what its holder may believe, and the table of all that a client holds.
+//! Lease handles, lease keys and the table of all leases that a client holds.
 //!
-//! The client makes the secret; the cluster sees it only as a hash until it is presented. A lease is in the table from
-//! its grant until it is returned or lost. [`Lease::changed`] reports every change.
+//! The client generates each lease's secret. The cluster sees only its hash until the client presents the secret. A
+//! lease stays in the table from its grant until it is returned or lost, and [`Lease::changed`] reports changes to its
+//! status. Leases are acquired in `acquire.rs` and renewed in `renewal.rs`.
 //!
-//! Invariants
-//! * A lease leaves the table when the cluster said that it ended, never because the cluster was silent.
-//! * `held_until` is set only by an applied renewal.
-//!
-//! Never here: asking for a lease, see `acquire.rs`; renewing in the background, see `renewal.rs`.
+//! # Invariants
+//! * A lease is removed from the table when the cluster says that it has ended, never because the cluster is
+//!   unreachable.
+//! * `held_until` is only set by a renewal that the cluster has applied.
 
 mod renewal;
 
@@ -26,34 +26,37 @@ use crate::clock::BootInstant;
 use crate::error::Error;
 use crate::name::{JobId, WorkerId};
 
-/// Bounds of what a holder may believe.
+/// Safety margins and other constants for held leases.
 mod limits {
     use std::time::Duration;
 
-    /// Taken off what was granted: one tick of the leader's log time, by which a stamp may lag.
+    /// The safety margin subtracted from each granted duration. It is one tick of the leader's log time, by which a
+    /// timestamp may lag.
     pub(super) const TICK: Duration = Duration::from_millis(100);
-    /// And one part in this many, for two clocks that do not run alike.
+    /// The granted duration is divided by this to get a further safety margin, which allows for clock drift.
     pub(super) const RATE: u32 = 100;
-    /// A lease whose job was interrupted is renewed this often, only to learn of its end.
+    /// The renewal interval for a lease whose job was interrupted. These renewals only serve to find out when the lease
+    /// ends.
     pub(super) const INTERRUPTED: Duration = Duration::from_secs(5);
-    /// Bytes of a secret that tell its cluster. The others are random: 192 bits.
+    /// The number of leading bytes of a secret that identify its cluster. The remaining 192 bits are random.
     pub(super) const CLUSTER: usize = 8;
 }
 
-/// The lease's secret. Not shown, not logged.
+/// The secret that proves ownership of a lease. Its `Debug` output is redacted, so it does not end up in logs.
 ///
-/// It begins with bytes of a hash of the cluster's id. So whoever finds a lease in a file can tell where it holds, and does not
-/// present it to another cluster that has a worker of the same name.
+/// A secret starts with a hash of the cluster's id. A program that reads a lease from a file can use this to avoid
+/// presenting the secret to another cluster that has a worker of the same name.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret([u8; 32]);
 
 impl Secret {
-    /// A new random one.
+    /// Generates a random secret that is not tied to a cluster.
     pub fn random() -> Self {
         Self(rand::random())
     }
 
-    /// A new one for a lease of the cluster with this id; one for any cluster where the id is empty.
+    /// Generates a random secret for a lease in the cluster with the given id. If the id is empty, the secret is not
+    /// tied to a cluster.
     pub fn random_of(cluster: &str) -> Self {
         let mut secret = Self::random();
         if !cluster.is_empty() {
@@ -62,33 +65,37 @@ impl Secret {
         secret
     }
 
-    /// Whether it was made for the cluster with this id. False says little: releases up to 0.1.0 make secrets for any cluster,
-    /// and a cluster that was restored from a backup has a new id.
+    /// Returns `true` if this secret was generated for the cluster with the given id.
+    ///
+    /// `false` does not prove that the lease belongs to another cluster. Releases up to 0.1.0 do not tie secrets to a
+    /// cluster, and a cluster that was restored from a backup has a new id.
     pub fn is_of(&self, cluster: &str) -> bool {
         !cluster.is_empty() && self.0[..limits::CLUSTER] == Sha256::digest(cluster)[..limits::CLUSTER]
     }
 
-    /// Whether both were made for one cluster. False says as little as that of [`Secret::is_of`].
+    /// Returns `true` if both secrets were generated for the same cluster. As with [`Secret::is_of`], `false` is
+    /// inconclusive.
     pub fn is_beside(&self, other: &Self) -> bool {
         self.0[..limits::CLUSTER] == other.0[..limits::CLUSTER]
     }
 
-    /// Whether it is that of a visit, which opens a job and holds no lease.
+    /// Returns `true` if this secret comes from [`Client::visit`](crate::Client::visit), so that it gives access to a
+    /// job without holding its lease.
     pub fn is_visit(&self) -> bool {
         self.0.starts_with(remuda_wire::VISIT_PREFIX)
     }
 
-    /// One that was made before.
+    /// Restores a secret from its raw bytes.
     pub fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
 
-    /// The bytes, for presenting or for a file that only its owner can read.
+    /// Returns the raw bytes of the secret. If you store them, use a file that only its owner can read.
     pub fn bytes(&self) -> &[u8; 32] {
         &self.0
     }
 
-    /// What the cluster keeps of it.
+    /// Returns the SHA-256 hash of the secret, which is what the cluster stores.
     pub fn sha256(&self) -> Vec<u8> {
         Sha256::digest(self.0).to_vec()
     }
@@ -100,51 +107,57 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// Proof of holding a worker. It is enough to renew the lease, return the worker and run commands, also from another
-/// process.
+/// The credentials for a lease. Any process that has the key can renew the lease, run commands and return the worker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeaseKey {
-    /// The worker.
+    /// The leased worker.
     pub worker: WorkerId,
-    /// The job that holds it.
+    /// The job that holds the lease.
     pub job: JobId,
     /// The lease's fencing token.
     pub epoch: u64,
-    /// The secret.
+    /// The secret that proves ownership of the lease.
     pub secret: Secret,
-    /// The revision that granted it.
+    /// The Raft log revision at which the lease was granted.
     pub granted_revision: u64,
-    /// Endpoint of the agent that runs commands on the worker.
+    /// The endpoint of the agent that runs commands on the worker.
     pub execution_endpoint: String,
 }
 
-/// What the holder of a lease knows about it.
+/// The status of a lease, as last seen by its holder.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Standing {
-    /// The lease cannot run out before this time. `None` before the first renewal, and after the job was interrupted. Past
-    /// this time it is unknown whether the lease still holds: keep the job running, but change nothing outside the worker
-    /// unless that system checks the epoch.
+    /// The time until which the lease is guaranteed not to expire. This is `None` before the first renewal and after
+    /// the job has been interrupted.
+    ///
+    /// After this time, the lease may or may not still be valid. The job can keep running, but should only modify
+    /// external systems that check the lease's epoch.
     pub held_until: Option<BootInstant>,
-    /// The worker's agent does not respond; the job may still be running.
+    /// Whether the worker's agent has stopped responding. The job may still be running.
     pub agent_silent: bool,
-    /// The job is gone, for example because its host restarted, but the lease is not: return the worker.
+    /// Whether the job has been lost while the lease still exists, for example because its host restarted. If so,
+    /// return the worker.
     pub interrupted: bool,
-    /// Set when an operator drains the worker, which will end the lease: who and why.
+    /// The operator and reason, if an operator is draining the worker. The drain will end the lease.
     pub draining: Option<v1::Cordon>,
-    /// Set once the lease has ended.
+    /// The reason why the lease ended, or `None` if it has not ended.
     pub ended: Option<Ended>,
 }
 
-/// Why a lease has ended.
+/// The reason why a lease ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ended {
-    /// LEASE_ENDED, STALE_LEASE or WORKER_NOT_FOUND; RETURNED after a return by this client.
+    /// A machine-readable reason. The cluster reports `LEASE_ENDED`, `STALE_LEASE` or `WORKER_NOT_FOUND`. The reason is
+    /// `RETURNED` if this client returned the worker, and `LET_GO` if it stopped renewing the lease.
     pub reason: String,
-    /// Explanation for people, such as which job holds the worker now.
+    /// A human-readable explanation, such as which job holds the worker now.
     pub detail: String,
 }
 
-/// A leased worker. Clones refer to the same lease. Dropping them does not return the worker.
+/// A handle to a leased worker.
+///
+/// Clones refer to the same lease. Dropping a handle does not return the worker; call
+/// [`Client::return_worker_to_pool`](crate::Client::return_worker_to_pool) for that.
 #[derive(Clone)]
 pub struct Lease {
     held: Arc<HeldLease>,
@@ -152,45 +165,47 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// One that this client neither renews nor learns anything about, such as that of a job that it visits.
+    /// Creates a handle for a lease that this client does not hold, such as the lease of a job that it visits. The
+    /// lease is not renewed, and its status never changes.
     pub fn visited(key: LeaseKey) -> Self {
         let held = HeldLease::new(key);
         Self { seen: held.standing.subscribe(), held }
     }
 
-    /// Proof of holding the worker, for use in another process.
+    /// Returns the lease's key, which another process can use to act on the lease.
     pub fn key(&self) -> &LeaseKey {
         &self.held.key
     }
 
-    /// The worker.
+    /// Returns the name of the leased worker.
     pub fn worker(&self) -> &WorkerId {
         &self.held.key.worker
     }
 
-    /// The job.
+    /// Returns the id of the job that holds the lease.
     pub fn job(&self) -> &JobId {
         &self.held.key.job
     }
 
-    /// The lease's fencing token. Pass it to external systems that can reject older ones.
+    /// Returns the lease's fencing token. Pass it to external systems so that they can reject writes from older leases.
     pub fn epoch(&self) -> u64 {
         self.held.key.epoch
     }
 
-    /// What is known of the lease now.
+    /// Returns the last known status of the lease.
     pub fn standing(&self) -> Standing {
         self.held.standing.borrow().clone()
     }
 
-    /// Waits until [`Lease::standing`] changes, and returns it.
+    /// Waits until the lease's status changes, and returns the new status. A renewal that only extends
+    /// [`Standing::held_until`] does not count as a change.
     pub async fn changed(&mut self) -> Standing {
-        // The sender lives in `held`, so that this cannot fail.
+        // This cannot fail, because `held` keeps the sender alive.
         let _ = self.seen.changed().await;
         self.seen.borrow_and_update().clone()
     }
 
-    /// Waits until the lease has ended.
+    /// Waits until the lease has ended, and returns the reason.
     pub async fn ended(&mut self) -> Ended {
         loop {
             if let Some(ended) = self.seen.borrow_and_update().ended.clone() {
@@ -207,7 +222,7 @@ impl fmt::Debug for Lease {
     }
 }
 
-/// One lease of the table.
+/// An entry in the client's table of leases.
 pub(crate) struct HeldLease {
     pub(crate) key: LeaseKey,
     standing: watch::Sender<Standing>,
@@ -220,10 +235,10 @@ impl HeldLease {
         Arc::new(Self { key, standing, renew_at: Mutex::new(BootInstant::now()) })
     }
 
-    /// Takes the cluster's answer to a renewal that was sent at `sent`. True when the lease is no more.
+    /// Applies the result of a renewal that was sent at `sent`. Returns `true` if the lease has ended.
     fn take(&self, result: &v1::RenewalResult, sent: BootInstant, now: BootInstant) -> bool {
         if result.interrupted {
-            // The renewal was refused, but the worker is still ours to return.
+            // The renewal was refused, but this client still has to return the worker.
             *self.renew_at.lock() = now.after(limits::INTERRUPTED);
             self.standing.send_if_modified(|standing| {
                 standing.held_until = None;
@@ -243,7 +258,7 @@ impl HeldLease {
             standing.held_until = standing.held_until.max(Some(believed_until(sent, granted)));
             standing.agent_silent = result.agent_silent;
             standing.draining.clone_from(&result.draining);
-            // A later deadline alone is no news.
+            // Do not notify watchers if only the deadline has moved.
             (&before.agent_silent, &before.draining, before.held_until.is_some())
                 != (&standing.agent_silent, &standing.draining, true)
         });
@@ -261,22 +276,24 @@ impl HeldLease {
     }
 }
 
-/// Until when a holder knows that no deadline has ended its lease, from when it sent the renewal that was acknowledged
-/// and what the answer granted.
+/// Returns the time until which a lease is guaranteed not to expire.
+///
+/// `sent` is the time at which the acknowledged renewal was sent, and `granted` is the duration that the cluster
+/// granted. The result includes a safety margin for clock drift.
 pub fn believed_until(sent: BootInstant, granted: Duration) -> BootInstant {
     let margin = limits::TICK + granted / limits::RATE;
     sent.after(granted.saturating_sub(margin))
 }
 
-/// A duration of the API; negative and absent ones are zero.
+/// Converts a protobuf duration. A negative or missing duration becomes zero.
 pub(crate) fn duration(d: Option<prost_types::Duration>) -> Duration {
     d.and_then(|d| Duration::try_from(d).ok()).unwrap_or_default()
 }
 
-/// A duration as the API has it.
+/// Converts a duration to its protobuf form. `field` names the value in the error message.
 ///
 /// # Errors
-/// `INVALID_FIELD` where it does not fit.
+/// Returns `INVALID_FIELD` if the duration is too long to represent.
 pub(crate) fn to_proto(field: &str, duration: Duration) -> Result<prost_types::Duration, Error> {
     duration.try_into().map_err(|_| Error::invalid(format!("{field}: {duration:?} is too long")))
 }
@@ -285,14 +302,14 @@ pub(crate) fn to_proto(field: &str, duration: Duration) -> Result<prost_types::D
 #[derive(Default)]
 pub(crate) struct Leases {
     table: Mutex<BTreeMap<WorkerId, Arc<HeldLease>>>,
-    /// Woken when a lease was added, so that the renewal looks at the table again.
+    /// Notified when a lease is added, so that the renewal task rescans the table.
     added: Arc<Notify>,
-    /// The background renewal, once it was started.
+    /// The background renewal task, once it has been started.
     renewing: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl Leases {
-    /// Adds a lease that was granted. One of the same worker is older, and no more.
+    /// Adds a newly granted lease. If the table has an older lease of the same worker, marks that one as ended.
     pub(crate) fn add(&self, key: LeaseKey) -> Lease {
         let held = HeldLease::new(key);
         let lease = Lease { seen: held.standing.subscribe(), held: Arc::clone(&held) };
@@ -303,12 +320,12 @@ impl Leases {
         lease
     }
 
-    /// The lease of this worker by this job.
+    /// Returns the lease that `job` holds on `worker`, if any.
     pub(crate) fn find(&self, worker: &WorkerId, job: &JobId) -> Option<Arc<HeldLease>> {
         self.table.lock().get(worker).filter(|held| held.key.job == *job).cloned()
     }
 
-    /// Takes a lease out, if it is still the one of this epoch.
+    /// Removes the worker's lease and marks it as ended, provided that it still has this epoch.
     pub(crate) fn remove(&self, worker: &WorkerId, epoch: u64, reason: &str, detail: &str) {
         let mut table = self.table.lock();
         if table.get(worker).is_some_and(|held| held.key.epoch == epoch)
@@ -318,7 +335,7 @@ impl Leases {
         }
     }
 
-    /// How much is left of the belief that runs out first.
+    /// Returns the time until the earliest `held_until` of `leases`, or `None` if none of them has one.
     fn least_left(leases: &[Arc<HeldLease>]) -> Option<Duration> {
         let now = BootInstant::now();
         leases.iter().filter_map(|held| held.standing.borrow().held_until).map(|until| until.left(now)).min()

@@ -1,9 +1,9 @@
-//! Background renewal: one task per client that renews all its leases in one call whenever one of them is due.
+//! Renews leases in the background. Each client has one task, which renews all of its leases in one call whenever any
+//! of them is due.
 //!
-//! The task holds the client weakly, so that it ends with the last handle. A call that was not answered leaves every
-//! lease as it was: the holder's belief runs out by itself, and the next try follows soon.
-//!
-//! Never here: judging how long a lease lasts; that is in the answers.
+//! The task holds only a weak reference to the client, so it stops when the last handle is dropped. If a renewal gets
+//! no response, the leases are left unchanged and the task retries shortly; their `held_until` times pass by
+//! themselves. The cluster's responses determine how long each lease lasts.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -20,39 +20,41 @@ use crate::clock::BootInstant;
 use crate::error::{Error, reason};
 use crate::retry::{Answered, Patience};
 
-/// Bounds of renewing.
+/// Timeouts and limits for renewals.
 mod limits {
     use std::time::Duration;
 
-    /// Leases in one call, as the API has it.
+    /// The maximum number of leases per renewal call, as set by the API.
     pub(super) const LEASES: usize = 1_000;
-    /// All attempts of one renewal: short, so that the next begins with all leases that became due meanwhile.
+    /// The timeout for all attempts of one renewal. It is short so that the next renewal can include leases that became
+    /// due in the meantime.
     pub(super) const PATIENCE: Duration = Duration::from_secs(5);
-    /// One attempt takes at most this part of what is left of the lease that runs out first, so that a replica that is
-    /// silent leaves time for the others.
+    /// The remaining time of the most urgent lease is divided by this to get the timeout of one attempt. An
+    /// unresponsive replica then leaves time to try the others.
     pub(super) const PART: u32 = 4;
-    /// But no less: an answer needs a commit.
+    /// The minimum timeout of one attempt, which has to allow for a Raft commit.
     pub(super) const ATTEMPT_MIN: Duration = Duration::from_millis(300);
-    /// After a renewal that was not answered.
+    /// The delay before retrying a renewal that got no response.
     pub(super) const AGAIN: Duration = Duration::from_millis(200);
-    /// Between two looks at the clock.
+    /// The longest time to sleep before reading the boot clock again.
     pub(super) const LOOK: Duration = Duration::from_secs(2);
 }
 
 impl Client {
-    /// Renews a lease in the background until the worker is returned or the lease is lost. [`Client::acquire`] does this
-    /// already; use it for a lease that another process acquired.
+    /// Renews a lease in the background until the worker is returned or the lease is lost.
+    ///
+    /// [`Client::acquire`] already does this. Use this method to take over a lease that another process acquired.
     pub fn hold(&self, key: LeaseKey) -> Lease {
         let lease = self.inner.leases.add(key);
         self.renew_in_background();
         lease
     }
 
-    /// Has the leases renewed that were added.
+    /// Notifies the renewal task of newly added leases, and starts the task if it is not running.
     pub(crate) fn renew_in_background(&self) {
         self.inner.leases.added.notify_one();
         let mut renewing = self.inner.leases.renewing.lock();
-        // It ends with the runtime that it was started in, which a client may outlive.
+        // The task ends with the runtime that spawned it, and a client can outlive that runtime.
         if renewing.as_ref().is_none_or(JoinHandle::is_finished) {
             let added = Arc::clone(&self.inner.leases.added);
             let renewal = renew_all(Arc::downgrade(&self.inner), added, self.inner.closed.clone());
@@ -60,17 +62,18 @@ impl Client {
         }
     }
 
-    /// Stops renewing a lease without returning the worker. The lease runs out, and then the worker is cleaned.
+    /// Stops renewing a lease without returning the worker. The lease eventually expires, and the worker is then
+    /// cleaned.
     pub fn let_go(&self, lease: &Lease) {
         let why = "the holder stopped renewing the lease";
         self.inner.leases.remove(lease.worker(), lease.epoch(), reason::LET_GO, why);
     }
 
-    /// Renews a lease once. `ttl` changes how long it lasts without renewal.
+    /// Renews a lease once. If `ttl` is given, it changes how long the lease lasts without a renewal.
     ///
     /// # Errors
-    /// No replica answered, or `INVALID_FIELD` for a `ttl` that is too long. A refusal is not an error: it is in `refused` of
-    /// the result.
+    /// Fails if no replica responds, and returns `INVALID_FIELD` if `ttl` is too long. A refused renewal is not an
+    /// error: check the `refused` field of the result.
     pub async fn renew(&self, key: &LeaseKey, ttl: Option<Duration>) -> Result<RenewalResult, Error> {
         let mut renewal = renewal_of(key);
         renewal.ttl = ttl.map(|ttl| to_proto("ttl", ttl)).transpose()?;
@@ -78,7 +81,7 @@ impl Client {
         answered.answer.results.into_iter().next().ok_or_else(|| Error::incomplete_response("result"))
     }
 
-    /// Renews held leases now and takes the answer, as the background would.
+    /// Renews `leases` immediately and updates their status, just as the background task would.
     pub(crate) async fn renew_held(&self, leases: &[Lease]) -> Result<(), Error> {
         let answered = self.send_renewals(leases.iter().map(|lease| renewal_of(lease.key())).collect(), None).await?;
         let held: Vec<_> = leases.iter().map(|lease| Arc::clone(&lease.held)).collect();
@@ -86,7 +89,8 @@ impl Client {
         Ok(())
     }
 
-    /// `left` is what is left of the lease that runs out first.
+    /// Sends one batch of renewals. `remaining` is the time left on the lease that expires first, which limits the
+    /// timeout of each attempt.
     async fn send_renewals(
         &self,
         renewals: Vec<Renewal>,
@@ -131,7 +135,8 @@ async fn renew_all(client: Weak<Inner>, added: Arc<Notify>, closed: Cancellation
     }
 }
 
-/// Timers stand still while the machine sleeps, and leases do not: the clock is looked at again and again.
+/// Sleeps until `due`, or forever if it is `None`. Tokio's timers pause while the machine is suspended but leases do
+/// not, so this polls the boot clock.
 async fn sleep_until(due: Option<BootInstant>) {
     let Some(due) = due else { return std::future::pending().await };
     loop {
