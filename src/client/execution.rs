@@ -227,7 +227,7 @@ impl Execution {
         if answer.copies {
             return Ok(answer);
         }
-        let message = format!("the agent of {} runs an earlier release: only commands in UTF-8", self.key.worker);
+        let message = format!("the agent of {} runs an earlier release, which only supports UTF-8 command arguments", self.key.worker);
         Err(Error::own(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message))
     }
 
@@ -404,13 +404,13 @@ impl Execution {
     fn refusal(&self, status: &Status) -> Error {
         let error = Error::from_status(status);
         if self.key.secret.is_visit() && error.is("WRONG_SECRET") {
-            let message = format!("the agent of {} runs an earlier release, which knows no visits", self.key.worker);
+            let message = format!("the agent of {} runs an earlier release, which does not support visiting a job without its lease", self.key.worker);
             return Error::own(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message);
         }
         if self.id.is_none() || !error.violations().iter().any(|violation| violation.field == "lease") {
             return error;
         }
-        let message = format!("the agent of {} runs an earlier release: only one command per lease", self.key.worker);
+        let message = format!("the agent of {} runs an earlier release, which supports only one command per lease", self.key.worker);
         Error::own(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message)
     }
 

@@ -109,7 +109,7 @@ impl Logs {
             Ok(answer) => Ok(answer.into_inner()),
             Err(status) if status.code() == Code::Unimplemented => {
                 let message =
-                    format!("the agent of {} runs an earlier release, which shows no output", self.key.worker);
+                    format!("the agent of {} runs an earlier release, which does not support reading a job's output", self.key.worker);
                 Err(Error::own(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message))
             }
             Err(status) => {

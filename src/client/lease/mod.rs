@@ -315,7 +315,7 @@ impl Leases {
         let lease = Lease { seen: held.standing.subscribe(), held: Arc::clone(&held) };
         let older = self.table.lock().insert(held.key.worker.clone(), held);
         if let Some(older) = older {
-            older.end("STALE_LEASE", "this client has leased the worker again since");
+            older.end("STALE_LEASE", "this client has since acquired a newer lease of the worker");
         }
         lease
     }
