@@ -89,8 +89,7 @@ pub struct Execution {
     give_up: Duration,
     merge_output: bool,
     terminal: Option<TerminalSize>,
-    folder: String,
-    no_cache: bool,
+    directory: String, no_cache: bool,
 }
 
 /// The agent's endpoint and the channel to it. There is no channel while the agent is disconnected from the cluster.
@@ -122,7 +121,7 @@ impl Client {
             give_up: OUT_OF_REACH,
             merge_output: false,
             terminal: None,
-            folder: String::new(),
+            directory: String::new(),
             no_cache: false,
         })
     }
@@ -153,14 +152,14 @@ impl Execution {
     /// terminal, and all output arrives as [`Output::Stdout`]. This is only supported for commands with an id.
     #[must_use]
     pub fn at_terminal(self, rows: u16, columns: u16) -> Self {
-        Self { terminal: Some(size(rows, columns)), ..self }
+        Self { terminal: Some(terminal_size(rows, columns)), ..self }
     }
 
     /// Sets the directory in which the command starts, relative to the job's working directory. Older agents that
     /// cannot copy files ignore this option.
     #[must_use]
     pub fn in_folder(self, folder: impl Into<String>) -> Self {
-        Self { folder: folder.into(), ..self }
+        Self { directory: folder.into(), ..self }
     }
 
     /// If `no_cache` is `true`, starts the job without the caches of earlier jobs, and replaces those caches with its
@@ -253,7 +252,7 @@ impl Execution {
             execution,
             merge_output,
             terminal,
-            folder: self.folder.clone(),
+            folder: self.directory.clone(),
             no_cache: self.no_cache,
             ..Default::default()
         }
@@ -356,7 +355,7 @@ impl Execution {
     /// # Errors
     /// Fails if the agent refuses the request or cannot be reached.
     pub async fn resize(&self, rows: u16, columns: u16) -> Result<(), Error> {
-        let request = ResizeTerminalRequest { execution: self.subject().1, size: Some(size(rows, columns)) };
+        let request = ResizeTerminalRequest { execution: self.subject().1, size: Some(terminal_size(rows, columns)) };
         self.call(&request, async |mut agent, r| agent.resize_terminal(r).await).await?;
         Ok(())
     }
@@ -504,7 +503,7 @@ fn none() -> Vec<String> {
     vec!["/proc/remuda/none".to_owned()]
 }
 
-fn size(rows: u16, columns: u16) -> TerminalSize {
+fn terminal_size(rows: u16, columns: u16) -> TerminalSize {
     TerminalSize { rows: rows.into(), columns: columns.into() }
 }
 
@@ -551,7 +550,7 @@ impl Attachment<'_> {
             match step {
                 Ok(Some(message)) => {
                     self.backoff.reset();
-                    if let Some(output) = self.take(message) {
+                    if let Some(output) = self.handle_message(message) {
                         return Some(Ok(output));
                     }
                 }
@@ -594,7 +593,7 @@ impl Attachment<'_> {
         tokio::time::sleep(self.backoff.pause()).await;
     }
 
-    fn take(&mut self, message: AttachExecutionResponse) -> Option<Output> {
+    fn handle_message(&mut self, message: AttachExecutionResponse) -> Option<Output> {
         let (seen, chunk, make): (&mut u64, _, fn(Vec<u8>) -> Output) = match message.part? {
             Part::Stdout(chunk) => (&mut self.stdout, chunk, Output::Stdout),
             Part::Stderr(chunk) => (&mut self.stderr, chunk, Output::Stderr),

@@ -89,7 +89,7 @@ impl Logs {
     /// [`Client::visit`] has ended, and `AGENT_TOO_OLD` if the agent does not support this call. Also fails if the
     /// agent does not respond.
     pub async fn commands(&self) -> Result<ListCommandsResponse, Error> {
-        self.answer(self.agent.clone().list_commands(ListCommandsRequest { lease: Some(proof(&self.key)) })).await
+        self.await_response(self.agent.clone().list_commands(ListCommandsRequest { lease: Some(proof(&self.key)) })).await
     }
 
     /// Reads the output of the command `id`, starting at `offsets` in standard output and standard error. If `wait` is
@@ -100,11 +100,11 @@ impl Logs {
     pub async fn read(&self, id: &str, offsets: [u64; 2], wait: bool) -> Result<ReadOutputResponse, Error> {
         let ([stdout_offset, stderr_offset], lease) = (offsets, Some(proof(&self.key)));
         let (id, wait) = (id.to_owned(), wait.then_some(WAIT));
-        self.answer(self.agent.clone().read_output(ReadOutputRequest { lease, id, stdout_offset, stderr_offset, wait }))
+        self.await_response(self.agent.clone().read_output(ReadOutputRequest { lease, id, stdout_offset, stderr_offset, wait }))
             .await
     }
 
-    async fn answer<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Error> {
+    async fn await_response<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Error> {
         match tokio::time::timeout(CALL, call).await.map_err(|_| silent(&self.key))? {
             Ok(answer) => Ok(answer.into_inner()),
             Err(status) if status.code() == Code::Unimplemented => {

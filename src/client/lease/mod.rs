@@ -236,7 +236,7 @@ impl HeldLease {
     }
 
     /// Applies the result of a renewal that was sent at `sent`. Returns `true` if the lease has ended.
-    fn take(&self, result: &v1::RenewalResult, sent: BootInstant, now: BootInstant) -> bool {
+    fn apply_renewal(&self, result: &v1::RenewalResult, sent: BootInstant, now: BootInstant) -> bool {
         if result.interrupted {
             // The renewal was refused, but this client still has to return the worker.
             *self.renew_at.lock() = now.after(limits::INTERRUPTED);
@@ -384,9 +384,9 @@ mod tests {
         assert_eq!(lease.standing().held_until, None);
         let sent = BootInstant::now();
         let held = leases.find(lease.worker(), lease.job()).expect("held");
-        assert!(!held.take(&granted(30), sent, sent));
+        assert!(!held.apply_renewal(&granted(30), sent, sent));
         let first = lease.standing().held_until.expect("believed");
-        assert!(!held.take(&granted(10), sent, sent));
+        assert!(!held.apply_renewal(&granted(10), sent, sent));
         assert_eq!(lease.standing().held_until, Some(first));
         let due = held.renew_at.lock().left(sent);
         assert!(due <= Duration::from_secs(5), "never later than half of what was granted: {due:?}");

@@ -106,7 +106,7 @@ impl Client {
     fn take_results(&self, leases: &[Arc<HeldLease>], answered: &Answered<RenewLeasesResponse>) {
         let now = BootInstant::now();
         for (held, result) in leases.iter().zip(&answered.answer.results) {
-            if result.epoch == held.key.epoch && held.take(result, answered.sent, now) {
+            if result.epoch == held.key.epoch && held.apply_renewal(result, answered.sent, now) {
                 tracing::warn!(worker = %held.key.worker, epoch = held.key.epoch, reason = result.refused,
                     detail = result.detail, "a lease has ended");
                 self.inner.leases.remove(&held.key.worker, held.key.epoch, &result.refused, &result.detail);
