@@ -38,24 +38,24 @@ mod limits {
 
     /// The timeout for one call to an agent. The agent itself waits up to 5 seconds for the revision that granted the
     /// lease, and up to 10 seconds for the job to start.
-    pub(super) const CALL: Duration = Duration::from_secs(20);
+    pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(20);
     /// The timeout for looking up the agent's current endpoint. It is short so that the lookup does not delay output.
-    pub(super) const ASK: Duration = Duration::from_secs(2);
+    pub(super) const LEASE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
     /// The maximum number of input bytes per call. This is half of what an agent accepts, so a file copy needs few
     /// calls.
-    pub(super) const INPUT: usize = 512 * 1024;
+    pub(super) const MAX_INPUT_BYTES: usize = 512 * 1024;
     /// The signal that a process receives when it writes to a closed pipe.
     pub(super) const SIGPIPE: i32 = 13;
     /// The timeout for opening an output stream. It is longer than the interval at which the agent polls an idle job.
-    pub(super) const OPEN: Duration = Duration::from_secs(10);
+    pub(super) const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 }
 
 /// The backoff between calls to an unreachable agent.
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
+const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
 /// The backoff between writes to a command that has not yet read its earlier input. A fast reader catches up within
 /// milliseconds.
-const UNREAD: Backoff = Backoff::new(Duration::from_millis(4), Duration::from_secs(1));
+const UNREAD_INPUT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(4), Duration::from_secs(1));
 
 /// How long a call or an attachment waits by default for an unreachable agent, such as one that is restarting. The job
 /// keeps running in the meantime.
@@ -85,8 +85,8 @@ pub struct Execution {
     key: LeaseKey,
     /// The command's id, or `None` for the lease's main command.
     id: Option<String>,
-    reach: Mutex<Reach>,
-    give_up: Duration,
+    connection: Mutex<AgentConnection>,
+    unreachable_timeout: Duration,
     merge_output: bool,
     terminal: Option<TerminalSize>,
     directory: String, no_cache: bool,
@@ -94,12 +94,12 @@ pub struct Execution {
 
 /// The agent's endpoint and the channel to it. There is no channel while the agent is disconnected from the cluster.
 #[derive(Debug)]
-struct Reach {
+struct AgentConnection {
     endpoint: String,
     channel: Option<Channel>,
 }
 
-impl Reach {
+impl AgentConnection {
     fn new(endpoint: String) -> Result<Self, Error> {
         let channel = if endpoint.is_empty() { None } else { Some(endpoints::channel(&endpoint)?) };
         Ok(Self { endpoint, channel })
@@ -117,8 +117,8 @@ impl Client {
             client: self.clone(),
             key: key.clone(),
             id: None,
-            reach: Mutex::new(Reach::new(key.execution_endpoint.clone())?),
-            give_up: OUT_OF_REACH,
+            connection: Mutex::new(AgentConnection::new(key.execution_endpoint.clone())?),
+            unreachable_timeout: OUT_OF_REACH,
             merge_output: false,
             terminal: None,
             directory: String::new(),
@@ -172,7 +172,7 @@ impl Execution {
     /// Sets how long to wait for an unreachable agent. The default is [`OUT_OF_REACH`].
     #[must_use]
     pub fn giving_up_after(self, time: Duration) -> Self {
-        Self { give_up: time, ..self }
+        Self { unreachable_timeout: time, ..self }
     }
 
     /// Starts the command directly, without a shell. Set `input` to `true` if you will write to its standard input.
@@ -217,14 +217,14 @@ impl Execution {
     }
 
     async fn execute_os(&self, command: Vec<OsString>, request: ExecuteRequest) -> Result<ExecuteResponse, Error> {
-        let texts: Option<Vec<String>> = command.iter().map(|word| word.to_str().map(str::to_owned)).collect();
+        let texts: Option<Vec<String>> = command.iter().map(|argument| argument.to_str().map(str::to_owned)).collect();
         if let Some(command) = texts {
             return self.execute(ExecuteRequest { command, ..request }).await;
         }
         let command_bytes = command.into_iter().map(OsString::into_vec).collect();
-        let answer = self.execute(ExecuteRequest { command: none(), command_bytes, ..request }).await?;
-        if answer.copies {
-            return Ok(answer);
+        let response = self.execute(ExecuteRequest { command: nonexistent_command(), command_bytes, ..request }).await?;
+        if response.copies {
+            return Ok(response);
         }
         let message = format!("the agent of {} runs an earlier release, which only supports UTF-8 command arguments", self.key.worker);
         Err(Error::own(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message))
@@ -240,12 +240,12 @@ impl Execution {
     /// Fails if the agent refuses the request or cannot be reached.
     pub async fn copy(&self, copy: FileCopy) -> Result<bool, Error> {
         let input = matches!(copy.direction, Some(Direction::Receive(_) | Direction::Project(_)));
-        let request = ExecuteRequest { command: none(), copy: Some(copy), input, ..self.request() };
+        let request = ExecuteRequest { command: nonexistent_command(), copy: Some(copy), input, ..self.request() };
         Ok(self.execute(request).await?.copies)
     }
 
     fn request(&self) -> ExecuteRequest {
-        let (lease, execution) = self.subject();
+        let (lease, execution) = self.command_reference();
         let (merge_output, terminal) = (self.merge_output, self.terminal);
         ExecuteRequest {
             lease,
@@ -267,7 +267,7 @@ impl Execution {
     /// # Errors
     /// Fails if the agent refuses the request or cannot be reached.
     pub async fn standing(&self) -> Result<GetExecutionResponse, Error> {
-        let (lease, execution) = self.subject();
+        let (lease, execution) = self.command_reference();
         let request = GetExecutionRequest { lease, execution };
         self.call(&request, async |mut agent, r| agent.get_execution(r).await).await
     }
@@ -277,7 +277,7 @@ impl Execution {
     /// # Errors
     /// Fails if the agent refuses the request or cannot be reached.
     pub async fn signal(&self, signal: i32) -> Result<(), Error> {
-        let (lease, execution) = self.subject();
+        let (lease, execution) = self.command_reference();
         let request = SignalExecutionRequest { lease, execution, signal, ..Default::default() };
         self.call(&request, async |mut agent, r| agent.signal_execution(r).await).await?;
         Ok(())
@@ -289,7 +289,7 @@ impl Execution {
     /// # Errors
     /// Fails if the agent refuses the request or cannot be reached.
     pub async fn close_output(&self, stdout: bool, stderr: bool) -> Result<(), Error> {
-        let ((lease, execution), signal) = (self.subject(), limits::SIGPIPE);
+        let ((lease, execution), signal) = (self.command_reference(), limits::SIGPIPE);
         let request = SignalExecutionRequest { lease, execution, signal, close_stdout: stdout, close_stderr: stderr };
         self.call(&request, async |mut agent, r| agent.signal_execution(r).await).await?;
         Ok(())
@@ -302,27 +302,27 @@ impl Execution {
     /// Fails if the agent refuses the request or cannot be reached.
     pub async fn write(&self, mut offset: u64, data: &[u8], end: bool) -> Result<u64, Error> {
         let until = offset + data.len() as u64;
-        let (mut left, mut unread) = (data, UNREAD);
+        let (mut remaining, mut backoff) = (data, UNREAD_INPUT_BACKOFF);
         loop {
-            let piece = &left[..left.len().min(limits::INPUT)];
-            let last = piece.len() == left.len();
+            let chunk = &remaining[..remaining.len().min(limits::MAX_INPUT_BYTES)];
+            let last = chunk.len() == remaining.len();
             let request = || {
-                let (lease, execution) = self.subject();
-                WriteInputRequest { lease, execution, offset, data: piece.to_vec(), end: end && last }
+                let (lease, execution) = self.command_reference();
+                WriteInputRequest { lease, execution, offset, data: chunk.to_vec(), end: end && last }
             };
-            let accepted = self.call_anew(request, async |mut agent, r| agent.write_input(r).await).await?.accepted;
+            let accepted = self.call_with_builder(request, async |mut agent, r| agent.write_input(r).await).await?.accepted;
             if accepted >= until && last {
                 return Ok(until);
             }
-            let taken = accepted.saturating_sub(offset).min(piece.len() as u64);
+            let taken = accepted.saturating_sub(offset).min(chunk.len() as u64);
             if taken == 0 {
                 // The command has not read its earlier input yet. If it exits instead, the attachment reports that.
-                tokio::time::sleep(unread.pause()).await;
+                tokio::time::sleep(backoff.pause()).await;
             } else {
-                unread.reset();
+                backoff.reset();
             }
             offset += taken;
-            left = &left[usize::try_from(taken).unwrap_or(left.len())..];
+            remaining = &remaining[usize::try_from(taken).unwrap_or(remaining.len())..];
         }
     }
 
@@ -345,7 +345,7 @@ impl Execution {
     }
 
     async fn write_nothing(&self) -> Result<WriteInputResponse, Error> {
-        let (lease, execution) = self.subject();
+        let (lease, execution) = self.command_reference();
         let request = WriteInputRequest { lease, execution, ..Default::default() };
         self.call(&request, async |mut agent, r| agent.write_input(r).await).await
     }
@@ -355,7 +355,7 @@ impl Execution {
     /// # Errors
     /// Fails if the agent refuses the request or cannot be reached.
     pub async fn resize(&self, rows: u16, columns: u16) -> Result<(), Error> {
-        let request = ResizeTerminalRequest { execution: self.subject().1, size: Some(terminal_size(rows, columns)) };
+        let request = ResizeTerminalRequest { execution: self.command_reference().1, size: Some(terminal_size(rows, columns)) };
         self.call(&request, async |mut agent, r| agent.resize_terminal(r).await).await?;
         Ok(())
     }
@@ -368,7 +368,7 @@ impl Execution {
     /// # Errors
     /// Fails if the agent refuses the request or cannot be reached.
     pub async fn remove_output(&self) -> Result<bool, Error> {
-        let request = RemoveOutputRequest { execution: self.subject().1 };
+        let request = RemoveOutputRequest { execution: self.command_reference().1 };
         Ok(self.call(&request, async |mut agent, r| agent.remove_output(r).await).await?.removed)
     }
 
@@ -382,16 +382,16 @@ impl Execution {
             stdout: 0,
             stderr: 0,
             pending: None,
-            backoff: BACKOFF,
-            lost: None,
+            backoff: RECONNECT_BACKOFF,
+            unreachable_since: None,
             ended: false,
         }
     }
 
     /// Returns the two request fields that can identify this command. The first is set for the main command, and the
     /// second for a command with an id.
-    fn subject(&self) -> (Option<LeaseProof>, Option<NamedExecution>) {
-        let lease = Some(proof(&self.key));
+    fn command_reference(&self) -> (Option<LeaseProof>, Option<NamedExecution>) {
+        let lease = Some(lease_proof(&self.key));
         match &self.id {
             None => (lease, None),
             Some(id) => (None, Some(NamedExecution { lease, id: id.clone() })),
@@ -400,7 +400,7 @@ impl Execution {
 
     /// Converts an error status from the agent, and detects agents that are too old for the request. An agent that does
     /// not support command ids reports a missing lease, because the lease is nested in a field that it does not know.
-    fn refusal(&self, status: &Status) -> Error {
+    fn error_from_status(&self, status: &Status) -> Error {
         let error = Error::from_status(status);
         if self.key.secret.is_visit() && error.is("WRONG_SECRET") {
             let message = format!("the agent of {} runs an earlier release, which does not support visiting a job without its lease", self.key.worker);
@@ -414,7 +414,7 @@ impl Execution {
     }
 
     fn agent(&self) -> Result<ExecutionServiceClient<Channel>, Error> {
-        let channel = self.reach.lock().channel.clone();
+        let channel = self.connection.lock().channel.clone();
         channel.map(ExecutionServiceClient::new).ok_or_else(|| {
             let message = format!("the agent of {} is not connected to the cluster", self.key.worker);
             Error::own(reason::UNREACHABLE, Code::Unavailable, Outcome::Absent, message)
@@ -428,32 +428,32 @@ impl Execution {
         Q: Clone,
         F: AsyncFn(ExecutionServiceClient<Channel>, Request<Q>) -> Result<tonic::Response<A>, Status>,
     {
-        self.call_anew(|| request.clone(), send).await
+        self.call_with_builder(|| request.clone(), send).await
     }
 
     /// Retries a call like [`Execution::call`], but builds the request for each attempt, which avoids cloning a large
     /// request.
-    async fn call_anew<Q, A, F>(&self, request: impl Fn() -> Q, send: F) -> Result<A, Error>
+    async fn call_with_builder<Q, A, F>(&self, request: impl Fn() -> Q, send: F) -> Result<A, Error>
     where
         F: AsyncFn(ExecutionServiceClient<Channel>, Request<Q>) -> Result<tonic::Response<A>, Status>,
     {
-        let until = deadline(self.give_up);
-        let mut backoff = BACKOFF;
+        let until = deadline(self.unreachable_timeout);
+        let mut backoff = RECONNECT_BACKOFF;
         loop {
             let mut sent = Request::new(request());
-            sent.set_timeout(limits::CALL);
+            sent.set_timeout(limits::CALL_TIMEOUT);
             let error = match self.agent() {
                 Err(error) => error,
-                Ok(agent) => match tokio::time::timeout(limits::CALL, send(agent, sent)).await {
-                    Ok(Ok(answer)) => return Ok(answer.into_inner()),
-                    Ok(Err(status)) => self.refusal(&status),
-                    Err(_) => silent(&self.reach.lock().endpoint),
+                Ok(agent) => match tokio::time::timeout(limits::CALL_TIMEOUT, send(agent, sent)).await {
+                    Ok(Ok(response)) => return Ok(response.into_inner()),
+                    Ok(Err(status)) => self.error_from_status(&status),
+                    Err(_) => agent_timeout_error(&self.connection.lock().endpoint),
                 },
             };
             if !is_transient(&error) || Instant::now() >= until {
                 return Err(Box::pin(self.explain_wrong_agent(error)).await);
             }
-            self.again(&mut backoff, &error).await;
+            self.back_off_and_refresh_endpoint(&mut backoff, &error).await;
         }
     }
 
@@ -462,10 +462,10 @@ impl Execution {
     /// cluster.
     async fn explain_wrong_agent(&self, error: Error) -> Error {
         let is_denied = error.is("STALE_LEASE") || error.is("WORKER_NOT_FOUND");
-        let agent = ExecutionEndpoint::parse(&self.reach.lock().endpoint);
+        let agent = ExecutionEndpoint::parse(&self.connection.lock().endpoint);
         let Some(agent) = agent.filter(|agent| is_denied && is_loopback(&agent.address)) else { return error };
         let request = GetLeaseRequest { worker: self.key.worker.to_string(), read: None };
-        let response = self.client.ask_with(Patience::once(limits::ASK), request).await;
+        let response = self.client.ask_with(Patience::once(limits::LEASE_LOOKUP_TIMEOUT), request).await;
         match response.ok().and_then(|response| response.answer.lease) {
             Some(lease) if lease.epoch == self.key.epoch && !lease.interrupted => error.with_note(&format!(
                 "the cluster still has this lease, so {} probably leads to a different agent from this machine; \
@@ -477,29 +477,29 @@ impl Execution {
     }
 
     /// Sleeps for the next backoff delay, and then asks the registry whether the agent has moved to another endpoint.
-    async fn again(&self, backoff: &mut Backoff, error: &Error) {
+    async fn back_off_and_refresh_endpoint(&self, backoff: &mut Backoff, error: &Error) {
         tracing::debug!(worker = %self.key.worker, %error, "the agent is not reachable; trying again");
         tokio::time::sleep(backoff.pause()).await;
         let request = GetLeaseRequest { worker: self.key.worker.to_string(), read: None };
-        let answered = self.client.ask_with(Patience::within(limits::ASK), request).await;
+        let answered = self.client.ask_with(Patience::within(limits::LEASE_LOOKUP_TIMEOUT), request).await;
         let found = answered.ok().and_then(|answered| answered.answer.lease);
         let Some(lease) = found.filter(|l| l.epoch == self.key.epoch) else { return };
-        let mut reach = self.reach.lock();
-        if lease.execution_endpoint != reach.endpoint
-            && let Ok(found) = Reach::new(lease.execution_endpoint)
+        let mut connection = self.connection.lock();
+        if lease.execution_endpoint != connection.endpoint
+            && let Ok(found) = AgentConnection::new(lease.execution_endpoint)
         {
-            *reach = found;
+            *connection = found;
         }
     }
 }
 
-pub(crate) fn proof(key: &LeaseKey) -> LeaseProof {
+pub(crate) fn lease_proof(key: &LeaseKey) -> LeaseProof {
     let (worker, secret) = (key.worker.to_string(), key.secret.bytes().to_vec());
     LeaseProof { worker, epoch: key.epoch, secret, granted_revision: key.granted_revision }
 }
 
 /// Returns a command that exists on no machine. An older agent that ignores the newer request fields then runs nothing.
-fn none() -> Vec<String> {
+fn nonexistent_command() -> Vec<String> {
     vec!["/proc/remuda/none".to_owned()]
 }
 
@@ -507,8 +507,8 @@ fn terminal_size(rows: u16, columns: u16) -> TerminalSize {
     TerminalSize { rows: rows.into(), columns: columns.into() }
 }
 
-fn silent(endpoint: &str) -> Error {
-    let message = format!("the agent at {endpoint} did not answer within {:?}", limits::CALL);
+fn agent_timeout_error(endpoint: &str) -> Error {
+    let message = format!("the agent at {endpoint} did not answer within {:?}", limits::CALL_TIMEOUT);
     Error::own(reason::DEADLINE_PASSED, Code::DeadlineExceeded, Outcome::Unknown, message)
 }
 
@@ -524,7 +524,7 @@ pub struct Attachment<'a> {
     backoff: Backoff,
     /// The time at which the agent became unreachable. An open stream counts as reachable, even if the command prints
     /// nothing.
-    lost: Option<Instant>,
+    unreachable_since: Option<Instant>,
     ended: bool,
 }
 
@@ -558,12 +558,12 @@ impl Attachment<'_> {
                 Ok(None) => self.reopen().await,
                 Err(error) => {
                     self.stream = None;
-                    let lost = *self.lost.get_or_insert_with(Instant::now);
-                    if !is_transient(&error) || lost.elapsed() > self.execution.give_up {
-                        self.lost = None;
+                    let unreachable_since = *self.unreachable_since.get_or_insert_with(Instant::now);
+                    if !is_transient(&error) || unreachable_since.elapsed() > self.execution.unreachable_timeout {
+                        self.unreachable_since = None;
                         return Some(Err(error));
                     }
-                    self.execution.again(&mut self.backoff, &error).await;
+                    self.execution.back_off_and_refresh_endpoint(&mut self.backoff, &error).await;
                 }
             }
         }
@@ -571,17 +571,17 @@ impl Attachment<'_> {
 
     /// Opens the output stream at the offsets received so far, and waits for its first message.
     async fn open(&mut self) -> Result<Option<AttachExecutionResponse>, Error> {
-        let (lease, execution) = self.execution.subject();
+        let (lease, execution) = self.execution.command_reference();
         let request =
             AttachExecutionRequest { lease, execution, stdout_offset: self.stdout, stderr_offset: self.stderr };
         let mut agent = self.execution.agent()?;
-        let opened = tokio::time::timeout(limits::OPEN, agent.attach_execution(Request::new(request))).await;
+        let opened = tokio::time::timeout(limits::ATTACH_TIMEOUT, agent.attach_execution(Request::new(request))).await;
         let stream = match opened {
             Ok(Ok(response)) => response.into_inner(),
-            Ok(Err(status)) => return Err(self.execution.refusal(&status)),
-            Err(_) => return Err(silent(&self.execution.reach.lock().endpoint)),
+            Ok(Err(status)) => return Err(self.execution.error_from_status(&status)),
+            Err(_) => return Err(agent_timeout_error(&self.execution.connection.lock().endpoint)),
         };
-        self.lost = None;
+        self.unreachable_since = None;
         let stream = self.stream.insert(stream);
         stream.message().await.map_err(|status| Error::from_status(&status))
     }
@@ -606,10 +606,10 @@ impl Attachment<'_> {
         if end <= *seen {
             return None;
         }
-        let (gap, known) = (chunk.offset.saturating_sub(*seen), seen.saturating_sub(chunk.offset));
+        let (gap, overlap) = (chunk.offset.saturating_sub(*seen), seen.saturating_sub(chunk.offset));
         *seen = end;
         let mut data = chunk.data;
-        data.drain(..usize::try_from(known).unwrap_or(0));
+        data.drain(..usize::try_from(overlap).unwrap_or(0));
         if gap > 0 {
             self.pending = (!data.is_empty()).then(|| make(data));
             return Some(Output::Dropped(gap));

@@ -45,7 +45,7 @@ pub(crate) struct Sender<'a> {
 }
 
 impl<'a> Sender<'a> {
-    pub(crate) fn of_header(header: &'a ResponseHeader) -> Self {
+    pub(crate) fn from_header(header: &'a ResponseHeader) -> Self {
         Self {
             cluster: &header.cluster_id,
             leader: &header.leader_endpoint,
@@ -55,7 +55,7 @@ impl<'a> Sender<'a> {
     }
 
     /// Extracts the sender from an error. Returns `None` if the error came from the network or a proxy.
-    pub(crate) fn of_error(error: &'a Error) -> Option<Self> {
+    pub(crate) fn from_error(error: &'a Error) -> Option<Self> {
         let number = |key| error.fact(key).and_then(|text| text.parse::<u64>().ok());
         error.said_by_cluster().then(|| Self {
             cluster: error.fact("cluster_id").unwrap_or_default(),
@@ -76,11 +76,11 @@ pub(crate) struct Identity {
     /// The time at which the client's cluster last served a call.
     served_at: Option<Instant>,
     /// The cluster id that each endpoint last reported, by URL.
-    shown: HashMap<String, Shown>,
+    reported: HashMap<String, ReportedCluster>,
 }
 
 #[derive(Debug)]
-struct Shown {
+struct ReportedCluster {
     /// The reported cluster id. It is empty if the endpoint responded without one, as a replica does before it joins a
     /// cluster.
     cluster: String,
@@ -106,7 +106,7 @@ impl Identity {
     pub(crate) fn is_accepted(&self, url: &str) -> bool {
         self.cluster.is_empty()
             || self.is_configured(url)
-            || self.shown.get(url).is_some_and(|shown| shown.cluster == self.cluster)
+            || self.reported.get(url).is_some_and(|reported| reported.cluster == self.cluster)
     }
 
     /// Returns `true` if a call may go to `url` without checking its cluster id. `closed` is the endpoint's current
@@ -117,30 +117,30 @@ impl Identity {
         if self.cluster.is_empty() || (is_configured && (self.served_at.is_none() || self.configured.len() == 1)) {
             return true;
         }
-        let shown = self.shown.get(url).filter(|shown| shown.closed == closed);
-        shown.is_some_and(|shown| shown.cluster == self.cluster || (is_configured && shown.cluster.is_empty()))
+        let reported = self.reported.get(url).filter(|reported| reported.closed == closed);
+        reported.is_some_and(|reported| reported.cluster == self.cluster || (is_configured && reported.cluster.is_empty()))
     }
 
     /// Returns `true` if `url` is known to lead to another cluster, which cannot be a successor of the client's.
     pub(crate) fn is_foreign(&self, url: &str, closed: u64) -> bool {
-        self.other_cluster_at(url).is_some_and(|shown| {
-            shown.closed == closed && (!self.is_configured(url) || self.served_at > Some(shown.since))
+        self.other_cluster_at(url).is_some_and(|reported| {
+            reported.closed == closed && (!self.is_configured(url) || self.served_at > Some(reported.since))
         })
     }
 
-    fn other_cluster_at(&self, url: &str) -> Option<&Shown> {
-        self.shown.get(url).filter(|shown| !shown.cluster.is_empty() && shown.cluster != self.cluster)
+    fn other_cluster_at(&self, url: &str) -> Option<&ReportedCluster> {
+        self.reported.get(url).filter(|reported| !reported.cluster.is_empty() && reported.cluster != self.cluster)
     }
 
     /// Records a message from `url`. Returns `false` if it came from another cluster and must be ignored.
     pub(crate) fn record(&mut self, url: &str, closed: u64, sender: Sender<'_>, now: Instant) -> bool {
-        let is_news = match self.shown.get_mut(url) {
-            Some(shown) if shown.cluster == sender.cluster => {
-                shown.closed = closed;
+        let has_changed = match self.reported.get_mut(url) {
+            Some(reported) if reported.cluster == sender.cluster => {
+                reported.closed = closed;
                 false
             }
             _ => {
-                self.shown.insert(url.to_owned(), Shown { cluster: sender.cluster.to_owned(), since: now, closed });
+                self.reported.insert(url.to_owned(), ReportedCluster { cluster: sender.cluster.to_owned(), since: now, closed });
                 true
             }
         };
@@ -149,7 +149,7 @@ impl Identity {
         }
         if sender.cluster != self.cluster {
             if !self.may_take_over(url, now) {
-                if is_news && self.is_configured(url) {
+                if has_changed && self.is_configured(url) {
                     let (expected, found) = (&self.cluster, sender.cluster);
                     tracing::warn!(url, expected, found, "a configured endpoint belongs to a different cluster");
                 }
@@ -157,7 +157,7 @@ impl Identity {
             }
             sender.cluster.clone_into(&mut self.cluster);
             self.served_at = None;
-            self.shown.retain(|other, _| other == url);
+            self.reported.retain(|other, _| other == url);
         }
         if sender.is_serving {
             self.record_served(now);
@@ -177,9 +177,9 @@ impl Identity {
             return self.cluster.is_empty();
         }
         let Some(served_at) = self.served_at else { return true };
-        let has_waited = |shown: &Shown| served_at < shown.since && now >= shown.since + TAKEOVER_DELAY;
+        let has_waited = |reported: &ReportedCluster| served_at < reported.since && now >= reported.since + TAKEOVER_DELAY;
         self.configured.iter().all(|url| self.other_cluster_at(url).is_some())
-            || self.shown.get(url).is_some_and(has_waited)
+            || self.reported.get(url).is_some_and(has_waited)
     }
 }
 
@@ -202,7 +202,7 @@ pub(crate) async fn check(endpoints: &Endpoints, chosen: &Chosen, timeout: Durat
         if let Some((_, result)) = last.as_ref().filter(|(ended, _)| *ended > began) {
             return result.clone();
         }
-        let result = ask(endpoints, chosen, timeout).await;
+        let result = query_cluster_id(endpoints, chosen, timeout).await;
         *last = Some((Instant::now(), result.clone()));
         result
     };
@@ -211,14 +211,14 @@ pub(crate) async fn check(endpoints: &Endpoints, chosen: &Chosen, timeout: Durat
     result.unwrap_or_else(|_| Err(silent(&chosen.url, timeout))).map_err(|error| error.with_outcome(Outcome::Absent))
 }
 
-async fn ask(endpoints: &Endpoints, chosen: &Chosen, timeout: Duration) -> Result<bool, Error> {
+async fn query_cluster_id(endpoints: &Endpoints, chosen: &Chosen, timeout: Duration) -> Result<bool, Error> {
     let result = carrying(None, WhoAmIRequest {}.send(chosen.channel.clone(), timeout)).await;
     let result = result.map_err(|status| Error::from_status(&status).with_endpoint(&chosen.url));
     let sender = match &result {
-        Ok(response) => response.get_ref().header.as_ref().map(Sender::of_header),
+        Ok(response) => response.get_ref().header.as_ref().map(Sender::from_header),
         Err(error) if is_transient(error) && !error.said_by_cluster() => return Err(error.clone()),
         // The first release does not support `WhoAmI`, but its error also contains the cluster id.
-        Err(error) => Sender::of_error(error),
+        Err(error) => Sender::from_error(error),
     };
     // A replica that is cut off from its cluster also responds, so this does not show that the cluster is serving.
     Ok(endpoints.observe(&chosen.url, Sender { is_serving: false, ..sender.unwrap_or_default() }))

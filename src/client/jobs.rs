@@ -14,14 +14,14 @@ use tonic::{Code, Response, Status};
 use crate::client::Client;
 use crate::endpoints;
 use crate::error::{Error, Outcome, reason};
-use crate::execution::proof;
+use crate::execution::lease_proof;
 use crate::lease::{LeaseKey, Secret};
 use crate::name::WorkerId;
 
 /// How long the agent waits for new output before it responds.
-const WAIT: prost_types::Duration = prost_types::Duration { seconds: 2, nanos: 0 };
+const OUTPUT_WAIT: prost_types::Duration = prost_types::Duration { seconds: 2, nanos: 0 };
 /// The timeout for one call to the agent.
-const CALL: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Client {
     /// Renames the job that holds a lease and adds labels to it. An empty `name` leaves the name unchanged.
@@ -50,13 +50,13 @@ impl Client {
     /// require accounts, and `JOB_NOT_FOUND` if there is no such job. Also fails if no replica responds.
     pub async fn visit(&self, worker: &WorkerId, epoch: u64, enter: bool, actor: &str) -> Result<LeaseKey, Error> {
         let request = v1::VisitJobRequest { worker: worker.to_string(), epoch, enter, actor: actor.to_owned() };
-        let answer = self.ask(request).await?;
-        let job = answer.job.ok_or_else(|| Error::incomplete_response("job"))?;
+        let response = self.ask(request).await?;
+        let job = response.job.ok_or_else(|| Error::incomplete_response("job"))?;
         Ok(LeaseKey {
             worker: worker.clone(),
             job: job.job_id.parse()?,
             epoch,
-            secret: Secret::from_bytes(answer.secret.try_into().map_err(|_| Error::incomplete_response("secret"))?),
+            secret: Secret::from_bytes(response.secret.try_into().map_err(|_| Error::incomplete_response("secret"))?),
             granted_revision: 0,
             execution_endpoint: job.execution_endpoint,
         })
@@ -77,7 +77,7 @@ impl Logs {
     /// Returns `UNREACHABLE` if the key names no agent, which happens while the agent is disconnected from the cluster.
     pub fn new(key: &LeaseKey) -> Result<Self, Error> {
         if key.execution_endpoint.is_empty() {
-            return Err(silent(key));
+            return Err(agent_unreachable_error(key));
         }
         Ok(Self { key: key.clone(), agent: OutputServiceClient::new(endpoints::channel(&key.execution_endpoint)?) })
     }
@@ -89,7 +89,7 @@ impl Logs {
     /// [`Client::visit`] has ended, and `AGENT_TOO_OLD` if the agent does not support this call. Also fails if the
     /// agent does not respond.
     pub async fn commands(&self) -> Result<ListCommandsResponse, Error> {
-        self.await_response(self.agent.clone().list_commands(ListCommandsRequest { lease: Some(proof(&self.key)) })).await
+        self.await_response(self.agent.clone().list_commands(ListCommandsRequest { lease: Some(lease_proof(&self.key)) })).await
     }
 
     /// Reads the output of the command `id`, starting at `offsets` in standard output and standard error. If `wait` is
@@ -98,15 +98,15 @@ impl Logs {
     /// # Errors
     /// Returns the same errors as [`Logs::commands`].
     pub async fn read(&self, id: &str, offsets: [u64; 2], wait: bool) -> Result<ReadOutputResponse, Error> {
-        let ([stdout_offset, stderr_offset], lease) = (offsets, Some(proof(&self.key)));
-        let (id, wait) = (id.to_owned(), wait.then_some(WAIT));
+        let ([stdout_offset, stderr_offset], lease) = (offsets, Some(lease_proof(&self.key)));
+        let (id, wait) = (id.to_owned(), wait.then_some(OUTPUT_WAIT));
         self.await_response(self.agent.clone().read_output(ReadOutputRequest { lease, id, stdout_offset, stderr_offset, wait }))
             .await
     }
 
     async fn await_response<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Error> {
-        match tokio::time::timeout(CALL, call).await.map_err(|_| silent(&self.key))? {
-            Ok(answer) => Ok(answer.into_inner()),
+        match tokio::time::timeout(CALL_TIMEOUT, call).await.map_err(|_| agent_unreachable_error(&self.key))? {
+            Ok(response) => Ok(response.into_inner()),
             Err(status) if status.code() == Code::Unimplemented => {
                 let message =
                     format!("the agent of {} runs an earlier release, which does not support reading a job's output", self.key.worker);
@@ -114,13 +114,13 @@ impl Logs {
             }
             Err(status) => {
                 let error = Error::from_status(&status);
-                Err(if crate::retry::is_transient(&error) { silent(&self.key) } else { error })
+                Err(if crate::retry::is_transient(&error) { agent_unreachable_error(&self.key) } else { error })
             }
         }
     }
 }
 
-fn silent(key: &LeaseKey) -> Error {
+fn agent_unreachable_error(key: &LeaseKey) -> Error {
     let message = format!("the agent of {} does not answer", key.worker);
     Error::own(reason::UNREACHABLE, Code::Unavailable, Outcome::Absent, message)
 }

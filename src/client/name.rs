@@ -6,7 +6,7 @@ use std::str::FromStr;
 use crate::error::Error;
 
 /// The maximum length of a job id in characters, as set by the API.
-const JOB_CHARS_MAX: usize = 128;
+const MAX_JOB_ID_CHARS: usize = 128;
 
 /// A worker's resource name, `pools/{pool}/workers/{worker}`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -60,8 +60,8 @@ impl FromStr for JobId {
 
     fn from_str(text: &str) -> Result<Self, Error> {
         match text.chars().count() {
-            1..=JOB_CHARS_MAX => Ok(Self(text.to_owned())),
-            n => Err(Error::invalid(format!("a job id must have 1 to {JOB_CHARS_MAX} characters, not {n}"))),
+            1..=MAX_JOB_ID_CHARS => Ok(Self(text.to_owned())),
+            n => Err(Error::invalid(format!("a job id must have 1 to {MAX_JOB_ID_CHARS} characters, not {n}"))),
         }
     }
 }
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_worker_is_named_in_full() {
+    fn worker_id_requires_a_full_resource_name() {
         let worker: WorkerId = "pools/ci/workers/w-1".parse().expect("a good name");
         assert_eq!((worker.pool(), worker.bare()), ("pools/ci", "w-1"));
         for bad in ["w-1", "pools/ci", "pools/CI/workers/w", "pools/ci/workers/w/returns/1", ""] {
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_has_an_id() {
+    fn job_id_has_1_to_128_characters() {
         assert!("".parse::<JobId>().is_err());
         assert!("j".repeat(129).parse::<JobId>().is_err());
         assert!("j".repeat(128).parse::<JobId>().is_ok());

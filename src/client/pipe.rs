@@ -39,10 +39,10 @@ pub mod limits {
     pub const ANSWER_BYTES: usize = 16 << 20;
     /// The number of pending calls at which more are likely to follow immediately. With fewer, delaying a call to batch
     /// it gains nothing.
-    pub(super) const CROWD: usize = 8;
+    pub(super) const BATCHING_THRESHOLD: usize = 8;
     /// How long to wait before trying again to open a stream to a replica that did not support streams. It may have
     /// been upgraded by then.
-    pub(super) const UNSERVED_FOR: Duration = Duration::from_secs(60);
+    pub(super) const UNSUPPORTED_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 }
 
 /// A batch of responses, each paired with the tag of its call.
@@ -76,10 +76,10 @@ pub trait Calls: Send + Sync + 'static {
 }
 
 /// Maps a replica's URL to the time at which its stream was opened, the access token that was used, and the stream.
-type ByUrl<C> = HashMap<String, (Instant, Option<Header>, Arc<Pipe<C>>)>;
+type PipesByUrl<C> = HashMap<String, (Instant, Option<Header>, Arc<Pipe<C>>)>;
 
 /// A cache of open streams of one kind, keyed by the replica's URL.
-pub struct Pipes<C: Calls>(Mutex<ByUrl<C>>);
+pub struct Pipes<C: Calls>(Mutex<PipesByUrl<C>>);
 
 impl<C: Calls> Default for Pipes<C> {
     fn default() -> Self {
@@ -99,18 +99,18 @@ impl<C: Calls> Pipes<C> {
         channel: &Channel,
         hear: impl FnOnce() -> Box<dyn Fn(&ResponseHeader) + Send>,
     ) -> Option<Arc<Pipe<C>>> {
-        self.or_open(url, || Some(Pipe::open(channel.clone(), hear())))
+        self.get_or_open(url, || Some(Pipe::open(channel.clone(), hear())))
     }
 
     /// Returns the stream to `url`, calling `open` to create one if necessary. Returns `None` if the replica does not
     /// support streams or `open` returns `None`.
-    pub(crate) fn or_open(&self, url: &str, open: impl FnOnce() -> Option<Pipe<C>>) -> Option<Arc<Pipe<C>>> {
+    pub(crate) fn get_or_open(&self, url: &str, open: impl FnOnce() -> Option<Pipe<C>>) -> Option<Arc<Pipe<C>>> {
         let mut pipes = self.0.lock();
         let token = present();
         if let Some((since, opened_with, pipe)) = pipes.get(url) {
             match pipe.standing() {
                 Standing::Open if *opened_with == token => return Some(Arc::clone(pipe)),
-                Standing::Unserved if since.elapsed() < limits::UNSERVED_FOR => return None,
+                Standing::Unserved if since.elapsed() < limits::UNSUPPORTED_RETRY_INTERVAL => return None,
                 Standing::Open | Standing::Unserved | Standing::Ended => {}
             }
         }
@@ -131,7 +131,7 @@ impl<C: Calls> Pipe<C> {
     /// Opens a stream on `channel`, using the current task's access token. `hear` is called with the header of each
     /// response message. Must be called within a Tokio runtime.
     pub fn open(channel: Channel, hear: Box<dyn Fn(&ResponseHeader) + Send>) -> Self {
-        let rules = Rules { calls: limits::CALLS, crowd: limits::CROWD, idle: None };
+        let rules = Rules { calls: limits::CALLS, crowd: limits::BATCHING_THRESHOLD, idle: None };
         Self(CallStream::open(rules, |batches| {
             carrying(present(), async move {
                 let messages = C::open(channel, Outgoing(batches)).await?.into_inner();

@@ -13,8 +13,8 @@ pub fn transport_is_private(url: &str) -> bool {
 /// Returns `true` if `address`, written as `host:port`, refers to the local machine.
 pub(crate) fn is_loopback(address: &str) -> bool {
     // Text before an `@` is user information, not the host.
-    let is_named = address.starts_with("localhost:") && !address.contains('@');
-    is_named || address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback())
+    let is_localhost = address.starts_with("localhost:") && !address.contains('@');
+    is_localhost || address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback())
 }
 
 #[cfg(test)]
@@ -22,7 +22,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_tls_and_what_stays_on_this_machine_is_private() {
+    fn only_tls_and_local_endpoints_are_private() {
         for private in [
             "https://a:7400",
             "unix:/run/admin.sock",

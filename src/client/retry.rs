@@ -190,7 +190,7 @@ where
             Ok(Ok(response)) => {
                 let answer = response.into_inner();
                 if let Some(header) = answer.header() {
-                    if !is_ours(endpoints, &url, Sender::of_header(header)) {
+                    if !is_ours(endpoints, &url, Sender::from_header(header)) {
                         retry.skip(endpoints, &url, Outcome::Unknown);
                         continue;
                     }
@@ -201,7 +201,7 @@ where
             }
             Ok(Err(status)) => {
                 let error = Error::from_status(&status).with_endpoint(&url);
-                if Sender::of_error(&error).is_some_and(|sender| !is_ours(endpoints, &url, sender)) {
+                if Sender::from_error(&error).is_some_and(|sender| !is_ours(endpoints, &url, sender)) {
                     retry.skip(endpoints, &url, error.outcome());
                     continue;
                 }

@@ -48,7 +48,7 @@ impl Streams {
 
     /// The stream to the replica of an attempt, on the connection on which calls that wait cannot hold it up.
     fn pipe(&self, attempt: &Attempt) -> Option<Arc<Pipe<LeaseCalls>>> {
-        self.pipes.or_open(&attempt.url, || {
+        self.pipes.get_or_open(&attempt.url, || {
             let client = self.client.upgrade()?;
             let (chosen, _in_use) = client.endpoints.at_for(Purpose::Lease, &attempt.url)?;
             Some(Pipe::open(chosen.channel, self.hear()))
@@ -60,7 +60,7 @@ impl Streams {
         let client = Weak::clone(&self.client);
         Box::new(move |header| {
             if let Some(client) = client.upgrade()
-                && client.endpoints.follow(Sender::of_header(header))
+                && client.endpoints.follow(Sender::from_header(header))
             {
                 client.clock.observe(header.log_time_ms, BootInstant::now());
             }

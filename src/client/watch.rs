@@ -210,7 +210,7 @@ impl Changes {
     fn observe(&mut self, message: &WatchEventsResponse) -> Result<(), Error> {
         let (Some(header), Some((url, ..))) = (&message.header, &self.stream) else { return Ok(()) };
         let endpoints = &self.client.inner.endpoints;
-        let sender = Sender::of_header(header);
+        let sender = Sender::from_header(header);
         if std::mem::take(&mut self.is_new_stream) && !endpoints.observe(url, sender) {
             return Err(wrong_cluster(endpoints, url, Outcome::Absent));
         }

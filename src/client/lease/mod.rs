@@ -32,14 +32,14 @@ mod limits {
 
     /// The safety margin subtracted from each granted duration. It is one tick of the leader's log time, by which a
     /// timestamp may lag.
-    pub(super) const TICK: Duration = Duration::from_millis(100);
+    pub(super) const LOG_TIME_TICK: Duration = Duration::from_millis(100);
     /// The granted duration is divided by this to get a further safety margin, which allows for clock drift.
-    pub(super) const RATE: u32 = 100;
+    pub(super) const CLOCK_DRIFT_DIVISOR: u32 = 100;
     /// The renewal interval for a lease whose job was interrupted. These renewals only serve to find out when the lease
     /// ends.
-    pub(super) const INTERRUPTED: Duration = Duration::from_secs(5);
+    pub(super) const INTERRUPTED_RENEW_INTERVAL: Duration = Duration::from_secs(5);
     /// The number of leading bytes of a secret that identify its cluster. The remaining 192 bits are random.
-    pub(super) const CLUSTER: usize = 8;
+    pub(super) const CLUSTER_PREFIX_BYTES: usize = 8;
 }
 
 /// The secret that proves ownership of a lease. Its `Debug` output is redacted, so it does not end up in logs.
@@ -60,7 +60,7 @@ impl Secret {
     pub fn random_of(cluster: &str) -> Self {
         let mut secret = Self::random();
         if !cluster.is_empty() {
-            secret.0[..limits::CLUSTER].copy_from_slice(&Sha256::digest(cluster)[..limits::CLUSTER]);
+            secret.0[..limits::CLUSTER_PREFIX_BYTES].copy_from_slice(&Sha256::digest(cluster)[..limits::CLUSTER_PREFIX_BYTES]);
         }
         secret
     }
@@ -70,13 +70,13 @@ impl Secret {
     /// `false` does not prove that the lease belongs to another cluster. Releases up to 0.1.0 do not tie secrets to a
     /// cluster, and a cluster that was restored from a backup has a new id.
     pub fn is_of(&self, cluster: &str) -> bool {
-        !cluster.is_empty() && self.0[..limits::CLUSTER] == Sha256::digest(cluster)[..limits::CLUSTER]
+        !cluster.is_empty() && self.0[..limits::CLUSTER_PREFIX_BYTES] == Sha256::digest(cluster)[..limits::CLUSTER_PREFIX_BYTES]
     }
 
     /// Returns `true` if both secrets were generated for the same cluster. As with [`Secret::is_of`], `false` is
     /// inconclusive.
     pub fn is_beside(&self, other: &Self) -> bool {
-        self.0[..limits::CLUSTER] == other.0[..limits::CLUSTER]
+        self.0[..limits::CLUSTER_PREFIX_BYTES] == other.0[..limits::CLUSTER_PREFIX_BYTES]
     }
 
     /// Returns `true` if this secret comes from [`Client::visit`](crate::Client::visit), so that it gives access to a
@@ -161,7 +161,7 @@ pub struct Ended {
 #[derive(Clone)]
 pub struct Lease {
     held: Arc<HeldLease>,
-    seen: watch::Receiver<Standing>,
+    status_receiver: watch::Receiver<Standing>,
 }
 
 impl Lease {
@@ -169,7 +169,7 @@ impl Lease {
     /// lease is not renewed, and its status never changes.
     pub fn visited(key: LeaseKey) -> Self {
         let held = HeldLease::new(key);
-        Self { seen: held.standing.subscribe(), held }
+        Self { status_receiver: held.standing.subscribe(), held }
     }
 
     /// Returns the lease's key, which another process can use to act on the lease.
@@ -201,17 +201,17 @@ impl Lease {
     /// [`Standing::held_until`] does not count as a change.
     pub async fn changed(&mut self) -> Standing {
         // This cannot fail, because `held` keeps the sender alive.
-        let _ = self.seen.changed().await;
-        self.seen.borrow_and_update().clone()
+        let _ = self.status_receiver.changed().await;
+        self.status_receiver.borrow_and_update().clone()
     }
 
     /// Waits until the lease has ended, and returns the reason.
     pub async fn ended(&mut self) -> Ended {
         loop {
-            if let Some(ended) = self.seen.borrow_and_update().ended.clone() {
+            if let Some(ended) = self.status_receiver.borrow_and_update().ended.clone() {
                 return ended;
             }
-            let _ = self.seen.changed().await;
+            let _ = self.status_receiver.changed().await;
         }
     }
 }
@@ -239,7 +239,7 @@ impl HeldLease {
     fn apply_renewal(&self, result: &v1::RenewalResult, sent: BootInstant, now: BootInstant) -> bool {
         if result.interrupted {
             // The renewal was refused, but this client still has to return the worker.
-            *self.renew_at.lock() = now.after(limits::INTERRUPTED);
+            *self.renew_at.lock() = now.after(limits::INTERRUPTED_RENEW_INTERVAL);
             self.standing.send_if_modified(|standing| {
                 standing.held_until = None;
                 !std::mem::replace(&mut standing.interrupted, true)
@@ -281,7 +281,7 @@ impl HeldLease {
 /// `sent` is the time at which the acknowledged renewal was sent, and `granted` is the duration that the cluster
 /// granted. The result includes a safety margin for clock drift.
 pub fn believed_until(sent: BootInstant, granted: Duration) -> BootInstant {
-    let margin = limits::TICK + granted / limits::RATE;
+    let margin = limits::LOG_TIME_TICK + granted / limits::CLOCK_DRIFT_DIVISOR;
     sent.after(granted.saturating_sub(margin))
 }
 
@@ -305,14 +305,14 @@ pub(crate) struct Leases {
     /// Notified when a lease is added, so that the renewal task rescans the table.
     added: Arc<Notify>,
     /// The background renewal task, once it has been started.
-    renewing: Mutex<Option<JoinHandle<()>>>,
+    renewal_task: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl Leases {
     /// Adds a newly granted lease. If the table has an older lease of the same worker, marks that one as ended.
     pub(crate) fn add(&self, key: LeaseKey) -> Lease {
         let held = HeldLease::new(key);
-        let lease = Lease { seen: held.standing.subscribe(), held: Arc::clone(&held) };
+        let lease = Lease { status_receiver: held.standing.subscribe(), held: Arc::clone(&held) };
         let older = self.table.lock().insert(held.key.worker.clone(), held);
         if let Some(older) = older {
             older.end("STALE_LEASE", "this client has since acquired a newer lease of the worker");
@@ -336,7 +336,7 @@ impl Leases {
     }
 
     /// Returns the time until the earliest `held_until` of `leases`, or `None` if none of them has one.
-    fn least_left(leases: &[Arc<HeldLease>]) -> Option<Duration> {
+    fn shortest_remaining(leases: &[Arc<HeldLease>]) -> Option<Duration> {
         let now = BootInstant::now();
         leases.iter().filter_map(|held| held.standing.borrow().held_until).map(|until| until.left(now)).min()
     }
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn belief_is_counted_from_the_send_less_a_tick_and_a_hundredth() {
+    fn held_until_starts_at_the_send_and_subtracts_a_safety_margin() {
         let sent = BootInstant::now();
         let until = believed_until(sent, Duration::from_secs(30));
         assert_eq!(until.left(sent), Duration::from_millis(30_000 - 100 - 300));
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_an_applied_renewal_gives_belief_and_it_never_goes_back() {
+    async fn held_until_is_set_by_renewals_and_never_decreases() {
         let leases = Leases::default();
         let lease = leases.add(key(1));
         assert_eq!(lease.standing().held_until, None);
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_holder_is_told_of_the_end_once() {
+    async fn lease_keeps_its_first_end_reason() {
         let leases = Leases::default();
         let mut lease = leases.add(key(1));
         let newer = leases.add(key(2));
@@ -406,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_tells_its_cluster_and_is_random_beyond_that() {
+    fn secret_identifies_its_cluster_and_is_otherwise_random() {
         let (one, another) = (Secret::random_of("a"), Secret::random_of("a"));
         assert!(one.is_of("a") && !one.is_of("b") && one.is_beside(&another) && one != another);
         let elsewhere = Secret::random_of("b");
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_is_never_shown() {
+    fn debug_output_redacts_the_secret() {
         let key = key(1);
         let shown = format!("{key:?}");
         assert!(shown.contains("Secret(..)"), "{shown}");

@@ -25,19 +25,19 @@ mod limits {
     use std::time::Duration;
 
     /// The maximum number of leases per renewal call, as set by the API.
-    pub(super) const LEASES: usize = 1_000;
+    pub(super) const MAX_LEASES_PER_CALL: usize = 1_000;
     /// The timeout for all attempts of one renewal. It is short so that the next renewal can include leases that became
     /// due in the meantime.
-    pub(super) const PATIENCE: Duration = Duration::from_secs(5);
+    pub(super) const RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);
     /// The remaining time of the most urgent lease is divided by this to get the timeout of one attempt. An
     /// unresponsive replica then leaves time to try the others.
-    pub(super) const PART: u32 = 4;
+    pub(super) const ATTEMPT_TIMEOUT_DIVISOR: u32 = 4;
     /// The minimum timeout of one attempt, which has to allow for a Raft commit.
-    pub(super) const ATTEMPT_MIN: Duration = Duration::from_millis(300);
+    pub(super) const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(300);
     /// The delay before retrying a renewal that got no response.
-    pub(super) const AGAIN: Duration = Duration::from_millis(200);
+    pub(super) const RETRY_DELAY: Duration = Duration::from_millis(200);
     /// The longest time to sleep before reading the boot clock again.
-    pub(super) const LOOK: Duration = Duration::from_secs(2);
+    pub(super) const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(2);
 }
 
 impl Client {
@@ -53,12 +53,12 @@ impl Client {
     /// Notifies the renewal task of newly added leases, and starts the task if it is not running.
     pub(crate) fn renew_in_background(&self) {
         self.inner.leases.added.notify_one();
-        let mut renewing = self.inner.leases.renewing.lock();
+        let mut renewal_task = self.inner.leases.renewal_task.lock();
         // The task ends with the runtime that spawned it, and a client can outlive that runtime.
-        if renewing.as_ref().is_none_or(JoinHandle::is_finished) {
+        if renewal_task.as_ref().is_none_or(JoinHandle::is_finished) {
             let added = Arc::clone(&self.inner.leases.added);
-            let renewal = renew_all(Arc::downgrade(&self.inner), added, self.inner.closed.clone());
-            *renewing = Some(tokio::spawn(renewal));
+            let renewal = renewal_loop(Arc::downgrade(&self.inner), added, self.inner.closed.clone());
+            *renewal_task = Some(tokio::spawn(renewal));
         }
     }
 
@@ -85,7 +85,7 @@ impl Client {
     pub(crate) async fn renew_held(&self, leases: &[Lease]) -> Result<(), Error> {
         let answered = self.send_renewals(leases.iter().map(|lease| renewal_of(lease.key())).collect(), None).await?;
         let held: Vec<_> = leases.iter().map(|lease| Arc::clone(&lease.held)).collect();
-        self.take_results(&held, &answered);
+        self.apply_results(&held, &answered);
         Ok(())
     }
 
@@ -94,16 +94,16 @@ impl Client {
     async fn send_renewals(
         &self,
         renewals: Vec<Renewal>,
-        left: Option<Duration>,
+        remaining: Option<Duration>,
     ) -> Result<Answered<RenewLeasesResponse>, Error> {
-        let mut patience = Patience::within(limits::PATIENCE).with_effect();
-        if let Some(left) = left {
-            patience.attempt = patience.attempt.min((left / limits::PART).max(limits::ATTEMPT_MIN));
+        let mut patience = Patience::within(limits::RENEWAL_TIMEOUT).with_effect();
+        if let Some(remaining) = remaining {
+            patience.attempt = patience.attempt.min((remaining / limits::ATTEMPT_TIMEOUT_DIVISOR).max(limits::MIN_ATTEMPT_TIMEOUT));
         }
         self.ask_with(patience, RenewLeasesRequest { renewals }).await
     }
 
-    fn take_results(&self, leases: &[Arc<HeldLease>], answered: &Answered<RenewLeasesResponse>) {
+    fn apply_results(&self, leases: &[Arc<HeldLease>], answered: &Answered<RenewLeasesResponse>) {
         let now = BootInstant::now();
         for (held, result) in leases.iter().zip(&answered.answer.results) {
             if result.epoch == held.key.epoch && held.apply_renewal(result, answered.sent, now) {
@@ -119,7 +119,7 @@ fn renewal_of(key: &LeaseKey) -> Renewal {
     Renewal { worker: key.worker.to_string(), epoch: key.epoch, secret: key.secret.bytes().to_vec(), ttl: None }
 }
 
-async fn renew_all(client: Weak<Inner>, added: Arc<Notify>, closed: CancellationToken) {
+async fn renewal_loop(client: Weak<Inner>, added: Arc<Notify>, closed: CancellationToken) {
     loop {
         let due = {
             let Some(inner) = client.upgrade() else { return };
@@ -140,24 +140,24 @@ async fn renew_all(client: Weak<Inner>, added: Arc<Notify>, closed: Cancellation
 async fn sleep_until(due: Option<BootInstant>) {
     let Some(due) = due else { return std::future::pending().await };
     loop {
-        let left = due.left(BootInstant::now());
-        if left.is_zero() {
+        let remaining = due.left(BootInstant::now());
+        if remaining.is_zero() {
             return;
         }
-        tokio::time::sleep(left.min(limits::LOOK)).await;
+        tokio::time::sleep(remaining.min(limits::CLOCK_POLL_INTERVAL)).await;
     }
 }
 
 async fn renew_once(client: &Client) {
-    for leases in client.inner.leases.all().chunks(limits::LEASES) {
+    for leases in client.inner.leases.all().chunks(limits::MAX_LEASES_PER_CALL) {
         let renewals = leases.iter().map(|held| renewal_of(&held.key)).collect();
-        match client.send_renewals(renewals, Leases::least_left(leases)).await {
-            Ok(answered) => client.take_results(leases, &answered),
+        match client.send_renewals(renewals, Leases::shortest_remaining(leases)).await {
+            Ok(answered) => client.apply_results(leases, &answered),
             Err(error) => {
                 tracing::warn!(%error, leases = leases.len(), "renewal failed; trying again");
-                let again = BootInstant::now().after(limits::AGAIN);
+                let retry_at = BootInstant::now().after(limits::RETRY_DELAY);
                 for held in leases {
-                    *held.renew_at.lock() = again;
+                    *held.renew_at.lock() = retry_at;
                 }
             }
         }
