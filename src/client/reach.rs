@@ -1,18 +1,17 @@
-//! A worker whose agent answers: where the first one's does not, another worker is taken before anything is started.
+//! Acquires a worker whose agent is reachable, switching to another worker if the first one's agent does not respond.
 //!
-//! Until the agent has answered, it is only asked for the state of the command, so that nothing was started on a worker that
-//! is given up. The first worker is kept while another is sought: its agent may only be restarting.
+//! Until the agent has responded, the client only asks it for the command's status, so nothing is ever started on a
+//! worker that is then given up. The client keeps the first worker while it acquires another, because the agent may
+//! just be restarting.
 //!
 //! ```text
-//!   acquire ──> its agent answers ───────────────────────────────────> lease
-//!                └─ not within 2 s ──> acquire another as well ──┬─ the first agent answers: cancel the other ──> lease
+//!   acquire ──> its agent responds ──────────────────────────────────> lease
+//!                └─ not within 2 s ──> acquire another as well ──┬─ the first agent responds: cancel the other ──> lease
 //!                                                                └─ granted: return the first, ask the other's agent
 //! ```
 //!
-//! A job that needs no agent, since it reaches the worker over SSH, say, gets another worker in the same way. Where none answers
-//! it keeps the first: the way to the agents is then at fault, and not the agents.
-//!
-//! Never here: starting the command, see `execution.rs`.
+//! A job that does not need the agent, for example because it uses SSH, gets a replacement in the same way. If no agent
+//! responds, it keeps the first worker, because the network is then more likely at fault than the agents.
 
 use std::pin::pin;
 use std::time::Instant;
@@ -30,34 +29,39 @@ use crate::name::WorkerId;
 use crate::private::is_loopback;
 use crate::route::SOCKET;
 
-/// Bounds of the second choice.
+/// Timeouts and limits for replacing a worker whose agent is unreachable.
 mod limits {
     use std::time::Duration;
 
-    /// An agent that has not answered by then is not waited for alone.
+    /// How long to wait for an agent before also requesting another worker.
     pub(super) const ANSWER: Duration = Duration::from_secs(2);
-    /// Workers that are given up for another. Where so many agents are silent in a row the way to them is at fault, and the
-    /// search would go round the pool for ever: what is given up is soon clean and free again.
+    /// The maximum number of workers that are replaced in one acquire. If this many agents in a row are unreachable,
+    /// the network is at fault. Without a limit the search would cycle through the pool forever, since returned workers
+    /// soon become free again.
     pub(super) const GIVEN_UP: u32 = 5;
-    /// For the return of a worker that is not used; after it, its lease runs out.
+    /// The timeout for returning an unused worker. After it, the lease is left to expire.
     pub(super) const RETURN: Duration = Duration::from_secs(5);
-    /// A lease is renewed in the background after so long: the shortest last a second.
+    /// The delay before background renewal starts. It must be well below the shortest lease, which lasts one second.
     pub(super) const RENEW: Duration = Duration::from_millis(200);
-    /// By then the cluster has noticed that an agent is silent.
+    /// The time within which the cluster notices that an agent has stopped responding.
     pub(super) const NOTICED: Duration = Duration::from_secs(10);
-    /// Between two questions whether it has.
+    /// The interval at which to ask the cluster whether it still considers the agent unresponsive.
     pub(super) const AGAIN: Duration = Duration::from_secs(1);
 }
 
 impl Client {
-    /// Leases a worker whose agent answers, to run a command on it. Where the agent of the granted worker does not answer
-    /// within 2 s, another worker is requested as well for the rest of `wait`, and the first that can be used is taken. That
-    /// happens at most five times.
+    /// Leases a worker whose agent is reachable, so that commands can be run on it.
     ///
-    /// A worker that is given up is returned, and `given_up` is called with its name. Nothing was started on it.
+    /// If the agent of the granted worker does not respond within 2 seconds, the client also requests another worker
+    /// for the rest of [`Acquire::wait`], and uses whichever becomes usable first. It replaces the worker at most five
+    /// times.
+    ///
+    /// Each replaced worker is returned to its pool, and `given_up` is called with its name. Nothing has been started
+    /// on it.
     ///
     /// # Errors
-    /// As [`Client::acquire`]; and why the agent did not answer for a minute, if no other worker was free or was to be tried.
+    /// Returns the same errors as [`Client::acquire`]. Also fails if the agent stays unreachable for a minute and the
+    /// worker cannot be replaced.
     pub async fn acquire_in_reach(
         &self,
         acquire: &Acquire,
@@ -83,7 +87,7 @@ impl Client {
                             }
                             break other.await.map_err(|_| error)?;
                         }
-                        // Whatever it says, it is there.
+                        // Any response, even an error, shows that the agent is reachable.
                         Ok(_) | Err(_) => return Ok(unused.keep()),
                     },
                     next = &mut other, if !none_free => match next {
@@ -107,16 +111,19 @@ impl Client {
         self.acquire(&acquire.clone().wait(wait)).await
     }
 
-    /// Leases several workers, at most 64, for a job that may reach them in its own way: all at once, or none. Where the agent
-    /// of one does not answer within 2 s, another worker is requested as well for the rest of `wait`, and taken if its agent
-    /// answers. The first is then returned, and `given_up` is called with its name. Otherwise it is kept.
+    /// Leases up to 64 workers atomically, preferring workers whose agents are reachable. Use this for jobs that may
+    /// connect to their workers by other means, such as SSH.
     ///
-    /// The leases are not renewed in the background: the caller renews them with [`Client::renew`]. They come as the cluster
-    /// described them. Dropping the future returns all workers.
+    /// If a worker's agent does not respond within 2 seconds, the client requests another worker for the rest of
+    /// [`Acquire::wait`]. If that worker's agent responds, the first worker is returned and `given_up` is called with
+    /// its name. Otherwise the first worker is kept.
+    ///
+    /// Returns the key of each lease and the cluster's description of it. The leases are not renewed in the background,
+    /// so the caller must renew them with [`Client::renew`]. Dropping the future returns all the workers.
     ///
     /// # Errors
-    /// As [`Client::acquire_all`]; and the end of a lease that was over before this was, such as `LEASE_ENDED` where an operator
-    /// drained the worker.
+    /// Returns the same errors as [`Client::acquire_all`]. Also fails if one of the leases ends before this call
+    /// completes, for example with `LEASE_ENDED` because an operator drained the worker.
     pub async fn acquire_answering(
         &self,
         acquire: &Acquire,
@@ -126,11 +133,11 @@ impl Client {
         let until = deadline(acquire.wait);
         let granted = if count == 0 { Vec::new() } else { self.acquire_granted(acquire, count).await? };
         let granted_at = Instant::now();
-        // As long as an agent was not found silent, nothing is said against its worker.
+        // Do not record a failure against a worker unless its agent turns out to be unreachable.
         let unused = |(lease, granted)| (UnusedLease::new(self, lease, JobOutcome::Success), granted);
         let mut held: Vec<_> = granted.into_iter().map(unused).collect();
         for place in &mut held {
-            // Many agents take long together, however soon each of them answers.
+            // Checking many agents takes a while even if each responds quickly, so keep the leases alive.
             if granted_at.elapsed() >= limits::RENEW {
                 self.renew_in_background();
             }
@@ -150,12 +157,12 @@ impl Client {
         }
         let leases: Vec<_> = held.iter().map(|(unused, _)| unused.lease.clone()).collect();
         if granted_at.elapsed() >= limits::RENEW {
-            // The caller has all of their time. Where this fails there is at least half of it.
+            // Give the caller the full lease duration. If this renewal fails, at least half of it remains.
             let _ = self.renew_held(&leases).await;
         }
         let ended = leases.iter().find_map(|lease| Some((lease.worker(), lease.standing().ended?)));
         if let Some((worker, ended)) = ended {
-            // All or none.
+            // The acquire is all-or-nothing, so return the other workers.
             for (unused, _) in &mut held {
                 unused.give_back().await;
             }
@@ -166,8 +173,8 @@ impl Client {
         Ok(held.into_iter().map(|(unused, granted)| (unused.keep().key().clone(), granted)).collect())
     }
 
-    /// Whether the agent of a worker can be expected to answer here, and another worker would do. By default agents listen on
-    /// loopback, where only jobs of their own machine reach them.
+    /// Returns `true` if the worker's agent should be reachable from this machine and the request allows a different
+    /// worker. By default agents listen on loopback, where only clients on the same machine can reach them.
     fn may_reach(&self, acquire: &Acquire, key: &LeaseKey) -> bool {
         let is_here = |url: &String| {
             url.starts_with(SOCKET) || url.split_once("://").is_some_and(|(_, address)| is_loopback(address))
@@ -178,14 +185,14 @@ impl Client {
         !acquire.pool.contains("/workers/") && agent.is_some_and(reaches)
     }
 
-    /// Waits for the agent of a leased worker, and after a while for another worker, too.
+    /// Waits for the agent of a leased worker to respond. After a short delay, also tries to acquire a replacement.
     async fn seek(&self, acquire: &Acquire, until: Instant, lease: &Lease) -> Found {
         let Ok(execution) = self.execution(lease.key()) else { return Found::Nobody };
         tokio::select! {
             biased;
             answer = execution.standing() => match answer {
                 Err(error) if is_out_of_reach(&error) => Found::Nobody,
-                // Whatever it says, it is there.
+                // Any response, even an error, shows that the agent is reachable.
                 Ok(_) | Err(_) => Found::Agent,
             },
             other = self.another_answering(acquire, until) => other,
@@ -211,8 +218,8 @@ impl Client {
         Found::Nobody
     }
 
-    /// Ends once the cluster had time to notice that the agent of a leased worker is silent, and does not say so: then the way
-    /// to it is at fault.
+    /// Completes when the cluster still considers the worker's agent alive after it has had time to notice a failure.
+    /// The network between this client and the agent is then at fault.
     async fn hears(&self, worker: &WorkerId) {
         tokio::time::sleep(limits::NOTICED).await;
         while self.lease(worker).await.is_ok_and(|lease| lease.agent_silent) {
@@ -221,13 +228,13 @@ impl Client {
     }
 }
 
-/// What came first.
+/// The result of waiting for a worker's agent or for a replacement worker.
 enum Found {
-    /// The agent answers.
+    /// The worker's own agent responded.
     Agent,
-    /// Another worker, whose agent answers.
+    /// A replacement worker was granted, and its agent responded.
     Other(Box<(UnusedLease, v1::Lease)>),
-    /// None that answers.
+    /// No agent responded.
     Nobody,
 }
 
@@ -235,7 +242,8 @@ fn is_out_of_reach(error: &Error) -> bool {
     matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded) || !error.said_by_cluster()
 }
 
-/// A lease under which nothing was started. Unless it is kept, the worker is returned.
+/// A guard for a lease under which nothing has been started. Dropping it returns the worker, unless
+/// [`UnusedLease::keep`] was called.
 struct UnusedLease {
     client: Client,
     lease: Lease,
@@ -254,7 +262,7 @@ impl UnusedLease {
         self.lease.clone()
     }
 
-    /// Whether there is something to return.
+    /// Returns `true` if the worker still has to be returned.
     fn is_held(&self) -> bool {
         !self.settled && self.lease.standing().ended.is_none()
     }
@@ -278,7 +286,7 @@ impl Drop for UnusedLease {
             return;
         }
         self.client.let_go(&self.lease);
-        // Outside a runtime nothing can be sent any more; the lease runs out.
+        // Nothing can be sent without a runtime, so in that case the lease is left to expire.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             let (client, key, outcome) = (self.client.clone(), self.lease.key().clone(), self.outcome);
             runtime.spawn(async move { client.return_unused_or(&key, outcome).await });

@@ -1,17 +1,18 @@
-//! Request ids: what makes every write of this client safe to send again.
+//! Request ids, which make every write safe to retry.
 //!
-//! An id is `<client id>/<sequence>`. The cluster keeps an answer for each until the client says that it has been
-//! answered, by `answered_below`: the lowest sequence still open. A [`Ticket`] keeps its sequence open while it lives.
+//! An id has the form `<client id>/<sequence number>`. The cluster stores the response for each id until the client
+//! acknowledges it through `answered_below`, which is the lowest sequence number still open. A [`Ticket`] keeps its
+//! number open until it is dropped.
 //!
-//! The cluster keeps so many answers for a client and no more. So no sequence is begun that is too far above the lowest
-//! open one, and a request that may wait for long has an id beside the sequence, whose answer is kept for its own time.
+//! The cluster stores a limited number of responses per client, so the client does not open a number that is too far
+//! above the lowest open one. A request that may wait for a long time gets an id outside the sequence instead, and its
+//! response expires on its own.
 //!
-//! Invariants
-//! * No sequence at or above a call's `answered_below` has been closed while its ticket lives.
-//! * Sequences from the lowest open one to the highest are fewer than the answers that the cluster keeps for a client.
-//! * A ticket's `not_after` never changes: it is part of the request's identity.
-//!
-//! Never here: sending.
+//! # Invariants
+//! * A call's `answered_below` never exceeds the sequence number of a live ticket.
+//! * The range from the lowest open sequence number to the highest is smaller than the number of responses that the
+//!   cluster stores per client.
+//! * A ticket's `not_after` never changes, because it is part of the request's identity.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,25 +24,27 @@ use tokio::sync::Notify;
 
 use crate::clock::millis;
 
-/// Bounds of requests.
+/// Limits for request ids.
 pub(crate) mod limits {
     use std::time::Duration;
 
-    /// How long after its making a request may be executed. Far longer than any call tries, far shorter than the ten
-    /// minutes that the cluster permits.
+    /// How long after its creation a request may still be executed. This is much longer than a call is retried, and
+    /// much shorter than the ten minutes that the cluster allows.
     pub(crate) const WINDOW: Duration = Duration::from_secs(60);
-    /// Sequences from the lowest open one on: the cluster keeps 4,096 answers for a client.
+    /// The maximum distance from the lowest open sequence number to a new one. The cluster stores 4,096 responses per
+    /// client.
     pub(crate) const SPAN: u64 = 4_000;
-    /// Characters of a client id: with a `/` and 19 digits within the 36 that a request id may have.
+    /// The length of a client id. With a `/` and 19 digits, it fits the 36 characters that a request id may have.
     pub(crate) const CLIENT_ID_CHARS: usize = 16;
 }
 
-/// The sequence of one client.
+/// Allocates the request ids of one client.
 #[derive(Debug)]
 pub(crate) struct Requests {
     client_id: String,
     open: Mutex<Open>,
-    /// Notified once for each further sequence that may be opened, after a request had to wait.
+    /// Wakes requests that are waiting for room in the sequence. It is notified once for each number that becomes
+    /// available.
     closed: Notify,
 }
 
@@ -49,9 +52,9 @@ pub(crate) struct Requests {
 struct Open {
     next: u64,
     open: BTreeSet<u64>,
-    /// A request has had to wait for the lowest to be closed.
+    /// Whether any request has had to wait for the lowest sequence number to close.
     awaited: bool,
-    /// Requests beside the sequence so far.
+    /// The number of ids that have been allocated outside the sequence.
     separate: u64,
 }
 
@@ -60,7 +63,7 @@ impl Open {
         self.open.first().copied().unwrap_or(self.next)
     }
 
-    /// Opens the next sequence, unless it is too far from the lowest open one.
+    /// Opens the next sequence number, or returns `None` if it is too far above the lowest open one.
     fn begin(&mut self) -> Option<u64> {
         let sequence = self.next;
         if sequence - self.lowest() >= limits::SPAN {
@@ -74,7 +77,7 @@ impl Open {
 }
 
 impl Requests {
-    /// A sequence under a new random client id.
+    /// Creates an allocator with a new random client id.
     pub(crate) fn new() -> Arc<Self> {
         let mut client_id = uuid::Uuid::new_v4().simple().to_string();
         client_id.truncate(limits::CLIENT_ID_CHARS);
@@ -82,20 +85,21 @@ impl Requests {
         Arc::new(Self { client_id, open: Mutex::new(open), closed: Notify::new() })
     }
 
-    /// Opens the next sequence for a request made at log time `now_ms`, once older ones leave room for it.
+    /// Allocates the next sequence number for a request created at log time `now_ms`. Waits if older requests leave no
+    /// room for it.
     pub(crate) async fn ticket(self: &Arc<Self>, now_ms: u64, window: Duration) -> Ticket {
         let sequence = loop {
             let begun = self.open.lock().begin();
             match begun {
                 Some(sequence) => break sequence,
-                // What is closed between the look and this is kept for it.
+                // `Notify` stores a permit, so a number that closes after the check above is not missed.
                 None => self.closed.notified().await,
             }
         };
         self.made(Place::Next(sequence), now_ms, window)
     }
 
-    /// An id beside the sequence, for a request made at log time `now_ms` that may wait for long.
+    /// Allocates an id outside the sequence, for a request created at log time `now_ms` that may wait for a long time.
     pub(crate) fn separate_ticket(self: &Arc<Self>, now_ms: u64, window: Duration) -> Ticket {
         let number = {
             let mut open = self.open.lock();
@@ -117,13 +121,13 @@ impl Requests {
             (open.lowest() - before, open.awaited)
         };
         if awaited {
-            // As many as there is room for: all of them would push each other back again.
+            // Wake only as many waiters as there is room for. The others would just have to wait again.
             (0..room).for_each(|_| self.closed.notify_one());
         }
     }
 }
 
-/// One write, from before its first send until it is answered or given up.
+/// The request id of one write. It lives from before the first attempt until the write is answered or abandoned.
 #[derive(Debug)]
 pub(crate) struct Ticket {
     requests: Arc<Requests>,
@@ -131,31 +135,31 @@ pub(crate) struct Ticket {
     not_after_ms: u64,
 }
 
-/// Where a request stands among those of its client.
+/// The numeric part of a request id.
 #[derive(Debug, Clone, Copy)]
 enum Place {
-    /// In the sequence.
+    /// A number in the client's sequence.
     Next(u64),
-    /// Beside it.
+    /// A number outside the sequence, for a request that may wait for a long time.
     Beside(u64),
 }
 
 impl Ticket {
-    /// The request's id.
+    /// Returns the request id as it is sent to the cluster.
     pub(crate) fn request_id(&self) -> String {
         match self.place {
             Place::Next(sequence) => format!("{}/{sequence}", self.requests.client_id),
-            // No `/`: it is not of the sequence.
+            // An id without a `/` is not part of the sequence.
             Place::Beside(number) => format!("{}-{number}", self.requests.client_id),
         }
     }
 
-    /// Log time after which it is refused.
+    /// Returns the log time after which the cluster rejects the request.
     pub(crate) fn not_after_ms(&self) -> u64 {
         self.not_after_ms
     }
 
-    /// What the `attempt`-th send carries, counted from 1.
+    /// Returns the request options to send with the given attempt. Attempts are numbered from 1.
     pub(crate) fn options(&self, attempt: u32) -> RequestOptions {
         assert!(attempt > 0, "attempts are counted from 1; zero would count as a retry");
         RequestOptions {
@@ -229,7 +233,7 @@ mod tests {
             let requests = Arc::clone(&requests);
             tokio::spawn(async move { requests.ticket(0, limits::WINDOW).await.request_id() })
         };
-        // Both are on this thread: the other has looked once it waits.
+        // Both tasks run on this thread, so the other task is already waiting once the flag is set.
         while !requests.open.lock().awaited {
             tokio::task::yield_now().await;
         }

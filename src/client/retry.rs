@@ -1,22 +1,22 @@
-//! One call, tried until it is answered, refused, or out of time.
+//! Retries a call until it succeeds, is refused or times out.
 //!
-//! Every call of ours may be sent twice: reads have no effect, writes carry a request id, renewals and reports are
-//! fenced by what they name. So whatever goes wrong on the way is tried again, at once at every other endpoint, and
-//! once all were tried after a pause (see `RoundBackoff`). What a replica decided (a refusal, a bad field) is final.
+//! Every call is safe to send twice: reads have no effect, writes carry a request id, and renewals and reports are
+//! fenced by the token that they carry. Any transport failure is therefore retried, first at each of the other
+//! endpoints and then again after a delay (see `RoundBackoff`). A replica's decision, such as a refusal or an invalid
+//! field, is final.
 //!
 //! ```text
-//!   send ──answer──────────────────────────────> done
+//!   send ──response────────────────────────────> done
 //!    │└────a decision: NOT_FOUND, STALE_LEASE ──> error
-//!    └─────UNAVAILABLE, timeout, broken stream ─> next endpoint ──none left──> pause ──> all again
+//!    └─────UNAVAILABLE, timeout, broken stream ─> next endpoint ──none left──> delay ──> all again
 //! ```
 //!
-//! Where all replicas fail in TLS, as with a wrong CA, the call ends at once: waiting would not mend it.
+//! If TLS fails at every replica, for example because of a wrong CA, the call fails immediately, since waiting would
+//! not help.
 //!
-//! Invariants
-//! * Each attempt has a deadline, and all of them together have one.
-//! * An error says `absent` only where every attempt that was not answered is known to have had no effect.
-//!
-//! Never here: what is sent.
+//! # Invariants
+//! * Each attempt has a deadline, and so does the call as a whole.
+//! * An error has the outcome `absent` only if every unanswered attempt is known to have had no effect.
 
 use std::time::{Duration, Instant};
 
@@ -32,24 +32,26 @@ use crate::error::{Error, Outcome, reason};
 use crate::identity::{self, Sender, wrong_cluster};
 use crate::token::carrying;
 
-/// Bounds of trying again.
+/// Default timeouts for calls.
 mod limits {
     use std::time::Duration;
 
-    /// The whole of a call that does not wait for anything: several elections.
+    /// The default timeout for a whole call. It is long enough for several elections.
     pub(super) const TOTAL: Duration = Duration::from_secs(10);
-    /// One attempt of such a call: a replica that does not answer for this long is stopped or cut off.
+    /// The default timeout for one attempt. A replica that takes longer is assumed to be stopped or partitioned.
     pub(super) const ATTEMPT: Duration = Duration::from_millis(2_500);
-    /// What a waiting call gets beyond its wait, for the way there and back and one election.
+    /// The time that a waiting call gets in addition to its wait. It covers a round trip and one election.
     pub(super) const BEYOND_WAIT: Duration = Duration::from_secs(5);
 }
 
-/// A replica without room refuses what makes the state grow; others may have room.
+/// The reason with which a replica that is low on disk space refuses writes that grow the state. Other replicas may
+/// still have space.
 const DISK_LOW: &str = "DISK_LOW";
-/// A replica of an earlier release does not know the call; during an upgrade others do.
+/// The reason with which an older replica refuses a call that it does not support. During an upgrade, other replicas
+/// may support it.
 const UNKNOWN_METHOD: &str = "UNKNOWN_METHOD";
-/// Refusals that a replica gives before it looks for the request's first answer, or because it is forgotten: an earlier
-/// attempt may have had its effect, or may still have it.
+/// The refusals that a replica gives without consulting the stored response to the request, or after discarding it. An
+/// earlier attempt may therefore have taken effect, or may still do so.
 const BLIND: [&str; 11] = [
     reason::REQUEST_TOO_OLD,
     DISK_LOW,
@@ -64,18 +66,19 @@ const BLIND: [&str; 11] = [
     "WINDOW_TOO_LONG",
 ];
 
-/// How long a call is retried.
+/// The timeouts and retry limits of a call. The default allows 10 seconds in total and 2.5 seconds per attempt.
 #[derive(Debug, Clone)]
 pub struct Patience {
-    /// Time for all attempts together, pauses included.
+    /// The timeout for the whole call, including all attempts and the delays between them.
     pub total: Duration,
-    /// Time for one attempt.
+    /// The timeout for a single attempt.
     pub attempt: Duration,
-    /// Whether the call changes something. If so, a failure without an answer has [`Outcome::Unknown`].
+    /// Whether the call modifies state. If it does, a failure without a response has [`Outcome::Unknown`].
     pub effect: bool,
-    /// URL of the replica to try first, such as the one that issued a page token.
+    /// The URL of the replica to try first, such as the one that issued a page token.
     pub first: Option<String>,
-    /// Maximum number of attempts; the call fails with the error of the last one, even if time is left.
+    /// The maximum number of attempts. When it is reached, the call fails with the last error even if there is time
+    /// left.
     pub attempts: u32,
 }
 
@@ -86,23 +89,24 @@ impl Default for Patience {
 }
 
 impl Patience {
-    /// For a call that the replica answers only after up to `wait`.
+    /// Returns timeouts for a call that the replica may hold open for up to `wait` before responding.
     pub fn waiting(wait: Duration) -> Self {
         let total = wait.saturating_add(limits::BEYOND_WAIT);
         Self { total, attempt: total, ..Self::default() }
     }
 
-    /// `total` for all attempts together, and about a quarter of it for each.
+    /// Returns timeouts that allow `total` for the whole call. Each attempt gets a quarter of that, adjusted to between
+    /// 2.5 and 5 seconds and never more than `total`.
     pub fn within(total: Duration) -> Self {
         Self { total, attempt: (total / 4).clamp(limits::ATTEMPT.min(total), limits::ATTEMPT * 2), ..Self::default() }
     }
 
-    /// A single attempt, for callers that retry themselves.
+    /// Returns limits that allow a single attempt with the timeout `total`, for callers that do their own retries.
     pub fn once(total: Duration) -> Self {
         Self { total, attempt: total, attempts: 1, ..Self::default() }
     }
 
-    /// The same for a call that changes something.
+    /// Marks the call as one that modifies state. See [`Patience::effect`].
     #[must_use]
     pub fn with_effect(mut self) -> Self {
         self.effect = true;
@@ -110,46 +114,46 @@ impl Patience {
     }
 }
 
-/// An answer with a header, which says which replica made it and at which revision.
+/// A response with a header, which identifies the replica that sent it and the revision that it reflects.
 pub trait Headed {
-    /// Field 1 of every response.
+    /// Returns the response's header, or `None` if it has none.
     fn header(&self) -> Option<&ResponseHeader>;
 }
 
-/// Each message of a stream has its own header.
+/// A stream has no header of its own, because each of its messages has one.
 impl<M> Headed for Streaming<M> {
     fn header(&self) -> Option<&ResponseHeader> {
         None
     }
 }
 
-/// One attempt, as the closure that sends it gets it.
+/// The parameters of one attempt, which [`Client::call`](crate::Client::call) passes to its closure.
 #[derive(Debug, Clone)]
 pub struct Attempt {
-    /// Connection to send on.
+    /// The channel on which to send the request.
     pub channel: Channel,
-    /// Its URL.
+    /// The URL of the replica that the channel connects to.
     pub url: String,
-    /// The deadline to set.
+    /// The timeout to set on the request.
     pub timeout: Duration,
-    /// Counted from 1.
+    /// The number of this attempt, starting at 1.
     pub number: u32,
 }
 
-/// An answer, and how it was obtained.
+/// A successful response, with details of the attempt that produced it.
 #[derive(Debug)]
 pub struct Answered<T> {
-    /// The answer.
+    /// The response message.
     pub answer: T,
-    /// URL of the replica that answered.
+    /// The URL of the replica that responded.
     pub url: String,
-    /// When the attempt that was answered was sent.
+    /// The time at which the successful attempt was sent.
     pub sent: BootInstant,
-    /// Number of the attempt that was answered, from 1.
+    /// The number of the successful attempt, starting at 1.
     pub attempt: u32,
 }
 
-/// Tries until answered, refused or out of time.
+/// Invokes `send` for one endpoint after another until the call succeeds, is refused or times out.
 pub(crate) async fn call<T, F, Fut>(
     endpoints: &Endpoints,
     clock: &LogClock,
@@ -208,7 +212,8 @@ where
                 if error.is(reason::REQUEST_TOO_OLD) {
                     clock.forget();
                 }
-                // With another token it is another call, and this one had no effect.
+                // If the rejected token has been replaced, retry without counting a failure. The rejected attempt had
+                // no effect.
                 if error.code() != Code::Unauthenticated || !endpoints.has_replaced_token(token.as_ref()) {
                     retry.failed(endpoints, &url, error)?;
                 }
@@ -218,10 +223,11 @@ where
     }
 }
 
-/// Records a response from an endpoint that has passed its check. Returns `false` if it came from another cluster nevertheless.
+/// Records a response from an endpoint that has passed its cluster check. Returns `false` if the response came from
+/// another cluster anyway.
 fn is_ours(endpoints: &Endpoints, url: &str, sender: Sender<'_>) -> bool {
     if sender.cluster.is_empty() {
-        // Responses on a stream of calls do not repeat the id.
+        // Responses on a call stream do not repeat the cluster id.
         if sender.is_serving {
             endpoints.served();
         }
@@ -238,18 +244,18 @@ struct Retry<'a> {
     attempts: u32,
     round: Round,
     backoff: RoundBackoff,
-    /// An attempt that was not answered may have had an effect.
+    /// Whether an unanswered attempt may have taken effect.
     unknown: bool,
     last: Option<Error>,
 }
 
-/// The failures since the last pause. Each endpoint is tried once in a round.
+/// The failures in the current retry round. Each endpoint is tried once per round.
 #[derive(Default)]
 struct Round {
     tried: Vec<String>,
-    /// How many of them do not fit this client in TLS: nothing that passes by itself.
+    /// The number of endpoints at which TLS failed. Such failures do not resolve by themselves.
     misfits: usize,
-    /// The refusal of a replica that lacks the call, or disk space for it.
+    /// The refusal from a replica that does not support the call or is low on disk space.
     lacking: Option<Error>,
     /// The error of a replica that responded but cannot serve the call yet.
     busy: Option<Error>,
@@ -287,7 +293,8 @@ impl<'a> Retry<'a> {
         Ok(Attempt { channel, url: url.to_owned(), timeout, number: self.attempts })
     }
 
-    /// Skips an endpoint of another cluster. Errors of the client's own cluster say more, so this replaces none of them.
+    /// Skips an endpoint that belongs to another cluster. Errors from the client's own cluster are more informative, so
+    /// this does not replace them.
     fn skip(&mut self, endpoints: &Endpoints, url: &str, outcome: Outcome) {
         tracing::debug!(url, "skipping an endpoint of another cluster");
         endpoints.failed(url);
@@ -296,7 +303,8 @@ impl<'a> Retry<'a> {
         self.last.get_or_insert_with(|| wrong_cluster(endpoints, url, outcome));
     }
 
-    /// Returns an error that another attempt would give as well; after any other the call goes on.
+    /// Records a failed attempt. Returns an error if the failure is final or no attempts are left, and `Ok` if the call
+    /// should be retried.
     fn failed(&mut self, endpoints: &Endpoints, url: &str, error: Error) -> Result<(), Error> {
         self.round.tried.push(url.to_owned());
         if error.is(DISK_LOW) || error.is(UNKNOWN_METHOD) {
@@ -307,7 +315,7 @@ impl<'a> Retry<'a> {
             self.round.busy = Some(error.clone());
         }
         tracing::debug!(url, attempt = self.attempts, %error, "an attempt failed");
-        // A replica of an earlier release is still a good choice for other calls.
+        // An older replica that does not support this call is still a good choice for other calls.
         if !error.is(UNKNOWN_METHOD) {
             endpoints.failed(url);
         }
@@ -320,7 +328,8 @@ impl<'a> Retry<'a> {
     /// Waits before another round, or returns the call's error if another round cannot help.
     async fn pause(&mut self) -> Result<(), Error> {
         let left = self.deadline.saturating_duration_since(Instant::now());
-        // Every replica that responded lacks something. Endpoints that are down may stay down, so the call does not wait for them.
+        // Every replica that responded lacks the method or disk space. Endpoints that are down may stay down, so do not
+        // wait for them.
         let is_refused = self.round.lacking.is_some() && self.round.busy.is_none();
         if left.is_zero() || is_refused || self.round.misfits == self.round.tried.len() {
             return Err(self.out_of_time());
@@ -334,8 +343,9 @@ impl<'a> Retry<'a> {
         Ok(())
     }
 
-    /// A decision. One that the cluster made without looking for the request's first answer does not tell what became of
-    /// earlier attempts; one that something on the way made does not even tell what became of this one.
+    /// Adjusts the outcome of a final error to account for earlier attempts. A refusal that ignores the request's
+    /// stored response says nothing about earlier attempts, and an error from a proxy says nothing about this attempt
+    /// either.
     fn judged(&mut self, error: Error) -> Error {
         if !error.said_by_cluster() {
             self.unknown |= error.outcome() == Outcome::Unknown;
@@ -345,7 +355,7 @@ impl<'a> Retry<'a> {
         if blind && self.unknown && self.patience.effect { error.with_outcome(Outcome::Unknown) } else { error }
     }
 
-    /// What is known of the effect of all attempts that were not answered.
+    /// Returns whether any of the unanswered attempts may have taken effect.
     fn outcome(&self) -> Outcome {
         if self.unknown && self.patience.effect { Outcome::Unknown } else { Outcome::Absent }
     }
@@ -365,17 +375,18 @@ impl<'a> Retry<'a> {
     }
 }
 
-/// An attempt that was not answered in its time.
+/// Returns the error for an attempt that timed out.
 pub(crate) fn silent(url: &str, timeout: Duration) -> Error {
     let message = format!("{url} did not answer within {timeout:?}");
     Error::own(reason::DEADLINE_PASSED, Code::DeadlineExceeded, Outcome::Unknown, message)
 }
 
-/// Whether another attempt can bring another answer.
+/// Returns `true` if a retry could produce a different result.
 pub(crate) fn is_transient(error: &Error) -> bool {
     match error.code() {
         Code::Unavailable | Code::DeadlineExceeded => true,
-        // Without a reason of ours these come from the transport: a broken connection, a reset stream, load shed.
+        // Unless the cluster sent them, these codes come from the transport: a broken connection, a reset stream or
+        // load shedding.
         Code::Cancelled | Code::Unknown | Code::Internal | Code::ResourceExhausted => !error.said_by_cluster(),
         Code::Ok
         | Code::InvalidArgument

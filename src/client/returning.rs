@@ -1,9 +1,7 @@
-//! Bringing a worker back: the commit that ends the lease, and the wait for the receipt.
+//! Returns a worker to its pool: ends the lease, and waits for the result of the cleaning.
 //!
-//! The return is committed when `ReturnWorker` answers; from then on it goes on without the client. A client which lost
-//! every answer finds it as the worker's last return.
-//!
-//! Never here: what makes a worker clean.
+//! The return is committed by the time `ReturnWorker` responds, and from then on it proceeds without the client. A
+//! client that missed every response can still find it as the worker's latest return.
 
 use std::time::{Duration, Instant};
 
@@ -17,57 +15,60 @@ use crate::lease::{LeaseKey, to_proto};
 use crate::name::{JobId, WorkerId};
 use crate::retry::Patience;
 
-/// Bounds of returning.
+/// Timeouts for returning a worker.
 mod limits {
     use std::time::Duration;
 
-    /// For the commit: longer than other calls, since a worker that is not returned stays away until its lease ends.
+    /// The timeout for committing a return. It is longer than for other calls, because a worker that is not returned
+    /// stays unavailable until its lease expires.
     pub(super) const COMMIT: Duration = Duration::from_secs(30);
-    /// For the receipt, in [`Client::return_worker_to_pool`](super::Client::return_worker_to_pool): all the attempts
-    /// that a pool makes by default, with their pauses.
+    /// How long [`Client::return_worker_to_pool`](super::Client::return_worker_to_pool) waits for the cleaning. This
+    /// covers a pool's default number of cleaning attempts and the delays between them.
     pub(super) const RECEIPT: Duration = Duration::from_secs(5 * 60);
-    /// One question for the receipt; short, so that a replica that lost its leader is left soon.
+    /// The longest wait of one `GetReturn` call. It is short so that the client soon moves on from a replica that has
+    /// lost its leader.
     pub(super) const QUESTION: Duration = Duration::from_secs(20);
 }
 
-/// Why a worker was not returned to its pool.
+/// The error returned when a worker could not be returned to its pool.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum WorkerReturnError {
-    /// This client holds no lease of that worker for that job.
+    /// This client holds no lease of the worker for the given job.
     #[error("this client holds no lease of {worker} for job {job}")]
     NotHeld {
-        /// The worker.
+        /// The worker that the caller tried to return.
         worker: WorkerId,
-        /// The job.
+        /// The job that the caller named as the holder.
         job: JobId,
     },
-    /// The lease had ended before, or another job holds the worker. This call returned nothing.
+    /// The lease had already ended, or another job holds the worker. The call had no effect.
     #[error("the lease is no longer valid: {0}")]
     Stale(Error),
-    /// The worker was not found clean and healthy, and is in Maintenance.
+    /// The worker did not pass its cleaning or health checks, and is now in the Maintenance state.
     #[error("{return_name} ended in Maintenance: {}", state_reasons::with(.reason, .evidence))]
     Maintenance {
-        /// The return.
+        /// The resource name of the return.
         return_name: String,
-        /// The typed reason.
+        /// The machine-readable reason for which the worker is in Maintenance.
         reason: String,
-        /// What was seen.
+        /// A description of what the checks observed.
         evidence: String,
     },
-    /// The worker's agent stopped responding. When it is back, the worker is cleaned before it is leased again.
+    /// The worker's agent stopped responding. When it reconnects, the worker is cleaned before it is leased again.
     #[error("{return_name} ended because the worker's agent was lost")]
     Lost {
-        /// The return.
+        /// The resource name of the return.
         return_name: String,
     },
-    /// The return did not end in time. If it was committed, it continues without this client.
+    /// The return did not finish in time. If it was committed, it continues without this client.
     #[error("{return_name} did not end in time: {last}")]
     Unfinished {
-        /// The return; if it is not known whether it was committed, the worker, whose latest return it may be.
+        /// The resource name of the return. If `committed` is `false`, this is the worker's name instead; check that
+        /// worker's latest return.
         return_name: String,
-        /// Whether the return is known to be committed: then the lease has ended.
+        /// Whether the return is known to be committed, which means that the lease has ended.
         committed: bool,
-        /// The last error.
+        /// The last error that occurred before the client gave up.
         last: Error,
     },
     /// The cluster refused the return.
@@ -75,17 +76,17 @@ pub enum WorkerReturnError {
     Refused(Error),
 }
 
-/// Reasons by which the cluster says that a lease is not the one that holds the worker.
+/// The error reasons which mean that a lease no longer holds its worker.
 const STALE: [&str; 4] = ["STALE_LEASE", "LEASE_ENDED", "WRONG_SECRET", "WRONG_STATE"];
 
 impl Client {
-    /// Returns a worker that this client holds for a job, and waits until it has been cleaned and checked.
+    /// Returns a worker that this client holds for `job`, and waits until the worker has been cleaned and checked.
     ///
-    /// `Ok` means that the worker was found clean: it is Available, already leased to the next job, Ready under a cordon,
-    /// or retired because it has reached its pool's limit of uses or age.
+    /// `Ok` means that the worker was found clean. It is then Available, already leased to the next job, Ready but
+    /// cordoned, or retired because it has reached its pool's limit on uses or age.
     ///
     /// # Errors
-    /// See [`WorkerReturnError`].
+    /// See [`WorkerReturnError`] for the ways in which a return can fail.
     pub async fn return_worker_to_pool(&self, worker: &WorkerId, job: &JobId) -> Result<(), WorkerReturnError> {
         let held = self.inner.leases.find(worker, job);
         let Some(held) = held else {
@@ -95,20 +96,22 @@ impl Client {
         self.finish_return(&return_name, limits::RECEIPT).await.map(|_| ())
     }
 
-    /// Ends a lease and starts the return, without waiting for the cleaning. Works for any lease whose key is known, also
-    /// from another process. Gives the name of the return.
+    /// Ends a lease and starts returning its worker, without waiting for the cleaning. The key may come from another
+    /// process.
+    ///
+    /// Returns the resource name of the return, which can be passed to [`Client::finish_return`].
     ///
     /// # Errors
-    /// See [`WorkerReturnError`]; errors of the cleaning are not reported here.
+    /// See [`WorkerReturnError`]. This method does not report cleaning failures.
     pub async fn begin_return(&self, key: &LeaseKey, outcome: JobOutcome) -> Result<String, WorkerReturnError> {
         self.begin_return_of(key, outcome, None).await
     }
 
-    /// Like [`Client::begin_return`], with the exit status of the job, 128 + n for signal n. The pool's
-    /// `faults.exit_codes` can map it to an outcome.
+    /// Starts a return like [`Client::begin_return`], and also reports the job's exit code. Use 128 + n for a job that
+    /// was killed by signal n. The pool's `faults.exit_codes` setting can map the code to an outcome.
     ///
     /// # Errors
-    /// See [`WorkerReturnError`]; errors of the cleaning are not reported here.
+    /// See [`WorkerReturnError`]. This method does not report cleaning failures.
     pub async fn begin_return_of(
         &self,
         key: &LeaseKey,
@@ -119,20 +122,22 @@ impl Client {
         self.send_return(key, v1::ReturnWorkerRequest { exit_code, ..return_request(key, outcome) }).await
     }
 
-    /// Like [`Client::begin_return`], for a worker on which nothing was started. The lease counts neither for nor against the
-    /// worker, and the job is listed as stopped. A cluster below feature level 4 records a success.
+    /// Starts a return like [`Client::begin_return`], for a worker on which nothing was started.
+    ///
+    /// The lease counts as neither a success nor a failure of the worker, and the job is listed as stopped. A cluster
+    /// below feature level 4 records a success instead.
     ///
     /// # Errors
-    /// See [`WorkerReturnError`]; errors of the cleaning are not reported here.
+    /// See [`WorkerReturnError`]. This method does not report cleaning failures.
     pub async fn return_unused(&self, key: &LeaseKey) -> Result<String, WorkerReturnError> {
         self.return_unused_or(key, JobOutcome::Success).await
     }
 
-    /// Like [`Client::return_unused`], but a cluster below feature level 4 records `fallback`, which must be `Success` or
-    /// `Failure`.
+    /// Starts a return like [`Client::return_unused`], but a cluster below feature level 4 records the outcome
+    /// `fallback`, which must be `Success` or `Failure`.
     ///
     /// # Errors
-    /// See [`WorkerReturnError`]; errors of the cleaning are not reported here.
+    /// See [`WorkerReturnError`]. This method does not report cleaning failures.
     pub async fn return_unused_or(&self, key: &LeaseKey, fallback: JobOutcome) -> Result<String, WorkerReturnError> {
         self.send_return(key, v1::ReturnWorkerRequest { not_started: true, ..return_request(key, fallback) }).await
     }
@@ -143,14 +148,16 @@ impl Client {
                 self.inner.leases.remove(&key.worker, key.epoch, "RETURNED", "the worker was returned");
                 Ok(answered.answer.return_name)
             }
-            // The first answer is kept with a bounded number of others; without it a retry gets the end of the lease as an error.
+            // The cluster stores a limited number of responses. If it has discarded the first one, a retry fails
+            // because the lease has ended.
             Err(error) if ended_by_return(&error, &key.job) => {
                 self.inner.leases.remove(&key.worker, key.epoch, "RETURNED", "the worker was returned");
                 Ok(error.fact("return").unwrap_or_default().to_owned())
             }
             Err(error) if STALE.contains(&error.reason()) => {
                 self.inner.leases.remove(&key.worker, key.epoch, error.reason(), error.message());
-                // Of a return that was made anew it does not say whether the first one was committed.
+                // If the return was resent under a new request id, this error does not tell whether the first request
+                // was committed.
                 let unknown = error.outcome() == Outcome::Unknown;
                 Err(if unknown { uncommitted(key, error) } else { WorkerReturnError::Stale(error) })
             }
@@ -159,10 +166,10 @@ impl Client {
         }
     }
 
-    /// Waits at most `patience` until a return has ended, and fails unless the worker was found clean.
+    /// Waits up to `patience` for the return `name` to finish, and fails unless the worker was found clean.
     ///
     /// # Errors
-    /// See [`WorkerReturnError`].
+    /// See [`WorkerReturnError`] for the ways in which a return can fail.
     pub async fn finish_return(&self, name: &str, patience: Duration) -> Result<v1::Return, WorkerReturnError> {
         let unfinished = |last| WorkerReturnError::Unfinished { return_name: name.to_owned(), committed: true, last };
         let ret = match self.wait_return(name, patience).await {
@@ -181,10 +188,11 @@ impl Client {
         }
     }
 
-    /// Reads a return once it has ended, or as it is after `patience`.
+    /// Waits up to `patience` for the return `name` to finish, and returns its record. The record shows an unfinished
+    /// return if the time ran out.
     ///
     /// # Errors
-    /// `RETURN_NOT_FOUND`, or that no replica answered.
+    /// Returns `RETURN_NOT_FOUND` if there is no such return. Also fails if no replica responds.
     pub async fn wait_return(&self, name: &str, patience: Duration) -> Result<v1::Return, Error> {
         let until = deadline(patience);
         let mut min_revision = 0;
@@ -217,7 +225,7 @@ fn return_request(key: &LeaseKey, outcome: JobOutcome) -> v1::ReturnWorkerReques
     }
 }
 
-/// Whether a refused return says that this very return has been made.
+/// Returns `true` if `error` says that the lease ended because `job` has already returned the worker.
 fn ended_by_return(error: &Error, job: &JobId) -> bool {
     let named = error.fact("return").is_some();
     error.is("LEASE_ENDED")
@@ -226,7 +234,7 @@ fn ended_by_return(error: &Error, job: &JobId) -> bool {
         && error.fact("job_id") == Some(job.as_str())
 }
 
-/// A return of which nobody knows whether it was committed.
+/// Returns the error for a return that may or may not have been committed.
 fn uncommitted(key: &LeaseKey, last: Error) -> WorkerReturnError {
     WorkerReturnError::Unfinished { return_name: key.worker.to_string(), committed: false, last }
 }

@@ -1,6 +1,4 @@
-//! The way to one endpoint: its address, and TLS where there is a dialer.
-//!
-//! Never here: which endpoint to choose.
+//! Describes how to connect to one endpoint: its address, its timeouts and its TLS configuration.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -11,23 +9,23 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::error::Error;
 
-/// Bounds of connections.
+/// Timeouts for connections.
 mod limits {
     use std::time::Duration;
 
-    /// A connection on a local network takes milliseconds; one that takes longer goes to a dead host.
+    /// The timeout for connecting. On a local network this takes milliseconds, so a slower host is assumed to be down.
     pub(super) const CONNECT: Duration = Duration::from_secs(1);
-    /// While calls are open, a silent peer is pinged this often: a waiting call must move to another
-    /// replica within the 10 s after which its waiter is dropped.
+    /// The interval between keep-alive pings while calls are open. A waiting acquire must move to another replica
+    /// within 10 seconds, or the cluster drops its waiter.
     pub(super) const PING: Duration = Duration::from_secs(2);
-    /// A peer that does not answer a ping for this long is gone.
+    /// How long a peer has to respond to a ping before it is considered dead.
     pub(super) const PONG: Duration = Duration::from_secs(3);
 }
 
-/// What the endpoint of a replica's own socket begins with.
+/// The prefix of an endpoint that refers to a replica's Unix socket.
 pub(crate) const SOCKET: &str = "unix:";
 
-/// How an endpoint is reached.
+/// The settings for connecting to one endpoint.
 #[derive(Debug, Clone)]
 pub(crate) struct Route {
     pub(crate) endpoint: Endpoint,
@@ -37,7 +35,7 @@ pub(crate) struct Route {
     closed: Arc<AtomicU64>,
 }
 
-/// Counts a connection as closed when it is dropped.
+/// A guard that counts a connection as closed when the guard is dropped.
 struct CloseGuard(Arc<AtomicU64>);
 
 impl Drop for CloseGuard {
@@ -47,10 +45,10 @@ impl Drop for CloseGuard {
 }
 
 impl Route {
-    /// The way to a URL in the form of [`normal`].
+    /// Creates the route to `url`, which must have been normalized with [`normal`].
     pub(crate) fn to(url: &str, dialer: Option<&Dialer>) -> Result<Self, Error> {
         let bad = |why: &dyn Display| Error::invalid(format!("{url:?} is not an endpoint: {why}"));
-        // Nothing lies on the way to a socket. tonic gives it an address of its own.
+        // A Unix socket cannot be eavesdropped on, so it needs no TLS. tonic gives it a placeholder address.
         let is_socket = url.starts_with(SOCKET);
         let dialer = dialer.filter(|_| !is_socket);
         let mut endpoint = Endpoint::from_shared(url.to_owned()).map_err(|e| bad(&e))?;
@@ -63,7 +61,8 @@ impl Route {
         if dialer.is_some() {
             let address = uri.authority().filter(|address| address.port().is_some());
             let address = address.ok_or_else(|| bad(&"it must name a port"))?;
-            // tonic's own TLS, which another part of a program may have turned on, would take `https` for its own.
+            // Hide the `https` scheme from tonic. Another part of the program may have enabled tonic's own TLS, which
+            // would take over.
             let plain = Endpoint::from_shared(format!("http://{address}")).map_err(|e| bad(&e))?;
             endpoint = plain.origin(uri.clone());
         }
@@ -75,7 +74,7 @@ impl Route {
         Ok(Self { endpoint, dialer: dialer.cloned(), is_socket, closed: Arc::default() })
     }
 
-    /// A connection, made when it is first used. Needs a tokio runtime.
+    /// Creates a channel that connects on first use. Must be called within a Tokio runtime.
     pub(crate) fn connect(&self) -> Channel {
         if self.is_socket {
             return self.endpoint.connect_lazy();
@@ -91,8 +90,8 @@ impl Route {
     }
 }
 
-/// An endpoint as people write it, as a URL. With TLS it is always one of `https`: neither a hint nor an old setting makes a
-/// client speak plain text that was given a CA.
+/// Converts an endpoint as a user writes it to a URL. If `secure` is `true`, `http` becomes `https`, so that neither a
+/// hint nor an old setting can make a client with a CA use plain text.
 pub(crate) fn normal(endpoint: &str, secure: bool) -> String {
     let endpoint = endpoint.trim();
     if endpoint.starts_with(SOCKET) {

@@ -1,9 +1,8 @@
-//! Every call of the public API, as a property of its request message.
+//! Traits that associate each request message of the gRPC API with its call.
 //!
-//! A request knows its service, its method and its answer, and a write knows where its request options go. So the rest
-//! of the crate has one way to send, and `client.ask(GetWorkerRequest { .. })` is checked by the compiler.
-//!
-//! Never here: trying again, see `retry.rs`.
+//! A request type knows its service, its method and its response type, and a write also knows where its request options
+//! go. The rest of the crate can therefore send every call in the same way, and `client.ask(GetWorkerRequest { .. })`
+//! is type-checked.
 
 use std::time::Duration;
 
@@ -16,60 +15,62 @@ use crate::pipe;
 use crate::retry::Headed;
 use crate::token::signed;
 
-/// A request of the public API with its one answer.
+/// A request message of a unary call in the gRPC API.
 pub trait Call: Clone + Send + Sync + 'static {
-    /// What answers it.
+    /// The response message of the call.
     type Answer: Headed + Send + 'static;
 
-    /// Whether streams carry it.
+    /// Whether the call can be sent over a shared stream.
     const STREAMED: bool = false;
 
-    /// What it needs of its connection.
+    /// Returns the kind of connection that the call needs.
     fn purpose(&self) -> Purpose {
         Purpose::Other
     }
 
-    /// Sends it once.
+    /// Sends the request once as a unary call, without retries.
     fn send(
         self,
         channel: Channel,
         timeout: Duration,
     ) -> impl Future<Output = Result<Response<Self::Answer>, Status>> + Send;
 
-    /// The same on a stream; `None` where streams do not carry it.
+    /// Converts the request to a call on a shared stream, or returns `None` if it cannot be streamed.
     fn streamed(self) -> Option<lease_call::Call> {
         None
     }
 
-    /// Its answer, where a stream's is of its kind.
+    /// Extracts this call's response from a streamed response, or returns `None` if that belongs to another kind of
+    /// call.
     fn answered(_answer: lease_answer::Answer) -> Option<Self::Answer> {
         None
     }
 }
 
-/// A request that has an effect, and so carries what makes it safe to send again.
+/// A request that modifies state. It carries a request id, which makes it safe to retry.
 pub trait Write: Call {
-    /// Sets the request options.
+    /// Sets the request's options, which contain its request id.
     fn stamp(&mut self, options: RequestOptions);
 
-    /// Whether it asks to be kept until something happens, for however long.
+    /// Returns `true` if the cluster may hold the request for a long time, as it does with a waiting acquire.
     fn waits(&self) -> bool {
         false
     }
 
-    /// Whether a token in it lets it have its effect only once. Then it may be sent again under another request id, too.
+    /// Returns `true` if the request carries a fencing token that lets it take effect only once. Such a request is also
+    /// safe to resend under a new request id.
     fn is_fenced(&self) -> bool {
         false
     }
 }
 
-/// A request for a list in pages.
+/// A list request whose results come in pages.
 pub trait Paged: Call {
-    /// Asks for the page of this token.
+    /// Sets the token of the page to request.
     fn at_page(&mut self, token: String);
-    /// The token of the page after this answer; empty at the end.
+    /// Returns the token of the page that follows `answer`, or an empty string if it is the last page.
     fn next_page(answer: &Self::Answer) -> &str;
-    /// Adds a later page to an earlier one.
+    /// Appends the items of `page` to `whole`, and takes over its next page token.
     fn join(whole: &mut Self::Answer, page: Self::Answer);
 }
 
@@ -84,8 +85,8 @@ macro_rules! calls {
         impl Call for v1::$request {
             type Answer = v1::$answer;
 
-            // Boxed, since it takes kilobytes: every future around it would have its size, streamed calls' too, and be copied
-            // with it each time that it is handed on.
+            // This future takes kilobytes, so box it. Otherwise every enclosing future, even that of a streamed call,
+            // would be as large and would be copied on each move.
             fn send(
                 self,
                 channel: Channel,

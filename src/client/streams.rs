@@ -1,10 +1,9 @@
-//! Leases over streams: one stream to each replica that calls go to, which is the leader but in its elections.
+//! Sends lease calls over shared streams. There is one stream per replica in use, which outside of elections is just
+//! the leader.
 //!
-//! A streamed call is one attempt like any other: `retry.rs` chooses the replica, and sends the call again, under the same
-//! request id, when the stream broke or the answer says that another attempt may mend it. So a call that was on its way
-//! when a leader died gets its first answer from the next one.
-//!
-//! Never here: trying again.
+//! A streamed call is an ordinary attempt. `retry.rs` chooses the replica, and resends the call under the same request
+//! id if the stream breaks or the error is transient. A call that was in flight when the leader died therefore gets its
+//! original response from the next leader.
 
 use std::sync::{Arc, Weak};
 
@@ -23,22 +22,22 @@ use crate::retry::Attempt;
 use crate::rpc::Call;
 use crate::token::signed;
 
-/// The streams of a client.
+/// The lease call streams of one client.
 pub(crate) struct Streams {
     client: Weak<Inner>,
     pipes: Pipes<LeaseCalls>,
 }
 
-/// Acquire, renew, return and cancel.
+/// The kind of stream that carries acquires, renewals, returns and cancellations.
 struct LeaseCalls;
 
 impl Streams {
-    /// None yet.
+    /// Creates an empty set of streams for `client`. They are opened on first use.
     pub(crate) fn of(client: &Arc<Inner>) -> Arc<Self> {
         Arc::new(Self { client: Arc::downgrade(client), pipes: Pipes::default() })
     }
 
-    /// Sends one attempt, on a stream where that carries the call and the replica knows streams.
+    /// Sends one attempt. Uses a stream if both the call and the replica support that, and a unary call otherwise.
     pub(crate) async fn send<R: Call>(&self, request: R, attempt: Attempt) -> Result<Response<R::Answer>, Status> {
         let pipe = if R::STREAMED { self.pipe(&attempt) } else { None };
         let Some(pipe) = pipe else { return request.send(attempt.channel, attempt.timeout).await };
@@ -46,7 +45,7 @@ impl Streams {
         R::answered(answer).map(Response::new).ok_or_else(|| Status::internal("the answer of another call"))
     }
 
-    /// The stream to the replica of an attempt, on the connection on which calls that wait cannot hold it up.
+    /// Returns the stream to the attempt's replica. It uses the lease connection, where waiting calls cannot block it.
     fn pipe(&self, attempt: &Attempt) -> Option<Arc<Pipe<LeaseCalls>>> {
         self.pipes.get_or_open(&attempt.url, || {
             let client = self.client.upgrade()?;
@@ -55,7 +54,8 @@ impl Streams {
         })
     }
 
-    /// Takes note of what answers say of the cluster, for as long as there is a client.
+    /// Returns a callback that updates the client's leader hint and log time from response headers. It does nothing
+    /// once the client has been dropped.
     fn hear(&self) -> Box<dyn Fn(&ResponseHeader) + Send> {
         let client = Weak::clone(&self.client);
         Box::new(move |header| {
@@ -98,8 +98,8 @@ impl Calls for LeaseCalls {
     }
 }
 
-/// The answer with the numbers of its message's header: all that the header of an answer outside a stream has, but for the
-/// names of cluster and leader.
+/// Copies the numeric fields of the stream message's header into the response's own header. The result matches the
+/// header of a unary response, except that it lacks the cluster id and the leader's endpoint.
 fn placed(mut answer: Answer, header: &ResponseHeader) -> Answer {
     let own = match &mut answer {
         Answer::AcquireWorker(answer) => &mut answer.header,

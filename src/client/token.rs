@@ -1,12 +1,10 @@
-//! The access token of a client, and how it gets into calls.
+//! Stores a client's access token and attaches it to requests.
 //!
-//! Requests are made in many places, also in other crates. So the token goes with the task that makes an attempt, and
-//! [`signed`] puts it into a request.
+//! Requests are built in many places, including other crates. The token is therefore kept in a task-local variable
+//! during each attempt, and [`signed`] copies it into the request.
 //!
-//! A token in a file is read again when the cluster refuses the one that was sent. So an account can be replaced while its
-//! clients run, and no call fails.
-//!
-//! Never here: whether a connection is private, see `private.rs`.
+//! A token file is reloaded when the cluster rejects the current token. This allows an account to be replaced while its
+//! clients are running, without any call failing.
 
 use std::path::{Path, PathBuf};
 
@@ -18,14 +16,14 @@ use tonic::metadata::AsciiMetadataValue;
 use crate::error::Error;
 
 tokio::task_local! {
-    /// What the calls of the task carry.
+    /// The access token for the calls that the current task makes.
     static PRESENT: Option<Header>;
 }
 
-/// A token as calls carry it. `Debug` does not show it.
+/// An access token in the form of a gRPC header value. It is marked as sensitive, so `Debug` does not print it.
 pub(crate) type Header = AsciiMetadataValue;
 
-/// Where a client has its token from.
+/// A client's current access token, and the file to reload it from, if any.
 #[derive(Debug)]
 pub(crate) struct Credentials {
     file: Option<PathBuf>,
@@ -33,14 +31,14 @@ pub(crate) struct Credentials {
 }
 
 impl Credentials {
-    /// This token.
+    /// Creates credentials from a fixed token.
     pub(crate) fn of(token: &AccessToken) -> Self {
         Self { file: None, present: Mutex::new(header(token)) }
     }
 
-    /// The token in a file.
+    /// Creates credentials from the token in the file at `path`.
     pub(crate) fn in_file(path: PathBuf) -> Result<Self, Error> {
-        // It must not get into a message: that may go to a log.
+        // If the caller passed a token instead of a path, keep it out of the error message, which may be logged.
         if AccessToken::parse(&path.to_string_lossy()).is_ok() && !path.exists() {
             return Err(Error::invalid("an access token stands where the name of its file belongs"));
         }
@@ -48,15 +46,16 @@ impl Credentials {
         Ok(Self { file: Some(path), present: Mutex::new(present) })
     }
 
-    /// What calls carry.
+    /// Returns the header value for the current token.
     pub(crate) fn header(&self) -> Header {
         self.present.lock().clone()
     }
 
-    /// Whether calls carry another token from now on than this one, which was refused.
+    /// Reloads the token file if `refused` is still the current token. Returns `true` if future calls will carry a
+    /// different token.
     pub(crate) fn replaced(&self, refused: &Header) -> bool {
         let mut present = self.present.lock();
-        // A small file, read once for each refused token.
+        // Blocking is acceptable here: the file is small and is only read when a token is rejected.
         if *present == *refused
             && let Some(file) = &self.file
         {
@@ -73,7 +72,7 @@ impl Credentials {
 
 fn read(path: &Path) -> Result<Header, Box<dyn std::error::Error>> {
     let bytes = std::fs::read(path)?;
-    // PowerShell writes UTF-16, in which each letter of a token has a zero behind it.
+    // PowerShell writes UTF-16, in which each character of a token is followed by a zero byte.
     let wide: Option<Vec<u8>> =
         bytes.strip_prefix(b"\xff\xfe").map(|wide| wide.iter().copied().filter(|byte| *byte != 0).collect());
     Ok(header(&AccessToken::parse(&String::from_utf8_lossy(&wide.unwrap_or(bytes)))?))
@@ -85,18 +84,20 @@ fn header(token: &AccessToken) -> Header {
     header
 }
 
-/// Runs `work` so that its calls carry a token.
+/// Runs `work` with `token` as the access token for all calls that it makes.
 pub(crate) fn carrying<F: Future>(token: Option<Header>, work: F) -> impl Future<Output = F::Output> {
     PRESENT.scope(token, work)
 }
 
-/// What the calls of the present task carry.
+/// Returns the current task's access token, if any.
 pub(crate) fn present() -> Option<Header> {
     PRESENT.try_with(Clone::clone).ok().flatten()
 }
 
-/// The request of a message, with the access token of the client whose attempt the present task makes. For calls that
-/// [`Client::call`](crate::Client::call) sends and this crate does not know.
+/// Wraps `message` in a request that carries the client's access token.
+///
+/// Call this inside the closure that you pass to [`Client::call`](crate::Client::call). Anywhere else, the request
+/// carries no token.
 pub fn signed<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     if let Some(token) = present() {
