@@ -273,7 +273,7 @@ impl UnusedLease {
         }
         let returning = self.client.return_unused_or(self.lease.key(), self.outcome);
         if !matches!(tokio::time::timeout(limits::RETURN, returning).await, Ok(Ok(_))) {
-            tracing::warn!(worker = %self.lease.worker(), "could not return an unused worker; its lease runs out");
+            tracing::warn!(worker = %self.lease.worker(), "could not return an unused worker; its lease will expire");
             self.client.let_go(&self.lease);
         }
         self.settled = true;

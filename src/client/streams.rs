@@ -42,7 +42,7 @@ impl Streams {
         let pipe = if R::STREAMED { self.pipe(&attempt) } else { None };
         let Some(pipe) = pipe else { return request.send(attempt.channel, attempt.timeout).await };
         let answer = pipe.call(|tag| LeaseCall { tag, call: request.streamed() }).await?;
-        R::answered(answer).map(Response::new).ok_or_else(|| Status::internal("the answer of another call"))
+        R::answered(answer).map(Response::new).ok_or_else(|| Status::internal("the response belongs to a different kind of call"))
     }
 
     /// Returns the stream to the attempt's replica. It uses the lease connection, where waiting calls cannot block it.
@@ -84,7 +84,7 @@ impl Calls for LeaseCalls {
             let answer = match answer {
                 Some(Answer::Failure(failure)) => Err(status_of(failure)),
                 Some(answer) => Ok(placed(answer, &header)),
-                None => Err(Status::internal("an answer of a kind that this version does not know")),
+                None => Err(Status::internal("the response has a type that this client version does not support")),
             };
             (tag, answer)
         };

@@ -40,7 +40,7 @@ impl Credentials {
     pub(crate) fn in_file(path: PathBuf) -> Result<Self, Error> {
         // If the caller passed a token instead of a path, keep it out of the error message, which may be logged.
         if AccessToken::parse(&path.to_string_lossy()).is_ok() && !path.exists() {
-            return Err(Error::invalid("an access token stands where the name of its file belongs"));
+            return Err(Error::invalid("expected the path of a token file, but got an access token"));
         }
         let present = read(&path).map_err(|why| Error::invalid(format!("{}: {why}", path.display())))?;
         Ok(Self { file: Some(path), present: Mutex::new(present) })
@@ -62,7 +62,7 @@ impl Credentials {
             match read(file) {
                 Ok(newer) => *present = newer,
                 Err(why) => {
-                    tracing::warn!(file = %file.display(), %why, "the access token is refused, and its file has none")
+                    tracing::warn!(file = %file.display(), %why, "the access token was rejected, and no valid token could be read from its file")
                 }
             }
         }
@@ -79,7 +79,7 @@ fn read(path: &Path) -> Result<Header, Box<dyn std::error::Error>> {
 }
 
 fn header(token: &AccessToken) -> Header {
-    let mut header = Header::try_from(token.header()).expect("a token is of ASCII");
+    let mut header = Header::try_from(token.header()).expect("tokens are ASCII");
     header.set_sensitive(true);
     header
 }
