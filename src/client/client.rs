@@ -95,10 +95,10 @@ impl Client {
             leases: Leases::default(),
             closed: CancellationToken::new(),
         };
-        Self::of(Arc::new(inner))
+        Self::from_inner(Arc::new(inner))
     }
 
-    pub(crate) fn of(inner: Arc<Inner>) -> Self {
+    pub(crate) fn from_inner(inner: Arc<Inner>) -> Self {
         Self { inner, streams: None, holder: Arc::default() }
     }
 
@@ -143,7 +143,7 @@ impl Client {
     /// ```
     #[must_use]
     pub fn streamed(&self) -> Self {
-        Self { streams: Some(Streams::of(&self.inner)), ..self.clone() }
+        Self { streams: Some(Streams::new(&self.inner)), ..self.clone() }
     }
 
     /// Returns the replica endpoints that this client knows, both configured and discovered.

@@ -33,7 +33,7 @@ struct LeaseCalls;
 
 impl Streams {
     /// Creates an empty set of streams for `client`. They are opened on first use.
-    pub(crate) fn of(client: &Arc<Inner>) -> Arc<Self> {
+    pub(crate) fn new(client: &Arc<Inner>) -> Arc<Self> {
         Arc::new(Self { client: Arc::downgrade(client), pipes: Pipes::default() })
     }
 

@@ -90,7 +90,7 @@ pub(crate) fn carrying<F: Future>(token: Option<Header>, work: F) -> impl Future
 }
 
 /// Returns the current task's access token, if any.
-pub(crate) fn present() -> Option<Header> {
+pub(crate) fn task_token() -> Option<Header> {
     PRESENT.try_with(Clone::clone).ok().flatten()
 }
 
@@ -100,7 +100,7 @@ pub(crate) fn present() -> Option<Header> {
 /// carries no token.
 pub fn signed<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
-    if let Some(token) = present() {
+    if let Some(token) = task_token() {
         request.metadata_mut().insert(HEADER, token);
     }
     request

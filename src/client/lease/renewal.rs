@@ -131,7 +131,7 @@ async fn renewal_loop(client: Weak<Inner>, added: Arc<Notify>, closed: Cancellat
             () = sleep_until(due) => {}
         }
         let Some(inner) = client.upgrade() else { return };
-        renew_once(&Client::of(inner)).await;
+        renew_once(&Client::from_inner(inner)).await;
     }
 }
 
