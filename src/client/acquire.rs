@@ -226,7 +226,7 @@ impl Client {
     ) -> Result<Vec<(Lease, v1::Lease)>, NextStep> {
         let mut request = acquire.request(wait, count).map_err(NextStep::Failed)?;
         request.holder = self.holder.to_string();
-        let window = requests::limits::WINDOW;
+        let window = requests::limits::REQUEST_LIFETIME;
         let ticket = if wait.is_zero() { self.ticket(window).await } else { self.separate_ticket(window).await };
         let ticket = ticket.map_err(NextStep::Failed)?;
         let secret = Secret::random_of(&self.inner.endpoints.cluster());

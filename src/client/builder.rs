@@ -110,8 +110,8 @@ impl ClientBuilder {
             endpoints = endpoints.sticky();
         }
         match self.token {
-            Some(TokenSource::Given(token)) => endpoints = endpoints.with_token(Credentials::of(&token))?,
-            Some(TokenSource::InFile(path)) => endpoints = endpoints.with_token(Credentials::in_file(path)?)?,
+            Some(TokenSource::Given(token)) => endpoints = endpoints.with_token(Credentials::from_token(&token))?,
+            Some(TokenSource::InFile(path)) => endpoints = endpoints.with_token(Credentials::from_file(path)?)?,
             None => {}
         }
         Ok(Client::from_endpoints(endpoints))

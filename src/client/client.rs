@@ -185,7 +185,7 @@ impl Client {
     /// Returns the same errors as [`Client::write`].
     pub async fn write_with<R: Write>(&self, patience: Patience, request: R) -> Result<Answered<R::Answer>, Error> {
         let deadline = deadline(patience.total);
-        let window = requests::limits::WINDOW.max(patience.total);
+        let window = requests::limits::REQUEST_LIFETIME.max(patience.total);
         let (mut attempts, mut outcome_unknown) = (0, false);
         loop {
             attempts += 1;

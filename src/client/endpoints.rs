@@ -22,8 +22,8 @@ use crate::connections::{Connections, InUse, Purpose};
 use crate::error::Error;
 use crate::identity::{CheckLock, Identity, Sender};
 use crate::private::transport_is_private;
-use crate::route::{Route, SOCKET, normal};
-use crate::token::{Credentials, Header};
+use crate::route::{Route, UNIX_SOCKET_PREFIX, normalize_url};
+use crate::token::{Credentials, TokenHeader};
 
 /// Limits for the endpoint set.
 mod limits {
@@ -140,10 +140,10 @@ impl Endpoints {
         let mut members = Vec::new();
         for endpoints in endpoints {
             // A socket path may contain any character, so do not split it.
-            let is_socket = endpoints.as_ref().trim_start().starts_with(SOCKET);
+            let is_socket = endpoints.as_ref().trim_start().starts_with(UNIX_SOCKET_PREFIX);
             let endpoints = endpoints.as_ref().split(|c: char| is_separator(c) && !is_socket);
             for endpoint in endpoints.filter(|endpoint| !endpoint.is_empty()) {
-                let url = normal(endpoint, dialer.is_some());
+                let url = normalize_url(endpoint, dialer.is_some());
                 if members.iter().all(|m: &Member| m.url != url) {
                     members.push(Member::new(url, dialer.as_ref())?);
                 }
@@ -159,7 +159,7 @@ impl Endpoints {
         let next = rand::random_range(0..members.len());
         // A caller that is trusted on a replica's local socket is not trusted on other replicas' TCP ports, so do not
         // discover those.
-        let fixed = members.iter().any(|member| member.url.starts_with(SOCKET));
+        let fixed = members.iter().any(|member| member.url.starts_with(UNIX_SOCKET_PREFIX));
         let identity = Identity::new(members.iter().map(|member| member.url.clone()).collect());
         let set = EndpointSet { members, identity, dialer, fixed, sticky: false, leader: None, leader_term: 0, next };
         Ok(Self { set: Mutex::new(set), credentials: None })
@@ -179,14 +179,14 @@ impl Endpoints {
     }
 
     /// Returns the authorization header for the next call, or `None` if the client has no access token.
-    pub(crate) fn token(&self) -> Option<Header> {
+    pub(crate) fn token(&self) -> Option<TokenHeader> {
         self.credentials.as_ref().map(Credentials::header)
     }
 
     /// Returns `true` if future calls will carry a different access token than `refused`, which the cluster has
     /// rejected.
-    pub(crate) fn has_replaced_token(&self, refused: Option<&Header>) -> bool {
-        self.credentials.as_ref().zip(refused).is_some_and(|(credentials, refused)| credentials.replaced(refused))
+    pub(crate) fn has_replaced_token(&self, refused: Option<&TokenHeader>) -> bool {
+        self.credentials.as_ref().zip(refused).is_some_and(|(credentials, refused)| credentials.reload_if_refused(refused))
     }
 
     /// Stops leader hints from adding endpoints to this set.
@@ -346,7 +346,7 @@ impl Endpoints {
         if endpoint.is_empty() || set.sticky || term < set.leader_term {
             return;
         }
-        let url = normal(endpoint, set.dialer.is_some());
+        let url = normalize_url(endpoint, set.dialer.is_some());
         let known = set.members.iter().position(|m| m.url == url);
         let index = known.or_else(|| {
             let would_leak_token = self.credentials.is_some() && !transport_is_private(&url);
@@ -386,9 +386,9 @@ pub fn names_none(text: &str) -> bool {
 pub fn channel(url: &str) -> Result<Channel, Error> {
     let route = match ExecutionEndpoint::parse(url) {
         Some(ExecutionEndpoint { address, certificate: Some(certificate) }) => {
-            Route::to(&normal(&address, true), Some(&Dialer::to_certificate(certificate)))
+            Route::to(&normalize_url(&address, true), Some(&Dialer::to_certificate(certificate)))
         }
-        _ => Route::to(&normal(url, false), None),
+        _ => Route::to(&normalize_url(url, false), None),
     };
     let mut route = route?;
     route.endpoint = route.endpoint.max_frame_size(limits::MAX_FRAME_SIZE);
@@ -475,7 +475,7 @@ mod tests {
 
     #[tokio::test]
     async fn never_sends_a_token_unencrypted_to_another_machine() {
-        let token = || Credentials::of(&AccessToken::new("ci".into(), [1; 32]));
+        let token = || Credentials::from_token(&AccessToken::new("ci".into(), [1; 32]));
         assert!(three_endpoints().with_token(token()).is_err());
         let set = Endpoints::new(["127.0.0.1:1"]).and_then(|set| set.with_token(token())).expect("it stays here");
         set.hint("a:1", 5);

@@ -21,9 +21,9 @@ use tonic::Code;
 
 use crate::endpoints::{Chosen, Endpoints};
 use crate::error::{Error, Outcome, reason};
-use crate::retry::{is_transient, silent};
+use crate::retry::{is_transient, timeout_error};
 use crate::rpc::Call as _;
-use crate::token::carrying;
+use crate::token::with_task_token;
 
 /// How long the current cluster must go without serving a call before another configured cluster replaces it. This is
 /// longer than an election.
@@ -208,11 +208,11 @@ pub(crate) async fn check(endpoints: &Endpoints, chosen: &Chosen, timeout: Durat
     };
     // Checks are rare, so their state is boxed rather than made part of the future of every call.
     let result = Box::pin(tokio::time::timeout(timeout, shared)).await;
-    result.unwrap_or_else(|_| Err(silent(&chosen.url, timeout))).map_err(|error| error.with_outcome(Outcome::Absent))
+    result.unwrap_or_else(|_| Err(timeout_error(&chosen.url, timeout))).map_err(|error| error.with_outcome(Outcome::Absent))
 }
 
 async fn query_cluster_id(endpoints: &Endpoints, chosen: &Chosen, timeout: Duration) -> Result<bool, Error> {
-    let result = carrying(None, WhoAmIRequest {}.send(chosen.channel.clone(), timeout)).await;
+    let result = with_task_token(None, WhoAmIRequest {}.send(chosen.channel.clone(), timeout)).await;
     let result = result.map_err(|status| Error::from_status(&status).with_endpoint(&chosen.url));
     let sender = match &result {
         Ok(response) => response.get_ref().header.as_ref().map(Sender::from_header),

@@ -21,7 +21,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Response, Status, Streaming};
 
 use crate::error::Unsent;
-use crate::token::{Header, carrying, present};
+use crate::token::{TokenHeader, with_task_token, task_token};
 
 /// Size limits for call streams.
 pub mod limits {
@@ -76,7 +76,7 @@ pub trait Calls: Send + Sync + 'static {
 }
 
 /// Maps a replica's URL to the time at which its stream was opened, the access token that was used, and the stream.
-type PipesByUrl<C> = HashMap<String, (Instant, Option<Header>, Arc<Pipe<C>>)>;
+type PipesByUrl<C> = HashMap<String, (Instant, Option<TokenHeader>, Arc<Pipe<C>>)>;
 
 /// A cache of open streams of one kind, keyed by the replica's URL.
 pub struct Pipes<C: Calls>(Mutex<PipesByUrl<C>>);
@@ -106,7 +106,7 @@ impl<C: Calls> Pipes<C> {
     /// support streams or `open` returns `None`.
     pub(crate) fn get_or_open(&self, url: &str, open: impl FnOnce() -> Option<Pipe<C>>) -> Option<Arc<Pipe<C>>> {
         let mut pipes = self.0.lock();
-        let token = present();
+        let token = task_token();
         if let Some((since, opened_with, pipe)) = pipes.get(url) {
             match pipe.standing() {
                 Standing::Open if *opened_with == token => return Some(Arc::clone(pipe)),
@@ -133,7 +133,7 @@ impl<C: Calls> Pipe<C> {
     pub fn open(channel: Channel, hear: Box<dyn Fn(&ResponseHeader) + Send>) -> Self {
         let rules = Rules { calls: limits::CALLS, crowd: limits::BATCHING_THRESHOLD, idle: None };
         Self(CallStream::open(rules, |batches| {
-            carrying(present(), async move {
+            with_task_token(task_token(), async move {
                 let messages = C::open(channel, Outgoing(batches)).await?.into_inner();
                 Ok(messages.map(move |message| {
                     let (header, answers) = C::told(message?);

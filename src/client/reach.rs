@@ -27,26 +27,26 @@ use crate::error::{Error, Outcome};
 use crate::lease::{Lease, LeaseKey};
 use crate::name::WorkerId;
 use crate::private::is_loopback;
-use crate::route::SOCKET;
+use crate::route::UNIX_SOCKET_PREFIX;
 
 /// Timeouts and limits for replacing a worker whose agent is unreachable.
 mod limits {
     use std::time::Duration;
 
     /// How long to wait for an agent before also requesting another worker.
-    pub(super) const ANSWER: Duration = Duration::from_secs(2);
+    pub(super) const AGENT_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
     /// The maximum number of workers that are replaced in one acquire. If this many agents in a row are unreachable,
     /// the network is at fault. Without a limit the search would cycle through the pool forever, since returned workers
     /// soon become free again.
-    pub(super) const GIVEN_UP: u32 = 5;
+    pub(super) const MAX_REPLACEMENTS: u32 = 5;
     /// The timeout for returning an unused worker. After it, the lease is left to expire.
-    pub(super) const RETURN: Duration = Duration::from_secs(5);
+    pub(super) const RETURN_TIMEOUT: Duration = Duration::from_secs(5);
     /// The delay before background renewal starts. It must be well below the shortest lease, which lasts one second.
-    pub(super) const RENEW: Duration = Duration::from_millis(200);
+    pub(super) const RENEWAL_DELAY: Duration = Duration::from_millis(200);
     /// The time within which the cluster notices that an agent has stopped responding.
-    pub(super) const NOTICED: Duration = Duration::from_secs(10);
+    pub(super) const SILENCE_DETECTION_TIME: Duration = Duration::from_secs(10);
     /// The interval at which to ask the cluster whether it still considers the agent unresponsive.
-    pub(super) const AGAIN: Duration = Duration::from_secs(1);
+    pub(super) const SILENCE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 }
 
 impl Client {
@@ -69,17 +69,17 @@ impl Client {
     ) -> Result<Lease, Error> {
         let until = deadline(acquire.wait);
         let mut unused = UnusedLease::new(self, self.acquire(acquire).await?, JobOutcome::Failure);
-        let mut others = 0;
+        let mut replacements = 0;
         loop {
             let execution = self.execution(unused.lease.key())?;
             let mut answer = pin!(execution.standing());
-            let mut other = pin!(self.another(acquire, until));
-            let mut none_free = others >= limits::GIVEN_UP;
+            let mut other = pin!(self.acquire_replacement(acquire, until));
+            let mut none_free = replacements >= limits::MAX_REPLACEMENTS;
             let next = loop {
                 tokio::select! {
                     biased;
                     answer = &mut answer => match answer {
-                        Err(error) if is_out_of_reach(&error) => {
+                        Err(error) if is_unreachable(&error) => {
                             given_up(unused.lease.worker());
                             unused.give_back().await;
                             if none_free {
@@ -99,14 +99,14 @@ impl Client {
                     },
                 }
             };
-            others += 1;
+            replacements += 1;
             let mut first = std::mem::replace(&mut unused, UnusedLease::new(self, next, JobOutcome::Failure));
             first.give_back().await;
         }
     }
 
-    async fn another(&self, acquire: &Acquire, until: Instant) -> Result<Lease, Error> {
-        tokio::time::sleep(limits::ANSWER).await;
+    async fn acquire_replacement(&self, acquire: &Acquire, until: Instant) -> Result<Lease, Error> {
+        tokio::time::sleep(limits::AGENT_RESPONSE_TIMEOUT).await;
         let wait = until.saturating_duration_since(Instant::now());
         self.acquire(&acquire.clone().wait(wait)).await
     }
@@ -136,27 +136,27 @@ impl Client {
         // Do not record a failure against a worker unless its agent turns out to be unreachable.
         let unused = |(lease, granted)| (UnusedLease::new(self, lease, JobOutcome::Success), granted);
         let mut held: Vec<_> = granted.into_iter().map(unused).collect();
-        for place in &mut held {
+        for entry in &mut held {
             // Checking many agents takes a while even if each responds quickly, so keep the leases alive.
-            if granted_at.elapsed() >= limits::RENEW {
+            if granted_at.elapsed() >= limits::RENEWAL_DELAY {
                 self.renew_in_background();
             }
-            if !self.may_reach(acquire, place.0.lease.key()) {
+            if !self.should_check_agent(acquire, entry.0.lease.key()) {
                 continue;
             }
-            match self.seek(acquire, until, &place.0.lease).await {
-                Found::Agent => {}
-                Found::Other(other) => {
-                    let (mut silent, _) = std::mem::replace(place, *other);
+            match self.wait_for_agent_or_replacement(acquire, until, &entry.0.lease).await {
+                AgentCheck::Reachable => {}
+                AgentCheck::Replaced(other) => {
+                    let (mut silent, _) = std::mem::replace(entry, *other);
                     given_up(silent.lease.worker());
                     silent.outcome = JobOutcome::Failure;
                     silent.give_back().await;
                 }
-                Found::Nobody => break,
+                AgentCheck::Unreachable => break,
             }
         }
         let leases: Vec<_> = held.iter().map(|(unused, _)| unused.lease.clone()).collect();
-        if granted_at.elapsed() >= limits::RENEW {
+        if granted_at.elapsed() >= limits::RENEWAL_DELAY {
             // Give the caller the full lease duration. If this renewal fails, at least half of it remains.
             let _ = self.renew_held(&leases).await;
         }
@@ -175,70 +175,70 @@ impl Client {
 
     /// Returns `true` if the worker's agent should be reachable from this machine and the request allows a different
     /// worker. By default agents listen on loopback, where only clients on the same machine can reach them.
-    fn may_reach(&self, acquire: &Acquire, key: &LeaseKey) -> bool {
-        let is_here = |url: &String| {
-            url.starts_with(SOCKET) || url.split_once("://").is_some_and(|(_, address)| is_loopback(address))
+    fn should_check_agent(&self, acquire: &Acquire, key: &LeaseKey) -> bool {
+        let is_local = |url: &String| {
+            url.starts_with(UNIX_SOCKET_PREFIX) || url.split_once("://").is_some_and(|(_, address)| is_loopback(address))
         };
         let agent = ExecutionEndpoint::parse(&key.execution_endpoint);
         let reaches =
-            |agent: ExecutionEndpoint| !is_loopback(&agent.address) || self.endpoints().urls().iter().any(is_here);
+            |agent: ExecutionEndpoint| !is_loopback(&agent.address) || self.endpoints().urls().iter().any(is_local);
         !acquire.pool.contains("/workers/") && agent.is_some_and(reaches)
     }
 
     /// Waits for the agent of a leased worker to respond. After a short delay, also tries to acquire a replacement.
-    async fn seek(&self, acquire: &Acquire, until: Instant, lease: &Lease) -> Found {
-        let Ok(execution) = self.execution(lease.key()) else { return Found::Nobody };
+    async fn wait_for_agent_or_replacement(&self, acquire: &Acquire, until: Instant, lease: &Lease) -> AgentCheck {
+        let Ok(execution) = self.execution(lease.key()) else { return AgentCheck::Unreachable };
         tokio::select! {
             biased;
             answer = execution.standing() => match answer {
-                Err(error) if is_out_of_reach(&error) => Found::Nobody,
+                Err(error) if is_unreachable(&error) => AgentCheck::Unreachable,
                 // Any response, even an error, shows that the agent is reachable.
-                Ok(_) | Err(_) => Found::Agent,
+                Ok(_) | Err(_) => AgentCheck::Reachable,
             },
-            other = self.another_answering(acquire, until) => other,
-            () = self.hears(lease.worker()) => Found::Nobody,
+            other = self.acquire_reachable_replacement(acquire, until) => other,
+            () = self.until_cluster_reports_agent_alive(lease.worker()) => AgentCheck::Unreachable,
         }
     }
 
-    async fn another_answering(&self, acquire: &Acquire, until: Instant) -> Found {
-        tokio::time::sleep(limits::RENEW).await;
+    async fn acquire_reachable_replacement(&self, acquire: &Acquire, until: Instant) -> AgentCheck {
+        tokio::time::sleep(limits::RENEWAL_DELAY).await;
         self.renew_in_background();
-        tokio::time::sleep(limits::ANSWER - limits::RENEW).await;
+        tokio::time::sleep(limits::AGENT_RESPONSE_TIMEOUT - limits::RENEWAL_DELAY).await;
         let wait = until.saturating_duration_since(Instant::now());
-        let Ok((lease, granted)) = self.acquire_one(&acquire.clone().wait(wait)).await else { return Found::Nobody };
+        let Ok((lease, granted)) = self.acquire_one(&acquire.clone().wait(wait)).await else { return AgentCheck::Unreachable };
         self.renew_in_background();
         let mut unused = UnusedLease::new(self, lease, JobOutcome::Success);
         if let Ok(execution) = self.execution(unused.lease.key())
-            && let Ok(answer) = tokio::time::timeout(limits::ANSWER, execution.standing()).await
-            && !answer.is_err_and(|error| is_out_of_reach(&error))
+            && let Ok(answer) = tokio::time::timeout(limits::AGENT_RESPONSE_TIMEOUT, execution.standing()).await
+            && !answer.is_err_and(|error| is_unreachable(&error))
         {
-            return Found::Other(Box::new((unused, granted)));
+            return AgentCheck::Replaced(Box::new((unused, granted)));
         }
         unused.give_back().await;
-        Found::Nobody
+        AgentCheck::Unreachable
     }
 
     /// Completes when the cluster still considers the worker's agent alive after it has had time to notice a failure.
     /// The network between this client and the agent is then at fault.
-    async fn hears(&self, worker: &WorkerId) {
-        tokio::time::sleep(limits::NOTICED).await;
+    async fn until_cluster_reports_agent_alive(&self, worker: &WorkerId) {
+        tokio::time::sleep(limits::SILENCE_DETECTION_TIME).await;
         while self.lease(worker).await.is_ok_and(|lease| lease.agent_silent) {
-            tokio::time::sleep(limits::AGAIN).await;
+            tokio::time::sleep(limits::SILENCE_POLL_INTERVAL).await;
         }
     }
 }
 
 /// The result of waiting for a worker's agent or for a replacement worker.
-enum Found {
+enum AgentCheck {
     /// The worker's own agent responded.
-    Agent,
+    Reachable,
     /// A replacement worker was granted, and its agent responded.
-    Other(Box<(UnusedLease, v1::Lease)>),
+    Replaced(Box<(UnusedLease, v1::Lease)>),
     /// No agent responded.
-    Nobody,
+    Unreachable,
 }
 
-fn is_out_of_reach(error: &Error) -> bool {
+fn is_unreachable(error: &Error) -> bool {
     matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded) || !error.said_by_cluster()
 }
 
@@ -272,7 +272,7 @@ impl UnusedLease {
             return;
         }
         let returning = self.client.return_unused_or(self.lease.key(), self.outcome);
-        if !matches!(tokio::time::timeout(limits::RETURN, returning).await, Ok(Ok(_))) {
+        if !matches!(tokio::time::timeout(limits::RETURN_TIMEOUT, returning).await, Ok(Ok(_))) {
             tracing::warn!(worker = %self.lease.worker(), "could not return an unused worker; its lease will expire");
             self.client.let_go(&self.lease);
         }

@@ -30,10 +30,10 @@ pub(crate) mod limits {
 
     /// How long after its creation a request may still be executed. This is much longer than a call is retried, and
     /// much shorter than the ten minutes that the cluster allows.
-    pub(crate) const WINDOW: Duration = Duration::from_secs(60);
+    pub(crate) const REQUEST_LIFETIME: Duration = Duration::from_secs(60);
     /// The maximum distance from the lowest open sequence number to a new one. The cluster stores 4,096 responses per
     /// client.
-    pub(crate) const SPAN: u64 = 4_000;
+    pub(crate) const MAX_SEQUENCE_SPAN: u64 = 4_000;
     /// The length of a client id. With a `/` and 19 digits, it fits the 36 characters that a request id may have.
     pub(crate) const CLIENT_ID_CHARS: usize = 16;
 }
@@ -42,23 +42,23 @@ pub(crate) mod limits {
 #[derive(Debug)]
 pub(crate) struct Requests {
     client_id: String,
-    open: Mutex<Open>,
+    open: Mutex<SequenceState>,
     /// Wakes requests that are waiting for room in the sequence. It is notified once for each number that becomes
     /// available.
     closed: Notify,
 }
 
 #[derive(Debug)]
-struct Open {
+struct SequenceState {
     next: u64,
     open: BTreeSet<u64>,
     /// Whether any request has had to wait for the lowest sequence number to close.
-    awaited: bool,
+    has_waiters: bool,
     /// The number of ids that have been allocated outside the sequence.
     separate: u64,
 }
 
-impl Open {
+impl SequenceState {
     fn lowest(&self) -> u64 {
         self.open.first().copied().unwrap_or(self.next)
     }
@@ -66,8 +66,8 @@ impl Open {
     /// Opens the next sequence number, or returns `None` if it is too far above the lowest open one.
     fn begin(&mut self) -> Option<u64> {
         let sequence = self.next;
-        if sequence - self.lowest() >= limits::SPAN {
-            self.awaited = true;
+        if sequence - self.lowest() >= limits::MAX_SEQUENCE_SPAN {
+            self.has_waiters = true;
             return None;
         }
         self.next += 1;
@@ -81,7 +81,7 @@ impl Requests {
     pub(crate) fn new() -> Arc<Self> {
         let mut client_id = uuid::Uuid::new_v4().simple().to_string();
         client_id.truncate(limits::CLIENT_ID_CHARS);
-        let open = Open { next: 1, open: BTreeSet::new(), awaited: false, separate: 0 };
+        let open = SequenceState { next: 1, open: BTreeSet::new(), has_waiters: false, separate: 0 };
         Arc::new(Self { client_id, open: Mutex::new(open), closed: Notify::new() })
     }
 
@@ -96,7 +96,7 @@ impl Requests {
                 None => self.closed.notified().await,
             }
         };
-        self.made(Place::Next(sequence), now_ms, window)
+        self.new_ticket(RequestNumber::Sequenced(sequence), now_ms, window)
     }
 
     /// Allocates an id outside the sequence, for a request created at log time `now_ms` that may wait for a long time.
@@ -106,21 +106,21 @@ impl Requests {
             open.separate += 1;
             open.separate
         };
-        self.made(Place::Beside(number), now_ms, window)
+        self.new_ticket(RequestNumber::Separate(number), now_ms, window)
     }
 
-    fn made(self: &Arc<Self>, place: Place, now_ms: u64, window: Duration) -> Ticket {
-        Ticket { requests: Arc::clone(self), place, not_after_ms: now_ms.saturating_add(millis(window)) }
+    fn new_ticket(self: &Arc<Self>, id_number: RequestNumber, now_ms: u64, window: Duration) -> Ticket {
+        Ticket { requests: Arc::clone(self), id_number, not_after_ms: now_ms.saturating_add(millis(window)) }
     }
 
     fn close(&self, sequence: u64) {
-        let (room, awaited) = {
+        let (room, has_waiters) = {
             let mut open = self.open.lock();
             let before = open.lowest();
             open.open.remove(&sequence);
-            (open.lowest() - before, open.awaited)
+            (open.lowest() - before, open.has_waiters)
         };
-        if awaited {
+        if has_waiters {
             // Wake only as many waiters as there is room for. The others would just have to wait again.
             (0..room).for_each(|_| self.closed.notify_one());
         }
@@ -131,26 +131,26 @@ impl Requests {
 #[derive(Debug)]
 pub(crate) struct Ticket {
     requests: Arc<Requests>,
-    place: Place,
+    id_number: RequestNumber,
     not_after_ms: u64,
 }
 
 /// The numeric part of a request id.
 #[derive(Debug, Clone, Copy)]
-enum Place {
+enum RequestNumber {
     /// A number in the client's sequence.
-    Next(u64),
+    Sequenced(u64),
     /// A number outside the sequence, for a request that may wait for a long time.
-    Beside(u64),
+    Separate(u64),
 }
 
 impl Ticket {
     /// Returns the request id as it is sent to the cluster.
     pub(crate) fn request_id(&self) -> String {
-        match self.place {
-            Place::Next(sequence) => format!("{}/{sequence}", self.requests.client_id),
+        match self.id_number {
+            RequestNumber::Sequenced(sequence) => format!("{}/{sequence}", self.requests.client_id),
             // An id without a `/` is not part of the sequence.
-            Place::Beside(number) => format!("{}-{number}", self.requests.client_id),
+            RequestNumber::Separate(number) => format!("{}-{number}", self.requests.client_id),
         }
     }
 
@@ -166,9 +166,9 @@ impl Ticket {
             request_id: self.request_id(),
             not_after_ms: self.not_after_ms,
             attempt,
-            answered_below: match self.place {
-                Place::Next(_) => self.requests.open.lock().lowest(),
-                Place::Beside(_) => 0,
+            answered_below: match self.id_number {
+                RequestNumber::Sequenced(_) => self.requests.open.lock().lowest(),
+                RequestNumber::Separate(_) => 0,
             },
         }
     }
@@ -176,7 +176,7 @@ impl Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        if let Place::Next(sequence) = self.place {
+        if let RequestNumber::Sequenced(sequence) = self.id_number {
             self.requests.close(sequence);
         }
     }
@@ -189,12 +189,12 @@ mod tests {
     #[tokio::test]
     async fn ids_are_short_enough_and_grow_by_one() {
         let requests = Requests::new();
-        let (a, b) = (requests.ticket(5, limits::WINDOW).await, requests.ticket(5, limits::WINDOW).await);
+        let (a, b) = (requests.ticket(5, limits::REQUEST_LIFETIME).await, requests.ticket(5, limits::REQUEST_LIFETIME).await);
         let sequence = |t: &Ticket| t.request_id().split_once('/').map(|(_, s)| s.to_owned());
         assert_eq!((sequence(&a).as_deref(), sequence(&b).as_deref()), (Some("1"), Some("2")));
         assert_eq!(a.not_after_ms(), 60_005);
-        for place in [Place::Next(9_999_999_999_999_999_999), Place::Beside(9_999_999_999_999_999_999)] {
-            let longest = Ticket { requests: Requests::new(), place, not_after_ms: 0 };
+        for id_number in [RequestNumber::Sequenced(9_999_999_999_999_999_999), RequestNumber::Separate(9_999_999_999_999_999_999)] {
+            let longest = Ticket { requests: Requests::new(), id_number, not_after_ms: 0 };
             assert!(longest.request_id().len() <= 36, "{}", longest.request_id());
         }
     }
@@ -202,7 +202,7 @@ mod tests {
     #[tokio::test]
     async fn a_retry_repeats_id_and_not_after() {
         let requests = Requests::new();
-        for ticket in [requests.ticket(7, limits::WINDOW).await, requests.separate_ticket(7, limits::WINDOW)] {
+        for ticket in [requests.ticket(7, limits::REQUEST_LIFETIME).await, requests.separate_ticket(7, limits::REQUEST_LIFETIME)] {
             let (first, second) = (ticket.options(1), ticket.options(2));
             assert_eq!((&first.request_id, first.not_after_ms), (&second.request_id, second.not_after_ms));
             assert_eq!((first.attempt, second.attempt), (1, 2));
@@ -210,36 +210,36 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn answered_below_waits_for_the_oldest_open_request_but_for_no_separate_one() {
+    async fn answered_below_tracks_the_oldest_sequenced_request_only() {
         let requests = Requests::new();
-        let separate = requests.separate_ticket(0, limits::WINDOW);
-        let (a, b) = (requests.ticket(0, limits::WINDOW).await, requests.ticket(0, limits::WINDOW).await);
+        let separate = requests.separate_ticket(0, limits::REQUEST_LIFETIME);
+        let (a, b) = (requests.ticket(0, limits::REQUEST_LIFETIME).await, requests.ticket(0, limits::REQUEST_LIFETIME).await);
         assert_eq!((separate.options(1).answered_below, b.options(1).answered_below), (0, 1));
         drop(a);
         assert_eq!(b.options(2).answered_below, 2);
         drop(b);
-        let c = requests.ticket(0, limits::WINDOW).await;
+        let c = requests.ticket(0, limits::REQUEST_LIFETIME).await;
         assert_eq!(c.options(1).answered_below, 3);
     }
 
     #[tokio::test]
-    async fn a_request_waits_while_the_oldest_open_one_is_too_far_below() {
+    async fn request_waits_when_the_sequence_span_is_full() {
         let requests = Requests::new();
-        let oldest = requests.ticket(0, limits::WINDOW).await;
-        for _ in 1..limits::SPAN {
-            requests.ticket(0, limits::WINDOW).await;
+        let oldest = requests.ticket(0, limits::REQUEST_LIFETIME).await;
+        for _ in 1..limits::MAX_SEQUENCE_SPAN {
+            requests.ticket(0, limits::REQUEST_LIFETIME).await;
         }
         let next = {
             let requests = Arc::clone(&requests);
-            tokio::spawn(async move { requests.ticket(0, limits::WINDOW).await.request_id() })
+            tokio::spawn(async move { requests.ticket(0, limits::REQUEST_LIFETIME).await.request_id() })
         };
         // Both tasks run on this thread, so the other task is already waiting once the flag is set.
-        while !requests.open.lock().awaited {
+        while !requests.open.lock().has_waiters {
             tokio::task::yield_now().await;
         }
         assert!(!next.is_finished(), "the cluster would have to keep too many answers");
         drop(oldest);
-        let expected = format!("{}/{}", requests.client_id, limits::SPAN + 1);
+        let expected = format!("{}/{}", requests.client_id, limits::MAX_SEQUENCE_SPAN + 1);
         assert_eq!(next.await.expect("no panic"), expected);
     }
 }

@@ -30,18 +30,18 @@ use crate::connections::{InUse, Purpose};
 use crate::endpoints::{Chosen, Endpoints};
 use crate::error::{Error, Outcome, reason};
 use crate::identity::{self, Sender, wrong_cluster};
-use crate::token::carrying;
+use crate::token::with_task_token;
 
 /// Default timeouts for calls.
 mod limits {
     use std::time::Duration;
 
     /// The default timeout for a whole call. It is long enough for several elections.
-    pub(super) const TOTAL: Duration = Duration::from_secs(10);
+    pub(super) const DEFAULT_CALL_TIMEOUT: Duration = Duration::from_secs(10);
     /// The default timeout for one attempt. A replica that takes longer is assumed to be stopped or partitioned.
-    pub(super) const ATTEMPT: Duration = Duration::from_millis(2_500);
+    pub(super) const DEFAULT_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(2_500);
     /// The time that a waiting call gets in addition to its wait. It covers a round trip and one election.
-    pub(super) const BEYOND_WAIT: Duration = Duration::from_secs(5);
+    pub(super) const WAIT_MARGIN: Duration = Duration::from_secs(5);
 }
 
 /// The reason with which a replica that is low on disk space refuses writes that grow the state. Other replicas may
@@ -52,7 +52,7 @@ const DISK_LOW: &str = "DISK_LOW";
 const UNKNOWN_METHOD: &str = "UNKNOWN_METHOD";
 /// The refusals that a replica gives without consulting the stored response to the request, or after discarding it. An
 /// earlier attempt may therefore have taken effect, or may still do so.
-const BLIND: [&str; 11] = [
+const INCONCLUSIVE_REFUSALS: [&str; 11] = [
     reason::REQUEST_TOO_OLD,
     DISK_LOW,
     UNKNOWN_METHOD,
@@ -84,21 +84,21 @@ pub struct Patience {
 
 impl Default for Patience {
     fn default() -> Self {
-        Self { total: limits::TOTAL, attempt: limits::ATTEMPT, effect: false, first: None, attempts: u32::MAX }
+        Self { total: limits::DEFAULT_CALL_TIMEOUT, attempt: limits::DEFAULT_ATTEMPT_TIMEOUT, effect: false, first: None, attempts: u32::MAX }
     }
 }
 
 impl Patience {
     /// Returns timeouts for a call that the replica may hold open for up to `wait` before responding.
     pub fn waiting(wait: Duration) -> Self {
-        let total = wait.saturating_add(limits::BEYOND_WAIT);
+        let total = wait.saturating_add(limits::WAIT_MARGIN);
         Self { total, attempt: total, ..Self::default() }
     }
 
     /// Returns timeouts that allow `total` for the whole call. Each attempt gets a quarter of that, adjusted to between
     /// 2.5 and 5 seconds and never more than `total`.
     pub fn within(total: Duration) -> Self {
-        Self { total, attempt: (total / 4).clamp(limits::ATTEMPT.min(total), limits::ATTEMPT * 2), ..Self::default() }
+        Self { total, attempt: (total / 4).clamp(limits::DEFAULT_ATTEMPT_TIMEOUT.min(total), limits::DEFAULT_ATTEMPT_TIMEOUT * 2), ..Self::default() }
     }
 
     /// Returns limits that allow a single attempt with the timeout `total`, for callers that do their own retries.
@@ -189,12 +189,12 @@ where
         let attempt = retry.begin(&url, channel)?;
         let (number, timeout, sent) = (attempt.number, attempt.timeout, BootInstant::now());
         let token = endpoints.token();
-        let sending = carrying(token.clone(), async { send(attempt).await });
+        let sending = with_task_token(token.clone(), async { send(attempt).await });
         match tokio::time::timeout(timeout, sending).await {
             Ok(Ok(response)) => {
                 let answer = response.into_inner();
                 if let Some(header) = answer.header() {
-                    if !is_ours(endpoints, &url, Sender::from_header(header)) {
+                    if !record_sender(endpoints, &url, Sender::from_header(header)) {
                         retry.skip(endpoints, &url, Outcome::Unknown);
                         continue;
                     }
@@ -205,7 +205,7 @@ where
             }
             Ok(Err(status)) => {
                 let error = Error::from_status(&status).with_endpoint(&url);
-                if Sender::from_error(&error).is_some_and(|sender| !is_ours(endpoints, &url, sender)) {
+                if Sender::from_error(&error).is_some_and(|sender| !record_sender(endpoints, &url, sender)) {
                     retry.skip(endpoints, &url, error.outcome());
                     continue;
                 }
@@ -218,14 +218,14 @@ where
                     retry.failed(endpoints, &url, error)?;
                 }
             }
-            Err(_) => retry.failed(endpoints, &url, silent(&url, timeout))?,
+            Err(_) => retry.failed(endpoints, &url, timeout_error(&url, timeout))?,
         }
     }
 }
 
 /// Records a response from an endpoint that has passed its cluster check. Returns `false` if the response came from
 /// another cluster anyway.
-fn is_ours(endpoints: &Endpoints, url: &str, sender: Sender<'_>) -> bool {
+fn record_sender(endpoints: &Endpoints, url: &str, sender: Sender<'_>) -> bool {
     if sender.cluster.is_empty() {
         // Responses on a call stream do not repeat the cluster id.
         if sender.is_serving {
@@ -245,8 +245,8 @@ struct Retry<'a> {
     round: Round,
     backoff: RoundBackoff,
     /// Whether an unanswered attempt may have taken effect.
-    unknown: bool,
-    last: Option<Error>,
+    outcome_unknown: bool,
+    last_error: Option<Error>,
 }
 
 /// The failures in the current retry round. Each endpoint is tried once per round.
@@ -254,9 +254,9 @@ struct Retry<'a> {
 struct Round {
     tried: Vec<String>,
     /// The number of endpoints at which TLS failed. Such failures do not resolve by themselves.
-    misfits: usize,
+    tls_failures: usize,
     /// The refusal from a replica that does not support the call or is low on disk space.
-    lacking: Option<Error>,
+    unable: Option<Error>,
     /// The error of a replica that responded but cannot serve the call yet.
     busy: Option<Error>,
 }
@@ -270,8 +270,8 @@ impl<'a> Retry<'a> {
             attempts: 0,
             round: Round::default(),
             backoff: RoundBackoff::default(),
-            unknown: false,
-            last: None,
+            outcome_unknown: false,
+            last_error: None,
         }
     }
 
@@ -283,8 +283,8 @@ impl<'a> Retry<'a> {
 
     /// Returns the timeout of the next attempt, or the call's error if no time is left.
     fn attempt_timeout(&mut self) -> Result<Duration, Error> {
-        let left = self.deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() { Err(self.out_of_time()) } else { Ok(self.patience.attempt.min(left)) }
+        let remaining = self.deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() { Err(self.give_up()) } else { Ok(self.patience.attempt.min(remaining)) }
     }
 
     fn begin(&mut self, url: &str, channel: Channel) -> Result<Attempt, Error> {
@@ -299,8 +299,8 @@ impl<'a> Retry<'a> {
         tracing::debug!(url, "skipping an endpoint of another cluster");
         endpoints.failed(url);
         self.round.tried.push(url.to_owned());
-        self.unknown |= outcome == Outcome::Unknown;
-        self.last.get_or_insert_with(|| wrong_cluster(endpoints, url, outcome));
+        self.outcome_unknown |= outcome == Outcome::Unknown;
+        self.last_error.get_or_insert_with(|| wrong_cluster(endpoints, url, outcome));
     }
 
     /// Records a failed attempt. Returns an error if the failure is final or no attempts are left, and `Ok` if the call
@@ -308,9 +308,9 @@ impl<'a> Retry<'a> {
     fn failed(&mut self, endpoints: &Endpoints, url: &str, error: Error) -> Result<(), Error> {
         self.round.tried.push(url.to_owned());
         if error.is(DISK_LOW) || error.is(UNKNOWN_METHOD) {
-            self.round.lacking = Some(error.clone());
+            self.round.unable = Some(error.clone());
         } else if !is_transient(&error) {
-            return Err(self.judged(error));
+            return Err(self.with_final_outcome(error));
         } else if error.said_by_cluster() {
             self.round.busy = Some(error.clone());
         }
@@ -319,51 +319,51 @@ impl<'a> Retry<'a> {
         if !error.is(UNKNOWN_METHOD) {
             endpoints.failed(url);
         }
-        self.unknown |= error.outcome() == Outcome::Unknown;
-        self.round.misfits += usize::from(error.is(reason::TLS_FAILED));
-        self.last = Some(error);
-        if self.attempts >= self.patience.attempts { Err(self.out_of_time()) } else { Ok(()) }
+        self.outcome_unknown |= error.outcome() == Outcome::Unknown;
+        self.round.tls_failures += usize::from(error.is(reason::TLS_FAILED));
+        self.last_error = Some(error);
+        if self.attempts >= self.patience.attempts { Err(self.give_up()) } else { Ok(()) }
     }
 
     /// Waits before another round, or returns the call's error if another round cannot help.
     async fn pause(&mut self) -> Result<(), Error> {
-        let left = self.deadline.saturating_duration_since(Instant::now());
+        let remaining = self.deadline.saturating_duration_since(Instant::now());
         // Every replica that responded lacks the method or disk space. Endpoints that are down may stay down, so do not
         // wait for them.
-        let is_refused = self.round.lacking.is_some() && self.round.busy.is_none();
-        if left.is_zero() || is_refused || self.round.misfits == self.round.tried.len() {
-            return Err(self.out_of_time());
+        let is_refused = self.round.unable.is_some() && self.round.busy.is_none();
+        if remaining.is_zero() || is_refused || self.round.tls_failures == self.round.tried.len() {
+            return Err(self.give_up());
         }
         let round = std::mem::take(&mut self.round);
         let pause = self.backoff.pause(round.busy.as_ref());
-        if round.lacking.is_some() {
-            self.last = round.busy;
+        if round.unable.is_some() {
+            self.last_error = round.busy;
         }
-        tokio::time::sleep(pause.min(left)).await;
+        tokio::time::sleep(pause.min(remaining)).await;
         Ok(())
     }
 
     /// Adjusts the outcome of a final error to account for earlier attempts. A refusal that ignores the request's
     /// stored response says nothing about earlier attempts, and an error from a proxy says nothing about this attempt
     /// either.
-    fn judged(&mut self, error: Error) -> Error {
+    fn with_final_outcome(&mut self, error: Error) -> Error {
         if !error.said_by_cluster() {
-            self.unknown |= error.outcome() == Outcome::Unknown;
+            self.outcome_unknown |= error.outcome() == Outcome::Unknown;
             return error.with_outcome(self.outcome());
         }
-        let blind = BLIND.iter().any(|reason| error.is(reason));
-        if blind && self.unknown && self.patience.effect { error.with_outcome(Outcome::Unknown) } else { error }
+        let is_inconclusive = INCONCLUSIVE_REFUSALS.iter().any(|reason| error.is(reason));
+        if is_inconclusive && self.outcome_unknown && self.patience.effect { error.with_outcome(Outcome::Unknown) } else { error }
     }
 
     /// Returns whether any of the unanswered attempts may have taken effect.
     fn outcome(&self) -> Outcome {
-        if self.unknown && self.patience.effect { Outcome::Unknown } else { Outcome::Absent }
+        if self.outcome_unknown && self.patience.effect { Outcome::Unknown } else { Outcome::Absent }
     }
 
-    fn out_of_time(&mut self) -> Error {
+    fn give_up(&mut self) -> Error {
         let outcome = self.outcome();
-        let refusal = self.round.lacking.take().map(|lacking| self.round.busy.take().unwrap_or(lacking));
-        match refusal.or_else(|| self.last.take()) {
+        let refusal = self.round.unable.take().map(|unable| self.round.busy.take().unwrap_or(unable));
+        match refusal.or_else(|| self.last_error.take()) {
             Some(error) => error.with_outcome(outcome),
             None => Error::own(
                 reason::DEADLINE_PASSED,
@@ -376,7 +376,7 @@ impl<'a> Retry<'a> {
 }
 
 /// Returns the error for an attempt that timed out.
-pub(crate) fn silent(url: &str, timeout: Duration) -> Error {
+pub(crate) fn timeout_error(url: &str, timeout: Duration) -> Error {
     let message = format!("{url} did not answer within {timeout:?}");
     Error::own(reason::DEADLINE_PASSED, Code::DeadlineExceeded, Outcome::Unknown, message)
 }

@@ -21,13 +21,13 @@ mod limits {
 
     /// The timeout for committing a return. It is longer than for other calls, because a worker that is not returned
     /// stays unavailable until its lease expires.
-    pub(super) const COMMIT: Duration = Duration::from_secs(30);
+    pub(super) const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
     /// How long [`Client::return_worker_to_pool`](super::Client::return_worker_to_pool) waits for the cleaning. This
     /// covers a pool's default number of cleaning attempts and the delays between them.
-    pub(super) const RECEIPT: Duration = Duration::from_secs(5 * 60);
+    pub(super) const CLEANING_TIMEOUT: Duration = Duration::from_secs(5 * 60);
     /// The longest wait of one `GetReturn` call. It is short so that the client soon moves on from a replica that has
     /// lost its leader.
-    pub(super) const QUESTION: Duration = Duration::from_secs(20);
+    pub(super) const MAX_POLL_WAIT: Duration = Duration::from_secs(20);
 }
 
 /// The error returned when a worker could not be returned to its pool.
@@ -77,7 +77,7 @@ pub enum WorkerReturnError {
 }
 
 /// The error reasons which mean that a lease no longer holds its worker.
-const STALE: [&str; 4] = ["STALE_LEASE", "LEASE_ENDED", "WRONG_SECRET", "WRONG_STATE"];
+const STALE_LEASE_REASONS: [&str; 4] = ["STALE_LEASE", "LEASE_ENDED", "WRONG_SECRET", "WRONG_STATE"];
 
 impl Client {
     /// Returns a worker that this client holds for `job`, and waits until the worker has been cleaned and checked.
@@ -93,7 +93,7 @@ impl Client {
             return Err(WorkerReturnError::NotHeld { worker: worker.clone(), job: job.clone() });
         };
         let return_name = self.begin_return(&held.key, JobOutcome::Success).await?;
-        self.finish_return(&return_name, limits::RECEIPT).await.map(|_| ())
+        self.finish_return(&return_name, limits::CLEANING_TIMEOUT).await.map(|_| ())
     }
 
     /// Ends a lease and starts returning its worker, without waiting for the cleaning. The key may come from another
@@ -143,7 +143,7 @@ impl Client {
     }
 
     async fn send_return(&self, key: &LeaseKey, request: v1::ReturnWorkerRequest) -> Result<String, WorkerReturnError> {
-        match self.write_with(Patience::within(limits::COMMIT), request).await {
+        match self.write_with(Patience::within(limits::COMMIT_TIMEOUT), request).await {
             Ok(answered) => {
                 self.inner.leases.remove(&key.worker, key.epoch, "RETURNED", "the worker was returned");
                 Ok(answered.answer.return_name)
@@ -154,14 +154,14 @@ impl Client {
                 self.inner.leases.remove(&key.worker, key.epoch, "RETURNED", "the worker was returned");
                 Ok(error.fact("return").unwrap_or_default().to_owned())
             }
-            Err(error) if STALE.contains(&error.reason()) => {
+            Err(error) if STALE_LEASE_REASONS.contains(&error.reason()) => {
                 self.inner.leases.remove(&key.worker, key.epoch, error.reason(), error.message());
                 // If the return was resent under a new request id, this error does not tell whether the first request
                 // was committed.
                 let unknown = error.outcome() == Outcome::Unknown;
-                Err(if unknown { uncommitted(key, error) } else { WorkerReturnError::Stale(error) })
+                Err(if unknown { commit_unknown_error(key, error) } else { WorkerReturnError::Stale(error) })
             }
-            Err(error) if error.outcome() == Outcome::Unknown => Err(uncommitted(key, error)),
+            Err(error) if error.outcome() == Outcome::Unknown => Err(commit_unknown_error(key, error)),
             Err(error) => Err(WorkerReturnError::Refused(error)),
         }
     }
@@ -184,7 +184,7 @@ impl Client {
                 Err(WorkerReturnError::Maintenance { return_name, reason: ret.reason, evidence: ret.evidence })
             }
             Ended::Lost => Err(WorkerReturnError::Lost { return_name }),
-            Ended::Unspecified => Err(unfinished(still_open(name, patience))),
+            Ended::Unspecified => Err(unfinished(still_in_progress_error(name, patience))),
         }
     }
 
@@ -197,8 +197,8 @@ impl Client {
         let until = deadline(patience);
         let mut min_revision = 0;
         loop {
-            let left = until.saturating_duration_since(Instant::now());
-            let wait = left.min(limits::QUESTION);
+            let remaining = until.saturating_duration_since(Instant::now());
+            let wait = remaining.min(limits::MAX_POLL_WAIT);
             let request = v1::GetReturnRequest {
                 name: name.to_owned(),
                 read: Some(v1::ReadOptions { min_revision, ..Default::default() }),
@@ -235,11 +235,11 @@ fn ended_by_return(error: &Error, job: &JobId) -> bool {
 }
 
 /// Returns the error for a return that may or may not have been committed.
-fn uncommitted(key: &LeaseKey, last: Error) -> WorkerReturnError {
+fn commit_unknown_error(key: &LeaseKey, last: Error) -> WorkerReturnError {
     WorkerReturnError::Unfinished { return_name: key.worker.to_string(), committed: false, last }
 }
 
-fn still_open(name: &str, patience: Duration) -> Error {
+fn still_in_progress_error(name: &str, patience: Duration) -> Error {
     let message = format!("{name} was still in progress after {patience:?}");
     Error::own(crate::error::reason::DEADLINE_PASSED, tonic::Code::DeadlineExceeded, Outcome::Unknown, message)
 }

@@ -14,16 +14,16 @@ mod limits {
     use std::time::Duration;
 
     /// The timeout for connecting. On a local network this takes milliseconds, so a slower host is assumed to be down.
-    pub(super) const CONNECT: Duration = Duration::from_secs(1);
+    pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
     /// The interval between keep-alive pings while calls are open. A waiting acquire must move to another replica
     /// within 10 seconds, or the cluster drops its waiter.
-    pub(super) const PING: Duration = Duration::from_secs(2);
+    pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
     /// How long a peer has to respond to a ping before it is considered dead.
-    pub(super) const PONG: Duration = Duration::from_secs(3);
+    pub(super) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 }
 
 /// The prefix of an endpoint that refers to a replica's Unix socket.
-pub(crate) const SOCKET: &str = "unix:";
+pub(crate) const UNIX_SOCKET_PREFIX: &str = "unix:";
 
 /// The settings for connecting to one endpoint.
 #[derive(Debug, Clone)]
@@ -45,11 +45,11 @@ impl Drop for CloseGuard {
 }
 
 impl Route {
-    /// Creates the route to `url`, which must have been normalized with [`normal`].
+    /// Creates the route to `url`, which must have been normalized with [`normalize_url`].
     pub(crate) fn to(url: &str, dialer: Option<&Dialer>) -> Result<Self, Error> {
         let bad = |why: &dyn Display| Error::invalid(format!("{url:?} is not an endpoint: {why}"));
         // A Unix socket cannot be eavesdropped on, so it needs no TLS. tonic gives it a placeholder address.
-        let is_socket = url.starts_with(SOCKET);
+        let is_socket = url.starts_with(UNIX_SOCKET_PREFIX);
         let dialer = dialer.filter(|_| !is_socket);
         let mut endpoint = Endpoint::from_shared(url.to_owned()).map_err(|e| bad(&e))?;
         let uri = endpoint.uri().clone();
@@ -68,8 +68,8 @@ impl Route {
         }
         let endpoint = endpoint
             .tcp_nodelay(true)
-            .http2_keep_alive_interval(limits::PING)
-            .keep_alive_timeout(limits::PONG)
+            .http2_keep_alive_interval(limits::KEEPALIVE_INTERVAL)
+            .keep_alive_timeout(limits::KEEPALIVE_TIMEOUT)
             .keep_alive_while_idle(false);
         Ok(Self { endpoint, dialer: dialer.cloned(), is_socket, closed: Arc::default() })
     }
@@ -81,7 +81,7 @@ impl Route {
         }
         let closed = Arc::clone(&self.closed);
         let guard = move || CloseGuard(Arc::clone(&closed));
-        remuda_transport::connect_with_guard(&self.endpoint, self.dialer.as_ref(), limits::CONNECT, guard)
+        remuda_transport::connect_with_guard(&self.endpoint, self.dialer.as_ref(), limits::CONNECT_TIMEOUT, guard)
     }
 
     /// Returns how many TCP connections to this endpoint have closed or failed.
@@ -92,9 +92,9 @@ impl Route {
 
 /// Converts an endpoint as a user writes it to a URL. If `secure` is `true`, `http` becomes `https`, so that neither a
 /// hint nor an old setting can make a client with a CA use plain text.
-pub(crate) fn normal(endpoint: &str, secure: bool) -> String {
+pub(crate) fn normalize_url(endpoint: &str, secure: bool) -> String {
     let endpoint = endpoint.trim();
-    if endpoint.starts_with(SOCKET) {
+    if endpoint.starts_with(UNIX_SOCKET_PREFIX) {
         return endpoint.to_owned();
     }
     let endpoint = if endpoint.ends_with("://") { endpoint } else { endpoint.trim_end_matches('/') };

@@ -50,13 +50,13 @@ impl Streams {
         self.pipes.get_or_open(&attempt.url, || {
             let client = self.client.upgrade()?;
             let (chosen, _in_use) = client.endpoints.at_for(Purpose::Lease, &attempt.url)?;
-            Some(Pipe::open(chosen.channel, self.hear()))
+            Some(Pipe::open(chosen.channel, self.header_observer()))
         })
     }
 
     /// Returns a callback that updates the client's leader hint and log time from response headers. It does nothing
     /// once the client has been dropped.
-    fn hear(&self) -> Box<dyn Fn(&ResponseHeader) + Send> {
+    fn header_observer(&self) -> Box<dyn Fn(&ResponseHeader) + Send> {
         let client = Weak::clone(&self.client);
         Box::new(move |header| {
             if let Some(client) = client.upgrade()
@@ -83,7 +83,7 @@ impl Calls for LeaseCalls {
         let answer = |LeaseAnswer { tag, answer }| {
             let answer = match answer {
                 Some(Answer::Failure(failure)) => Err(status_of(failure)),
-                Some(answer) => Ok(placed(answer, &header)),
+                Some(answer) => Ok(with_header(answer, &header)),
                 None => Err(Status::internal("the response has a type that this client version does not support")),
             };
             (tag, answer)
@@ -100,7 +100,7 @@ impl Calls for LeaseCalls {
 
 /// Copies the numeric fields of the stream message's header into the response's own header. The result matches the
 /// header of a unary response, except that it lacks the cluster id and the leader's endpoint.
-fn placed(mut answer: Answer, header: &ResponseHeader) -> Answer {
+fn with_header(mut answer: Answer, header: &ResponseHeader) -> Answer {
     let own = match &mut answer {
         Answer::AcquireWorker(answer) => &mut answer.header,
         Answer::RenewLeases(answer) => &mut answer.header,
@@ -122,7 +122,7 @@ mod tests {
     use crate::endpoints::channel;
 
     #[test]
-    fn a_stream_whose_runtime_ended_before_it_began_is_over() {
+    fn stream_ends_when_its_runtime_shuts_down_before_it_connects() {
         let runtime = Builder::new_current_thread().enable_all().build().expect("a runtime");
         let pipe = runtime.block_on(async {
             let channel = channel("127.0.0.1:1").expect("an endpoint");

@@ -17,60 +17,60 @@ use crate::error::Error;
 
 tokio::task_local! {
     /// The access token for the calls that the current task makes.
-    static PRESENT: Option<Header>;
+    static TASK_TOKEN: Option<TokenHeader>;
 }
 
 /// An access token in the form of a gRPC header value. It is marked as sensitive, so `Debug` does not print it.
-pub(crate) type Header = AsciiMetadataValue;
+pub(crate) type TokenHeader = AsciiMetadataValue;
 
 /// A client's current access token, and the file to reload it from, if any.
 #[derive(Debug)]
 pub(crate) struct Credentials {
     file: Option<PathBuf>,
-    present: Mutex<Header>,
+    current: Mutex<TokenHeader>,
 }
 
 impl Credentials {
     /// Creates credentials from a fixed token.
-    pub(crate) fn of(token: &AccessToken) -> Self {
-        Self { file: None, present: Mutex::new(header(token)) }
+    pub(crate) fn from_token(token: &AccessToken) -> Self {
+        Self { file: None, current: Mutex::new(header(token)) }
     }
 
     /// Creates credentials from the token in the file at `path`.
-    pub(crate) fn in_file(path: PathBuf) -> Result<Self, Error> {
+    pub(crate) fn from_file(path: PathBuf) -> Result<Self, Error> {
         // If the caller passed a token instead of a path, keep it out of the error message, which may be logged.
         if AccessToken::parse(&path.to_string_lossy()).is_ok() && !path.exists() {
             return Err(Error::invalid("expected the path of a token file, but got an access token"));
         }
-        let present = read(&path).map_err(|why| Error::invalid(format!("{}: {why}", path.display())))?;
-        Ok(Self { file: Some(path), present: Mutex::new(present) })
+        let current = read(&path).map_err(|why| Error::invalid(format!("{}: {why}", path.display())))?;
+        Ok(Self { file: Some(path), current: Mutex::new(current) })
     }
 
     /// Returns the header value for the current token.
-    pub(crate) fn header(&self) -> Header {
-        self.present.lock().clone()
+    pub(crate) fn header(&self) -> TokenHeader {
+        self.current.lock().clone()
     }
 
     /// Reloads the token file if `refused` is still the current token. Returns `true` if future calls will carry a
     /// different token.
-    pub(crate) fn replaced(&self, refused: &Header) -> bool {
-        let mut present = self.present.lock();
+    pub(crate) fn reload_if_refused(&self, refused: &TokenHeader) -> bool {
+        let mut current = self.current.lock();
         // Blocking is acceptable here: the file is small and is only read when a token is rejected.
-        if *present == *refused
+        if *current == *refused
             && let Some(file) = &self.file
         {
             match read(file) {
-                Ok(newer) => *present = newer,
+                Ok(newer) => *current = newer,
                 Err(why) => {
                     tracing::warn!(file = %file.display(), %why, "the access token was rejected, and no valid token could be read from its file")
                 }
             }
         }
-        *present != *refused
+        *current != *refused
     }
 }
 
-fn read(path: &Path) -> Result<Header, Box<dyn std::error::Error>> {
+fn read(path: &Path) -> Result<TokenHeader, Box<dyn std::error::Error>> {
     let bytes = std::fs::read(path)?;
     // PowerShell writes UTF-16, in which each character of a token is followed by a zero byte.
     let wide: Option<Vec<u8>> =
@@ -78,20 +78,20 @@ fn read(path: &Path) -> Result<Header, Box<dyn std::error::Error>> {
     Ok(header(&AccessToken::parse(&String::from_utf8_lossy(&wide.unwrap_or(bytes)))?))
 }
 
-fn header(token: &AccessToken) -> Header {
-    let mut header = Header::try_from(token.header()).expect("tokens are ASCII");
+fn header(token: &AccessToken) -> TokenHeader {
+    let mut header = TokenHeader::try_from(token.header()).expect("tokens are ASCII");
     header.set_sensitive(true);
     header
 }
 
 /// Runs `work` with `token` as the access token for all calls that it makes.
-pub(crate) fn carrying<F: Future>(token: Option<Header>, work: F) -> impl Future<Output = F::Output> {
-    PRESENT.scope(token, work)
+pub(crate) fn with_task_token<F: Future>(token: Option<TokenHeader>, work: F) -> impl Future<Output = F::Output> {
+    TASK_TOKEN.scope(token, work)
 }
 
 /// Returns the current task's access token, if any.
-pub(crate) fn task_token() -> Option<Header> {
-    PRESENT.try_with(Clone::clone).ok().flatten()
+pub(crate) fn task_token() -> Option<TokenHeader> {
+    TASK_TOKEN.try_with(Clone::clone).ok().flatten()
 }
 
 /// Wraps `message` in a request that carries the client's access token.
@@ -111,27 +111,27 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_the_calls_of_the_client_carry_its_token_and_nobody_can_print_it() {
-        let credentials = Credentials::of(&AccessToken::new("ci".into(), [7; 32]));
-        let carried = carrying(Some(credentials.header()), async { signed(()) }).await;
+    async fn token_is_scoped_to_the_call_and_redacted_in_debug_output() {
+        let credentials = Credentials::from_token(&AccessToken::new("ci".into(), [7; 32]));
+        let carried = with_task_token(Some(credentials.header()), async { signed(()) }).await;
         assert!(carried.metadata().get(HEADER).is_some_and(|token| *token == credentials.header()));
         assert!(!format!("{carried:?} {credentials:?}").contains("0707"));
         assert!(signed(()).metadata().get(HEADER).is_none());
     }
 
     #[test]
-    fn a_refused_token_is_replaced_by_the_one_that_its_file_has_by_then() {
+    fn rejected_token_is_reloaded_from_its_file() {
         let path = std::env::temp_dir().join(format!("remuda-token-{}", std::process::id()));
         let token = |byte| AccessToken::new("ci".into(), [byte; 32]);
         std::fs::write(&path, token(1).text()).unwrap();
-        let credentials = Credentials::in_file(path.clone()).unwrap();
+        let credentials = Credentials::from_file(path.clone()).unwrap();
         let first = credentials.header();
-        assert!(!credentials.replaced(&first));
+        assert!(!credentials.reload_if_refused(&first));
         std::fs::write(&path, token(2).text()).unwrap();
-        assert!(credentials.replaced(&first) && credentials.header() == header(&token(2)));
+        assert!(credentials.reload_if_refused(&first) && credentials.header() == header(&token(2)));
         std::fs::write(&path, "half a tok").unwrap();
-        assert!(credentials.replaced(&first) && !credentials.replaced(&header(&token(2))));
+        assert!(credentials.reload_if_refused(&first) && !credentials.reload_if_refused(&header(&token(2))));
         std::fs::remove_file(&path).unwrap();
-        assert!(Credentials::in_file(path).is_err());
+        assert!(Credentials::from_file(path).is_err());
     }
 }
