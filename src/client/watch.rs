@@ -1,14 +1,12 @@
-//! A watch that goes on: events in order, each once, whatever happens to the replica that served them.
+//! A resumable watch, which delivers events in order and exactly once, even if the replica that serves it fails.
 //!
-//! Every part of the stream carries a token that resumes after it. When the stream breaks, the watch is opened again
-//! elsewhere with the last token; what is no longer kept ends it with `REVISION_COMPACTED`, so that nothing is ever
-//! skipped in silence. A watch "from now on" first asks where now is, since a stream that breaks before its first part
-//! would otherwise begin later than the caller asked for.
+//! The stream carries tokens that resume it after each revision. When the stream breaks, the watch reopens it at
+//! another replica with the last token. If the events after that token have been compacted, the watch fails with
+//! `REVISION_COMPACTED`, so events are never skipped silently. A watch that starts from now first asks for the current
+//! revision, because a stream that breaks before its first message would otherwise restart too late.
 //!
-//! Invariants
-//! * Revisions of events only grow.
-//!
-//! Never here: keeping events; filtering, which the cluster does.
+//! # Invariants
+//! * The revisions of delivered events only increase.
 
 use std::time::{Duration, Instant};
 
@@ -26,107 +24,113 @@ use crate::pipe;
 use crate::retry::is_transient;
 use crate::token::{Header, carrying, signed};
 
-/// Bounds of a watch.
+/// Timeouts for watches.
 mod limits {
     use std::time::Duration;
 
-    /// Bookmarks come this often, so that a token is never older.
+    /// The interval at which the replica is asked to send bookmarks, which keep the resume token fresh.
     pub(super) const PROGRESS: Duration = Duration::from_secs(2);
-    /// A stream that sends neither events nor bookmarks for this long is dead, whatever its connection says.
+    /// How long a stream may send neither events nor bookmarks before it is considered dead, even if its connection is
+    /// open.
     pub(super) const SILENT: Duration = Duration::from_secs(8);
-    /// A watch that no replica serves for this long is given up.
+    /// How long a watch keeps retrying by default while no replica serves it.
     pub(super) const GIVE_UP: Duration = Duration::from_secs(60);
-    /// The answer to the opening call.
+    /// The timeout for opening a stream.
     pub(super) const OPEN: Duration = Duration::from_secs(5);
 }
 
-/// Where a watch starts.
+/// The position at which a watch starts.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum From {
-    /// At the next event.
+    /// Start with the next event that occurs.
     #[default]
     Now,
-    /// At this revision.
+    /// Start with the events of this revision.
     Revision(u64),
-    /// After the part with this token.
+    /// Resume after the [`Part`] that carried this token.
     Token(String),
-    /// With the current state of every worker, followed by events.
+    /// Start with the current state of every worker, and continue with the events that follow.
     Workers,
 }
 
-/// What to watch.
+/// The options for [`Client::watch`].
 #[derive(Debug, Clone, Default)]
 pub struct WatchOptions {
-    /// `pools/{pool}`, `pools/{pool}/workers/{worker}`, or empty for all.
+    /// The resource to watch: `pools/{pool}`, `pools/{pool}/workers/{worker}`, or an empty string for the whole
+    /// cluster.
     pub parent: String,
-    /// Only workers with these labels, in Kubernetes selector syntax.
+    /// Restricts the watch to workers whose labels match this selector, in Kubernetes selector syntax.
     pub selector: String,
-    /// Where to start.
+    /// The position at which the watch starts.
     pub from: From,
-    /// End after the events that exist when the watch is opened.
+    /// Whether to end after the events that exist when the watch is opened, instead of waiting for new ones.
     pub no_follow: bool,
-    /// Return an error if no replica serves the watch for this long; a minute by default.
+    /// How long to keep retrying while no replica serves the watch, before returning an error. Defaults to one minute.
     pub give_up: Option<Duration>,
 }
 
-/// One part of a watch.
+/// An item that a watch delivers. Returned by [`Changes::next`].
 #[derive(Debug, Clone, PartialEq)]
 pub enum Part {
-    /// All events of one revision that passed the filter.
+    /// All the events of one revision that match the watch's filters.
     Events {
-        /// The events, by ordinal.
+        /// The events, in the order in which they occurred.
         events: Vec<Event>,
-        /// Token to resume after them.
+        /// The token that resumes the watch after these events.
         token: String,
     },
-    /// Current state of workers, all at one revision; only with [`From::Workers`].
+    /// A batch of the initial worker listing, which reflects a single revision. Only sent with [`From::Workers`].
     Workers {
-        /// The workers of this part.
+        /// The workers in this batch.
         workers: Vec<Worker>,
-        /// True for the first of these parts: discard workers from an earlier, interrupted listing.
+        /// Whether this is the first batch of a listing. If so, discard any workers received from an earlier,
+        /// interrupted listing.
         first: bool,
     },
-    /// All events up to this revision have been delivered.
+    /// A progress marker: all events up to `revision` have been delivered.
     Bookmark {
-        /// The revision.
+        /// The revision that the watch has reached.
         revision: u64,
-        /// Token to resume after it.
+        /// The token that resumes the watch after this revision.
         token: String,
     },
 }
 
-/// A stream that was opened and does not go on.
+/// Returns the error for a stream that was opened but has ended or stalled.
 fn unserved(message: &str) -> Error {
     Error::own(reason::UNREACHABLE, Code::Unavailable, Outcome::Absent, message)
 }
 
-/// A watch in progress.
+/// A stream of cluster events that resumes automatically. Created by [`Client::watch`].
 #[derive(Debug)]
 pub struct Changes {
     client: Client,
     options: WatchOptions,
     stream: Option<(String, Streaming<WatchEventsResponse>, InUse)>,
-    /// The access token with which it was opened.
+    /// The access token with which the current stream was opened.
     access: Option<Header>,
-    /// Resumes after the last part given out.
+    /// The token that resumes the watch after the last part that was delivered.
     token: Option<String>,
-    /// The last revision whose events were given out, or that a bookmark passed.
+    /// The highest revision that has been delivered or covered by a bookmark.
     passed: u64,
-    /// Events of a revision that comes in several messages, until its last one is here.
+    /// Buffers the events of a revision that spans several messages, until its last message arrives.
     gathered: Vec<Event>,
     first_workers: bool,
     /// Whether the open stream has not sent a message yet.
     is_new_stream: bool,
     tried: Vec<String>,
     backoff: RoundBackoff,
-    /// When the first replica failed since one has served the watch. Who reads slowly has not waited for one.
+    /// The time of the first failure since the watch last received a message. Time that the caller spends not reading
+    /// does not count.
     failing_since: Option<Instant>,
     over: bool,
 }
 
 impl Client {
-    /// Watches events in order, each exactly once, and resumes at another replica when the stream breaks. Connects at the
-    /// first [`Changes::next`].
+    /// Watches the cluster's events. Events arrive in order and exactly once, and the watch resumes at another replica
+    /// if its stream breaks.
+    ///
+    /// The watch does not connect until the first call to [`Changes::next`].
     pub fn watch(&self, options: WatchOptions) -> Changes {
         Changes {
             client: self.clone(),
@@ -147,11 +151,13 @@ impl Client {
 }
 
 impl Changes {
-    /// The next part; `None` at the end of a watch with `no_follow`. Dropping this future loses nothing.
+    /// Returns the next part, or `None` when a watch with [`WatchOptions::no_follow`] has reached its end. This method
+    /// is cancel safe: dropping its future loses no events.
     ///
     /// # Errors
-    /// `REVISION_COMPACTED` if the requested events are no longer kept; `UNREACHABLE` and the like if no replica served the
-    /// watch for a minute. After the latter, the next call tries again.
+    /// Returns `REVISION_COMPACTED` if the cluster no longer has the requested events, which ends the watch. Returns a
+    /// reason such as `UNREACHABLE` if no replica served the watch for [`WatchOptions::give_up`]; the next call then
+    /// tries again.
     pub async fn next(&mut self) -> Option<Result<Part, Error>> {
         while !self.over {
             if self.stream.is_none()
@@ -201,7 +207,7 @@ impl Changes {
         None
     }
 
-    /// Token to resume after the last part returned.
+    /// Returns the token that resumes the watch after the last part delivered, or `None` if there is no token yet.
     pub fn token(&self) -> Option<&str> {
         self.token.as_deref()
     }
@@ -228,7 +234,7 @@ impl Changes {
         }
         if let Some(event) = message.events.first() {
             if event.revision <= self.passed {
-                // A replica that shows a revision again is wrong; the caller must not see it twice.
+                // A replica should never repeat a revision. If one does, the caller must not see it twice.
                 tracing::warn!(
                     revision = event.revision,
                     passed = self.passed,
@@ -308,7 +314,7 @@ impl Changes {
         request
     }
 
-    /// Leaves a stream that says nothing more.
+    /// Drops the current stream, marks its endpoint as failed and discards any partially received data.
     fn leave(&mut self) {
         if let Some((url, ..)) = self.stream.take() {
             self.client.inner.endpoints.failed(&url);
@@ -317,7 +323,8 @@ impl Changes {
         }
     }
 
-    /// Goes on elsewhere after an error, unless it is one that would be the same everywhere.
+    /// Handles a stream error. Returns `Ok` if the watch should resume at another replica, and the error if it is
+    /// permanent or the retry time has run out.
     async fn broken(&mut self, error: &Error) -> Result<(), Error> {
         tracing::debug!(%error, "a watch was interrupted; resuming it");
         self.leave();
@@ -331,7 +338,7 @@ impl Changes {
             self.over = true;
             return Err(error.clone().with_outcome(Outcome::Absent));
         }
-        // At the first contact, where no replica is left that could fit.
+        // If TLS fails at every replica before the watch has started, retrying will not help.
         let misfits = error.is(reason::TLS_FAILED)
             && self.token.is_none()
             && (self.tried.is_empty() || self.tried.len() >= self.client.inner.endpoints.urls().len());

@@ -1,4 +1,5 @@
-//! What a client sends, and what it makes of the answers: retries, ids, hints, leases, returns.
+//! Tests the requests that a client sends and how it handles the responses: retries, request ids, leader hints, leases
+//! and returns.
 
 mod clusters;
 mod crowded;
@@ -20,7 +21,7 @@ use tonic::Code;
 
 const WORKER: &str = "pools/ci/workers/w-1";
 
-/// Waits until `holds`, and fails after five seconds.
+/// Polls `holds` until it returns `true`. Panics after five seconds, with `what` in the message.
 async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let wait = async {
         while !holds() {
@@ -320,7 +321,7 @@ async fn a_lease_that_was_granted_to_a_dropped_acquire_is_not_kept_alive() {
     until("the lease to be claimed", || !a.scripts.renew.seen().is_empty()).await;
     acquiring.abort();
     until("the cancel", || a.scripts.cancel.seen().len() == 1).await;
-    // One renewal may be on its way.
+    // One renewal may still be in flight.
     tokio::time::sleep(Duration::from_millis(500)).await;
     let renewed = a.scripts.renew.seen().len();
     tokio::time::sleep(Duration::from_millis(900)).await;
@@ -335,7 +336,7 @@ async fn what_is_left_of_a_group_is_not_kept_alive_for_who_has_given_up() {
         let leases = [(WORKER, 8), ("pools/ci/workers/w-2", 9)].map(grant).to_vec();
         Ok(v1::AcquireWorkerResponse { header: header(2), leases, waited: true, ..Default::default() })
     });
-    // One of the two was claimed too late.
+    // Refuse the renewal of one of the two leases, as if it had been claimed too late.
     a.scripts.renew.set(|request, _| {
         let refused = |r: &v1::Renewal| if r.epoch == 9 { "LEASE_ENDED".to_owned() } else { String::new() };
         let results = request.renewals.iter().map(|r| v1::RenewalResult { refused: refused(r), ..named(r) });
@@ -343,7 +344,7 @@ async fn what_is_left_of_a_group_is_not_kept_alive_for_who_has_given_up() {
     });
     a.scripts.give_back.set(|_, _| Err(error(Code::Unavailable, "NO_LEADER", "absent")));
     let client = Client::new([a.url()]).unwrap();
-    // Its renewal goes on in the background.
+    // Hold an unrelated lease so that background renewal keeps running.
     let _other = client.hold(key("pools/ci/workers/w-3"));
     let asked = Acquire::new("pools/ci", "j".parse().unwrap()).wait(Duration::from_secs(30));
     assert!(client.acquire_all(&asked, 0).await.unwrap().is_empty(), "none is none");
@@ -354,7 +355,7 @@ async fn what_is_left_of_a_group_is_not_kept_alive_for_who_has_given_up() {
     until("the return of the other", || !a.scripts.give_back.seen().is_empty()).await;
     acquiring.abort();
     let sent = a.scripts.renew.seen().len();
-    // One may be on its way.
+    // One renewal may still be in flight, so wait for a few more.
     until("further renewals", || a.scripts.renew.seen().len() > sent + 2).await;
     let last = a.scripts.renew.seen().pop().unwrap();
     assert_eq!(last.renewals.iter().map(|r| r.epoch).collect::<Vec<_>>(), [7], "nobody has the other lease");
@@ -364,7 +365,7 @@ async fn what_is_left_of_a_group_is_not_kept_alive_for_who_has_given_up() {
 async fn an_acquire_that_was_cancelled_is_absent_unless_its_lease_is_held() {
     for (met, outcome) in [("WAITER", Outcome::Absent), ("HELD", Outcome::Unknown)] {
         let a = Replica::start().await;
-        // An unknown outcome that no other attempt mends: something on the way decides.
+        // Fail with an unknown outcome and a code that the client does not retry.
         a.scripts.acquire.set(|_, _| Err(error(Code::Internal, "INTERNAL", "unknown")));
         a.scripts.cancel.set(move |_, _| Ok(v1::CancelAcquireResponse { header: header(3), met: met.into() }));
         let client = Client::new([a.url()]).unwrap();
@@ -386,7 +387,7 @@ async fn all_leases_are_renewed_in_one_call_and_the_holder_is_told_of_the_end() 
     a.scripts.renew.set(|request, _| {
         let result = |r: &v1::Renewal| match r.worker.as_str() {
             WORKER => v1::RenewalResult { refused: "LEASE_ENDED".into(), ..named(r) },
-            // As `unrenewed_out` makes it.
+            // This is how the server reports an interrupted job.
             _ => v1::RenewalResult { refused: "INTERRUPTED".into(), interrupted: true, ..named(r) },
         };
         Ok(v1::RenewLeasesResponse { header: header(4), results: request.renewals.iter().map(result).collect() })
@@ -415,7 +416,7 @@ async fn renewal_ends_with_the_last_handle() {
     until("a renewal", || !a.scripts.renew.seen().is_empty()).await;
     drop(client);
     let sent = a.scripts.renew.seen().len();
-    // Three times the interval: a task that went on would have sent by then.
+    // Wait for three renewal intervals. If the task were still running, it would have sent more renewals by then.
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(a.scripts.renew.seen().len() <= sent + 1, "at most the one under way");
     drop(lease);

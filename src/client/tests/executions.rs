@@ -1,4 +1,4 @@
-//! An execution is attached to again where its output broke off, and is given every byte of input once.
+//! Tests that an execution resumes its output where a stream broke, and delivers each byte of input exactly once.
 
 mod fake;
 
@@ -23,18 +23,18 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 
 type Parts = Vec<Result<AttachExecutionResponse, Status>>;
 
-/// What the agent was asked, and what it answers.
+/// The state of the fake agent: the requests that it has received and its scripted responses.
 #[derive(Default)]
 struct Agent {
     attaches: Vec<AttachExecutionRequest>,
     answers: Vec<Parts>,
-    /// Each attachment brings nothing for so long.
+    /// How long each attachment waits before it sends its first message.
     silence: Duration,
     input: Vec<u8>,
-    /// How much of each write is taken.
+    /// The maximum number of bytes that the agent accepts from each write.
     takes: usize,
     started: u32,
-    /// Starts that fail before one succeeds.
+    /// The errors that `Execute` returns before it succeeds.
     start_failures: Vec<Status>,
 }
 
@@ -111,12 +111,12 @@ async fn serve(fake: Fake) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let server = tonic::transport::Server::builder().add_service(ExecutionServiceServer::new(fake));
-    // Ends with the test's runtime.
+    // The server stops when the test's runtime shuts down.
     tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
     address
 }
 
-/// A client of a cluster that is not there, and the key of a lease on the agent.
+/// Returns a client whose cluster is unreachable, and the key of a lease on the given agent.
 fn holder(agent: SocketAddr) -> (Client, LeaseKey) {
     let key = LeaseKey {
         worker: "pools/ci/workers/w-1".parse().unwrap(),
@@ -164,7 +164,7 @@ async fn everything(answers: Vec<Parts>) -> (Vec<Output>, Vec<(u64, u64)>) {
 async fn a_broken_attachment_goes_on_at_its_offsets() {
     let (seen, attaches) = everything(vec![
         vec![out(0, "abc"), err(0, "x"), Err(Status::unavailable("the agent is stopping"))],
-        // Also one that begins too early loses and repeats nothing.
+        // The resumed stream starts too early, but no output may be lost or repeated.
         vec![out(1, "bcd"), exit(3)],
     ])
     .await;
@@ -198,7 +198,7 @@ async fn a_command_that_has_printed_nothing_for_long_outlives_its_agent_too() {
         agent.answers = vec![vec![Err(Status::unavailable("the agent is stopping"))], vec![exit(0)]];
     }
     let (client, key) = holder(serve(fake).await);
-    // Less than the silence, as a minute is less than that of many jobs.
+    // The timeout is shorter than the silence, just as many jobs print nothing for longer than the default minute.
     let execution = client.execution(&key).unwrap().giving_up_after(Duration::from_millis(100));
     let mut attachment = execution.attach();
     let next = tokio::time::timeout(Duration::from_secs(30), attachment.next()).await.expect("the job ends");

@@ -1,4 +1,4 @@
-//! A worker whose agent does not answer is given up for another one, unless anything could have been started on it.
+//! Tests that a worker whose agent does not respond is replaced before anything is started on it.
 
 mod fake;
 
@@ -17,11 +17,11 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Code, Request, Response, Status};
 
-/// An agent on which nothing runs; counts what it is asked to start.
+/// A fake agent that runs nothing, and counts the commands that it is asked to start.
 #[derive(Clone, Default)]
 struct Agent {
     started: Arc<AtomicU32>,
-    /// Its answers take so long.
+    /// How long the agent waits before it responds.
     takes: Duration,
 }
 
@@ -73,7 +73,7 @@ impl ExecutionService for Agent {
     }
 }
 
-/// Grants worker i of these agents to the i-th acquire, and then none.
+/// Starts a fake cluster in which the i-th acquire gets a worker with the i-th agent. Further acquires get no worker.
 async fn cluster(agents: [String; 2]) -> (Replica, Client) {
     let a = Replica::start().await;
     a.scripts.acquire.set(move |_, before| {
@@ -109,7 +109,7 @@ fn renewed(renewal: &v1::Renewal) -> v1::RenewalResult {
     }
 }
 
-/// A port that stays closed while this is held.
+/// Reserves a port that refuses connections for as long as the returned socket exists.
 fn closed() -> (tokio::net::TcpSocket, String) {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -123,7 +123,7 @@ fn serve(listener: TcpListener) -> Agent {
 
 fn serve_as(listener: TcpListener, agent: Agent) -> Agent {
     let server = tonic::transport::Server::builder().add_service(ExecutionServiceServer::new(agent.clone()));
-    // Ends with the test's runtime.
+    // The server stops when the test's runtime shuts down.
     tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
     agent
 }
@@ -166,12 +166,13 @@ async fn an_agent_that_comes_back_keeps_its_worker_where_no_other_is_free() {
     assert!(a.scripts.give_back.seen().is_empty());
 }
 
-/// An agent's endpoint as leases name it.
+/// Formats an agent's address as it appears in a lease.
 fn url(address: impl std::fmt::Display) -> String {
     format!("http://{address}")
 }
 
-/// Workers for a job that needs no agent: which are kept, which are given up, and the returns.
+/// Acquires a worker for a job that does not need the agent. Returns the workers kept, the workers given up and the
+/// return requests.
 async fn acquire_any(a: &Replica, client: &Client, pool: &str) -> (Vec<String>, Vec<String>, Vec<(String, i32)>) {
     let asked = Acquire::new(pool, "j".parse().unwrap()).wait(Duration::from_secs(30));
     let mut given_up = Vec::new();
@@ -218,7 +219,8 @@ async fn whoever_wants_this_very_worker_gets_it_at_once() {
     assert_eq!((a.scripts.acquire.seen().len(), a.scripts.renew.seen().len()), (1, 0));
 }
 
-/// Grants several workers at once, all with this agent, and no other.
+/// Makes the replica grant multi-worker acquires, with all workers on the agent at `endpoint`, and refuse single-worker
+/// acquires.
 fn grant_together(a: &Replica, endpoint: String) {
     a.scripts.acquire.set(move |asked, _| {
         if asked.count == 0 {
@@ -259,7 +261,7 @@ async fn leases_are_renewed_while_one_agent_after_another_is_asked() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (a, client) = cluster([String::new(), String::new()]).await;
     grant_together(&a, url(listener.local_addr().unwrap()));
-    // None alone is slow.
+    // No single response is slow, but together they take a while.
     let _agent = serve_as(listener, Agent { takes: Duration::from_millis(150), ..Agent::default() });
     let asked = Acquire::new("pools/ci", "j".parse().unwrap());
     let held = client.acquire_answering(&asked, 6, |_| {}).await.unwrap();

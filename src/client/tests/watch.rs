@@ -1,4 +1,4 @@
-//! A watch goes on where it broke, shows nothing twice and skips nothing in silence.
+//! Tests that a watch resumes where its stream broke, without repeating or silently skipping events.
 
 mod fake;
 
@@ -49,7 +49,7 @@ async fn a_broken_stream_goes_on_elsewhere_with_the_last_token() {
     for replica in [&a, &b] {
         replica.scripts.watch.set(|request, _| match request.resume_token.as_str() {
             "" => Ok(vec![events(5), events(6), Err(error(Code::Unavailable, "SHUTTING_DOWN", "absent"))]),
-            // One that shows a revision again is wrong; the caller must not see it.
+            // The replica wrongly repeats revision 6, which the caller must not see again.
             "t6" => Ok(vec![events(6), events(7), bookmark(9)]),
             other => panic!("an unknown token {other}"),
         });
@@ -118,7 +118,7 @@ async fn a_stream_that_broke_while_nobody_read_goes_on() {
     let give_up = Duration::from_secs(2);
     let mut changes = client.watch(WatchOptions { give_up: Some(give_up), ..options(From::Revision(5), false) });
     assert_eq!(revision(next(&mut changes).await), 5);
-    // The time itself is what is tried.
+    // Sleep past the retry timeout, to check that time spent not reading does not count toward it.
     tokio::time::sleep(give_up + Duration::from_millis(50)).await;
     assert_eq!(revision(next(&mut changes).await), 6);
 }
@@ -170,7 +170,7 @@ async fn a_revision_in_several_messages_is_one_part_and_never_half_of_one() {
         })
     };
     a.scripts.watch.set(move |_, calls| match calls {
-        // The first stream breaks in the middle of the revision: it is shown again, from its beginning.
+        // The first stream breaks in the middle of the revision, so the second one resends it from the start.
         0 => Ok(vec![part(0, true), Err(error(Code::Unavailable, "SHUTTING_DOWN", "absent"))]),
         _ => Ok(vec![part(0, true), part(1, true), part(2, false), events(6)]),
     });

@@ -1,4 +1,4 @@
-//! A client stays with one cluster, whichever addresses it learns.
+//! Tests that a client keeps talking to one cluster, whichever addresses it discovers.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use tonic::Code;
 use crate::fake::{Replica, error_with, header};
 use crate::return_request;
 
-/// Makes `replica` respond as a member of `cluster` that names `leader` as its leader.
+/// Makes `replica` respond as a member of `cluster` that reports `leader` as its leader.
 fn join(replica: &Replica, cluster: &str, leader: &str) {
     let header = header(1).map(|header| v1::ResponseHeader {
         cluster_id: cluster.to_owned(),
@@ -38,7 +38,7 @@ async fn member_of(cluster: &str, leader: &str) -> Replica {
     replica
 }
 
-/// Makes `replica` refuse calls as a member of `cluster` does during an election.
+/// Makes `replica` refuse calls with `NO_LEADER`, as a member of `cluster` does during an election.
 fn lose_leader(replica: &Replica, cluster: &str, leader: &str) {
     let facts = [("cluster_id", cluster), ("leader_endpoint", leader), ("leader_term", "1")];
     let refusal = error_with(Code::Unavailable, "NO_LEADER", "absent", &facts);

@@ -1,4 +1,4 @@
-//! Many tasks share a client: calls that stay open hold up none of those that leases depend on.
+//! Tests that long-running calls on a shared client do not block the calls that leases depend on.
 
 use std::time::Duration;
 
@@ -9,9 +9,10 @@ use tokio::task::JoinSet;
 use crate::fake::{Replica, header};
 use crate::{WORKER, key, lease, renew_all, until};
 
-/// Calls that one connection takes.
+/// The number of concurrent calls that a replica accepts on one connection.
 const CONNECTION: usize = 1_024;
-/// More than three watches of this size fit into an HTTP/2 connection.
+/// The number of messages in each watch. Together with `PART_BYTES`, it makes a few unread watches enough to fill a
+/// connection's default flow-control window.
 const PARTS: u64 = 6;
 const PART_BYTES: usize = 1 << 20;
 

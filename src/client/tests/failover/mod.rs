@@ -1,4 +1,4 @@
-//! Retries while a leader is being replaced, or while a replica of an earlier release is all that is left.
+//! Tests retries during a leader change, and when only a replica of an older release is available.
 
 use std::time::Duration;
 
@@ -35,7 +35,7 @@ async fn the_first_retries_of_an_election_do_not_wait_for_the_suggested_delay() 
         details.set_retry_info(Some(Duration::from_secs(1)));
         Err(Status::with_error_details(Code::Unavailable, "no leader", details))
     });
-    // Five suggested delays take at least 1.25 s, even when they are capped and shortened by jitter.
+    // Five suggested delays would take at least 1.25 seconds, even after capping and jitter.
     let patience = Patience::within(Duration::from_millis(1_250));
     Client::new([replica.url()]).unwrap().ask_with(patience, v1::GetTimeRequest {}).await.unwrap();
 }

@@ -1,6 +1,7 @@
-//! Replicas that answer from a script, to see what a client sends and what it makes of the answers.
+//! Fake replicas with scripted responses, for testing what a client sends and how it handles the responses.
 //!
-//! Each handler is a function of the request and the number of the call; what it is given is kept for the test to read.
+//! Each handler is a function of the request and the call's index. The requests are recorded so that tests can inspect
+//! them.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -23,7 +24,7 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 type Handler<Q, A> = Box<dyn Fn(&Q, usize) -> Result<A, Status> + Send + Sync>;
 type Parts = Vec<Result<v1::WatchEventsResponse, Status>>;
 
-/// A handler with the requests that it was given.
+/// The scripted handler of one gRPC method, and the requests that it has received.
 pub(crate) struct Script<Q, A> {
     handler: Mutex<Handler<Q, A>>,
     seen: Mutex<Vec<Q>>,
@@ -37,12 +38,12 @@ impl<Q: Clone, A> Default for Script<Q, A> {
 }
 
 impl<Q: Clone, A> Script<Q, A> {
-    /// Answers by `handler`, which gets the request and how many came before it.
+    /// Sets the handler, which receives each request and the number of requests that came before it.
     pub(crate) fn set(&self, handler: impl Fn(&Q, usize) -> Result<A, Status> + Send + Sync + 'static) {
         *self.handler.lock().unwrap() = Box::new(handler);
     }
 
-    /// What was asked so far.
+    /// Returns the requests received so far.
     pub(crate) fn seen(&self) -> Vec<Q> {
         self.seen.lock().unwrap().clone()
     }
@@ -58,7 +59,7 @@ impl<Q: Clone, A> Script<Q, A> {
     }
 }
 
-/// One replica's scripts.
+/// The scripted behavior of one fake replica.
 #[derive(Default)]
 pub(crate) struct Scripts {
     pub(crate) acquire: Script<v1::AcquireWorkerRequest, v1::AcquireWorkerResponse>,
@@ -71,25 +72,25 @@ pub(crate) struct Scripts {
     pub(crate) watch: Script<v1::WatchEventsRequest, Parts>,
     pub(crate) time: Script<v1::GetTimeRequest, v1::GetTimeResponse>,
     pub(crate) who_am_i: Script<v1::WhoAmIRequest, v1::WhoAmIResponse>,
-    /// Acquires take this long before they are answered.
+    /// How long the replica waits before it responds to an acquire.
     pub(crate) acquire_takes: Mutex<Duration>,
-    /// The same of renewals.
+    /// How long the replica waits before it responds to a renewal.
     pub(crate) renew_takes: Mutex<Duration>,
-    /// How streams go.
+    /// How the replica handles call streams.
     pub(crate) streams: Mutex<Streams>,
-    /// Calls in each message of a stream.
+    /// The number of calls in each stream message that the replica has received.
     pub(crate) messages: Mutex<Vec<usize>>,
 }
 
-/// What becomes of streams. Their calls are answered by the same scripts as others.
+/// How a fake replica handles call streams. Streamed calls use the same scripts as unary calls.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Streams {
-    /// Each message is answered, its last call first.
+    /// The replica responds to the calls of each message in reverse order.
     #[default]
     Served,
-    /// The first message has its effect and breaks the stream.
+    /// The replica executes the first message and then breaks the stream without responding.
     Broken,
-    /// The replica knows no streams.
+    /// The replica does not support streams.
     Unknown,
 }
 
@@ -110,7 +111,7 @@ impl Scripts {
     }
 }
 
-/// A replica that listens.
+/// A running fake replica. Dropping it stops the server.
 pub(crate) struct Replica {
     pub(crate) address: SocketAddr,
     pub(crate) scripts: Arc<Scripts>,
@@ -123,7 +124,7 @@ impl Drop for Replica {
     }
 }
 
-/// A header at this revision, of a replica that knows no leader.
+/// Returns a response header with the given revision and no leader hint.
 pub(crate) fn header(revision: u64) -> Option<v1::ResponseHeader> {
     Some(v1::ResponseHeader {
         cluster_id: "test".into(),
@@ -134,12 +135,12 @@ pub(crate) fn header(revision: u64) -> Option<v1::ResponseHeader> {
     })
 }
 
-/// An error as replicas give it.
+/// Returns an error status in the format that replicas use.
 pub(crate) fn error(code: Code, reason: &str, outcome: &str) -> Status {
     error_with(code, reason, outcome, &[])
 }
 
-/// The same with further facts.
+/// Returns an error status in the format that replicas use, with `facts` as additional metadata.
 pub(crate) fn error_with(code: Code, reason: &str, outcome: &str, facts: &[(&str, &str)]) -> Status {
     let mut facts: HashMap<_, _> = facts.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
     facts.insert("outcome".to_owned(), outcome.to_owned());
@@ -149,12 +150,12 @@ pub(crate) fn error_with(code: Code, reason: &str, outcome: &str, facts: &[(&str
 }
 
 impl Replica {
-    /// Starts one on a port of its own; it knows log time and nothing else.
+    /// Starts a fake replica on a free port. Only `GetTime` and `WhoAmI` are scripted initially.
     pub(crate) async fn start() -> Self {
         Self::start_behind(Door::default()).await
     }
 
-    /// The same, with TLS if the door has it.
+    /// Starts a fake replica behind `door`, which determines whether it uses TLS.
     pub(crate) async fn start_behind(door: Door) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -163,7 +164,7 @@ impl Replica {
         scripts.who_am_i.set(|_, _| Ok(v1::WhoAmIResponse { header: header(1), ..Default::default() }));
         let fake = Fake(Arc::clone(&scripts));
         let server = tonic::transport::Server::builder()
-            // As a replica has it.
+            // Use the same limit as a real replica.
             .max_concurrent_streams(1_024)
             .add_service(access::AccessServiceServer::new(fake.clone()))
             .add_service(lease::LeaseServiceServer::new(fake.clone()))

@@ -1,4 +1,5 @@
-//! Times that do not fit: what the cluster is asked for is refused, and what only this client waits for has no end.
+//! Tests very long durations. Those that would be sent to the cluster are rejected, and client-side timeouts become
+//! unbounded.
 
 use std::time::Duration;
 

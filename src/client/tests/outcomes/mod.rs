@@ -1,4 +1,5 @@
-//! What a proxy or a broken connection says of a call is no word of the cluster: the call may have had its effect.
+//! Tests the outcome of errors from proxies and broken connections. They do not come from the cluster, so the call may
+//! have taken effect.
 
 use std::time::Duration;
 
@@ -14,7 +15,8 @@ async fn a_write_whose_connection_broke_may_have_had_its_effect() {
     let a = Replica::start().await;
     let client = Client::new([a.url()]).unwrap();
     for (code, outcome) in [
-        // As gRPC tells HTTP/2's ENHANCE_YOUR_CALM and INADEQUATE_SECURITY, and answers that are too large.
+        // gRPC uses the first three codes for HTTP/2's ENHANCE_YOUR_CALM and INADEQUATE_SECURITY, and for oversized
+        // responses.
         (Code::ResourceExhausted, Outcome::Unknown),
         (Code::PermissionDenied, Outcome::Unknown),
         (Code::OutOfRange, Outcome::Unknown),

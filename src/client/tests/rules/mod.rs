@@ -1,4 +1,5 @@
-//! What is sent again, and what is said in the end: the rules that the clients of all languages share.
+//! Tests the retry rules that the clients of all languages share: which errors are retried, and which error is finally
+//! reported.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use tonic::{Code, Status};
 use crate::fake::{Replica, error, header};
 use crate::return_request;
 
-/// The list that the other clients are tried with as well.
+/// The retry test cases, which the clients in other languages are also tested against.
 const RULES: &str = include_str!("../../../clients/retries.json");
 
 fn answer(given: &Value) -> Result<v1::ReturnWorkerResponse, Status> {
@@ -42,7 +43,8 @@ async fn every_rule_holds() {
         replica.scripts.give_back.set(move |_, before| answer(&answers[before.min(answers.len() - 1)]));
         let client = Client::new([replica.url()]).unwrap();
         let (name, ends) = (&rule["rule"], &rule["ends"]);
-        // Where nobody decides, the call ends with its time. That could cut its last attempt off, so a count takes its place.
+        // A call without a final response would run until its deadline, which could interrupt the last attempt. Limit
+        // the attempts instead.
         let attempts = if ends["attempts"].is_null() { 4 } else { u32::MAX };
         let patience = Patience { attempts, ..Patience::within(Duration::from_secs(20)) };
         let request = v1::ReturnWorkerRequest { epoch: rule["epoch"].as_u64().unwrap_or(0), ..return_request() };

@@ -1,4 +1,5 @@
-//! Calls with TLS: who is trusted, and what is said where the two sides do not fit.
+//! Tests calls over TLS: which certificates are trusted, and which errors are reported when the two sides are
+//! configured differently.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -14,7 +15,8 @@ use tempfile::TempDir;
 use crate::fake::{Replica, header};
 use crate::return_request;
 
-/// A CA as `ca.pem`, and the door of replicas that it has signed.
+/// Creates a CA in a temporary directory. Returns the directory, the path of `ca.pem` and a TLS listener configuration
+/// signed by the CA.
 fn authority() -> (TempDir, PathBuf, Door) {
     let folder = tempfile::tempdir().unwrap();
     let ca = make::ca(Validity::days(1)).unwrap();
@@ -65,7 +67,7 @@ async fn what_does_not_fit_is_said_at_once() {
     assert!(without.message().contains("needs the cluster's CA"), "{without}");
     assert!(Client::builder(["a:1"]).ca_file("/nowhere/ca.pem").build().is_err());
 
-    // One that fits is enough.
+    // One replica with working TLS is enough.
     let both = Client::builder([secure.url(), plain.url()]).ca_file(&ca).build().unwrap();
     secure.scripts.give_back.set(|_, _| Ok(v1::ReturnWorkerResponse { header: header(2), return_name: "r".into() }));
     for _ in 0..4 {

@@ -1,4 +1,4 @@
-//! The same on a stream: what shares a message, which answer is whose, and what follows when a stream breaks.
+//! Tests streamed calls: batching, matching responses to calls, and recovery from a broken stream.
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -12,10 +12,10 @@ use tonic::Code;
 use crate::fake::{Replica, Streams, error_with, header};
 use crate::{lease, renew_all};
 
-/// Calls made at once.
+/// The number of concurrent calls that a test makes.
 const CALLS: usize = 300;
 
-/// Answers each return by the worker that it names.
+/// Makes the replica respond to each return with a name derived from the request's worker.
 fn give_back_by_name(replica: &Replica) {
     replica.scripts.give_back.set(|request, _| {
         let return_name = format!("{}/returns/1", request.worker);
@@ -23,9 +23,9 @@ fn give_back_by_name(replica: &Replica) {
     });
 }
 
-/// Returns so many workers at once; each gets the answer that is its own.
+/// Returns `CALLS` workers concurrently, and checks that each call gets its own response.
 async fn return_all(client: &Client) {
-    // Once log time is known, nothing keeps the calls apart.
+    // Fetch the log time first, so that the calls do not wait for it separately and can be batched.
     client.ask(v1::GetTimeRequest {}).await.expect("answered");
     let mut calls = JoinSet::new();
     for number in 0..CALLS {
@@ -42,7 +42,8 @@ async fn return_all(client: &Client) {
     assert_eq!(calls.join_all().await.len(), CALLS);
 }
 
-/// How often each request id was sent to these replicas, by attempt.
+/// Returns the request id and attempt number of each return that these replicas received. Panics if an attempt was sent
+/// twice.
 fn attempts(replicas: &[&Replica]) -> BTreeSet<(String, u32)> {
     let asked = replicas.iter().flat_map(|replica| replica.scripts.give_back.seen());
     let options = asked.map(|request| request.request.expect("a write has options"));
@@ -84,7 +85,7 @@ async fn callers_that_are_answered_together_share_their_next_message() {
     callers.join_all().await;
     let messages = a.scripts.messages.lock().unwrap().clone();
     assert_eq!(messages.iter().sum::<usize>(), CALLERS * ROUNDS);
-    // This runtime has the transport's task run as soon as one caller has its call ready.
+    // Calls must be batched even though this runtime schedules the transport's task as soon as one caller is ready.
     assert!(messages.len() < CALLERS * ROUNDS / 4, "{} messages: {messages:?}", messages.len());
 }
 
@@ -95,7 +96,7 @@ async fn what_a_broken_stream_left_unanswered_is_sent_again_under_the_same_ids()
     give_back_by_name(&b);
     *a.scripts.streams.lock().unwrap() = Streams::Broken;
     let client = Client::new([a.url(), b.url()]).unwrap().streamed();
-    // Whichever is asked first: the next calls go to the other once one of them broke.
+    // The first replica is chosen at random, so repeat until the broken one has been used.
     while a.scripts.messages.lock().unwrap().is_empty() {
         return_all(&client).await;
     }
@@ -154,7 +155,7 @@ async fn a_call_whose_caller_has_given_up_is_not_sent() {
         async move { client.write_with(Patience::default(), request).await.map(drop) }
     };
     returning("pools/ci/workers/first").await.expect("answered");
-    // This test has one thread, and nothing is awaited here: the call is in the queue, and was not taken yet.
+    // The test has one thread and does not yield here, so the call is queued but the transport has not taken it yet.
     let mut given_up = Box::pin(returning("pools/ci/workers/given-up"));
     let waits = poll_fn(|context| Poll::Ready(given_up.as_mut().poll(context).is_pending())).await;
     assert!(waits, "it was answered");

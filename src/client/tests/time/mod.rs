@@ -1,4 +1,4 @@
-//! A machine that was paused, and a client that outlives the runtime in which it was made.
+//! Tests a client whose machine was paused, and a client that outlives the runtime in which it was first used.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ fn at(log_time_ms: u64) -> Option<v1::ResponseHeader> {
     Some(v1::ResponseHeader { revision: 1, term: 1, log_time_ms, ..Default::default() })
 }
 
-/// The log time after the pause.
+/// The cluster's log time after the client's machine was paused.
 const LATER: u64 = 90_000_000;
 
 fn in_time(options: &Option<v1::RequestOptions>) -> Result<(), tonic::Status> {
@@ -53,7 +53,8 @@ async fn a_client_that_was_paused_learns_the_time_and_asks_anew() {
     }
 }
 
-/// As a test suite has it whose tests share a client, and a program without a runtime that makes one for each call.
+/// This happens in test suites whose tests share a client, and in synchronous programs that create a runtime for each
+/// call.
 #[test]
 fn a_client_outlives_the_runtime_in_which_it_was_first_used() {
     let replicas = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
