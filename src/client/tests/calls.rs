@@ -102,7 +102,7 @@ async fn the_next_request_says_what_was_answered() {
     let options: Vec<_> = a.scripts.give_back.seen().into_iter().map(|r| r.request.unwrap()).collect();
     assert_eq!(options.iter().map(|o| o.answered_below).collect::<Vec<_>>(), [1, 2]);
     assert_ne!(options[0].request_id, options[1].request_id);
-    assert_eq!(a.scripts.time.seen().len(), 1, "log time was heard with the first answer");
+    assert_eq!(a.scripts.time.seen().len(), 1, "the first response provided the log time");
 }
 
 #[tokio::test]
@@ -223,8 +223,8 @@ async fn a_silent_replica_leaves_time_to_renew_a_short_lease_elsewhere() {
     *silent.scripts.renew_takes.lock().unwrap() = Duration::from_secs(60);
     let asked = other.scripts.renew.seen().len();
     until("the other to be asked", || other.scripts.renew.seen().len() > asked).await;
-    let until = lease.standing().held_until.expect("believed");
-    assert!(!until.left(BootInstant::now()).is_zero(), "the belief ran out meanwhile");
+    let until = lease.standing().held_until.expect("held_until is set");
+    assert!(!until.left(BootInstant::now()).is_zero(), "held_until passed before another replica was tried");
 }
 
 #[tokio::test]
@@ -325,7 +325,7 @@ async fn a_lease_that_was_granted_to_a_dropped_acquire_is_not_kept_alive() {
     tokio::time::sleep(Duration::from_millis(500)).await;
     let renewed = a.scripts.renew.seen().len();
     tokio::time::sleep(Duration::from_millis(900)).await;
-    assert_eq!(a.scripts.renew.seen().len(), renewed, "the lease was cancelled, and is renewed");
+    assert_eq!(a.scripts.renew.seen().len(), renewed, "a cancelled lease must not be renewed");
 }
 
 #[tokio::test]
@@ -347,7 +347,7 @@ async fn what_is_left_of_a_group_is_not_kept_alive_for_who_has_given_up() {
     // Hold an unrelated lease so that background renewal keeps running.
     let _other = client.hold(key("pools/ci/workers/w-3"));
     let asked = Acquire::new("pools/ci", "j".parse().unwrap()).wait(Duration::from_secs(30));
-    assert!(client.acquire_all(&asked, 0).await.unwrap().is_empty(), "none is none");
+    assert!(client.acquire_all(&asked, 0).await.unwrap().is_empty(), "a count of zero acquires nothing");
     let acquiring = tokio::spawn({
         let client = client.clone();
         async move { client.acquire_all(&asked, 2).await.map(|_| ()) }
@@ -358,7 +358,7 @@ async fn what_is_left_of_a_group_is_not_kept_alive_for_who_has_given_up() {
     // One renewal may still be in flight, so wait for a few more.
     until("further renewals", || a.scripts.renew.seen().len() > sent + 2).await;
     let last = a.scripts.renew.seen().pop().unwrap();
-    assert_eq!(last.renewals.iter().map(|r| r.epoch).collect::<Vec<_>>(), [7], "nobody has the other lease");
+    assert_eq!(last.renewals.iter().map(|r| r.epoch).collect::<Vec<_>>(), [7], "the abandoned lease must not be renewed");
 }
 
 #[tokio::test]
@@ -396,7 +396,7 @@ async fn all_leases_are_renewed_in_one_call_and_the_holder_is_told_of_the_end() 
     assert_eq!(ended.reason, "LEASE_ENDED");
     until("the other to learn of it", || second.standing().interrupted).await;
     assert_eq!(second.standing().ended, None);
-    assert_eq!(second.standing().held_until, None, "the deadline was cut");
+    assert_eq!(second.standing().held_until, None, "an interruption clears held_until");
     a.scripts.give_back.set(|_, _| {
         Ok(v1::ReturnWorkerResponse { header: header(5), return_name: "pools/ci/workers/w-2/returns/9".into() })
     });
@@ -418,7 +418,7 @@ async fn renewal_ends_with_the_last_handle() {
     let sent = a.scripts.renew.seen().len();
     // Wait for three renewal intervals. If the task were still running, it would have sent more renewals by then.
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert!(a.scripts.renew.seen().len() <= sent + 1, "at most the one under way");
+    assert!(a.scripts.renew.seen().len() <= sent + 1, "at most one renewal was still in flight");
     drop(lease);
 }
 

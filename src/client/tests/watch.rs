@@ -184,5 +184,5 @@ async fn a_revision_in_several_messages_is_one_part_and_never_half_of_one() {
         other => panic!("expected the whole revision, got {other:?}"),
     }
     assert_eq!(revision(next(&mut changes).await), 6);
-    assert_eq!(a.scripts.watch.seen()[1].start_revision, 5, "half a revision is no point to resume from");
+    assert_eq!(a.scripts.watch.seen()[1].start_revision, 5, "a watch cannot resume in the middle of a revision");
 }

@@ -35,7 +35,7 @@ async fn fails(client: Client, words: &str) {
     let error = client.write(return_request()).await.unwrap_err();
     assert_eq!((error.reason(), error.outcome()), (reason::TLS_FAILED, Outcome::Absent), "{error}");
     assert!(error.message().contains(words), "{error}");
-    assert!(began.elapsed() < Duration::from_secs(9), "it waited for what does not pass by itself");
+    assert!(began.elapsed() < Duration::from_secs(9), "a TLS mismatch must fail without retrying");
 }
 
 #[tokio::test]

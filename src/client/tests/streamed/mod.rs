@@ -140,7 +140,7 @@ async fn a_lease_is_acquired_and_claimed_on_the_stream() {
     assert!(lease.epoch() == 9 && lease.standing().held_until.is_some(), "{lease:?}");
     assert_eq!(*a.scripts.messages.lock().unwrap(), [1, 1]);
     let id = a.scripts.acquire.seen()[0].request.clone().unwrap().request_id;
-    assert!(!id.contains('/'), "{id}: an acquire that waits keeps no other answer from being forgotten");
+    assert!(!id.contains('/'), "{id}: a waiting acquire must use an id outside the sequence");
 }
 
 #[tokio::test]
