@@ -200,7 +200,7 @@ impl Changes {
             self.failing_since = None;
             self.tried.clear();
             self.backoff = RoundBackoff::default();
-            if let Some(part) = self.take(message) {
+            if let Some(part) = self.handle_message(message) {
                 return Some(Ok(part));
             }
         }
@@ -226,7 +226,7 @@ impl Changes {
         Ok(())
     }
 
-    fn take(&mut self, message: WatchEventsResponse) -> Option<Part> {
+    fn handle_message(&mut self, message: WatchEventsResponse) -> Option<Part> {
         let revision = message.header.as_ref().map_or(0, |h| h.revision);
         if !message.initial.is_empty() {
             let first = std::mem::replace(&mut self.first_workers, false);
