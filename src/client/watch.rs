@@ -22,21 +22,21 @@ use crate::error::{Error, Outcome, reason};
 use crate::identity::{self, Sender, wrong_cluster};
 use crate::pipe;
 use crate::retry::is_transient;
-use crate::token::{Header, carrying, signed};
+use crate::token::{TokenHeader, with_task_token, signed};
 
 /// Timeouts for watches.
 mod limits {
     use std::time::Duration;
 
     /// The interval at which the replica is asked to send bookmarks, which keep the resume token fresh.
-    pub(super) const PROGRESS: Duration = Duration::from_secs(2);
+    pub(super) const BOOKMARK_INTERVAL: Duration = Duration::from_secs(2);
     /// How long a stream may send neither events nor bookmarks before it is considered dead, even if its connection is
     /// open.
-    pub(super) const SILENT: Duration = Duration::from_secs(8);
+    pub(super) const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(8);
     /// How long a watch keeps retrying by default while no replica serves it.
-    pub(super) const GIVE_UP: Duration = Duration::from_secs(60);
+    pub(super) const DEFAULT_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
     /// The timeout for opening a stream.
-    pub(super) const OPEN: Duration = Duration::from_secs(5);
+    pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 }
 
 /// The position at which a watch starts.
@@ -97,7 +97,7 @@ pub enum Part {
 }
 
 /// Returns the error for a stream that was opened but has ended or stalled.
-fn unserved(message: &str) -> Error {
+fn broken_stream_error(message: &str) -> Error {
     Error::own(reason::UNREACHABLE, Code::Unavailable, Outcome::Absent, message)
 }
 
@@ -108,13 +108,13 @@ pub struct Changes {
     options: WatchOptions,
     stream: Option<(String, Streaming<WatchEventsResponse>, InUse)>,
     /// The access token with which the current stream was opened.
-    access: Option<Header>,
+    access_token: Option<TokenHeader>,
     /// The token that resumes the watch after the last part that was delivered.
     token: Option<String>,
     /// The highest revision that has been delivered or covered by a bookmark.
-    passed: u64,
+    delivered_revision: u64,
     /// Buffers the events of a revision that spans several messages, until its last message arrives.
-    gathered: Vec<Event>,
+    partial_events: Vec<Event>,
     first_workers: bool,
     /// Whether the open stream has not sent a message yet.
     is_new_stream: bool,
@@ -123,7 +123,7 @@ pub struct Changes {
     /// The time of the first failure since the watch last received a message. Time that the caller spends not reading
     /// does not count.
     failing_since: Option<Instant>,
-    over: bool,
+    finished: bool,
 }
 
 impl Client {
@@ -136,16 +136,16 @@ impl Client {
             client: self.clone(),
             options,
             stream: None,
-            access: None,
+            access_token: None,
             token: None,
-            passed: 0,
-            gathered: Vec::new(),
+            delivered_revision: 0,
+            partial_events: Vec::new(),
             first_workers: true,
             is_new_stream: true,
             tried: Vec::new(),
             backoff: RoundBackoff::default(),
             failing_since: None,
-            over: false,
+            finished: false,
         }
     }
 }
@@ -159,40 +159,40 @@ impl Changes {
     /// reason such as `UNREACHABLE` if no replica served the watch for [`WatchOptions::give_up`]; the next call then
     /// tries again.
     pub async fn next(&mut self) -> Option<Result<Part, Error>> {
-        while !self.over {
+        while !self.finished {
             if self.stream.is_none()
                 && let Err(error) = self.open().await
             {
-                match self.broken(&error).await {
+                match self.handle_stream_error(&error).await {
                     Ok(()) => continue,
                     Err(error) => return Some(Err(error)),
                 }
             }
             let Some((_, stream, _)) = &mut self.stream else { continue };
-            let message = match tokio::time::timeout(limits::SILENT, stream.message()).await {
+            let message = match tokio::time::timeout(limits::STREAM_IDLE_TIMEOUT, stream.message()).await {
                 Ok(Ok(Some(message))) => message,
                 Ok(Ok(None)) if self.options.no_follow => {
-                    self.over = true;
+                    self.finished = true;
                     return None;
                 }
-                Ok(Ok(None)) => match self.broken(&unserved("the stream ended")).await {
+                Ok(Ok(None)) => match self.handle_stream_error(&broken_stream_error("the stream ended")).await {
                     Ok(()) => continue,
                     Err(error) => return Some(Err(error)),
                 },
                 Ok(Err(status)) => {
                     let error = Error::from_status(&status);
-                    match self.broken(&error).await {
+                    match self.handle_stream_error(&error).await {
                         Ok(()) => continue,
                         Err(error) => return Some(Err(error)),
                     }
                 }
-                Err(_) => match self.broken(&unserved("the stream sent nothing for too long")).await {
+                Err(_) => match self.handle_stream_error(&broken_stream_error("the stream sent nothing for too long")).await {
                     Ok(()) => continue,
                     Err(error) => return Some(Err(error)),
                 },
             };
             if let Err(error) = self.observe(&message) {
-                match self.broken(&error).await {
+                match self.handle_stream_error(&error).await {
                     Ok(()) => continue,
                     Err(error) => return Some(Err(error)),
                 }
@@ -233,26 +233,26 @@ impl Changes {
             return Some(Part::Workers { workers: message.initial, first });
         }
         if let Some(event) = message.events.first() {
-            if event.revision <= self.passed {
+            if event.revision <= self.delivered_revision {
                 // A replica should never repeat a revision. If one does, the caller must not see it twice.
                 tracing::warn!(
                     revision = event.revision,
-                    passed = self.passed,
+                    passed = self.delivered_revision,
                     "ignoring a revision that the watch has delivered before"
                 );
                 return None;
             }
             let revision = event.revision;
-            self.gathered.extend(message.events);
+            self.partial_events.extend(message.events);
             if message.more {
                 return None;
             }
-            self.passed = revision;
+            self.delivered_revision = revision;
             self.token = Some(message.resume_token.clone());
-            let events = std::mem::take(&mut self.gathered);
+            let events = std::mem::take(&mut self.partial_events);
             return Some(Part::Events { events, token: message.resume_token });
         }
-        self.passed = self.passed.max(revision);
+        self.delivered_revision = self.delivered_revision.max(revision);
         self.token = Some(message.resume_token.clone());
         Some(Part::Bookmark { revision, token: message.resume_token })
     }
@@ -270,16 +270,16 @@ impl Changes {
         };
         self.tried.push(chosen.url.clone());
         let endpoints = &self.client.inner.endpoints;
-        let checked = identity::check(endpoints, &chosen, limits::OPEN).await;
+        let checked = identity::check(endpoints, &chosen, limits::OPEN_TIMEOUT).await;
         if !matches!(checked, Ok(true)) {
             endpoints.failed(&chosen.url);
             return Err(checked.err().unwrap_or_else(|| wrong_cluster(endpoints, &chosen.url, Outcome::Absent)));
         }
         let mut service = EventServiceClient::new(chosen.channel).max_decoding_message_size(pipe::limits::ANSWER_BYTES);
         let request = self.request();
-        self.access = self.client.inner.endpoints.token();
-        let opening = carrying(self.access.clone(), async { service.watch_events(signed(request)).await });
-        let opened = tokio::time::timeout(limits::OPEN, opening).await;
+        self.access_token = self.client.inner.endpoints.token();
+        let opening = with_task_token(self.access_token.clone(), async { service.watch_events(signed(request)).await });
+        let opened = tokio::time::timeout(limits::OPEN_TIMEOUT, opening).await;
         let failed = match opened {
             Ok(Ok(response)) => {
                 self.stream = Some((chosen.url, response.into_inner(), in_use));
@@ -288,7 +288,7 @@ impl Changes {
             }
             Ok(Err(status)) => Error::from_status(&status),
             Err(_) => {
-                let message = format!("{} did not answer within {:?}", chosen.url, limits::OPEN);
+                let message = format!("{} did not answer within {:?}", chosen.url, limits::OPEN_TIMEOUT);
                 Error::own(reason::DEADLINE_PASSED, Code::DeadlineExceeded, Outcome::Absent, message)
             }
         };
@@ -300,9 +300,9 @@ impl Changes {
         let mut request = WatchEventsRequest {
             parent: self.options.parent.clone(),
             selector: self.options.selector.clone(),
-            progress_interval: limits::PROGRESS.try_into().ok(),
+            progress_interval: limits::BOOKMARK_INTERVAL.try_into().ok(),
             no_follow: self.options.no_follow,
-            min_revision: self.passed,
+            min_revision: self.delivered_revision,
             ..Default::default()
         };
         match (&self.token, &self.options.from) {
@@ -315,35 +315,35 @@ impl Changes {
     }
 
     /// Drops the current stream, marks its endpoint as failed and discards any partially received data.
-    fn leave(&mut self) {
+    fn drop_stream(&mut self) {
         if let Some((url, ..)) = self.stream.take() {
             self.client.inner.endpoints.failed(&url);
             self.first_workers = true;
-            self.gathered.clear();
+            self.partial_events.clear();
         }
     }
 
     /// Handles a stream error. Returns `Ok` if the watch should resume at another replica, and the error if it is
     /// permanent or the retry time has run out.
-    async fn broken(&mut self, error: &Error) -> Result<(), Error> {
+    async fn handle_stream_error(&mut self, error: &Error) -> Result<(), Error> {
         tracing::debug!(%error, "a watch was interrupted; resuming it");
-        self.leave();
+        self.drop_stream();
         let endpoints = &self.client.inner.endpoints;
-        let readmitted = error.code() == Code::Unauthenticated && endpoints.has_replaced_token(self.access.as_ref());
-        if error.is("SLOW_CONSUMER") || readmitted {
+        let has_new_token = error.code() == Code::Unauthenticated && endpoints.has_replaced_token(self.access_token.as_ref());
+        if error.is("SLOW_CONSUMER") || has_new_token {
             self.tried.clear();
             return Ok(());
         }
         if !is_transient(error) {
-            self.over = true;
+            self.finished = true;
             return Err(error.clone().with_outcome(Outcome::Absent));
         }
         // If TLS fails at every replica before the watch has started, retrying will not help.
-        let misfits = error.is(reason::TLS_FAILED)
+        let tls_failed_everywhere = error.is(reason::TLS_FAILED)
             && self.token.is_none()
             && (self.tried.is_empty() || self.tried.len() >= self.client.inner.endpoints.urls().len());
         let failing_since = *self.failing_since.get_or_insert_with(Instant::now);
-        if misfits || failing_since.elapsed() > self.options.give_up.unwrap_or(limits::GIVE_UP) {
+        if tls_failed_everywhere || failing_since.elapsed() > self.options.give_up.unwrap_or(limits::DEFAULT_RETRY_TIMEOUT) {
             self.failing_since = None;
             return Err(error.clone().with_outcome(Outcome::Absent));
         }

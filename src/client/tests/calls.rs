@@ -39,7 +39,7 @@ fn granted(seconds: i64) -> v1::RenewalResult {
     }
 }
 
-fn renew_all(replica: &Replica, seconds: i64) {
+fn grant_all_renewals(replica: &Replica, seconds: i64) {
     replica.scripts.renew.set(move |request, _| {
         let results = request.renewals.iter().map(|r| v1::RenewalResult {
             worker: r.worker.clone(),
@@ -71,16 +71,16 @@ fn return_request() -> v1::ReturnWorkerRequest {
 }
 
 #[tokio::test]
-async fn a_retry_goes_elsewhere_under_the_same_request_id() {
+async fn retry_tries_other_replicas_with_the_same_request_id() {
     let (a, b) = (Replica::start().await, Replica::start().await);
     for replica in [&a, &b] {
-        replica.scripts.give_back.set(|_, _| Err(error(Code::Unavailable, "NO_LEADER", "absent")));
+        replica.scripts.return_worker.set(|_, _| Err(error(Code::Unavailable, "NO_LEADER", "absent")));
     }
     let client = Client::new([a.url(), b.url()]).unwrap();
     let tried = client.write_with(Patience::within(Duration::from_millis(400)), return_request()).await;
     let failed = tried.unwrap_err();
     assert_eq!((failed.reason(), failed.outcome()), ("NO_LEADER", Outcome::Absent));
-    let (at_a, at_b) = (a.scripts.give_back.seen(), b.scripts.give_back.seen());
+    let (at_a, at_b) = (a.scripts.return_worker.seen(), b.scripts.return_worker.seen());
     assert!(!at_a.is_empty() && !at_b.is_empty(), "both were tried");
     let mut options: Vec<_> = at_a.into_iter().chain(at_b).map(|r| r.request.unwrap()).collect();
     options.sort_by_key(|o| o.attempt);
@@ -92,59 +92,59 @@ async fn a_retry_goes_elsewhere_under_the_same_request_id() {
 }
 
 #[tokio::test]
-async fn the_next_request_says_what_was_answered() {
+async fn next_request_acknowledges_earlier_responses() {
     let a = Replica::start().await;
-    a.scripts.give_back.set(|_, _| Ok(v1::ReturnWorkerResponse { header: header(2), return_name: "r".into() }));
+    a.scripts.return_worker.set(|_, _| Ok(v1::ReturnWorkerResponse { header: header(2), return_name: "r".into() }));
     let client = Client::new([a.url()]).unwrap();
     for _ in 0..2 {
         client.write(return_request()).await.unwrap();
     }
-    let options: Vec<_> = a.scripts.give_back.seen().into_iter().map(|r| r.request.unwrap()).collect();
+    let options: Vec<_> = a.scripts.return_worker.seen().into_iter().map(|r| r.request.unwrap()).collect();
     assert_eq!(options.iter().map(|o| o.answered_below).collect::<Vec<_>>(), [1, 2]);
     assert_ne!(options[0].request_id, options[1].request_id);
     assert_eq!(a.scripts.time.seen().len(), 1, "the first response provided the log time");
 }
 
 #[tokio::test]
-async fn who_tries_once_hears_what_came_of_it() {
+async fn single_attempt_reports_the_replicas_outcome() {
     let (a, b) = (Replica::start().await, Replica::start().await);
     for (said, outcome) in [("absent", Outcome::Absent), ("unknown", Outcome::Unknown)] {
         for replica in [&a, &b] {
-            replica.scripts.give_back.set(move |_, _| Err(error(Code::Unavailable, "NO_LEADER", said)));
+            replica.scripts.return_worker.set(move |_, _| Err(error(Code::Unavailable, "NO_LEADER", said)));
         }
         let client = Client::new([a.url(), b.url()]).unwrap();
         let failed = client.write_with(Patience::once(Duration::from_secs(60)), return_request()).await.unwrap_err();
         assert_eq!((failed.reason(), failed.outcome()), ("NO_LEADER", outcome));
     }
-    assert_eq!(a.scripts.give_back.seen().len() + b.scripts.give_back.seen().len(), 2);
+    assert_eq!(a.scripts.return_worker.seen().len() + b.scripts.return_worker.seen().len(), 2);
 }
 
 #[tokio::test]
-async fn a_call_that_one_replica_does_not_know_goes_to_a_newer_one() {
+async fn unknown_method_is_retried_at_a_newer_replica() {
     let (old, new) = (Replica::start().await, Replica::start().await);
-    old.scripts.give_back.set(|_, _| Err(error(Code::Unimplemented, "UNKNOWN_METHOD", "absent")));
+    old.scripts.return_worker.set(|_, _| Err(error(Code::Unimplemented, "UNKNOWN_METHOD", "absent")));
     let client = Client::new([old.url(), new.url()]).unwrap();
     let first = Patience { first: Some(old.url()), ..Patience::default() };
-    new.scripts.give_back.set(|_, _| Ok(v1::ReturnWorkerResponse { header: header(2), return_name: "r".into() }));
+    new.scripts.return_worker.set(|_, _| Ok(v1::ReturnWorkerResponse { header: header(2), return_name: "r".into() }));
     client.write_with(first.clone(), return_request()).await.unwrap();
-    assert_eq!(old.scripts.give_back.seen().len(), 1);
-    new.scripts.give_back.set(|_, _| Err(error(Code::Unimplemented, "UNKNOWN_METHOD", "absent")));
+    assert_eq!(old.scripts.return_worker.seen().len(), 1);
+    new.scripts.return_worker.set(|_, _| Err(error(Code::Unimplemented, "UNKNOWN_METHOD", "absent")));
     assert!(client.write_with(first, return_request()).await.unwrap_err().is("UNKNOWN_METHOD"), "no replica knows it");
 }
 
 #[tokio::test]
-async fn a_decision_is_final() {
+async fn refusal_is_not_retried() {
     let (a, b) = (Replica::start().await, Replica::start().await);
     for replica in [&a, &b] {
-        replica.scripts.give_back.set(|_, _| Err(error(Code::FailedPrecondition, "STALE_LEASE", "absent")));
+        replica.scripts.return_worker.set(|_, _| Err(error(Code::FailedPrecondition, "STALE_LEASE", "absent")));
     }
     let client = Client::new([a.url(), b.url()]).unwrap();
     assert!(client.write(return_request()).await.unwrap_err().is("STALE_LEASE"));
-    assert_eq!(a.scripts.give_back.seen().len() + b.scripts.give_back.seen().len(), 1);
+    assert_eq!(a.scripts.return_worker.seen().len() + b.scripts.return_worker.seen().len(), 1);
 }
 
 #[tokio::test]
-async fn a_decision_after_a_lost_answer_is_believed_unless_the_request_was_forgotten() {
+async fn refusal_after_a_lost_response_is_absent_only_if_conclusive() {
     let cases = [
         ("STALE_LEASE", Outcome::Absent),
         ("REQUEST_TOO_OLD", Outcome::Unknown),
@@ -153,7 +153,7 @@ async fn a_decision_after_a_lost_answer_is_believed_unless_the_request_was_forgo
     ];
     for (reason, outcome) in cases {
         let a = Replica::start().await;
-        a.scripts.give_back.set(move |_, before| match before {
+        a.scripts.return_worker.set(move |_, call_index| match call_index {
             0 => Err(error(Code::Unavailable, "OUTCOME_UNKNOWN", "unknown")),
             _ => Err(error(Code::FailedPrecondition, reason, "absent")),
         });
@@ -164,63 +164,63 @@ async fn a_decision_after_a_lost_answer_is_believed_unless_the_request_was_forgo
 }
 
 #[tokio::test]
-async fn a_worker_is_returned_though_the_cluster_was_restored_meanwhile() {
+async fn return_succeeds_across_a_cluster_restore() {
     let a = Replica::start().await;
-    a.scripts.give_back.set(|_, before| match before {
+    a.scripts.return_worker.set(|_, call_index| match call_index {
         0 => Err(error(Code::Unavailable, "OUTCOME_UNKNOWN", "unknown")),
         1 => Err(error(Code::FailedPrecondition, "REQUEST_TOO_OLD", "absent")),
         _ => Ok(v1::ReturnWorkerResponse { header: header(2), return_name: "r".into() }),
     });
     let client = Client::new([a.url()]).unwrap();
     assert_eq!(client.begin_return(&key(WORKER), v1::JobOutcome::Success).await.unwrap(), "r");
-    let ids: Vec<_> = a.scripts.give_back.seen().into_iter().map(|r| r.request.unwrap().request_id).collect();
+    let ids: Vec<_> = a.scripts.return_worker.seen().into_iter().map(|r| r.request.unwrap().request_id).collect();
     assert!(ids.len() == 3 && ids[0] == ids[1] && ids[1] != ids[2], "{ids:?}");
 }
 
 #[tokio::test]
-async fn a_return_that_fails_when_it_is_made_anew_may_have_been_made() {
+async fn resent_return_that_fails_may_have_been_committed() {
     for knows_time in [true, false] {
         let a = Replica::start().await;
-        a.scripts.give_back.set(|_, before| match before {
+        a.scripts.return_worker.set(|_, call_index| match call_index {
             0 => Err(error(Code::Unavailable, "OUTCOME_UNKNOWN", "unknown")),
             1 => Err(error(Code::FailedPrecondition, "REQUEST_TOO_OLD", "absent")),
             _ => Err(error(Code::FailedPrecondition, "STALE_LEASE", "absent")),
         });
-        a.scripts.time.set(move |_, before| {
+        a.scripts.time.set(move |_, call_index| {
             let refused = || error(Code::PermissionDenied, "ROLE_MISSING", "absent");
-            if before == 0 || knows_time { Ok(v1::GetTimeResponse { header: header(1) }) } else { Err(refused()) }
+            if call_index == 0 || knows_time { Ok(v1::GetTimeResponse { header: header(1) }) } else { Err(refused()) }
         });
         let client = Client::new([a.url()]).unwrap();
         let ended = client.begin_return(&key(WORKER), v1::JobOutcome::Success).await;
         assert!(matches!(&ended, Err(WorkerReturnError::Unfinished { committed: false, .. })), "{ended:?}");
-        assert_eq!(a.scripts.give_back.seen().len(), if knows_time { 3 } else { 2 });
+        assert_eq!(a.scripts.return_worker.seen().len(), if knows_time { 3 } else { 2 });
     }
 }
 
 #[tokio::test]
-async fn what_one_replica_lacks_another_is_asked_for() {
+async fn disk_low_is_retried_at_another_replica() {
     let (a, b) = (Replica::start().await, Replica::start().await);
     a.scripts.acquire.set(|_, _| Err(error(Code::ResourceExhausted, "DISK_LOW", "absent")));
     b.scripts.acquire.set(|_, _| Ok(lease(9)));
-    renew_all(&b, 30);
-    let asked = Acquire::new("pools/ci", "j".parse().unwrap());
+    grant_all_renewals(&b, 30);
+    let request = Acquire::new("pools/ci", "j".parse().unwrap());
     let client = Client::new([a.url(), b.url()]).unwrap();
-    client.acquire(&asked).await.expect("the other has room");
+    client.acquire(&request).await.expect("the other has room");
     let client = Client::new([a.url()]).unwrap();
-    let failed = client.acquire(&asked).await.unwrap_err();
+    let failed = client.acquire(&request).await.unwrap_err();
     assert_eq!((failed.reason(), failed.outcome()), ("DISK_LOW", Outcome::Absent), "no replica has room");
 }
 
 #[tokio::test]
-async fn a_silent_replica_leaves_time_to_renew_a_short_lease_elsewhere() {
+async fn short_lease_is_renewed_elsewhere_when_a_replica_hangs() {
     let (a, b) = (Replica::start().await, Replica::start().await);
-    renew_all(&a, 2);
-    renew_all(&b, 2);
+    grant_all_renewals(&a, 2);
+    grant_all_renewals(&b, 2);
     let client = Client::new([a.url(), b.url()]).unwrap();
     let lease = client.hold(key(WORKER));
     until("belief", || lease.standing().held_until.is_some()).await;
     let (silent, other) = if a.scripts.renew.seen().is_empty() { (&b, &a) } else { (&a, &b) };
-    *silent.scripts.renew_takes.lock().unwrap() = Duration::from_secs(60);
+    *silent.scripts.renew_delay.lock().unwrap() = Duration::from_secs(60);
     let asked = other.scripts.renew.seen().len();
     until("the other to be asked", || other.scripts.renew.seen().len() > asked).await;
     let until = lease.standing().held_until.expect("held_until is set");
@@ -228,9 +228,9 @@ async fn a_silent_replica_leaves_time_to_renew_a_short_lease_elsewhere() {
 }
 
 #[tokio::test]
-async fn what_may_have_happened_is_unknown_and_what_was_never_sent_is_absent() {
+async fn outcome_is_unknown_if_sent_and_absent_if_never_sent() {
     let a = Replica::start().await;
-    a.scripts.give_back.set(|_, _| Err(error(Code::Unavailable, "OUTCOME_UNKNOWN", "unknown")));
+    a.scripts.return_worker.set(|_, _| Err(error(Code::Unavailable, "OUTCOME_UNKNOWN", "unknown")));
     let client = Client::new([a.url()]).unwrap();
     let brief = || Patience::within(Duration::from_millis(200));
     assert_eq!(client.write_with(brief(), return_request()).await.unwrap_err().outcome(), Outcome::Unknown);
@@ -243,7 +243,7 @@ async fn what_may_have_happened_is_unknown_and_what_was_never_sent_is_absent() {
 }
 
 #[tokio::test]
-async fn a_dead_replica_is_passed_over() {
+async fn skips_a_dead_replica() {
     let gone = Replica::start().await.url();
     let a = Replica::start().await;
     let client = Client::new([gone, a.url()]).unwrap();
@@ -254,7 +254,7 @@ async fn a_dead_replica_is_passed_over() {
 }
 
 #[tokio::test]
-async fn an_answer_tells_where_the_leader_is() {
+async fn follows_the_leader_hint_in_a_response() {
     let (a, leader) = (Replica::start().await, Replica::start().await);
     let header =
         v1::ResponseHeader { leader_endpoint: leader.address.to_string(), leader_term: 3, ..header(1).unwrap() };
@@ -268,11 +268,11 @@ async fn an_answer_tells_where_the_leader_is() {
 #[tokio::test]
 async fn a_dropped_waiter_queues_again_under_a_new_id_and_a_grant_is_claimed() {
     let a = Replica::start().await;
-    a.scripts.acquire.set(|_, before| match before {
+    a.scripts.acquire.set(|_, call_index| match call_index {
         0 => Err(error(Code::Aborted, "WAITER_DROPPED", "absent")),
         _ => Ok(v1::AcquireWorkerResponse { waited: true, ..lease(9) }),
     });
-    renew_all(&a, 30);
+    grant_all_renewals(&a, 30);
     let client = Client::new([a.url()]).unwrap();
     let asked = Acquire::new("pools/ci", "j".parse().unwrap()).wait(Duration::from_secs(20));
     let lease = client.acquire(&asked).await.unwrap();
@@ -287,7 +287,7 @@ async fn a_dropped_waiter_queues_again_under_a_new_id_and_a_grant_is_claimed() {
 #[tokio::test]
 async fn a_dropped_acquire_is_cancelled_by_its_id() {
     let a = Replica::start().await;
-    *a.scripts.acquire_takes.lock().unwrap() = Duration::from_secs(60);
+    *a.scripts.acquire_delay.lock().unwrap() = Duration::from_secs(60);
     a.scripts.acquire.set(|_, _| Ok(lease(9)));
     a.scripts.cancel.set(|_, _| Ok(v1::CancelAcquireResponse { header: header(3), met: "WAITER".into() }));
     let client = Client::new([a.url()]).unwrap();
@@ -310,8 +310,8 @@ async fn a_lease_that_was_granted_to_a_dropped_acquire_is_not_kept_alive() {
     let a = Replica::start().await;
     a.scripts.acquire.set(|_, _| Ok(v1::AcquireWorkerResponse { waited: true, ..lease(9) }));
     a.scripts.cancel.set(|_, _| Ok(v1::CancelAcquireResponse { header: header(3), met: "HELD".into() }));
-    renew_all(&a, 2);
-    *a.scripts.renew_takes.lock().unwrap() = Duration::from_millis(400);
+    grant_all_renewals(&a, 2);
+    *a.scripts.renew_delay.lock().unwrap() = Duration::from_millis(400);
     let client = Client::new([a.url()]).unwrap();
     let asked = Acquire::new("pools/ci", "j".parse().unwrap()).wait(Duration::from_secs(30));
     let acquiring = tokio::spawn({
@@ -329,7 +329,7 @@ async fn a_lease_that_was_granted_to_a_dropped_acquire_is_not_kept_alive() {
 }
 
 #[tokio::test]
-async fn what_is_left_of_a_group_is_not_kept_alive_for_who_has_given_up() {
+async fn abandoned_multi_acquire_stops_renewing_its_leases() {
     let a = Replica::start().await;
     a.scripts.acquire.set(|_, _| {
         let grant = |(worker, epoch): (&str, u64)| v1::Lease { worker: worker.into(), epoch, ..Default::default() };
@@ -339,10 +339,10 @@ async fn what_is_left_of_a_group_is_not_kept_alive_for_who_has_given_up() {
     // Refuse the renewal of one of the two leases, as if it had been claimed too late.
     a.scripts.renew.set(|request, _| {
         let refused = |r: &v1::Renewal| if r.epoch == 9 { "LEASE_ENDED".to_owned() } else { String::new() };
-        let results = request.renewals.iter().map(|r| v1::RenewalResult { refused: refused(r), ..named(r) });
+        let results = request.renewals.iter().map(|r| v1::RenewalResult { refused: refused(r), ..renewal_result_for(r) });
         Ok(v1::RenewLeasesResponse { header: header(3), results: results.collect() })
     });
-    a.scripts.give_back.set(|_, _| Err(error(Code::Unavailable, "NO_LEADER", "absent")));
+    a.scripts.return_worker.set(|_, _| Err(error(Code::Unavailable, "NO_LEADER", "absent")));
     let client = Client::new([a.url()]).unwrap();
     // Hold an unrelated lease so that background renewal keeps running.
     let _other = client.hold(key("pools/ci/workers/w-3"));
@@ -352,7 +352,7 @@ async fn what_is_left_of_a_group_is_not_kept_alive_for_who_has_given_up() {
         let client = client.clone();
         async move { client.acquire_all(&asked, 2).await.map(|_| ()) }
     });
-    until("the return of the other", || !a.scripts.give_back.seen().is_empty()).await;
+    until("the return of the other", || !a.scripts.return_worker.seen().is_empty()).await;
     acquiring.abort();
     let sent = a.scripts.renew.seen().len();
     // One renewal may still be in flight, so wait for a few more.
@@ -362,7 +362,7 @@ async fn what_is_left_of_a_group_is_not_kept_alive_for_who_has_given_up() {
 }
 
 #[tokio::test]
-async fn an_acquire_that_was_cancelled_is_absent_unless_its_lease_is_held() {
+async fn cancelled_acquire_has_no_effect_unless_its_lease_is_held() {
     for (met, outcome) in [("WAITER", Outcome::Absent), ("HELD", Outcome::Unknown)] {
         let a = Replica::start().await;
         // Fail with an unknown outcome and a code that the client does not retry.
@@ -376,9 +376,9 @@ async fn an_acquire_that_was_cancelled_is_absent_unless_its_lease_is_held() {
 }
 
 #[tokio::test]
-async fn all_leases_are_renewed_in_one_call_and_the_holder_is_told_of_the_end() {
+async fn renews_all_leases_in_one_call_and_reports_ended_ones() {
     let a = Replica::start().await;
-    renew_all(&a, 2);
+    grant_all_renewals(&a, 2);
     let client = Client::new([a.url()]).unwrap();
     let mut first = client.hold(key(WORKER));
     let second = client.hold(key("pools/ci/workers/w-2"));
@@ -386,9 +386,9 @@ async fn all_leases_are_renewed_in_one_call_and_the_holder_is_told_of_the_end() 
     until("belief", || second.standing().held_until.is_some()).await;
     a.scripts.renew.set(|request, _| {
         let result = |r: &v1::Renewal| match r.worker.as_str() {
-            WORKER => v1::RenewalResult { refused: "LEASE_ENDED".into(), ..named(r) },
+            WORKER => v1::RenewalResult { refused: "LEASE_ENDED".into(), ..renewal_result_for(r) },
             // This is how the server reports an interrupted job.
-            _ => v1::RenewalResult { refused: "INTERRUPTED".into(), interrupted: true, ..named(r) },
+            _ => v1::RenewalResult { refused: "INTERRUPTED".into(), interrupted: true, ..renewal_result_for(r) },
         };
         Ok(v1::RenewLeasesResponse { header: header(4), results: request.renewals.iter().map(result).collect() })
     });
@@ -397,20 +397,20 @@ async fn all_leases_are_renewed_in_one_call_and_the_holder_is_told_of_the_end() 
     until("the other to learn of it", || second.standing().interrupted).await;
     assert_eq!(second.standing().ended, None);
     assert_eq!(second.standing().held_until, None, "an interruption clears held_until");
-    a.scripts.give_back.set(|_, _| {
+    a.scripts.return_worker.set(|_, _| {
         Ok(v1::ReturnWorkerResponse { header: header(5), return_name: "pools/ci/workers/w-2/returns/9".into() })
     });
     client.begin_return(second.key(), v1::JobOutcome::Failure).await.expect("the worker is still ours to return");
 }
 
-fn named(renewal: &v1::Renewal) -> v1::RenewalResult {
+fn renewal_result_for(renewal: &v1::Renewal) -> v1::RenewalResult {
     v1::RenewalResult { worker: renewal.worker.clone(), epoch: renewal.epoch, ..granted(2) }
 }
 
 #[tokio::test]
-async fn renewal_ends_with_the_last_handle() {
+async fn renewal_stops_when_the_last_client_is_dropped() {
     let a = Replica::start().await;
-    renew_all(&a, 1);
+    grant_all_renewals(&a, 1);
     let client = Client::new([a.url()]).unwrap();
     let lease: Lease = client.hold(key(WORKER));
     until("a renewal", || !a.scripts.renew.seen().is_empty()).await;
@@ -427,12 +427,12 @@ fn ended(result: v1::r#return::Result, reason: &str) -> v1::GetReturnResponse {
     v1::GetReturnResponse { header: header(9), ret: Some(ret) }
 }
 
-async fn returned(result: v1::r#return::Result, reason: &'static str) -> Result<(), WorkerReturnError> {
+async fn return_with_result(result: v1::r#return::Result, reason: &'static str) -> Result<(), WorkerReturnError> {
     let a = Replica::start().await;
-    renew_all(&a, 30);
+    grant_all_renewals(&a, 30);
     let name = format!("{WORKER}/returns/7");
-    a.scripts.give_back.set(move |_, _| Ok(v1::ReturnWorkerResponse { header: header(8), return_name: name.clone() }));
-    a.scripts.get_return.set(move |_, before| match before {
+    a.scripts.return_worker.set(move |_, _| Ok(v1::ReturnWorkerResponse { header: header(8), return_name: name.clone() }));
+    a.scripts.get_return.set(move |_, call_index| match call_index {
         0 => Ok(ended(v1::r#return::Result::Unspecified, "")),
         _ => Ok(ended(result, reason)),
     });
@@ -440,7 +440,7 @@ async fn returned(result: v1::r#return::Result, reason: &'static str) -> Result<
     let lease = client.hold(key(WORKER));
     let done = client.return_worker_to_pool(lease.worker(), lease.job()).await;
     assert_eq!(lease.standing().ended.map(|e| e.reason).as_deref(), Some("RETURNED"));
-    let sent = &a.scripts.give_back.seen()[0];
+    let sent = &a.scripts.return_worker.seen()[0];
     assert_eq!((sent.epoch, &sent.secret[..]), (7, &lease.key().secret.bytes()[..]));
     let again = client.return_worker_to_pool(lease.worker(), lease.job()).await;
     assert!(matches!(again, Err(WorkerReturnError::NotHeld { .. })));
@@ -448,12 +448,12 @@ async fn returned(result: v1::r#return::Result, reason: &'static str) -> Result<
 }
 
 #[tokio::test]
-async fn a_return_ends_as_its_receipt_says() {
+async fn return_result_reflects_the_cleaning_result() {
     use v1::r#return::Result as Ended;
-    assert!(returned(Ended::Accepted, "").await.is_ok());
-    assert!(returned(Ended::Retired, "SPENT").await.is_ok());
-    assert!(matches!(returned(Ended::Lost, "").await, Err(WorkerReturnError::Lost { .. })));
-    match returned(Ended::Maintenance, "DISK_LOW").await {
+    assert!(return_with_result(Ended::Accepted, "").await.is_ok());
+    assert!(return_with_result(Ended::Retired, "SPENT").await.is_ok());
+    assert!(matches!(return_with_result(Ended::Lost, "").await, Err(WorkerReturnError::Lost { .. })));
+    match return_with_result(Ended::Maintenance, "DISK_LOW").await {
         Err(WorkerReturnError::Maintenance { return_name, reason, .. }) => {
             assert_eq!((return_name.as_str(), reason.as_str()), ("pools/ci/workers/w-1/returns/7", "DISK_LOW"));
         }
@@ -462,11 +462,11 @@ async fn a_return_ends_as_its_receipt_says() {
 }
 
 #[tokio::test]
-async fn a_return_whose_first_answer_is_kept_no_more_is_known_by_how_the_lease_ended() {
+async fn retried_return_is_recognized_from_lease_ended_details() {
     for (job, expected) in [("j", true), ("another", false)] {
         let a = Replica::start().await;
-        renew_all(&a, 30);
-        a.scripts.give_back.set(move |_, _| {
+        grant_all_renewals(&a, 30);
+        a.scripts.return_worker.set(move |_, _| {
             let facts = [("cause", "RETURNED"), ("job_id", job), ("return", "pools/ci/workers/w-1/returns/7")];
             Err(error_with(Code::FailedPrecondition, "LEASE_ENDED", "absent", &facts))
         });
@@ -477,10 +477,10 @@ async fn a_return_whose_first_answer_is_kept_no_more_is_known_by_how_the_lease_e
 }
 
 #[tokio::test]
-async fn a_stale_lease_is_no_return() {
+async fn returning_a_stale_lease_fails() {
     let a = Replica::start().await;
-    renew_all(&a, 30);
-    a.scripts.give_back.set(|_, _| Err(error(Code::FailedPrecondition, "STALE_LEASE", "absent")));
+    grant_all_renewals(&a, 30);
+    a.scripts.return_worker.set(|_, _| Err(error(Code::FailedPrecondition, "STALE_LEASE", "absent")));
     let client = Client::new([a.url()]).unwrap();
     let lease = client.hold(key(WORKER));
     let done = client.return_worker_to_pool(lease.worker(), lease.job()).await;

@@ -32,17 +32,17 @@ struct Agent {
     silence: Duration,
     input: Vec<u8>,
     /// The maximum number of bytes that the agent accepts from each write.
-    takes: usize,
+    max_write_bytes: usize,
     started: u32,
     /// The errors that `Execute` returns before it succeeds.
     start_failures: Vec<Status>,
 }
 
 #[derive(Clone, Default)]
-struct Fake(Arc<Mutex<Agent>>);
+struct FakeAgent(Arc<Mutex<Agent>>);
 
 #[tonic::async_trait]
-impl ExecutionService for Fake {
+impl ExecutionService for FakeAgent {
     type AttachExecutionStream = Pin<Box<dyn Stream<Item = Result<AttachExecutionResponse, Status>> + Send>>;
 
     async fn execute(&self, _: Request<ExecuteRequest>) -> Result<Response<ExecuteResponse>, Status> {
@@ -79,8 +79,8 @@ impl ExecutionService for Fake {
     async fn write_input(&self, request: Request<WriteInputRequest>) -> Result<Response<WriteInputResponse>, Status> {
         let (request, mut agent) = (request.into_inner(), self.0.lock().unwrap());
         let known = agent.input.len() - usize::try_from(request.offset).unwrap();
-        let takes = agent.takes;
-        agent.input.extend(request.data.iter().skip(known).take(takes));
+        let max_write_bytes = agent.max_write_bytes;
+        agent.input.extend(request.data.iter().skip(known).take(max_write_bytes));
         Ok(Response::new(WriteInputResponse { accepted: agent.input.len() as u64, read: None }))
     }
 
@@ -107,7 +107,7 @@ impl ExecutionService for Fake {
     }
 }
 
-async fn serve(fake: Fake) -> SocketAddr {
+async fn serve(fake: FakeAgent) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let server = tonic::transport::Server::builder().add_service(ExecutionServiceServer::new(fake));
@@ -117,7 +117,7 @@ async fn serve(fake: Fake) -> SocketAddr {
 }
 
 /// Returns a client whose cluster is unreachable, and the key of a lease on the given agent.
-fn holder(agent: SocketAddr) -> (Client, LeaseKey) {
+fn client_and_key(agent: SocketAddr) -> (Client, LeaseKey) {
     let key = LeaseKey {
         worker: "pools/ci/workers/w-1".parse().unwrap(),
         job: "j".parse().unwrap(),
@@ -143,10 +143,10 @@ fn exit(code: i32) -> Result<AttachExecutionResponse, Status> {
     Ok(AttachExecutionResponse { part: Some(Part::Exit(ExitStatus { code, ..Default::default() })) })
 }
 
-async fn everything(answers: Vec<Parts>) -> (Vec<Output>, Vec<(u64, u64)>) {
-    let fake = Fake::default();
+async fn collect_output(answers: Vec<Parts>) -> (Vec<Output>, Vec<(u64, u64)>) {
+    let fake = FakeAgent::default();
     fake.0.lock().unwrap().answers = answers;
-    let (client, key) = holder(serve(fake.clone()).await);
+    let (client, key) = client_and_key(serve(fake.clone()).await);
     let execution = client.execution(&key).unwrap();
     let mut attachment = execution.attach();
     let mut seen = Vec::new();
@@ -161,8 +161,8 @@ async fn everything(answers: Vec<Parts>) -> (Vec<Output>, Vec<(u64, u64)>) {
 }
 
 #[tokio::test]
-async fn a_broken_attachment_goes_on_at_its_offsets() {
-    let (seen, attaches) = everything(vec![
+async fn broken_attachment_resumes_at_its_offsets() {
+    let (seen, attaches) = collect_output(vec![
         vec![out(0, "abc"), err(0, "x"), Err(Status::unavailable("the agent is stopping"))],
         // The resumed stream starts too early, but no output may be lost or repeated.
         vec![out(1, "bcd"), exit(3)],
@@ -176,28 +176,28 @@ async fn a_broken_attachment_goes_on_at_its_offsets() {
 }
 
 #[tokio::test]
-async fn what_the_agent_dropped_is_told_before_what_follows() {
-    let (seen, _) = everything(vec![vec![out(10, "late"), exit(0)]]).await;
+async fn dropped_bytes_are_reported_before_later_output() {
+    let (seen, _) = collect_output(vec![vec![out(10, "late"), exit(0)]]).await;
     assert_eq!(seen[..2], [Output::Dropped(10), Output::Stdout(b"late".to_vec())]);
-    let (seen, _) = everything(vec![vec![out(0, "early"), out(9, ""), exit(0)]]).await;
+    let (seen, _) = collect_output(vec![vec![out(0, "early"), out(9, ""), exit(0)]]).await;
     assert_eq!((&seen[1], seen.len()), (&Output::Dropped(4), 3), "nothing follows");
 }
 
 #[tokio::test]
 async fn an_attachment_that_ends_without_a_status_is_opened_again() {
-    let (seen, attaches) = everything(vec![vec![out(0, "a")], vec![exit(0)]]).await;
+    let (seen, attaches) = collect_output(vec![vec![out(0, "a")], vec![exit(0)]]).await;
     assert_eq!((seen.len(), attaches), (2, vec![(0, 0), (1, 0)]));
 }
 
 #[tokio::test]
-async fn a_command_that_has_printed_nothing_for_long_outlives_its_agent_too() {
-    let fake = Fake::default();
+async fn quiet_command_survives_an_agent_restart() {
+    let fake = FakeAgent::default();
     {
         let mut agent = fake.0.lock().unwrap();
         agent.silence = Duration::from_millis(300);
         agent.answers = vec![vec![Err(Status::unavailable("the agent is stopping"))], vec![exit(0)]];
     }
-    let (client, key) = holder(serve(fake).await);
+    let (client, key) = client_and_key(serve(fake).await);
     // The timeout is shorter than the silence, just as many jobs print nothing for longer than the default minute.
     let execution = client.execution(&key).unwrap().giving_up_after(Duration::from_millis(100));
     let mut attachment = execution.attach();
@@ -206,10 +206,10 @@ async fn a_command_that_has_printed_nothing_for_long_outlives_its_agent_too() {
 }
 
 #[tokio::test]
-async fn input_arrives_once_however_little_is_taken_at_a_time() {
-    let fake = Fake::default();
-    fake.0.lock().unwrap().takes = 5;
-    let (client, key) = holder(serve(fake.clone()).await);
+async fn input_arrives_once_despite_partial_writes() {
+    let fake = FakeAgent::default();
+    fake.0.lock().unwrap().max_write_bytes = 5;
+    let (client, key) = client_and_key(serve(fake.clone()).await);
     let execution = client.execution(&key).unwrap();
     assert_eq!(execution.write(0, b"hello, world", false).await.unwrap(), 12);
     assert_eq!(execution.write(12, b"", true).await.unwrap(), 12);
@@ -218,15 +218,15 @@ async fn input_arrives_once_however_little_is_taken_at_a_time() {
 }
 
 #[tokio::test]
-async fn a_start_is_tried_again_until_the_agent_has_seen_the_grant_and_a_refusal_is_final() {
+async fn start_retries_grant_not_seen_but_not_a_stale_lease() {
     let refusal = |code, reason: &str| {
         let mut details = ErrorDetails::new();
         details.set_error_info(reason, "remuda", HashMap::new());
         Status::with_error_details(code, reason, details)
     };
-    let fake = Fake::default();
+    let fake = FakeAgent::default();
     fake.0.lock().unwrap().start_failures = vec![refusal(Code::Unavailable, "GRANT_NOT_SEEN")];
-    let (client, key) = holder(serve(fake.clone()).await);
+    let (client, key) = client_and_key(serve(fake.clone()).await);
     let execution = client.execution(&key).unwrap();
     let start = || execution.start(vec!["true".to_owned()], HashMap::new(), false);
     start().await.unwrap();
@@ -237,14 +237,14 @@ async fn a_start_is_tried_again_until_the_agent_has_seen_the_grant_and_a_refusal
 }
 
 #[tokio::test]
-async fn an_agent_that_knows_no_ids_is_told_from_one_that_refuses() {
+async fn detects_an_agent_that_does_not_support_command_ids() {
     let mut details = ErrorDetails::new();
     details.set_error_info("INVALID_FIELD", "remuda", HashMap::from([("outcome".to_owned(), "absent".to_owned())]));
     details.add_bad_request_violation("lease", "must be set");
     let refusal = Status::with_error_details(Code::InvalidArgument, "lease: must be set", details);
-    let fake = Fake::default();
+    let fake = FakeAgent::default();
     fake.0.lock().unwrap().start_failures = vec![refusal.clone(), refusal];
-    let (client, key) = holder(serve(fake.clone()).await);
+    let (client, key) = client_and_key(serve(fake.clone()).await);
     let further = client.execution_with_id(&key, "one").unwrap();
     let error = further.start(vec!["true".to_owned()], HashMap::new(), false).await.unwrap_err();
     assert!(error.is("AGENT_TOO_OLD") && error.outcome() == remuda_client::Outcome::Absent, "{error}");
@@ -254,16 +254,16 @@ async fn an_agent_that_knows_no_ids_is_told_from_one_that_refuses() {
 }
 
 #[tokio::test]
-async fn an_agent_on_loopback_that_denies_a_current_lease_is_named() {
+async fn error_names_a_loopback_agent_that_denies_a_current_lease() {
     for (epoch, is_named) in [(7, true), (8, false)] {
         let replica = fake::Replica::start().await;
         replica.scripts.get_lease.set(move |_, _| {
             Ok(v1::GetLeaseResponse { lease: Some(v1::Lease { epoch, ..Default::default() }), ..Default::default() })
         });
-        let agent = Fake::default();
+        let agent = FakeAgent::default();
         agent.0.lock().unwrap().start_failures = vec![fake::error(Code::FailedPrecondition, "STALE_LEASE", "absent")];
         let address = serve(agent).await;
-        let key = LeaseKey { execution_endpoint: format!("http://{address}"), ..holder(address).1 };
+        let key = LeaseKey { execution_endpoint: format!("http://{address}"), ..client_and_key(address).1 };
         let execution = Client::new([replica.url()]).unwrap().execution(&key).unwrap();
         let error = execution.start(vec!["true".into()], HashMap::new(), false).await.unwrap_err();
         assert_eq!((error.reason(), error.message().contains(&address.to_string())), ("STALE_LEASE", is_named));

@@ -22,7 +22,7 @@ use tonic::{Code, Request, Response, Status};
 struct Agent {
     started: Arc<AtomicU32>,
     /// How long the agent waits before it responds.
-    takes: Duration,
+    response_delay: Duration,
 }
 
 fn unscripted<T>() -> Result<Response<T>, Status> {
@@ -57,7 +57,7 @@ impl ExecutionService for Agent {
     }
 
     async fn get_execution(&self, _: Request<GetExecutionRequest>) -> Result<Response<GetExecutionResponse>, Status> {
-        tokio::time::sleep(self.takes).await;
+        tokio::time::sleep(self.response_delay).await;
         Err(error(Code::NotFound, "EXECUTION_NOT_FOUND", "absent"))
     }
 
@@ -93,7 +93,7 @@ async fn cluster(agents: [String; 2]) -> (Replica, Client) {
         let results = request.renewals.iter().map(renewed).collect();
         Ok(v1::RenewLeasesResponse { header: header(3), results })
     });
-    a.scripts.give_back.set(|_, _| Ok(v1::ReturnWorkerResponse { header: header(4), return_name: "r".into() }));
+    a.scripts.return_worker.set(|_, _| Ok(v1::ReturnWorkerResponse { header: header(4), return_name: "r".into() }));
     let client = Client::new([a.url()]).unwrap();
     (a, client)
 }
@@ -110,7 +110,7 @@ fn renewed(renewal: &v1::Renewal) -> v1::RenewalResult {
 }
 
 /// Reserves a port that refuses connections for as long as the returned socket exists.
-fn closed() -> (tokio::net::TcpSocket, String) {
+fn reserve_closed_port() -> (tokio::net::TcpSocket, String) {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let address = socket.local_addr().unwrap().to_string();
@@ -138,7 +138,7 @@ async fn acquire(client: &Client) -> (Lease, Vec<WorkerId>) {
 
 #[tokio::test]
 async fn a_worker_whose_agent_is_dead_is_returned_and_another_is_taken() {
-    let (_dead, closed_port) = closed();
+    let (_dead, closed_port) = reserve_closed_port();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (a, client) = cluster([closed_port, listener.local_addr().unwrap().to_string()]).await;
     let agent = serve(listener);
@@ -146,14 +146,14 @@ async fn a_worker_whose_agent_is_dead_is_returned_and_another_is_taken() {
     assert_eq!(lease.worker().bare(), "w-1");
     assert_eq!(given_up.iter().map(WorkerId::bare).collect::<Vec<_>>(), ["w-0"]);
     let returned: Vec<_> =
-        a.scripts.give_back.seen().into_iter().map(|request| (request.worker, request.epoch)).collect();
+        a.scripts.return_worker.seen().into_iter().map(|request| (request.worker, request.epoch)).collect();
     assert_eq!(returned, [("pools/ci/workers/w-0".to_owned(), 7)]);
     assert_eq!(agent.started.load(Ordering::SeqCst), 0, "the agent was only asked");
 }
 
 #[tokio::test]
-async fn an_agent_that_comes_back_keeps_its_worker_where_no_other_is_free() {
-    let (restarting, endpoint) = closed();
+async fn keeps_the_worker_of_a_restarted_agent_if_no_other_is_free() {
+    let (restarting, endpoint) = reserve_closed_port();
     let (a, client) = cluster([endpoint, String::new()]).await;
     let back = async {
         while a.scripts.acquire.seen().len() < 2 {
@@ -163,7 +163,7 @@ async fn an_agent_that_comes_back_keeps_its_worker_where_no_other_is_free() {
     };
     let ((lease, given_up), _agent) = tokio::join!(acquire(&client), back);
     assert_eq!((lease.worker().bare(), given_up.len()), ("w-0", 0));
-    assert!(a.scripts.give_back.seen().is_empty());
+    assert!(a.scripts.return_worker.seen().is_empty());
 }
 
 /// Formats an agent's address as it appears in a lease.
@@ -182,7 +182,7 @@ async fn acquire_any(a: &Replica, client: &Client, pool: &str) -> (Vec<String>, 
         assert_eq!((key.worker.as_str(), key.epoch), (granted.worker.as_str(), granted.epoch));
         key.worker.bare().to_owned()
     });
-    let returns = a.scripts.give_back.seen().into_iter().map(|request| (request.worker, request.outcome));
+    let returns = a.scripts.return_worker.seen().into_iter().map(|request| (request.worker, request.outcome));
     (kept.collect(), given_up, returns.collect())
 }
 
@@ -190,8 +190,8 @@ const W0: &str = "pools/ci/workers/w-0";
 const W1: &str = "pools/ci/workers/w-1";
 
 #[tokio::test]
-async fn a_job_that_needs_no_agent_gets_a_worker_with_one_where_there_is_one() {
-    let (_dead, closed_port) = closed();
+async fn acquire_answering_prefers_a_worker_with_a_reachable_agent() {
+    let (_dead, closed_port) = reserve_closed_port();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (a, client) = cluster([url(closed_port), url(listener.local_addr().unwrap())]).await;
     let _agent = serve(listener);
@@ -202,8 +202,8 @@ async fn a_job_that_needs_no_agent_gets_a_worker_with_one_where_there_is_one() {
 }
 
 #[tokio::test]
-async fn where_no_agent_answers_the_first_worker_is_kept() {
-    let ((_one, first), (_other, second)) = (closed(), closed());
+async fn keeps_the_first_worker_if_no_agent_responds() {
+    let ((_one, first), (_other, second)) = (reserve_closed_port(), reserve_closed_port());
     let (a, client) = cluster([url(first), url(second)]).await;
     let (kept, given_up, returns) = acquire_any(&a, &client, "pools/ci").await;
     assert_eq!((kept, given_up.len()), (vec!["w-0".to_owned()], 0));
@@ -211,8 +211,8 @@ async fn where_no_agent_answers_the_first_worker_is_kept() {
 }
 
 #[tokio::test]
-async fn whoever_wants_this_very_worker_gets_it_at_once() {
-    let (_dead, closed_port) = closed();
+async fn acquiring_a_specific_worker_skips_the_agent_check() {
+    let (_dead, closed_port) = reserve_closed_port();
     let (a, client) = cluster([url(closed_port), String::new()]).await;
     let (kept, _, returns) = acquire_any(&a, &client, W0).await;
     assert_eq!((kept, returns.len()), (vec!["w-0".to_owned()], 0));
@@ -239,7 +239,7 @@ fn grant_together(a: &Replica, endpoint: String) {
 
 #[tokio::test]
 async fn a_lease_that_ends_while_its_agent_is_waited_for_is_not_handed_out() {
-    let (_dead, closed_port) = closed();
+    let (_dead, closed_port) = reserve_closed_port();
     let (a, client) = cluster([String::new(), String::new()]).await;
     grant_together(&a, url(closed_port));
     a.scripts.renew.set(|request, _| {
@@ -252,17 +252,17 @@ async fn a_lease_that_ends_while_its_agent_is_waited_for_is_not_handed_out() {
     let asked = Acquire::new("pools/ci", "j".parse().unwrap());
     let ended = client.acquire_answering(&asked, 2, |_| {}).await.expect_err("one has ended");
     assert_eq!((ended.reason(), ended.outcome()), ("LEASE_ENDED", Outcome::Absent));
-    let returned: Vec<_> = a.scripts.give_back.seen().into_iter().map(|request| request.worker).collect();
+    let returned: Vec<_> = a.scripts.return_worker.seen().into_iter().map(|request| request.worker).collect();
     assert_eq!(returned, [W1], "the other is not left behind");
 }
 
 #[tokio::test]
-async fn leases_are_renewed_while_one_agent_after_another_is_asked() {
+async fn renews_leases_while_checking_many_agents() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (a, client) = cluster([String::new(), String::new()]).await;
     grant_together(&a, url(listener.local_addr().unwrap()));
     // No single response is slow, but together they take a while.
-    let _agent = serve_as(listener, Agent { takes: Duration::from_millis(150), ..Agent::default() });
+    let _agent = serve_as(listener, Agent { response_delay: Duration::from_millis(150), ..Agent::default() });
     let asked = Acquire::new("pools/ci", "j".parse().unwrap());
     let held = client.acquire_answering(&asked, 6, |_| {}).await.unwrap();
     assert_eq!(held.len(), 6);

@@ -44,7 +44,7 @@ fn revision(part: Option<Result<Part, remuda_client::Error>>) -> u64 {
 }
 
 #[tokio::test]
-async fn a_broken_stream_goes_on_elsewhere_with_the_last_token() {
+async fn broken_stream_resumes_at_another_replica_with_the_last_token() {
     let (a, b) = (Replica::start().await, Replica::start().await);
     for replica in [&a, &b] {
         replica.scripts.watch.set(|request, _| match request.resume_token.as_str() {
@@ -68,7 +68,7 @@ async fn a_broken_stream_goes_on_elsewhere_with_the_last_token() {
 }
 
 #[tokio::test]
-async fn what_is_gone_is_said() {
+async fn compacted_revision_ends_the_watch_with_an_error() {
     let a = Replica::start().await;
     a.scripts.watch.set(|_, _| Err(error(Code::OutOfRange, "REVISION_COMPACTED", "absent")));
     let client = Client::new([a.url()]).unwrap();
@@ -79,7 +79,7 @@ async fn what_is_gone_is_said() {
 }
 
 #[tokio::test]
-async fn from_now_on_begins_where_now_was_though_the_first_stream_breaks() {
+async fn watch_from_now_keeps_its_start_revision_when_the_stream_breaks() {
     let a = Replica::start().await;
     a.scripts.list_pools.set(|_, _| Ok(v1::ListPoolsResponse { header: header(41), ..Default::default() }));
     a.scripts.watch.set(|_, before| match before {
@@ -108,7 +108,7 @@ async fn a_slow_consumer_resumes_after_what_it_got() {
 }
 
 #[tokio::test]
-async fn a_stream_that_broke_while_nobody_read_goes_on() {
+async fn resumes_a_stream_that_broke_while_the_caller_was_idle() {
     let a = Replica::start().await;
     a.scripts.watch.set(|request, _| match request.resume_token.as_str() {
         "" => Ok(vec![events(5), Err(error(Code::Unavailable, "SHUTTING_DOWN", "absent"))]),
@@ -124,7 +124,7 @@ async fn a_stream_that_broke_while_nobody_read_goes_on() {
 }
 
 #[tokio::test]
-async fn one_that_does_not_follow_ends() {
+async fn watch_with_no_follow_ends() {
     let a = Replica::start().await;
     a.scripts.watch.set(|_, _| Ok(vec![events(5), bookmark(8)]));
     let client = Client::new([a.url()]).unwrap();
@@ -135,7 +135,7 @@ async fn one_that_does_not_follow_ends() {
 }
 
 #[tokio::test]
-async fn workers_that_broke_off_begin_anew_and_say_so() {
+async fn interrupted_worker_listing_restarts_and_is_marked_as_first() {
     let a = Replica::start().await;
     let workers = |n| {
         Ok(v1::WatchEventsResponse { header: header(4), initial: vec![v1::Worker::default(); n], ..Default::default() })
@@ -158,7 +158,7 @@ async fn workers_that_broke_off_begin_anew_and_say_so() {
 }
 
 #[tokio::test]
-async fn a_revision_in_several_messages_is_one_part_and_never_half_of_one() {
+async fn revision_split_across_messages_is_delivered_whole() {
     let a = Replica::start().await;
     let part = |ordinal, more| {
         Ok(v1::WatchEventsResponse {

@@ -28,7 +28,7 @@ fn join(replica: &Replica, cluster: &str, leader: &str) {
     let bookmark = v1::WatchEventsResponse { header, bookmark: true, resume_token: "t".into(), ..Default::default() };
     replica.scripts.time.set(move |_, _| Ok(time.clone()));
     replica.scripts.who_am_i.set(move |_, _| Ok(who_am_i.clone()));
-    replica.scripts.give_back.set(move |_, _| Ok(returned.clone()));
+    replica.scripts.return_worker.set(move |_, _| Ok(returned.clone()));
     replica.scripts.watch.set(move |_, _| Ok(vec![Ok(bookmark.clone())]));
 }
 
@@ -43,16 +43,16 @@ fn lose_leader(replica: &Replica, cluster: &str, leader: &str) {
     let facts = [("cluster_id", cluster), ("leader_endpoint", leader), ("leader_term", "1")];
     let refusal = error_with(Code::Unavailable, "NO_LEADER", "absent", &facts);
     let time_refusal = refusal.clone();
-    replica.scripts.give_back.set(move |_, _| Err(refusal.clone()));
+    replica.scripts.return_worker.set(move |_, _| Err(refusal.clone()));
     replica.scripts.time.set(move |_, _| Err(time_refusal.clone()));
 }
 
-fn writes(replica: &Replica) -> usize {
-    replica.scripts.give_back.seen().len()
+fn write_count(replica: &Replica) -> usize {
+    replica.scripts.return_worker.seen().len()
 }
 
 /// A port forward whose target can change.
-struct Forward {
+struct PortForward {
     url: String,
     target: watch::Sender<SocketAddr>,
     /// The number of open connections.
@@ -60,7 +60,7 @@ struct Forward {
     _task: AbortOnDropHandle<()>,
 }
 
-impl Forward {
+impl PortForward {
     async fn to(replica: &Replica) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
@@ -98,7 +98,7 @@ impl Forward {
 }
 
 #[tokio::test]
-async fn no_call_and_no_token_follows_a_hint_into_another_cluster() {
+async fn hint_to_another_cluster_receives_no_calls_or_tokens() {
     for is_streamed in [false, true] {
         let local = member_of("local", "").await;
         let remote = member_of("test", &local.url()).await;
@@ -107,7 +107,7 @@ async fn no_call_and_no_token_follows_a_hint_into_another_cluster() {
         for _ in 0..3 {
             client.write(return_request()).await.unwrap();
         }
-        assert_eq!((writes(&remote), writes(&local)), (3, 0));
+        assert_eq!((write_count(&remote), write_count(&local)), (3, 0));
         assert_eq!(local.scripts.who_am_i.seen().len(), 1, "the address is checked only once");
         assert_eq!((client.endpoints().urls(), client.endpoints().leader()), (vec![remote.url()], None));
     }
@@ -122,7 +122,7 @@ async fn a_hint_in_an_error_does_not_lead_into_another_cluster() {
     lose_leader(&remote, "remote", &local.url());
     let patience = Patience { attempts: 3, ..Patience::default() };
     assert!(client.write_with(patience, return_request()).await.unwrap_err().is("NO_LEADER"));
-    assert_eq!((writes(&remote), writes(&local)), (4, 0));
+    assert_eq!((write_count(&remote), write_count(&local)), (4, 0));
 }
 
 #[tokio::test]
@@ -149,7 +149,7 @@ async fn concurrent_calls_share_one_check_of_the_leader() {
         calls.spawn(async move { client.write(return_request()).await.unwrap() });
     }
     calls.join_all().await;
-    assert_eq!((writes(&leader), leader.scripts.who_am_i.seen().len()), (20, 1));
+    assert_eq!((write_count(&leader), leader.scripts.who_am_i.seen().len()), (20, 1));
     assert!(follower.scripts.who_am_i.seen().is_empty());
 }
 
@@ -157,13 +157,13 @@ async fn concurrent_calls_share_one_check_of_the_leader() {
 async fn a_learned_address_is_checked_again_after_its_connection_has_closed() {
     let local = member_of("local", "").await;
     let leader = member_of("remote", "").await;
-    let mut forward = Forward::to(&leader).await;
+    let mut forward = PortForward::to(&leader).await;
     let follower = member_of("remote", &forward.url).await;
     let client = Client::new([follower.url()]).unwrap();
     client.write(return_request()).await.unwrap();
     forward.switch_to(&local).await;
     client.write(return_request()).await.unwrap();
-    assert_eq!((writes(&leader), writes(&follower), writes(&local)), (1, 1, 0));
+    assert_eq!((write_count(&leader), write_count(&follower), write_count(&local)), (1, 1, 0));
 }
 
 #[tokio::test]
@@ -174,11 +174,11 @@ async fn configured_endpoints_of_two_clusters_are_not_mixed() {
     for _ in 0..4 {
         client.write(return_request()).await.unwrap();
     }
-    let (chosen, cluster, ignored) = if writes(&one) > 0 { (&one, "one", &other) } else { (&other, "other", &one) };
-    assert_eq!((writes(chosen), writes(ignored)), (4, 0));
+    let (chosen, cluster, ignored) = if write_count(&one) > 0 { (&one, "one", &other) } else { (&other, "other", &one) };
+    assert_eq!((write_count(chosen), write_count(ignored)), (4, 0));
     lose_leader(chosen, cluster, "");
     client.write_with(Patience { attempts: 3, ..Patience::default() }, return_request()).await.unwrap_err();
-    assert_eq!(writes(ignored), 0);
+    assert_eq!(write_count(ignored), 0);
 }
 
 #[tokio::test]
@@ -191,7 +191,7 @@ async fn a_client_follows_its_only_endpoint_into_a_restored_cluster() {
     for _ in 0..2 {
         client.write(return_request()).await.unwrap();
     }
-    assert_eq!((writes(&replica), writes(&leader)), (2, 1));
+    assert_eq!((write_count(&replica), write_count(&leader)), (2, 1));
 }
 
 #[tokio::test]

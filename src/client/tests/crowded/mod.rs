@@ -7,31 +7,31 @@ use remuda_client::{Acquire, Client, From, Part, WatchOptions};
 use tokio::task::JoinSet;
 
 use crate::fake::{Replica, header};
-use crate::{WORKER, key, lease, renew_all, until};
+use crate::{WORKER, key, lease, grant_all_renewals, until};
 
 /// The number of concurrent calls that a replica accepts on one connection.
-const CONNECTION: usize = 1_024;
+const CALLS_PER_CONNECTION: usize = 1_024;
 /// The number of messages in each watch. Together with `PART_BYTES`, it makes a few unread watches enough to fill a
 /// connection's default flow-control window.
 const PARTS: u64 = 6;
 const PART_BYTES: usize = 1 << 20;
 
 #[tokio::test]
-async fn renewals_returns_and_cancels_pass_by_more_waiting_acquires_than_a_connection_takes() {
+async fn waiting_acquires_do_not_block_renewals_returns_or_cancels() {
     let a = Replica::start().await;
-    *a.scripts.acquire_takes.lock().unwrap() = Duration::from_secs(60);
+    *a.scripts.acquire_delay.lock().unwrap() = Duration::from_secs(60);
     a.scripts.acquire.set(|_, _| Ok(lease(9)));
     a.scripts.cancel.set(|_, _| Ok(v1::CancelAcquireResponse { header: header(3), met: "WAITER".into() }));
-    a.scripts.give_back.set(|_, _| Ok(v1::ReturnWorkerResponse { header: header(2), return_name: "r".into() }));
-    renew_all(&a, 30);
+    a.scripts.return_worker.set(|_, _| Ok(v1::ReturnWorkerResponse { header: header(2), return_name: "r".into() }));
+    grant_all_renewals(&a, 30);
     let client = Client::new([a.url()]).unwrap();
     let mut waiting = JoinSet::new();
-    for number in 0..CONNECTION + 200 {
+    for number in 0..CALLS_PER_CONNECTION + 200 {
         let client = client.clone();
         let asked = Acquire::new("pools/ci", format!("j-{number}").parse().unwrap()).wait(Duration::from_secs(60));
         waiting.spawn(async move { client.acquire(&asked).await.map(drop) });
     }
-    until("as many to wait as a connection takes", || a.scripts.acquire.seen().len() >= CONNECTION).await;
+    until("as many to wait as a connection takes", || a.scripts.acquire.seen().len() >= CALLS_PER_CONNECTION).await;
 
     let held = client.hold(key(WORKER));
     until("a renewal", || held.standing().held_until.is_some()).await;
@@ -47,7 +47,7 @@ async fn renewals_returns_and_cancels_pass_by_more_waiting_acquires_than_a_conne
 }
 
 #[tokio::test]
-async fn watches_that_nobody_reads_hold_up_nobody() {
+async fn unread_watches_do_not_block_other_calls() {
     let a = Replica::start().await;
     a.scripts.watch.set(|_, _| {
         let part = |revision| v1::WatchEventsResponse {
@@ -58,7 +58,7 @@ async fn watches_that_nobody_reads_hold_up_nobody() {
         };
         Ok((1..=PARTS).map(|revision| Ok(part(revision))).collect())
     });
-    renew_all(&a, 30);
+    grant_all_renewals(&a, 30);
     let client = Client::new([a.url()]).unwrap();
     let options = || WatchOptions { from: From::Revision(1), no_follow: true, ..Default::default() };
     let (mut unread, short) = (Vec::new(), Duration::from_secs(5));

@@ -26,8 +26,8 @@ fn try_first(url: String) -> Patience {
 #[tokio::test]
 async fn the_first_retries_of_an_election_do_not_wait_for_the_suggested_delay() {
     let replica = Replica::start().await;
-    replica.scripts.time.set(|_, before| {
-        if before == 5 {
+    replica.scripts.time.set(|_, call_index| {
+        if call_index == 5 {
             return Ok(v1::GetTimeResponse { header: header(1) });
         }
         let mut details = ErrorDetails::new();
@@ -41,17 +41,17 @@ async fn the_first_retries_of_an_election_do_not_wait_for_the_suggested_delay() 
 }
 
 #[tokio::test]
-async fn a_dead_endpoint_does_not_hide_what_the_live_replica_lacks() {
+async fn dead_endpoint_does_not_hide_the_live_replicas_refusal() {
     for (code, reason) in [(Code::Unimplemented, "UNKNOWN_METHOD"), (Code::ResourceExhausted, "DISK_LOW")] {
         let live = Replica::start().await;
         let (_socket, dead) = dead_endpoint();
-        live.scripts.give_back.set(move |_, _| Err(error(code, reason, "absent")));
+        live.scripts.return_worker.set(move |_, _| Err(error(code, reason, "absent")));
         let client = Client::new([live.url(), dead.clone()]).unwrap();
         for first in [live.url(), dead] {
             let failed = client.write_with(try_first(first), return_request()).await.unwrap_err();
             assert_eq!((failed.reason(), failed.outcome()), (reason, Outcome::Absent));
         }
-        assert_eq!(live.scripts.give_back.seen().len(), 2);
+        assert_eq!(live.scripts.return_worker.seen().len(), 2);
     }
 }
 
@@ -59,8 +59,8 @@ async fn a_dead_endpoint_does_not_hide_what_the_live_replica_lacks() {
 async fn a_new_replica_without_a_leader_is_retried_although_an_old_one_lacks_the_call() {
     let old = Replica::start().await;
     let new = Replica::start().await;
-    old.scripts.give_back.set(|_, _| Err(error(Code::Unimplemented, "UNKNOWN_METHOD", "absent")));
-    new.scripts.give_back.set(|_, before| match before % 2 {
+    old.scripts.return_worker.set(|_, _| Err(error(Code::Unimplemented, "UNKNOWN_METHOD", "absent")));
+    new.scripts.return_worker.set(|_, call_index| match call_index % 2 {
         0 => Err(error(Code::Unavailable, "NO_LEADER", "absent")),
         _ => Ok(v1::ReturnWorkerResponse { header: header(2), return_name: "r".into() }),
     });

@@ -50,12 +50,12 @@ impl<Q: Clone, A> Script<Q, A> {
 
     fn answer(&self, request: Request<Q>) -> Result<A, Status> {
         let request = request.into_inner();
-        let before = {
+        let call_index = {
             let mut seen = self.seen.lock().unwrap();
             seen.push(request.clone());
             seen.len() - 1
         };
-        (self.handler.lock().unwrap())(&request, before)
+        (self.handler.lock().unwrap())(&request, call_index)
     }
 }
 
@@ -65,7 +65,7 @@ pub(crate) struct Scripts {
     pub(crate) acquire: Script<v1::AcquireWorkerRequest, v1::AcquireWorkerResponse>,
     pub(crate) cancel: Script<v1::CancelAcquireRequest, v1::CancelAcquireResponse>,
     pub(crate) renew: Script<v1::RenewLeasesRequest, v1::RenewLeasesResponse>,
-    pub(crate) give_back: Script<v1::ReturnWorkerRequest, v1::ReturnWorkerResponse>,
+    pub(crate) return_worker: Script<v1::ReturnWorkerRequest, v1::ReturnWorkerResponse>,
     pub(crate) get_lease: Script<v1::GetLeaseRequest, v1::GetLeaseResponse>,
     pub(crate) get_return: Script<v1::GetReturnRequest, v1::GetReturnResponse>,
     pub(crate) list_pools: Script<v1::ListPoolsRequest, v1::ListPoolsResponse>,
@@ -73,18 +73,18 @@ pub(crate) struct Scripts {
     pub(crate) time: Script<v1::GetTimeRequest, v1::GetTimeResponse>,
     pub(crate) who_am_i: Script<v1::WhoAmIRequest, v1::WhoAmIResponse>,
     /// How long the replica waits before it responds to an acquire.
-    pub(crate) acquire_takes: Mutex<Duration>,
+    pub(crate) acquire_delay: Mutex<Duration>,
     /// How long the replica waits before it responds to a renewal.
-    pub(crate) renew_takes: Mutex<Duration>,
+    pub(crate) renew_delay: Mutex<Duration>,
     /// How the replica handles call streams.
-    pub(crate) streams: Mutex<Streams>,
+    pub(crate) streams: Mutex<StreamBehavior>,
     /// The number of calls in each stream message that the replica has received.
     pub(crate) messages: Mutex<Vec<usize>>,
 }
 
 /// How a fake replica handles call streams. Streamed calls use the same scripts as unary calls.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Streams {
+pub(crate) enum StreamBehavior {
     /// The replica responds to the calls of each message in reverse order.
     #[default]
     Served,
@@ -100,7 +100,7 @@ impl Scripts {
         let answer = match call.call.expect("a call") {
             Call::AcquireWorker(asked) => self.acquire.answer(Request::new(asked)).map(Answer::AcquireWorker),
             Call::RenewLeases(asked) => self.renew.answer(Request::new(asked)).map(Answer::RenewLeases),
-            Call::ReturnWorker(asked) => self.give_back.answer(Request::new(asked)).map(Answer::ReturnWorker),
+            Call::ReturnWorker(asked) => self.return_worker.answer(Request::new(asked)).map(Answer::ReturnWorker),
             Call::CancelAcquire(asked) => self.cancel.answer(Request::new(asked)).map(Answer::CancelAcquire),
         };
         let failure = |status: Status| {
@@ -162,7 +162,7 @@ impl Replica {
         let scripts = Arc::new(Scripts::default());
         scripts.time.set(|_, _| Ok(v1::GetTimeResponse { header: header(1) }));
         scripts.who_am_i.set(|_, _| Ok(v1::WhoAmIResponse { header: header(1), ..Default::default() }));
-        let fake = Fake(Arc::clone(&scripts));
+        let fake = FakeService(Arc::clone(&scripts));
         let server = tonic::transport::Server::builder()
             // Use the same limit as a real replica.
             .max_concurrent_streams(1_024)
@@ -182,21 +182,21 @@ impl Replica {
 }
 
 #[derive(Clone)]
-struct Fake(Arc<Scripts>);
+struct FakeService(Arc<Scripts>);
 
 fn unscripted<T>() -> Result<Response<T>, Status> {
     Err(Status::unimplemented("no test asks for this"))
 }
 
 #[tonic::async_trait]
-impl lease::LeaseService for Fake {
+impl lease::LeaseService for FakeService {
     async fn acquire_worker(
         &self,
         request: Request<v1::AcquireWorkerRequest>,
     ) -> Result<Response<v1::AcquireWorkerResponse>, Status> {
-        let takes = *self.0.acquire_takes.lock().unwrap();
+        let delay = *self.0.acquire_delay.lock().unwrap();
         let answer = self.0.acquire.answer(request);
-        tokio::time::sleep(takes).await;
+        tokio::time::sleep(delay).await;
         answer.map(Response::new)
     }
 
@@ -211,9 +211,9 @@ impl lease::LeaseService for Fake {
         &self,
         request: Request<v1::RenewLeasesRequest>,
     ) -> Result<Response<v1::RenewLeasesResponse>, Status> {
-        let takes = *self.0.renew_takes.lock().unwrap();
+        let delay = *self.0.renew_delay.lock().unwrap();
         let answer = self.0.renew.answer(request);
-        tokio::time::sleep(takes).await;
+        tokio::time::sleep(delay).await;
         answer.map(Response::new)
     }
 
@@ -221,7 +221,7 @@ impl lease::LeaseService for Fake {
         &self,
         request: Request<v1::ReturnWorkerRequest>,
     ) -> Result<Response<v1::ReturnWorkerResponse>, Status> {
-        self.0.give_back.answer(request).map(Response::new)
+        self.0.return_worker.answer(request).map(Response::new)
     }
 
     type StreamCallsStream = ReceiverStream<Result<v1::StreamCallsResponse, Status>>;
@@ -231,7 +231,7 @@ impl lease::LeaseService for Fake {
         request: Request<Streaming<v1::StreamCallsRequest>>,
     ) -> Result<Response<Self::StreamCallsStream>, Status> {
         let streams = *self.0.streams.lock().unwrap();
-        if streams == Streams::Unknown {
+        if streams == StreamBehavior::Unknown {
             return Err(Status::unimplemented(""));
         }
         let (answers, stream) = mpsc::channel(1);
@@ -241,7 +241,7 @@ impl lease::LeaseService for Fake {
                 scripts.messages.lock().unwrap().push(message.calls.len());
                 let answered: Vec<_> = message.calls.into_iter().rev().map(|call| scripts.streamed(call)).collect();
                 let answer = v1::StreamCallsResponse { header: header(7), answers: answered };
-                let broken = streams == Streams::Broken;
+                let broken = streams == StreamBehavior::Broken;
                 let sent = answers.send(if broken { Err(Status::unavailable("broken")) } else { Ok(answer) }).await;
                 if broken || sent.is_err() {
                     return;
@@ -278,7 +278,7 @@ impl lease::LeaseService for Fake {
 }
 
 #[tonic::async_trait]
-impl pool::PoolService for Fake {
+impl pool::PoolService for FakeService {
     async fn create_pool(&self, _: Request<v1::CreatePoolRequest>) -> Result<Response<v1::CreatePoolResponse>, Status> {
         unscripted()
     }
@@ -346,7 +346,7 @@ impl pool::PoolService for Fake {
 }
 
 #[tonic::async_trait]
-impl cluster::ClusterService for Fake {
+impl cluster::ClusterService for FakeService {
     async fn get_cluster_status(
         &self,
         _: Request<v1::GetClusterStatusRequest>,
@@ -395,7 +395,7 @@ impl cluster::ClusterService for Fake {
 }
 
 #[tonic::async_trait]
-impl access::AccessService for Fake {
+impl access::AccessService for FakeService {
     async fn who_am_i(&self, request: Request<v1::WhoAmIRequest>) -> Result<Response<v1::WhoAmIResponse>, Status> {
         assert!(!request.metadata().contains_key("authorization"), "an unchecked address received an access token");
         self.0.who_am_i.answer(request).map(Response::new)
@@ -428,7 +428,7 @@ impl access::AccessService for Fake {
 }
 
 #[tonic::async_trait]
-impl event::EventService for Fake {
+impl event::EventService for FakeService {
     type WatchEventsStream = Pin<Box<dyn Stream<Item = Result<v1::WatchEventsResponse, Status>> + Send>>;
 
     async fn watch_events(

@@ -7,10 +7,10 @@ use remuda_client::wire::v1;
 use remuda_client::{Acquire, Client, Patience};
 
 use crate::fake::{Replica, header};
-use crate::{WORKER, ended, key, renew_all};
+use crate::{WORKER, ended, key, grant_all_renewals};
 
 #[tokio::test]
-async fn a_duration_that_does_not_fit_is_refused_and_not_left_out() {
+async fn rejects_durations_that_overflow_the_protocol() {
     let a = Replica::start().await;
     let client = Client::new([a.url()]).unwrap();
     let asked = || Acquire::new("pools/ci", "j".parse().unwrap());
@@ -25,11 +25,11 @@ async fn a_duration_that_does_not_fit_is_refused_and_not_left_out() {
 }
 
 #[tokio::test]
-async fn whoever_waits_for_ever_can() {
+async fn accepts_unbounded_timeouts() {
     let a = Replica::start().await;
-    renew_all(&a, 30);
+    grant_all_renewals(&a, 30);
     a.scripts.get_return.set(|_, _| Ok(ended(v1::r#return::Result::Accepted, "")));
-    a.scripts.give_back.set(|_, _| Ok(v1::ReturnWorkerResponse { header: header(2), return_name: "r".into() }));
+    a.scripts.return_worker.set(|_, _| Ok(v1::ReturnWorkerResponse { header: header(2), return_name: "r".into() }));
     let client = Client::new([a.url()]).unwrap();
     for patience in [Patience::once(Duration::MAX), Patience::within(Duration::MAX), Patience::waiting(Duration::MAX)] {
         client.ask_with(patience, v1::GetTimeRequest {}).await.expect("answered");

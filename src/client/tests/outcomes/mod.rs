@@ -11,7 +11,7 @@ use crate::fake::{Replica, header};
 use crate::{WORKER, key, return_request};
 
 #[tokio::test]
-async fn a_write_whose_connection_broke_may_have_had_its_effect() {
+async fn write_has_unknown_outcome_after_a_transport_error() {
     let a = Replica::start().await;
     let client = Client::new([a.url()]).unwrap();
     for (code, outcome) in [
@@ -24,7 +24,7 @@ async fn a_write_whose_connection_broke_may_have_had_its_effect() {
         (Code::Unimplemented, Outcome::Absent),
         (Code::Unauthenticated, Outcome::Absent),
     ] {
-        a.scripts.give_back.set(move |_, _| Err(Status::new(code, "not of a replica")));
+        a.scripts.return_worker.set(move |_, _| Err(Status::new(code, "not of a replica")));
         let patience = || Patience::within(Duration::from_millis(200));
         let failed = client.write_with(patience(), return_request()).await.unwrap_err();
         assert_eq!((failed.outcome(), failed.said_by_cluster()), (outcome, false), "{failed:?}");
@@ -50,9 +50,9 @@ async fn an_acquire_whose_connection_broke_is_cancelled() {
 }
 
 #[tokio::test]
-async fn a_return_whose_connection_broke_is_not_told_as_refused() {
+async fn return_is_unfinished_after_a_transport_error() {
     let a = Replica::start().await;
-    a.scripts.give_back.set(|_, _| Err(Status::permission_denied("not of a replica")));
+    a.scripts.return_worker.set(|_, _| Err(Status::permission_denied("not of a replica")));
     let client = Client::new([a.url()]).unwrap();
     match client.begin_return(&key(WORKER), v1::JobOutcome::Success).await {
         Err(WorkerReturnError::Unfinished { committed: false, return_name, .. }) => assert_eq!(return_name, WORKER),

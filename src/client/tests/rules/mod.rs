@@ -35,12 +35,12 @@ fn answer(given: &Value) -> Result<v1::ReturnWorkerResponse, Status> {
 }
 
 #[tokio::test]
-async fn every_rule_holds() {
+async fn client_follows_the_shared_retry_rules() {
     let rules: Vec<Value> = serde_json::from_str(RULES).expect("a list");
     for rule in &rules {
         let replica = Replica::start().await;
         let answers = rule["answers"].as_array().expect("answers").clone();
-        replica.scripts.give_back.set(move |_, before| answer(&answers[before.min(answers.len() - 1)]));
+        replica.scripts.return_worker.set(move |_, before| answer(&answers[before.min(answers.len() - 1)]));
         let client = Client::new([replica.url()]).unwrap();
         let (name, ends) = (&rule["rule"], &rule["ends"]);
         // A call without a final response would run until its deadline, which could interrupt the last attempt. Limit
@@ -49,11 +49,11 @@ async fn every_rule_holds() {
         let patience = Patience { attempts, ..Patience::within(Duration::from_secs(20)) };
         let request = v1::ReturnWorkerRequest { epoch: rule["epoch"].as_u64().unwrap_or(0), ..return_request() };
         let ended = client.write_with(patience, request).await;
-        let said = ended.err().map(|error| (error.reason().to_owned(), error.outcome().to_string()));
+        let actual = ended.err().map(|error| (error.reason().to_owned(), error.outcome().to_string()));
         let expected = ends["reason"].as_str().zip(ends["outcome"].as_str());
-        assert_eq!(said.as_ref().map(|(reason, outcome)| (reason.as_str(), outcome.as_str())), expected, "{name}");
+        assert_eq!(actual.as_ref().map(|(reason, outcome)| (reason.as_str(), outcome.as_str())), expected, "{name}");
         if let Some(attempts) = ends["attempts"].as_u64() {
-            assert_eq!(replica.scripts.give_back.seen().len() as u64, attempts, "{name}");
+            assert_eq!(replica.scripts.return_worker.seen().len() as u64, attempts, "{name}");
         }
     }
 }

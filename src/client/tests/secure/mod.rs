@@ -17,66 +17,66 @@ use crate::return_request;
 
 /// Creates a CA in a temporary directory. Returns the directory, the path of `ca.pem` and a TLS listener configuration
 /// signed by the CA.
-fn authority() -> (TempDir, PathBuf, Door) {
-    let folder = tempfile::tempdir().unwrap();
+fn create_ca() -> (TempDir, PathBuf, Door) {
+    let directory = tempfile::tempdir().unwrap();
     let ca = make::ca(Validity::days(1)).unwrap();
     let replica = make::replica(&ca, &[], REPLICA_NAME, Validity::days(1)).unwrap();
-    let path = |name: &str| folder.path().join(name);
+    let path = |name: &str| directory.path().join(name);
     std::fs::write(path("ca.pem"), &ca.cert).unwrap();
     std::fs::write(path("replica.pem"), &replica.cert).unwrap();
     std::fs::write(path("replica.key"), &replica.key).unwrap();
     let door = Door::with_files(&path("replica.pem"), &path("replica.key"), Protocol::Grpc).unwrap();
     let ca = path("ca.pem");
-    (folder, ca, door)
+    (directory, ca, door)
 }
 
-async fn fails(client: Client, words: &str) {
+async fn assert_tls_fails(client: Client, expected_message: &str) {
     let began = Instant::now();
     let error = client.write(return_request()).await.unwrap_err();
     assert_eq!((error.reason(), error.outcome()), (reason::TLS_FAILED, Outcome::Absent), "{error}");
-    assert!(error.message().contains(words), "{error}");
+    assert!(error.message().contains(expected_message), "{error}");
     assert!(began.elapsed() < Duration::from_secs(9), "a TLS mismatch must fail without retrying");
 }
 
 #[tokio::test]
-async fn a_client_with_a_ca_speaks_tls_also_with_the_leader_that_it_hears_of() {
-    let (_folder, ca, door) = authority();
+async fn client_with_a_ca_uses_tls_for_a_discovered_leader() {
+    let (_directory, ca, door) = create_ca();
     let (a, leader) = (Replica::start_behind(door.clone()).await, Replica::start_behind(door).await);
     let hint = leader.url();
     a.scripts.time.set(move |_, _| {
         let header = header(1).map(|header| v1::ResponseHeader { leader_endpoint: hint.clone(), ..header });
         Ok(v1::GetTimeResponse { header })
     });
-    leader.scripts.give_back.set(|_, _| Ok(v1::ReturnWorkerResponse { header: header(2), return_name: "r".into() }));
+    leader.scripts.return_worker.set(|_, _| Ok(v1::ReturnWorkerResponse { header: header(2), return_name: "r".into() }));
     let client = Client::builder([a.url()]).ca_file(&ca).build().unwrap();
     client.write(return_request()).await.unwrap();
-    assert_eq!(leader.scripts.give_back.seen().len(), 1);
+    assert_eq!(leader.scripts.return_worker.seen().len(), 1);
     assert!(client.endpoints().urls().iter().all(|url| url.starts_with("https://")));
 }
 
 #[tokio::test]
-async fn what_does_not_fit_is_said_at_once() {
-    let (_folder, ca, door) = authority();
-    let (_other, other_ca, _) = authority();
+async fn tls_mismatch_fails_immediately() {
+    let (_directory, ca, door) = create_ca();
+    let (_other, other_ca, _) = create_ca();
     let (secure, plain) = (Replica::start_behind(door).await, Replica::start().await);
     let client = |replica: &Replica, ca: &PathBuf| Client::builder([replica.url()]).ca_file(ca).build().unwrap();
-    fails(client(&plain, &ca), "it speaks plain text, not TLS").await;
-    fails(client(&secure, &other_ca), "not signed by a CA that is trusted here").await;
-    fails(Client::new([secure.url()]).unwrap(), "this port takes TLS only").await;
+    assert_tls_fails(client(&plain, &ca), "it speaks plain text, not TLS").await;
+    assert_tls_fails(client(&secure, &other_ca), "not signed by a CA that is trusted here").await;
+    assert_tls_fails(Client::new([secure.url()]).unwrap(), "this port takes TLS only").await;
     let without = Client::new([format!("https://{}", secure.address)]).unwrap_err();
     assert!(without.message().contains("needs the cluster's CA"), "{without}");
     assert!(Client::builder(["a:1"]).ca_file("/nowhere/ca.pem").build().is_err());
 
     // One replica with working TLS is enough.
     let both = Client::builder([secure.url(), plain.url()]).ca_file(&ca).build().unwrap();
-    secure.scripts.give_back.set(|_, _| Ok(v1::ReturnWorkerResponse { header: header(2), return_name: "r".into() }));
+    secure.scripts.return_worker.set(|_, _| Ok(v1::ReturnWorkerResponse { header: header(2), return_name: "r".into() }));
     for _ in 0..4 {
         both.write(return_request()).await.unwrap();
     }
 }
 
 #[tokio::test]
-async fn an_agent_is_known_by_the_fingerprint_in_its_endpoint() {
+async fn agent_is_verified_by_the_fingerprint_in_its_endpoint() {
     let agent = || make::agent().map(|pair| format!("{}{}", pair.cert, pair.key)).unwrap();
     let (own, other) = (agent(), agent());
     let name = std::path::Path::new("execution.pem");

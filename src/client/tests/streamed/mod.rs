@@ -9,15 +9,15 @@ use remuda_client::{Acquire, Client, Outcome, Patience};
 use tokio::task::JoinSet;
 use tonic::Code;
 
-use crate::fake::{Replica, Streams, error_with, header};
-use crate::{lease, renew_all};
+use crate::fake::{Replica, StreamBehavior, error_with, header};
+use crate::{lease, grant_all_renewals};
 
 /// The number of concurrent calls that a test makes.
 const CALLS: usize = 300;
 
 /// Makes the replica respond to each return with a name derived from the request's worker.
-fn give_back_by_name(replica: &Replica) {
-    replica.scripts.give_back.set(|request, _| {
+fn script_returns_by_worker(replica: &Replica) {
+    replica.scripts.return_worker.set(|request, _| {
         let return_name = format!("{}/returns/1", request.worker);
         Ok(v1::ReturnWorkerResponse { header: header(5), return_name })
     });
@@ -45,7 +45,7 @@ async fn return_all(client: &Client) {
 /// Returns the request id and attempt number of each return that these replicas received. Panics if an attempt was sent
 /// twice.
 fn attempts(replicas: &[&Replica]) -> BTreeSet<(String, u32)> {
-    let asked = replicas.iter().flat_map(|replica| replica.scripts.give_back.seen());
+    let asked = replicas.iter().flat_map(|replica| replica.scripts.return_worker.seen());
     let options = asked.map(|request| request.request.expect("a write has options"));
     let all: Vec<_> = options.map(|options| (options.request_id, options.attempt)).collect();
     let each: BTreeSet<_> = all.iter().cloned().collect();
@@ -54,9 +54,9 @@ fn attempts(replicas: &[&Replica]) -> BTreeSet<(String, u32)> {
 }
 
 #[tokio::test]
-async fn calls_that_are_made_at_once_share_messages_and_each_gets_its_own_answer() {
+async fn concurrent_calls_are_batched_and_get_their_own_responses() {
     let a = Replica::start().await;
-    give_back_by_name(&a);
+    script_returns_by_worker(&a);
     return_all(&Client::new([a.url()]).unwrap().streamed()).await;
     let messages = a.scripts.messages.lock().unwrap().clone();
     assert_eq!(messages.iter().sum::<usize>(), CALLS);
@@ -65,11 +65,11 @@ async fn calls_that_are_made_at_once_share_messages_and_each_gets_its_own_answer
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn callers_that_are_answered_together_share_their_next_message() {
+async fn callers_woken_together_batch_their_next_calls() {
     const CALLERS: usize = 64;
     const ROUNDS: usize = 20;
     let a = Replica::start().await;
-    give_back_by_name(&a);
+    script_returns_by_worker(&a);
     let client = Client::new([a.url()]).unwrap().streamed();
     client.ask(v1::GetTimeRequest {}).await.expect("answered");
     let mut callers = JoinSet::new();
@@ -90,11 +90,11 @@ async fn callers_that_are_answered_together_share_their_next_message() {
 }
 
 #[tokio::test]
-async fn what_a_broken_stream_left_unanswered_is_sent_again_under_the_same_ids() {
+async fn calls_on_a_broken_stream_are_retried_with_the_same_ids() {
     let (a, b) = (Replica::start().await, Replica::start().await);
-    give_back_by_name(&a);
-    give_back_by_name(&b);
-    *a.scripts.streams.lock().unwrap() = Streams::Broken;
+    script_returns_by_worker(&a);
+    script_returns_by_worker(&b);
+    *a.scripts.streams.lock().unwrap() = StreamBehavior::Broken;
     let client = Client::new([a.url(), b.url()]).unwrap().streamed();
     // The first replica is chosen at random, so repeat until the broken one has been used.
     while a.scripts.messages.lock().unwrap().is_empty() {
@@ -106,10 +106,10 @@ async fn what_a_broken_stream_left_unanswered_is_sent_again_under_the_same_ids()
 }
 
 #[tokio::test]
-async fn a_failure_is_the_same_as_outside_a_stream() {
+async fn streamed_error_matches_the_unary_error() {
     let a = Replica::start().await;
     a.scripts
-        .give_back
+        .return_worker
         .set(|_, _| Err(error_with(Code::FailedPrecondition, "STALE_LEASE", "absent", &[("current_token", "8")])));
     let client = Client::new([a.url()]).unwrap();
     let request = || v1::ReturnWorkerRequest { worker: crate::WORKER.into(), ..Default::default() };
@@ -121,10 +121,10 @@ async fn a_failure_is_the_same_as_outside_a_stream() {
 }
 
 #[tokio::test]
-async fn a_replica_that_knows_no_streams_is_called_without() {
+async fn falls_back_to_unary_calls_if_streams_are_unsupported() {
     let a = Replica::start().await;
-    give_back_by_name(&a);
-    *a.scripts.streams.lock().unwrap() = Streams::Unknown;
+    script_returns_by_worker(&a);
+    *a.scripts.streams.lock().unwrap() = StreamBehavior::Unknown;
     return_all(&Client::new([a.url()]).unwrap().streamed()).await;
     assert_eq!(*a.scripts.messages.lock().unwrap(), [0; 0]);
 }
@@ -133,7 +133,7 @@ async fn a_replica_that_knows_no_streams_is_called_without() {
 async fn a_lease_is_acquired_and_claimed_on_the_stream() {
     let a = Replica::start().await;
     a.scripts.acquire.set(|_, _| Ok(v1::AcquireWorkerResponse { waited: true, ..lease(9) }));
-    renew_all(&a, 30);
+    grant_all_renewals(&a, 30);
     let client = Client::new([a.url()]).unwrap().streamed();
     let asked = Acquire::new("pools/ci", "j".parse().unwrap()).wait(std::time::Duration::from_secs(20));
     let lease = client.acquire(&asked).await.unwrap();
@@ -146,7 +146,7 @@ async fn a_lease_is_acquired_and_claimed_on_the_stream() {
 #[tokio::test]
 async fn a_call_whose_caller_has_given_up_is_not_sent() {
     let a = Replica::start().await;
-    give_back_by_name(&a);
+    script_returns_by_worker(&a);
     let client = Client::new([a.url()]).unwrap().streamed();
     client.ask(v1::GetTimeRequest {}).await.expect("answered");
     let returning = |worker: &str| {
@@ -161,6 +161,6 @@ async fn a_call_whose_caller_has_given_up_is_not_sent() {
     assert!(waits, "it was answered");
     drop(given_up);
     returning("pools/ci/workers/last").await.expect("answered");
-    let seen: Vec<_> = a.scripts.give_back.seen().into_iter().map(|request| request.worker).collect();
+    let seen: Vec<_> = a.scripts.return_worker.seen().into_iter().map(|request| request.worker).collect();
     assert_eq!(seen, ["pools/ci/workers/first", "pools/ci/workers/last"]);
 }

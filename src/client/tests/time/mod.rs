@@ -8,33 +8,33 @@ use tokio::runtime::{Builder, Runtime};
 use tonic::Code;
 
 use crate::fake::{Replica, error};
-use crate::{WORKER, key, lease, renew_all, return_request, until};
+use crate::{WORKER, key, lease, grant_all_renewals, return_request, until};
 
-fn at(log_time_ms: u64) -> Option<v1::ResponseHeader> {
+fn header_at(log_time_ms: u64) -> Option<v1::ResponseHeader> {
     Some(v1::ResponseHeader { revision: 1, term: 1, log_time_ms, ..Default::default() })
 }
 
 /// The cluster's log time after the client's machine was paused.
-const LATER: u64 = 90_000_000;
+const LOG_TIME_AFTER_PAUSE: u64 = 90_000_000;
 
-fn in_time(options: &Option<v1::RequestOptions>) -> Result<(), tonic::Status> {
-    let good = options.as_ref().is_some_and(|options| options.not_after_ms > LATER);
+fn check_not_expired(options: &Option<v1::RequestOptions>) -> Result<(), tonic::Status> {
+    let good = options.as_ref().is_some_and(|options| options.not_after_ms > LOG_TIME_AFTER_PAUSE);
     if good { Ok(()) } else { Err(error(Code::FailedPrecondition, "REQUEST_TOO_OLD", "absent")) }
 }
 
 #[tokio::test]
-async fn a_client_that_was_paused_learns_the_time_and_asks_anew() {
+async fn paused_client_refreshes_log_time_and_retries() {
     for waits in [Duration::ZERO, Duration::from_secs(20)] {
         let a = Replica::start().await;
-        renew_all(&a, 30);
-        a.scripts.time.set(|_, before| Ok(v1::GetTimeResponse { header: at(if before == 0 { 1_000 } else { LATER }) }));
-        a.scripts.give_back.set(|request, _| {
-            in_time(&request.request)?;
-            Ok(v1::ReturnWorkerResponse { header: at(LATER), return_name: "r".into() })
+        grant_all_renewals(&a, 30);
+        a.scripts.time.set(|_, before| Ok(v1::GetTimeResponse { header: header_at(if before == 0 { 1_000 } else { LOG_TIME_AFTER_PAUSE }) }));
+        a.scripts.return_worker.set(|request, _| {
+            check_not_expired(&request.request)?;
+            Ok(v1::ReturnWorkerResponse { header: header_at(LOG_TIME_AFTER_PAUSE), return_name: "r".into() })
         });
         a.scripts.acquire.set(|request, _| {
-            in_time(&request.request)?;
-            Ok(v1::AcquireWorkerResponse { header: at(LATER), ..lease(9) })
+            check_not_expired(&request.request)?;
+            Ok(v1::AcquireWorkerResponse { header: header_at(LOG_TIME_AFTER_PAUSE), ..lease(9) })
         });
         let paused = async || {
             let client = Client::new([a.url()]).unwrap();
@@ -43,10 +43,10 @@ async fn a_client_that_was_paused_learns_the_time_and_asks_anew() {
         };
         let client = paused().await;
         assert_eq!(client.write(return_request()).await.expect("made anew").return_name, "r");
-        assert_eq!(a.scripts.give_back.seen().len(), 2);
-        a.scripts.time.set(|_, _| Ok(v1::GetTimeResponse { header: at(1_000) }));
+        assert_eq!(a.scripts.return_worker.seen().len(), 2);
+        a.scripts.time.set(|_, _| Ok(v1::GetTimeResponse { header: header_at(1_000) }));
         let client = paused().await;
-        a.scripts.time.set(|_, _| Ok(v1::GetTimeResponse { header: at(LATER) }));
+        a.scripts.time.set(|_, _| Ok(v1::GetTimeResponse { header: header_at(LOG_TIME_AFTER_PAUSE) }));
         let asked = Acquire::new("pools/ci", "j".parse().unwrap()).wait(waits);
         assert_eq!(client.acquire(&asked).await.expect("made anew").epoch(), 9);
         assert_eq!(a.scripts.acquire.seen().len(), 2);
@@ -59,8 +59,8 @@ async fn a_client_that_was_paused_learns_the_time_and_asks_anew() {
 fn a_client_outlives_the_runtime_in_which_it_was_first_used() {
     let replicas = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let a = replicas.block_on(Replica::start());
-    renew_all(&a, 2);
-    a.scripts.give_back.set(|_, _| Ok(v1::ReturnWorkerResponse { header: at(5), return_name: "r".into() }));
+    grant_all_renewals(&a, 2);
+    a.scripts.return_worker.set(|_, _| Ok(v1::ReturnWorkerResponse { header: header_at(5), return_name: "r".into() }));
     let client = Client::new([a.url()]).unwrap();
     let streamed = client.streamed();
     for _ in 0..2 {
