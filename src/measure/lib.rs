@@ -1,15 +1,13 @@
-//! Load generation, latency histograms and processor time.
+//! Load generation, latency histograms and CPU time for benchmarks.
 //!
-//! `remuda bench` and `cluster/bench`, which measures other systems, both use this crate. So a difference between two figures
-//! is not one between two load generators.
+//! Both `remuda bench` and `cluster/bench`, which measures other systems, use this crate. Their results are therefore
+//! comparable, since they come from the same load generator. The crate knows nothing about the system that it measures.
 //!
 //! ```text
-//!   load.rs        callers: each again as soon as it was answered (closed), or at fixed moments (open) ──┐
-//!   tally.rs       what came of each operation and how long it took, by name ──> Summary                <┘
-//!   processor.rs   what each operation took of the processors
+//!   load.rs        issues calls, back to back (closed loop) or at a fixed rate (open loop) ──┐
+//!   tally.rs       records the result and latency of each operation, by name ──> Summary    <┘
+//!   processor.rs   CPU time per operation
 //! ```
-//!
-//! Never here: what is measured.
 
 mod load;
 mod processor;

@@ -1,19 +1,19 @@
-//! The callers, and when each of their calls is due.
+//! The load generator, which runs concurrent callers and decides when each call is due.
 //!
 //! ```text
-//!   closed   each caller calls again as soon as it was answered: measures throughput
-//!   open     call n is due at begin + n / rate, whatever is still unanswered: measures latency at that rate
+//!   closed loop   each caller makes its next call as soon as the last one completes: measures throughput
+//!   open loop     call n is due at start + n / rate, regardless of pending calls: measures latency at that rate
 //! ```
-//! In an open loop a call that finds every caller busy begins late, and yet counts from when it was due. So a pause of
-//! the measured system shows in every call that fell into it, not in one per caller (coordinated omission).
 //!
-//! Due moments come from a thread that sleeps: the runtime's timers are a millisecond coarse, which is as much as a call
-//! takes.
+//! In an open loop, a call starts late if every caller is busy, but its latency still counts from when it was due. A
+//! stall of the measured system therefore shows up in every call that was due during it, rather than once per caller.
+//! This avoids coordinated omission.
 //!
-//! Invariants
-//! * In an open loop every call that was due has begun, or is counted as not begun.
+//! A dedicated thread paces the calls, because the runtime's timers have a resolution of one millisecond, which is as
+//! long as a call takes.
 //!
-//! Never here: what a call does, or whether it succeeded.
+//! # Invariants
+//! * In an open loop, every call that was due has either started or is counted in `not_begun`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -22,66 +22,67 @@ use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-/// Bounds of driving.
+/// Limits for the load generator.
 pub mod limits {
-    /// Callers: more need more than one machine's ports and memory.
+    /// The maximum number of concurrent callers. More would exceed the ports and memory of one machine.
     pub const CALLERS: usize = 65_536;
-    /// Calls per second in an open loop: one per wake-up of the thread that paces them would be too slow far below this.
+    /// The maximum rate of an open loop, in calls per second. The pacing thread cannot wake up once per call even at
+    /// much lower rates.
     pub const PER_SECOND: f64 = 1e6;
-    /// What was due in an open loop may begin until this many times the asked time has passed: longer would measure how
-    /// long the queue is, not how fast anything is.
+    /// The multiple of the configured duration after which an open loop stops starting overdue calls. Running longer
+    /// would measure the length of the backlog rather than the system's speed.
     pub const LATE: u32 = 2;
 }
 
-/// When calls come.
+/// Determines when calls are issued.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Arrival {
-    /// Each caller again as soon as it was answered.
+    /// A closed loop: each caller makes its next call as soon as the previous one completes.
     Closed,
-    /// So many per second of all callers together.
+    /// An open loop with this many calls per second across all callers.
     Open(f64),
 }
 
-/// A load.
+/// The configuration of a load generator run.
 #[derive(Debug, Clone, Copy)]
 pub struct Load {
-    /// Calls under way at once, at most.
+    /// The maximum number of calls in flight.
     pub callers: usize,
-    /// When they come.
+    /// Whether calls are issued in a closed or an open loop.
     pub arrival: Arrival,
-    /// No call begins (closed) or is due (open) after this.
+    /// The duration of the run. After it, no call starts in a closed loop, and no call becomes due in an open loop.
     pub time: Duration,
-    /// Nor more than this many.
+    /// The maximum total number of calls, or `None` for no limit.
     pub count: Option<u64>,
 }
 
-/// One call to make.
+/// Identifies one call that the load generator issues.
 #[derive(Debug, Clone, Copy)]
 pub struct Call {
-    /// Which caller makes it, from 0.
+    /// The index of the caller that makes the call, starting at 0.
     pub caller: usize,
-    /// Its number among all calls, from 0.
+    /// The index of the call among all calls of the run, starting at 0.
     pub number: u64,
-    /// When it was due: its time counts from here.
+    /// The time at which the call was due. Measure its latency from this point.
     pub due: Instant,
 }
 
-/// What became of a load.
+/// The result of a load generator run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LoadResult {
-    /// From the first call's beginning to the last one's end.
+    /// The time from the start of the first call to the end of the last one.
     pub took: Duration,
-    /// Calls that were made.
+    /// The number of calls that were made.
     pub made: u64,
-    /// Calls of an open loop that were due and could not begin in time.
+    /// The number of calls in an open loop that were due but could not start in time.
     pub not_begun: u64,
 }
 
 impl Load {
-    /// Makes the calls.
+    /// Runs the load, invoking `work` once for each call.
     ///
     /// # Panics
-    /// Where `callers` or the rate is out of bounds, and where a call panics.
+    /// Panics if `callers` or the rate is outside the [`limits`], or if a call panics.
     pub async fn run<W, F>(&self, work: W) -> LoadResult
     where
         W: Fn(Call) -> F + Clone + Send + 'static,
@@ -156,7 +157,7 @@ impl Load {
     }
 }
 
-/// How many calls all callers have made.
+/// Waits for all callers to finish, and returns the total number of calls that they made.
 async fn all(mut callers: JoinSet<u64>) -> u64 {
     let mut made = 0;
     while let Some(caller) = callers.join_next().await {
@@ -165,7 +166,7 @@ async fn all(mut callers: JoinSet<u64>) -> u64 {
     made
 }
 
-/// When which call is due.
+/// The schedule of an open loop, which determines when each call is due.
 #[derive(Debug, Clone, Copy)]
 struct Schedule {
     began: Instant,
@@ -174,17 +175,17 @@ struct Schedule {
 
 impl Schedule {
     fn due(&self, number: u64) -> Instant {
-        // Exact to a nanosecond for 2^53 of them, which is a hundred days.
+        // An `f64` is exact for up to 2^53 nanoseconds, which is about a hundred days.
         self.began + Duration::from_secs_f64(number as f64 / self.per_second)
     }
 
-    /// How many calls are due before `time` is over; the first is due at once.
+    /// Returns the number of calls that are due within `time`. The first call is due immediately.
     fn due_within(&self, time: Duration) -> u64 {
         (time.as_secs_f64() * self.per_second).ceil() as u64
     }
 }
 
-/// The thread that opens the gate for each call when it is due. It ends when this is dropped.
+/// A thread that adds a semaphore permit whenever a call is due. Dropping this handle stops the thread.
 struct Pacer {
     stop: Arc<AtomicBool>,
 }
@@ -204,7 +205,7 @@ impl Pacer {
                 }
                 gate.add_permits(1);
             }
-            // Once more for each caller, so that none waits for a call that never comes.
+            // Add one extra permit per caller, so that every caller wakes up and sees that the run is over.
             gate.add_permits(callers);
         });
         Self { stop }

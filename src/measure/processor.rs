@@ -1,30 +1,28 @@
-//! What operations take of the processors.
+//! The CPU time that operations consume.
 //!
-//! On a shared machine rates change from minute to minute. What an operation takes of the processors changes less.
-//!
-//! Never here: how it is read.
+//! On a shared machine, throughput varies from minute to minute, while the CPU time per operation is more stable.
 
 use serde::{Deserialize, Serialize};
 
-/// Processor time in microseconds, by who used it.
+/// CPU time in microseconds, broken down by the role of the process that used it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ProcessorTime {
-    /// The leader, or the only server.
+    /// The CPU time of the leader, or of the only server.
     pub leader_us: f64,
-    /// The other replicas together.
+    /// The combined CPU time of all other replicas.
     pub followers_us: f64,
-    /// The clients.
+    /// The combined CPU time of the clients.
     pub clients_us: f64,
 }
 
 impl ProcessorTime {
-    /// All together.
+    /// Returns the total CPU time of all processes, in microseconds.
     pub fn all_us(&self) -> f64 {
         self.leader_us + self.followers_us + self.clients_us
     }
 
-    /// The part of each of so many operations; none where there were none.
+    /// Returns the average CPU time per operation, or `None` if there were no operations.
     pub fn per(&self, operations: f64) -> Option<Self> {
         let part = |used: f64| used / operations;
         (operations > 0.0).then(|| Self {

@@ -1,10 +1,9 @@
-//! What came of each operation, by name: how many succeeded, how long they took, and why others failed.
+//! Records the results of benchmark operations by name: how many succeeded, how long they took and why others failed.
 //!
-//! Times are kept in a histogram of high dynamic range: three significant digits from a microsecond to an hour, whatever
-//! the number of operations. Only what succeeded is in it; what failed is counted by its reason. An operation that stood
-//! in the way of others shows in theirs, because load in an open loop counts from when it was due.
-//!
-//! Never here: when an operation begins.
+//! Latencies are stored in an HDR histogram with three significant digits, from one microsecond to one hour, so memory
+//! use does not depend on the number of operations. The histogram only includes successes; failures are counted by
+//! reason. In an open loop, an operation that delays others shows up in their latencies, because these count from when
+//! each call was due.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,12 +12,12 @@ use hdrhistogram::Histogram;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// The longest time that is distinguished: far above the deadline of any call.
+/// The longest latency that the histogram can record. It is far above the timeout of any call.
 const LONGEST: Duration = Duration::from_secs(3_600);
-/// Significant digits: a percentile is off by a thousandth at most.
+/// The precision of the histogram. With three significant digits, a percentile is off by at most 0.1%.
 const DIGITS: u8 = 3;
 
-/// Operations by name.
+/// A thread-safe recorder of latencies and failures, grouped by operation name.
 #[derive(Debug, Default)]
 pub struct Tally {
     series: Mutex<BTreeMap<String, Series>>,
@@ -43,13 +42,13 @@ fn micros(time: Duration) -> u64 {
 }
 
 impl Tally {
-    /// One that succeeded.
+    /// Records a successful operation and its latency.
     pub fn succeeded(&self, name: &str, took: Duration) {
-        // A time beyond the bounds counts as the bound.
+        // A latency outside the histogram's range is clamped to that range.
         self.at(name, |series| series.took.saturating_record(micros(took).max(1)));
     }
 
-    /// One that failed.
+    /// Records a failed operation and the reason for the failure.
     pub fn failed(&self, name: &str, reason: &str) {
         self.at(name, |series| match series.failed.get_mut(reason) {
             Some(count) => *count += 1,
@@ -59,12 +58,12 @@ impl Tally {
         });
     }
 
-    /// How many of a name succeeded so far.
+    /// Returns the number of successful operations recorded under `name` so far.
     pub fn count(&self, name: &str) -> u64 {
         self.series.lock().get(name).map_or(0, |series| series.took.len())
     }
 
-    /// What came of all operations of each name, which took place within `time`.
+    /// Returns a summary for each operation name. `time` is the duration of the run, from which throughput is computed.
     pub fn summaries(&self, time: Duration) -> Vec<Summary> {
         self.series.lock().iter().map(|(name, series)| Summary::of(name, series, time)).collect()
     }
@@ -78,41 +77,41 @@ impl Tally {
     }
 }
 
-/// The operations of one name.
+/// The statistics of all operations with the same name.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Summary {
-    /// The name.
+    /// The name of the operation.
     pub operation: String,
-    /// How many succeeded.
+    /// The number of operations that succeeded.
     pub succeeded: u64,
-    /// How many failed, by reason.
+    /// The number of operations that failed, by reason.
     pub failed: BTreeMap<String, u64>,
-    /// The time in which they took place.
+    /// The duration of the run in seconds.
     pub seconds: f64,
-    /// How many succeeded per second.
+    /// The number of successful operations per second.
     pub per_second: f64,
-    /// How long those took that succeeded; none where none did.
+    /// The latency of the successful operations, or `None` if none succeeded.
     pub latency: Option<Latency>,
 }
 
-/// How long operations took, in microseconds.
+/// The latency distribution of an operation, in microseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Latency {
-    /// The shortest.
+    /// The minimum latency.
     pub min_us: u64,
-    /// The mean.
+    /// The mean latency.
     pub mean_us: f64,
-    /// The median.
+    /// The median latency.
     pub p50_us: u64,
-    /// Nine in ten took at most this.
+    /// The 90th percentile latency.
     pub p90_us: u64,
-    /// Ninety-nine in a hundred.
+    /// The 99th percentile latency.
     pub p99_us: u64,
-    /// All but one in a thousand.
+    /// The 99.9th percentile latency.
     pub p999_us: u64,
-    /// The longest.
+    /// The maximum latency.
     pub max_us: u64,
 }
 
@@ -124,13 +123,13 @@ impl Summary {
             succeeded,
             failed: series.failed.clone(),
             seconds,
-            // Counts of a benchmark are far below 2^53.
+            // The conversion is exact, because benchmark counts are far below 2^53.
             per_second: if seconds > 0.0 { succeeded as f64 / seconds } else { 0.0 },
             latency: (succeeded > 0).then(|| Latency::of(&series.took)),
         }
     }
 
-    /// How many failed, whatever the reason.
+    /// Returns the total number of failed operations across all reasons.
     pub fn failures(&self) -> u64 {
         self.failed.values().sum()
     }

@@ -1,11 +1,12 @@
-//! Loads on a system that the test slows down.
+//! Tests the load generator against a simulated system that stalls.
 
 use parking_lot::Mutex;
 
 use super::*;
 use crate::Tally;
 
-/// Records each call's time and number; call `slow` takes 300 ms, the others none.
+/// Runs `load` and records the latency and number of each call. The call numbered `slow` takes 300 ms, and the others
+/// return immediately.
 async fn stalled_once(load: Load, slow: u64) -> (LoadResult, Tally, Vec<u64>) {
     let made = Arc::new((Tally::default(), Mutex::new(Vec::new())));
     let shared = Arc::clone(&made);
@@ -41,7 +42,7 @@ fn call_n_is_due_n_periods_after_the_begin() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pause_shows_in_every_call_that_was_due_in_it() {
-    // At 200 per second some 40 calls fall due in the last 200 ms of the pause.
+    // At 200 calls per second, about 40 calls are due early enough in the stall to wait more than 100 ms.
     let (result, tally, numbers) = stalled_once(load(1, Arrival::Open(200.0), 1_000, None), 20).await;
     assert_eq!((result.made, result.not_begun, numbers.len()), (200, 0, 200));
     let latency = tally.summaries(result.took)[0].latency.expect("they succeeded");
