@@ -90,15 +90,15 @@ impl Load {
     {
         assert!((1..=limits::CALLERS).contains(&self.callers), "{} callers", self.callers);
         match self.arrival {
-            Arrival::Closed => self.closed(work).await,
+            Arrival::Closed => self.run_closed_loop(work).await,
             Arrival::Open(per_second) => {
                 assert!(per_second > 0.0 && per_second <= limits::PER_SECOND, "{per_second} calls per second");
-                self.open(per_second, work).await
+                self.run_open_loop(per_second, work).await
             }
         }
     }
 
-    async fn closed<W, F>(&self, work: W) -> LoadResult
+    async fn run_closed_loop<W, F>(&self, work: W) -> LoadResult
     where
         W: Fn(Call) -> F + Clone + Send + 'static,
         F: Future<Output = ()> + Send + 'static,
@@ -121,18 +121,18 @@ impl Load {
                 made
             });
         }
-        let made = all(callers).await;
+        let made = count_calls(callers).await;
         LoadResult { took: began.elapsed(), made, not_begun: 0 }
     }
 
-    async fn open<W, F>(&self, per_second: f64, work: W) -> LoadResult
+    async fn run_open_loop<W, F>(&self, per_second: f64, work: W) -> LoadResult
     where
         W: Fn(Call) -> F + Clone + Send + 'static,
         F: Future<Output = ()> + Send + 'static,
     {
         let schedule = Schedule { began: Instant::now(), per_second };
         let total = schedule.due_within(self.time).min(self.count.unwrap_or(u64::MAX));
-        let begin_until = schedule.began + self.time * limits::LATE;
+        let start_deadline = schedule.began + self.time * limits::LATE;
         let (gate, next) = (Arc::new(Semaphore::new(0)), Arc::new(AtomicU64::new(0)));
         let pacer = Pacer::start(schedule, total, self.callers, Arc::clone(&gate));
         let mut callers = JoinSet::new();
@@ -143,7 +143,7 @@ impl Load {
                 loop {
                     gate.acquire().await.expect("the gate is never closed").forget();
                     let number = next.fetch_add(1, Ordering::Relaxed);
-                    if number >= total || Instant::now() >= begin_until {
+                    if number >= total || Instant::now() >= start_deadline {
                         return made;
                     }
                     work(Call { caller, number, due: schedule.due(number) }).await;
@@ -151,14 +151,14 @@ impl Load {
                 }
             });
         }
-        let made = all(callers).await;
+        let made = count_calls(callers).await;
         drop(pacer);
         LoadResult { took: schedule.began.elapsed(), made, not_begun: total - made }
     }
 }
 
 /// Waits for all callers to finish, and returns the total number of calls that they made.
-async fn all(mut callers: JoinSet<u64>) -> u64 {
+async fn count_calls(mut callers: JoinSet<u64>) -> u64 {
     let mut made = 0;
     while let Some(caller) = callers.join_next().await {
         made += caller.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));

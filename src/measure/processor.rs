@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_operation_has_its_part() {
+    fn divides_cpu_time_by_the_number_of_operations() {
         let used = ProcessorTime { leader_us: 300.0, followers_us: 500.0, clients_us: 100.0 };
         let part = used.per(100.0).expect("there were operations");
         assert_eq!(part, ProcessorTime { leader_us: 3.0, followers_us: 5.0, clients_us: 1.0 });

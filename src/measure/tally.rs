@@ -13,9 +13,9 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 /// The longest latency that the histogram can record. It is far above the timeout of any call.
-const LONGEST: Duration = Duration::from_secs(3_600);
+const MAX_LATENCY: Duration = Duration::from_secs(3_600);
 /// The precision of the histogram. With three significant digits, a percentile is off by at most 0.1%.
-const DIGITS: u8 = 3;
+const SIGNIFICANT_DIGITS: u8 = 3;
 
 /// A thread-safe recorder of latencies and failures, grouped by operation name.
 #[derive(Debug, Default)]
@@ -31,8 +31,8 @@ struct Series {
 
 impl Series {
     fn new() -> Self {
-        let longest = micros(LONGEST);
-        let took = Histogram::new_with_bounds(1, longest, DIGITS).expect("constant bounds that a histogram can have");
+        let longest = micros(MAX_LATENCY);
+        let took = Histogram::new_with_bounds(1, longest, SIGNIFICANT_DIGITS).expect("constant bounds that a histogram can have");
         Self { took, failed: BTreeMap::new() }
     }
 }
@@ -45,12 +45,12 @@ impl Tally {
     /// Records a successful operation and its latency.
     pub fn succeeded(&self, name: &str, took: Duration) {
         // A latency outside the histogram's range is clamped to that range.
-        self.at(name, |series| series.took.saturating_record(micros(took).max(1)));
+        self.update_series(name, |series| series.took.saturating_record(micros(took).max(1)));
     }
 
     /// Records a failed operation and the reason for the failure.
     pub fn failed(&self, name: &str, reason: &str) {
-        self.at(name, |series| match series.failed.get_mut(reason) {
+        self.update_series(name, |series| match series.failed.get_mut(reason) {
             Some(count) => *count += 1,
             None => {
                 series.failed.insert(reason.to_owned(), 1);
@@ -65,10 +65,10 @@ impl Tally {
 
     /// Returns a summary for each operation name. `time` is the duration of the run, from which throughput is computed.
     pub fn summaries(&self, time: Duration) -> Vec<Summary> {
-        self.series.lock().iter().map(|(name, series)| Summary::of(name, series, time)).collect()
+        self.series.lock().iter().map(|(name, series)| Summary::new(name, series, time)).collect()
     }
 
-    fn at(&self, name: &str, change: impl FnOnce(&mut Series)) {
+    fn update_series(&self, name: &str, change: impl FnOnce(&mut Series)) {
         let mut all = self.series.lock();
         match all.get_mut(name) {
             Some(series) => change(series),
@@ -116,7 +116,7 @@ pub struct Latency {
 }
 
 impl Summary {
-    fn of(name: &str, series: &Series, time: Duration) -> Self {
+    fn new(name: &str, series: &Series, time: Duration) -> Self {
         let (succeeded, seconds) = (series.took.len(), time.as_secs_f64());
         Self {
             operation: name.to_owned(),
@@ -125,7 +125,7 @@ impl Summary {
             seconds,
             // The conversion is exact, because benchmark counts are far below 2^53.
             per_second: if seconds > 0.0 { succeeded as f64 / seconds } else { 0.0 },
-            latency: (succeeded > 0).then(|| Latency::of(&series.took)),
+            latency: (succeeded > 0).then(|| Latency::new(&series.took)),
         }
     }
 
@@ -136,7 +136,7 @@ impl Summary {
 }
 
 impl Latency {
-    fn of(took: &Histogram<u64>) -> Self {
+    fn new(took: &Histogram<u64>) -> Self {
         Self {
             min_us: took.min(),
             mean_us: took.mean(),
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_those_of_what_was_recorded() {
+    fn percentiles_match_the_recorded_latencies() {
         let tally = Tally::default();
         for micros in (1..=10_000).rev() {
             tally.succeeded("x", Duration::from_micros(micros));
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn one_in_a_hundred_shows_in_p999_and_not_in_p50() {
+    fn rare_slow_calls_affect_p999_but_not_p50() {
         let tally = Tally::default();
         for number in 0..1_000 {
             tally.succeeded("x", Duration::from_millis(if number % 100 == 0 { 500 } else { 2 }));
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_are_counted_by_reason_and_are_in_no_percentile() {
+    fn failures_are_counted_by_reason_and_excluded_from_percentiles() {
         let tally = Tally::default();
         tally.failed("x", "A");
         assert_eq!(tally.summaries(Duration::from_secs(1))[0].latency, None);
@@ -200,13 +200,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_beyond_the_bounds_counts_as_the_bound() {
+    fn clamps_latencies_to_the_histogram_range() {
         let tally = Tally::default();
         tally.succeeded("x", Duration::ZERO);
-        tally.succeeded("x", LONGEST * 5);
+        tally.succeeded("x", MAX_LATENCY * 5);
         let summaries = tally.summaries(Duration::ZERO);
         let latency = summaries[0].latency.expect("some succeeded");
-        assert!(latency.min_us == 1 && near(latency.max_us, micros(LONGEST)), "{latency:?}");
+        assert!(latency.min_us == 1 && near(latency.max_us, micros(MAX_LATENCY)), "{latency:?}");
         assert_eq!(summaries[0].per_second, 0.0);
     }
 }
