@@ -218,7 +218,7 @@ async fn short_lease_is_renewed_elsewhere_when_a_replica_hangs() {
     grant_all_renewals(&b, 2);
     let client = Client::new([a.url(), b.url()]).unwrap();
     let lease = client.hold(key(WORKER));
-    until("belief", || lease.standing().held_until.is_some()).await;
+    until("held_until to be set", || lease.standing().held_until.is_some()).await;
     let (silent, other) = if a.scripts.renew.seen().is_empty() { (&b, &a) } else { (&a, &b) };
     *silent.scripts.renew_delay.lock().unwrap() = Duration::from_secs(60);
     let asked = other.scripts.renew.seen().len();
@@ -383,7 +383,7 @@ async fn renews_all_leases_in_one_call_and_reports_ended_ones() {
     let mut first = client.hold(key(WORKER));
     let second = client.hold(key("pools/ci/workers/w-2"));
     until("both to be renewed in one call", || a.scripts.renew.seen().iter().any(|r| r.renewals.len() == 2)).await;
-    until("belief", || second.standing().held_until.is_some()).await;
+    until("held_until to be set", || second.standing().held_until.is_some()).await;
     a.scripts.renew.set(|request, _| {
         let result = |r: &v1::Renewal| match r.worker.as_str() {
             WORKER => v1::RenewalResult { refused: "LEASE_ENDED".into(), ..renewal_result_for(r) },
