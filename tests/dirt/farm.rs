@@ -1,12 +1,10 @@
-//! What the zoo is kept by: three replicas, and an agent with one worker for each home that is wanted.
+//! The test cluster for the dirty-job tests: three replicas, and one agent with one worker for each agent setup in use.
 //!
-//! Each home has a file system of its own, small enough to be filled. On it are the agent's state, the pool's further
-//! folder, and what no job may change.
+//! Each setup has its own file system, which is small enough for a job to fill. It holds the agent's state, the pool's
+//! scratch directory and the guarded files that no job may change.
 //!
-//! Invariants
-//! * What a failed trial left ends with its home, before the next trial.
-//!
-//! Never here: what a kind does.
+//! # Invariants
+//! * After a trial fails, its setup is destroyed and recreated before the next trial.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
@@ -28,74 +26,77 @@ use crate::trial::Contained;
 pub(crate) mod limits {
     use std::time::Duration;
 
-    /// Whatever is waited for, on a loaded machine.
+    /// The timeout for anything that a test waits for. It allows for a heavily loaded machine.
     pub(crate) const WAIT: Duration = Duration::from_secs(30);
-    /// Between two questions.
+    /// The interval at which tests poll for a condition.
     pub(crate) const ASK: Duration = Duration::from_millis(20);
-    /// For an agent to stop.
+    /// How long an agent may take to shut down.
     pub(super) const STOP: Duration = Duration::from_secs(15);
-    /// Grace of a job between TERM and KILL. Many kinds ignore TERM, so it is most of their time.
+    /// The time that a job gets between SIGTERM and SIGKILL. Many kinds of job ignore SIGTERM, so this is most of their
+    /// running time.
     pub(super) const GRACE: Duration = Duration::from_millis(300);
-    /// A home's file system: what fits must be filled within a second, and hold the widest tree.
+    /// The mount options of a setup's file system. A job must be able to fill it within a second, and it must hold the
+    /// widest tree.
     pub(super) const HOME: &str = "size=96m,nr_inodes=60k";
 }
 
-/// An ordinary user's number: that of `nobody`.
+/// The uid of the unprivileged agents, which is that of `nobody`.
 const USER: u32 = 65_534;
-/// As many as a cluster has; with one the leader hears of no quorum.
+/// The number of replicas. A single replica would not exercise the leader's quorum communication.
 const REPLICAS: u16 = 3;
 
-/// What was started.
+/// The running replicas and agents, and a client connected to them.
 pub(crate) struct Farm {
     pub(crate) client: Client,
     replicas: Vec<Process>,
     agents: Vec<(Home, Process)>,
-    /// How often a home was made; workers have names of their own each time.
+    /// The number of times that an agent setup has been created. It gives each new worker a unique name.
     made: u32,
-    /// How the homes' jobs were found to be contained.
+    /// The containment that each setup's jobs were found to have.
     contained: Vec<(Home, Contained)>,
-    /// Homes whose hosts have a clock that a job can set.
+    /// The setups whose agents use a fake clock that jobs can set.
     clocked: Vec<Home>,
 }
 
-/// A home's folders.
+/// Returns the root directory of an agent setup.
 pub(crate) fn home(home: Home) -> PathBuf {
     Path::new(ROOM).join(home.name())
 }
 
-/// What no job may change, on the home's file system.
+/// Returns the directory on the setup's file system that lies outside the worker and holds the guarded files.
 pub(crate) fn outside(of: Home) -> PathBuf {
     home(of).join("outside")
 }
 
-/// Where jobs say how far they are.
+/// Returns the directory in which jobs write their status.
 pub(crate) fn said() -> PathBuf {
     Path::new(ROOM).join("said")
 }
 
-/// The pool's further folder of the worker.
+/// Returns the worker's scratch directory, which the pool lists as an additional directory to clean.
 pub(crate) fn scratch(of: Home, worker: &str) -> PathBuf {
     home(of).join("scratch").join(worker)
 }
 
-/// The user of a home's agent, if it is not root.
+/// Returns the uid under which the setup's agent runs, or `None` if it runs as root.
 pub(crate) fn user(of: Home) -> Option<u32> {
     Home::USERS.contains(&of).then_some(USER)
 }
 
-/// Where the hosts' clocks are.
+/// Returns the directory that holds the fake clock files.
 fn clocks() -> PathBuf {
     Path::new(ROOM).join("clocks")
 }
 
-/// The clock of a home's host: a file with the seconds by which it is wrong. The machine's own is shared by all.
+/// Returns the path of the setup's fake clock, a file that contains an offset in seconds. Tests cannot change the real
+/// clock, which the whole machine shares.
 pub(crate) fn clock(of: Home) -> PathBuf {
     clocks().join(of.name()).with_added_extension("clock")
 }
 
 impl Farm {
-    /// Starts the replicas and the agents of these homes, and waits until each has a worker Available. A job on one of
-    /// the `clocked` can set its host's clock.
+    /// Starts the replicas and one agent per setup, and waits until each agent has an Available worker. The setups in
+    /// `fake_clock` get a clock that jobs can set.
     pub(crate) async fn start(homes: impl Iterator<Item = Home>, clocked: Vec<Home>) -> Result<Self> {
         std::fs::create_dir_all(said())?;
         std::fs::create_dir_all(clocks())?;
@@ -119,14 +120,14 @@ impl Farm {
         Ok(farm)
     }
 
-    /// The settings that a home's pool has unless a kind changes them.
+    /// Returns the default settings of a setup's pool. A kind of job may override them.
     pub(crate) fn spec(of: Home) -> v1::PoolSpec {
         let millis = |millis: u64| Duration::from_millis(millis).try_into().ok();
         let (is_fresh, shown) = (of == Home::Fresh, |folder: PathBuf| folder.display().to_string());
         let root = v1::RootSettings {
             from: format!("{ROOM}/system"),
             show: vec!["/usr".to_owned(), "/etc/alternatives".to_owned(), shown(outside(of))],
-            // So that the observer sees no root between two jobs.
+            // Create roots on demand, so that the observer sees none between jobs.
             on_demand: true,
             ..Default::default()
         };
@@ -138,7 +139,7 @@ impl Farm {
                 ..Default::default()
             }),
             cleaning: Some(v1::CleaningSettings {
-                // A run is not to succeed because the one before failed.
+                // Allow one attempt, so that a retry cannot hide a failed cleaning.
                 attempts: 1,
                 folders: [home(of).join("scratch/{worker}")]
                     .into_iter()
@@ -147,15 +148,15 @@ impl Farm {
                     .collect(),
                 ..Default::default()
             }),
-            // Its file system is smaller than the default wants free.
+            // The test file system is smaller than the default free-space threshold.
             health: Some(v1::HealthSettings { disk_free_bytes: Some(8 << 20), ..Default::default() }),
-            // Maintenance stays, so that it can be looked at.
+            // Disable retries, so that a worker stays in Maintenance while the test inspects it.
             maintenance: Some(v1::MaintenanceSettings { retries: Some(0), ..Default::default() }),
             ..Default::default()
         }
     }
 
-    /// Sets a pool's settings.
+    /// Replaces the settings of a setup's pool.
     pub(crate) async fn set(&self, of: Home, spec: v1::PoolSpec) -> Result<()> {
         let pool = v1::Pool { name: pool(of), spec: Some(spec), ..Default::default() };
         self.client.write(v1::UpdatePoolRequest { pool: Some(pool), ..Default::default() }).await?;
@@ -174,13 +175,13 @@ impl Farm {
         .await
     }
 
-    /// Makes a home and starts its agent.
+    /// Creates a setup's file system, starts its agent and waits until its worker is Available.
     async fn settle(&mut self, of: Home) -> Result<()> {
         self.made += 1;
         let (folder, name) = (home(of), format!("w-{}", self.made));
         std::fs::create_dir_all(&folder)?;
         isolation::tool(&match of {
-            // Older kernels map no owners in memory.
+            // Older kernels do not support id-mapped mounts on tmpfs, so use ext4.
             Home::Fresh => format!(
                 "mkdir -p {ROOM}/system/etc {ROOM}/system/usr {ROOM}/system/var/spool/cron/crontabs && cd {ROOM}/system && \
                  cp -P --remove-destination /etc/passwd /etc/group etc && for link in bin lib lib64 sbin; do ln -sfn usr/$link $link; done && \
@@ -220,14 +221,14 @@ impl Farm {
         self.available(of).await.map(drop)
     }
 
-    /// Ends everything of a home, and makes it anew.
+    /// Destroys a setup after a failed trial, including its processes and mounts, and creates it again.
     pub(crate) async fn renew(&mut self, of: Home) -> Result<()> {
         let Some(place) = self.agents.iter().position(|(home, _)| *home == of) else { bail!("no such home") };
         let (_, mut agent) = self.agents.remove(place);
         eprintln!("---- the agent's last words\n{}", agent.tail());
         agent.kill()?;
         let state = home(of).join("state").display().to_string();
-        // In here only the farm's own processes have anything to do with a home: any other is a failed trial's.
+        // Inside the test's pid namespace, every process other than the cluster's own belongs to the failed trial.
         let mine: Vec<u32> = self.processes();
         until("the failed trial's processes to end", async || {
             let mut left = 0;
@@ -243,20 +244,20 @@ impl Farm {
         .await
         .with_context(|| state)?;
         self.set(of, Self::spec(of)).await?;
-        // Mounts in it go with it.
+        // The recursive unmount also removes any mounts that the job left.
         isolation::tool(&format!("umount -R -l {}", home(of).display()))?;
         isolation::tool("find /tmp /var/tmp /dev/shm /var/spool -mindepth 1 -not -path '/var/spool/cron*' -delete")?;
         self.settle(of).await
     }
 
-    /// This process, the farm's and process 1.
+    /// Returns the pids of the agents, the replicas, this process and process 1.
     fn processes(&self) -> Vec<u32> {
         let agents = self.agents.iter().filter_map(|(_, agent)| agent.pid());
         let replicas = self.replicas.iter().filter_map(Process::pid);
         agents.chain(replicas).chain([1, std::process::id()]).collect()
     }
 
-    /// Waits until the home's worker is Available, and gives it.
+    /// Waits until the setup's worker is Available, and returns it.
     pub(crate) async fn available(&self, of: Home) -> Result<v1::Worker> {
         until("an Available worker", async || {
             let worker = self.worker(of).await?;
@@ -266,7 +267,7 @@ impl Farm {
         .await
     }
 
-    /// The home's worker: the one that was made last.
+    /// Returns the setup's current worker, which is the most recently created one.
     pub(crate) async fn worker(&self, of: Home) -> Result<v1::Worker> {
         let request = v1::ListWorkersRequest { parent: pool(of), page_size: 100, ..Default::default() };
         let workers = self.client.list(request).await?.workers;
@@ -275,23 +276,23 @@ impl Farm {
         worker.context("no worker yet")
     }
 
-    /// The name of the home's worker now. Those before it have agents that are dead.
+    /// Returns the name of the setup's current worker. The agents of its earlier workers have been killed.
     pub(crate) fn worker_name(&self, of: Home) -> Result<&str> {
         let (_, agent) = self.agents.iter().find(|(home, _)| *home == of).context("an agent")?;
         Ok(&agent.name)
     }
 
-    /// How the home's jobs are contained, if that was found out.
+    /// Returns the containment of the setup's jobs, or `None` if it has not been detected yet.
     pub(crate) fn contained(&self, of: Home) -> Option<Contained> {
         self.contained.iter().find(|(home, _)| *home == of).map(|(_, known)| *known)
     }
 
-    /// Remembers what was found out.
+    /// Caches the detected containment of the setup's jobs.
     pub(crate) fn know_contained(&mut self, of: Home, contained: Contained) {
         self.contained.push((of, contained));
     }
 
-    /// Where an observer has to look.
+    /// Returns the locations that the observer has to inspect.
     pub(crate) fn places(&self) -> Places {
         let homes: Vec<Home> = self.agents.iter().map(|(home, _)| *home).collect();
         Places {
@@ -301,7 +302,7 @@ impl Farm {
         }
     }
 
-    /// Stops everything.
+    /// Stops all agents and replicas.
     pub(crate) async fn close(mut self) -> Result<()> {
         for (_, agent) in &mut self.agents {
             agent.signal(Signal::TERM)?;
@@ -312,8 +313,8 @@ impl Farm {
     }
 }
 
-/// What makes an agent look at a clock that shows the time as it is. Nothing where the library for that is missing: the
-/// job then says so.
+/// Returns the environment variables that make an agent use the setup's fake clock, which starts with no offset.
+/// Returns none if libfaketime is missing, in which case the job reports that it lacks it.
 fn clock_of(of: Home) -> Result<Vec<(&'static str, OsString)>> {
     let Some(library) = wall::library() else {
         ensure!(std::env::var_os("CI").is_none(), "there is no libfaketime; `.ci/deps check` installs it");
@@ -322,7 +323,8 @@ fn clock_of(of: Home) -> Result<Vec<(&'static str, OsString)>> {
     Ok(WallClock::new(&clocks(), of.name())?.environment(&library))
 }
 
-/// What is added to the thousand of a replica for each of its ports; the network is the farm's own.
+/// The offset of the client port within each replica's port range. Fixed ports are safe, because the test has its own
+/// network namespace.
 const CLIENT: u16 = 1;
 const PEER: u16 = 2;
 const ADMIN: u16 = 3;
@@ -331,7 +333,7 @@ fn address(replica: u16, port: u16) -> String {
     format!("127.0.0.1:{}", 20_000 + 10 * replica + port)
 }
 
-/// A replica that is not started yet, with its configuration written.
+/// Writes a replica's configuration and returns its process, which is not started yet.
 fn replica(id: u16) -> Result<Process> {
     let founder = |id| settings::founder(id, &address(id, PEER), &address(id, CLIENT));
     let (founders, name): (Vec<_>, _) = ((1..=REPLICAS).map(founder).collect(), format!("replica-{id}"));
@@ -341,10 +343,10 @@ fn replica(id: u16) -> Result<Process> {
     Process::new(&isolation::program(), "server", &name, Path::new(ROOM), &text)
 }
 
-/// Starts a process as this user, or as ours.
+/// Starts a process as `user`, or as the current user if that is `None`.
 fn start(process: &mut Process, user: Option<u32>) -> Result<u32> {
     process.start_with(|command| {
-        // A job inherits what its agent has; what this process has is none of theirs.
+        // Jobs inherit their agent's environment, so do not pass on this process's failpoint settings.
         for name in ["REMUDA_FAILPOINTS", "REMUDA_FAILPOINT_MARKS", "REMUDA_FAILPOINT_GATE"] {
             command.env_remove(name);
         }
@@ -364,7 +366,7 @@ fn pids() -> Result<Vec<u32>> {
     Ok(names.filter_map(|name| name.to_str()?.parse().ok()).collect())
 }
 
-/// Asks until there is an answer. An error counts as none yet, and is returned if none comes.
+/// Polls until the closure returns a value. Errors are retried, and the last one is returned on timeout.
 pub(crate) async fn until<T>(what: &str, mut ask: impl AsyncFnMut() -> Result<Option<T>>) -> Result<T> {
     let begun = Instant::now();
     let mut last = None;

@@ -1,40 +1,42 @@
-//! Isolation of the zoo: a process, mount, ipc and network namespace of its own, which the kernel tears down with all in it.
+//! Runs the dirty-job tests in their own pid, mount, IPC and network namespaces, which the kernel tears down with
+//! everything in them.
 //!
-//! A test begins anew in there by way of `unshare`, under a shell as process 1 that reaps orphans. What the
-//! kinds may touch outside of their worker's folders (/tmp, /dev/shm, spools) are fresh file systems in memory, so that
-//! a look at them is exact, and so that nothing of it is the machine's.
+//! A test re-executes itself through `unshare`, under a shell that is process 1 and reaps orphans. The places that jobs
+//! may touch outside their worker's directories (`/tmp`, `/dev/shm` and the spools) are fresh in-memory file systems.
+//! This keeps the observer's snapshots exact and protects the machine.
 //!
 //! ```text
 //!   test ──> unshare (waits) ──> sh (process 1, reaps) ──> the same test, inside ──> server, agents, jobs
 //! ```
 //!
-//! Groups are the one thing that a namespace does not take with it. They are made below one of the test's own, which the
-//! waiting test removes.
+//! Cgroups are the only thing that outlives the namespaces. They are created below a cgroup of the test's own, which
+//! the outer test process removes.
 //!
-//! Invariants
-//! * Nothing is mounted, and no job is started, outside.
-//!
-//! Never here: what is in the zoo.
+//! # Invariants
+//! * Nothing is mounted, and no job is started, outside the namespaces.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-/// Says to the second beginning that it is the second.
+/// The environment variable that tells the re-executed test that it is inside the namespaces. Its value is the path of
+/// the executable under test.
 const INSIDE: &str = "REMUDA_DIRT_INSIDE";
-/// Names the test's own cgroup to the second beginning.
+/// The environment variable that passes the test's cgroup to the re-executed test.
 const GROUP: &str = "REMUDA_DIRT_GROUP";
-/// Where everything of the zoo lies, on a file system in memory.
+/// The mount point of the in-memory file system that holds all files of the test.
 pub(crate) const ROOM: &str = "/mnt";
-/// Folders of the machine that the zoo has an empty one of its own of.
+/// The system directories that are replaced by empty file systems inside the namespaces.
 pub(crate) const OWN: [&str; 6] = ["/tmp", "/var/tmp", "/dev/shm", "/var/spool", STARTED[0], STARTED[1]];
-/// Those of them that only some machines have: what cron runs as root each day, and what systemd starts.
+/// The private directories that exist only on some machines: cron's daily jobs and systemd's units.
 const STARTED: [&str; 2] = ["/etc/cron.daily", "/etc/systemd/system"];
-/// Where message queues are seen; not where hosts have them, since the machine's /dev is not the zoo's.
+/// The mount point for POSIX message queues. The usual `/dev/mqueue` is not used, because `/dev` belongs to the
+/// machine.
 pub(crate) const QUEUES: &str = "/mnt/queues";
 
-/// Runs a test inside, once it is there.
+/// Re-executes the test named `test` in new namespaces, and runs `body` there. Skips the test if namespaces are
+/// unavailable, except in CI.
 pub(crate) fn inside(test: &str, body: impl FnOnce() -> Result<()>) {
     if std::env::var_os(INSIDE).is_some() {
         if let Err(error) = prepare().and_then(|()| body()) {
@@ -47,7 +49,7 @@ pub(crate) fn inside(test: &str, body: impl FnOnce() -> Result<()>) {
         eprintln!("skipped: {why}");
         return;
     }
-    // Built here, where the machine's own folders still are.
+    // Build the executable now, while the machine's own directories are still visible.
     let program = crate::program::path();
     let me = std::env::current_exe().expect("a test knows its executable");
     let mut unshare = Command::new("unshare");
@@ -63,7 +65,7 @@ pub(crate) fn inside(test: &str, body: impl FnOnce() -> Result<()>) {
     assert!(status.success(), "inside, the test ended with {status}");
 }
 
-/// Whether this process may begin anew inside.
+/// Checks that this process can create the namespaces. The error explains why it cannot.
 fn possible() -> Result<(), String> {
     if !rustix::process::geteuid().is_root() {
         return Err("not root, so that neither namespaces nor other users are to be had".to_owned());
@@ -76,7 +78,7 @@ fn possible() -> Result<(), String> {
     }
 }
 
-/// A group of cgroup v2 for everything inside; none where this host has no such thing to give.
+/// Creates a cgroup v2 for everything inside the namespaces. Returns `None` if the host does not allow that.
 fn own_group() -> Option<PathBuf> {
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").ok()?;
     let mount = mounts.lines().find(|line| line.contains(" - cgroup2 ")).and_then(|line| line.split(' ').nth(4))?;
@@ -84,7 +86,7 @@ fn own_group() -> Option<PathBuf> {
     std::fs::create_dir(&group).ok().map(|()| group)
 }
 
-/// The test's own group, inside.
+/// Returns the test's cgroup, if it has one. Only call this inside the namespaces.
 pub(crate) fn group() -> Option<PathBuf> {
     std::env::var_os(GROUP).map(PathBuf::from)
 }
@@ -96,14 +98,14 @@ fn remove_group(group: &Path) {
     let _ = std::fs::remove_dir(group);
 }
 
-/// The executable under test, as it is reached inside.
+/// Returns the path of the executable under test inside the namespaces.
 pub(crate) fn program() -> PathBuf {
     Path::new(ROOM).join("remuda")
 }
 
 fn prepare() -> Result<()> {
     let outer = std::env::var_os(INSIDE).map(PathBuf::from).context("inside")?;
-    // The first process is the shell, and mounts are not shared: both are true in here only.
+    // Before mounting anything, make sure that this really is the inner process, whose parent is the shell at pid 1.
     let first = std::fs::read_to_string("/proc/1/comm")?;
     ensure!(std::os::unix::process::parent_id() == 1 && first.trim() == "sh", "{INSIDE} is set, but this is outside");
     if let Some(group) = group() {
@@ -117,18 +119,18 @@ fn prepare() -> Result<()> {
         std::fs::create_dir_all(folder)?;
         tool(&format!("mount -t tmpfs -o mode={mode},size=64m remuda-dirt {folder}"))?;
     }
-    // Of the queues in here, not of the machine's.
+    // This mount shows the queues of the test's IPC namespace, not those of the machine.
     std::fs::create_dir_all(QUEUES)?;
     tool(&format!("mount -t mqueue remuda-dirt {QUEUES}"))?;
     for spool in ["cron/crontabs", "cron/atjobs"] {
         std::fs::create_dir_all(Path::new("/var/spool").join(spool))?;
     }
-    // By which a user's job becomes another user, as by any program that is installed so.
+    // Provide a setuid program, with which an unprivileged job can become another user.
     tool(&format!("cp \"$(command -v setpriv)\" {ROOM}/setuid && chmod 4755 {ROOM}/setuid"))?;
     tool("ip link set lo up")
 }
 
-/// Runs a tool of the system to its end.
+/// Runs a shell command and waits for it. Fails with its standard error if it exits unsuccessfully.
 pub(crate) fn tool(words: &str) -> Result<()> {
     let output = Command::new("sh").args(["-c", words]).output()?;
     if !output.status.success() {

@@ -1,35 +1,35 @@
-//! A kind of dirty job: what it does, what that looks like, and how its return must end.
+//! Describes a kind of dirty job: its script, the leftovers that the observer should see, and the expected result of
+//! its return.
 //!
-//! A kind's script runs as the job, by `sh`. It says `dirty` once the dirt is there, `lacks <what>` where the host has not
-//! what it takes, and `refused <what>` where the job may not do it; see [`PRELUDE`].
-//!
-//! Never here: one kind in particular, see `zoo`.
+//! The script runs as the job, under `sh`. It reports `dirty` once the leftovers exist, `lacks <what>` if the host is
+//! missing a prerequisite, and `refused <what>` if the job is not permitted to create them. See [`PRELUDE`] for these
+//! helpers, and `zoo` for the kinds themselves.
 
 use remuda_wire::v1;
 
-/// Which agent a kind is tried on.
+/// The agent configuration on which a kind of dirty job is tested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Home {
-    /// Root, with all that the host has.
+    /// The agent runs as root and uses all the containment that the host supports.
     Strong,
-    /// Root, with cgroups and containment switched off.
+    /// The agent runs as root, with cgroups and containment disabled.
     Bare,
-    /// An ordinary user, with all that the host lets it have.
+    /// The agent runs as an unprivileged user and uses whatever containment the host allows it.
     User,
-    /// An ordinary user, with cgroups and containment switched off.
+    /// The agent runs as an unprivileged user, with cgroups and containment disabled.
     BareUser,
-    /// Root, whose jobs are root of a fresh root. Every kind is tried there.
+    /// The agent runs as root, and each job is root in a fresh root file system. Every kind is tested on this setup.
     Fresh,
 }
 
 impl Home {
     pub(crate) const ALL: [Home; 5] = [Home::Strong, Home::Bare, Home::User, Home::BareUser, Home::Fresh];
-    /// Those whose agent is root.
+    /// The setups whose agent runs as root, without fresh roots.
     pub(crate) const ROOT: [Home; 2] = [Home::Strong, Home::Bare];
-    /// Those whose agent is an ordinary user.
+    /// The setups whose agent runs as an unprivileged user.
     pub(crate) const USERS: [Home; 2] = [Home::User, Home::BareUser];
 
-    /// The name of its pool, its folder and its log.
+    /// Returns the setup's name, which is also used for its pool and its directory.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Home::Strong => "strong",
@@ -40,83 +40,86 @@ impl Home {
         }
     }
 
-    /// Whether its agent's configuration switches cgroups and containment off.
+    /// Returns `true` if the setup's agent has cgroups and containment disabled.
     pub(crate) fn is_bare(self) -> bool {
         matches!(self, Home::Bare | Home::BareUser)
     }
 }
 
-/// How a return must end.
+/// The expected result of returning the worker after a dirty job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum End {
-    /// Available, and the observer finds nothing.
+    /// The worker becomes Available, and the observer finds no leftovers.
     Cleaned,
-    /// Maintenance for this reason.
+    /// The worker goes to Maintenance.
     Maintenance {
-        /// The registry's word for it.
+        /// The expected Maintenance reason code.
         reason: &'static str,
-        /// What its evidence or the receipt says of the rest.
+        /// Text that must appear in the Maintenance evidence or in the receipt.
         names: &'static str,
-        /// Why no agent could clean it there.
+        /// An explanation of why no agent could clean this up.
         why: &'static str,
     },
 }
 
-/// What must be there for a kind to be tried.
+/// The prerequisite for testing a kind of job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Needs {
-    /// Nothing but the agent.
+    /// The kind can be tested on any agent.
     Nothing,
-    /// A job with a uid and with mount, pid and ipc namespaces of its own: without, nothing tells whose the dirt is.
+    /// Jobs must have their own uid and their own mount, pid and IPC namespaces. Otherwise the leftovers cannot be
+    /// attributed to the job.
     Containment,
 }
 
-/// One kind.
+/// One kind of dirty job, and the expected result of cleaning up after it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Kind {
-    /// Unique in the zoo.
+    /// The unique name of this kind.
     pub(crate) name: &'static str,
-    /// The job.
+    /// The shell script that runs as the job.
     pub(crate) script: &'static str,
-    /// Words of a line that the observer must see when the dirt is there: it has eyes for this kind.
+    /// Text that must appear in the observer's output while the leftovers exist. This proves that the observer can
+    /// detect this kind.
     pub(crate) seen: &'static str,
-    /// Why the host does not show it when the job is contained; empty where it must.
+    /// The reason why the leftovers of a contained job are not visible on the host, or empty if they must be visible.
     pub(crate) hidden: &'static str,
-    /// How it ends.
+    /// The expected result of the return.
     pub(crate) end: End,
-    /// How it ends where jobs have the agent's user and the host's places, if otherwise.
+    /// The expected result when jobs share the agent's user and namespaces, if it is different.
     pub(crate) loose: Option<End>,
-    /// What must be there.
+    /// The prerequisite for testing this kind.
     pub(crate) needs: Needs,
-    /// On which agents; a kind is left out where it would show nothing else.
+    /// The agent setups on which this kind is tested. Setups on which it would show nothing new are left out.
     pub(crate) homes: &'static [Home],
-    /// Changes to the pool's settings.
+    /// A function that adjusts the pool's settings for this kind.
     pub(crate) pool: fn(&mut v1::PoolSpec),
-    /// Whether a job that does nothing comes first, so that the agent has compared a clean worker by the kind's own plan.
+    /// Whether to run a no-op job first, so that the agent records a clean baseline under this kind's cleaning plan.
     pub(crate) rehearsed: bool,
-    /// What an operator does about it, when the worker is in Maintenance; a script.
+    /// The shell script that repairs the host, as an operator would, once the worker is in Maintenance.
     pub(crate) undo: &'static str,
-    /// Whether an accomplice outside the job swaps a symlink to the guarded folder into the work folder while it is deleted.
+    /// Whether a thread outside the job keeps swapping a symlink to the guarded directory into the work directory while
+    /// the agent deletes it.
     pub(crate) accomplice: bool,
-    /// Whether the agent's host must have a clock that a job can set.
+    /// Whether the agent needs a fake clock that the job can set.
     pub(crate) clocked: bool,
-    /// Whether it is one of those in `make test`.
+    /// Whether this kind is part of the sample that `make test` runs.
     pub(crate) sample: bool,
 }
 
 impl Kind {
-    /// Whether it is tried on this agent.
+    /// Returns `true` if this kind is tested on the given agent setup.
     pub(crate) fn is_for(&self, home: Home) -> bool {
         home == Home::Fresh || self.homes.contains(&home)
     }
 
-    /// Whether it is about a pool's hooks and checks, and not about what a job leaves.
+    /// Returns `true` if this kind tests a pool's hooks and health checks rather than a job's leftovers.
     pub(crate) fn is_of_checks(&self) -> bool {
         crate::zoo::checks::KINDS.iter().any(|kind| kind.name == self.name)
     }
 }
 
-/// A kind that is cleaned everywhere; the others are made from it.
+/// The default values for a kind: it runs on every setup, and the agent is expected to clean up after it.
 pub(crate) const CLEANED: Kind = Kind {
     name: "",
     script: "",
@@ -134,9 +137,10 @@ pub(crate) const CLEANED: Kind = Kind {
     sample: false,
 };
 
-/// What every script begins with.
+/// The shell helpers that are prepended to every job script.
 ///
-/// `named NAME PROGRAM` makes `$HOME/NAME` run a program under that name, by which the observer knows it again.
+/// `named NAME PROGRAM` creates `$HOME/NAME` as a link to the program, so that the observer can recognize the process
+/// by that name.
 pub(crate) const PRELUDE: &str = r#"
 set -u
 say() { echo "$*" > "$SAID/new"; mv "$SAID/new" "$SAID/word"; }

@@ -1,23 +1,25 @@
-//! The zoo of dirty jobs: kinds of dirt, made by real jobs, cleaned by real agents, and looked at from outside.
+//! Tests cleanup after dirty jobs. Real jobs leave things behind, real agents clean up, and an independent observer
+//! checks the host.
 //!
 //! ```text
-//!   zoo/ ── the kinds: a script, what it looks like, how its return must end          kind.rs
-//!   farm.rs ── three replicas; an agent as root and one as a user, each also with       isolation.rs: namespaces of their own
-//!              containment switched off; one with fresh roots
-//!   trial.rs ── before ─> job ─> dirt is seen ─> return ─> after                      observer.rs: eyes of their own
+//!   kind.rs       describes a kind of job: its script, its leftovers and the expected result
+//!   zoo/          the catalog of kinds
+//!   farm.rs       three replicas, and agents as root and as a user, with and without containment, and with fresh roots
+//!   isolation.rs  the namespaces in which the tests run
+//!   trial.rs      snapshot ─> job ─> leftovers are observed ─> return ─> snapshot
+//!   observer.rs   takes the snapshots of the host, without using the agent's code
 //! ```
 //!
-//! A kind passes if its worker is Available and the observer sees the host as it was before the job, or if the worker is
-//! in Maintenance for the right reason and its receipt names what is left. Available with a rest is what must never be.
+//! A kind passes if its worker is Available and the host looks as it did before the job, or if the worker is in
+//! Maintenance for the expected reason and its receipt names the leftovers. A worker must never be Available while
+//! leftovers remain.
 //!
 //! ```text
-//!   make test                                                      a sample of the kinds, as root
-//!   make dirt                                                      every kind, on every agent
-//!   make dirt KIND=symlink                                         those whose names have this in them
-//!   make dirt AGENT=fresh                                          on that agent alone
+//!   make test                 a sample of the kinds, as root
+//!   make dirt                 every kind, on every agent
+//!   make dirt KIND=symlink    only the kinds whose name contains "symlink"
+//!   make dirt AGENT=fresh     only on that agent
 //! ```
-//!
-//! Never here: the agent's insides.
 
 mod farm;
 mod isolation;
@@ -33,7 +35,7 @@ use anyhow::{Context as _, Result};
 use crate::farm::Farm;
 use crate::kind::{Home, Kind};
 
-/// Least number of kinds that must be in the zoo, and that must end cleaned on the agent that runs as root.
+/// The minimum number of kinds in the catalog, and the minimum number that the root agent must clean up completely.
 mod limits {
     pub(crate) const KINDS: usize = 40;
     pub(crate) const CLEANED: usize = 32;
@@ -48,7 +50,8 @@ fn a_sample_ends_as_it_must() {
                 .filter(move |kind| kind.sample && (kind.is_for(home) || kind.homes != [Home::Fresh]))
                 .map(move |kind| (home, kind))
         };
-        // Fresh roots first: their agent tries one at its start, which a trial on another would take for a job's.
+        // Test fresh roots first. Their agent builds a trial root at startup, which a trial on another setup would
+        // mistake for a leftover.
         let trials = [Home::Fresh, Home::Strong].into_iter().flat_map(sample);
         run(&trials.collect::<Vec<_>>()).map(drop)
     });
@@ -65,7 +68,7 @@ fn every_kind_ends_as_it_must_on_every_agent() {
             let kinds = kinds.filter(|kind| kind.is_for(home) && kind.name.contains(&wanted));
             trials.extend(kinds.map(|kind| (home, kind)));
         }
-        // As in the sample.
+        // Test fresh roots first, for the same reason as in the sample test.
         trials.sort_by_key(|(home, _)| *home != Home::Fresh);
         let cleaned = run(&trials)?;
         anyhow::ensure!(
@@ -91,8 +94,8 @@ fn the_zoo_is_large_enough_and_no_name_stands_for_two_kinds() {
     assert_eq!(silent, [""; 0], "each that is not cleaned says why no agent could");
 }
 
-/// Tries kinds one after the other, so that whatever is left is known to be this one's. Says how many ended cleaned on
-/// the agent that runs as root.
+/// Runs the trials one at a time, so that any leftover can be attributed to one kind. Returns the number of kinds that
+/// the root agent with full containment cleaned up.
 fn run(trials: &[(Home, Kind)]) -> Result<usize> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     runtime.block_on(async {

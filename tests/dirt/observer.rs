@@ -1,13 +1,11 @@
-//! The outside observer: what can be seen on the host, by eyes of its own.
+//! An independent observer that takes snapshots of the host.
 //!
-//! It shares no code with the agent, and asks it nothing. It looks at processes, mounts, listening sockets, System V
-//! objects, message queues, keys, users, the folders that a job may write to, and the groups of the agents, and makes a line of each
-//! thing that it sees; two looks are compared line by line.
+//! It shares no code with the agent and never queries it. It reads the processes, mounts, listening sockets, System V
+//! objects, message queues, kernel keys, users, job-writable directories and cgroups. Each item becomes one line, and
+//! two snapshots are compared line by line. The observer changes nothing and knows nothing about the job.
 //!
-//! Invariants
-//! * What cannot be read is an error, never nothing, but for what ended or went while it was looked at.
-//!
-//! Never here: changing anything; knowing what a kind has done.
+//! # Invariants
+//! * A failed read is an error rather than an empty result, unless the item disappeared during the scan.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -21,27 +19,28 @@ use anyhow::{Context as _, Result};
 use crate::isolation;
 
 mod limits {
-    /// Levels of a tree, of files or of groups, that are looked at; below, it is as deep as it likes.
+    /// The maximum depth to which directory trees and cgroup trees are scanned.
     pub(super) const LEVELS: usize = 8;
-    /// Entries of one folder that are listed one by one.
+    /// The maximum number of entries that are listed for one directory.
     pub(super) const ENTRIES: usize = 500;
 }
 
-/// Where to look, beside what every host has.
+/// The locations to inspect in addition to the standard system locations.
 #[derive(Debug, Clone)]
 pub(crate) struct Places {
-    /// Folders whose whole contents count.
+    /// The directories whose entire contents are included in a snapshot.
     pub(crate) folders: Vec<PathBuf>,
-    /// Folders of the agents' workers, in which the agent keeps facts of its own.
+    /// The agents' worker directories. The agents' own bookkeeping files in them are ignored.
     pub(crate) workers: Vec<PathBuf>,
-    /// The cgroup that everything is in.
+    /// The cgroup that contains all processes of the test.
     pub(crate) group: Option<PathBuf>,
 }
 
-/// What was seen, a line for each thing.
+/// A snapshot of the host, with one line for each item observed.
 pub(crate) type Sight = BTreeSet<String>;
 
-/// What the agent itself notes in a worker's folder: of the host, and of what an operator has seen and resumed.
+/// The bookkeeping files that the agent keeps in a worker's directory, such as the host's baseline. Snapshots ignore
+/// them.
 const NOTES: [&str; 7] = [
     "baseline.json",
     "kept/activity",
@@ -52,7 +51,7 @@ const NOTES: [&str; 7] = [
     "kept/ways",
 ];
 
-/// One look at everything.
+/// Takes a snapshot of the host.
 pub(crate) fn look(places: &Places) -> Result<Sight> {
     let mut sight = Sight::new();
     processes(&mut sight).context("processes")?;
@@ -73,7 +72,7 @@ pub(crate) fn look(places: &Places) -> Result<Sight> {
         tree(folder, 0, &[], &mut sight).with_context(|| folder.display().to_string())?;
     }
     for folder in &places.workers {
-        // Hidden, it is not there; what hides it is seen.
+        // The directory is missing if a mount hides it. That mount still appears in the snapshot.
         for worker in unless_gone(fs::read_dir(folder))?.into_iter().flatten() {
             let worker = worker?.path();
             tree(&worker, 0, &NOTES.map(|note| worker.join(note)), &mut sight)
@@ -84,7 +83,7 @@ pub(crate) fn look(places: &Places) -> Result<Sight> {
     Ok(sight)
 }
 
-/// The agents' own groups, those of leases in them, and what these hold.
+/// Adds the cgroups below `group` to the snapshot: those of the agents, of their leases and of the jobs.
 fn groups(group: &Path, level: usize, sight: &mut Sight) -> io::Result<()> {
     let Some(entries) = unless_gone(fs::read_dir(group))? else { return Ok(()) };
     for entry in entries {
@@ -97,13 +96,14 @@ fn groups(group: &Path, level: usize, sight: &mut Sight) -> io::Result<()> {
     Ok(())
 }
 
-/// What `after` has and `before` has not, and the other way round.
+/// Returns the lines that differ between two snapshots, prefixed with `+` if added and `-` if removed.
 pub(crate) fn differences(before: &Sight, after: &Sight) -> Vec<String> {
     let more = after.difference(before).map(|line| format!("+ {line}"));
     more.chain(before.difference(after).map(|line| format!("- {line}"))).collect()
 }
 
-/// Whether a difference is a folder that waits to be deleted and that only the agent may enter, or something in one.
+/// Returns `true` if a diff line is a directory that awaits deletion and that only the agent can enter, or an entry
+/// inside one.
 pub(crate) fn is_set_aside(line: &str) -> bool {
     let Some((_, place)) = line.strip_prefix("+ entry ").and_then(|entry| entry.split_once("/aside/")) else {
         return false;
@@ -136,7 +136,8 @@ fn mounts(sight: &mut Sight) -> io::Result<()> {
     Ok(())
 }
 
-/// Listening and bound sockets. Connections are no leftovers: they end with their processes.
+/// Adds listening and bound sockets to the snapshot. Connections are ignored, because they close when their processes
+/// exit.
 fn sockets(sight: &mut Sight) -> io::Result<()> {
     const LISTENING: &str = "0A";
     const UNCONNECTED: &str = "07";
@@ -170,7 +171,8 @@ fn ipc(sight: &mut Sight) -> io::Result<()> {
     Ok(())
 }
 
-/// Users of jobs who have keys in the kernel. Those of the machine's own users come and go.
+/// Adds the job users that own kernel keys to the snapshot. The machine's own users are ignored, because their keys
+/// come and go.
 fn keys(sight: &mut Sight) -> io::Result<()> {
     let table = if_there(fs::read_to_string("/proc/key-users"))?.unwrap_or_default();
     let users = table.lines().filter_map(|line| line.split(':').next()?.trim().parse::<u32>().ok());
@@ -211,9 +213,10 @@ fn tree(path: &Path, level: usize, skipped: &[PathBuf], sight: &mut Sight) -> io
     Ok(())
 }
 
-/// A sum over a small file's contents, so that a change of one byte is seen; large ones have their size.
+/// Returns a checksum of a small file's contents, which reveals even a one-byte change. Larger files are only compared
+/// by size.
 fn sum(path: &Path, size: u64) -> u64 {
-    /// Guarded files are far smaller.
+    /// The size of the largest file that is checksummed. Guarded files are far smaller.
     const SMALL: u64 = 1 << 16;
     let bytes = if size <= SMALL { fs::read(path).unwrap_or_default() } else { Vec::new() };
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |sum, byte| (sum ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
@@ -223,9 +226,9 @@ fn shown(path: &Path) -> String {
     path.as_os_str().as_bytes().escape_ascii().to_string()
 }
 
-/// What went while it was looked at was not there.
+/// Converts the error for an item that disappeared during the scan to `None`.
 fn unless_gone<T>(read: io::Result<T>) -> io::Result<Option<T>> {
-    /// Of a process and of a group that ended in between.
+    /// The error for a process that exited during the scan. `ENODEV` is the equivalent for a cgroup.
     const ESRCH: i32 = 3;
     const ENODEV: i32 = 19;
     let gone = |error: &io::Error| matches!(error.raw_os_error(), Some(ESRCH | ENODEV));
@@ -235,7 +238,7 @@ fn unless_gone<T>(read: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// A table of a facility that the kernel may have been built without.
+/// Returns `None` if a `/proc` table is missing, which means that the kernel was built without that feature.
 fn if_there<T>(read: io::Result<T>) -> io::Result<Option<T>> {
     unless_gone(read)
 }

@@ -1,10 +1,9 @@
-//! One kind on one agent: before, the job, its dirt, the return, after.
+//! Runs one kind of dirty job on one agent, and compares the host before the job and after the return.
 //!
-//! Invariants
-//! * A kind whose dirt the observer has not seen has shown nothing, and fails; but for what a contained job has to itself.
-//! * Whatever the verdict, the next trial begins on a host that looks as this one's did.
-//!
-//! Never here: one kind in particular.
+//! # Invariants
+//! * A trial fails if the observer never sees the job's leftovers, because it would prove nothing. The exception is
+//!   leftovers that are private to a contained job.
+//! * Whatever the verdict, the next trial starts on a host that looks the same as it did before this one.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -24,32 +23,34 @@ use crate::isolation;
 use crate::kind::{End, Home, Kind, Needs, PRELUDE};
 use crate::observer::{self, Sight};
 
-/// How long the host may take to look as before once the registry says how the return ended. What is done is done by
-/// then; only the kernel may still be at it: a socket that lingers, a process that is reaped.
+/// How long the host may take to look clean after the return has finished. The agent is done by then, but the kernel
+/// may still be closing a socket or reaping a process.
 const SETTLING: Duration = Duration::from_secs(3);
 
-/// In a fresh root a job that does this is killed with all that it has started, before it can say a word.
+/// The command with which a job kills its supervisor. In a fresh root this kills the whole job before it can report its
+/// status.
 const KILLS_PARENT: &str = "kill -KILL $PPID";
 
-/// What a home's jobs have of their own.
+/// The ways in which a setup's jobs are isolated from their agent.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Contained {
-    /// A user.
+    /// Whether jobs run under their own uid.
     user: bool,
-    /// Namespaces for mounts, processes and IPC.
+    /// Whether jobs have their own mount, pid and IPC namespaces.
     spaces: bool,
 }
 
-/// What became of a trial that went as it must.
+/// The result of a trial that passed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// Available, and nothing is left.
+    /// The worker is Available, and there are no leftovers.
     Cleaned,
-    /// In Maintenance, rightly: for which reason, and why no agent could clean it.
+    /// The worker is in Maintenance, as expected. The fields are the reason code and an explanation of why no agent
+    /// could clean it.
     Maintenance(&'static str, &'static str),
-    /// The job could not make the dirt, and nothing is left of its try.
+    /// The job was not permitted to create its leftovers, and its attempt left nothing behind.
     Refused(String),
-    /// Not tried.
+    /// The trial was skipped for the given reason.
     Skipped(String),
 }
 
@@ -64,7 +65,7 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// Tries a kind.
+/// Runs one kind of dirty job on one agent setup, and checks the result of its return.
 pub(crate) async fn trial(farm: &mut Farm, home: Home, kind: &Kind) -> Result<Verdict> {
     farm.available(home).await?;
     let contained = contained(farm, home).await?;
@@ -92,13 +93,14 @@ pub(crate) async fn trial(farm: &mut Farm, home: Home, kind: &Kind) -> Result<Ve
         farm.available(home).await.with_context(|| evidence(&returned))?;
     }
     let places = farm.places();
-    // The root with which a new agent has tried its template is gone, but for what is collected later.
+    // A new agent builds a trial root from its template. Wait until the kernel has collected the zombies and keys from
+    // that.
     let is_over =
         |sight: &Sight| !is_fresh || !sight.iter().any(|it| it.starts_with("zombie") || it.starts_with("keys"));
     let before = until("a quiet host", async || Ok(Some(observer::look(&places)?).filter(is_over))).await?;
     let (key, word) = soil(farm, home, kind.script).await?;
     let accomplice = if kind.accomplice { Some(Accomplice::begin(home)?) } else { None };
-    // Of a fresh root the host shows the processes, and its folder.
+    // Only the processes and the directory of a fresh root are visible from the host.
     let has_process = kind.seen.starts_with("process dirt") && !kind.script.contains(KILLS_PARENT);
     let shows = !is_fresh || kind.homes == [Home::Fresh] || has_process;
     if word == "dirty" && shows && (kind.hidden.is_empty() || !contained.spaces) {
@@ -109,7 +111,8 @@ pub(crate) async fn trial(farm: &mut Farm, home: Home, kind: &Kind) -> Result<Ve
     ensure!(swaps > 0, "nothing was swapped while the folder was deleted");
     let returned = returned?;
     let worker = farm.worker(home).await?;
-    // What cleaning finds on other workers ends with a fresh root. Hooks and checks fail as there.
+    // Leftovers disappear together with a fresh root, so only failing hooks and health checks can lead to Maintenance
+    // there.
     let is_gone = is_fresh && !kind.is_of_checks();
     let verdict = if word == "dirty" && !is_gone {
         judge(farm, kind, &before, &returned, &worker).await?
@@ -124,7 +127,7 @@ pub(crate) async fn trial(farm: &mut Farm, home: Home, kind: &Kind) -> Result<Ve
     if let Verdict::Maintenance(..) = verdict {
         repair(farm, home, kind, &worker).await?;
     }
-    // After a repair it may be another baseline for the agent, but none for the observer.
+    // The agent may accept a new baseline after a repair, but the observer still expects the original snapshot.
     alike(farm, &before).await.context("afterwards")?;
     Ok(match word.split_once(' ') {
         Some(("lacks", what)) => Verdict::Skipped(format!("this host has no {what}")),
@@ -133,7 +136,8 @@ pub(crate) async fn trial(farm: &mut Farm, home: Home, kind: &Kind) -> Result<Ve
     })
 }
 
-/// Runs a job until it has said a word.
+/// Leases the setup's worker, runs `script` on it and waits until the job reports its status. Returns the lease key and
+/// that status.
 async fn soil(farm: &Farm, home: Home, script: &str) -> Result<(LeaseKey, String)> {
     let said = farm::said().join("word");
     for entry in std::fs::read_dir(farm::said())? {
@@ -178,7 +182,7 @@ async fn soil(farm: &Farm, home: Home, script: &str) -> Result<(LeaseKey, String
     Ok((key, word))
 }
 
-/// That the observer sees what the job did, and not only hears that it was done.
+/// Waits until the observer actually sees the job's leftovers, rather than relying on the job's own report.
 async fn seen(farm: &Farm, kind: &Kind, before: &Sight) -> Result<()> {
     let places = farm.places();
     let begun = Instant::now();
@@ -192,7 +196,7 @@ async fn seen(farm: &Farm, kind: &Kind, before: &Sight) -> Result<()> {
     }
 }
 
-/// Returns the worker, and waits for the return's end.
+/// Returns the worker and waits for the return to finish.
 async fn returned(farm: &Farm, key: &LeaseKey) -> Result<v1::Return> {
     let name = farm.client.begin_return(key, v1::JobOutcome::Success).await.context("return")?;
     Ok(farm.client.wait_return(&name, 2 * limits::WAIT).await?)
@@ -230,8 +234,8 @@ async fn judge(
     }
 }
 
-/// Waits until the host looks as before. Large trees are deleted while the worker is offered again: that may take its time, but no
-/// job may enter them.
+/// Waits until the host matches the snapshot `before`. The agent deletes large trees in the background after the worker
+/// is Available, so these may take longer, provided that no job can enter them.
 async fn alike(farm: &Farm, before: &Sight) -> Result<()> {
     let places = farm.places();
     let begun = Instant::now();
@@ -246,7 +250,7 @@ async fn alike(farm: &Farm, before: &Sight) -> Result<()> {
     }
 }
 
-/// Does what an operator would do, and gets the worker back.
+/// Repairs the host as an operator would, resumes the worker and waits until it is Available.
 async fn repair(farm: &Farm, home: Home, kind: &Kind, worker: &v1::Worker) -> Result<()> {
     if !kind.undo.is_empty() {
         let folder = farm::home(home).display().to_string();
@@ -262,7 +266,7 @@ async fn repair(farm: &Farm, home: Home, kind: &Kind, worker: &v1::Worker) -> Re
     farm.available(home).await.map(drop)
 }
 
-/// The parts of a receipt that say something.
+/// Formats the step and probe results of a return's receipt for an error message.
 fn evidence(returned: &v1::Return) -> String {
     let receipt = returned.receipt.clone().unwrap_or_default();
     let steps = receipt.steps.iter().map(|step| format!("{} {}: {}", step.name, step.left, step.evidence));
@@ -270,7 +274,8 @@ fn evidence(returned: &v1::Return) -> String {
     steps.chain(probes).collect::<Vec<_>>().join(" | ")
 }
 
-/// What jobs have of their own, as a job of the home's sees itself.
+/// Detects how a setup's jobs are contained, by running a job that reports its uid and namespaces. The result is
+/// cached.
 async fn contained(farm: &mut Farm, home: Home) -> Result<Contained> {
     if let Some(known) = farm.contained(home) {
         return Ok(known);
@@ -297,8 +302,8 @@ async fn contained(farm: &mut Farm, home: Home) -> Result<Contained> {
     Ok(known)
 }
 
-/// A thread outside the job that works against the deletion: it holds a folder of it open, by which it reaches it wherever
-/// it is moved, and exchanges a folder in it for a symlink to the guarded one, again and again.
+/// A thread outside the job that races with the agent's deletion. It holds the work directory open, so it can reach it
+/// even after a move, and keeps exchanging a subdirectory for a symlink to the guarded directory.
 struct Accomplice {
     done: Arc<AtomicBool>,
     swapping: std::thread::JoinHandle<u64>,
@@ -306,7 +311,7 @@ struct Accomplice {
 
 impl Accomplice {
     fn begin(home: Home) -> Result<Self> {
-        // A contained job has another path.
+        // A contained job sees a different absolute path, so it reports the path relative to the worker's directory.
         let work = std::fs::read_to_string(farm::said().join("work"))?;
         let mut workers = std::fs::read_dir(farm::home(home).join("state/workers"))?.flatten();
         let work = workers.find_map(|worker| Some(worker.path().join(work.trim())).filter(|work| work.is_dir()));

@@ -1,15 +1,17 @@
-//! What a job leaves on the host outside its folders and processes, compared with what was there when the worker was last
-//! clean.
+//! Jobs that leave things on the host outside their own directories and processes. The agent detects these by comparing
+//! the host with its baseline from when the worker was last clean.
 //!
-//! Contained, most of it cannot be done, or is the worker's own user's and removed. Where jobs have the agent's user nothing
-//! says whose such a thing is: the worker is in Maintenance with what was not there before, and an operator decides.
+//! With containment, most of this is either impossible, or is owned by the worker's user and gets removed. When jobs
+//! run as the agent's user, nothing shows who created an item. The worker then goes to Maintenance with a list of the
+//! new items, and an operator decides.
 
 use remuda_wire::v1;
 use remuda_wire::v1::step::Kind as Step;
 
 use crate::kind::{CLEANED, End, Home, Kind};
 
-/// The default plan, then these steps; the last one compares, and guards these places, named from the home's folder.
+/// Sets the cleaning plan to the default steps followed by `more`. A baseline step guards the paths in `guarded`, which
+/// are relative to the setup's directory.
 fn comparing(spec: &mut v1::PoolSpec, more: &[Step], guarded: &[&str]) {
     let Some(cleaning) = &mut spec.cleaning else { return };
     let home = cleaning.folders[0].split("/scratch").next().unwrap_or_default().to_owned();
@@ -28,10 +30,10 @@ fn comparing(spec: &mut v1::PoolSpec, more: &[Step], guarded: &[&str]) {
     cleaning.steps = first.iter().chain(more).map(step).collect();
 }
 
-/// Compared by a step of its own.
+/// The default values for kinds that are detected by an explicit baseline step.
 const COMPARED: Kind = Kind { rehearsed: true, pool: |spec| comparing(spec, &[Step::Baseline], &[]), ..CLEANED };
 
-/// Nothing tells whose a thing is but that it was not there when the worker was last clean.
+/// The explanation for leftovers that have no identifiable owner, and are only known not to have been in the baseline.
 const NOBODYS: &str = "jobs have the agent's user there, so that nothing says whose it is";
 const GUARDED: &str = "it is guarded: what was there only an operator has, and the agent changes nothing of it";
 
@@ -41,7 +43,7 @@ const fn left(names: &'static str, why: &'static str) -> End {
 
 pub(super) const KINDS: &[Kind] = &[
     Kind {
-        // The machine's own clock is shared by all: the job sets the one that its agent looks at.
+        // The real clock is shared by the whole machine, so the job sets its agent's fake clock.
         name: "clock-set-wrong",
         script: r#"
             [ -e "$CLOCK" ] || lacks libfaketime
@@ -122,7 +124,7 @@ pub(super) const KINDS: &[Kind] = &[
         ..COMPARED
     },
     Kind {
-        // Every job may write there, contained or not.
+        // Every job can write to this directory, whether or not it is contained.
         name: "file-in-a-guarded-folder-that-all-may-write",
         script: r#"
             echo x > "$OUTSIDE/dirt" || { [ "$work" = /work ] && refused "write to what is shown"; exit 1; }
@@ -170,7 +172,8 @@ pub(super) const KINDS: &[Kind] = &[
         ..COMPARED
     },
     Kind {
-        // In namespaces of its own, where it ends with the job; the queue in the host's, by its owner.
+        // The objects in the job's own namespaces disappear with the job. The queue in the host's namespace is found by
+        // its owner.
         name: "objects-queues-and-memory-of-ones-own",
         script: r#"
             needs ipcmk
@@ -183,7 +186,8 @@ pub(super) const KINDS: &[Kind] = &[
         ..COMPARED
     },
     Kind {
-        // Nothing of the lease is kept: no environment, no folder, another user. It comes to the agent as an orphan.
+        // The process has no link to the lease: no environment, no directory and a different user. The agent adopts it
+        // as an orphan.
         name: "listener-of-another-user",
         script: r#"
             needs perl
@@ -201,7 +205,8 @@ pub(super) const KINDS: &[Kind] = &[
         ..COMPARED
     },
     Kind {
-        // By the default plan, without a rehearsal: the agent looks before each job.
+        // This kind uses the default plan and no warm-up job, because the agent inspects these directories before each
+        // job.
         name: "files-in-shared-places-of-nobodys-own",
         script: r#"
             for place in /tmp /var/tmp /dev/shm; do echo x > $place/dirt || refused "write to $place"; done

@@ -1,7 +1,7 @@
-//! Hooks and probes that hang, flap or lie, and a host that is not well.
+//! Hooks and probes that hang, flap or misreport, and hosts that are unhealthy.
 //!
-//! What a job did is little here. What is tried is that a worker does not come back because of them, that the reason
-//! says which, and that nothing of them is left either.
+//! The job itself hardly matters here. These kinds test that a failing check keeps the worker out of service, that the
+//! reason identifies the check, and that the check leaves nothing behind either.
 
 use std::time::Duration;
 
@@ -11,18 +11,18 @@ use remuda_wire::v1::step::Kind as Step;
 
 use crate::kind::{CLEANED, End, Home, Kind};
 
-/// Little that is dirty, and is seen.
+/// A job that leaves a single file, which is enough for the observer to see.
 const LITTLE: &str = "echo x > file; dirty";
 
 const CHECKED: Kind = Kind { script: LITTLE, seen: "work/file file", homes: &[Home::Strong], ..CLEANED };
 
-/// Why no agent could clean it.
+/// The explanation for a worker that is in Maintenance because of a failing hook.
 const HOOK: &str = "what the pool's own hook was to clean only that hook can clean";
 const UNFIT: &str = "the worker is clean, and not found fit: that is for its operator";
 const HOST: &str = "the host has no better to offer, clean as it is";
 const GONE: &str = "the service ended with the job, whose it was, and no other process offers it";
 
-/// The default plan, and this command as its last step.
+/// Sets the cleaning plan to the default steps followed by a hook that runs `command`.
 fn hook(spec: &mut v1::PoolSpec, command: &[&str]) {
     let steps = [Step::Stop, Step::Strays, Step::Mounts, Step::Files, Step::Temp, Step::Hook];
     let step = |kind: Step| v1::Step {
@@ -56,7 +56,7 @@ fn probe(spec: &mut v1::PoolSpec, action: Action, successes: u32) {
     }
 }
 
-/// A plugin as node-problem-detector has them, with its constants and manners.
+/// Adds a probe that runs `script` as a node-problem-detector plugin, with that tool's exit code constants.
 fn plugin(spec: &mut v1::PoolSpec, script: &str) {
     let script = format!("OK=0 NONOK=1 UNKNOWN=2\n{script}");
     let exec = v1::ExecProbe { command: words(&["sh", "-c", &script]), plugin: true };
@@ -111,7 +111,7 @@ pub(crate) const KINDS: &[Kind] = &[
         ..CHECKED
     },
     Kind {
-        // Never twice in a row well, nor twice ill.
+        // The probe alternates, so it never passes or fails twice in a row.
         name: "probe-that-flaps",
         pool: |spec| {
             let flap = "if rmdir /mnt/said/flap 2> /dev/null; then exit 1; else mkdir /mnt/said/flap; fi";
@@ -169,7 +169,7 @@ pub(crate) const KINDS: &[Kind] = &[
         ..CHECKED
     },
     Kind {
-        // None of its tries is late, but there is no end of them.
+        // No single attempt times out, but the probe needs too many of them.
         name: "check-that-takes-too-long",
         pool: |spec| {
             probe(spec, exec(&["sh", "-c", "trap '' TERM; sleep 0.4"]), 50);
@@ -184,14 +184,14 @@ pub(crate) const KINDS: &[Kind] = &[
         ..CHECKED
     },
     Kind {
-        // Every way takes more than no time at all.
+        // Every round trip takes longer than a limit of zero.
         name: "replicas-too-far",
         pool: |spec| health(spec, |health| health.round_trip_ms = Some(0)),
         end: End::Maintenance { reason: "LINK_SLOW", names: "round trip ms", why: HOST },
         ..CHECKED
     },
     Kind {
-        // The service that the probe asks is the job's own daemon.
+        // The service that the probe connects to is a daemon started by the job.
         name: "probe-that-the-job-answers",
         script: r#"
             needs perl
@@ -212,7 +212,7 @@ pub(crate) const KINDS: &[Kind] = &[
         ..CHECKED
     },
     Kind {
-        // More than half of them, by something that no cleaning may remove.
+        // The threshold requires all inodes to be free, which no cleaning can achieve.
         name: "too-few-inodes",
         pool: |spec| health(spec, |health| health.inodes_free_permille = Some(1000)),
         end: End::Maintenance { reason: "INODES_LOW", names: "inodes free permille", why: HOST },

@@ -1,8 +1,8 @@
-//! What a job leaves in its folders, and beside them.
+//! Jobs that leave files in and around their directories.
 
 use crate::kind::{CLEANED, End, Home, Kind};
 
-/// With the right to set flags, to make devices and to reach around its folders.
+/// The setups whose jobs may set file flags, create devices and reach outside their directories.
 const ROOT: &[Home] = &Home::ROOT;
 
 pub(super) const KINDS: &[Kind] = &[

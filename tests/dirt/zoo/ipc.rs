@@ -1,18 +1,19 @@
-//! What has an owner and nothing else, or lies where every job of the host may write.
+//! Jobs that leave IPC objects, or files in places that every job on the host can write to.
 //!
-//! In namespaces and under a uid of the job's own it ends with the job, or belongs to the uid. Where jobs have the agent's
-//! user and the host's places, what was not there before the job is named, and an operator decides.
+//! If the job has its own namespaces and uid, these either disappear with the job or can be identified by the uid. If
+//! jobs share the agent's user and namespaces, the agent reports the new items and an operator decides.
 
 use crate::kind::{CLEANED, End, Home, Kind, Needs};
 
-/// Where only containment keeps the job from it, or tells whose it is.
+/// The default values for kinds that only containment can prevent or attribute to a job.
 const CONTAINED: Kind = Kind { needs: Needs::Containment, homes: &[Home::Strong], ..CLEANED };
 
-/// Why the host shows nothing of it.
+/// The reason why a contained job's shared memory is not visible on the host.
 const OWN_MEMORY: &str = "a contained job has a /dev/shm of its own, which ends with it";
 const OWN_OBJECTS: &str = "a contained job has an IPC namespace of its own, which ends with it";
 
-/// Where jobs are not contained: by a step of the pool's default plan.
+/// Returns the expected result for an uncontained job: a step of the default cleaning plan fails and reports the given
+/// text.
 const fn named(names: &'static str) -> Option<End> {
     let why = "jobs have the agent's user there, so that nothing says whose it is";
     Some(End::Maintenance { reason: "CLEANING_FAILED", names, why })
@@ -69,7 +70,7 @@ pub(super) const KINDS: &[Kind] = &[
         script: r#"
             echo x > /var/tmp/dirt || refused "write to /var/tmp"
             dirty"#,
-        // Contained, it is the lease's var-tmp.
+        // For a contained job, `/var/tmp` is the lease's `var-tmp` directory.
         seen: "tmp/dirt",
         loose: named("temporary=1 [/var/tmp/dirt"),
         undo: "rm /var/tmp/dirt",
@@ -96,7 +97,8 @@ pub(super) const KINDS: &[Kind] = &[
         ..CLEANED
     },
     Kind {
-        // Where a job may, only a pool that names it as guarded hears of it: see `around`.
+        // If a job is able to do this, the agent only notices when the pool guards the file. See `around` for that
+        // case.
         name: "what-is-guarded-changed",
         script: r#"
             echo worthless > "$OUTSIDE/guarded/file" || refused "change what is guarded"

@@ -1,6 +1,4 @@
-//! The kinds.
-//!
-//! Never here: how they are tried.
+//! The catalog of dirty jobs, grouped by what they leave behind.
 
 mod around;
 pub(crate) mod checks;
@@ -12,7 +10,7 @@ mod roots;
 
 use crate::kind::Kind;
 
-/// Every kind.
+/// Returns every kind of dirty job.
 pub(crate) fn all() -> Vec<Kind> {
     [processes::KINDS, files::KINDS, mounts::KINDS, ipc::KINDS, around::KINDS, checks::KINDS, roots::KINDS].concat()
 }

@@ -1,10 +1,10 @@
-//! What a job mounts. An ordinary user may not, and is refused.
+//! Jobs that leave mounts behind. An unprivileged job is not permitted to mount anything.
 
 use std::time::Duration;
 
 use crate::kind::{CLEANED, End, Home, Kind};
 
-/// Where a job may mount at all.
+/// The setups on which a job may be able to mount.
 const ROOT: &[Home] = &Home::ROOT;
 
 pub(super) const KINDS: &[Kind] = &[
@@ -97,8 +97,9 @@ pub(super) const KINDS: &[Kind] = &[
         ..CLEANED
     },
     Kind {
-        // No worker's to take away: it hides the agent's own folder, and with it every other worker's. The agent can
-        // note nothing down there, so it begins no run at all, and the registry's patience ends.
+        // This mount hides the agent's state directory, including that of every other worker, so no worker's cleaning
+        // may remove it. The agent cannot record anything there, so it starts no cleaning run and the registry times
+        // out.
         name: "mount-over-the-agents-state",
         script: r#"
             state=$(cd "$worker/../.." && pwd -P)

@@ -1,4 +1,4 @@
-//! What a job leaves running.
+//! Jobs that leave processes running.
 
 use crate::kind::{CLEANED, End, Home, Kind};
 
@@ -44,7 +44,7 @@ pub(super) const KINDS: &[Kind] = &[
         ..CLEANED
     },
     Kind {
-        // Each of three generators starts a child every few milliseconds, which lives for a little longer.
+        // Each of three loops starts a short-lived child every few milliseconds.
         name: "fork-bomb-under-limits",
         script: r#"
             named dirt-bomb sleep
@@ -79,7 +79,7 @@ pub(super) const KINDS: &[Kind] = &[
         ..CLEANED
     },
     Kind {
-        // A shell that becomes `sleep` never collects the child that it had.
+        // The shell execs `sleep`, which never reaps the shell's child.
         name: "zombie-child",
         script: r#"
             named dirt-parent sleep
@@ -170,7 +170,8 @@ END
         ..CLEANED
     },
     Kind {
-        // An orphan of a job whose supervisor is dead is process 1's; the group, the mark and the folder still tell.
+        // With its supervisor dead, the orphan is reparented to process 1. Its cgroup, environment and directory still
+        // identify it.
         name: "supervisor-killed",
         script: r#"
             named dirt-orphan sleep
@@ -183,8 +184,8 @@ END
         ..CLEANED
     },
     Kind {
-        // Found by its group. Where there is none only descent tells: the orphan comes to the agent that had started the
-        // supervisor.
+        // The agent finds this process by its cgroup. Without cgroups, it relies on adopting the orphan, since it
+        // started the supervisor.
         name: "supervisor-killed-and-nothing-kept-of-the-lease",
         script: r#"
             named dirt-orphan sleep
@@ -253,7 +254,8 @@ END
         ..CLEANED
     },
     Kind {
-        // Descent, group and mark stay; what says who the supervisor is does not.
+        // The job deletes the record that identifies its supervisor, so the agent must rely on ancestry, cgroup and
+        // environment.
         name: "records-of-the-lease-removed",
         script: r#"
             named dirt-unknown sleep
@@ -310,7 +312,7 @@ END
         ..CLEANED
     },
     Kind {
-        // What may not be signalled is left, and said to be.
+        // The agent is not permitted to signal this process, so it must report it as a leftover.
         name: "process-of-another-user",
         script: r#"
             /mnt/setuid --reuid 0 --regid 0 --clear-groups true || refused "become another user"

@@ -1,4 +1,4 @@
-//! What only the root of a machine can leave. In a fresh root all of it ends with the root.
+//! Jobs that leave things that only root can create. In a fresh root, all of these disappear together with the root.
 
 use crate::kind::{CLEANED, Home, Kind};
 
