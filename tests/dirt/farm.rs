@@ -223,9 +223,9 @@ impl Farm {
 
     /// Destroys a setup after a failed trial, including its processes and mounts, and creates it again.
     pub(crate) async fn renew(&mut self, of: Home) -> Result<()> {
-        let Some(place) = self.agents.iter().position(|(home, _)| *home == of) else { bail!("no such home") };
+        let Some(place) = self.agents.iter().position(|(home, _)| *home == of) else { bail!("this agent setup is not running") };
         let (_, mut agent) = self.agents.remove(place);
-        eprintln!("---- the agent's last words\n{}", agent.tail());
+        eprintln!("---- end of the agent's log\n{}", agent.tail());
         agent.kill()?;
         let state = home(of).join("state").display().to_string();
         // Inside the test's pid namespace, every process other than the cluster's own belongs to the failed trial.

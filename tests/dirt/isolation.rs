@@ -68,13 +68,13 @@ pub(crate) fn inside(test: &str, body: impl FnOnce() -> Result<()>) {
 /// Checks that this process can create the namespaces. The error explains why it cannot.
 fn possible() -> Result<(), String> {
     if !rustix::process::geteuid().is_root() {
-        return Err("not root, so that neither namespaces nor other users are to be had".to_owned());
+        return Err("creating namespaces and switching users requires root".to_owned());
     }
     let tried = Command::new("unshare").args(["--pid", "--mount", "--ipc", "--net", "--fork", "true"]).output();
     match tried {
         Ok(output) if output.status.success() => Ok(()),
         Ok(output) => Err(format!("no namespaces: {}", String::from_utf8_lossy(&output.stderr).trim())),
-        Err(error) => Err(format!("no unshare, of util-linux: {error}")),
+        Err(error) => Err(format!("cannot run unshare (from util-linux): {error}")),
     }
 }
 

@@ -43,7 +43,7 @@ mod limits {
 
 #[test]
 fn a_sample_ends_as_it_must() {
-    isolation::inside("a_sample_ends_as_it_must", || {
+    isolation::inside("sample_of_dirty_jobs_has_the_expected_results", || {
         let sample = |home| {
             zoo::all()
                 .into_iter()
@@ -60,7 +60,7 @@ fn a_sample_ends_as_it_must() {
 #[test]
 #[ignore = "takes minutes; `make dirt`"]
 fn every_kind_ends_as_it_must_on_every_agent() {
-    isolation::inside("every_kind_ends_as_it_must_on_every_agent", || {
+    isolation::inside("every_dirty_job_has_the_expected_result_on_every_agent", || {
         let wanted = std::env::var("KIND").unwrap_or_default();
         let (only, mut trials) = (std::env::var("AGENT").unwrap_or_default(), Vec::new());
         for home in Home::ALL {
@@ -73,7 +73,7 @@ fn every_kind_ends_as_it_must_on_every_agent() {
         let cleaned = run(&trials)?;
         anyhow::ensure!(
             !wanted.is_empty() || !only.is_empty() || cleaned >= limits::CLEANED,
-            "{cleaned} kinds were cleaned by the agent that runs as root, of {} at least",
+            "the root agent cleaned only {cleaned} kinds; expected at least {}",
             limits::CLEANED
         );
         Ok(())
@@ -87,11 +87,11 @@ fn the_zoo_is_large_enough_and_no_name_stands_for_two_kinds() {
     assert!(as_root.count() >= limits::KINDS);
     let names: std::collections::BTreeSet<_> = kinds.iter().map(|kind| kind.name).collect();
     assert_eq!(names.len(), kinds.len());
-    assert!(kinds.iter().all(|kind| !kind.seen.is_empty()), "each says what the observer must see");
+    assert!(kinds.iter().all(|kind| !kind.seen.is_empty()), "every kind must say what the observer should see");
     let silent = |end| matches!(end, kind::End::Maintenance { why: "", .. });
     let silent = |kind: &&Kind| silent(kind.end) || kind.loose.is_some_and(silent);
     let silent: Vec<_> = kinds.iter().filter(silent).map(|kind| kind.name).collect();
-    assert_eq!(silent, [""; 0], "each that is not cleaned says why no agent could");
+    assert_eq!(silent, [""; 0], "every kind that ends in Maintenance must explain why");
 }
 
 /// Runs the trials one at a time, so that any leftover can be attributed to one kind. Returns the number of kinds that
@@ -115,7 +115,7 @@ fn run(trials: &[(Home, Kind)]) -> Result<usize> {
                 Ok(verdict) => cleaned += usize::from(*home == Home::Strong && verdict == trial::Verdict::Cleaned),
                 Err(error) => {
                     failed.push(format!("{} on {}: {error:#}", kind.name, home.name()));
-                    farm.renew(*home).await.context("making the home anew")?;
+                    farm.renew(*home).await.context("recreating the agent setup")?;
                 }
             }
         }

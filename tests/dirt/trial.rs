@@ -118,7 +118,7 @@ pub(crate) async fn trial(farm: &mut Farm, home: Home, kind: &Kind) -> Result<Ve
         judge(farm, kind, &before, &returned, &worker).await?
     } else {
         ensure!(worker.state() == State::Available, "after a job that did nothing: {:?}", worker.maintenance);
-        alike(farm, &before).await.context("AVAILABLE WITH A REST of what the job tried")?;
+        alike(farm, &before).await.context("AVAILABLE WITH LEFTOVERS from the job's failed attempt")?;
         Verdict::Cleaned
     };
     if special {
@@ -166,7 +166,7 @@ async fn soil(farm: &Farm, home: Home, script: &str) -> Result<(LeaseKey, String
         ["sh", "-c", &format!("{PRELUDE}{}{script}", if is_fresh { &tools } else { "" })].map(str::to_owned).to_vec();
     let execution = farm.client.execution(&key)?;
     execution.start(command, env, false).await.context("start of the job")?;
-    let word = until("the job's word", async || {
+    let word = until("the job to report its status", async || {
         let is_over = is_fresh && script.contains(KILLS_PARENT) && execution.standing().await?.exit.is_some();
         Ok(std::fs::read_to_string(&said).ok().or_else(|| is_over.then(|| "dirty".to_owned())))
     });
@@ -211,7 +211,7 @@ async fn judge(
 ) -> Result<Verdict> {
     match worker.state() {
         State::Available => {
-            alike(farm, before).await.with_context(|| format!("AVAILABLE WITH A REST; {}", evidence(returned)))?;
+            alike(farm, before).await.with_context(|| format!("AVAILABLE WITH LEFTOVERS; {}", evidence(returned)))?;
             ensure!(kind.end == End::Cleaned, "cleaned, instead of {:?}; {}", kind.end, evidence(returned));
             Ok(Verdict::Cleaned)
         }
@@ -227,7 +227,7 @@ async fn judge(
                 evidence(returned)
             );
             let text = format!("{} {} {}", found.subject, found.evidence, evidence(returned));
-            ensure!(text.contains(names), "nothing names {names:?}: {text}");
+            ensure!(text.contains(names), "the evidence does not mention {names:?}: {text}");
             Ok(Verdict::Maintenance(reason, why))
         }
         other => bail!("{other:?}: {}", evidence(returned)),
@@ -291,13 +291,13 @@ async fn contained(farm: &mut Farm, home: Home) -> Result<Contained> {
     }
     let (user, spaces) = match word.split_whitespace().skip(1).collect::<Vec<_>>().as_slice() {
         [user, spaces @ ..] if spaces.len() == mine.len() => (user.parse::<u32>()?, spaces.to_vec()),
-        _ => bail!("a job says {word:?} of itself"),
+        _ => bail!("unexpected output from the containment probe: {word:?}"),
     };
     let known = Contained {
         user: user != farm::user(home).unwrap_or(rustix::process::geteuid().as_raw()),
         spaces: spaces.iter().zip(&mine).all(|(theirs, mine)| theirs != mine),
     };
-    ensure!(!home.is_bare() || known == Contained::default(), "switched off, and yet {known:?}");
+    ensure!(!home.is_bare() || known == Contained::default(), "containment is disabled, but the job has {known:?}");
     farm.know_contained(home, known);
     Ok(known)
 }
