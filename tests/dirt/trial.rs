@@ -74,7 +74,7 @@ pub(crate) async fn trial(farm: &mut Farm, home: Home, kind: &Kind) -> Result<Ve
         return Ok(Verdict::Skipped("jobs share a uid and namespaces with the agent".to_owned()));
     }
     let mut spec = Farm::spec(home);
-    (kind.pool)(&mut spec);
+    (kind.configure_pool)(&mut spec);
     if let Some(cleaning) = spec.cleaning.as_mut().filter(|cleaning| is_fresh && !cleaning.steps.is_empty()) {
         let (name, timeout) = ("root".to_owned(), Duration::from_secs(1).try_into().ok());
         cleaning.steps.insert(1, v1::Step { name, kind: v1::step::Kind::Root.into(), timeout, ..Default::default() });
@@ -89,7 +89,7 @@ pub(crate) async fn trial(farm: &mut Farm, home: Home, kind: &Kind) -> Result<Ve
     }
     if kind.rehearsed {
         let (key, _) = soil(farm, home, "dirty").await.context("a job that does nothing")?;
-        let returned = returned(farm, &key).await?;
+        let returned = return_worker(farm, &key).await?;
         farm.available(home).await.with_context(|| evidence(&returned))?;
     }
     let places = farm.places();
@@ -104,10 +104,10 @@ pub(crate) async fn trial(farm: &mut Farm, home: Home, kind: &Kind) -> Result<Ve
     let has_process = kind.seen.starts_with("process dirt") && !kind.script.contains(KILLS_PARENT);
     let shows = !is_fresh || kind.homes == [Home::Fresh] || has_process;
     if word == "dirty" && shows && (kind.hidden.is_empty() || !contained.spaces) {
-        seen(farm, kind, &before).await?;
+        wait_for_leftovers(farm, kind, &before).await?;
     }
-    let returned = returned(farm, &key).await;
-    let swaps = accomplice.map_or(1, Accomplice::end);
+    let returned = return_worker(farm, &key).await;
+    let swaps = accomplice.map_or(1, Accomplice::stop);
     ensure!(swaps > 0, "nothing was swapped while the folder was deleted");
     let returned = returned?;
     let worker = farm.worker(home).await?;
@@ -183,7 +183,7 @@ async fn soil(farm: &Farm, home: Home, script: &str) -> Result<(LeaseKey, String
 }
 
 /// Waits until the observer actually sees the job's leftovers, rather than relying on the job's own report.
-async fn seen(farm: &Farm, kind: &Kind, before: &Sight) -> Result<()> {
+async fn wait_for_leftovers(farm: &Farm, kind: &Kind, before: &Sight) -> Result<()> {
     let places = farm.places();
     let begun = Instant::now();
     loop {
@@ -197,7 +197,7 @@ async fn seen(farm: &Farm, kind: &Kind, before: &Sight) -> Result<()> {
 }
 
 /// Returns the worker and waits for the return to finish.
-async fn returned(farm: &Farm, key: &LeaseKey) -> Result<v1::Return> {
+async fn return_worker(farm: &Farm, key: &LeaseKey) -> Result<v1::Return> {
     let name = farm.client.begin_return(key, v1::JobOutcome::Success).await.context("return")?;
     Ok(farm.client.wait_return(&name, 2 * limits::WAIT).await?)
 }
@@ -283,7 +283,7 @@ async fn contained(farm: &mut Farm, home: Home) -> Result<Contained> {
     const LOOK: &str =
         "say \"is $(id -u) $(readlink /proc/self/ns/mnt /proc/self/ns/pid /proc/self/ns/ipc | tr '\\n' ' ')\"";
     let (key, word) = soil(farm, home, LOOK).await?;
-    returned(farm, &key).await?;
+    return_worker(farm, &key).await?;
     farm.available(home).await?;
     let mut mine = Vec::new();
     for kind in ["mnt", "pid", "ipc"] {
@@ -332,7 +332,7 @@ impl Accomplice {
         Ok(Self { done, swapping })
     }
 
-    fn end(self) -> u64 {
+    fn stop(self) -> u64 {
         self.done.store(true, Ordering::Relaxed);
         self.swapping.join().unwrap_or(0)
     }
