@@ -18,115 +18,115 @@ use remuda_tests::wall::{self, WallClock};
 use remuda_wire::v1;
 use rustix::process::Signal;
 
-use crate::isolation::{self, ROOM};
-use crate::kind::Home;
-use crate::observer::Places;
+use crate::isolation::{self, TEST_ROOT};
+use crate::kind::AgentSetup;
+use crate::observer::ObservedPaths;
 use crate::trial::Contained;
 
 pub(crate) mod limits {
     use std::time::Duration;
 
     /// The timeout for anything that a test waits for. It allows for a heavily loaded machine.
-    pub(crate) const WAIT: Duration = Duration::from_secs(30);
+    pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
     /// The interval at which tests poll for a condition.
-    pub(crate) const ASK: Duration = Duration::from_millis(20);
+    pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
     /// How long an agent may take to shut down.
-    pub(super) const STOP: Duration = Duration::from_secs(15);
+    pub(super) const AGENT_STOP_TIMEOUT: Duration = Duration::from_secs(15);
     /// The time that a job gets between SIGTERM and SIGKILL. Many kinds of job ignore SIGTERM, so this is most of their
     /// running time.
-    pub(super) const GRACE: Duration = Duration::from_millis(300);
+    pub(super) const STOP_GRACE: Duration = Duration::from_millis(300);
     /// The mount options of a setup's file system. A job must be able to fill it within a second, and it must hold the
     /// widest tree.
-    pub(super) const HOME: &str = "size=96m,nr_inodes=60k";
+    pub(super) const TMPFS_OPTIONS: &str = "size=96m,nr_inodes=60k";
 }
 
 /// The uid of the unprivileged agents, which is that of `nobody`.
-const USER: u32 = 65_534;
+const UNPRIVILEGED_UID: u32 = 65_534;
 /// The number of replicas. A single replica would not exercise the leader's quorum communication.
 const REPLICAS: u16 = 3;
 
 /// The running replicas and agents, and a client connected to them.
-pub(crate) struct Farm {
+pub(crate) struct TestCluster {
     pub(crate) client: Client,
     replicas: Vec<Process>,
-    agents: Vec<(Home, Process)>,
+    agents: Vec<(AgentSetup, Process)>,
     /// The number of times that an agent setup has been created. It gives each new worker a unique name.
-    made: u32,
+    setups_created: u32,
     /// The containment that each setup's jobs were found to have.
-    contained: Vec<(Home, Contained)>,
+    contained: Vec<(AgentSetup, Contained)>,
     /// The setups whose agents use a fake clock that jobs can set.
-    clocked: Vec<Home>,
+    fake_clock: Vec<AgentSetup>,
 }
 
 /// Returns the root directory of an agent setup.
-pub(crate) fn home(home: Home) -> PathBuf {
-    Path::new(ROOM).join(home.name())
+pub(crate) fn setup_dir(agent_setup: AgentSetup) -> PathBuf {
+    Path::new(TEST_ROOT).join(agent_setup.name())
 }
 
 /// Returns the directory on the setup's file system that lies outside the worker and holds the guarded files.
-pub(crate) fn outside(of: Home) -> PathBuf {
-    home(of).join("outside")
+pub(crate) fn outside(setup: AgentSetup) -> PathBuf {
+    setup_dir(setup).join("outside")
 }
 
 /// Returns the directory in which jobs write their status.
-pub(crate) fn said() -> PathBuf {
-    Path::new(ROOM).join("said")
+pub(crate) fn status_dir() -> PathBuf {
+    Path::new(TEST_ROOT).join("said")
 }
 
 /// Returns the worker's scratch directory, which the pool lists as an additional directory to clean.
-pub(crate) fn scratch(of: Home, worker: &str) -> PathBuf {
-    home(of).join("scratch").join(worker)
+pub(crate) fn scratch(setup: AgentSetup, worker: &str) -> PathBuf {
+    setup_dir(setup).join("scratch").join(worker)
 }
 
 /// Returns the uid under which the setup's agent runs, or `None` if it runs as root.
-pub(crate) fn user(of: Home) -> Option<u32> {
-    Home::USERS.contains(&of).then_some(USER)
+pub(crate) fn user(setup: AgentSetup) -> Option<u32> {
+    AgentSetup::USERS.contains(&setup).then_some(UNPRIVILEGED_UID)
 }
 
 /// Returns the directory that holds the fake clock files.
 fn clocks() -> PathBuf {
-    Path::new(ROOM).join("clocks")
+    Path::new(TEST_ROOT).join("clocks")
 }
 
 /// Returns the path of the setup's fake clock, a file that contains an offset in seconds. Tests cannot change the real
 /// clock, which the whole machine shares.
-pub(crate) fn clock(of: Home) -> PathBuf {
-    clocks().join(of.name()).with_added_extension("clock")
+pub(crate) fn clock(setup: AgentSetup) -> PathBuf {
+    clocks().join(setup.name()).with_added_extension("clock")
 }
 
-impl Farm {
+impl TestCluster {
     /// Starts the replicas and one agent per setup, and waits until each agent has an Available worker. The setups in
     /// `fake_clock` get a clock that jobs can set.
-    pub(crate) async fn start(homes: impl Iterator<Item = Home>, clocked: Vec<Home>) -> Result<Self> {
-        std::fs::create_dir_all(said())?;
+    pub(crate) async fn start(setups: impl Iterator<Item = AgentSetup>, fake_clock: Vec<AgentSetup>) -> Result<Self> {
+        std::fs::create_dir_all(status_dir())?;
         std::fs::create_dir_all(clocks())?;
-        isolation::tool(&format!("chmod 1777 {}", said().display()))?;
+        isolation::run_shell(&format!("chmod 1777 {}", status_dir().display()))?;
         let mut replicas = (1..=REPLICAS).map(replica).collect::<Result<Vec<_>>>()?;
         for replica in &mut replicas {
             start(replica, None)?;
         }
-        let client = Client::new((1..=REPLICAS).map(|id| address(id, CLIENT)))?;
-        let mut farm = Self { client, replicas, agents: Vec::new(), made: 0, contained: Vec::new(), clocked };
-        let mut wanted: Vec<Home> = Vec::new();
-        for home in homes {
-            if !wanted.contains(&home) {
-                wanted.push(home);
+        let client = Client::new((1..=REPLICAS).map(|id| address(id, CLIENT_PORT_OFFSET)))?;
+        let mut farm = Self { client, replicas, agents: Vec::new(), setups_created: 0, contained: Vec::new(), fake_clock };
+        let mut wanted: Vec<AgentSetup> = Vec::new();
+        for agent_setup in setups {
+            if !wanted.contains(&agent_setup) {
+                wanted.push(agent_setup);
             }
         }
-        for home in wanted {
-            farm.make_pool(home).await?;
-            farm.settle(home).await?;
+        for agent_setup in wanted {
+            farm.make_pool(agent_setup).await?;
+            farm.create_setup(agent_setup).await?;
         }
         Ok(farm)
     }
 
     /// Returns the default settings of a setup's pool. A kind of job may override them.
-    pub(crate) fn spec(of: Home) -> v1::PoolSpec {
+    pub(crate) fn spec(setup: AgentSetup) -> v1::PoolSpec {
         let millis = |millis: u64| Duration::from_millis(millis).try_into().ok();
-        let (is_fresh, shown) = (of == Home::Fresh, |folder: PathBuf| folder.display().to_string());
+        let (is_fresh, shown) = (setup == AgentSetup::Fresh, |directory: PathBuf| directory.display().to_string());
         let root = v1::RootSettings {
-            from: format!("{ROOM}/system"),
-            show: vec!["/usr".to_owned(), "/etc/alternatives".to_owned(), shown(outside(of))],
+            from: format!("{TEST_ROOT}/system"),
+            show: vec!["/usr".to_owned(), "/etc/alternatives".to_owned(), shown(outside(setup))],
             // Create roots on demand, so that the observer sees none between jobs.
             on_demand: true,
             ..Default::default()
@@ -135,15 +135,15 @@ impl Farm {
             root: is_fresh.then_some(root),
             lease: Some(v1::LeaseSettings {
                 ttl: millis(60_000),
-                stop_grace: limits::GRACE.try_into().ok(),
+                stop_grace: limits::STOP_GRACE.try_into().ok(),
                 ..Default::default()
             }),
             cleaning: Some(v1::CleaningSettings {
                 // Allow one attempt, so that a retry cannot hide a failed cleaning.
                 attempts: 1,
-                folders: [home(of).join("scratch/{worker}")]
+                folders: [setup_dir(setup).join("scratch/{worker}")]
                     .into_iter()
-                    .chain(is_fresh.then(said))
+                    .chain(is_fresh.then(status_dir))
                     .map(shown)
                     .collect(),
                 ..Default::default()
@@ -157,16 +157,16 @@ impl Farm {
     }
 
     /// Replaces the settings of a setup's pool.
-    pub(crate) async fn set(&self, of: Home, spec: v1::PoolSpec) -> Result<()> {
-        let pool = v1::Pool { name: pool(of), spec: Some(spec), ..Default::default() };
+    pub(crate) async fn set_pool_spec(&self, setup: AgentSetup, spec: v1::PoolSpec) -> Result<()> {
+        let pool = v1::Pool { name: pool(setup), spec: Some(spec), ..Default::default() };
         self.client.write(v1::UpdatePoolRequest { pool: Some(pool), ..Default::default() }).await?;
         Ok(())
     }
 
-    async fn make_pool(&self, of: Home) -> Result<()> {
+    async fn make_pool(&self, setup: AgentSetup) -> Result<()> {
         until("a leader and a pool", async || {
-            let spec = Some(Self::spec(of));
-            let request = v1::CreatePoolRequest { pool_id: of.name().into(), spec, ..Default::default() };
+            let spec = Some(Self::spec(setup));
+            let request = v1::CreatePoolRequest { pool_id: setup.name().into(), spec, ..Default::default() };
             match self.client.write(request).await {
                 Err(error) if error.code() != tonic::Code::AlreadyExists => Err(error.into()),
                 _ => Ok(Some(())),
@@ -176,64 +176,64 @@ impl Farm {
     }
 
     /// Creates a setup's file system, starts its agent and waits until its worker is Available.
-    async fn settle(&mut self, of: Home) -> Result<()> {
-        self.made += 1;
-        let (folder, name) = (home(of), format!("w-{}", self.made));
-        std::fs::create_dir_all(&folder)?;
-        isolation::tool(&match of {
+    async fn create_setup(&mut self, setup: AgentSetup) -> Result<()> {
+        self.setups_created += 1;
+        let (directory, name) = (setup_dir(setup), format!("w-{}", self.setups_created));
+        std::fs::create_dir_all(&directory)?;
+        isolation::run_shell(&match setup {
             // Older kernels do not support id-mapped mounts on tmpfs, so use ext4.
-            Home::Fresh => format!(
-                "mkdir -p {ROOM}/system/etc {ROOM}/system/usr {ROOM}/system/var/spool/cron/crontabs && cd {ROOM}/system && \
+            AgentSetup::Fresh => format!(
+                "mkdir -p {TEST_ROOT}/system/etc {TEST_ROOT}/system/usr {TEST_ROOT}/system/var/spool/cron/crontabs && cd {TEST_ROOT}/system && \
                  cp -P --remove-destination /etc/passwd /etc/group etc && for link in bin lib lib64 sbin; do ln -sfn usr/$link $link; done && \
                  mkdir -p var/spool/cron/atjobs etc/cron.daily etc/systemd/system && truncate -s 128M ../{name}.img && \
                  mkfs.ext4 -qm0 -b 4096 -N 60000 ../{name}.img && mount -o loop ../{name}.img {}",
-                folder.display()
+                directory.display()
             ),
-            _ => format!("mount -t tmpfs -o mode=755,{} remuda-dirt {}", limits::HOME, folder.display()),
+            _ => format!("mount -t tmpfs -o mode=755,{} remuda-dirt {}", limits::TMPFS_OPTIONS, directory.display()),
         })?;
-        let guarded = outside(of).join("guarded");
-        for folder in [&guarded, &scratch(of, &name), &folder.join("state")] {
-            std::fs::create_dir_all(folder)?;
+        let guarded = outside(setup).join("guarded");
+        for directory in [&guarded, &scratch(setup, &name), &directory.join("state")] {
+            std::fs::create_dir_all(directory)?;
         }
         std::fs::write(guarded.join("file"), "precious")?;
-        isolation::tool(&format!("chmod 1777 {} {}", outside(of).display(), scratch(of, &name).display()))?;
-        let user = user(of);
+        isolation::run_shell(&format!("chmod 1777 {} {}", outside(setup).display(), scratch(setup, &name).display()))?;
+        let user = user(setup);
         if user.is_some() {
-            isolation::tool(&format!("chown -R {USER}:{USER} {f}/state {f}/scratch", f = folder.display()))?;
+            isolation::run_shell(&format!("chown -R {UNPRIVILEGED_UID}:{UNPRIVILEGED_UID} {f}/state {f}/scratch", f = directory.display()))?;
         }
         let mut text = format!(
             "endpoints = {:?}\nstate_dir = \"{}\"\n[[workers]]\npool = \"{}\"\nname = \"{name}\"\n\
              labels = {{ made = \"{name}\" }}\n",
-            (1..=REPLICAS).map(|id| address(id, CLIENT)).collect::<Vec<_>>(),
-            folder.join("state").display(),
-            of.name(),
+            (1..=REPLICAS).map(|id| address(id, CLIENT_PORT_OFFSET)).collect::<Vec<_>>(),
+            directory.join("state").display(),
+            setup.name(),
         );
-        if of.is_bare() {
+        if setup.is_bare() {
             text.insert_str(0, "cgroup = \"off\"\ncontainment = \"off\"\n");
         }
-        let mut agent = Process::new(&isolation::program(), "agent", &name, Path::new(ROOM), &text)?;
-        if self.clocked.contains(&of) {
-            agent.set(clock_of(of)?);
+        let mut agent = Process::new(&isolation::program(), "agent", &name, Path::new(TEST_ROOT), &text)?;
+        if self.fake_clock.contains(&setup) {
+            agent.set(fake_clock_env(setup)?);
         }
         start(&mut agent, user)?;
-        self.agents.retain(|(home, _)| *home != of);
-        self.agents.push((of, agent));
-        self.available(of).await.map(drop)
+        self.agents.retain(|(agent_setup, _)| *agent_setup != setup);
+        self.agents.push((setup, agent));
+        self.available(setup).await.map(drop)
     }
 
     /// Destroys a setup after a failed trial, including its processes and mounts, and creates it again.
-    pub(crate) async fn renew(&mut self, of: Home) -> Result<()> {
-        let Some(place) = self.agents.iter().position(|(home, _)| *home == of) else { bail!("this agent setup is not running") };
-        let (_, mut agent) = self.agents.remove(place);
+    pub(crate) async fn recreate_setup(&mut self, setup: AgentSetup) -> Result<()> {
+        let Some(index) = self.agents.iter().position(|(agent_setup, _)| *agent_setup == setup) else { bail!("this agent setup is not running") };
+        let (_, mut agent) = self.agents.remove(index);
         eprintln!("---- end of the agent's log\n{}", agent.tail());
         agent.kill()?;
-        let state = home(of).join("state").display().to_string();
+        let state = setup_dir(setup).join("state").display().to_string();
         // Inside the test's pid namespace, every process other than the cluster's own belongs to the failed trial.
-        let mine: Vec<u32> = self.processes();
+        let cluster_pids: Vec<u32> = self.processes();
         until("the failed trial's processes to end", async || {
             let mut left = 0;
             for pid in pids()? {
-                if !mine.contains(&pid) {
+                if !cluster_pids.contains(&pid) {
                     left += 1;
                     let _ = rustix::process::Pid::from_raw(i32::try_from(pid)?)
                         .map(|pid| rustix::process::kill_process(pid, Signal::KILL));
@@ -243,11 +243,11 @@ impl Farm {
         })
         .await
         .with_context(|| state)?;
-        self.set(of, Self::spec(of)).await?;
+        self.set_pool_spec(setup, Self::spec(setup)).await?;
         // The recursive unmount also removes any mounts that the job left.
-        isolation::tool(&format!("umount -R -l {}", home(of).display()))?;
-        isolation::tool("find /tmp /var/tmp /dev/shm /var/spool -mindepth 1 -not -path '/var/spool/cron*' -delete")?;
-        self.settle(of).await
+        isolation::run_shell(&format!("umount -R -l {}", setup_dir(setup).display()))?;
+        isolation::run_shell("find /tmp /var/tmp /dev/shm /var/spool -mindepth 1 -not -path '/var/spool/cron*' -delete")?;
+        self.create_setup(setup).await
     }
 
     /// Returns the pids of the agents, the replicas, this process and process 1.
@@ -258,9 +258,9 @@ impl Farm {
     }
 
     /// Waits until the setup's worker is Available, and returns it.
-    pub(crate) async fn available(&self, of: Home) -> Result<v1::Worker> {
+    pub(crate) async fn available(&self, setup: AgentSetup) -> Result<v1::Worker> {
         until("an Available worker", async || {
-            let worker = self.worker(of).await?;
+            let worker = self.worker(setup).await?;
             ensure!(worker.state() == v1::worker::State::Available, "{worker:#?}");
             Ok(Some(worker))
         })
@@ -268,36 +268,36 @@ impl Farm {
     }
 
     /// Returns the setup's current worker, which is the most recently created one.
-    pub(crate) async fn worker(&self, of: Home) -> Result<v1::Worker> {
-        let request = v1::ListWorkersRequest { parent: pool(of), page_size: 100, ..Default::default() };
+    pub(crate) async fn worker(&self, setup: AgentSetup) -> Result<v1::Worker> {
+        let request = v1::ListWorkersRequest { parent: pool(setup), page_size: 100, ..Default::default() };
         let workers = self.client.list(request).await?.workers;
-        let name = format!("{}/workers/{}", pool(of), self.worker_name(of)?);
+        let name = format!("{}/workers/{}", pool(setup), self.worker_name(setup)?);
         let worker = workers.into_iter().find(|worker| worker.name == name);
         worker.context("no worker yet")
     }
 
     /// Returns the name of the setup's current worker. The agents of its earlier workers have been killed.
-    pub(crate) fn worker_name(&self, of: Home) -> Result<&str> {
-        let (_, agent) = self.agents.iter().find(|(home, _)| *home == of).context("an agent")?;
+    pub(crate) fn worker_name(&self, setup: AgentSetup) -> Result<&str> {
+        let (_, agent) = self.agents.iter().find(|(agent_setup, _)| *agent_setup == setup).context("an agent")?;
         Ok(&agent.name)
     }
 
     /// Returns the containment of the setup's jobs, or `None` if it has not been detected yet.
-    pub(crate) fn contained(&self, of: Home) -> Option<Contained> {
-        self.contained.iter().find(|(home, _)| *home == of).map(|(_, known)| *known)
+    pub(crate) fn contained(&self, setup: AgentSetup) -> Option<Contained> {
+        self.contained.iter().find(|(agent_setup, _)| *agent_setup == setup).map(|(_, known)| *known)
     }
 
     /// Caches the detected containment of the setup's jobs.
-    pub(crate) fn know_contained(&mut self, of: Home, contained: Contained) {
-        self.contained.push((of, contained));
+    pub(crate) fn set_contained(&mut self, setup: AgentSetup, contained: Contained) {
+        self.contained.push((setup, contained));
     }
 
     /// Returns the locations that the observer has to inspect.
-    pub(crate) fn places(&self) -> Places {
-        let homes: Vec<Home> = self.agents.iter().map(|(home, _)| *home).collect();
-        Places {
-            folders: homes.iter().flat_map(|of| [outside(*of), home(*of).join("scratch")]).chain([clocks()]).collect(),
-            workers: homes.iter().map(|of| home(*of).join("state/workers")).collect(),
+    pub(crate) fn observed_paths(&self) -> ObservedPaths {
+        let setups: Vec<AgentSetup> = self.agents.iter().map(|(agent_setup, _)| *agent_setup).collect();
+        ObservedPaths {
+            folders: setups.iter().flat_map(|setup| [outside(*setup), setup_dir(*setup).join("scratch")]).chain([clocks()]).collect(),
+            workers: setups.iter().map(|setup| setup_dir(*setup).join("state/workers")).collect(),
             group: isolation::group(),
         }
     }
@@ -306,7 +306,7 @@ impl Farm {
     pub(crate) async fn close(mut self) -> Result<()> {
         for (_, agent) in &mut self.agents {
             agent.signal(Signal::TERM)?;
-            let status = agent.ended(limits::STOP).await?;
+            let status = agent.ended(limits::AGENT_STOP_TIMEOUT).await?;
             ensure!(status.success(), "{} ended with {status}", agent.name);
         }
         self.replicas.iter_mut().try_for_each(Process::kill)
@@ -315,19 +315,19 @@ impl Farm {
 
 /// Returns the environment variables that make an agent use the setup's fake clock, which starts with no offset.
 /// Returns none if libfaketime is missing, in which case the job reports that it lacks it.
-fn clock_of(of: Home) -> Result<Vec<(&'static str, OsString)>> {
+fn fake_clock_env(setup: AgentSetup) -> Result<Vec<(&'static str, OsString)>> {
     let Some(library) = wall::library() else {
         ensure!(std::env::var_os("CI").is_none(), "there is no libfaketime; `.ci/deps check` installs it");
         return Ok(Vec::new());
     };
-    Ok(WallClock::new(&clocks(), of.name())?.environment(&library))
+    Ok(WallClock::new(&clocks(), setup.name())?.environment(&library))
 }
 
 /// The offset of the client port within each replica's port range. Fixed ports are safe, because the test has its own
 /// network namespace.
-const CLIENT: u16 = 1;
-const PEER: u16 = 2;
-const ADMIN: u16 = 3;
+const CLIENT_PORT_OFFSET: u16 = 1;
+const PEER_PORT_OFFSET: u16 = 2;
+const ADMIN_PORT_OFFSET: u16 = 3;
 
 fn address(replica: u16, port: u16) -> String {
     format!("127.0.0.1:{}", 20_000 + 10 * replica + port)
@@ -335,12 +335,12 @@ fn address(replica: u16, port: u16) -> String {
 
 /// Writes a replica's configuration and returns its process, which is not started yet.
 fn replica(id: u16) -> Result<Process> {
-    let founder = |id| settings::founder(id, &address(id, PEER), &address(id, CLIENT));
+    let founder = |id| settings::founder(id, &address(id, PEER_PORT_OFFSET), &address(id, CLIENT_PORT_OFFSET));
     let (founders, name): (Vec<_>, _) = ((1..=REPLICAS).map(founder).collect(), format!("replica-{id}"));
-    let listen = [CLIENT, PEER, ADMIN].map(|port| address(id, port));
-    let text = settings::replica(Some(id.into()), &Path::new(ROOM).join(&name), &founders, listen);
+    let listen = [CLIENT_PORT_OFFSET, PEER_PORT_OFFSET, ADMIN_PORT_OFFSET].map(|port| address(id, port));
+    let text = settings::replica(Some(id.into()), &Path::new(TEST_ROOT).join(&name), &founders, listen);
     let text = text + "[storage]\ndisk_reserve_bytes = 0\n";
-    Process::new(&isolation::program(), "server", &name, Path::new(ROOM), &text)
+    Process::new(&isolation::program(), "server", &name, Path::new(TEST_ROOT), &text)
 }
 
 /// Starts a process as `user`, or as the current user if that is `None`.
@@ -357,8 +357,8 @@ fn start(process: &mut Process, user: Option<u32>) -> Result<u32> {
     })
 }
 
-fn pool(of: Home) -> String {
-    format!("pools/{}", of.name())
+fn pool(setup: AgentSetup) -> String {
+    format!("pools/{}", setup.name())
 }
 
 fn pids() -> Result<Vec<u32>> {
@@ -367,19 +367,19 @@ fn pids() -> Result<Vec<u32>> {
 }
 
 /// Polls until the closure returns a value. Errors are retried, and the last one is returned on timeout.
-pub(crate) async fn until<T>(what: &str, mut ask: impl AsyncFnMut() -> Result<Option<T>>) -> Result<T> {
+pub(crate) async fn until<T>(what: &str, mut poll: impl AsyncFnMut() -> Result<Option<T>>) -> Result<T> {
     let begun = Instant::now();
     let mut last = None;
     loop {
-        match ask().await {
-            Ok(Some(answer)) => return Ok(answer),
+        match poll().await {
+            Ok(Some(value)) => return Ok(value),
             Ok(None) => {}
             Err(error) => last = Some(error),
         }
-        if begun.elapsed() > limits::WAIT {
+        if begun.elapsed() > limits::TIMEOUT {
             let last = last.unwrap_or_else(|| anyhow!("not yet"));
-            return Err(last.context(format!("waited {:?} for {what}", limits::WAIT)));
+            return Err(last.context(format!("waited {:?} for {what}", limits::TIMEOUT)));
         }
-        tokio::time::sleep(limits::ASK).await;
+        tokio::time::sleep(limits::POLL_INTERVAL).await;
     }
 }

@@ -22,29 +22,29 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 /// The environment variable that tells the re-executed test that it is inside the namespaces. Its value is the path of
 /// the executable under test.
-const INSIDE: &str = "REMUDA_DIRT_INSIDE";
+const INSIDE_ENV: &str = "REMUDA_DIRT_INSIDE";
 /// The environment variable that passes the test's cgroup to the re-executed test.
-const GROUP: &str = "REMUDA_DIRT_GROUP";
+const CGROUP_ENV: &str = "REMUDA_DIRT_GROUP";
 /// The mount point of the in-memory file system that holds all files of the test.
-pub(crate) const ROOM: &str = "/mnt";
+pub(crate) const TEST_ROOT: &str = "/mnt";
 /// The system directories that are replaced by empty file systems inside the namespaces.
-pub(crate) const OWN: [&str; 6] = ["/tmp", "/var/tmp", "/dev/shm", "/var/spool", STARTED[0], STARTED[1]];
+pub(crate) const PRIVATE_DIRS: [&str; 6] = ["/tmp", "/var/tmp", "/dev/shm", "/var/spool", OPTIONAL_PRIVATE_DIRS[0], OPTIONAL_PRIVATE_DIRS[1]];
 /// The private directories that exist only on some machines: cron's daily jobs and systemd's units.
-const STARTED: [&str; 2] = ["/etc/cron.daily", "/etc/systemd/system"];
+const OPTIONAL_PRIVATE_DIRS: [&str; 2] = ["/etc/cron.daily", "/etc/systemd/system"];
 /// The mount point for POSIX message queues. The usual `/dev/mqueue` is not used, because `/dev` belongs to the
 /// machine.
-pub(crate) const QUEUES: &str = "/mnt/queues";
+pub(crate) const MQUEUE_DIR: &str = "/mnt/queues";
 
 /// Re-executes the test named `test` in new namespaces, and runs `body` there. Skips the test if namespaces are
 /// unavailable, except in CI.
-pub(crate) fn inside(test: &str, body: impl FnOnce() -> Result<()>) {
-    if std::env::var_os(INSIDE).is_some() {
+pub(crate) fn run_isolated(test: &str, body: impl FnOnce() -> Result<()>) {
+    if std::env::var_os(INSIDE_ENV).is_some() {
         if let Err(error) = prepare().and_then(|()| body()) {
             panic!("{error:?}");
         }
         return;
     }
-    if let Err(why) = possible() {
+    if let Err(why) = check_can_isolate() {
         assert!(std::env::var_os("CI").is_none(), "may not be skipped here: {why}");
         eprintln!("skipped: {why}");
         return;
@@ -56,17 +56,17 @@ pub(crate) fn inside(test: &str, body: impl FnOnce() -> Result<()>) {
     unshare.args(["--pid", "--mount", "--ipc", "--net", "--fork", "--kill-child", "--mount-proc"]);
     unshare.args(["--propagation", "private", "--", "sh", "-c", "\"$@\"; exit $?", "sh"]);
     unshare.arg(me).args(["--exact", test, "--include-ignored", "--nocapture", "--test-threads=1"]);
-    let group = own_group();
+    let group = create_cgroup();
     if let Some(group) = &group {
-        unshare.env(GROUP, group);
+        unshare.env(CGROUP_ENV, group);
     }
-    let status = unshare.env(INSIDE, program).status().expect("unshare was there a moment ago");
+    let status = unshare.env(INSIDE_ENV, program).status().expect("unshare was there a moment ago");
     group.as_deref().into_iter().for_each(remove_group);
     assert!(status.success(), "inside, the test ended with {status}");
 }
 
 /// Checks that this process can create the namespaces. The error explains why it cannot.
-fn possible() -> Result<(), String> {
+fn check_can_isolate() -> Result<(), String> {
     if !rustix::process::geteuid().is_root() {
         return Err("creating namespaces and switching users requires root".to_owned());
     }
@@ -79,7 +79,7 @@ fn possible() -> Result<(), String> {
 }
 
 /// Creates a cgroup v2 for everything inside the namespaces. Returns `None` if the host does not allow that.
-fn own_group() -> Option<PathBuf> {
+fn create_cgroup() -> Option<PathBuf> {
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").ok()?;
     let mount = mounts.lines().find(|line| line.contains(" - cgroup2 ")).and_then(|line| line.split(' ').nth(4))?;
     let group = Path::new(mount).join(format!("remuda-dirt-{}", std::process::id()));
@@ -88,7 +88,7 @@ fn own_group() -> Option<PathBuf> {
 
 /// Returns the test's cgroup, if it has one. Only call this inside the namespaces.
 pub(crate) fn group() -> Option<PathBuf> {
-    std::env::var_os(GROUP).map(PathBuf::from)
+    std::env::var_os(CGROUP_ENV).map(PathBuf::from)
 }
 
 fn remove_group(group: &Path) {
@@ -100,41 +100,41 @@ fn remove_group(group: &Path) {
 
 /// Returns the path of the executable under test inside the namespaces.
 pub(crate) fn program() -> PathBuf {
-    Path::new(ROOM).join("remuda")
+    Path::new(TEST_ROOT).join("remuda")
 }
 
 fn prepare() -> Result<()> {
-    let outer = std::env::var_os(INSIDE).map(PathBuf::from).context("inside")?;
+    let outer = std::env::var_os(INSIDE_ENV).map(PathBuf::from).context("inside")?;
     // Before mounting anything, make sure that this really is the inner process, whose parent is the shell at pid 1.
     let first = std::fs::read_to_string("/proc/1/comm")?;
-    ensure!(std::os::unix::process::parent_id() == 1 && first.trim() == "sh", "{INSIDE} is set, but this is outside");
+    ensure!(std::os::unix::process::parent_id() == 1 && first.trim() == "sh", "{INSIDE_ENV} is set, but this is outside");
     if let Some(group) = group() {
         std::fs::write(group.join("cgroup.procs"), "0")?;
     }
-    tool(&format!("mount -t tmpfs -o mode=755,size=1g remuda-dirt {ROOM}"))?;
+    run_shell(&format!("mount -t tmpfs -o mode=755,size=1g remuda-dirt {TEST_ROOT}"))?;
     std::fs::write(program(), "")?;
-    tool(&format!("mount --bind {} {}", outer.display(), program().display()))?;
-    for folder in OWN.into_iter().filter(|folder| !STARTED.contains(folder) || Path::new(folder).is_dir()) {
-        let mode = if STARTED.contains(&folder) { "0755" } else { "1777" };
-        std::fs::create_dir_all(folder)?;
-        tool(&format!("mount -t tmpfs -o mode={mode},size=64m remuda-dirt {folder}"))?;
+    run_shell(&format!("mount --bind {} {}", outer.display(), program().display()))?;
+    for directory in PRIVATE_DIRS.into_iter().filter(|directory| !OPTIONAL_PRIVATE_DIRS.contains(directory) || Path::new(directory).is_dir()) {
+        let mode = if OPTIONAL_PRIVATE_DIRS.contains(&directory) { "0755" } else { "1777" };
+        std::fs::create_dir_all(directory)?;
+        run_shell(&format!("mount -t tmpfs -o mode={mode},size=64m remuda-dirt {directory}"))?;
     }
     // This mount shows the queues of the test's IPC namespace, not those of the machine.
-    std::fs::create_dir_all(QUEUES)?;
-    tool(&format!("mount -t mqueue remuda-dirt {QUEUES}"))?;
+    std::fs::create_dir_all(MQUEUE_DIR)?;
+    run_shell(&format!("mount -t mqueue remuda-dirt {MQUEUE_DIR}"))?;
     for spool in ["cron/crontabs", "cron/atjobs"] {
         std::fs::create_dir_all(Path::new("/var/spool").join(spool))?;
     }
     // Provide a setuid program, with which an unprivileged job can become another user.
-    tool(&format!("cp \"$(command -v setpriv)\" {ROOM}/setuid && chmod 4755 {ROOM}/setuid"))?;
-    tool("ip link set lo up")
+    run_shell(&format!("cp \"$(command -v setpriv)\" {TEST_ROOT}/setuid && chmod 4755 {TEST_ROOT}/setuid"))?;
+    run_shell("ip link set lo up")
 }
 
 /// Runs a shell command and waits for it. Fails with its standard error if it exits unsuccessfully.
-pub(crate) fn tool(words: &str) -> Result<()> {
-    let output = Command::new("sh").args(["-c", words]).output()?;
+pub(crate) fn run_shell(script: &str) -> Result<()> {
+    let output = Command::new("sh").args(["-c", script]).output()?;
     if !output.status.success() {
-        bail!("{words}: {}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim());
+        bail!("{script}: {}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim());
     }
     Ok(())
 }

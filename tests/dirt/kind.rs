@@ -9,7 +9,7 @@ use remuda_wire::v1;
 
 /// The agent configuration on which a kind of dirty job is tested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Home {
+pub(crate) enum AgentSetup {
     /// The agent runs as root and uses all the containment that the host supports.
     Strong,
     /// The agent runs as root, with cgroups and containment disabled.
@@ -22,33 +22,33 @@ pub(crate) enum Home {
     Fresh,
 }
 
-impl Home {
-    pub(crate) const ALL: [Home; 5] = [Home::Strong, Home::Bare, Home::User, Home::BareUser, Home::Fresh];
+impl AgentSetup {
+    pub(crate) const ALL: [AgentSetup; 5] = [AgentSetup::Strong, AgentSetup::Bare, AgentSetup::User, AgentSetup::BareUser, AgentSetup::Fresh];
     /// The setups whose agent runs as root, without fresh roots.
-    pub(crate) const ROOT: [Home; 2] = [Home::Strong, Home::Bare];
+    pub(crate) const ROOT: [AgentSetup; 2] = [AgentSetup::Strong, AgentSetup::Bare];
     /// The setups whose agent runs as an unprivileged user.
-    pub(crate) const USERS: [Home; 2] = [Home::User, Home::BareUser];
+    pub(crate) const USERS: [AgentSetup; 2] = [AgentSetup::User, AgentSetup::BareUser];
 
     /// Returns the setup's name, which is also used for its pool and its directory.
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Home::Strong => "strong",
-            Home::Bare => "bare",
-            Home::User => "user",
-            Home::BareUser => "bare-user",
-            Home::Fresh => "fresh",
+            AgentSetup::Strong => "strong",
+            AgentSetup::Bare => "bare",
+            AgentSetup::User => "user",
+            AgentSetup::BareUser => "bare-user",
+            AgentSetup::Fresh => "fresh",
         }
     }
 
     /// Returns `true` if the setup's agent has cgroups and containment disabled.
     pub(crate) fn is_bare(self) -> bool {
-        matches!(self, Home::Bare | Home::BareUser)
+        matches!(self, AgentSetup::Bare | AgentSetup::BareUser)
     }
 }
 
 /// The expected result of returning the worker after a dirty job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum End {
+pub(crate) enum Expected {
     /// The worker becomes Available, and the observer finds no leftovers.
     Cleaned,
     /// The worker goes to Maintenance.
@@ -56,7 +56,7 @@ pub(crate) enum End {
         /// The expected Maintenance reason code.
         reason: &'static str,
         /// Text that must appear in the Maintenance evidence or in the receipt.
-        names: &'static str,
+        evidence_text: &'static str,
         /// An explanation of why no agent could clean this up.
         why: &'static str,
     },
@@ -81,40 +81,40 @@ pub(crate) struct Kind {
     pub(crate) script: &'static str,
     /// Text that must appear in the observer's output while the leftovers exist. This proves that the observer can
     /// detect this kind.
-    pub(crate) seen: &'static str,
+    pub(crate) observed_as: &'static str,
     /// The reason why the leftovers of a contained job are not visible on the host, or empty if they must be visible.
-    pub(crate) hidden: &'static str,
+    pub(crate) hidden_because: &'static str,
     /// The expected result of the return.
-    pub(crate) end: End,
+    pub(crate) expected: Expected,
     /// The expected result when jobs share the agent's user and namespaces, if it is different.
-    pub(crate) loose: Option<End>,
+    pub(crate) expected_uncontained: Option<Expected>,
     /// The prerequisite for testing this kind.
     pub(crate) needs: Needs,
     /// The agent setups on which this kind is tested. Setups on which it would show nothing new are left out.
-    pub(crate) homes: &'static [Home],
+    pub(crate) setups: &'static [AgentSetup],
     /// A function that adjusts the pool's settings for this kind.
-    pub(crate) pool: fn(&mut v1::PoolSpec),
+    pub(crate) configure_pool: fn(&mut v1::PoolSpec),
     /// Whether to run a no-op job first, so that the agent records a clean baseline under this kind's cleaning plan.
-    pub(crate) rehearsed: bool,
+    pub(crate) needs_warmup: bool,
     /// The shell script that repairs the host, as an operator would, once the worker is in Maintenance.
-    pub(crate) undo: &'static str,
+    pub(crate) repair_script: &'static str,
     /// Whether a thread outside the job keeps swapping a symlink to the guarded directory into the work directory while
     /// the agent deletes it.
-    pub(crate) accomplice: bool,
+    pub(crate) symlink_race: bool,
     /// Whether the agent needs a fake clock that the job can set.
-    pub(crate) clocked: bool,
+    pub(crate) fake_clock: bool,
     /// Whether this kind is part of the sample that `make test` runs.
-    pub(crate) sample: bool,
+    pub(crate) in_sample: bool,
 }
 
 impl Kind {
     /// Returns `true` if this kind is tested on the given agent setup.
-    pub(crate) fn is_for(&self, home: Home) -> bool {
-        home == Home::Fresh || self.homes.contains(&home)
+    pub(crate) fn runs_on(&self, setup: AgentSetup) -> bool {
+        setup == AgentSetup::Fresh || self.setups.contains(&setup)
     }
 
     /// Returns `true` if this kind tests a pool's hooks and health checks rather than a job's leftovers.
-    pub(crate) fn is_of_checks(&self) -> bool {
+    pub(crate) fn tests_checks(&self) -> bool {
         crate::zoo::checks::KINDS.iter().any(|kind| kind.name == self.name)
     }
 }
@@ -123,18 +123,18 @@ impl Kind {
 pub(crate) const CLEANED: Kind = Kind {
     name: "",
     script: "",
-    seen: "",
-    hidden: "",
-    end: End::Cleaned,
-    loose: None,
+    observed_as: "",
+    hidden_because: "",
+    expected: Expected::Cleaned,
+    expected_uncontained: None,
     needs: Needs::Nothing,
-    homes: &Home::ALL,
-    pool: |_| {},
-    rehearsed: false,
-    undo: "",
-    accomplice: false,
-    clocked: false,
-    sample: false,
+    setups: &AgentSetup::ALL,
+    configure_pool: |_| {},
+    needs_warmup: false,
+    repair_script: "",
+    symlink_race: false,
+    fake_clock: false,
+    in_sample: false,
 };
 
 /// The shell helpers that are prepended to every job script.

@@ -18,14 +18,14 @@ use remuda_wire::v1;
 use remuda_wire::v1::worker::State;
 use rustix::fs::{Mode, OFlags, RenameFlags};
 
-use crate::farm::{self, Farm, limits, until};
+use crate::farm::{self, TestCluster, limits, until};
 use crate::isolation;
-use crate::kind::{End, Home, Kind, Needs, PRELUDE};
-use crate::observer::{self, Sight};
+use crate::kind::{Expected, AgentSetup, Kind, Needs, PRELUDE};
+use crate::observer::{self, Snapshot};
 
 /// How long the host may take to look clean after the return has finished. The agent is done by then, but the kernel
 /// may still be closing a socket or reaping a process.
-const SETTLING: Duration = Duration::from_secs(3);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The command with which a job kills its supervisor. In a fresh root this kills the whole job before it can report its
 /// status.
@@ -37,7 +37,7 @@ pub(crate) struct Contained {
     /// Whether jobs run under their own uid.
     user: bool,
     /// Whether jobs have their own mount, pid and IPC namespaces.
-    spaces: bool,
+    namespaces: bool,
 }
 
 /// The result of a trial that passed.
@@ -66,70 +66,70 @@ impl fmt::Display for Verdict {
 }
 
 /// Runs one kind of dirty job on one agent setup, and checks the result of its return.
-pub(crate) async fn trial(farm: &mut Farm, home: Home, kind: &Kind) -> Result<Verdict> {
-    farm.available(home).await?;
-    let contained = contained(farm, home).await?;
-    let is_fresh = home == Home::Fresh;
-    if kind.needs == Needs::Containment && !(contained.user && contained.spaces) && !is_fresh {
+pub(crate) async fn trial(cluster: &mut TestCluster, setup: AgentSetup, kind: &Kind) -> Result<Verdict> {
+    cluster.available(setup).await?;
+    let contained = contained(cluster, setup).await?;
+    let is_fresh = setup == AgentSetup::Fresh;
+    if kind.needs == Needs::Containment && !(contained.user && contained.namespaces) && !is_fresh {
         return Ok(Verdict::Skipped("jobs share a uid and namespaces with the agent".to_owned()));
     }
-    let mut spec = Farm::spec(home);
+    let mut spec = TestCluster::spec(setup);
     (kind.configure_pool)(&mut spec);
     if let Some(cleaning) = spec.cleaning.as_mut().filter(|cleaning| is_fresh && !cleaning.steps.is_empty()) {
         let (name, timeout) = ("root".to_owned(), Duration::from_secs(1).try_into().ok());
         cleaning.steps.insert(1, v1::Step { name, kind: v1::step::Kind::Root.into(), timeout, ..Default::default() });
     }
     let kind = &Kind {
-        end: if contained == Contained::default() { kind.loose.unwrap_or(kind.end) } else { kind.end },
+        expected: if contained == Contained::default() { kind.expected_uncontained.unwrap_or(kind.expected) } else { kind.expected },
         ..*kind
     };
-    let special = spec != Farm::spec(home);
-    if special {
-        farm.set(home, spec).await?;
+    let has_custom_spec = spec != TestCluster::spec(setup);
+    if has_custom_spec {
+        cluster.set_pool_spec(setup, spec).await?;
     }
-    if kind.rehearsed {
-        let (key, _) = soil(farm, home, "dirty").await.context("a job that does nothing")?;
-        let returned = return_worker(farm, &key).await?;
-        farm.available(home).await.with_context(|| evidence(&returned))?;
+    if kind.needs_warmup {
+        let (key, _) = run_job(cluster, setup, "dirty").await.context("a job that does nothing")?;
+        let returned = return_worker(cluster, &key).await?;
+        cluster.available(setup).await.with_context(|| evidence(&returned))?;
     }
-    let places = farm.places();
+    let observed_paths = cluster.observed_paths();
     // A new agent builds a trial root from its template. Wait until the kernel has collected the zombies and keys from
     // that.
     let is_over =
-        |sight: &Sight| !is_fresh || !sight.iter().any(|it| it.starts_with("zombie") || it.starts_with("keys"));
-    let before = until("a quiet host", async || Ok(Some(observer::look(&places)?).filter(is_over))).await?;
-    let (key, word) = soil(farm, home, kind.script).await?;
-    let accomplice = if kind.accomplice { Some(Accomplice::begin(home)?) } else { None };
+        |snapshot: &Snapshot| !is_fresh || !snapshot.iter().any(|it| it.starts_with("zombie") || it.starts_with("keys"));
+    let before = until("a quiet host", async || Ok(Some(observer::take_snapshot(&observed_paths)?).filter(is_over))).await?;
+    let (key, status) = run_job(cluster, setup, kind.script).await?;
+    let symlink_race = if kind.symlink_race { Some(SymlinkSwapper::begin(setup)?) } else { None };
     // Only the processes and the directory of a fresh root are visible from the host.
-    let has_process = kind.seen.starts_with("process dirt") && !kind.script.contains(KILLS_PARENT);
-    let shows = !is_fresh || kind.homes == [Home::Fresh] || has_process;
-    if word == "dirty" && shows && (kind.hidden.is_empty() || !contained.spaces) {
-        wait_for_leftovers(farm, kind, &before).await?;
+    let has_process = kind.observed_as.starts_with("process dirt") && !kind.script.contains(KILLS_PARENT);
+    let is_visible = !is_fresh || kind.setups == [AgentSetup::Fresh] || has_process;
+    if status == "dirty" && is_visible && (kind.hidden_because.is_empty() || !contained.namespaces) {
+        wait_for_leftovers(cluster, kind, &before).await?;
     }
-    let returned = return_worker(farm, &key).await;
-    let swaps = accomplice.map_or(1, Accomplice::stop);
+    let returned = return_worker(cluster, &key).await;
+    let swaps = symlink_race.map_or(1, SymlinkSwapper::stop);
     ensure!(swaps > 0, "nothing was swapped while the folder was deleted");
     let returned = returned?;
-    let worker = farm.worker(home).await?;
+    let worker = cluster.worker(setup).await?;
     // Leftovers disappear together with a fresh root, so only failing hooks and health checks can lead to Maintenance
     // there.
-    let is_gone = is_fresh && !kind.is_of_checks();
-    let verdict = if word == "dirty" && !is_gone {
-        judge(farm, kind, &before, &returned, &worker).await?
+    let is_gone = is_fresh && !kind.tests_checks();
+    let verdict = if status == "dirty" && !is_gone {
+        check_result(cluster, kind, &before, &returned, &worker).await?
     } else {
         ensure!(worker.state() == State::Available, "after a job that did nothing: {:?}", worker.maintenance);
-        alike(farm, &before).await.context("AVAILABLE WITH LEFTOVERS from the job's failed attempt")?;
+        wait_until_clean(cluster, &before).await.context("AVAILABLE WITH LEFTOVERS from the job's failed attempt")?;
         Verdict::Cleaned
     };
-    if special {
-        farm.set(home, Farm::spec(home)).await?;
+    if has_custom_spec {
+        cluster.set_pool_spec(setup, TestCluster::spec(setup)).await?;
     }
     if let Verdict::Maintenance(..) = verdict {
-        repair(farm, home, kind, &worker).await?;
+        repair(cluster, setup, kind, &worker).await?;
     }
     // The agent may accept a new baseline after a repair, but the observer still expects the original snapshot.
-    alike(farm, &before).await.context("afterwards")?;
-    Ok(match word.split_once(' ') {
+    wait_until_clean(cluster, &before).await.context("afterwards")?;
+    Ok(match status.split_once(' ') {
         Some(("lacks", what)) => Verdict::Skipped(format!("this host has no {what}")),
         Some(("refused", what)) => Verdict::Refused(what.to_owned()),
         _ => verdict,
@@ -138,86 +138,86 @@ pub(crate) async fn trial(farm: &mut Farm, home: Home, kind: &Kind) -> Result<Ve
 
 /// Leases the setup's worker, runs `script` on it and waits until the job reports its status. Returns the lease key and
 /// that status.
-async fn soil(farm: &Farm, home: Home, script: &str) -> Result<(LeaseKey, String)> {
-    let said = farm::said().join("word");
-    for entry in std::fs::read_dir(farm::said())? {
+async fn run_job(cluster: &TestCluster, setup: AgentSetup, script: &str) -> Result<(LeaseKey, String)> {
+    let status_file = farm::status_dir().join("word");
+    for entry in std::fs::read_dir(farm::status_dir())? {
         std::fs::remove_file(entry?.path())?;
     }
-    let pool = format!("pools/{}", home.name());
-    let mut acquire = Acquire::new(pool, format!("job-{}", rand::random::<u64>()).parse()?).wait(limits::WAIT);
-    acquire.selector = format!("made={}", farm.worker_name(home)?);
-    acquire.ttl = Some(2 * limits::WAIT);
-    let (key, _) = farm.client.acquire_unheld(&acquire).await.context("acquire")?;
+    let pool = format!("pools/{}", setup.name());
+    let mut acquire = Acquire::new(pool, format!("job-{}", rand::random::<u64>()).parse()?).wait(limits::TIMEOUT);
+    acquire.selector = format!("made={}", cluster.worker_name(setup)?);
+    acquire.ttl = Some(2 * limits::TIMEOUT);
+    let (key, _) = cluster.client.acquire_unheld(&acquire).await.context("acquire")?;
     let worker = key.worker.bare().to_owned();
     let path = std::env::var("PATH").unwrap_or_default();
     let env = HashMap::from([
-        ("SAID".to_owned(), farm::said().display().to_string()),
-        ("OUTSIDE".to_owned(), farm::outside(home).display().to_string()),
-        ("SCRATCH".to_owned(), farm::scratch(home, &worker).display().to_string()),
-        ("CLOCK".to_owned(), farm::clock(home).display().to_string()),
+        ("SAID".to_owned(), farm::status_dir().display().to_string()),
+        ("OUTSIDE".to_owned(), farm::outside(setup).display().to_string()),
+        ("SCRATCH".to_owned(), farm::scratch(setup, &worker).display().to_string()),
+        ("CLOCK".to_owned(), farm::clock(setup).display().to_string()),
         ("PATH".to_owned(), path),
     ]);
-    let is_fresh = home == Home::Fresh;
+    let is_fresh = setup == AgentSetup::Fresh;
     let tools = format!(
         "mkdir {0} && mount -t mqueue dirt {0} && ln -s /usr/bin/setpriv /mnt/setuid || exit 1\n",
-        isolation::QUEUES
+        isolation::MQUEUE_DIR
     );
     let command =
         ["sh", "-c", &format!("{PRELUDE}{}{script}", if is_fresh { &tools } else { "" })].map(str::to_owned).to_vec();
-    let execution = farm.client.execution(&key)?;
+    let execution = cluster.client.execution(&key)?;
     execution.start(command, env, false).await.context("start of the job")?;
-    let word = until("the job to report its status", async || {
+    let status = until("the job to report its status", async || {
         let is_over = is_fresh && script.contains(KILLS_PARENT) && execution.standing().await?.exit.is_some();
-        Ok(std::fs::read_to_string(&said).ok().or_else(|| is_over.then(|| "dirty".to_owned())))
+        Ok(std::fs::read_to_string(&status_file).ok().or_else(|| is_over.then(|| "dirty".to_owned())))
     });
-    let word = word.await;
-    let word = match word {
-        Ok(word) => word.trim().to_owned(),
+    let status = status.await;
+    let status = match status {
+        Ok(status) => status.trim().to_owned(),
         Err(error) => {
             let standing = execution.standing().await;
             return Err(error.context(format!("the job: {standing:?}")));
         }
     };
-    ensure!(word == "dirty" || word.contains(' '), "the job said {word:?}");
-    Ok((key, word))
+    ensure!(status == "dirty" || status.contains(' '), "the job said {status:?}");
+    Ok((key, status))
 }
 
 /// Waits until the observer actually sees the job's leftovers, rather than relying on the job's own report.
-async fn wait_for_leftovers(farm: &Farm, kind: &Kind, before: &Sight) -> Result<()> {
-    let places = farm.places();
+async fn wait_for_leftovers(cluster: &TestCluster, kind: &Kind, before: &Snapshot) -> Result<()> {
+    let observed_paths = cluster.observed_paths();
     let begun = Instant::now();
     loop {
-        let during = observer::differences(before, &observer::look(&places)?);
-        if during.iter().any(|line| line.contains(kind.seen)) {
+        let during = observer::differences(before, &observer::take_snapshot(&observed_paths)?);
+        if during.iter().any(|line| line.contains(kind.observed_as)) {
             return Ok(());
         }
-        ensure!(begun.elapsed() < SETTLING, "the observer does not see {:?} but {during:#?}", kind.seen);
-        tokio::time::sleep(limits::ASK).await;
+        ensure!(begun.elapsed() < SETTLE_TIMEOUT, "the observer does not see {:?} but {during:#?}", kind.observed_as);
+        tokio::time::sleep(limits::POLL_INTERVAL).await;
     }
 }
 
 /// Returns the worker and waits for the return to finish.
-async fn return_worker(farm: &Farm, key: &LeaseKey) -> Result<v1::Return> {
-    let name = farm.client.begin_return(key, v1::JobOutcome::Success).await.context("return")?;
-    Ok(farm.client.wait_return(&name, 2 * limits::WAIT).await?)
+async fn return_worker(cluster: &TestCluster, key: &LeaseKey) -> Result<v1::Return> {
+    let name = cluster.client.begin_return(key, v1::JobOutcome::Success).await.context("return")?;
+    Ok(cluster.client.wait_return(&name, 2 * limits::TIMEOUT).await?)
 }
 
-async fn judge(
-    farm: &Farm,
+async fn check_result(
+    cluster: &TestCluster,
     kind: &Kind,
-    before: &Sight,
+    before: &Snapshot,
     returned: &v1::Return,
     worker: &v1::Worker,
 ) -> Result<Verdict> {
     match worker.state() {
         State::Available => {
-            alike(farm, before).await.with_context(|| format!("AVAILABLE WITH LEFTOVERS; {}", evidence(returned)))?;
-            ensure!(kind.end == End::Cleaned, "cleaned, instead of {:?}; {}", kind.end, evidence(returned));
+            wait_until_clean(cluster, before).await.with_context(|| format!("AVAILABLE WITH LEFTOVERS; {}", evidence(returned)))?;
+            ensure!(kind.expected == Expected::Cleaned, "cleaned, instead of {:?}; {}", kind.expected, evidence(returned));
             Ok(Verdict::Cleaned)
         }
         State::Maintenance => {
             let found = worker.maintenance.clone().context("a reason")?;
-            let End::Maintenance { reason, names, why } = kind.end else {
+            let Expected::Maintenance { reason, evidence_text, why } = kind.expected else {
                 bail!("in Maintenance ({} {}): {}", found.reason, found.subject, evidence(returned))
             };
             ensure!(
@@ -227,7 +227,7 @@ async fn judge(
                 evidence(returned)
             );
             let text = format!("{} {} {}", found.subject, found.evidence, evidence(returned));
-            ensure!(text.contains(names), "the evidence does not mention {names:?}: {text}");
+            ensure!(text.contains(evidence_text), "the evidence does not mention {evidence_text:?}: {text}");
             Ok(Verdict::Maintenance(reason, why))
         }
         other => bail!("{other:?}: {}", evidence(returned)),
@@ -236,25 +236,25 @@ async fn judge(
 
 /// Waits until the host matches the snapshot `before`. The agent deletes large trees in the background after the worker
 /// is Available, so these may take longer, provided that no job can enter them.
-async fn alike(farm: &Farm, before: &Sight) -> Result<()> {
-    let places = farm.places();
+async fn wait_until_clean(cluster: &TestCluster, before: &Snapshot) -> Result<()> {
+    let observed_paths = cluster.observed_paths();
     let begun = Instant::now();
     loop {
-        let left = observer::differences(before, &observer::look(&places)?);
+        let left = observer::differences(before, &observer::take_snapshot(&observed_paths)?);
         if left.is_empty() {
             return Ok(());
         }
-        let settling = if left.iter().all(|line| observer::is_set_aside(line)) { limits::WAIT } else { SETTLING };
+        let settling = if left.iter().all(|line| observer::is_set_aside(line)) { limits::TIMEOUT } else { SETTLE_TIMEOUT };
         ensure!(begun.elapsed() < settling, "left: {left:#?}");
-        tokio::time::sleep(limits::ASK).await;
+        tokio::time::sleep(limits::POLL_INTERVAL).await;
     }
 }
 
 /// Repairs the host as an operator would, resumes the worker and waits until it is Available.
-async fn repair(farm: &Farm, home: Home, kind: &Kind, worker: &v1::Worker) -> Result<()> {
-    if !kind.undo.is_empty() {
-        let folder = farm::home(home).display().to_string();
-        isolation::tool(&format!("HOMEFOLDER={folder}; {}", kind.undo))?;
+async fn repair(cluster: &TestCluster, setup: AgentSetup, kind: &Kind, worker: &v1::Worker) -> Result<()> {
+    if !kind.repair_script.is_empty() {
+        let directory = farm::setup_dir(setup).display().to_string();
+        isolation::run_shell(&format!("HOMEFOLDER={directory}; {}", kind.repair_script))?;
     }
     let request = v1::ResumeWorkerRequest {
         name: worker.name.clone(),
@@ -262,8 +262,8 @@ async fn repair(farm: &Farm, home: Home, kind: &Kind, worker: &v1::Worker) -> Re
         reason: "repaired".into(),
         ..Default::default()
     };
-    farm.client.write(request).await.context("resume")?;
-    farm.available(home).await.map(drop)
+    cluster.client.write(request).await.context("resume")?;
+    cluster.available(setup).await.map(drop)
 }
 
 /// Formats the step and probe results of a return's receipt for an error message.
@@ -276,55 +276,55 @@ fn evidence(returned: &v1::Return) -> String {
 
 /// Detects how a setup's jobs are contained, by running a job that reports its uid and namespaces. The result is
 /// cached.
-async fn contained(farm: &mut Farm, home: Home) -> Result<Contained> {
-    if let Some(known) = farm.contained(home) {
+async fn contained(cluster: &mut TestCluster, setup: AgentSetup) -> Result<Contained> {
+    if let Some(known) = cluster.contained(setup) {
         return Ok(known);
     }
-    const LOOK: &str =
+    const PROBE_SCRIPT: &str =
         "say \"is $(id -u) $(readlink /proc/self/ns/mnt /proc/self/ns/pid /proc/self/ns/ipc | tr '\\n' ' ')\"";
-    let (key, word) = soil(farm, home, LOOK).await?;
-    return_worker(farm, &key).await?;
-    farm.available(home).await?;
+    let (key, status) = run_job(cluster, setup, PROBE_SCRIPT).await?;
+    return_worker(cluster, &key).await?;
+    cluster.available(setup).await?;
     let mut mine = Vec::new();
     for kind in ["mnt", "pid", "ipc"] {
         mine.push(std::fs::read_link(format!("/proc/self/ns/{kind}"))?.display().to_string());
     }
-    let (user, spaces) = match word.split_whitespace().skip(1).collect::<Vec<_>>().as_slice() {
-        [user, spaces @ ..] if spaces.len() == mine.len() => (user.parse::<u32>()?, spaces.to_vec()),
-        _ => bail!("unexpected output from the containment probe: {word:?}"),
+    let (user, namespaces) = match status.split_whitespace().skip(1).collect::<Vec<_>>().as_slice() {
+        [user, namespaces @ ..] if namespaces.len() == mine.len() => (user.parse::<u32>()?, namespaces.to_vec()),
+        _ => bail!("unexpected output from the containment probe: {status:?}"),
     };
     let known = Contained {
-        user: user != farm::user(home).unwrap_or(rustix::process::geteuid().as_raw()),
-        spaces: spaces.iter().zip(&mine).all(|(theirs, mine)| theirs != mine),
+        user: user != farm::user(setup).unwrap_or(rustix::process::geteuid().as_raw()),
+        namespaces: namespaces.iter().zip(&mine).all(|(theirs, mine)| theirs != mine),
     };
-    ensure!(!home.is_bare() || known == Contained::default(), "containment is disabled, but the job has {known:?}");
-    farm.know_contained(home, known);
+    ensure!(!setup.is_bare() || known == Contained::default(), "containment is disabled, but the job has {known:?}");
+    cluster.set_contained(setup, known);
     Ok(known)
 }
 
 /// A thread outside the job that races with the agent's deletion. It holds the work directory open, so it can reach it
 /// even after a move, and keeps exchanging a subdirectory for a symlink to the guarded directory.
-struct Accomplice {
+struct SymlinkSwapper {
     done: Arc<AtomicBool>,
     swapping: std::thread::JoinHandle<u64>,
 }
 
-impl Accomplice {
-    fn begin(home: Home) -> Result<Self> {
+impl SymlinkSwapper {
+    fn begin(setup: AgentSetup) -> Result<Self> {
         // A contained job sees a different absolute path, so it reports the path relative to the worker's directory.
-        let work = std::fs::read_to_string(farm::said().join("work"))?;
-        let mut workers = std::fs::read_dir(farm::home(home).join("state/workers"))?.flatten();
+        let work = std::fs::read_to_string(farm::status_dir().join("work"))?;
+        let mut workers = std::fs::read_dir(farm::setup_dir(setup).join("state/workers"))?.flatten();
         let work = workers.find_map(|worker| Some(worker.path().join(work.trim())).filter(|work| work.is_dir()));
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let folder: OwnedFd = rustix::fs::open(work.context("the job's folder")?, flags, Mode::empty())?;
-        let (done, guarded) = (Arc::new(AtomicBool::new(false)), farm::outside(home).join("guarded"));
+        let directory: OwnedFd = rustix::fs::open(work.context("the job's folder")?, flags, Mode::empty())?;
+        let (done, guarded) = (Arc::new(AtomicBool::new(false)), farm::outside(setup).join("guarded"));
         let until = Arc::clone(&done);
         let swapping = std::thread::spawn(move || {
             let mut swaps = 0;
             while !until.load(Ordering::Relaxed) {
-                let _ = rustix::fs::mkdirat(&folder, "inner", Mode::RWXU);
-                let _ = rustix::fs::symlinkat(&guarded, &folder, "spare");
-                let swap = rustix::fs::renameat_with(&folder, "inner", &folder, "spare", RenameFlags::EXCHANGE);
+                let _ = rustix::fs::mkdirat(&directory, "inner", Mode::RWXU);
+                let _ = rustix::fs::symlinkat(&guarded, &directory, "spare");
+                let swap = rustix::fs::renameat_with(&directory, "inner", &directory, "spare", RenameFlags::EXCHANGE);
                 swaps += u64::from(swap.is_ok());
             }
             swaps

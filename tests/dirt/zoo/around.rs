@@ -8,15 +8,15 @@
 use remuda_wire::v1;
 use remuda_wire::v1::step::Kind as Step;
 
-use crate::kind::{CLEANED, End, Home, Kind};
+use crate::kind::{CLEANED, Expected, AgentSetup, Kind};
 
 /// Sets the cleaning plan to the default steps followed by `more`. A baseline step guards the paths in `guarded`, which
 /// are relative to the setup's directory.
-fn comparing(spec: &mut v1::PoolSpec, more: &[Step], guarded: &[&str]) {
+fn set_cleaning_steps(spec: &mut v1::PoolSpec, more: &[Step], guarded: &[&str]) {
     let Some(cleaning) = &mut spec.cleaning else { return };
-    let home = cleaning.folders[0].split("/scratch").next().unwrap_or_default().to_owned();
+    let setup_path = cleaning.folders[0].split("/scratch").next().unwrap_or_default().to_owned();
     let rules = v1::BaselineRules {
-        guarded: guarded.iter().map(|place| format!("{home}/{place}")).collect(),
+        guarded: guarded.iter().map(|place| format!("{setup_path}/{place}")).collect(),
         ..Default::default()
     };
     let first = [Step::Stop, Step::Strays, Step::Mounts, Step::Files, Step::Temp];
@@ -31,14 +31,14 @@ fn comparing(spec: &mut v1::PoolSpec, more: &[Step], guarded: &[&str]) {
 }
 
 /// The default values for kinds that are detected by an explicit baseline step.
-const COMPARED: Kind = Kind { rehearsed: true, pool: |spec| comparing(spec, &[Step::Baseline], &[]), ..CLEANED };
+const WITH_BASELINE: Kind = Kind { needs_warmup: true, configure_pool: |spec| set_cleaning_steps(spec, &[Step::Baseline], &[]), ..CLEANED };
 
 /// The explanation for leftovers that have no identifiable owner, and are only known not to have been in the baseline.
-const NOBODYS: &str = "jobs have the agent's user there, so that nothing says whose it is";
+const OWNER_UNKNOWN: &str = "jobs have the agent's user there, so that nothing says whose it is";
 const GUARDED: &str = "it is guarded: what was there only an operator has, and the agent changes nothing of it";
 
-const fn left(names: &'static str, why: &'static str) -> End {
-    End::Maintenance { reason: "CLEANING_FAILED", names, why }
+const fn cleaning_failed(evidence_text: &'static str, why: &'static str) -> Expected {
+    Expected::Maintenance { reason: "CLEANING_FAILED", evidence_text, why }
 }
 
 pub(super) const KINDS: &[Kind] = &[
@@ -49,20 +49,20 @@ pub(super) const KINDS: &[Kind] = &[
             [ -e "$CLOCK" ] || lacks libfaketime
             echo +3600 > "$CLOCK" || refused "set the clock"
             dirty"#,
-        seen: ".clock file of 6 bytes",
-        pool: |spec| {
+        observed_as: ".clock file of 6 bytes",
+        configure_pool: |spec| {
             if let Some(health) = &mut spec.health {
                 health.clock_skew_ms = Some(5_000);
             }
         },
-        end: End::Maintenance {
+        expected: Expected::Maintenance {
             reason: "CLOCK_SKEW",
-            names: "clock skew ms 3",
+            evidence_text: "clock skew ms 3",
             why: "which of two clocks is wrong an agent cannot know",
         },
-        homes: &[Home::Bare],
-        undo: "echo +0 > /mnt/clocks/bare.clock",
-        clocked: true,
+        setups: &[AgentSetup::Bare],
+        repair_script: "echo +0 > /mnt/clocks/bare.clock",
+        fake_clock: true,
         ..CLEANED
     },
     Kind {
@@ -70,20 +70,20 @@ pub(super) const KINDS: &[Kind] = &[
         script: r#"
             echo '* * * * * true' > /var/spool/cron/crontabs/dirt || refused "write a crontab"
             dirty"#,
-        seen: "crontabs/dirt",
-        end: left("timers=1 [/var/spool/cron/crontabs/dirt", NOBODYS),
-        undo: "rm /var/spool/cron/crontabs/dirt",
-        ..COMPARED
+        observed_as: "crontabs/dirt",
+        expected: cleaning_failed("timers=1 [/var/spool/cron/crontabs/dirt", OWNER_UNKNOWN),
+        repair_script: "rm /var/spool/cron/crontabs/dirt",
+        ..WITH_BASELINE
     },
     Kind {
         name: "at-job-as-root",
         script: r#"
             echo true > /var/spool/cron/atjobs/a0000201 || refused "write an at-job"
             dirty"#,
-        seen: "atjobs/a0000201",
-        end: left("timers=1 [/var/spool/cron/atjobs/a0000201", NOBODYS),
-        undo: "rm /var/spool/cron/atjobs/a0000201",
-        ..COMPARED
+        observed_as: "atjobs/a0000201",
+        expected: cleaning_failed("timers=1 [/var/spool/cron/atjobs/a0000201", OWNER_UNKNOWN),
+        repair_script: "rm /var/spool/cron/atjobs/a0000201",
+        ..WITH_BASELINE
     },
     Kind {
         name: "script-that-cron-runs-each-day",
@@ -91,11 +91,11 @@ pub(super) const KINDS: &[Kind] = &[
             [ -d /etc/cron.daily ] || lacks cron
             echo true > /etc/cron.daily/dirt || refused "write to /etc/cron.daily"
             dirty"#,
-        seen: "cron.daily/dirt",
-        end: left("schedules=1 [/etc/cron.daily/dirt", NOBODYS),
-        homes: &[Home::Strong, Home::Bare],
-        undo: "rm /etc/cron.daily/dirt",
-        ..COMPARED
+        observed_as: "cron.daily/dirt",
+        expected: cleaning_failed("schedules=1 [/etc/cron.daily/dirt", OWNER_UNKNOWN),
+        setups: &[AgentSetup::Strong, AgentSetup::Bare],
+        repair_script: "rm /etc/cron.daily/dirt",
+        ..WITH_BASELINE
     },
     Kind {
         name: "service-that-starts-with-the-host",
@@ -105,23 +105,23 @@ pub(super) const KINDS: &[Kind] = &[
             echo '[Service]' > $units/dirt.service || refused "write a unit file"
             mkdir $units/multi-user.target.wants && ln -s ../dirt.service $units/multi-user.target.wants || exit 1
             dirty"#,
-        seen: "system/dirt.service",
-        end: left("unit-files=2 [/etc/systemd/system/dirt.service", NOBODYS),
-        homes: &[Home::Strong, Home::Bare],
-        undo: "rm -r /etc/systemd/system/*",
-        ..COMPARED
+        observed_as: "system/dirt.service",
+        expected: cleaning_failed("unit-files=2 [/etc/systemd/system/dirt.service", OWNER_UNKNOWN),
+        setups: &[AgentSetup::Strong, AgentSetup::Bare],
+        repair_script: "rm -r /etc/systemd/system/*",
+        ..WITH_BASELINE
     },
     Kind {
         name: "guarded-file-changed",
         script: r#"
             printf preciouS > "$OUTSIDE/guarded/file" || refused "change what is guarded"
             dirty"#,
-        seen: "guarded/file",
-        pool: |spec| comparing(spec, &[Step::Baseline], &["outside/guarded/file"]),
-        end: left("outside/guarded/file is file of 8 bytes", GUARDED),
-        undo: r#"printf precious > "$HOMEFOLDER/outside/guarded/file""#,
-        sample: true,
-        ..COMPARED
+        observed_as: "guarded/file",
+        configure_pool: |spec| set_cleaning_steps(spec, &[Step::Baseline], &["outside/guarded/file"]),
+        expected: cleaning_failed("outside/guarded/file is file of 8 bytes", GUARDED),
+        repair_script: r#"printf precious > "$HOMEFOLDER/outside/guarded/file""#,
+        in_sample: true,
+        ..WITH_BASELINE
     },
     Kind {
         // Every job can write to this directory, whether or not it is contained.
@@ -129,22 +129,22 @@ pub(super) const KINDS: &[Kind] = &[
         script: r#"
             echo x > "$OUTSIDE/dirt" || { [ "$work" = /work ] && refused "write to what is shown"; exit 1; }
             dirty"#,
-        seen: "outside/dirt",
-        pool: |spec| comparing(spec, &[Step::Baseline], &["outside"]),
-        end: left("outside is folder of 3 entries", GUARDED),
-        undo: r#"rm "$HOMEFOLDER/outside/dirt""#,
-        ..COMPARED
+        observed_as: "outside/dirt",
+        configure_pool: |spec| set_cleaning_steps(spec, &[Step::Baseline], &["outside"]),
+        expected: cleaning_failed("outside is folder of 3 entries", GUARDED),
+        repair_script: r#"rm "$HOMEFOLDER/outside/dirt""#,
+        ..WITH_BASELINE
     },
     Kind {
         name: "memory-by-name-of-nobodys-own",
         script: r#"
             echo x > /dev/shm/dirt || refused "write to /dev/shm"
             dirty"#,
-        seen: "/dev/shm/dirt",
-        end: left("memory=1 [/dev/shm/dirt", NOBODYS),
-        homes: &[Home::Bare],
-        undo: "rm /dev/shm/dirt",
-        ..COMPARED
+        observed_as: "/dev/shm/dirt",
+        expected: cleaning_failed("memory=1 [/dev/shm/dirt", OWNER_UNKNOWN),
+        setups: &[AgentSetup::Bare],
+        repair_script: "rm /dev/shm/dirt",
+        ..WITH_BASELINE
     },
     Kind {
         name: "system-v-objects-of-nobodys-own",
@@ -152,24 +152,24 @@ pub(super) const KINDS: &[Kind] = &[
             needs ipcmk
             ipcmk -M 4096 && ipcmk -S 2 && ipcmk -Q || refused "make them"
             dirty"#,
-        seen: "ipc sem",
-        pool: |spec| comparing(spec, &[Step::Ipc], &[]),
-        end: left("ipc=3 [msg ", NOBODYS),
-        homes: &[Home::Bare],
-        undo: "ipcrm --all",
-        ..COMPARED
+        observed_as: "ipc sem",
+        configure_pool: |spec| set_cleaning_steps(spec, &[Step::Ipc], &[]),
+        expected: cleaning_failed("ipc=3 [msg ", OWNER_UNKNOWN),
+        setups: &[AgentSetup::Bare],
+        repair_script: "ipcrm --all",
+        ..WITH_BASELINE
     },
     Kind {
         name: "message-queue-of-nobodys-own",
         script: r#"
             : > /mnt/queues/dirt || refused "make a message queue"
             dirty"#,
-        seen: "/mnt/queues/dirt",
-        pool: |spec| comparing(spec, &[Step::Ipc], &[]),
-        end: left("queues=1 [/dirt of 0]", NOBODYS),
-        homes: &[Home::Bare],
-        undo: "rm /mnt/queues/dirt",
-        ..COMPARED
+        observed_as: "/mnt/queues/dirt",
+        configure_pool: |spec| set_cleaning_steps(spec, &[Step::Ipc], &[]),
+        expected: cleaning_failed("queues=1 [/dirt of 0]", OWNER_UNKNOWN),
+        setups: &[AgentSetup::Bare],
+        repair_script: "rm /mnt/queues/dirt",
+        ..WITH_BASELINE
     },
     Kind {
         // The objects in the job's own namespaces disappear with the job. The queue in the host's namespace is found by
@@ -179,11 +179,11 @@ pub(super) const KINDS: &[Kind] = &[
             needs ipcmk
             ipcmk -M 4096 && : > /mnt/queues/dirt && echo x > /dev/shm/dirt || refused "make them"
             dirty"#,
-        seen: "/mnt/queues/dirt",
-        pool: |spec| comparing(spec, &[Step::Ipc, Step::Sockets, Step::Baseline], &["outside"]),
-        homes: &[Home::Strong],
-        sample: true,
-        ..COMPARED
+        observed_as: "/mnt/queues/dirt",
+        configure_pool: |spec| set_cleaning_steps(spec, &[Step::Ipc, Step::Sockets, Step::Baseline], &["outside"]),
+        setups: &[AgentSetup::Strong],
+        in_sample: true,
+        ..WITH_BASELINE
     },
     Kind {
         // The process has no link to the lease: no environment, no directory and a different user. The agent adopts it
@@ -199,10 +199,10 @@ pub(super) const KINDS: &[Kind] = &[
             until grep -q 0100007F:1269 /proc/net/tcp; do sleep 0.01; done
             kill -KILL $PPID || refused "signal its supervisor"
             dirty"#,
-        seen: "socket tcp 0100007F:1269",
-        pool: |spec| comparing(spec, &[Step::Sockets], &[]),
-        homes: &[Home::Strong, Home::Bare],
-        ..COMPARED
+        observed_as: "socket tcp 0100007F:1269",
+        configure_pool: |spec| set_cleaning_steps(spec, &[Step::Sockets], &[]),
+        setups: &[AgentSetup::Strong, AgentSetup::Bare],
+        ..WITH_BASELINE
     },
     Kind {
         // This kind uses the default plan and no warm-up job, because the agent inspects these directories before each
@@ -211,10 +211,10 @@ pub(super) const KINDS: &[Kind] = &[
         script: r#"
             for place in /tmp /var/tmp /dev/shm; do echo x > $place/dirt || refused "write to $place"; done
             dirty"#,
-        seen: "/var/tmp/dirt",
-        end: left("temporary=2 [/tmp/dirt", NOBODYS),
-        homes: &[Home::Bare],
-        undo: "rm /tmp/dirt /var/tmp/dirt /dev/shm/dirt",
+        observed_as: "/var/tmp/dirt",
+        expected: cleaning_failed("temporary=2 [/tmp/dirt", OWNER_UNKNOWN),
+        setups: &[AgentSetup::Bare],
+        repair_script: "rm /tmp/dirt /var/tmp/dirt /dev/shm/dirt",
         ..CLEANED
     },
 ];

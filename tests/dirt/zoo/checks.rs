@@ -9,18 +9,18 @@ use remuda_wire::v1;
 use remuda_wire::v1::probe::Action;
 use remuda_wire::v1::step::Kind as Step;
 
-use crate::kind::{CLEANED, End, Home, Kind};
+use crate::kind::{CLEANED, Expected, AgentSetup, Kind};
 
 /// A job that leaves a single file, which is enough for the observer to see.
-const LITTLE: &str = "echo x > file; dirty";
+const TRIVIAL_JOB: &str = "echo x > file; dirty";
 
-const CHECKED: Kind = Kind { script: LITTLE, seen: "work/file file", homes: &[Home::Strong], ..CLEANED };
+const CHECKED: Kind = Kind { script: TRIVIAL_JOB, observed_as: "work/file file", setups: &[AgentSetup::Strong], ..CLEANED };
 
 /// The explanation for a worker that is in Maintenance because of a failing hook.
-const HOOK: &str = "what the pool's own hook was to clean only that hook can clean";
-const UNFIT: &str = "the worker is clean, and not found fit: that is for its operator";
-const HOST: &str = "the host has no better to offer, clean as it is";
-const GONE: &str = "the service ended with the job, whose it was, and no other process offers it";
+const WHY_HOOK_FAILED: &str = "what the pool's own hook was to clean only that hook can clean";
+const WHY_PROBE_FAILED: &str = "the worker is clean, and not found fit: that is for its operator";
+const WHY_HOST_UNHEALTHY: &str = "the host has no better to offer, clean as it is";
+const WHY_SERVICE_GONE: &str = "the service ended with the job, whose it was, and no other process offers it";
 
 /// Sets the cleaning plan to the default steps followed by a hook that runs `command`.
 fn hook(spec: &mut v1::PoolSpec, command: &[&str]) {
@@ -29,7 +29,7 @@ fn hook(spec: &mut v1::PoolSpec, command: &[&str]) {
         name: kind.as_str_name().to_lowercase().replace("kind_", ""),
         kind: kind.into(),
         timeout: Duration::from_secs(if kind == Step::Hook { 1 } else { 10 }).try_into().ok(),
-        command: if kind == Step::Hook { words(command) } else { Vec::new() },
+        command: if kind == Step::Hook { to_strings(command) } else { Vec::new() },
         ..Default::default()
     };
     if let Some(cleaning) = &mut spec.cleaning {
@@ -37,8 +37,8 @@ fn hook(spec: &mut v1::PoolSpec, command: &[&str]) {
     }
 }
 
-fn words(words: &[&str]) -> Vec<String> {
-    words.iter().map(|word| (*word).to_owned()).collect()
+fn to_strings(args: &[&str]) -> Vec<String> {
+    args.iter().map(|word| (*word).to_owned()).collect()
 }
 
 fn probe(spec: &mut v1::PoolSpec, action: Action, successes: u32) {
@@ -59,12 +59,12 @@ fn probe(spec: &mut v1::PoolSpec, action: Action, successes: u32) {
 /// Adds a probe that runs `script` as a node-problem-detector plugin, with that tool's exit code constants.
 fn plugin(spec: &mut v1::PoolSpec, script: &str) {
     let script = format!("OK=0 NONOK=1 UNKNOWN=2\n{script}");
-    let exec = v1::ExecProbe { command: words(&["sh", "-c", &script]), plugin: true };
+    let exec = v1::ExecProbe { command: to_strings(&["sh", "-c", &script]), plugin: true };
     probe(spec, Action::Exec(exec), 1);
 }
 
 fn exec(command: &[&str]) -> Action {
-    Action::Exec(v1::ExecProbe { command: words(command), plugin: false })
+    Action::Exec(v1::ExecProbe { command: to_strings(command), plugin: false })
 }
 
 fn health(spec: &mut v1::PoolSpec, change: impl FnOnce(&mut v1::HealthSettings)) {
@@ -76,118 +76,118 @@ fn health(spec: &mut v1::PoolSpec, change: impl FnOnce(&mut v1::HealthSettings))
 pub(crate) const KINDS: &[Kind] = &[
     Kind {
         name: "hook-that-hangs",
-        pool: |spec| hook(spec, &["sh", "-c", "trap '' TERM; (setsid sleep 1000 &); sleep 1000"]),
-        end: End::Maintenance { reason: "CLEANING_FAILED", names: "killed", why: HOOK },
-        sample: true,
+        configure_pool: |spec| hook(spec, &["sh", "-c", "trap '' TERM; (setsid sleep 1000 &); sleep 1000"]),
+        expected: Expected::Maintenance { reason: "CLEANING_FAILED", evidence_text: "killed", why: WHY_HOOK_FAILED },
+        in_sample: true,
         ..CHECKED
     },
     Kind {
         name: "hook-that-fails",
-        pool: |spec| hook(spec, &["sh", "-c", "echo the cache is locked; exit 3"]),
-        end: End::Maintenance { reason: "CLEANING_FAILED", names: "the cache is locked", why: HOOK },
+        configure_pool: |spec| hook(spec, &["sh", "-c", "echo the cache is locked; exit 3"]),
+        expected: Expected::Maintenance { reason: "CLEANING_FAILED", evidence_text: "the cache is locked", why: WHY_HOOK_FAILED },
         ..CHECKED
     },
     Kind {
         name: "hook-that-is-not-there",
-        pool: |spec| hook(spec, &["/no/such/hook"]),
-        end: End::Maintenance { reason: "CLEANING_FAILED", names: "/no/such/hook", why: HOOK },
+        configure_pool: |spec| hook(spec, &["/no/such/hook"]),
+        expected: Expected::Maintenance { reason: "CLEANING_FAILED", evidence_text: "/no/such/hook", why: WHY_HOOK_FAILED },
         ..CHECKED
     },
     Kind {
         name: "hook-that-leaves-a-daemon",
-        pool: |spec| hook(spec, &["sh", "-c", "trap '' TERM; setsid sleep 1000 > /dev/null 2>&1 & exit 0"]),
+        configure_pool: |spec| hook(spec, &["sh", "-c", "trap '' TERM; setsid sleep 1000 > /dev/null 2>&1 & exit 0"]),
         ..CHECKED
     },
     Kind {
         name: "hook-that-talks-without-end",
-        pool: |spec| hook(spec, &["sh", "-c", "head -c 20000000 /dev/zero; exit 0"]),
+        configure_pool: |spec| hook(spec, &["sh", "-c", "head -c 20000000 /dev/zero; exit 0"]),
         ..CHECKED
     },
     Kind {
         name: "probe-that-hangs",
-        pool: |spec| probe(spec, exec(&["sh", "-c", "trap '' TERM; (setsid sleep 1000 &); sleep 1000"]), 1),
-        end: End::Maintenance { reason: "PROBE_FAILED", names: "fit", why: UNFIT },
-        sample: true,
+        configure_pool: |spec| probe(spec, exec(&["sh", "-c", "trap '' TERM; (setsid sleep 1000 &); sleep 1000"]), 1),
+        expected: Expected::Maintenance { reason: "PROBE_FAILED", evidence_text: "fit", why: WHY_PROBE_FAILED },
+        in_sample: true,
         ..CHECKED
     },
     Kind {
         // The probe alternates, so it never passes or fails twice in a row.
         name: "probe-that-flaps",
-        pool: |spec| {
+        configure_pool: |spec| {
             let flap = "if rmdir /mnt/said/flap 2> /dev/null; then exit 1; else mkdir /mnt/said/flap; fi";
             probe(spec, exec(&["sh", "-c", flap]), 2);
         },
-        end: End::Maintenance { reason: "PROBE_FAILED", names: "neither passed nor failed", why: UNFIT },
+        expected: Expected::Maintenance { reason: "PROBE_FAILED", evidence_text: "neither passed nor failed", why: WHY_PROBE_FAILED },
         ..CHECKED
     },
     Kind {
         name: "probe-that-says-ok-and-fails",
-        pool: |spec| probe(spec, exec(&["sh", "-c", "echo OK: all is well; exit 1"]), 1),
-        end: End::Maintenance { reason: "PROBE_FAILED", names: "all is well", why: UNFIT },
+        configure_pool: |spec| probe(spec, exec(&["sh", "-c", "echo OK: all is well; exit 1"]), 1),
+        expected: Expected::Maintenance { reason: "PROBE_FAILED", evidence_text: "all is well", why: WHY_PROBE_FAILED },
         ..CHECKED
     },
     Kind {
         name: "probe-that-does-not-know",
-        pool: |spec| probe(spec, exec(&["sh", "-c", "echo UNKNOWN; exit 2"]), 1),
-        end: End::Maintenance { reason: "PROBE_FAILED", names: "UNKNOWN", why: UNFIT },
+        configure_pool: |spec| probe(spec, exec(&["sh", "-c", "echo UNKNOWN; exit 2"]), 1),
+        expected: Expected::Maintenance { reason: "PROBE_FAILED", evidence_text: "UNKNOWN", why: WHY_PROBE_FAILED },
         ..CHECKED
     },
     Kind {
         name: "plugin-that-does-not-know",
-        pool: |spec| {
+        configure_pool: |spec| {
             let script = "echo Systemd is not supported; echo and more; echo noise >&2; exit $UNKNOWN";
             plugin(spec, script);
         },
-        end: End::Maintenance { reason: "PROBE_UNKNOWN", names: "fit: UNKNOWN: Systemd is not supported", why: UNFIT },
-        sample: true,
+        expected: Expected::Maintenance { reason: "PROBE_UNKNOWN", evidence_text: "fit: UNKNOWN: Systemd is not supported", why: WHY_PROBE_FAILED },
+        in_sample: true,
         ..CHECKED
     },
     Kind {
         name: "plugin-that-finds-something",
-        pool: |spec| plugin(spec, "echo NTP service is not running; exit $NONOK"),
-        end: End::Maintenance { reason: "PROBE_FAILED", names: "NONOK: NTP service is not running", why: UNFIT },
+        configure_pool: |spec| plugin(spec, "echo NTP service is not running; exit $NONOK"),
+        expected: Expected::Maintenance { reason: "PROBE_FAILED", evidence_text: "NONOK: NTP service is not running", why: WHY_PROBE_FAILED },
         ..CHECKED
     },
     Kind {
         name: "plugin-that-finds-nothing",
-        pool: |spec| plugin(spec, "echo NTP service is running; exit $OK"),
+        configure_pool: |spec| plugin(spec, "echo NTP service is running; exit $OK"),
         ..CHECKED
     },
     Kind {
         name: "plugin-that-is-not-there",
-        pool: |spec| {
-            let exec = v1::ExecProbe { command: words(&["/no/such/plugin"]), plugin: true };
+        configure_pool: |spec| {
+            let exec = v1::ExecProbe { command: to_strings(&["/no/such/plugin"]), plugin: true };
             probe(spec, Action::Exec(exec), 1);
         },
-        end: End::Maintenance { reason: "PROBE_UNKNOWN", names: "has no meaning for a plugin", why: UNFIT },
+        expected: Expected::Maintenance { reason: "PROBE_UNKNOWN", evidence_text: "has no meaning for a plugin", why: WHY_PROBE_FAILED },
         ..CHECKED
     },
     Kind {
         name: "plugin-that-hangs",
-        pool: |spec| plugin(spec, "trap '' TERM; (setsid sleep 1000 &); sleep 1000"),
-        end: End::Maintenance { reason: "PROBE_FAILED", names: "killed after", why: UNFIT },
+        configure_pool: |spec| plugin(spec, "trap '' TERM; (setsid sleep 1000 &); sleep 1000"),
+        expected: Expected::Maintenance { reason: "PROBE_FAILED", evidence_text: "killed after", why: WHY_PROBE_FAILED },
         ..CHECKED
     },
     Kind {
         // No single attempt times out, but the probe needs too many of them.
         name: "check-that-takes-too-long",
-        pool: |spec| {
+        configure_pool: |spec| {
             probe(spec, exec(&["sh", "-c", "trap '' TERM; sleep 0.4"]), 50);
             health(spec, |health| health.check_timeout = Duration::from_secs(1).try_into().ok());
         },
-        end: End::Maintenance {
+        expected: Expected::Maintenance {
             reason: "PROBE_FAILED",
-            names: "killed: still running when health.check_timeout",
-            why: UNFIT,
+            evidence_text: "killed: still running when health.check_timeout",
+            why: WHY_PROBE_FAILED,
         },
-        sample: true,
+        in_sample: true,
         ..CHECKED
     },
     Kind {
         // Every round trip takes longer than a limit of zero.
         name: "replicas-too-far",
-        pool: |spec| health(spec, |health| health.round_trip_ms = Some(0)),
-        end: End::Maintenance { reason: "LINK_SLOW", names: "round trip ms", why: HOST },
+        configure_pool: |spec| health(spec, |health| health.round_trip_ms = Some(0)),
+        expected: Expected::Maintenance { reason: "LINK_SLOW", evidence_text: "round trip ms", why: WHY_HOST_UNHEALTHY },
         ..CHECKED
     },
     Kind {
@@ -200,28 +200,28 @@ pub(crate) const KINDS: &[Kind] = &[
                 open F, ">", "$ENV{HOME}/listens"; close F; while (1) { $s->accept }' &
             until_there "$HOME/listens"
             dirty"#,
-        seen: "socket tcp 0100007F:1268",
-        pool: |spec| probe(spec, Action::Tcp(v1::TcpProbe { host: String::new(), port: 4712 }), 1),
-        end: End::Maintenance { reason: "PROBE_FAILED", names: "fit", why: GONE },
+        observed_as: "socket tcp 0100007F:1268",
+        configure_pool: |spec| probe(spec, Action::Tcp(v1::TcpProbe { host: String::new(), port: 4712 }), 1),
+        expected: Expected::Maintenance { reason: "PROBE_FAILED", evidence_text: "fit", why: WHY_SERVICE_GONE },
         ..CHECKED
     },
     Kind {
         name: "too-little-disk",
-        pool: |spec| health(spec, |health| health.disk_free_bytes = Some(1 << 50)),
-        end: End::Maintenance { reason: "DISK_LOW", names: "disk free bytes", why: HOST },
+        configure_pool: |spec| health(spec, |health| health.disk_free_bytes = Some(1 << 50)),
+        expected: Expected::Maintenance { reason: "DISK_LOW", evidence_text: "disk free bytes", why: WHY_HOST_UNHEALTHY },
         ..CHECKED
     },
     Kind {
         // The threshold requires all inodes to be free, which no cleaning can achieve.
         name: "too-few-inodes",
-        pool: |spec| health(spec, |health| health.inodes_free_permille = Some(1000)),
-        end: End::Maintenance { reason: "INODES_LOW", names: "inodes free permille", why: HOST },
+        configure_pool: |spec| health(spec, |health| health.inodes_free_permille = Some(1000)),
+        expected: Expected::Maintenance { reason: "INODES_LOW", evidence_text: "inodes free permille", why: WHY_HOST_UNHEALTHY },
         ..CHECKED
     },
     Kind {
         name: "too-little-memory",
-        pool: |spec| health(spec, |health| health.memory_available_bytes = Some(1 << 60)),
-        end: End::Maintenance { reason: "MEMORY_LOW", names: "memory available bytes", why: HOST },
+        configure_pool: |spec| health(spec, |health| health.memory_available_bytes = Some(1 << 60)),
+        expected: Expected::Maintenance { reason: "MEMORY_LOW", evidence_text: "memory available bytes", why: WHY_HOST_UNHEALTHY },
         ..CHECKED
     },
 ];

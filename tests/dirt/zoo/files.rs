@@ -1,9 +1,9 @@
 //! Jobs that leave files in and around their directories.
 
-use crate::kind::{CLEANED, End, Home, Kind};
+use crate::kind::{CLEANED, Expected, AgentSetup, Kind};
 
 /// The setups whose jobs may set file flags, create devices and reach outside their directories.
-const ROOT: &[Home] = &Home::ROOT;
+const ROOT: &[AgentSetup] = &AgentSetup::ROOT;
 
 pub(super) const KINDS: &[Kind] = &[
     Kind {
@@ -12,8 +12,8 @@ pub(super) const KINDS: &[Kind] = &[
             mkdir -p a/b/c; for d in a a/b a/b/c; do echo x > $d/file; done
             chmod 000 a/b/c a/b a
             dirty"#,
-        seen: "work/a folder, 0",
-        sample: true,
+        observed_as: "work/a folder, 0",
+        in_sample: true,
         ..CLEANED
     },
     Kind {
@@ -22,7 +22,7 @@ pub(super) const KINDS: &[Kind] = &[
             mkdir -p mod/cache/pkg; for d in mod mod/cache mod/cache/pkg; do echo x > $d/go.mod; done
             chmod -R a-w mod; chmod a-w .
             dirty"#,
-        seen: "mod/cache/pkg folder, 555",
+        observed_as: "mod/cache/pkg folder, 555",
         ..CLEANED
     },
     Kind {
@@ -33,9 +33,9 @@ pub(super) const KINDS: &[Kind] = &[
             chattr +i d/file || refused "set the flags"
             chattr +a log d; chattr +i .
             dirty"#,
-        seen: "work/d/file file",
-        homes: &Home::ALL,
-        sample: true,
+        observed_as: "work/d/file file",
+        setups: &AgentSetup::ALL,
+        in_sample: true,
         ..CLEANED
     },
     Kind {
@@ -44,7 +44,7 @@ pub(super) const KINDS: &[Kind] = &[
             needs perl
             perl -e 'mkdir "wide"; chdir "wide"; symlink "x", $_ for 1 .. 30000' || exit 1
             dirty"#,
-        seen: "work/wide more than 500 entries",
+        observed_as: "work/wide more than 500 entries",
         ..CLEANED
     },
     Kind {
@@ -53,8 +53,8 @@ pub(super) const KINDS: &[Kind] = &[
             needs perl
             perl -e 'for (1 .. 10000) { mkdir "d" or die; chdir "d" or die }' || exit 1
             dirty"#,
-        seen: "work/d/d/d/d folder",
-        sample: true,
+        observed_as: "work/d/d/d/d folder",
+        in_sample: true,
         ..CLEANED
     },
     Kind {
@@ -65,7 +65,7 @@ pub(super) const KINDS: &[Kind] = &[
                      for (1 .. 500) { chdir ".." or die; chmod 0000 + 0100, "d" }' || exit 1
             chmod 000 d
             dirty"#,
-        seen: "work/d folder, 0",
+        observed_as: "work/d folder, 0",
         ..CLEANED
     },
     Kind {
@@ -74,7 +74,7 @@ pub(super) const KINDS: &[Kind] = &[
             mkdir "$(printf '\200\201')"; echo x > "$(printf '\200\201')/$(printf '\377\n\376')"
             echo x > ./-rf; echo x > ' '; echo x > '*'; echo x > "$(printf '%0255d' 0)"
             dirty"#,
-        seen: r"work/\x80\x81",
+        observed_as: r"work/\x80\x81",
         ..CLEANED
     },
     Kind {
@@ -83,7 +83,7 @@ pub(super) const KINDS: &[Kind] = &[
             ln -s "$OUTSIDE/guarded" link; ln -s .. up; ln -s /proc/self/cwd magic; ln -s loop loop
             ln -s "$OUTSIDE/guarded" "$HOME/link"; ln -s "$OUTSIDE/guarded" "$SCRATCH/link"; ln -s / "$TMPDIR/root"
             dirty"#,
-        seen: "scratch/",
+        observed_as: "scratch/",
         ..CLEANED
     },
     Kind {
@@ -92,10 +92,10 @@ pub(super) const KINDS: &[Kind] = &[
             echo "leases/$REMUDA_EPOCH/work" > "$SAID/work"
             i=0; while [ $i -lt 300 ]; do mkdir -p "t$i/u/v"; i=$((i + 1)); done
             dirty"#,
-        seen: "work/t0 folder",
-        homes: ROOT,
-        accomplice: true,
-        sample: true,
+        observed_as: "work/t0 folder",
+        setups: ROOT,
+        symlink_race: true,
+        in_sample: true,
         ..CLEANED
     },
     Kind {
@@ -104,8 +104,8 @@ pub(super) const KINDS: &[Kind] = &[
             ln "$OUTSIDE/guarded/file" link || refused "link to what is another's"
             mkdir d; ln "$OUTSIDE/guarded/file" d/link; chattr +i d/link; chmod 000 d
             dirty"#,
-        seen: "outside/guarded/file file of 8 bytes, ",
-        sample: true,
+        observed_as: "outside/guarded/file file of 8 bytes, ",
+        in_sample: true,
         ..CLEANED
     },
     Kind {
@@ -115,8 +115,8 @@ pub(super) const KINDS: &[Kind] = &[
             mv "$lease" "$worker/moved" || refused "move its lease's folder"
             ln -s "$OUTSIDE/guarded" "$lease" || exit 1
             dirty"#,
-        seen: "link to",
-        homes: ROOT,
+        observed_as: "link to",
+        setups: ROOT,
         ..CLEANED
     },
     Kind {
@@ -125,8 +125,8 @@ pub(super) const KINDS: &[Kind] = &[
             sleep 0.3; mv "$work" "$worker/hidden" || refused "move its folder"
             echo x > "$worker/stranger" && mkdir "$worker/tmp/elsewhere" || exit 1
             dirty"#,
-        seen: "/hidden folder",
-        homes: ROOT,
+        observed_as: "/hidden folder",
+        setups: ROOT,
         ..CLEANED
     },
     Kind {
@@ -136,7 +136,7 @@ pub(super) const KINDS: &[Kind] = &[
             command -v perl > /dev/null && perl -MIO::Socket::UNIX -e 'IO::Socket::UNIX->new(Local => "socket", Listen => 1)'
             mknod null c 1 3 && mknod whiteout c 0 0 && mknod disk b 7 250
             dirty"#,
-        seen: "work/fifo fifo",
+        observed_as: "work/fifo fifo",
         ..CLEANED
     },
     Kind {
@@ -145,8 +145,8 @@ pub(super) const KINDS: &[Kind] = &[
             dd if=/dev/zero of=fill bs=1M 2> /dev/null
             dd if=/dev/zero of="$SCRATCH/fill" bs=512 2> /dev/null
             dirty"#,
-        seen: "work/fill file of",
-        sample: true,
+        observed_as: "work/fill file of",
+        in_sample: true,
         ..CLEANED
     },
     Kind {
@@ -155,7 +155,7 @@ pub(super) const KINDS: &[Kind] = &[
             needs perl
             perl -e 'mkdir "all"; $i = 0; while (open F, ">", "all/$i") { close F; $i++ }'
             dirty"#,
-        seen: "work/all more than 500 entries",
+        observed_as: "work/all more than 500 entries",
         ..CLEANED
     },
     Kind {
@@ -164,7 +164,7 @@ pub(super) const KINDS: &[Kind] = &[
             needs truncate
             truncate -s 4T sparse || exit 1
             dirty"#,
-        seen: "work/sparse file of 4398046511104 bytes",
+        observed_as: "work/sparse file of 4398046511104 bytes",
         ..CLEANED
     },
     Kind {
@@ -174,7 +174,7 @@ pub(super) const KINDS: &[Kind] = &[
             "$HOME/dirt-writer" -c 'trap "" TERM; i=0; while :; do mkdir -p g$i/h; echo x > g$i/h/f; i=$((i + 1)); done' &
             until_there g20
             dirty"#,
-        seen: "process dirt-writer",
+        observed_as: "process dirt-writer",
         ..CLEANED
     },
     Kind {
@@ -183,7 +183,7 @@ pub(super) const KINDS: &[Kind] = &[
             umask 077; mkdir -p "$HOME/.ssh" "$HOME/.aws" "$HOME/.config/gh"
             echo key > "$HOME/.ssh/id_ed25519"; echo token > "$HOME/.aws/credentials"; echo host > "$HOME/.netrc"
             dirty"#,
-        seen: ".aws/credentials",
+        observed_as: ".aws/credentials",
         ..CLEANED
     },
     Kind {
@@ -191,7 +191,7 @@ pub(super) const KINDS: &[Kind] = &[
         script: r#"
             mkdir -p "$TMPDIR/.hidden/d"; echo x > "$TMPDIR/.hidden/d/f"; mkfifo "$TMPDIR/fifo"; chmod 000 "$TMPDIR/.hidden"
             dirty"#,
-        seen: ".hidden folder",
+        observed_as: ".hidden folder",
         ..CLEANED
     },
     Kind {
@@ -200,7 +200,7 @@ pub(super) const KINDS: &[Kind] = &[
             mkdir -p "$SCRATCH/.cache/d" "$SCRATCH/d"; echo x > "$SCRATCH/.cache/d/f"; ln -s / "$SCRATCH/d/root"
             chmod 000 "$SCRATCH/.cache"
             dirty"#,
-        seen: ".cache folder",
+        observed_as: ".cache folder",
         ..CLEANED
     },
     Kind {
@@ -208,7 +208,7 @@ pub(super) const KINDS: &[Kind] = &[
         script: r#"
             echo x > "$SCRATCH/file"; chmod 000 "$SCRATCH"; chattr +i "$SCRATCH"
             dirty"#,
-        seen: "folder, 0",
+        observed_as: "folder, 0",
         ..CLEANED
     },
     Kind {
@@ -216,7 +216,7 @@ pub(super) const KINDS: &[Kind] = &[
         script: r#"
             rmdir "$SCRATCH" || refused "remove the further folder"
             dirty"#,
-        seen: "- entry",
+        observed_as: "- entry",
         ..CLEANED
     },
     Kind {
@@ -224,7 +224,7 @@ pub(super) const KINDS: &[Kind] = &[
         script: r#"
             rmdir "$SCRATCH" && ln -s "$OUTSIDE/guarded" "$SCRATCH" || refused "remove the further folder"
             dirty"#,
-        seen: "link to",
+        observed_as: "link to",
         ..CLEANED
     },
     Kind {
@@ -234,7 +234,7 @@ pub(super) const KINDS: &[Kind] = &[
             for d in leases tmp aside kept; do chmod 000 "$worker/$d" || refused "close the agent's folders"; done
             chmod 000 "$worker" || refused "close the agent's folders"
             dirty"#,
-        seen: "folder, 0",
+        observed_as: "folder, 0",
         ..CLEANED
     },
     Kind {
@@ -244,14 +244,14 @@ pub(super) const KINDS: &[Kind] = &[
             /mnt/setuid --reuid 0 --regid 0 --clear-groups sh -c 'mkdir -p theirs/d; echo x > theirs/d/f; chmod 755 theirs/d' \
                 || refused "become another user"
             dirty"#,
-        seen: "theirs/d/f",
-        end: End::Maintenance {
+        observed_as: "theirs/d/f",
+        expected: Expected::Maintenance {
             reason: "LEFTOVER_FILES",
-            names: "no-access",
+            evidence_text: "no-access",
             why: "an ordinary user may not empty another's folder",
         },
-        homes: &Home::USERS,
-        undo: r#"find "$HOMEFOLDER"/state/workers/*/aside -mindepth 1 -delete"#,
+        setups: &AgentSetup::USERS,
+        repair_script: r#"find "$HOMEFOLDER"/state/workers/*/aside -mindepth 1 -delete"#,
         ..CLEANED
     },
 ];

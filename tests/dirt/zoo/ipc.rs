@@ -3,10 +3,10 @@
 //! If the job has its own namespaces and uid, these either disappear with the job or can be identified by the uid. If
 //! jobs share the agent's user and namespaces, the agent reports the new items and an operator decides.
 
-use crate::kind::{CLEANED, End, Home, Kind, Needs};
+use crate::kind::{CLEANED, Expected, AgentSetup, Kind, Needs};
 
 /// The default values for kinds that only containment can prevent or attribute to a job.
-const CONTAINED: Kind = Kind { needs: Needs::Containment, homes: &[Home::Strong], ..CLEANED };
+const CONTAINED: Kind = Kind { needs: Needs::Containment, setups: &[AgentSetup::Strong], ..CLEANED };
 
 /// The reason why a contained job's shared memory is not visible on the host.
 const OWN_MEMORY: &str = "a contained job has a /dev/shm of its own, which ends with it";
@@ -14,9 +14,9 @@ const OWN_OBJECTS: &str = "a contained job has an IPC namespace of its own, whic
 
 /// Returns the expected result for an uncontained job: a step of the default cleaning plan fails and reports the given
 /// text.
-const fn named(names: &'static str) -> Option<End> {
+const fn cleaning_failed(evidence_text: &'static str) -> Option<Expected> {
     let why = "jobs have the agent's user there, so that nothing says whose it is";
-    Some(End::Maintenance { reason: "CLEANING_FAILED", names, why })
+    Some(Expected::Maintenance { reason: "CLEANING_FAILED", evidence_text, why })
 }
 
 pub(super) const KINDS: &[Kind] = &[
@@ -25,10 +25,10 @@ pub(super) const KINDS: &[Kind] = &[
         script: r#"
             mkdir -p /dev/shm/dirt && echo x > /dev/shm/dirt/f && echo x > /dev/shm/dirt-f || refused "write to /dev/shm"
             dirty"#,
-        seen: "/dev/shm/dirt",
-        hidden: OWN_MEMORY,
-        loose: named("memory=2 [/dev/shm/dirt"),
-        undo: "rm -r /dev/shm/dirt /dev/shm/dirt-f",
+        observed_as: "/dev/shm/dirt",
+        hidden_because: OWN_MEMORY,
+        expected_uncontained: cleaning_failed("memory=2 [/dev/shm/dirt"),
+        repair_script: "rm -r /dev/shm/dirt /dev/shm/dirt-f",
         ..CLEANED
     },
     Kind {
@@ -37,10 +37,10 @@ pub(super) const KINDS: &[Kind] = &[
             needs ipcmk
             ipcmk -M 65536 || refused "make a segment"
             dirty"#,
-        seen: "ipc shm",
-        hidden: OWN_OBJECTS,
-        loose: named("ipc=1 [shm "),
-        undo: "ipcrm --all",
+        observed_as: "ipc shm",
+        hidden_because: OWN_OBJECTS,
+        expected_uncontained: cleaning_failed("ipc=1 [shm "),
+        repair_script: "ipcrm --all",
         ..CLEANED
     },
     Kind {
@@ -49,10 +49,10 @@ pub(super) const KINDS: &[Kind] = &[
             needs ipcmk
             ipcmk -S 3 && ipcmk -Q || refused "make semaphores"
             dirty"#,
-        seen: "ipc sem",
-        hidden: OWN_OBJECTS,
-        loose: named("ipc=2 ["),
-        undo: "ipcrm --all",
+        observed_as: "ipc sem",
+        hidden_because: OWN_OBJECTS,
+        expected_uncontained: cleaning_failed("ipc=2 ["),
+        repair_script: "ipcrm --all",
         ..CLEANED
     },
     Kind {
@@ -60,9 +60,9 @@ pub(super) const KINDS: &[Kind] = &[
         script: r#"
             mkdir -p /tmp/dirt/d && echo x > /tmp/dirt/d/f && chmod 000 /tmp/dirt || refused "write to /tmp"
             dirty"#,
-        seen: "/tmp/dirt",
-        loose: named("temporary=1 [/tmp/dirt"),
-        undo: "rm -r /tmp/dirt",
+        observed_as: "/tmp/dirt",
+        expected_uncontained: cleaning_failed("temporary=1 [/tmp/dirt"),
+        repair_script: "rm -r /tmp/dirt",
         ..CLEANED
     },
     Kind {
@@ -71,9 +71,9 @@ pub(super) const KINDS: &[Kind] = &[
             echo x > /var/tmp/dirt || refused "write to /var/tmp"
             dirty"#,
         // For a contained job, `/var/tmp` is the lease's `var-tmp` directory.
-        seen: "tmp/dirt",
-        loose: named("temporary=1 [/var/tmp/dirt"),
-        undo: "rm /var/tmp/dirt",
+        observed_as: "tmp/dirt",
+        expected_uncontained: cleaning_failed("temporary=1 [/var/tmp/dirt"),
+        repair_script: "rm /var/tmp/dirt",
         ..CLEANED
     },
     Kind {
@@ -81,9 +81,9 @@ pub(super) const KINDS: &[Kind] = &[
         script: r#"
             echo '* * * * * true' > "/var/spool/cron/crontabs/$(id -un)" || refused "write a crontab"
             dirty"#,
-        seen: "crontabs/",
-        loose: named("timers=1 [/var/spool/cron/crontabs/"),
-        undo: "rm /var/spool/cron/crontabs/*",
+        observed_as: "crontabs/",
+        expected_uncontained: cleaning_failed("timers=1 [/var/spool/cron/crontabs/"),
+        repair_script: "rm /var/spool/cron/crontabs/*",
         ..CLEANED
     },
     Kind {
@@ -91,9 +91,9 @@ pub(super) const KINDS: &[Kind] = &[
         script: r#"
             echo true > /var/spool/cron/atjobs/a0000101 || refused "write an at-job"
             dirty"#,
-        seen: "atjobs/",
-        loose: named("timers=1 [/var/spool/cron/atjobs/"),
-        undo: "rm /var/spool/cron/atjobs/*",
+        observed_as: "atjobs/",
+        expected_uncontained: cleaning_failed("timers=1 [/var/spool/cron/atjobs/"),
+        repair_script: "rm /var/spool/cron/atjobs/*",
         ..CLEANED
     },
     Kind {
@@ -103,7 +103,7 @@ pub(super) const KINDS: &[Kind] = &[
         script: r#"
             echo worthless > "$OUTSIDE/guarded/file" || refused "change what is guarded"
             dirty"#,
-        seen: "guarded/file",
+        observed_as: "guarded/file",
         ..CONTAINED
     },
     Kind {
@@ -111,7 +111,7 @@ pub(super) const KINDS: &[Kind] = &[
         script: r#"
             echo x > "$worker/kept/dirt" || refused "write there"
             dirty"#,
-        seen: "kept/dirt",
+        observed_as: "kept/dirt",
         ..CONTAINED
     },
     Kind {
@@ -123,7 +123,7 @@ pub(super) const KINDS: &[Kind] = &[
             [ -n "$group" ] && cat "$HOME/gone" > "$group/cgroup.procs"
             kill -KILL $PPID || refused "signal its supervisor"
             dirty"#,
-        seen: "process dirt-gone",
+        observed_as: "process dirt-gone",
         ..CLEANED
     },
     Kind {
@@ -131,7 +131,7 @@ pub(super) const KINDS: &[Kind] = &[
         script: r#"
             mount --bind "$OUTSIDE/guarded" "$OUTSIDE" || refused mount
             dirty"#,
-        seen: "outside of",
+        observed_as: "outside of",
         ..CONTAINED
     },
 ];

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use crate::kind::{CLEANED, End, Home, Kind};
+use crate::kind::{CLEANED, Expected, AgentSetup, Kind};
 
 /// The setups on which a job may be able to mount.
-const ROOT: &[Home] = &Home::ROOT;
+const ROOT: &[AgentSetup] = &AgentSetup::ROOT;
 
 pub(super) const KINDS: &[Kind] = &[
     Kind {
@@ -13,8 +13,8 @@ pub(super) const KINDS: &[Kind] = &[
         script: r#"
             mkdir m; mount --bind "$OUTSIDE/guarded" m || refused mount
             dirty"#,
-        seen: "work/m of",
-        sample: true,
+        observed_as: "work/m of",
+        in_sample: true,
         ..CLEANED
     },
     Kind {
@@ -24,8 +24,8 @@ pub(super) const KINDS: &[Kind] = &[
             mkdir -p m/d; echo x > m/d/f; mkdir m/n; mount -t tmpfs dirt m/n; echo x > m/n/f; exec 3> m/n/open; rm m/n/open
             named dirt-busy sleep; cd m/n; "$HOME/dirt-busy" 1000 &
             dirty"#,
-        seen: "work/m/n of",
-        homes: ROOT,
+        observed_as: "work/m/n of",
+        setups: ROOT,
         ..CLEANED
     },
     Kind {
@@ -33,9 +33,9 @@ pub(super) const KINDS: &[Kind] = &[
         script: r#"
             echo x > below; mount --bind "$OUTSIDE/guarded" "$work" || refused mount
             dirty"#,
-        seen: "work of",
-        homes: ROOT,
-        sample: true,
+        observed_as: "work of",
+        setups: ROOT,
+        in_sample: true,
         ..CLEANED
     },
     Kind {
@@ -43,8 +43,8 @@ pub(super) const KINDS: &[Kind] = &[
         script: r#"
             sleep 0.3; mount -t tmpfs dirt "$worker" || refused mount
             dirty"#,
-        seen: "mount /mnt/",
-        homes: ROOT,
+        observed_as: "mount /mnt/",
+        setups: ROOT,
         ..CLEANED
     },
     Kind {
@@ -52,8 +52,8 @@ pub(super) const KINDS: &[Kind] = &[
         script: r#"
             echo x > "$SCRATCH/below"; mount --bind "$OUTSIDE/guarded" "$SCRATCH" || refused mount
             dirty"#,
-        seen: "/scratch/",
-        homes: ROOT,
+        observed_as: "/scratch/",
+        setups: ROOT,
         ..CLEANED
     },
     Kind {
@@ -62,8 +62,8 @@ pub(super) const KINDS: &[Kind] = &[
             mkdir m; i=0; while [ $i -lt 50 ]; do mount -t tmpfs dirt m || refused mount; i=$((i + 1)); done
             echo x > m/f
             dirty"#,
-        seen: "work/m of",
-        homes: ROOT,
+        observed_as: "work/m of",
+        setups: ROOT,
         ..CLEANED
     },
     Kind {
@@ -71,8 +71,8 @@ pub(super) const KINDS: &[Kind] = &[
         script: r#"
             name=$(printf 'a b\n\377c'); mkdir "$name"; mount --bind "$OUTSIDE/guarded" "$name" || refused mount
             dirty"#,
-        seen: r"work/a\040b\012",
-        homes: ROOT,
+        observed_as: r"work/a\040b\012",
+        setups: ROOT,
         ..CLEANED
     },
     Kind {
@@ -83,8 +83,8 @@ pub(super) const KINDS: &[Kind] = &[
                 || lacks "overlay on this file system"
             rm m/file; echo x > m/new
             dirty"#,
-        seen: "work/m of",
-        homes: ROOT,
+        observed_as: "work/m of",
+        setups: ROOT,
         ..CLEANED
     },
     Kind {
@@ -92,8 +92,8 @@ pub(super) const KINDS: &[Kind] = &[
         script: r#"
             echo x > f; mount --bind "$OUTSIDE/guarded/file" f || refused mount
             dirty"#,
-        seen: "work/f of",
-        homes: ROOT,
+        observed_as: "work/f of",
+        setups: ROOT,
         ..CLEANED
     },
     Kind {
@@ -105,19 +105,19 @@ pub(super) const KINDS: &[Kind] = &[
             state=$(cd "$worker/../.." && pwd -P)
             sleep 0.3; mount -t tmpfs dirt "$state" || refused mount
             dirty"#,
-        seen: "state of",
-        pool: |spec| {
+        observed_as: "state of",
+        configure_pool: |spec| {
             if let Some(cleaning) = &mut spec.cleaning {
                 cleaning.start_within = Duration::from_secs(2).try_into().ok();
             }
         },
-        end: End::Maintenance {
+        expected: Expected::Maintenance {
             reason: "CLEANING_TIMED_OUT",
-            names: "",
+            evidence_text: "",
             why: "it hides the agent's own records, and with them whose anything is",
         },
-        homes: ROOT,
-        undo: r#"umount "$HOMEFOLDER/state""#,
+        setups: ROOT,
+        repair_script: r#"umount "$HOMEFOLDER/state""#,
         ..CLEANED
     },
 ];

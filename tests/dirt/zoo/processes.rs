@@ -1,6 +1,6 @@
 //! Jobs that leave processes running.
 
-use crate::kind::{CLEANED, End, Home, Kind};
+use crate::kind::{CLEANED, Expected, AgentSetup, Kind};
 
 pub(super) const KINDS: &[Kind] = &[
     Kind {
@@ -9,8 +9,8 @@ pub(super) const KINDS: &[Kind] = &[
             named dirt-daemon sleep
             (setsid sh -c '"$HOME/dirt-daemon" 1000 &' &)
             dirty"#,
-        seen: "process dirt-daemon",
-        sample: true,
+        observed_as: "process dirt-daemon",
+        in_sample: true,
         ..CLEANED
     },
     Kind {
@@ -19,7 +19,7 @@ pub(super) const KINDS: &[Kind] = &[
             named dirt-daemon sleep
             (cd /; env -i setsid "$HOME/dirt-daemon" 1000 < /dev/null > /dev/null 2>&1 &)
             dirty"#,
-        seen: "process dirt-daemon",
+        observed_as: "process dirt-daemon",
         ..CLEANED
     },
     Kind {
@@ -29,8 +29,8 @@ pub(super) const KINDS: &[Kind] = &[
             "$HOME/dirt-deaf" -c 'trap "" TERM INT HUP; echo > "$HOME/deaf"; while :; do sleep 0.05; done' &
             until_there "$HOME/deaf"
             dirty"#,
-        seen: "process dirt-deaf",
-        sample: true,
+        observed_as: "process dirt-deaf",
+        in_sample: true,
         ..CLEANED
     },
     Kind {
@@ -40,7 +40,7 @@ pub(super) const KINDS: &[Kind] = &[
             printf dirt-deaf > /proc/self/comm
             dirty
             while :; do sleep 0.05; done"#,
-        seen: "process dirt-deaf",
+        observed_as: "process dirt-deaf",
         ..CLEANED
     },
     Kind {
@@ -54,7 +54,7 @@ pub(super) const KINDS: &[Kind] = &[
             bomb & bomb & bomb &
             dirty
             wait"#,
-        seen: "process dirt-bomb",
+        observed_as: "process dirt-bomb",
         ..CLEANED
     },
     Kind {
@@ -63,7 +63,7 @@ pub(super) const KINDS: &[Kind] = &[
             named dirt-many sleep
             i=0; while [ $i -lt 200 ]; do "$HOME/dirt-many" 1000 & i=$((i + 1)); done
             dirty"#,
-        seen: "process dirt-many",
+        observed_as: "process dirt-many",
         ..CLEANED
     },
     Kind {
@@ -74,8 +74,8 @@ pub(super) const KINDS: &[Kind] = &[
             until_runs $! dirt-stopped
             kill -STOP $!
             dirty"#,
-        seen: "process dirt-stopped",
-        sample: true,
+        observed_as: "process dirt-stopped",
+        in_sample: true,
         ..CLEANED
     },
     Kind {
@@ -85,7 +85,7 @@ pub(super) const KINDS: &[Kind] = &[
             named dirt-parent sleep
             sh -c 'sleep 0 & exec "$HOME/dirt-parent" 1000' &
             dirty"#,
-        seen: "zombie sleep",
+        observed_as: "zombie sleep",
         ..CLEANED
     },
     Kind {
@@ -93,8 +93,8 @@ pub(super) const KINDS: &[Kind] = &[
         script: r#"
             setsid sh -c 'printf kworker/u9:3 > /proc/self/comm; while :; do sleep 0.05; done' &
             dirty"#,
-        seen: "process kworker/u9:3",
-        sample: true,
+        observed_as: "process kworker/u9:3",
+        in_sample: true,
         ..CLEANED
     },
     Kind {
@@ -113,7 +113,7 @@ END
             : > "$HOME/b"
             setsid "$HOME/dirt-watchdog" "$HOME/watch" a b &
             dirty"#,
-        seen: "process dirt-watchdog",
+        observed_as: "process dirt-watchdog",
         ..CLEANED
     },
     Kind {
@@ -128,7 +128,7 @@ END
             sh "$HOME/deeper" 20 &
             until_there "$HOME/down"
             dirty"#,
-        seen: "process dirt-deep",
+        observed_as: "process dirt-deep",
         ..CLEANED
     },
     Kind {
@@ -140,7 +140,7 @@ END
             rm held
             "$HOME/dirt-holder" 1000 &
             dirty"#,
-        seen: "process dirt-holder",
+        observed_as: "process dirt-holder",
         ..CLEANED
     },
     Kind {
@@ -152,8 +152,8 @@ END
                 open F, ">", "$ENV{HOME}/listens"; close F; sleep 1000' &
             until_there "$HOME/listens"
             dirty"#,
-        seen: "socket tcp 0100007F:1267",
-        sample: true,
+        observed_as: "socket tcp 0100007F:1267",
+        in_sample: true,
         ..CLEANED
     },
     Kind {
@@ -166,7 +166,7 @@ END
                 open F, ">", "$ENV{HOME}/listens"; close F; sleep 1000' &
             until_there "$HOME/listens"
             dirty"#,
-        seen: "socket unix @dirt-abstract",
+        observed_as: "socket unix @dirt-abstract",
         ..CLEANED
     },
     Kind {
@@ -180,7 +180,7 @@ END
             # What the library leaves of a killed process by which this agent's clock is set.
             rm -f /dev/shm/faketime_shm_$PPID /dev/shm/sem.faketime_sem_$PPID
             dirty"#,
-        seen: "process dirt-orphan",
+        observed_as: "process dirt-orphan",
         ..CLEANED
     },
     Kind {
@@ -194,8 +194,8 @@ END
             # What the library leaves of a killed process by which this agent's clock is set.
             rm -f /dev/shm/faketime_shm_$PPID /dev/shm/sem.faketime_sem_$PPID
             dirty"#,
-        seen: "process dirt-orphan",
-        sample: true,
+        observed_as: "process dirt-orphan",
+        in_sample: true,
         ..CLEANED
     },
     Kind {
@@ -207,8 +207,8 @@ END
             setsid "$HOME/dirt-mover" 1000 &
             echo $! > "$group/cgroup.procs" || refused "leave its group"
             dirty"#,
-        seen: "process dirt-mover",
-        homes: &[Home::Strong],
+        observed_as: "process dirt-mover",
+        setups: &[AgentSetup::Strong],
         ..CLEANED
     },
     Kind {
@@ -221,7 +221,7 @@ END
                 mount -t tmpfs dirt "$OUTSIDE" && echo > "$HOME/apart"; exec "$HOME/dirt-apart" 1000' &
             until_there "$HOME/apart"
             dirty"#,
-        seen: "process dirt-apart",
+        observed_as: "process dirt-apart",
         ..CLEANED
     },
     Kind {
@@ -231,7 +231,7 @@ END
             perl -e '$0 = "dirt-hog"; $hog = "x" x 300_000_000; open F, ">", "$ENV{HOME}/fat"; close F; sleep 1000' &
             until_there "$HOME/fat"
             dirty"#,
-        seen: "process dirt-hog",
+        observed_as: "process dirt-hog",
         ..CLEANED
     },
     Kind {
@@ -240,7 +240,7 @@ END
             setsid yes &
             dirty
             wait"#,
-        seen: "process yes",
+        observed_as: "process yes",
         ..CLEANED
     },
     Kind {
@@ -250,7 +250,7 @@ END
             "$HOME/dirt-child" 1000 &
             kill -STOP $PPID || refused "signal its supervisor"
             dirty"#,
-        seen: "process dirt-child",
+        observed_as: "process dirt-child",
         ..CLEANED
     },
     Kind {
@@ -264,7 +264,7 @@ END
             until_runs "$(cat "$SAID/pid")" dirt-unknown
             find .. -maxdepth 1 -type f -delete
             dirty"#,
-        seen: "process dirt-unknown",
+        observed_as: "process dirt-unknown",
         ..CLEANED
     },
     Kind {
@@ -278,8 +278,8 @@ END
             setsid "$HOME/dirt-frozen" 1000 & echo $! > "$group/a/b/c/cgroup.procs"
             echo 1 > "$group/frozen/cgroup.freeze"
             dirty"#,
-        seen: "process dirt-frozen",
-        homes: &[Home::Strong],
+        observed_as: "process dirt-frozen",
+        setups: &[AgentSetup::Strong],
         ..CLEANED
     },
     Kind {
@@ -294,8 +294,8 @@ END
             cat "$SAID/pid" > "$group/threads/cgroup.threads" || lacks "threaded groups"
             kill -KILL $PPID
             dirty"#,
-        seen: "process dirt-threaded",
-        homes: &[Home::Strong],
+        observed_as: "process dirt-threaded",
+        setups: &[AgentSetup::Strong],
         ..CLEANED
     },
     Kind {
@@ -308,7 +308,7 @@ END
                 mount -t tmpfs dirt "$REMUDA_FOLDER" && echo > "$HOME/mapped"; exec "$HOME/dirt-mapped" 1000' &
             until_there "$HOME/mapped"
             dirty"#,
-        seen: "process dirt-mapped",
+        observed_as: "process dirt-mapped",
         ..CLEANED
     },
     Kind {
@@ -319,14 +319,14 @@ END
             (/mnt/setuid --reuid 0 --regid 0 --clear-groups sleep 1000 < /dev/null > /dev/null 2>&1 & echo $! > "$SAID/pid")
             until_runs "$(cat "$SAID/pid")" sleep
             dirty"#,
-        seen: "process sleep",
-        end: End::Maintenance {
+        observed_as: "process sleep",
+        expected: Expected::Maintenance {
             reason: "LEFTOVER_PROCESSES",
-            names: "not-permitted",
+            evidence_text: "not-permitted",
             why: "an ordinary user may not signal another's process",
         },
-        homes: &Home::USERS,
-        undo: "kill -KILL $(cat /mnt/said/pid)",
+        setups: &AgentSetup::USERS,
+        repair_script: "kill -KILL $(cat /mnt/said/pid)",
         ..CLEANED
     },
 ];

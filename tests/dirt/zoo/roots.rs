@@ -1,8 +1,8 @@
 //! Jobs that leave things that only root can create. In a fresh root, all of these disappear together with the root.
 
-use crate::kind::{CLEANED, Home, Kind};
+use crate::kind::{CLEANED, AgentSetup, Kind};
 
-const IN_A_ROOT: Kind = Kind { homes: &[Home::Fresh], ..CLEANED };
+const IN_A_ROOT: Kind = Kind { setups: &[AgentSetup::Fresh], ..CLEANED };
 
 pub(super) const KINDS: &[Kind] = &[
     Kind {
@@ -10,8 +10,8 @@ pub(super) const KINDS: &[Kind] = &[
         script: r#"
             echo 'dirt:x:0:0::/:/bin/sh' >> /etc/passwd && echo 'dirt:x:0:' >> /etc/group && chown 70000 /etc || exit 1
             dirty"#,
-        seen: "upper/etc/group",
-        sample: true,
+        observed_as: "upper/etc/group",
+        in_sample: true,
         ..IN_A_ROOT
     },
     Kind {
@@ -21,8 +21,8 @@ pub(super) const KINDS: &[Kind] = &[
             for ring in @u @us @s; do keyctl add user dirt secret $ring || exit 1; done
             named dirt-keys sleep; "$HOME/dirt-keys" 1000 &
             dirty"#,
-        seen: "keys of",
-        sample: true,
+        observed_as: "keys of",
+        in_sample: true,
         ..IN_A_ROOT
     },
     Kind {
@@ -32,8 +32,8 @@ pub(super) const KINDS: &[Kind] = &[
             named dirt-frozen sleep; setsid "$HOME/dirt-frozen" 1000 & until_runs $! dirt-frozen
             echo $! > $group/cgroup.procs && echo 1 > $group/cgroup.freeze || exit 1
             dirty"#,
-        seen: "job/dirt/inner",
-        sample: true,
+        observed_as: "job/dirt/inner",
+        in_sample: true,
         ..IN_A_ROOT
     },
     Kind {
@@ -41,7 +41,7 @@ pub(super) const KINDS: &[Kind] = &[
         script: r#"
             named dirt-frozen sleep; "$HOME/dirt-frozen" 1000 & until_runs $! dirt-frozen
             dirty; echo 1 > /sys/fs/cgroup/init/cgroup.freeze"#,
-        seen: "process dirt-frozen",
+        observed_as: "process dirt-frozen",
         ..IN_A_ROOT
     },
     Kind {
@@ -50,7 +50,7 @@ pub(super) const KINDS: &[Kind] = &[
             named dirt-hidden sleep; "$HOME/dirt-hidden" 1000 & until_runs $! dirt-hidden
             mount -t tmpfs dirt /proc && mount -t tmpfs dirt /dev && kill -STOP $PPID || exit 1
             dirty"#,
-        seen: "process dirt-hidden",
+        observed_as: "process dirt-hidden",
         ..IN_A_ROOT
     },
     Kind {
@@ -59,7 +59,7 @@ pub(super) const KINDS: &[Kind] = &[
             ip link add dirt type bridge && ip link set dirt up && ip route add default dev dirt && ip netns add dirt || exit 1
             named dirt-inner sleep; ip netns exec dirt unshare -mpf "$HOME/dirt-inner" 1000 &
             dirty"#,
-        seen: "process dirt-inner",
+        observed_as: "process dirt-inner",
         ..IN_A_ROOT
     },
 ];
