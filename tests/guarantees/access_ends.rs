@@ -1,17 +1,17 @@
-//! `access_ends`: once the removal of an account was answered, no replica accepts a call of it that begins afterwards. Before
-//! that was asked for, none refuses the account.
+//! Checks `access_ends`: once the removal of an account has been acknowledged, no replica accepts a call that the
+//! account starts later. Before the removal is requested, no replica refuses the account.
 //!
-//! A caller that takes a stale answer may still be shown what was there before the removal, by a replica that is behind.
+//! A caller that accepts stale reads may still see state from before the removal, if it reads from a lagging replica.
 
 use std::collections::BTreeMap;
 
 use super::Verdict;
 use super::history::{Answer, Call, History, Op, Removal};
 
-/// The reasons of those who are refused for who they are.
+/// The error reasons which mean that the caller's credentials or permissions were rejected.
 const SHUT_OUT: [&str; 5] = ["AGENT_NOT_ENROLLED", "ROLE_MISSING", "TOKEN_EXPIRED", "TOKEN_NEEDED", "TOKEN_UNKNOWN"];
 
-/// Judges the promise for histories in which accounts were removed; who asks is the account.
+/// Checks the guarantee against the account removals in `history`. The `process` of each op is the name of its account.
 pub fn judge(history: &History) -> Verdict {
     let mut verdict = Verdict::new("access_ends");
     let removals: BTreeMap<&str, &Removal> =
@@ -47,7 +47,8 @@ fn is_shut_out(answer: &Answer) -> bool {
     }
 }
 
-/// Whether the answer tells something that the account must not have heard. What the log refused was accepted as a call.
+/// Returns `true` if the response reveals something that the removed account must not see. A refusal with a revision
+/// counts too, because the call reached the log.
 fn is_accepted(op: &Op, removal: &Removal) -> bool {
     let told = match &op.answer {
         Answer::Ok { revision, .. } => Some(*revision),
@@ -64,8 +65,8 @@ mod tests {
     use super::super::sample::{good, rejected};
     use super::*;
 
-    /// The good history in which the guest's call, from 130 to 135, has another answer. Its account was removed at revision 15,
-    /// which was asked for at 90 and answered at 100.
+    /// Returns the sample history with the response to the guest's call replaced. The call runs from time 130 to 135.
+    /// The guest's removal was requested at time 90, acknowledged at time 100 and committed at revision 15.
     fn answered(answer: Answer) -> History {
         let mut history = good();
         let guest = history.removals[0].account.clone();

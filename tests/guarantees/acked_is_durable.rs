@@ -1,11 +1,12 @@
-//! `acked_is_durable`: what was acknowledged is in the committed log, at the revision that was named.
+//! Checks `acked_is_durable`: every acknowledged write is in the committed log, at the revision that its response
+//! named.
 
 use std::collections::BTreeMap;
 
 use super::Verdict;
 use super::history::{Call, Condition, Effect, History, Lives, Op};
 
-/// Judges the promise.
+/// Checks that every acknowledged write in `history` is in the committed log.
 pub fn judge(history: &History) -> Verdict {
     let mut verdict = Verdict::new("acked_is_durable");
     let lives = history.lives();
@@ -25,7 +26,7 @@ pub fn judge(history: &History) -> Verdict {
             && !history.requests.is_empty()
             && revision >= history.requests_from
         {
-            // A request that waited is granted in a later entry than its own.
+            // A waiting acquire is granted in a later entry than the one that holds the request.
             let waits = matches!(op.call, Call::Acquire { wait_ms, .. } if wait_ms > 0);
             let there = |at: &u64| *at == revision || (waits && *at < revision);
             let known = committed.get(id.as_str()).is_some_and(|revisions| revisions.iter().any(there));
@@ -38,11 +39,13 @@ pub fn judge(history: &History) -> Verdict {
     verdict
 }
 
-/// The event that an acknowledged write must have left; calls that leave none are always satisfied.
+/// Returns `true` if the log has the event that an acknowledged write must have produced, or if the call need not
+/// produce one.
 fn left_its_event(lives: &Lives<'_>, op: &Op, revision: u64, effect: &Effect) -> bool {
     match (&op.call, effect) {
         (Call::Acquire { job, .. }, Effect::Granted { worker, epoch }) => lives.of(worker).iter().any(|event| {
-            // A grant may be answered with the revision of the request that waited; it is committed at or after it.
+            // The response may name the revision of the waiting request, and the grant is committed at or after that
+            // revision.
             let there = event.revision >= revision;
             there && event.to == Some(Condition::Busy) && event.epoch == *epoch && event.job == *job
         }),

@@ -1,5 +1,5 @@
-//! `exactly_once`: a retried request has one effect, every retry gets the first answer, and nothing is executed after
-//! its `not_after`.
+//! Checks `exactly_once`: a retried request takes effect once, every retry gets the original response, and no request
+//! is executed after its `not_after` time.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::Verdict;
 use super::history::{Call, Condition, Effect, History};
 
-/// Judges the promise.
+/// Checks that no request in `history` took effect twice, too late or after its cancellation.
 pub fn judge(history: &History) -> Verdict {
     let mut verdict = Verdict::new("exactly_once");
     judge_effects(history, &mut verdict);
@@ -17,8 +17,8 @@ pub fn judge(history: &History) -> Verdict {
     verdict
 }
 
-/// One grant per job, and one effect per request id, in the log. The calls of a history ask for one worker each; a job without
-/// such a call may have asked for several, which it got in one entry.
+/// Checks that the log has one grant per job and one effect per request id. Each recorded acquire asks for one worker.
+/// A job without a recorded acquire may have asked for several, and then gets them all in one entry.
 fn judge_effects(history: &History, verdict: &mut Verdict) {
     let asked = history.ops.iter().filter_map(|op| match &op.call {
         Call::Acquire { job, .. } => Some(&**job),
@@ -44,7 +44,7 @@ fn judge_effects(history: &History, verdict: &mut Verdict) {
     }
 }
 
-/// Successes of one request agree, word for word, and name the same revision.
+/// Checks that all successful responses to the same request have the same effect and revision.
 fn judge_answers(history: &History, verdict: &mut Verdict) {
     let mut answers: BTreeMap<Cow<'_, str>, (u64, u64, &Effect)> = BTreeMap::new();
     for op in &history.ops {
@@ -56,7 +56,8 @@ fn judge_answers(history: &History, verdict: &mut Verdict) {
     }
 }
 
-/// What had an effect was seen within its window: the effect itself, or where it waited, the copy that began to wait.
+/// Checks that every request that took effect reached the log before its `not_after` time. For a waiting acquire, this
+/// applies to the start of the wait.
 fn judge_windows(history: &History, verdict: &mut Verdict) {
     let mut windows: BTreeMap<&str, u64> = BTreeMap::new();
     let (mut jobs, mut waits): (BTreeMap<&str, &str>, BTreeSet<&str>) = Default::default();
@@ -90,7 +91,7 @@ fn judge_windows(history: &History, verdict: &mut Verdict) {
     }
 }
 
-/// Once a cancellation was acknowledged its acquire is granted no more.
+/// Checks that an acquire is never granted after its cancellation has been acknowledged.
 fn judge_cancels(history: &History, verdict: &mut Verdict) {
     let mut cancelled: BTreeMap<&str, u64> = BTreeMap::new();
     let mut jobs: BTreeMap<&str, &str> = BTreeMap::new();

@@ -1,12 +1,13 @@
-//! `faithful_events`: one event per transition; ordered, unique, reliable, atomic per revision, resumable; what is
-//! gone is said, never skipped.
+//! Checks `faithful_events`: each transition produces one event, and watches deliver the events in order, exactly once
+//! and in whole revisions. A watch can be resumed, and reports compacted events rather than skipping them.
 //!
-//! The committed log is judged for order; each watch is then compared with it, event by event.
+//! The checker first verifies the order of the committed log, and then compares each watch with that log, event by
+//! event.
 
 use super::Verdict;
 use super::history::{Event, History, Watch, WatchItem};
 
-/// Judges the promise.
+/// Checks the order of the events in `history`, and that every watch delivered them faithfully.
 pub fn judge(history: &History) -> Verdict {
     let mut verdict = Verdict::new("faithful_events");
     judge_log(history, &mut verdict);
@@ -16,7 +17,7 @@ pub fn judge(history: &History) -> Verdict {
     verdict
 }
 
-/// Positions grow without a hole, terms and log time never fall.
+/// Checks that event positions increase without gaps within a revision, and that terms and log time never decrease.
 fn judge_log(history: &History, verdict: &mut Verdict) {
     for pair in history.events.windows(2) {
         let [before, after] = pair else { continue };
@@ -35,7 +36,7 @@ fn judge_log(history: &History, verdict: &mut Verdict) {
     }
 }
 
-/// The events that a watch must get above `passed` and up to `until`.
+/// Returns the events that `watch` must deliver after revision `passed`, up to and including revision `until`.
 fn expected_events<'a>(
     history: &'a History,
     watch: &'a Watch,
@@ -73,7 +74,8 @@ fn judge_watch(history: &History, watch: &Watch, verdict: &mut Verdict) {
     }
 }
 
-/// One batch has all events of one revision, and nothing between it and the last was left out.
+/// Checks that a batch contains all events of one revision, and that no event was skipped since the previous batch.
+/// Returns the revision that the watch has reached.
 fn judge_batch(history: &History, watch: &Watch, passed: u64, events: &[Event], verdict: &mut Verdict) -> u64 {
     let name = &watch.name;
     let Some(revision) = events.first().map(|event| event.revision) else {

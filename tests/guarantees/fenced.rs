@@ -1,15 +1,15 @@
-//! `fenced`: what carries a stale epoch, run or session has no effect, at the registry and on the host, and its
-//! caller learns what superseded it.
+//! Checks `fenced`: a request with a stale epoch, run or session has no effect, either in the registry or on the host,
+//! and the caller is told what superseded it.
 
 use std::collections::BTreeMap;
 
 use super::Verdict;
 use super::history::{Answer, Call, Condition, Deed, Effect, Event, History, Lives, Op};
 
-/// Reasons that must name what superseded the caller.
+/// The refusal reasons that must report which token superseded the caller's.
 const STALE: [&str; 5] = ["STALE_LEASE", "LEASE_ENDED", "STALE_RUN", "SESSION_ENDED", "STALE_INCARNATION"];
 
-/// Judges the promise.
+/// Checks that no stale token in `history` had an effect, and that refusals name the newer token.
 pub fn judge(history: &History) -> Verdict {
     let mut verdict = Verdict::new("fenced");
     let lives = history.lives();
@@ -35,7 +35,7 @@ pub fn judge(history: &History) -> Verdict {
     verdict
 }
 
-/// The token, session or incarnation of a call that such a refusal is about.
+/// Returns the token, session or incarnation in `call` that a refusal with `reason` refers to.
 fn presented(call: &Call, reason: &str) -> Option<u64> {
     match call {
         Call::Renew { epoch, .. } | Call::Return { epoch, .. } => Some(*epoch),
@@ -46,7 +46,8 @@ fn presented(call: &Call, reason: &str) -> Option<u64> {
     }
 }
 
-/// Nothing has superseded a lease that was never known here.
+/// Returns `true` if the call refers to a lease that was lost in a restore from backup. Nothing supersedes such a
+/// lease, because this cluster never knew it.
 fn is_forgotten(history: &History, call: &Call) -> bool {
     match call {
         Call::Renew { epoch, .. } | Call::Return { epoch, .. } => history.forgotten.contains(epoch),
@@ -54,7 +55,8 @@ fn is_forgotten(history: &History, call: &Call) -> bool {
     }
 }
 
-/// Nothing newer was drawn, but what was presented is over: the run was closed, or the incarnation has had its session.
+/// Returns `true` if the presented token has ended without a successor: its run was closed, or its incarnation has
+/// already had a session.
 fn is_over(lives: &Lives<'_>, op: &Op, named: u64, at: u64) -> bool {
     match &op.call {
         Call::Report { worker, run, .. } => {
@@ -66,8 +68,8 @@ fn is_over(lives: &Lives<'_>, op: &Op, named: u64, at: u64) -> bool {
     }
 }
 
-/// A session that ended by silence has no successor until its agent opens the next one; within the entry that opens it
-/// what comes first still learns of none.
+/// Returns `true` if the caller's session timed out and had no successor at revision `at`. The successor only appears
+/// when the agent opens a new session, and earlier commands in that same log entry do not see it yet.
 fn is_silent(history: &History, op: &Op, reason: &str, at: u64) -> bool {
     let of_agent =
         |event: &&Event| event.agent == op.process && (event.kind == "SessionOpened" || event.kind == "SessionEnded");
@@ -76,7 +78,7 @@ fn is_silent(history: &History, op: &Op, reason: &str, at: u64) -> bool {
     reason == "SESSION_ENDED" && (none(at) || none(at + 1))
 }
 
-/// A success under a token is possible only where that token was the current one.
+/// Checks that a successful call presented the token that was current at its revision.
 fn judge_success(history: &History, lives: &Lives<'_>, op: &Op, verdict: &mut Verdict) {
     let Some((revision, effect)) = op.success() else { return };
     if revision < history.from_revision {
@@ -84,7 +86,7 @@ fn judge_success(history: &History, lives: &Lives<'_>, op: &Op, verdict: &mut Ve
     }
     match &op.call {
         Call::Renew { worker, epoch } => {
-            // Ended within the same revision, after the renewal, is fine: so both sides of it are asked.
+            // The lease may have ended later in the same revision, so accept either state.
             let ended = lives
                 .within(worker, revision)
                 .iter()
@@ -122,7 +124,7 @@ fn ends_run(to: Option<Condition>) -> bool {
     matches!(to, Some(Condition::Ready | Condition::Retired | Condition::Maintenance))
 }
 
-/// On the host: nothing is done under a token once a higher one was seen there.
+/// Checks that a host never acts under a token once it has seen a higher one.
 fn judge_hosts(history: &History, verdict: &mut Verdict) {
     let mut newest: BTreeMap<&str, u64> = BTreeMap::new();
     for record in &history.hosts {

@@ -1,21 +1,20 @@
-//! A history: everything that was asked, answered, committed, watched and done on the workers' hosts in one run.
+//! The history of one test run: every call, response, committed event, watch message and action on the workers' hosts.
 //!
-//! The simulation and the chaos harness both write one, and the files beside this one judge it. It has types of its
-//! own on purpose: a judge that used the registry's decisions would repeat the registry's errors.
+//! Both the simulation and the chaos harness record a history, and the checkers in this directory verify it. The
+//! history deliberately has its own types and imports nothing from the product, because a checker that reused the
+//! registry's logic would repeat the registry's bugs.
 //!
 //! ```text
-//!   ops      what clients and agents asked, when, and the answers              (their own clock)
-//!   events   what the committed log says happened, in revision order           (one replica's dump, or apply itself)
-//!   requests which request ids the committed log holds, and which had an effect
-//!   watches  what independent watchers were sent
+//!   ops      the calls of clients and agents, with times and responses         (their own clock)
+//!   events   the events in the committed log, in revision order                (one replica's dump, or apply itself)
+//!   requests the request ids in the committed log, and which had an effect
+//!   watches  the messages that independent watchers received
 //!   hosts    what really happened to each worker: jobs, runs, residue          (ground truth)
 //! ```
 //!
-//! Conventions
-//! * A job id is used by one acquire only (with all its retries); that is how grants differ.
-//! * `at` values come from one monotonic clock; only their order counts.
-//!
-//! Never here: an import from the product.
+//! # Conventions
+//! * Each job id is used by only one acquire and its retries, so the job id identifies a grant.
+//! * `at` values come from one monotonic clock, and only their order matters.
 
 mod calls;
 
@@ -25,247 +24,249 @@ use serde::{Deserialize, Serialize};
 
 pub use calls::{Answer, Call, Effect, Op};
 
-/// The seven states of a worker as a watcher reads them.
+/// The state of a worker, as a watcher sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Condition {
-    /// Being cleaned and checked.
+    /// The worker is being cleaned and checked.
     Cleaning,
-    /// Clean and healthy, not on offer.
+    /// The worker is clean and healthy, but cannot be leased yet.
     Ready,
-    /// On offer.
+    /// The worker can be leased.
     Available,
-    /// Leased.
+    /// The worker is leased to a job.
     Busy,
-    /// Out of use with a reason.
+    /// The worker is out of service for a recorded reason.
     Maintenance,
-    /// Its agent is silent.
+    /// The worker's agent has stopped responding.
     Lost,
-    /// Out of use for ever.
+    /// The worker is permanently out of service.
     Retired,
 }
 
 /// One committed event. Fields that do not apply are zero or empty.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Event {
-    /// The log index.
+    /// The Raft log index of the entry that produced the event.
     pub revision: u64,
-    /// Its place among the events of its revision, from 0.
+    /// The event's position among the events of its revision, starting at 0.
     pub ordinal: u32,
-    /// The term of its entry.
+    /// The Raft term of the entry that produced the event.
     pub term: u64,
-    /// Log time in milliseconds.
+    /// The log time of the event, in milliseconds.
     pub log_time: u64,
-    /// What happened, in the product's words; judges read it only where `from` and `to` do not say enough.
+    /// The product's name for the kind of event. Checkers only use it when `from` and `to` are not enough.
     pub kind: String,
-    /// The worker, or empty.
+    /// The worker that the event concerns, or empty if there is none.
     pub worker: String,
-    /// The state before; `None` with a worker and `to` set: the worker was born.
+    /// The worker's previous state. If this is `None` and `to` is set, the worker was just registered.
     pub from: Option<Condition>,
-    /// The state after; `None` with `from` set: the row is gone.
+    /// The worker's new state. If this is `None` and `from` is set, the worker's record was removed.
     pub to: Option<Condition>,
-    /// Why.
+    /// The cause of the transition.
     pub cause: String,
-    /// The lease's token.
+    /// The epoch of the lease that the event concerns.
     pub epoch: u64,
-    /// The run's token.
+    /// The token of the cleaning run that the event concerns.
     pub run: u64,
-    /// The run's attempt.
+    /// The attempt number of the cleaning run.
     pub attempt: u32,
-    /// The job.
+    /// The id of the job that the event concerns.
     pub job: String,
-    /// The agent, or empty.
+    /// The agent that the event concerns, or empty if there is none.
     pub agent: String,
-    /// Who ordered a drain, or empty.
+    /// The actor who requested a drain, or empty if there is none.
     #[serde(default)]
     pub actor: String,
-    /// How the run that the event closes was judged, in the product's words; empty where unknown.
+    /// The product's name for the result of the cleaning run that this event closes, or empty if it is unknown.
     pub verdict: String,
-    /// When the run that the event closes was late, in log time; zero where unknown.
+    /// The deadline, in log time, of the cleaning run that this event closes, or zero if it is unknown.
     pub deadline: u64,
 }
 
 impl Event {
-    /// Whether it changes a worker's state, its birth, its removal or its open run.
+    /// Returns `true` if the event is a worker transition: a registration, a state change, a new cleaning run or a
+    /// removal.
     pub fn moves(&self) -> bool {
         !self.worker.is_empty() && (self.from.is_some() || self.to.is_some())
     }
 
-    /// Where it stands in the log.
+    /// Returns the event's position in the log, as its revision and ordinal.
     pub fn position(&self) -> (u64, u32) {
         (self.revision, self.ordinal)
     }
 }
 
-/// A request id as the committed log holds it, once per time it was committed.
+/// One occurrence of a request id in the committed log. A retried request can occur several times.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Committed {
-    /// The revision.
+    /// The revision at which the request was committed.
     pub revision: u64,
-    /// Log time when it was applied.
+    /// The log time at which the request was applied.
     pub log_time: u64,
-    /// The request id.
+    /// The id of the request.
     pub request_id: String,
-    /// This copy had an effect; later copies of the same request only repeat the answer.
+    /// Whether this occurrence took effect. Later occurrences of the same request only repeat the response.
     pub effect: bool,
 }
 
-/// One message of a watch, in the order it was received.
+/// One message that a watcher received.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WatchItem {
-    /// The stream begins (or begins again) and must have every event above this revision.
+    /// The stream starts or restarts here, and must deliver every event after this revision.
     From(u64),
-    /// All events of one revision that pass the filter.
+    /// All the events of one revision that match the watch's filter.
     Batch(Vec<Event>),
-    /// Everything up to this revision has been sent.
+    /// All events up to this revision have been sent.
     Bookmark(u64),
-    /// The point asked for is gone; the oldest revision that is kept.
+    /// The requested position has been compacted. The value is the oldest revision that is still available.
     Compacted(u64),
 }
 
-/// What one watcher was sent.
+/// The messages that one watcher received.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Watch {
-    /// Its name.
+    /// The name of the watcher.
     pub name: String,
-    /// Only events of workers of this pool (`<pool>/`); empty for all.
+    /// The worker name prefix that the watch filters by, such as `<pool>/`, or empty for all events.
     pub prefix: String,
-    /// In order of receipt.
+    /// The messages, in the order in which they were received.
     pub items: Vec<WatchItem>,
 }
 
-/// A replica's statement of what it has at a revision.
+/// A hash that a replica reported for its state or its log entry at one revision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Statement {
-    /// The replica.
+    /// The id of the replica that reported the hash.
     pub replica: u64,
-    /// The revision.
+    /// The revision that the hash refers to.
     pub revision: u64,
-    /// State digest or hash of the log entry, hexadecimal; compared only within the same `of`.
+    /// The state digest or the log entry's hash, in hexadecimal. Values are only compared if they have the same `of`.
     pub value: String,
-    /// What was hashed: `state`, `entry`.
+    /// The kind of data that was hashed: `state` or `entry`.
     pub of: String,
 }
 
-/// What happened to a worker on its host.
+/// An action that actually took place on a worker's host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Deed {
-    /// A job's process began.
+    /// A job's process started.
     JobStarted {
-        /// Under this epoch.
+        /// The epoch of the job's lease.
         epoch: u64,
     },
-    /// Nothing of the job is left.
+    /// The last of a job's processes exited.
     JobGone {
-        /// Under this epoch.
+        /// The epoch of the job's lease.
         epoch: u64,
     },
-    /// A run stopped or removed something.
+    /// A cleaning run stopped a process or removed something.
     RunActed {
-        /// The run.
+        /// The token of the cleaning run.
         run: u64,
     },
-    /// A run looked whether anything is left.
+    /// A cleaning run inspected the host for leftovers.
     RunObserved {
-        /// The run.
+        /// The token of the cleaning run.
         run: u64,
-        /// What was left: processes, files, mounts.
+        /// The number of leftovers that the run found, such as processes, files and mounts.
         residue: u64,
     },
-    /// Work under a stale token was turned away.
+    /// The host rejected a request because its token was stale.
     TurnedAway {
-        /// The token.
+        /// The stale token.
         token: u64,
     },
 }
 
-/// A deed with its place; the order of the list is the order in which things happened.
+/// An action on a host, with its time and worker. A history lists these in the order in which they happened.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostRecord {
-    /// When.
+    /// The time of the action.
     pub at: u64,
-    /// The worker.
+    /// The worker on which the action took place.
     pub worker: String,
-    /// What.
+    /// The action that took place.
     pub deed: Deed,
 }
 
-/// A time in which a replica could not reach a quorum.
+/// A period during which a replica could not reach a quorum.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cut {
-    /// The replica.
+    /// The id of the isolated replica.
     pub replica: u64,
-    /// From when it was certain (its leader's lease included).
+    /// The time from which the replica was certainly isolated, after allowing for the leader lease to expire.
     pub from: u64,
-    /// Until when it was certain.
+    /// The time until which the replica was certainly isolated.
     pub until: u64,
 }
 
-/// An account was removed, or an operator has tried to.
+/// An operator's attempt to remove an account, which may or may not have succeeded.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Removal {
-    /// The account; its calls have its name as their process.
+    /// The name of the account. Its calls use this name as their `process`.
     pub account: String,
-    /// When an operator first asked for it.
+    /// The time at which an operator first requested the removal.
     pub asked_at: u64,
-    /// When an operator heard that it was done; `u64::MAX` where none has.
+    /// The time at which the removal was acknowledged, or `u64::MAX` if it never was.
     pub answered_at: u64,
-    /// The revision that the answer names.
+    /// The revision in the acknowledgement.
     pub revision: u64,
 }
 
-/// A worker after the faults ended and the system was given its time.
+/// The final status of a worker, after the faults have stopped and the system has had time to recover.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ending {
-    /// The worker.
+    /// The name of the worker.
     pub worker: String,
-    /// Its state; `None` when no row was found.
+    /// The worker's state, or `None` if the registry has no record of it.
     pub state: Option<Condition>,
-    /// It is cordoned or draining.
+    /// Whether the worker is cordoned or draining.
     pub cordoned: bool,
-    /// Its agent lives.
+    /// Whether the worker's agent is running.
     pub agent_alive: bool,
-    /// The holder of its lease lives.
+    /// Whether the holder of the worker's lease is running.
     pub holder_alive: bool,
 }
 
-/// Everything of one run.
+/// Everything that was recorded during one test run.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct History {
-    /// The first revision whose events are here; a whole log starts at 0.
+    /// The first revision whose events are included. This is 0 if the history has the whole log.
     pub from_revision: u64,
     /// The last revision known to be committed.
     pub to_revision: u64,
-    /// Committed events.
+    /// The committed events, in log order.
     pub events: Vec<Event>,
-    /// Committed request ids.
+    /// The request ids in the committed log.
     pub requests: Vec<Committed>,
-    /// The first revision whose request ids are here: replicas remember them less long than events.
+    /// The first revision whose request ids are included. Replicas retain request ids for a shorter time than events.
     pub requests_from: u64,
-    /// Calls.
+    /// The calls that clients, agents and operators made.
     pub ops: Vec<Op>,
-    /// Watches.
+    /// The messages that each watcher received.
     pub watches: Vec<Watch>,
-    /// Digests and entry hashes.
+    /// The state digests and log entry hashes that replicas reported.
     pub statements: Vec<Statement>,
-    /// Ground truth.
+    /// The actions that actually took place on the workers' hosts.
     pub hosts: Vec<HostRecord>,
-    /// Replicas without a quorum.
+    /// The periods during which replicas could not reach a quorum.
     pub cuts: Vec<Cut>,
-    /// Accounts that were removed, each once.
+    /// The account removals, with one entry per account.
     pub removals: Vec<Removal>,
-    /// Leases that this cluster never knew, where it was restored: the cluster before granted them after the backup.
+    /// The epochs of leases that were lost in a restore, because the previous cluster granted them after the backup was
+    /// taken.
     pub forgotten: BTreeSet<u64>,
-    /// The end, when the run had a liveness phase.
+    /// The final status of each worker. This is empty unless the run had a liveness phase.
     pub endings: Vec<Ending>,
 }
 
-/// Each worker's events in log order.
+/// An index of each worker's transitions, in log order.
 pub struct Lives<'a> {
     by_worker: BTreeMap<&'a str, Vec<&'a Event>>,
 }
 
 impl History {
-    /// Each worker's moves in log order.
+    /// Groups the history's transitions by worker, in log order.
     pub fn lives(&self) -> Lives<'_> {
         let mut by_worker: BTreeMap<&str, Vec<&Event>> = BTreeMap::new();
         for event in self.events.iter().filter(|event| event.moves()) {
@@ -276,24 +277,24 @@ impl History {
 }
 
 impl<'a> Lives<'a> {
-    /// All workers with their moves.
+    /// Iterates over all workers and their transitions.
     pub fn iter(&self) -> impl Iterator<Item = (&'a str, &[&'a Event])> {
         self.by_worker.iter().map(|(worker, moves)| (*worker, moves.as_slice()))
     }
 
-    /// One worker's moves.
+    /// Returns the transitions of one worker.
     pub fn of(&self, worker: &str) -> &[&'a Event] {
         self.by_worker.get(worker).map_or(&[], Vec::as_slice)
     }
 
-    /// The last move of a worker at or before a revision.
+    /// Returns the worker's last transition at or before `revision`.
     pub fn at(&self, worker: &str, revision: u64) -> Option<&'a Event> {
         let moves = self.of(worker);
         let after = moves.partition_point(|event| event.revision <= revision);
         after.checked_sub(1).map(|index| moves[index])
     }
 
-    /// Moves of a worker in exactly this revision.
+    /// Returns the worker's transitions in exactly this revision.
     pub fn within(&self, worker: &str, revision: u64) -> &[&'a Event] {
         let moves = self.of(worker);
         let from = moves.partition_point(|event| event.revision < revision);

@@ -1,20 +1,21 @@
-//! `honest_answer`: a minority or deposed leader never answers a success, and "absent" means absent.
+//! Checks `honest_answer`: an isolated or deposed leader never reports success, and a request reported as having no
+//! effect really has none.
 //!
-//! The refusal of a retry is the last word on its request: no copy still under way may succeed after it. The refusal
-//! of a first copy is not, for another copy may be done before the caller hears of it.
+//! Refusing a retry settles its request, so no attempt that is still in flight may succeed afterwards. Refusing a first
+//! attempt does not, because a retry may succeed before the caller receives that refusal.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Verdict;
 use super::history::{Answer, Call, Condition, Cut, History, Op};
 
-/// Reasons that turn a copy away without answering its request: another one may still be done.
+/// The reasons that reject one attempt without settling its request, so that another attempt may still succeed.
 const TURNED_AWAY: [&str; 4] = ["NOT_BOOTSTRAPPED", "DIVERGED", "TOO_MANY_OUTCOMES", "WINDOW_TOO_LONG"];
 
-/// Reasons that say that no entry holds the request, now or later.
+/// The reasons which guarantee that the attempt is not in the log and never will be.
 const NOT_TAKEN: [&str; 2] = ["NO_LEADER", "NOT_ACCEPTED"];
 
-/// Judges the promise.
+/// Checks that every response in `history` was truthful about the request's effect.
 pub fn judge(history: &History) -> Verdict {
     let mut verdict = Verdict::new("honest_answer");
     judge_cuts(history, &mut verdict);
@@ -24,7 +25,7 @@ pub fn judge(history: &History) -> Verdict {
     verdict
 }
 
-/// Who is cut off from the quorum succeeds in nothing but stale reads.
+/// Checks that a replica without a quorum serves nothing except stale reads.
 fn judge_cuts(history: &History, verdict: &mut Verdict) {
     for (op, cut) in answers_while_cut(history) {
         verdict.require(op.success().is_none(), || {
@@ -33,8 +34,8 @@ fn judge_cuts(history: &History, verdict: &mut Verdict) {
     }
 }
 
-/// Calls that were sent and answered within a time in which who answered could not reach a quorum. A run that means to
-/// judge leaders of the past must have some.
+/// Returns the calls, other than stale reads, that were sent and answered while the responding replica could not reach
+/// a quorum. A run that is meant to test deposed leaders must contain some.
 pub fn answers_while_cut(history: &History) -> Vec<(&Op, &Cut)> {
     let mut cuts: BTreeMap<u64, Vec<&Cut>> = BTreeMap::new();
     for cut in &history.cuts {
@@ -46,8 +47,8 @@ pub fn answers_while_cut(history: &History) -> Vec<(&Op, &Cut)> {
     found.collect()
 }
 
-/// A request of which every sending was answered "no" or "absent" has no effect in the log. One that its own client cancelled
-/// may have had one before: that answer says that it is taken back.
+/// Checks that a request has no effect in the log if every attempt was refused or reported as absent. Cancelled
+/// acquires are exempt, because they may have taken effect before the cancellation undid them.
 fn judge_absent(history: &History, verdict: &mut Verdict) {
     let mut denied: BTreeMap<&str, bool> = BTreeMap::new();
     let mut jobs: BTreeMap<&str, &str> = BTreeMap::new();
@@ -75,7 +76,7 @@ fn judge_absent(history: &History, verdict: &mut Verdict) {
     }
 }
 
-/// A request of which every sending was answered "not taken on" is not in the log, not even as one that was refused.
+/// Checks that a request is not in the log at all, even as a refusal, if every attempt was reported as not accepted.
 fn judge_not_taken(history: &History, verdict: &mut Verdict) {
     let mut taken: BTreeMap<&str, bool> = BTreeMap::new();
     for op in &history.ops {
@@ -90,7 +91,7 @@ fn judge_not_taken(history: &History, verdict: &mut Verdict) {
     }
 }
 
-/// A request whose retry was refused is not done at any later revision.
+/// Checks that a request does not take effect after one of its retries has been refused.
 fn judge_final(history: &History, verdict: &mut Verdict) {
     let mut refused: BTreeMap<&str, u64> = BTreeMap::new();
     let mut requests: BTreeMap<&str, &str> = BTreeMap::new();
@@ -165,7 +166,8 @@ mod tests {
         );
     }
 
-    /// The sample with an acquire of which one copy was granted and another, of this attempt, was refused before that.
+    /// Returns the sample history with an extra attempt of its first acquire, which is refused with `reason` just
+    /// before the acquire is granted.
     fn refused_before(attempt: u32, reason: &str) -> History {
         let mut history = good();
         let granted = history.ops.iter().find(|op| matches!(op.call, Call::Acquire { .. })).unwrap().clone();

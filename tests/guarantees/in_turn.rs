@@ -1,27 +1,28 @@
-//! `in_turn`: in a shared pool a worker goes to the team that has the fewest, no limit is exceeded, and only jobs that agreed make way.
+//! Checks `in_turn`: in a shared pool, a worker goes to the team that holds the fewest, no team exceeds its limit, and
+//! only preemptible jobs are preempted.
 //!
-//! Judged from events alone, so the pool has the settings that are named here, and a job's name says its team: see [`job`]. Nobody in
-//! it waits for as long as `lease.max`.
+//! The checker uses only events. The pool must therefore have the settings defined in this module, and each job's name
+//! must encode its team (see [`job`]). The checker assumes that no request waits for as long as `lease.max`.
 
 use std::collections::BTreeMap;
 
 use super::Verdict;
 use super::history::{Condition, Event};
 
-/// The label that the pool is shared by.
+/// The job label by which the pool is shared.
 pub const LABEL: &str = "team";
-/// The team whose jobs make way.
+/// The team whose jobs are preemptible.
 pub const NIGHTLY: &str = "nightly";
-/// The team that has a limit.
+/// The team that may only hold a limited number of workers.
 pub const LIMITED: &str = "db";
-/// That limit.
+/// The maximum number of workers that the limited team may hold.
 pub const LIMIT: u32 = 1;
-/// All teams.
+/// The names of all teams.
 pub const TEAMS: [&str; 4] = ["web", "mobile", LIMITED, NIGHTLY];
-/// How long somebody has waited before a job is asked to make way, in milliseconds of log time.
+/// How long a request must have waited before a job is preempted for it, in milliseconds of log time.
 const ASK_AFTER: u64 = 30_000;
 
-/// The name of a job of a team. `any`: it would take any worker of the pool.
+/// Returns a job name that encodes the job's team, and whether the job accepts any worker in the pool.
 pub fn job(name: &str, team: &str, any: bool) -> String {
     format!("{name}-{}-of-{team}", if any { "any" } else { "picky" })
 }
@@ -30,16 +31,16 @@ fn team_of(job: &str) -> Option<&str> {
     job.rsplit_once("-of-").map(|(_, team)| team)
 }
 
-/// The shared pool as the events so far make it.
+/// The state of the shared pool, reconstructed from the events so far.
 #[derive(Default)]
 struct Pool<'a> {
-    /// Teams by the workers that they hold.
+    /// The team that holds each leased worker, by worker name.
     held: BTreeMap<&'a str, &'a str>,
-    /// Since when jobs have waited.
+    /// The log time at which each waiting job started to wait, by job name.
     waiting: BTreeMap<&'a str, u64>,
 }
 
-/// Judges the promise. The ends of waits name their jobs.
+/// Checks that the grants and preemptions in `events` are fair. Events that end a wait must name their job.
 pub fn judge(events: &[Event]) -> Verdict {
     let (mut verdict, mut pool) = (Verdict::new("in_turn"), Pool::default());
     for event in events {
@@ -67,7 +68,7 @@ impl Pool<'_> {
         team == LIMITED && self.has(team) >= LIMIT as usize
     }
 
-    /// Those that wait, neither make way nor are held back: job, team, and since when.
+    /// Returns the job, team and start time of each waiter that is not preemptible and whose team is below its limit.
     fn entitled(&self) -> impl Iterator<Item = (&str, &str, u64)> {
         let all = self.waiting.iter().filter_map(|(job, since)| Some((*job, team_of(job)?, *since)));
         all.filter(|(_, team, _)| *team != NIGHTLY && !self.is_held_back(team))

@@ -1,17 +1,18 @@
-//! `linearizable`: revision order is the linearization order of writes, and of reads that did not ask for STALE.
+//! Checks `linearizable`: the revision order is a valid linearization of all writes, and of all reads that did not ask
+//! for stale data.
 //!
-//! With the revisions as witness the check is one sweep: no answer may name a revision that real time contradicts, a
-//! read shows the state that the log has at its revision, and "no worker" is true where it was said.
+//! Because each response names its revision, the check needs only one pass. No revision may contradict real-time order,
+//! each read must match the log at its revision, and a "no worker available" refusal must be true at its revision.
 //!
-//! A pool that frees more workers at once than one entry may grant can refuse while some are still free; histories
-//! with fewer than 256 workers never see it.
+//! If a pool frees more workers at once than one entry can grant, it may refuse an acquire while some are still free.
+//! This cannot happen in histories with fewer than 256 workers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Verdict;
 use super::history::{Answer, Call, Condition, Effect, Event, History, Lives, Op};
 
-/// Judges the promise.
+/// Checks that the calls in `history` are linearizable in revision order.
 pub fn judge(history: &History) -> Verdict {
     let mut verdict = Verdict::new("linearizable");
     judge_real_time(history, &mut verdict);
@@ -20,7 +21,7 @@ pub fn judge(history: &History) -> Verdict {
     verdict
 }
 
-/// The revision that an answer names.
+/// Returns the revision in the op's response, if it has one.
 fn revision(op: &Op) -> Option<u64> {
     match &op.answer {
         Answer::Ok { revision, .. } => Some(*revision),
@@ -33,7 +34,8 @@ fn is_stale(op: &Op) -> bool {
     matches!(op.call, Call::Read { stale: true, .. })
 }
 
-/// A write lies above, a read not below, everything that had been answered when it was first sent.
+/// Checks real-time order. A write must have a higher revision than every response received before it was first sent,
+/// and a read must not have a lower one.
 fn judge_real_time(history: &History, verdict: &mut Verdict) {
     let mut first_sent = BTreeMap::new();
     for op in &history.ops {
@@ -61,7 +63,7 @@ fn judge_real_time(history: &History, verdict: &mut Verdict) {
     }
 }
 
-/// A read shows what the log has at its revision.
+/// Checks that each read matches the state of the log at its revision.
 fn judge_reads(history: &History, verdict: &mut Verdict) {
     let lives = history.lives();
     for op in &history.ops {
@@ -85,14 +87,14 @@ fn judge_reads(history: &History, verdict: &mut Verdict) {
     }
 }
 
-/// The last epoch or run of a worker at a revision.
+/// Returns the worker's newest epoch or run token as of revision `at`.
 fn newest_token(lives: &Lives<'_>, worker: &str, at: u64) -> u64 {
     let drawn = |event: &&&Event| matches!(event.to, Some(Condition::Busy | Condition::Cleaning));
     let last = lives.of(worker).iter().rev().filter(|event| event.revision <= at).find(drawn);
     last.map_or(0, |event| if event.to == Some(Condition::Busy) { event.epoch } else { event.run })
 }
 
-/// Where an acquire that any worker would have satisfied was answered "none", none was free.
+/// Checks that no worker was free when an acquire without a selector was refused for lack of workers.
 fn judge_empty(history: &History, verdict: &mut Verdict) {
     let mut refused: Vec<(u64, &str, u64)> = history.ops.iter().filter_map(empty).collect();
     refused.sort_unstable();

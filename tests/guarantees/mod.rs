@@ -1,13 +1,13 @@
-//! The promises of Remuda as pure functions over a history: one file each, under the promise's own name.
+//! Checkers for Remuda's guarantees. Each guarantee has a module of the same name, with a pure function that checks a
+//! recorded history.
 //!
-//! Each `judge` reads a [`History`] and returns a [`Verdict`]: how much it judged and what it found wrong. The
-//! simulation, the cluster tests and the chaos harness call the same functions, so a promise means one thing.
+//! Each `judge` function reads a [`History`] and returns a [`Verdict`] with the number of checks made and the
+//! violations found. The simulation, the cluster tests and the chaos harness all call the same functions, so they agree
+//! on what a guarantee means. The checkers import nothing from the product, and use neither a clock nor I/O.
 //!
-//! Invariants
-//! * A judge that judged nothing says so (`judged` is 0): an empty verdict is no proof.
-//! * Each is proven by a good history that it accepts and bad ones that it rejects.
-//!
-//! Never here: an import from the product, a clock, IO.
+//! # Invariants
+//! * A checker that had nothing to check reports `judged` as 0, because such a verdict proves nothing.
+//! * Each checker is tested with a valid history that it accepts and with invalid histories that it rejects.
 
 pub mod access_ends;
 pub mod acked_is_durable;
@@ -31,14 +31,14 @@ mod sample;
 
 use history::History;
 
-/// What a judge found.
+/// The result of checking one guarantee.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Verdict {
-    /// The promise.
+    /// The name of the guarantee.
     pub promise: &'static str,
-    /// Facts that were judged.
+    /// The number of individual checks that were made.
     pub judged: u64,
-    /// What breaks the promise, in words that name revisions, tokens and ops.
+    /// A description of each violation, with the revisions, tokens and ops involved.
     pub violations: Vec<String>,
 }
 
@@ -47,7 +47,7 @@ impl Verdict {
         Self { promise, judged: 0, violations: Vec::new() }
     }
 
-    /// Judges one fact: `holds`, or a violation, in the words of `tell`.
+    /// Counts one check. If `holds` is `false`, records a violation with the message that `describe` returns.
     fn require(&mut self, holds: bool, tell: impl FnOnce() -> String) {
         self.judged += 1;
         if !holds {
@@ -55,13 +55,13 @@ impl Verdict {
         }
     }
 
-    /// Nothing was found wrong.
+    /// Returns `true` if no violation was found.
     pub fn holds(&self) -> bool {
         self.violations.is_empty()
     }
 }
 
-/// A promise's judge.
+/// A function that checks one guarantee against a history.
 pub type Judge = fn(&History) -> Verdict;
 
 /// The checkers that apply to every history. `in_turn` needs a shared pool, and `recovers` needs a period without faults.
@@ -81,7 +81,7 @@ pub const ALL: [Judge; 13] = [
     access_ends::judge,
 ];
 
-/// Judges a history by all promises.
+/// Checks a history against every guarantee in [`ALL`].
 pub fn judge(history: &History) -> Vec<Verdict> {
     ALL.iter().map(|judge| judge(history)).collect()
 }

@@ -1,5 +1,5 @@
-//! `no_lost_worker`: every registered worker is in exactly one state, and once faults have ended every worker with a
-//! living agent comes to rest where it can be used, or has a reason why not.
+//! Checks `no_lost_worker`: every registered worker is in exactly one state. Once the faults stop, every worker with a
+//! running agent either becomes usable or has a reason why it is not.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use super::Verdict;
 use super::history::Condition::{Available, Busy, Cleaning, Lost, Maintenance, Ready, Retired};
 use super::history::{Ending, Event, History};
 
-/// Judges the promise.
+/// Checks that every worker in `history` has an unbroken sequence of states and ends in a stable one.
 pub fn judge(history: &History) -> Verdict {
     let mut verdict = Verdict::new("no_lost_worker");
     let lives = history.lives();
@@ -28,7 +28,7 @@ pub fn judge(history: &History) -> Verdict {
     verdict
 }
 
-/// Each move starts where the one before ended.
+/// Checks that each of a worker's transitions starts in the state in which the previous one ended.
 fn judge_chain(history: &History, worker: &str, moves: &[&Event], verdict: &mut Verdict) {
     let mut state = if history.from_revision == 0 { None } else { moves.first().and_then(|event| event.from) };
     for event in moves {
@@ -39,7 +39,7 @@ fn judge_chain(history: &History, worker: &str, moves: &[&Event], verdict: &mut 
     }
 }
 
-/// With a living agent: at rest.
+/// Checks that a worker ends in a stable state. It may only remain Cleaning or Lost if its agent is down.
 fn judge_ending(ending: &Ending, verdict: &mut Verdict) {
     let Ending { worker, state, cordoned, agent_alive, holder_alive } = ending;
     let at_rest = match state {

@@ -1,11 +1,12 @@
-//! `observed_clean`: a worker that passed was seen to be clean, by its own run, with nothing of an earlier job left.
+//! Checks `observed_clean`: a worker only passes cleaning if that same cleaning run observed it to be clean, with
+//! nothing left of an earlier job.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Verdict;
 use super::history::{Condition, Deed, History};
 
-/// Judges the promise for histories that have host records.
+/// Checks that every successful cleaning run observed a clean host. Checks nothing if `history` has no host records.
 pub fn judge(history: &History) -> Verdict {
     let mut verdict = Verdict::new("observed_clean");
     if history.hosts.is_empty() {

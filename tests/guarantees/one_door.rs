@@ -1,8 +1,9 @@
-//! `one_door`: a worker becomes Available only by Cleaning → Ready → Available, with a receipt accepted for its
-//! current run.
+//! Checks `one_door`: a worker only becomes Available through Cleaning → Ready → Available, after a receipt for its
+//! current cleaning run has been accepted.
 //!
-//! The edges are written out here anew. They are the design's, not the registry's table. Where a history has the deeds on
-//! the hosts, it has all that agents reported too: then a run passes only that its agent reported clean.
+//! The allowed transitions are listed here independently of the registry's own table. A history with host records also
+//! contains every agent report, so the checker then also verifies that a run only passes if its agent reported it
+//! clean.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +12,7 @@ use super::history::Call;
 use super::history::Condition::{self, Available, Busy, Cleaning, Lost, Maintenance, Ready, Retired};
 use super::history::{Event, History};
 
-/// Every edge of the picture in the design, section 3; Cleaning to Cleaning is a new run.
+/// The usual state transitions of a worker. Cleaning to Cleaning starts a new cleaning run.
 const EDGES: [(Condition, Condition); 22] = [
     (Cleaning, Cleaning),
     (Cleaning, Ready),
@@ -36,16 +37,17 @@ const EDGES: [(Condition, Condition); 22] = [
     (Lost, Cleaning),
     (Lost, Retired),
 ];
-/// Further edges: Lost workers can be put in maintenance, and a worker retired as lost may be registered again.
+/// Two less common transitions: a Lost worker can be put in Maintenance, and a worker that was retired for being lost
+/// can register again.
 const RARE: [(Condition, Condition); 2] = [(Lost, Maintenance), (Retired, Cleaning)];
 
-/// Retirements, in the product's words, after which a worker does not come back; after `WorkerGivenUp` it may.
+/// The kinds of event that retire a worker permanently. After `WorkerGivenUp`, by contrast, it may come back.
 const FOR_GOOD: [&str; 2] = ["WorkerRetired", "WorkerSpent"];
 
-/// An operator's word that a worker is to be used again, in the product's words.
+/// The kind of event with which an operator puts a worker back into service.
 const RESUMED: &str = "WorkerResumed";
 
-/// Judges the promise.
+/// Checks that every worker in `history` only took allowed transitions and was cleaned before it became Available.
 pub fn judge(history: &History) -> Verdict {
     let mut verdict = Verdict::new("one_door");
     for (worker, moves) in history.lives().iter() {
@@ -58,7 +60,8 @@ pub fn judge(history: &History) -> Verdict {
     verdict
 }
 
-/// A worker of which something was declared, and that was acknowledged, passes no run before an operator has resumed it.
+/// Checks that a worker that was declared broken or not reusable passes no cleaning run until an operator resumes it.
+/// Only acknowledged declarations count.
 fn judge_declared(history: &History, verdict: &mut Verdict) {
     let mut declared: BTreeMap<&str, BTreeSet<u64>> = BTreeMap::new();
     for op in &history.ops {
@@ -88,7 +91,7 @@ fn judge_declared(history: &History, verdict: &mut Verdict) {
     }
 }
 
-/// No run passes but by its agent's word that it is clean.
+/// Checks that a cleaning run only passes if its agent reported it clean.
 fn judge_reports(history: &History, verdict: &mut Verdict) {
     let reported: BTreeSet<(&str, u64)> = history
         .ops

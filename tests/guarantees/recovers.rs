@@ -1,7 +1,7 @@
-//! `recovers`: once faults stop, every healthy worker is back in service within a bounded time, unless an operator, a job's
-//! declaration or a configured limit has removed it.
+//! Checks `recovers`: once faults stop, every healthy worker is back in service within a bounded time, unless an
+//! operator, a job's declaration or a configured limit has removed it.
 //!
-//! The caller stops all faults, waits for the bound, and passes in what it then observes of each worker.
+//! The caller stops all faults, waits for the bound, and passes in the state that it then observes for each worker.
 
 use super::Verdict;
 use super::history::Condition;
@@ -9,26 +9,26 @@ use super::history::Condition;
 /// A reason for which a healthy worker may stay out of service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RemovedBy {
-    /// An operator cordoned, held or retired it, or sent it to Maintenance.
+    /// An operator cordoned, held or retired the worker, or sent it to Maintenance.
     Operator,
-    /// A job declared it broken or not reusable.
+    /// A job declared the worker broken or not reusable.
     Declaration,
-    /// It reached a limit of its pool: retries, probation, flaps, uses or age.
+    /// The worker reached one of its pool's limits: retries, probation, flaps, uses or age.
     Limit,
 }
 
-/// A healthy worker with a running agent, as observed when the bound has passed.
+/// The state of a healthy worker with a running agent, observed after the recovery time has passed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Observation {
     /// The worker's name.
     pub worker: String,
-    /// Its state. A worker in a routine idle check counts as Available.
+    /// The worker's state. A worker in a routine idle check counts as Available.
     pub state: Condition,
-    /// Who removed it, if anyone did.
+    /// The reason why the worker was taken out of service, if there is one.
     pub removed_by: Option<RemovedBy>,
 }
 
-/// Checks the guarantee.
+/// Checks that each observed worker is in service or has a reason not to be.
 pub fn judge(workers: &[Observation]) -> Verdict {
     let mut verdict = Verdict::new("recovers");
     for Observation { worker, state, removed_by } in workers {

@@ -1,16 +1,18 @@
-//! `resumed_return`: a return goes on at the same step under the next leader; nothing starts it over.
+//! Checks `resumed_return`: after a leader change, a return continues at the step that it had reached instead of
+//! starting over.
 //!
-//! A run is given up only for a reason that the log shows: it was late, it failed, its agent opened a new session, or an
-//! operator's order wants another.
-//! A change of term is no reason. An attempt is counted once, and a return ends once. Where a history has the deeds on the
-//! hosts, it has all that agents reported too: then a run has failed only where its agent reported on it.
+//! A cleaning run may only be abandoned for a reason that the log shows: it timed out, it failed, its agent opened a
+//! new session, or an operator action requires a new run. A change of term is not such a reason. Each attempt is
+//! counted once, and each return ends once. A history with host records also contains every agent report, so the
+//! checker then also verifies that a run only fails if its agent reported on it.
 
 use std::collections::BTreeSet;
 
 use super::Verdict;
 use super::history::{Call, Condition, Event, History};
 
-/// Judges the promise. `judged` counts new runs, and returns that saw more than one term.
+/// Checks that no return in `history` was restarted without a reason. The verdict's `judged` counts new cleaning runs
+/// and returns that spanned more than one term.
 pub fn judge(history: &History) -> Verdict {
     let mut verdict = Verdict::new("resumed_return");
     let opened: BTreeSet<(u64, &str)> = history
@@ -60,7 +62,7 @@ pub fn judge(history: &History) -> Verdict {
     verdict
 }
 
-/// A run after a run, within one return.
+/// Checks the transition from one cleaning run to the next within the same return.
 fn judge_new_run(worker: &str, run: &Event, next: &Event, opened: &BTreeSet<(u64, &str)>, verdict: &mut Verdict) {
     let at = next.position();
     let session = opened.contains(&(next.revision, next.agent.as_str()));
@@ -71,7 +73,7 @@ fn judge_new_run(worker: &str, run: &Event, next: &Event, opened: &BTreeSet<(u64
     judge_late(worker, run, next, verdict);
 }
 
-/// A run is late only past its deadline.
+/// Checks that a cleaning run only times out after its deadline.
 fn judge_late(worker: &str, run: &Event, closing: &Event, verdict: &mut Verdict) {
     let Event { log_time, deadline, .. } = closing;
     verdict.require(closing.verdict != "TimedOut" || *deadline == 0 || log_time >= deadline, || {
@@ -80,7 +82,7 @@ fn judge_late(worker: &str, run: &Event, closing: &Event, verdict: &mut Verdict)
     });
 }
 
-/// The end of a return: by its own open run, whatever the term.
+/// Checks that a return is ended by its current cleaning run, regardless of the term.
 fn judge_end(worker: &str, began: Option<&Event>, run: &Event, end: &Event, verdict: &mut Verdict) {
     judge_late(worker, run, end, verdict);
     let spans_terms = began.is_some_and(|began| began.term != end.term);
@@ -99,7 +101,7 @@ mod tests {
     #[test]
     fn a_new_leader_that_starts_over_is_rejected() {
         let mut bad = good();
-        // The sample's second run follows a new session; without it nothing explains the new run.
+        // The sample replaces a run after a new session. Without that session, nothing justifies the new run.
         bad.events.retain(|event| event.kind != "SessionOpened" || event.revision < 3);
         rejected(judge, &bad, "without a new session");
     }

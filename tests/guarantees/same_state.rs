@@ -1,11 +1,11 @@
-//! `same_state`: replicas at the same revision have the same state digest and the same log entry.
+//! Checks `same_state`: replicas at the same revision have the same state digest and the same log entry.
 
 use std::collections::BTreeMap;
 
 use super::Verdict;
 use super::history::History;
 
-/// Judges the promise.
+/// Checks that all replicas in `history` reported the same hashes for each revision.
 pub fn judge(history: &History) -> Verdict {
     let mut verdict = Verdict::new("same_state");
     let mut first: BTreeMap<(&str, u64), (u64, &str)> = BTreeMap::new();

@@ -1,8 +1,9 @@
-//! A small good history that every judge accepts: what the bad ones are made from.
+//! A small valid history that every checker accepts. The checkers' tests modify it to create invalid histories.
 //!
-//! One worker: it joins, is leased to `j1` and returned; the leader changes during the return; the first run is late;
-//! the agent opens a new session, which replaces the second run; the third passes; it is leased to `j2`, returned,
-//! and ends free. Somebody whose account was removed asks for the worker, in vain.
+//! It has one worker, which joins, is leased to `j1` and is returned. The leader changes during that return, and the
+//! first cleaning run times out. The agent opens a new session, which replaces the second run, and the third run
+//! passes. The worker is then leased to `j2`, is returned and ends up Available. Finally, a caller whose account was
+//! removed tries to read the worker and is refused.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +13,7 @@ use super::history::{
 };
 use super::{Judge, Verdict};
 
-/// Asserts that a judge finds a violation that says `words`.
+/// Asserts that `judge` finds a violation in `history` whose message contains `expected`.
 pub(crate) fn rejected(judge: Judge, history: &History, words: &str) {
     let Verdict { promise, violations, .. } = judge(history);
     let found = violations.iter().any(|violation| violation.contains(words));
@@ -100,7 +101,7 @@ fn ops() -> Vec<Op> {
         op(2, Some("c#1"), acquire("j1"), 5, Effect::Granted { worker: worker(), epoch: 11 }),
         op(3, None, Call::Renew { worker: worker(), epoch: 11 }, 6, Effect::Done),
         op(4, Some("c#2"), bring("j1", 11), 7, Effect::Returned { return_id: 12 }),
-        // The answer was lost; the retry hears the first one.
+        // The first response was lost, so the retry gets the same response.
         Op { attempt: 2, ..op(5, Some("c#2"), bring("j1", 11), 7, Effect::Returned { return_id: 12 }) },
         op(6, None, report(14), 12, Effect::Judged { accepted: true }),
         op(7, Some("c#3"), acquire("j2"), 13, Effect::Granted { worker: worker(), epoch: 15 }),
@@ -116,7 +117,7 @@ fn ops() -> Vec<Op> {
     ]
 }
 
-/// The good history.
+/// Returns the valid sample history.
 pub(crate) fn good() -> History {
     let deed = |at, deed| HostRecord { at, worker: "p/w".into(), deed };
     let request =

@@ -1,14 +1,15 @@
-//! `single_holder`: at every revision a worker has at most one live lease, and its tokens grow strictly, for ever.
+//! Checks `single_holder`: at every revision a worker has at most one live lease, and its tokens always increase
+//! strictly.
 //!
-//! Judged three times over: in the committed moves, in the answers to clients, and on the host itself, where two jobs
-//! at once would do the harm.
+//! This is checked in three places: in the committed transitions, in the responses to clients, and on the host itself,
+//! where two concurrent jobs would do the damage.
 
 use std::collections::BTreeMap;
 
 use super::Verdict;
 use super::history::{Call, Condition, Deed, Effect, Event, History};
 
-/// Judges the promise.
+/// Checks that no worker in `history` ever had two holders at once.
 pub fn judge(history: &History) -> Verdict {
     let mut verdict = Verdict::new("single_holder");
     for (worker, moves) in history.lives().iter() {
@@ -19,7 +20,7 @@ pub fn judge(history: &History) -> Verdict {
     verdict
 }
 
-/// One lease at a time, and every token above the one before.
+/// Checks that a worker has one lease at a time, and that each of its tokens is higher than the previous one.
 fn judge_moves(worker: &str, moves: &[&Event], verdict: &mut Verdict) {
     let (mut token, mut open) = (0, None);
     for event in moves {
@@ -46,7 +47,8 @@ fn judge_moves(worker: &str, moves: &[&Event], verdict: &mut Verdict) {
     }
 }
 
-/// No epoch of a worker was promised to two jobs, and what was promised was committed for that job.
+/// Checks that no epoch of a worker was granted to two jobs, and that every acknowledged grant was committed for its
+/// job.
 fn judge_grants(history: &History, verdict: &mut Verdict) {
     let lives = history.lives();
     let mut holders: BTreeMap<(&str, u64), &str> = BTreeMap::new();
@@ -66,7 +68,7 @@ fn judge_grants(history: &History, verdict: &mut Verdict) {
     }
 }
 
-/// On the host no job begins while another job's processes are there.
+/// Checks that no job starts on a worker while another job's processes are still running there.
 fn judge_hosts(history: &History, verdict: &mut Verdict) {
     let mut running: BTreeMap<&str, u64> = BTreeMap::new();
     for record in &history.hosts {

@@ -1,8 +1,7 @@
-//! Calls and their answers, as who asked saw them.
+//! Calls and their responses, as the caller saw them.
 //!
-//! Each sending of a request is an op of its own; what makes several sendings one request is its id, or what fences it.
-//!
-//! Never here: an import from the product.
+//! Each attempt of a request is a separate op. Attempts belong to the same request if they share a request id or a
+//! fencing token. These types import nothing from the product.
 
 use std::borrow::Cow;
 
@@ -10,177 +9,177 @@ use serde::{Deserialize, Serialize};
 
 use super::Condition;
 
-/// What was asked.
+/// The request that a caller sent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Call {
-    /// A worker for a job.
+    /// A request to lease a worker for a job.
     Acquire {
-        /// The pool.
+        /// The pool to lease from.
         pool: String,
-        /// The job, used by this request only.
+        /// The job's id, which no other request uses.
         job: String,
-        /// How long it would wait.
+        /// How long the request may wait for a free worker, in milliseconds.
         wait_ms: u64,
-        /// No selector: every worker of the pool would do.
+        /// Whether the request has no selector, so that any worker in the pool would do.
         any: bool,
     },
-    /// An end to an acquire.
+    /// A request to cancel an acquire.
     Cancel {
-        /// The acquire's request id.
+        /// The request id of the acquire to cancel.
         acquire: String,
     },
-    /// More time.
+    /// A request to renew a lease.
     Renew {
-        /// The worker held.
+        /// The leased worker.
         worker: String,
-        /// The epoch held.
+        /// The epoch of the lease.
         epoch: u64,
     },
-    /// The return of a worker.
+    /// A request to return a worker.
     Return {
-        /// The worker held.
+        /// The leased worker.
         worker: String,
-        /// The job.
+        /// The job that holds the lease.
         job: String,
-        /// The epoch held.
+        /// The epoch of the lease.
         epoch: u64,
-        /// The holder said that the worker must not be used again, or is broken.
+        /// Whether the holder declared the worker broken or not reusable.
         #[serde(default)]
         declared: bool,
     },
-    /// An agent's session.
+    /// An agent's request to open a session.
     Open {
-        /// The agent.
+        /// The id of the agent.
         agent: String,
-        /// Its incarnation.
+        /// The agent's incarnation number.
         incarnation: u64,
     },
-    /// A report on a run.
+    /// An agent's report of a cleaning run.
     Report {
-        /// The worker.
+        /// The worker that was cleaned.
         worker: String,
-        /// The run.
+        /// The token of the cleaning run.
         run: u64,
-        /// The session that it speaks for.
+        /// The session under which the agent sends the report.
         session: u64,
-        /// Whether the agent had observed it clean and healthy.
+        /// Whether the agent found the worker clean and healthy.
         clean: bool,
-        /// The job had said in its folder that the worker must not be used again, or is broken.
+        /// Whether the job declared, through a file in its directory, that the worker is broken or not reusable.
         #[serde(default)]
         declared: bool,
     },
-    /// An operator's wish.
+    /// An operator action on a worker.
     Operate {
-        /// The worker.
+        /// The worker to act on.
         worker: String,
-        /// What was wished.
+        /// The name of the action, such as `cordon`.
         verb: String,
     },
-    /// A look at a worker.
+    /// A request to read a worker's state.
     Read {
-        /// The worker.
+        /// The worker to read.
         worker: String,
-        /// The caller accepts a stale answer.
+        /// Whether the caller accepts a stale response.
         stale: bool,
     },
 }
 
-/// What was done or seen, by the answer.
+/// The result of a successful call, according to its response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Effect {
-    /// Done, nothing more to say.
+    /// The call succeeded and has no further result.
     Done,
-    /// A lease.
+    /// A lease was granted.
     Granted {
-        /// The worker.
+        /// The leased worker.
         worker: String,
-        /// The epoch.
+        /// The epoch of the new lease.
         epoch: u64,
     },
-    /// A return began.
+    /// A return was started.
     Returned {
-        /// Its token.
+        /// The token that identifies the return.
         return_id: u64,
     },
-    /// A session.
+    /// A session was opened.
     Opened {
-        /// Its id.
+        /// The id of the new session.
         session: u64,
     },
-    /// A report was judged.
+    /// The registry evaluated a cleaning report.
     Judged {
-        /// Clean and healthy.
+        /// Whether the worker was accepted as clean and healthy.
         accepted: bool,
     },
-    /// A worker was read.
+    /// A worker's state was read.
     Seen {
-        /// Its state.
+        /// The state of the worker.
         state: Condition,
-        /// Its newest token.
+        /// The worker's newest epoch or run token.
         token: u64,
     },
-    /// There was no such worker.
+    /// The requested worker did not exist.
     Missing,
 }
 
-/// How a call ended for its caller.
+/// The outcome of a call, as its caller saw it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
-    /// A success.
+    /// The call succeeded.
     Ok {
-        /// The revision of the write, or at which the read was served.
+        /// The revision at which the write was committed or the read was served.
         revision: u64,
-        /// What.
+        /// The result of the call.
         effect: Effect,
     },
-    /// A deterministic no; the effect is absent.
+    /// The cluster refused the call deterministically, so it had no effect.
     Refused {
-        /// Where it was judged, if the answer said so.
+        /// The revision at which the call was refused, if the response named one.
         revision: Option<u64>,
-        /// The typed reason.
+        /// The machine-readable error reason.
         reason: String,
         /// The token, session or incarnation that superseded the caller's.
         superseded_by: Option<u64>,
     },
-    /// An error that says: the effect is definitely absent.
+    /// The call failed with an error that guarantees that it had no effect.
     Absent {
-        /// The typed reason.
+        /// The machine-readable error reason.
         reason: String,
     },
-    /// An error that says: the effect is unknown; or no answer at all.
+    /// The call may or may not have taken effect. Either the error said so, or there was no response.
     Unknown {
-        /// The typed reason.
+        /// The machine-readable error reason.
         reason: String,
     },
 }
 
-/// One call, from its sending to its answer.
+/// One attempt of a call, from sending the request to receiving the response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Op {
-    /// Unique in the history.
+    /// The id of this op, which is unique within the history.
     pub id: u64,
-    /// Who asked.
+    /// The name of the caller.
     pub process: String,
-    /// When it was sent.
+    /// The time at which the request was sent.
     pub invoked_at: u64,
-    /// When the answer was heard; `None` with [`Answer::Unknown`] when none was.
+    /// The time at which the response arrived. If none did, this is `None` and the answer is [`Answer::Unknown`].
     pub returned_at: Option<u64>,
-    /// Makes retries of one request one request.
+    /// The request id, which all attempts of the same request share.
     pub request_id: Option<String>,
-    /// How often this request had been sent, from 1; each sending is an op of its own.
+    /// The number of this attempt, starting at 1. Each attempt is a separate op.
     pub attempt: u32,
-    /// Log time after which it is never executed.
+    /// The log time after which the request must not be executed.
     pub not_after: Option<u64>,
-    /// The replica that answered; zero where none did.
+    /// The id of the replica that responded, or zero if none did.
     pub served_by: u64,
-    /// What was asked.
+    /// The request that was sent.
     pub call: Call,
-    /// The answer.
+    /// The outcome of the call.
     pub answer: Answer,
 }
 
 impl Op {
-    /// The revision and effect of a success.
+    /// Returns the revision and effect of a successful call, or `None` if the call failed.
     pub fn success(&self) -> Option<(u64, &Effect)> {
         match &self.answer {
             Answer::Ok { revision, effect } => Some((*revision, effect)),
@@ -188,7 +187,8 @@ impl Op {
         }
     }
 
-    /// What makes several sendings one request: its id, or what fences it.
+    /// Returns a key that all attempts of the same request share: its request id, or a key built from its fencing
+    /// token. Returns `None` if the call has neither.
     pub fn request(&self) -> Option<Cow<'_, str>> {
         if let Some(id) = &self.request_id {
             return Some(Cow::Borrowed(id));
@@ -205,7 +205,7 @@ impl Op {
         }
     }
 
-    /// Whether it asks to change something.
+    /// Returns `true` if the call is a write rather than a read.
     pub fn writes(&self) -> bool {
         !matches!(self.call, Call::Read { .. })
     }
