@@ -87,7 +87,7 @@ fn judge_not_taken(history: &History, verdict: &mut Verdict) {
     let known: BTreeSet<&str> = history.requests.iter().map(|request| request.request_id.as_str()).collect();
     for (id, _) in taken.into_iter().filter(|(_, taken)| !taken) {
         verdict
-            .require(!known.contains(id), || format!("request {id} was answered as not taken on, and is in the log"));
+            .require(!known.contains(id), || format!("request {id} was reported as not accepted, but is in the log"));
     }
 }
 
@@ -157,7 +157,7 @@ mod tests {
         };
         let (found, other) = (absent("NO_LEADER"), absent("UNREACHABLE"));
         bad.ops.push(found);
-        rejected(judge, &bad, "not taken on, and is in the log");
+        rejected(judge, &bad, "not accepted, but is in the log");
         *bad.ops.last_mut().unwrap() = other;
         assert_eq!(
             judge(&bad).violations,

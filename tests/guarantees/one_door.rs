@@ -114,13 +114,13 @@ fn judge_life(worker: &str, moves: &[&Event], verdict: &mut Verdict) {
     for event in moves {
         let at = event.position();
         match (event.from, event.to) {
-            (None, Some(to)) => verdict.require(to == Cleaning, || format!("{at:?} {worker}: born {to:?}")),
+            (None, Some(to)) => verdict.require(to == Cleaning, || format!("{at:?} {worker}: registered as {to:?}")),
             (Some(from), None) => {
                 verdict.require(from == Retired, || format!("{at:?} {worker}: removed while {from:?}"));
             }
             (Some(from), Some(to)) => {
                 let known = EDGES.contains(&(from, to)) || RARE.contains(&(from, to)) || (from, to) == (Busy, Busy);
-                verdict.require(known, || format!("{at:?} {worker}: {from:?} to {to:?} is not in the picture"));
+                verdict.require(known, || format!("{at:?} {worker}: {from:?} to {to:?} is not an allowed transition"));
             }
             (None, None) => {}
         }
@@ -177,7 +177,7 @@ mod tests {
         rejected(judge, &bad, "had been declared unfit");
         let back = bad.events.iter_mut().find(|event| event.from == Some(Busy)).unwrap();
         back.kind = RESUMED.into();
-        assert!(judge(&bad).holds(), "an operator has the last word");
+        assert!(judge(&bad).holds(), "resuming the worker overrides the declaration");
     }
 
     #[test]
@@ -209,7 +209,7 @@ mod tests {
     fn a_worker_born_available_is_rejected() {
         let mut bad = good();
         bad.events[1].to = Some(Available);
-        rejected(judge, &bad, "born Available");
+        rejected(judge, &bad, "registered as Available");
     }
 
     #[test]

@@ -76,7 +76,7 @@ fn judge_hosts(history: &History, verdict: &mut Verdict) {
             Deed::JobStarted { epoch } => {
                 let other = running.insert(&record.worker, epoch);
                 verdict.require(other.is_none_or(|other| other == epoch), || {
-                    format!("{}: job of epoch {epoch} began beside the one of {other:?}", record.worker)
+                    format!("{}: job of epoch {epoch} started while another job was running, with epoch {other:?}", record.worker)
                 });
             }
             Deed::JobGone { epoch } => {
@@ -133,6 +133,6 @@ mod tests {
     fn two_jobs_on_one_host_are_rejected() {
         let mut bad = good();
         bad.hosts.retain(|record| !matches!(record.deed, Deed::JobGone { .. }));
-        rejected(judge, &bad, "began beside");
+        rejected(judge, &bad, "started while another job was running");
     }
 }
