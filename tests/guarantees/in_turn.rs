@@ -60,12 +60,12 @@ pub fn judge(events: &[Event]) -> Verdict {
 }
 
 impl Pool<'_> {
-    fn has(&self, team: &str) -> usize {
+    fn workers_held(&self, team: &str) -> usize {
         self.held.values().filter(|holder| **holder == team).count()
     }
 
     fn is_held_back(&self, team: &str) -> bool {
-        team == LIMITED && self.has(team) >= LIMIT as usize
+        team == LIMITED && self.workers_held(team) >= LIMIT as usize
     }
 
     /// Returns the job, team and start time of each waiter that is not preemptible and whose team is below its limit.
@@ -82,7 +82,7 @@ impl Pool<'_> {
         for (other, theirs, _) in
             self.entitled().filter(|(other, theirs, _)| other.contains("-any-") && *theirs != team)
         {
-            let (has, they_have) = (self.has(team), self.has(theirs));
+            let (has, they_have) = (self.workers_held(team), self.workers_held(theirs));
             verdict.require(team != NIGHTLY && has <= they_have, || {
                 format!("{at:?} {job}, whose team has {has}, goes before {other}, whose team has {they_have}")
             });
