@@ -9,7 +9,7 @@ use super::Verdict;
 use super::history::{Answer, Call, History, Op, Removal};
 
 /// The error reasons which mean that the caller's credentials or permissions were rejected.
-const SHUT_OUT: [&str; 5] = ["AGENT_NOT_ENROLLED", "ROLE_MISSING", "TOKEN_EXPIRED", "TOKEN_NEEDED", "TOKEN_UNKNOWN"];
+const ACCESS_DENIED_REASONS: [&str; 5] = ["AGENT_NOT_ENROLLED", "ROLE_MISSING", "TOKEN_EXPIRED", "TOKEN_NEEDED", "TOKEN_UNKNOWN"];
 
 /// Checks the guarantee against the account removals in `history`. The `process` of each op is the name of its account.
 pub fn judge(history: &History) -> Verdict {
@@ -19,7 +19,7 @@ pub fn judge(history: &History) -> Verdict {
     for op in &history.ops {
         let (id, replica, account) = (op.id, op.served_by, &op.process);
         let removal = removals.get(account.as_str());
-        if is_shut_out(&op.answer) {
+        if is_access_denied(&op.answer) {
             let asked = removal.is_some_and(|removal| op.returned_at.is_none_or(|at| at >= removal.asked_at));
             verdict.require(asked, || {
                 format!("op {id}: replica {replica} refused {account}, whose account was there: {:?}", op.answer)
@@ -38,10 +38,10 @@ pub fn judge(history: &History) -> Verdict {
     verdict
 }
 
-fn is_shut_out(answer: &Answer) -> bool {
+fn is_access_denied(answer: &Answer) -> bool {
     match answer {
         Answer::Refused { reason, .. } | Answer::Absent { reason } | Answer::Unknown { reason } => {
-            SHUT_OUT.contains(&reason.as_str())
+            ACCESS_DENIED_REASONS.contains(&reason.as_str())
         }
         Answer::Ok { .. } => false,
     }
@@ -62,13 +62,13 @@ fn is_accepted(op: &Op, removal: &Removal) -> bool {
 #[cfg(test)]
 mod tests {
     use super::super::history::Effect;
-    use super::super::sample::{good, rejected};
+    use super::super::sample::{valid_history, assert_rejected};
     use super::*;
 
     /// Returns the sample history with the response to the guest's call replaced. The call runs from time 130 to 135.
     /// The guest's removal was requested at time 90, acknowledged at time 100 and committed at revision 15.
-    fn answered(answer: Answer) -> History {
-        let mut history = good();
+    fn with_guest_answer(answer: Answer) -> History {
+        let mut history = valid_history();
         let guest = history.removals[0].account.clone();
         history.ops.iter_mut().find(|op| op.process == guest).unwrap().answer = answer;
         history
@@ -80,47 +80,47 @@ mod tests {
 
     #[test]
     fn a_call_after_the_removal_that_is_accepted_is_rejected() {
-        rejected(judge, &answered(seen(16)), "had been removed at");
-        rejected(judge, &answered(seen(14)), "had been removed at");
+        assert_rejected(judge, &with_guest_answer(seen(16)), "had been removed at");
+        assert_rejected(judge, &with_guest_answer(seen(14)), "had been removed at");
         let refusal =
             |revision| Answer::Refused { revision, reason: "NO_AVAILABLE_WORKER".into(), superseded_by: None };
-        rejected(judge, &answered(refusal(Some(16))), "had been removed at");
-        assert!(judge(&answered(refusal(None))).holds(), "no log has seen it");
+        assert_rejected(judge, &with_guest_answer(refusal(Some(16))), "had been removed at");
+        assert!(judge(&with_guest_answer(refusal(None))).holds(), "no log has seen it");
     }
 
     #[test]
-    fn a_call_that_had_begun_before_the_answer_may_be_accepted_or_not() {
+    fn call_concurrent_with_the_removal_may_succeed_or_fail() {
         for answered_at in [130, u64::MAX] {
-            let mut fine = answered(seen(16));
+            let mut fine = with_guest_answer(seen(16));
             fine.removals[0].answered_at = answered_at;
             assert!(judge(&fine).holds(), "{answered_at}");
-            let mut refused = good();
+            let mut refused = valid_history();
             refused.removals[0].answered_at = answered_at;
             assert!(judge(&refused).holds(), "{answered_at}");
         }
     }
 
     #[test]
-    fn a_stale_answer_may_show_what_was_before_the_removal_and_nothing_newer() {
+    fn stale_read_may_only_show_state_from_before_the_removal() {
         let stale = |revision| {
-            let mut history = answered(seen(revision));
+            let mut history = with_guest_answer(seen(revision));
             let guest = history.removals[0].account.clone();
             let op = history.ops.iter_mut().find(|op| op.process == guest).unwrap();
             op.call = Call::Read { worker: "p/w".into(), stale: true };
             history
         };
         assert!(judge(&stale(14)).holds());
-        rejected(judge, &stale(15), "had been removed at");
+        assert_rejected(judge, &stale(15), "had been removed at");
     }
 
     #[test]
     fn a_refusal_before_the_removal_was_asked_for_is_rejected() {
-        let mut early = good();
+        let mut early = valid_history();
         early.removals[0].asked_at = 136;
-        rejected(judge, &early, "whose account was there");
+        assert_rejected(judge, &early, "whose account was there");
         early.removals.clear();
-        rejected(judge, &early, "whose account was there");
-        early.removals.push(Removal { asked_at: 135, ..good().removals[0].clone() });
+        assert_rejected(judge, &early, "whose account was there");
+        early.removals.push(Removal { asked_at: 135, ..valid_history().removals[0].clone() });
         assert!(judge(&early).holds());
     }
 }

@@ -32,7 +32,7 @@ pub fn judge(history: &History) -> Verdict {
             let known = committed.get(id.as_str()).is_some_and(|revisions| revisions.iter().any(there));
             verdict.require(known, || format!("op {}: request {id} is not in the log at {revision}", op.id));
         }
-        verdict.require(left_its_event(&lives, op, revision, effect), || {
+        verdict.require(has_expected_event(&lives, op, revision, effect), || {
             format!("op {}: {:?} was acknowledged at {revision} and left no event there", op.id, op.call)
         });
     }
@@ -41,7 +41,7 @@ pub fn judge(history: &History) -> Verdict {
 
 /// Returns `true` if the log has the event that an acknowledged write must have produced, or if the call need not
 /// produce one.
-fn left_its_event(lives: &Lives<'_>, op: &Op, revision: u64, effect: &Effect) -> bool {
+fn has_expected_event(lives: &Lives<'_>, op: &Op, revision: u64, effect: &Effect) -> bool {
     match (&op.call, effect) {
         (Call::Acquire { job, .. }, Effect::Granted { worker, epoch }) => lives.of(worker).iter().any(|event| {
             // The response may name the revision of the waiting request, and the grant is committed at or after that
@@ -68,26 +68,26 @@ fn left_its_event(lives: &Lives<'_>, op: &Op, revision: u64, effect: &Effect) ->
 #[cfg(test)]
 mod tests {
     use super::super::history::Answer;
-    use super::super::sample::{good, rejected};
+    use super::super::sample::{valid_history, assert_rejected};
     use super::*;
 
     #[test]
     fn an_acknowledgement_beyond_the_end_of_the_log_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         bad.to_revision = 3;
-        rejected(judge, &bad, "but the log ends at 3");
+        assert_rejected(judge, &bad, "but the log ends at 3");
     }
 
     #[test]
     fn an_acknowledged_request_that_the_log_lacks_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         bad.requests.remove(0);
-        rejected(judge, &bad, "is not in the log");
+        assert_rejected(judge, &bad, "is not in the log");
     }
 
     #[test]
-    fn a_request_from_before_the_log_tells_any_is_not_missed() {
-        let mut young = good();
+    fn request_older_than_the_retained_request_ids_is_accepted() {
+        let mut young = valid_history();
         young.requests_from = young.requests[0].revision + 1;
         young.requests.remove(0);
         assert!(judge(&young).holds());
@@ -95,21 +95,21 @@ mod tests {
 
     #[test]
     fn an_acknowledged_grant_without_its_event_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         bad.events.retain(|event| event.to != Some(Condition::Busy));
-        rejected(judge, &bad, "left no event");
+        assert_rejected(judge, &bad, "left no event");
     }
 
     #[test]
     fn an_acknowledged_return_without_its_event_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         bad.events.retain(|event| event.from != Some(Condition::Busy));
-        rejected(judge, &bad, "left no event");
+        assert_rejected(judge, &bad, "left no event");
     }
 
     #[test]
-    fn nothing_is_asked_of_unknown_answers() {
-        let mut unknown = good();
+    fn unknown_outcomes_are_not_checked() {
+        let mut unknown = valid_history();
         for op in &mut unknown.ops {
             op.answer = Answer::Unknown { reason: "TIMEOUT".into() };
         }

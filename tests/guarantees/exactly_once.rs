@@ -10,16 +10,16 @@ use super::history::{Call, Condition, Effect, History};
 /// Checks that no request in `history` took effect twice, too late or after its cancellation.
 pub fn judge(history: &History) -> Verdict {
     let mut verdict = Verdict::new("exactly_once");
-    judge_effects(history, &mut verdict);
-    judge_answers(history, &mut verdict);
-    judge_windows(history, &mut verdict);
-    judge_cancels(history, &mut verdict);
+    check_single_effect(history, &mut verdict);
+    check_consistent_responses(history, &mut verdict);
+    check_not_after(history, &mut verdict);
+    check_cancellations(history, &mut verdict);
     verdict
 }
 
 /// Checks that the log has one grant per job and one effect per request id. Each recorded acquire asks for one worker.
 /// A job without a recorded acquire may have asked for several, and then gets them all in one entry.
-fn judge_effects(history: &History, verdict: &mut Verdict) {
+fn check_single_effect(history: &History, verdict: &mut Verdict) {
     let asked = history.ops.iter().filter_map(|op| match &op.call {
         Call::Acquire { job, .. } => Some(&**job),
         _ => None,
@@ -45,7 +45,7 @@ fn judge_effects(history: &History, verdict: &mut Verdict) {
 }
 
 /// Checks that all successful responses to the same request have the same effect and revision.
-fn judge_answers(history: &History, verdict: &mut Verdict) {
+fn check_consistent_responses(history: &History, verdict: &mut Verdict) {
     let mut answers: BTreeMap<Cow<'_, str>, (u64, u64, &Effect)> = BTreeMap::new();
     for op in &history.ops {
         let (Some(id), Some((revision, effect))) = (op.request(), op.success()) else { continue };
@@ -58,7 +58,7 @@ fn judge_answers(history: &History, verdict: &mut Verdict) {
 
 /// Checks that every request that took effect reached the log before its `not_after` time. For a waiting acquire, this
 /// applies to the start of the wait.
-fn judge_windows(history: &History, verdict: &mut Verdict) {
+fn check_not_after(history: &History, verdict: &mut Verdict) {
     let mut windows: BTreeMap<&str, u64> = BTreeMap::new();
     let (mut jobs, mut waits): (BTreeMap<&str, &str>, BTreeSet<&str>) = Default::default();
     for op in &history.ops {
@@ -92,7 +92,7 @@ fn judge_windows(history: &History, verdict: &mut Verdict) {
 }
 
 /// Checks that an acquire is never granted after its cancellation has been acknowledged.
-fn judge_cancels(history: &History, verdict: &mut Verdict) {
+fn check_cancellations(history: &History, verdict: &mut Verdict) {
     let mut cancelled: BTreeMap<&str, u64> = BTreeMap::new();
     let mut jobs: BTreeMap<&str, &str> = BTreeMap::new();
     for op in &history.ops {
@@ -115,67 +115,67 @@ fn judge_cancels(history: &History, verdict: &mut Verdict) {
 #[cfg(test)]
 mod tests {
     use super::super::history::Answer;
-    use super::super::sample::{good, rejected};
+    use super::super::sample::{valid_history, assert_rejected};
     use super::*;
 
     #[test]
     fn a_job_that_was_granted_twice_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         let job = bad.events.iter().find(|event| event.to == Some(Condition::Busy)).unwrap().job.clone();
         let last = bad.events.iter().rposition(|event| event.to == Some(Condition::Busy)).unwrap();
         bad.events[last].job = job;
-        rejected(judge, &bad, "was granted epochs");
+        assert_rejected(judge, &bad, "was granted epochs");
     }
 
     #[test]
     fn a_job_that_asked_for_one_worker_and_got_two_at_once_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         let mut second = bad.events.iter().find(|event| event.to == Some(Condition::Busy)).unwrap().clone();
         second.epoch += 1;
         bad.events.push(second);
-        rejected(judge, &bad, "was granted epochs");
+        assert_rejected(judge, &bad, "was granted epochs");
         bad.ops.clear();
         assert_eq!(judge(&bad).violations, Vec::<String>::new(), "it may have asked for two");
     }
 
     #[test]
     fn two_effects_of_one_request_are_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         let twice = bad.requests[0].clone();
         bad.requests.push(twice);
-        rejected(judge, &bad, "had effects at");
+        assert_rejected(judge, &bad, "had effects at");
     }
 
     #[test]
     fn a_retry_with_another_answer_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         let mut retry = bad.ops.iter().find(|op| matches!(op.call, Call::Acquire { .. })).unwrap().clone();
         retry.answer = Answer::Ok { revision: 7, effect: Effect::Granted { worker: "p/w".into(), epoch: 999 } };
         bad.ops.push(retry);
-        rejected(judge, &bad, "heard");
+        assert_rejected(judge, &bad, "heard");
     }
 
     #[test]
     fn a_retry_that_names_another_revision_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         let mut retry = bad.ops.iter().find(|op| matches!(op.call, Call::Report { .. })).unwrap().clone();
         if let Answer::Ok { revision, .. } = &mut retry.answer {
             *revision += 1;
         }
         bad.ops.push(retry);
-        rejected(judge, &bad, "heard");
+        assert_rejected(judge, &bad, "heard");
     }
 
     #[test]
     fn an_execution_after_its_window_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         bad.requests[0].log_time = 1_000_000;
-        rejected(judge, &bad, "was executed at");
+        assert_rejected(judge, &bad, "was executed at");
     }
 
     #[test]
     fn a_wait_that_began_after_its_window_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         for op in &mut bad.ops {
             if let Call::Acquire { wait_ms, .. } = &mut op.call {
                 *wait_ms = 5_000;
@@ -183,16 +183,16 @@ mod tests {
         }
         assert!(judge(&bad).holds(), "a wait within its window is granted");
         bad.requests[0].log_time = 1_000_000;
-        rejected(judge, &bad, "was first seen at");
+        assert_rejected(judge, &bad, "was first seen at");
     }
 
     #[test]
     fn a_grant_after_its_cancellation_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         let granted = bad.ops.iter().find(|op| op.request_id.as_deref() == Some("c#3")).unwrap().clone();
         let (call, answer) =
             (Call::Cancel { acquire: "c#3".into() }, Answer::Ok { revision: 12, effect: Effect::Done });
         bad.ops.push(super::super::history::Op { id: 99, request_id: Some("c#9".into()), call, answer, ..granted });
-        rejected(judge, &bad, "had been cancelled");
+        assert_rejected(judge, &bad, "had been cancelled");
     }
 }

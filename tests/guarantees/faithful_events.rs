@@ -10,15 +10,15 @@ use super::history::{Event, History, Watch, WatchItem};
 /// Checks the order of the events in `history`, and that every watch delivered them faithfully.
 pub fn judge(history: &History) -> Verdict {
     let mut verdict = Verdict::new("faithful_events");
-    judge_log(history, &mut verdict);
+    check_log_order(history, &mut verdict);
     for watch in &history.watches {
-        judge_watch(history, watch, &mut verdict);
+        check_watch(history, watch, &mut verdict);
     }
     verdict
 }
 
 /// Checks that event positions increase without gaps within a revision, and that terms and log time never decrease.
-fn judge_log(history: &History, verdict: &mut Verdict) {
+fn check_log_order(history: &History, verdict: &mut Verdict) {
     for pair in history.events.windows(2) {
         let [before, after] = pair else { continue };
         let follows = if after.revision == before.revision {
@@ -48,7 +48,7 @@ fn expected_events<'a>(
     history.events[from..to.max(from)].iter().filter(|event| event.worker.starts_with(&watch.prefix))
 }
 
-fn judge_watch(history: &History, watch: &Watch, verdict: &mut Verdict) {
+fn check_watch(history: &History, watch: &Watch, verdict: &mut Verdict) {
     let name = &watch.name;
     let mut passed = None;
     for item in &watch.items {
@@ -60,7 +60,7 @@ fn judge_watch(history: &History, watch: &Watch, verdict: &mut Verdict) {
                 });
                 passed = None;
             }
-            (WatchItem::Batch(events), Some(at)) => passed = Some(judge_batch(history, watch, at, events, verdict)),
+            (WatchItem::Batch(events), Some(at)) => passed = Some(check_batch(history, watch, at, events, verdict)),
             (WatchItem::Bookmark(revision), Some(at)) => {
                 let skipped = expected_events(history, watch, at, *revision).next();
                 verdict.require(*revision >= at, || format!("watch {name}: bookmark {revision} after {at}"));
@@ -76,7 +76,7 @@ fn judge_watch(history: &History, watch: &Watch, verdict: &mut Verdict) {
 
 /// Checks that a batch contains all events of one revision, and that no event was skipped since the previous batch.
 /// Returns the revision that the watch has reached.
-fn judge_batch(history: &History, watch: &Watch, passed: u64, events: &[Event], verdict: &mut Verdict) -> u64 {
+fn check_batch(history: &History, watch: &Watch, passed: u64, events: &[Event], verdict: &mut Verdict) -> u64 {
     let name = &watch.name;
     let Some(revision) = events.first().map(|event| event.revision) else {
         verdict.require(false, || format!("watch {name}: an empty batch after {passed}"));
@@ -93,7 +93,7 @@ fn judge_batch(history: &History, watch: &Watch, passed: u64, events: &[Event], 
 
 #[cfg(test)]
 mod tests {
-    use super::super::sample::{good, rejected};
+    use super::super::sample::{valid_history, assert_rejected};
     use super::*;
 
     fn batch(history: &mut History, index: usize) -> &mut Vec<Event> {
@@ -106,68 +106,68 @@ mod tests {
 
     #[test]
     fn a_dropped_batch_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         let first = bad.watches[0].items.iter().position(|item| matches!(item, WatchItem::Batch(_))).unwrap();
         bad.watches[0].items.remove(first);
-        rejected(judge, &bad, "was skipped before");
+        assert_rejected(judge, &bad, "was skipped before");
     }
 
     #[test]
     fn a_batch_that_was_sent_twice_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         let first = bad.watches[0].items.iter().position(|item| matches!(item, WatchItem::Batch(_))).unwrap();
         let twice = bad.watches[0].items[first].clone();
         bad.watches[0].items.insert(first + 1, twice);
-        rejected(judge, &bad, "again or out of order");
+        assert_rejected(judge, &bad, "again or out of order");
     }
 
     #[test]
     fn half_a_revision_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         let whole = (0..).find(|index| batch(&mut bad, *index).len() > 1).unwrap();
         batch(&mut bad, whole).pop();
-        rejected(judge, &bad, "was sent as");
+        assert_rejected(judge, &bad, "was sent as");
     }
 
     #[test]
     fn an_event_that_was_never_committed_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         batch(&mut bad, 0)[0].epoch = 12_345;
-        rejected(judge, &bad, "was sent as");
+        assert_rejected(judge, &bad, "was sent as");
     }
 
     #[test]
     fn a_bookmark_that_skips_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         let last = bad.to_revision;
         bad.watches[0].items.truncate(1);
         bad.watches[0].items.push(WatchItem::Bookmark(last));
-        rejected(judge, &bad, "skips");
+        assert_rejected(judge, &bad, "skips");
     }
 
     #[test]
-    fn a_silent_gap_is_rejected_and_a_compaction_that_says_so_is_not() {
-        let mut said = good();
+    fn gap_is_rejected_unless_a_compaction_is_reported() {
+        let mut said = valid_history();
         let items = &mut said.watches[0].items;
         items.truncate(2);
         let last = said.to_revision;
         items.extend([WatchItem::Compacted(last), WatchItem::From(last), WatchItem::Bookmark(last)]);
         assert!(judge(&said).holds());
         said.watches[0].items.retain(|item| !matches!(item, WatchItem::Compacted(_) | WatchItem::From(_)));
-        rejected(judge, &said, "without a beginning");
+        assert_rejected(judge, &said, "without a beginning");
     }
 
     #[test]
     fn swapped_events_in_the_log_are_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         bad.events.swap(2, 3);
-        rejected(judge, &bad, "follows");
+        assert_rejected(judge, &bad, "follows");
     }
 
     #[test]
     fn time_that_runs_backwards_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         bad.events.last_mut().unwrap().log_time = 0;
-        rejected(judge, &bad, "log time 0 after");
+        assert_rejected(judge, &bad, "log time 0 after");
     }
 }

@@ -7,31 +7,31 @@ use super::Verdict;
 use super::history::{Answer, Call, Condition, Deed, Effect, Event, History, Lives, Op};
 
 /// The refusal reasons that must report which token superseded the caller's.
-const STALE: [&str; 5] = ["STALE_LEASE", "LEASE_ENDED", "STALE_RUN", "SESSION_ENDED", "STALE_INCARNATION"];
+const STALE_REASONS: [&str; 5] = ["STALE_LEASE", "LEASE_ENDED", "STALE_RUN", "SESSION_ENDED", "STALE_INCARNATION"];
 
 /// Checks that no stale token in `history` had an effect, and that refusals name the newer token.
 pub fn judge(history: &History) -> Verdict {
     let mut verdict = Verdict::new("fenced");
     let lives = history.lives();
     for op in &history.ops {
-        judge_success(history, &lives, op, &mut verdict);
+        check_success(history, &lives, op, &mut verdict);
         if let Answer::Refused { reason, superseded_by, revision } = &op.answer
-            && STALE.contains(&reason.as_str())
+            && STALE_REASONS.contains(&reason.as_str())
             && let Some(presented) = presented(&op.call, reason)
             && !is_forgotten(history, &op.call)
         {
             let at = revision.unwrap_or(history.to_revision);
             match superseded_by {
-                Some(newer) => verdict.require(*newer > presented || is_over(&lives, op, *newer, at), || {
+                Some(newer) => verdict.require(*newer > presented || ended_without_successor(&lives, op, *newer, at), || {
                     format!("op {}: {reason} names {newer}, which is not newer than {presented}", op.id)
                 }),
-                None => verdict.require(is_silent(history, op, reason, at), || {
+                None => verdict.require(session_has_no_successor(history, op, reason, at), || {
                     format!("op {}: {reason} names nothing newer: {:?} at {at}", op.id, op.call)
                 }),
             }
         }
     }
-    judge_hosts(history, &mut verdict);
+    check_hosts(history, &mut verdict);
     verdict
 }
 
@@ -57,7 +57,7 @@ fn is_forgotten(history: &History, call: &Call) -> bool {
 
 /// Returns `true` if the presented token has ended without a successor: its run was closed, or its incarnation has
 /// already had a session.
-fn is_over(lives: &Lives<'_>, op: &Op, named: u64, at: u64) -> bool {
+fn ended_without_successor(lives: &Lives<'_>, op: &Op, named: u64, at: u64) -> bool {
     match &op.call {
         Call::Report { worker, run, .. } => {
             let last = lives.at(worker, at);
@@ -70,7 +70,7 @@ fn is_over(lives: &Lives<'_>, op: &Op, named: u64, at: u64) -> bool {
 
 /// Returns `true` if the caller's session timed out and had no successor at revision `at`. The successor only appears
 /// when the agent opens a new session, and earlier commands in that same log entry do not see it yet.
-fn is_silent(history: &History, op: &Op, reason: &str, at: u64) -> bool {
+fn session_has_no_successor(history: &History, op: &Op, reason: &str, at: u64) -> bool {
     let of_agent =
         |event: &&Event| event.agent == op.process && (event.kind == "SessionOpened" || event.kind == "SessionEnded");
     let last = |before: u64| history.events.iter().rev().filter(|event| event.revision < before).find(of_agent);
@@ -79,7 +79,7 @@ fn is_silent(history: &History, op: &Op, reason: &str, at: u64) -> bool {
 }
 
 /// Checks that a successful call presented the token that was current at its revision.
-fn judge_success(history: &History, lives: &Lives<'_>, op: &Op, verdict: &mut Verdict) {
+fn check_success(history: &History, lives: &Lives<'_>, op: &Op, verdict: &mut Verdict) {
     let Some((revision, effect)) = op.success() else { return };
     if revision < history.from_revision {
         return;
@@ -125,7 +125,7 @@ fn ends_run(to: Option<Condition>) -> bool {
 }
 
 /// Checks that a host never acts under a token once it has seen a higher one.
-fn judge_hosts(history: &History, verdict: &mut Verdict) {
+fn check_hosts(history: &History, verdict: &mut Verdict) {
     let mut newest: BTreeMap<&str, u64> = BTreeMap::new();
     for record in &history.hosts {
         let (token, what) = match record.deed {
@@ -142,89 +142,89 @@ fn judge_hosts(history: &History, verdict: &mut Verdict) {
 #[cfg(test)]
 mod tests {
     use super::super::history::HostRecord;
-    use super::super::sample::{good, rejected};
+    use super::super::sample::{valid_history, assert_rejected};
     use super::*;
 
     #[test]
     fn a_renewal_of_an_ended_lease_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         let ended = bad.events.iter().find(|event| event.from == Some(Condition::Busy)).unwrap().clone();
         let renewal = bad.ops.iter_mut().find(|op| matches!(op.call, Call::Renew { .. })).unwrap();
         renewal.answer = Answer::Ok { revision: ended.revision + 1, effect: Effect::Done };
-        rejected(judge, &bad, "where it was not held");
+        assert_rejected(judge, &bad, "where it was not held");
     }
 
     #[test]
     fn a_return_that_ended_no_lease_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         let returned = bad.ops.iter_mut().find(|op| matches!(op.call, Call::Return { .. })).unwrap();
         let Answer::Ok { revision, .. } = &mut returned.answer else { panic!("the sample's return succeeds") };
         *revision += 1;
-        rejected(judge, &bad, "ended no lease");
+        assert_rejected(judge, &bad, "ended no lease");
     }
 
     #[test]
     fn an_accepted_report_that_passed_nothing_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         let report = bad.ops.iter_mut().find(|op| matches!(op.call, Call::Report { .. })).unwrap();
         let Call::Report { run, .. } = &mut report.call else { unreachable!() };
         *run += 1_000;
-        rejected(judge, &bad, "passed nothing");
+        assert_rejected(judge, &bad, "passed nothing");
     }
 
     #[test]
     fn a_refusal_that_names_nothing_newer_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         for op in &mut bad.ops {
             if let Answer::Refused { superseded_by, .. } = &mut op.answer {
                 *superseded_by = None;
             }
         }
-        rejected(judge, &bad, "names nothing newer");
+        assert_rejected(judge, &bad, "names nothing newer");
     }
 
     #[test]
-    fn a_refusal_that_names_what_was_presented_is_rejected() {
-        let mut bad = good();
+    fn refusal_naming_the_presented_token_is_rejected() {
+        let mut bad = valid_history();
         for op in &mut bad.ops {
             if let (Call::Renew { epoch, .. }, Answer::Refused { superseded_by, .. }) = (&op.call, &mut op.answer) {
                 *superseded_by = Some(*epoch);
             }
         }
-        rejected(judge, &bad, "is not newer than 11");
+        assert_rejected(judge, &bad, "is not newer than 11");
     }
 
     #[test]
     fn only_a_lease_that_was_lost_by_a_restore_may_be_refused_for_an_older_one() {
-        let mut history = good();
+        let mut history = valid_history();
         for op in &mut history.ops {
             if let (Call::Renew { epoch, .. }, Answer::Refused { superseded_by, .. }) = (&op.call, &mut op.answer) {
                 *superseded_by = Some(*epoch - 1);
             }
         }
-        rejected(judge, &history, "names 10, which is not newer than 11");
+        assert_rejected(judge, &history, "names 10, which is not newer than 11");
         history.forgotten.insert(11);
         assert!(judge(&history).holds());
     }
 
     #[test]
-    fn a_session_that_ended_by_silence_has_no_successor_to_name() {
-        let mut history = good();
+    fn timed_out_session_needs_no_successor() {
+        let mut history = valid_history();
         let report = history.ops.iter_mut().find(|op| matches!(op.call, Call::Report { run: 14, .. })).unwrap();
         report.process = "a".into();
         let reason = "SESSION_ENDED".into();
         report.answer = Answer::Refused { revision: Some(12), reason, superseded_by: None };
-        rejected(judge, &history, "names nothing newer");
+        assert_rejected(judge, &history, "names nothing newer");
         let opened = history.events.iter().rposition(|event| event.kind == "SessionOpened").unwrap();
         history.events[opened].kind = "SessionEnded".into();
         assert!(judge(&history).holds());
     }
 
     #[test]
-    fn a_walker_that_wakes_after_the_next_lease_began_is_rejected() {
-        let mut bad = good();
+    fn old_run_acting_after_the_next_lease_is_rejected() {
+        let mut bad = valid_history();
         let first = bad.hosts.iter().find(|record| matches!(record.deed, Deed::RunActed { .. })).unwrap().clone();
         bad.hosts.push(HostRecord { at: u64::MAX, ..first });
-        rejected(judge, &bad, "a run acted under");
+        assert_rejected(judge, &bad, "a run acted under");
     }
 }

@@ -279,7 +279,7 @@ impl History {
 impl<'a> Lives<'a> {
     /// Iterates over all workers and their transitions.
     pub fn iter(&self) -> impl Iterator<Item = (&'a str, &[&'a Event])> {
-        self.by_worker.iter().map(|(worker, moves)| (*worker, moves.as_slice()))
+        self.by_worker.iter().map(|(worker, transitions)| (*worker, transitions.as_slice()))
     }
 
     /// Returns the transitions of one worker.
@@ -289,16 +289,16 @@ impl<'a> Lives<'a> {
 
     /// Returns the worker's last transition at or before `revision`.
     pub fn at(&self, worker: &str, revision: u64) -> Option<&'a Event> {
-        let moves = self.of(worker);
-        let after = moves.partition_point(|event| event.revision <= revision);
-        after.checked_sub(1).map(|index| moves[index])
+        let transitions = self.of(worker);
+        let after = transitions.partition_point(|event| event.revision <= revision);
+        after.checked_sub(1).map(|index| transitions[index])
     }
 
     /// Returns the worker's transitions in exactly this revision.
     pub fn within(&self, worker: &str, revision: u64) -> &[&'a Event] {
-        let moves = self.of(worker);
-        let from = moves.partition_point(|event| event.revision < revision);
-        let to = moves.partition_point(|event| event.revision <= revision);
-        &moves[from..to]
+        let transitions = self.of(worker);
+        let from = transitions.partition_point(|event| event.revision < revision);
+        let to = transitions.partition_point(|event| event.revision <= revision);
+        &transitions[from..to]
     }
 }

@@ -10,23 +10,23 @@ use super::Verdict;
 use super::history::{Answer, Call, Condition, Cut, History, Op};
 
 /// The reasons that reject one attempt without settling its request, so that another attempt may still succeed.
-const TURNED_AWAY: [&str; 4] = ["NOT_BOOTSTRAPPED", "DIVERGED", "TOO_MANY_OUTCOMES", "WINDOW_TOO_LONG"];
+const NON_FINAL_REASONS: [&str; 4] = ["NOT_BOOTSTRAPPED", "DIVERGED", "TOO_MANY_OUTCOMES", "WINDOW_TOO_LONG"];
 
 /// The reasons which guarantee that the attempt is not in the log and never will be.
-const NOT_TAKEN: [&str; 2] = ["NO_LEADER", "NOT_ACCEPTED"];
+const NOT_ACCEPTED_REASONS: [&str; 2] = ["NO_LEADER", "NOT_ACCEPTED"];
 
 /// Checks that every response in `history` was truthful about the request's effect.
 pub fn judge(history: &History) -> Verdict {
     let mut verdict = Verdict::new("honest_answer");
-    judge_cuts(history, &mut verdict);
-    judge_absent(history, &mut verdict);
-    judge_not_taken(history, &mut verdict);
-    judge_final(history, &mut verdict);
+    check_isolated_replicas(history, &mut verdict);
+    check_absent(history, &mut verdict);
+    check_not_accepted(history, &mut verdict);
+    check_refusals_are_final(history, &mut verdict);
     verdict
 }
 
 /// Checks that a replica without a quorum serves nothing except stale reads.
-fn judge_cuts(history: &History, verdict: &mut Verdict) {
+fn check_isolated_replicas(history: &History, verdict: &mut Verdict) {
     for (op, cut) in answers_while_cut(history) {
         verdict.require(op.success().is_none(), || {
             format!("op {}: replica {} answered {:?} while cut off {cut:?}", op.id, op.served_by, op.answer)
@@ -49,7 +49,7 @@ pub fn answers_while_cut(history: &History) -> Vec<(&Op, &Cut)> {
 
 /// Checks that a request has no effect in the log if every attempt was refused or reported as absent. Cancelled
 /// acquires are exempt, because they may have taken effect before the cancellation undid them.
-fn judge_absent(history: &History, verdict: &mut Verdict) {
+fn check_absent(history: &History, verdict: &mut Verdict) {
     let mut denied: BTreeMap<&str, bool> = BTreeMap::new();
     let mut jobs: BTreeMap<&str, &str> = BTreeMap::new();
     for op in &history.ops {
@@ -77,11 +77,11 @@ fn judge_absent(history: &History, verdict: &mut Verdict) {
 }
 
 /// Checks that a request is not in the log at all, even as a refusal, if every attempt was reported as not accepted.
-fn judge_not_taken(history: &History, verdict: &mut Verdict) {
+fn check_not_accepted(history: &History, verdict: &mut Verdict) {
     let mut taken: BTreeMap<&str, bool> = BTreeMap::new();
     for op in &history.ops {
         let Some(id) = &op.request_id else { continue };
-        let not = matches!(&op.answer, Answer::Absent { reason } if NOT_TAKEN.contains(&reason.as_str()));
+        let not = matches!(&op.answer, Answer::Absent { reason } if NOT_ACCEPTED_REASONS.contains(&reason.as_str()));
         *taken.entry(id).or_insert(false) |= !not;
     }
     let known: BTreeSet<&str> = history.requests.iter().map(|request| request.request_id.as_str()).collect();
@@ -92,7 +92,7 @@ fn judge_not_taken(history: &History, verdict: &mut Verdict) {
 }
 
 /// Checks that a request does not take effect after one of its retries has been refused.
-fn judge_final(history: &History, verdict: &mut Verdict) {
+fn check_refusals_are_final(history: &History, verdict: &mut Verdict) {
     let mut refused: BTreeMap<&str, u64> = BTreeMap::new();
     let mut requests: BTreeMap<&str, &str> = BTreeMap::new();
     for op in &history.ops {
@@ -102,7 +102,7 @@ fn judge_final(history: &History, verdict: &mut Verdict) {
         }
         if let Answer::Refused { revision: Some(at), reason, .. } = &op.answer
             && op.attempt > 1
-            && !TURNED_AWAY.contains(&reason.as_str())
+            && !NON_FINAL_REASONS.contains(&reason.as_str())
         {
             let first = refused.entry(id).or_insert(*at);
             *first = *at.min(first);
@@ -122,31 +122,31 @@ fn judge_final(history: &History, verdict: &mut Verdict) {
 #[cfg(test)]
 mod tests {
     use super::super::history::Committed;
-    use super::super::sample::{good, rejected};
+    use super::super::sample::{valid_history, assert_rejected};
     use super::*;
 
     #[test]
     fn a_success_of_an_isolated_leader_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         bad.cuts = vec![Cut { replica: 1, from: 0, until: u64::MAX }];
-        rejected(judge, &bad, "while cut off");
+        assert_rejected(judge, &bad, "while cut off");
     }
 
     #[test]
     fn a_denied_request_that_took_place_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         let acquire = bad.ops.iter_mut().find(|op| matches!(op.call, Call::Acquire { .. })).unwrap();
         acquire.answer = Answer::Absent { reason: "NOT_ACCEPTED".into() };
         let id = acquire.request_id.clone();
         for op in bad.ops.iter_mut().filter(|op| op.request_id == id) {
             op.answer = Answer::Absent { reason: "NOT_ACCEPTED".into() };
         }
-        rejected(judge, &bad, "was denied and took place");
+        assert_rejected(judge, &bad, "was denied and took place");
     }
 
     #[test]
-    fn a_request_that_nobody_took_on_and_that_is_in_the_log_is_rejected() {
-        let mut bad = good();
+    fn unaccepted_request_in_the_log_is_rejected() {
+        let mut bad = valid_history();
         let (request_id, revision, log_time) = ("refused".to_owned(), bad.to_revision, 0);
         bad.requests.push(Committed { revision, log_time, request_id: request_id.clone(), effect: false });
         let absent = |reason: &str| Op {
@@ -157,7 +157,7 @@ mod tests {
         };
         let (found, other) = (absent("NO_LEADER"), absent("UNREACHABLE"));
         bad.ops.push(found);
-        rejected(judge, &bad, "not accepted, but is in the log");
+        assert_rejected(judge, &bad, "not accepted, but is in the log");
         *bad.ops.last_mut().unwrap() = other;
         assert_eq!(
             judge(&bad).violations,
@@ -169,7 +169,7 @@ mod tests {
     /// Returns the sample history with an extra attempt of its first acquire, which is refused with `reason` just
     /// before the acquire is granted.
     fn refused_before(attempt: u32, reason: &str) -> History {
-        let mut history = good();
+        let mut history = valid_history();
         let granted = history.ops.iter().find(|op| matches!(op.call, Call::Acquire { .. })).unwrap().clone();
         let Answer::Ok { revision, .. } = granted.answer else { panic!("the sample's first acquire is granted") };
         let (reason, superseded_by) = (reason.into(), None);
@@ -179,19 +179,19 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_that_succeeds_after_its_retry_was_refused_is_rejected() {
-        rejected(judge, &refused_before(2, "NO_AVAILABLE_WORKER"), "had been refused for good");
+    fn success_after_a_refused_retry_is_rejected() {
+        assert_rejected(judge, &refused_before(2, "NO_AVAILABLE_WORKER"), "had been refused for good");
     }
 
     #[test]
-    fn a_first_copy_or_one_that_was_turned_away_is_not_the_last_word() {
+    fn first_attempts_and_non_final_refusals_do_not_settle_a_request() {
         assert!(judge(&refused_before(1, "NO_AVAILABLE_WORKER")).holds());
         assert!(judge(&refused_before(2, "TOO_MANY_OUTCOMES")).holds());
     }
 
     #[test]
     fn an_unknown_answer_may_have_taken_place() {
-        let mut unknown = good();
+        let mut unknown = valid_history();
         for op in &mut unknown.ops {
             op.answer = Answer::Unknown { reason: "TIMEOUT".into() };
         }

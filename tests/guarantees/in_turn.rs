@@ -20,7 +20,7 @@ pub const LIMIT: u32 = 1;
 /// The names of all teams.
 pub const TEAMS: [&str; 4] = ["web", "mobile", LIMITED, NIGHTLY];
 /// How long a request must have waited before a job is preempted for it, in milliseconds of log time.
-const ASK_AFTER: u64 = 30_000;
+const PREEMPT_AFTER_MS: u64 = 30_000;
 
 /// Returns a job name that encodes the job's team, and whether the job accepts any worker in the pool.
 pub fn job(name: &str, team: &str, any: bool) -> String {
@@ -47,9 +47,9 @@ pub fn judge(events: &[Event]) -> Verdict {
         match (event.kind.as_str(), team_of(&event.job)) {
             ("WaiterQueued", Some(_)) => drop(pool.waiting.insert(&event.job, event.log_time)),
             ("WaiterEnded", Some(_)) => drop(pool.waiting.remove(event.job.as_str())),
-            ("WorkerDraining", _) if event.actor == "make_way" => pool.judge_asking(event, &mut verdict),
+            ("WorkerDraining", _) if event.actor == "make_way" => pool.check_preemption(event, &mut verdict),
             (_, Some(team)) if event.to == Some(Condition::Busy) => {
-                pool.judge_grant(event, team, &mut verdict);
+                pool.check_grant(event, team, &mut verdict);
                 pool.held.insert(&event.worker, team);
             }
             _ if event.from == Some(Condition::Busy) => drop(pool.held.remove(event.worker.as_str())),
@@ -64,20 +64,20 @@ impl Pool<'_> {
         self.held.values().filter(|holder| **holder == team).count()
     }
 
-    fn is_held_back(&self, team: &str) -> bool {
+    fn is_at_limit(&self, team: &str) -> bool {
         team == LIMITED && self.workers_held(team) >= LIMIT as usize
     }
 
     /// Returns the job, team and start time of each waiter that is not preemptible and whose team is below its limit.
     fn entitled(&self) -> impl Iterator<Item = (&str, &str, u64)> {
         let all = self.waiting.iter().filter_map(|(job, since)| Some((*job, team_of(job)?, *since)));
-        all.filter(|(_, team, _)| *team != NIGHTLY && !self.is_held_back(team))
+        all.filter(|(_, team, _)| *team != NIGHTLY && !self.is_at_limit(team))
     }
 
-    fn judge_grant(&self, event: &Event, team: &str, verdict: &mut Verdict) {
+    fn check_grant(&self, event: &Event, team: &str, verdict: &mut Verdict) {
         let (at, job) = (event.position(), &event.job);
         if team == LIMITED {
-            verdict.require(!self.is_held_back(team), || format!("{at:?} {job} exceeds its limit"));
+            verdict.require(!self.is_at_limit(team), || format!("{at:?} {job} exceeds its limit"));
         }
         for (other, theirs, _) in
             self.entitled().filter(|(other, theirs, _)| other.contains("-any-") && *theirs != team)
@@ -89,10 +89,10 @@ impl Pool<'_> {
         }
     }
 
-    fn judge_asking(&self, event: &Event, verdict: &mut Verdict) {
+    fn check_preemption(&self, event: &Event, verdict: &mut Verdict) {
         let (at, worker, team) = (event.position(), &event.worker, self.held.get(event.worker.as_str()));
         verdict.require(team == Some(&NIGHTLY), || format!("{at:?} {worker}: a job of {team:?} is asked to make way"));
-        let is_due = self.entitled().any(|(_, _, since)| since + ASK_AFTER <= event.log_time);
+        let is_due = self.entitled().any(|(_, _, since)| since + PREEMPT_AFTER_MS <= event.log_time);
         verdict.require(is_due, || format!("{at:?} {worker} is to make way, though nobody has waited for that"));
     }
 }
@@ -109,7 +109,7 @@ mod tests {
         Event { to: Some(Condition::Busy), job: job("k", team, true), worker: worker.into(), ..Event::default() }
     }
 
-    fn asked(worker: &str, log_time: u64) -> Event {
+    fn preempted(worker: &str, log_time: u64) -> Event {
         let (kind, actor, worker) = ("WorkerDraining".into(), "make_way".into(), worker.into());
         Event { kind, actor, worker, log_time, ..Event::default() }
     }
@@ -125,10 +125,10 @@ mod tests {
             (vec![gets(LIMITED, "a"), waits(LIMITED), gets(NIGHTLY, "b")], true),
             (vec![gets(LIMITED, "a"), gets(LIMITED, "b")], false),
             (vec![gets(LIMITED, "a"), ends, gets(LIMITED, "b")], true),
-            (vec![gets(NIGHTLY, "a"), waits("web"), asked("a", ASK_AFTER)], true),
-            (vec![gets(NIGHTLY, "a"), waits("web"), asked("a", ASK_AFTER - 1)], false),
-            (vec![gets(NIGHTLY, "a"), waits(NIGHTLY), asked("a", ASK_AFTER)], false),
-            (vec![gets("mobile", "a"), waits("web"), asked("a", ASK_AFTER)], false),
+            (vec![gets(NIGHTLY, "a"), waits("web"), preempted("a", PREEMPT_AFTER_MS)], true),
+            (vec![gets(NIGHTLY, "a"), waits("web"), preempted("a", PREEMPT_AFTER_MS - 1)], false),
+            (vec![gets(NIGHTLY, "a"), waits(NIGHTLY), preempted("a", PREEMPT_AFTER_MS)], false),
+            (vec![gets("mobile", "a"), waits("web"), preempted("a", PREEMPT_AFTER_MS)], false),
         ] {
             let verdict = judge(&events);
             assert!(verdict.judged > 0 && verdict.holds() == holds, "{verdict:?} of {events:?}");

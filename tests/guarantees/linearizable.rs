@@ -15,9 +15,9 @@ use super::history::{Answer, Call, Condition, Effect, Event, History, Lives, Op}
 /// Checks that the calls in `history` are linearizable in revision order.
 pub fn judge(history: &History) -> Verdict {
     let mut verdict = Verdict::new("linearizable");
-    judge_real_time(history, &mut verdict);
-    judge_reads(history, &mut verdict);
-    judge_empty(history, &mut verdict);
+    check_real_time_order(history, &mut verdict);
+    check_reads(history, &mut verdict);
+    check_no_worker_refusals(history, &mut verdict);
     verdict
 }
 
@@ -36,7 +36,7 @@ fn is_stale(op: &Op) -> bool {
 
 /// Checks real-time order. A write must have a higher revision than every response received before it was first sent,
 /// and a read must not have a lower one.
-fn judge_real_time(history: &History, verdict: &mut Verdict) {
+fn check_real_time_order(history: &History, verdict: &mut Verdict) {
     let mut first_sent = BTreeMap::new();
     for op in &history.ops {
         if let Some(id) = op.request() {
@@ -47,12 +47,12 @@ fn judge_real_time(history: &History, verdict: &mut Verdict) {
     let sent_at = |op: &Op| op.request().map_or(op.invoked_at, |id| first_sent[&id]);
     let mut sent: Vec<_> = history.ops.iter().filter(|op| !is_stale(op) && revision(op).is_some()).collect();
     sent.sort_by_cached_key(|op| sent_at(op));
-    let mut heard: Vec<_> = history.ops.iter().filter_map(|op| Some((op.returned_at?, revision(op)?))).collect();
-    heard.sort_unstable();
+    let mut responses: Vec<_> = history.ops.iter().filter_map(|op| Some((op.returned_at?, revision(op)?))).collect();
+    responses.sort_unstable();
     let (mut floor, mut next) = (0, 0);
     for op in sent {
-        while next < heard.len() && heard[next].0 < sent_at(op) {
-            floor = floor.max(heard[next].1);
+        while next < responses.len() && responses[next].0 < sent_at(op) {
+            floor = floor.max(responses[next].1);
             next += 1;
         }
         let at = revision(op).expect("filtered for it");
@@ -64,7 +64,7 @@ fn judge_real_time(history: &History, verdict: &mut Verdict) {
 }
 
 /// Checks that each read matches the state of the log at its revision.
-fn judge_reads(history: &History, verdict: &mut Verdict) {
+fn check_reads(history: &History, verdict: &mut Verdict) {
     let lives = history.lives();
     for op in &history.ops {
         let (Call::Read { worker, .. }, Some((at, effect))) = (&op.call, op.success()) else { continue };
@@ -95,15 +95,15 @@ fn newest_token(lives: &Lives<'_>, worker: &str, at: u64) -> u64 {
 }
 
 /// Checks that no worker was free when an acquire without a selector was refused for lack of workers.
-fn judge_empty(history: &History, verdict: &mut Verdict) {
-    let mut refused: Vec<(u64, &str, u64)> = history.ops.iter().filter_map(empty).collect();
+fn check_no_worker_refusals(history: &History, verdict: &mut Verdict) {
+    let mut refused: Vec<(u64, &str, u64)> = history.ops.iter().filter_map(no_worker_refusal).collect();
     refused.sort_unstable();
     let mut free: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     let mut next = 0;
     let events: Vec<_> = history.events.iter().filter(|event| event.moves()).collect();
     for (at, pool, op) in refused {
         while next < events.len() && events[next].revision < at {
-            note_free(&mut free, events[next]);
+            update_free_workers(&mut free, events[next]);
             next += 1;
         }
         let within = events[next..].iter().take_while(|event| event.revision == at);
@@ -113,7 +113,7 @@ fn judge_empty(history: &History, verdict: &mut Verdict) {
     }
 }
 
-fn empty(op: &Op) -> Option<(u64, &str, u64)> {
+fn no_worker_refusal(op: &Op) -> Option<(u64, &str, u64)> {
     match (&op.call, &op.answer) {
         (Call::Acquire { pool, any: true, .. }, Answer::Refused { revision: Some(at), reason, .. })
             if reason == "NO_AVAILABLE_WORKER" =>
@@ -124,7 +124,7 @@ fn empty(op: &Op) -> Option<(u64, &str, u64)> {
     }
 }
 
-fn note_free<'a>(free: &mut BTreeMap<&'a str, BTreeSet<&'a str>>, event: &'a Event) {
+fn update_free_workers<'a>(free: &mut BTreeMap<&'a str, BTreeSet<&'a str>>, event: &'a Event) {
     let pool = event.worker.rsplit_once('/').map_or("", |(pool, _)| pool);
     let workers = free.entry(pool).or_default();
     if event.to == Some(Condition::Available) {
@@ -136,12 +136,12 @@ fn note_free<'a>(free: &mut BTreeMap<&'a str, BTreeSet<&'a str>>, event: &'a Eve
 
 #[cfg(test)]
 mod tests {
-    use super::super::sample::{good, rejected};
+    use super::super::sample::{valid_history, assert_rejected};
     use super::*;
 
     #[test]
-    fn a_write_below_what_was_answered_before_is_rejected() {
-        let mut bad = good();
+    fn write_ordered_before_an_earlier_response_is_rejected() {
+        let mut bad = valid_history();
         let last = bad.ops.last().unwrap().clone();
         bad.ops.push(Op {
             id: 99,
@@ -152,29 +152,29 @@ mod tests {
             answer: Answer::Ok { revision: 1, effect: Effect::Done },
             ..last
         });
-        rejected(judge, &bad, "had been answered before");
+        assert_rejected(judge, &bad, "had been answered before");
     }
 
     #[test]
     fn a_stale_read_that_was_not_asked_for_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         let read = bad.ops.iter_mut().find(|op| matches!(op.call, Call::Read { .. })).unwrap();
         read.answer = Answer::Ok { revision: 2, effect: Effect::Seen { state: Condition::Cleaning, token: 10 } };
-        rejected(judge, &bad, "had been answered before");
+        assert_rejected(judge, &bad, "had been answered before");
     }
 
     #[test]
-    fn a_read_of_what_never_was_is_rejected() {
-        let mut bad = good();
+    fn read_of_a_state_that_never_existed_is_rejected() {
+        let mut bad = valid_history();
         let read = bad.ops.iter_mut().find(|op| matches!(op.call, Call::Read { .. })).unwrap();
         let Answer::Ok { effect, .. } = &mut read.answer else { unreachable!() };
         *effect = Effect::Seen { state: Condition::Lost, token: 1 };
-        rejected(judge, &bad, "the log has");
+        assert_rejected(judge, &bad, "the log has");
     }
 
     #[test]
     fn no_worker_while_one_is_free_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         let free = bad.events.iter().rfind(|event| event.to == Some(Condition::Available)).unwrap().revision;
         bad.to_revision = free + 5;
         let last = bad.ops.last().unwrap().clone();
@@ -190,6 +190,6 @@ mod tests {
             },
             ..last
         });
-        rejected(judge, &bad, "was free");
+        assert_rejected(judge, &bad, "was free");
     }
 }

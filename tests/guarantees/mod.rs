@@ -48,10 +48,10 @@ impl Verdict {
     }
 
     /// Counts one check. If `holds` is `false`, records a violation with the message that `describe` returns.
-    fn require(&mut self, holds: bool, tell: impl FnOnce() -> String) {
+    fn require(&mut self, holds: bool, describe: impl FnOnce() -> String) {
         self.judged += 1;
         if !holds {
-            self.violations.push(tell());
+            self.violations.push(describe());
         }
     }
 
@@ -91,8 +91,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_good_history_is_judged_by_every_promise_and_accepted() {
-        for verdict in judge(&sample::good()) {
+    fn every_checker_accepts_the_valid_sample_history() {
+        for verdict in judge(&sample::valid_history()) {
             assert!(verdict.judged > 0, "{} judged nothing", verdict.promise);
             assert!(verdict.holds(), "{}: {:#?}", verdict.promise, verdict.violations);
         }

@@ -11,27 +11,27 @@ use super::history::{Ending, Event, History};
 pub fn judge(history: &History) -> Verdict {
     let mut verdict = Verdict::new("no_lost_worker");
     let lives = history.lives();
-    for (worker, moves) in lives.iter() {
-        judge_chain(history, worker, moves, &mut verdict);
+    for (worker, transitions) in lives.iter() {
+        check_transition_chain(history, worker, transitions, &mut verdict);
     }
     if history.endings.is_empty() {
         return verdict;
     }
     let ended: BTreeSet<&str> = history.endings.iter().map(|ending| ending.worker.as_str()).collect();
-    for (worker, moves) in lives.iter() {
-        let gone = moves.last().is_some_and(|event| event.to.is_none());
+    for (worker, transitions) in lives.iter() {
+        let gone = transitions.last().is_some_and(|event| event.to.is_none());
         verdict.require(gone || ended.contains(worker), || format!("{worker}: missing at the end"));
     }
     for ending in &history.endings {
-        judge_ending(ending, &mut verdict);
+        check_final_state(ending, &mut verdict);
     }
     verdict
 }
 
 /// Checks that each of a worker's transitions starts in the state in which the previous one ended.
-fn judge_chain(history: &History, worker: &str, moves: &[&Event], verdict: &mut Verdict) {
-    let mut state = if history.from_revision == 0 { None } else { moves.first().and_then(|event| event.from) };
-    for event in moves {
+fn check_transition_chain(history: &History, worker: &str, transitions: &[&Event], verdict: &mut Verdict) {
+    let mut state = if history.from_revision == 0 { None } else { transitions.first().and_then(|event| event.from) };
+    for event in transitions {
         verdict.require(event.from == state, || {
             format!("{:?} {worker}: moved from {:?}, but was {state:?}", event.position(), event.from)
         });
@@ -40,7 +40,7 @@ fn judge_chain(history: &History, worker: &str, moves: &[&Event], verdict: &mut 
 }
 
 /// Checks that a worker ends in a stable state. It may only remain Cleaning or Lost if its agent is down.
-fn judge_ending(ending: &Ending, verdict: &mut Verdict) {
+fn check_final_state(ending: &Ending, verdict: &mut Verdict) {
     let Ending { worker, state, cordoned, agent_alive, holder_alive } = ending;
     let at_rest = match state {
         Some(Available | Maintenance | Retired) => true,
@@ -56,43 +56,43 @@ fn judge_ending(ending: &Ending, verdict: &mut Verdict) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::sample::{good, rejected};
+    use super::super::sample::{valid_history, assert_rejected};
     use super::*;
 
     #[test]
     fn a_transition_without_its_event_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         let admitted = bad.events.iter().position(|event| event.to == Some(Available)).unwrap();
         bad.events.remove(admitted);
-        rejected(judge, &bad, "but was Some(Ready)");
+        assert_rejected(judge, &bad, "but was Some(Ready)");
     }
 
     #[test]
     fn a_worker_that_is_gone_at_the_end_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         bad.endings.remove(0);
-        bad.endings.push(Ending { worker: "p/other".into(), ..good().endings[0].clone() });
-        rejected(judge, &bad, "missing at the end");
+        bad.endings.push(Ending { worker: "p/other".into(), ..valid_history().endings[0].clone() });
+        assert_rejected(judge, &bad, "missing at the end");
     }
 
     #[test]
     fn a_worker_stuck_in_cleaning_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         bad.endings[0].state = Some(Cleaning);
-        rejected(judge, &bad, "ended Some(Cleaning)");
+        assert_rejected(judge, &bad, "ended Some(Cleaning)");
     }
 
     #[test]
-    fn a_worker_held_by_the_dead_is_rejected() {
-        let mut bad = good();
+    fn worker_leased_to_a_dead_holder_is_rejected() {
+        let mut bad = valid_history();
         bad.endings[0] = Ending { state: Some(Busy), holder_alive: false, ..bad.endings[0].clone() };
-        rejected(judge, &bad, "ended Some(Busy)");
+        assert_rejected(judge, &bad, "ended Some(Busy)");
     }
 
     #[test]
     fn a_ready_worker_that_nobody_admits_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         bad.endings[0] = Ending { state: Some(Ready), cordoned: false, ..bad.endings[0].clone() };
-        rejected(judge, &bad, "ended Some(Ready)");
+        assert_rejected(judge, &bad, "ended Some(Ready)");
     }
 }

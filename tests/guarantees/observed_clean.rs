@@ -46,31 +46,31 @@ pub fn judge(history: &History) -> Verdict {
 
 #[cfg(test)]
 mod tests {
-    use super::super::sample::{good, rejected};
+    use super::super::sample::{valid_history, assert_rejected};
     use super::*;
 
     #[test]
     fn a_pass_that_nobody_observed_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         bad.hosts.retain(|record| !matches!(record.deed, Deed::RunObserved { .. }));
-        rejected(judge, &bad, "observed: None");
+        assert_rejected(judge, &bad, "observed: None");
     }
 
     #[test]
     fn a_pass_with_residue_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         for record in &mut bad.hosts {
             if let Deed::RunObserved { residue, .. } = &mut record.deed {
                 *residue = 1;
             }
         }
-        rejected(judge, &bad, "observed: Some(1)");
+        assert_rejected(judge, &bad, "observed: Some(1)");
     }
 
     #[test]
     fn an_observation_that_overlooks_a_live_job_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         bad.hosts.retain(|record| !matches!(record.deed, Deed::JobGone { .. }));
-        rejected(judge, &bad, "saw nothing while");
+        assert_rejected(judge, &bad, "saw nothing while");
     }
 }

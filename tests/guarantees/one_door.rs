@@ -13,7 +13,7 @@ use super::history::Condition::{self, Available, Busy, Cleaning, Lost, Maintenan
 use super::history::{Event, History};
 
 /// The usual state transitions of a worker. Cleaning to Cleaning starts a new cleaning run.
-const EDGES: [(Condition, Condition); 22] = [
+const ALLOWED_TRANSITIONS: [(Condition, Condition); 22] = [
     (Cleaning, Cleaning),
     (Cleaning, Ready),
     (Cleaning, Maintenance),
@@ -39,10 +39,10 @@ const EDGES: [(Condition, Condition); 22] = [
 ];
 /// Two less common transitions: a Lost worker can be put in Maintenance, and a worker that was retired for being lost
 /// can register again.
-const RARE: [(Condition, Condition); 2] = [(Lost, Maintenance), (Retired, Cleaning)];
+const RARE_TRANSITIONS: [(Condition, Condition); 2] = [(Lost, Maintenance), (Retired, Cleaning)];
 
 /// The kinds of event that retire a worker permanently. After `WorkerGivenUp`, by contrast, it may come back.
-const FOR_GOOD: [&str; 2] = ["WorkerRetired", "WorkerSpent"];
+const PERMANENT_RETIREMENTS: [&str; 2] = ["WorkerRetired", "WorkerSpent"];
 
 /// The kind of event with which an operator puts a worker back into service.
 const RESUMED: &str = "WorkerResumed";
@@ -50,19 +50,19 @@ const RESUMED: &str = "WorkerResumed";
 /// Checks that every worker in `history` only took allowed transitions and was cleaned before it became Available.
 pub fn judge(history: &History) -> Verdict {
     let mut verdict = Verdict::new("one_door");
-    for (worker, moves) in history.lives().iter() {
-        judge_life(worker, moves, &mut verdict);
+    for (worker, transitions) in history.lives().iter() {
+        check_transitions(worker, transitions, &mut verdict);
     }
-    judge_declared(history, &mut verdict);
+    check_declarations(history, &mut verdict);
     if !history.hosts.is_empty() {
-        judge_reports(history, &mut verdict);
+        check_reports(history, &mut verdict);
     }
     verdict
 }
 
 /// Checks that a worker that was declared broken or not reusable passes no cleaning run until an operator resumes it.
 /// Only acknowledged declarations count.
-fn judge_declared(history: &History, verdict: &mut Verdict) {
+fn check_declarations(history: &History, verdict: &mut Verdict) {
     let mut declared: BTreeMap<&str, BTreeSet<u64>> = BTreeMap::new();
     for op in &history.ops {
         let (Call::Return { worker, declared: true, .. } | Call::Report { worker, declared: true, .. }) = &op.call
@@ -75,24 +75,24 @@ fn judge_declared(history: &History, verdict: &mut Verdict) {
     }
     for (worker, revisions) in declared {
         let mut coming = revisions.into_iter().peekable();
-        let mut kept = None;
+        let mut declared_at = None;
         for event in history.lives().of(worker) {
             while let Some(revision) = coming.next_if(|revision| *revision <= event.revision) {
-                kept = Some(revision);
+                declared_at = Some(revision);
             }
             if event.kind == RESUMED || event.to.is_none() {
-                kept = None;
+                declared_at = None;
             }
-            verdict.require(event.to != Some(Ready) || kept.is_none(), || {
+            verdict.require(event.to != Some(Ready) || declared_at.is_none(), || {
                 let at = event.position();
-                format!("{at:?} {worker}: passed, though it had been declared unfit at {kept:?}")
+                format!("{at:?} {worker}: passed, though it had been declared unfit at {declared_at:?}")
             });
         }
     }
 }
 
 /// Checks that a cleaning run only passes if its agent reported it clean.
-fn judge_reports(history: &History, verdict: &mut Verdict) {
+fn check_reports(history: &History, verdict: &mut Verdict) {
     let reported: BTreeSet<(&str, u64)> = history
         .ops
         .iter()
@@ -109,9 +109,9 @@ fn judge_reports(history: &History, verdict: &mut Verdict) {
     }
 }
 
-fn judge_life(worker: &str, moves: &[&Event], verdict: &mut Verdict) {
+fn check_transitions(worker: &str, transitions: &[&Event], verdict: &mut Verdict) {
     let (mut run, mut retired) = (None, "");
-    for event in moves {
+    for event in transitions {
         let at = event.position();
         match (event.from, event.to) {
             (None, Some(to)) => verdict.require(to == Cleaning, || format!("{at:?} {worker}: registered as {to:?}")),
@@ -119,13 +119,13 @@ fn judge_life(worker: &str, moves: &[&Event], verdict: &mut Verdict) {
                 verdict.require(from == Retired, || format!("{at:?} {worker}: removed while {from:?}"));
             }
             (Some(from), Some(to)) => {
-                let known = EDGES.contains(&(from, to)) || RARE.contains(&(from, to)) || (from, to) == (Busy, Busy);
+                let known = ALLOWED_TRANSITIONS.contains(&(from, to)) || RARE_TRANSITIONS.contains(&(from, to)) || (from, to) == (Busy, Busy);
                 verdict.require(known, || format!("{at:?} {worker}: {from:?} to {to:?} is not an allowed transition"));
             }
             (None, None) => {}
         }
         if (event.from, event.to) == (Some(Retired), Some(Cleaning)) {
-            verdict.require(!FOR_GOOD.contains(&retired), || format!("{at:?} {worker}: back after {retired}"));
+            verdict.require(!PERMANENT_RETIREMENTS.contains(&retired), || format!("{at:?} {worker}: back after {retired}"));
         }
         if event.to == Some(Retired) {
             retired = event.kind.as_str();
@@ -143,38 +143,38 @@ fn judge_life(worker: &str, moves: &[&Event], verdict: &mut Verdict) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::sample::{good, rejected};
+    use super::super::sample::{valid_history, assert_rejected};
     use super::*;
 
     #[test]
-    fn the_way_round_the_door_is_rejected() {
-        let mut bad = good();
+    fn skipping_the_ready_state_is_rejected() {
+        let mut bad = valid_history();
         bad.events.retain(|event| event.to != Some(Ready));
         for event in &mut bad.events {
             if event.to == Some(Available) {
                 event.from = Some(Cleaning);
             }
         }
-        rejected(judge, &bad, "Cleaning to Available");
+        assert_rejected(judge, &bad, "Cleaning to Available");
     }
 
     #[test]
     fn a_receipt_of_an_older_run_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         let passed = bad.events.iter().rposition(|event| event.to == Some(Ready)).unwrap();
         bad.events[passed].run -= 1;
-        rejected(judge, &bad, "was open");
+        assert_rejected(judge, &bad, "was open");
     }
 
     #[test]
     fn a_worker_that_passes_after_it_was_declared_unfit_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         for op in &mut bad.ops {
             if let Call::Return { job, declared, .. } = &mut op.call {
                 *declared = job == "j1";
             }
         }
-        rejected(judge, &bad, "had been declared unfit");
+        assert_rejected(judge, &bad, "had been declared unfit");
         let back = bad.events.iter_mut().find(|event| event.from == Some(Busy)).unwrap();
         back.kind = RESUMED.into();
         assert!(judge(&bad).holds(), "resuming the worker overrides the declaration");
@@ -182,15 +182,15 @@ mod tests {
 
     #[test]
     fn a_run_that_passed_without_a_report_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         bad.ops.retain(|op| !matches!(op.call, Call::Report { run: 14, .. }));
-        rejected(judge, &bad, "no agent had reported");
+        assert_rejected(judge, &bad, "no agent had reported");
     }
 
     #[test]
     fn a_worker_that_comes_back_after_it_was_retired_for_good_is_rejected() {
         let back = |kind: &str| {
-            let mut history = good();
+            let mut history = valid_history();
             let last = history.events.last().unwrap().clone();
             let (from, to) = (last.to, Some(Retired));
             let retired =
@@ -201,22 +201,22 @@ mod tests {
             history.events.extend([retired, again]);
             history
         };
-        rejected(judge, &back("WorkerSpent"), "back after WorkerSpent");
+        assert_rejected(judge, &back("WorkerSpent"), "back after WorkerSpent");
         assert!(judge(&back("WorkerGivenUp")).holds());
     }
 
     #[test]
-    fn a_worker_born_available_is_rejected() {
-        let mut bad = good();
+    fn worker_registered_as_available_is_rejected() {
+        let mut bad = valid_history();
         bad.events[1].to = Some(Available);
-        rejected(judge, &bad, "registered as Available");
+        assert_rejected(judge, &bad, "registered as Available");
     }
 
     #[test]
     fn a_busy_worker_that_vanishes_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         let last = bad.events.last().unwrap().clone();
         bad.events.push(Event { revision: last.revision + 1, from: Some(Busy), to: None, ..last });
-        rejected(judge, &bad, "removed while Busy");
+        assert_rejected(judge, &bad, "removed while Busy");
     }
 }

@@ -29,16 +29,16 @@ pub fn judge(history: &History) -> Verdict {
             _ => None,
         })
         .collect();
-    for (worker, moves) in history.lives().iter() {
+    for (worker, transitions) in history.lives().iter() {
         let mut open: Option<&Event> = None;
         let mut began: Option<&Event> = None;
-        for &event in moves {
+        for &event in transitions {
             match (open, event.to) {
                 (Some(run), Some(Condition::Cleaning)) if event.from == Some(Condition::Cleaning) => {
-                    judge_new_run(worker, run, event, &opened, &mut verdict);
+                    check_new_run(worker, run, event, &opened, &mut verdict);
                     if !history.hosts.is_empty() && event.attempt > run.attempt {
-                        let clocked = ["TimedOut", "Replaced"].contains(&event.verdict.as_str());
-                        verdict.require(clocked || reported.contains(&(worker, run.run)), || {
+                        let needs_no_report = ["TimedOut", "Replaced"].contains(&event.verdict.as_str());
+                        verdict.require(needs_no_report || reported.contains(&(worker, run.run)), || {
                             let (at, run, why) = (event.position(), run.run, &event.verdict);
                             format!("{at:?} {worker}: run {run} was given up as {why:?}, which was never reported")
                         });
@@ -52,7 +52,7 @@ pub fn judge(history: &History) -> Verdict {
                     (open, began) = (Some(event), Some(event));
                 }
                 (Some(run), _) => {
-                    judge_end(worker, began, run, event, &mut verdict);
+                    check_end(worker, began, run, event, &mut verdict);
                     (open, began) = (None, None);
                 }
                 (None, _) => {}
@@ -63,18 +63,18 @@ pub fn judge(history: &History) -> Verdict {
 }
 
 /// Checks the transition from one cleaning run to the next within the same return.
-fn judge_new_run(worker: &str, run: &Event, next: &Event, opened: &BTreeSet<(u64, &str)>, verdict: &mut Verdict) {
+fn check_new_run(worker: &str, run: &Event, next: &Event, opened: &BTreeSet<(u64, &str)>, verdict: &mut Verdict) {
     let at = next.position();
     let session = opened.contains(&(next.revision, next.agent.as_str()));
-    let ordered = next.verdict == "Overtaken";
-    verdict.require(next.attempt == run.attempt + 1 || (next.attempt == run.attempt && (session || ordered)), || {
+    let by_operator = next.verdict == "Overtaken";
+    verdict.require(next.attempt == run.attempt + 1 || (next.attempt == run.attempt && (session || by_operator)), || {
         format!("{at:?} {worker}: attempt {} after {} without a new session", next.attempt, run.attempt)
     });
-    judge_late(worker, run, next, verdict);
+    check_timeout(worker, run, next, verdict);
 }
 
 /// Checks that a cleaning run only times out after its deadline.
-fn judge_late(worker: &str, run: &Event, closing: &Event, verdict: &mut Verdict) {
+fn check_timeout(worker: &str, run: &Event, closing: &Event, verdict: &mut Verdict) {
     let Event { log_time, deadline, .. } = closing;
     verdict.require(closing.verdict != "TimedOut" || *deadline == 0 || log_time >= deadline, || {
         let at = closing.position();
@@ -83,8 +83,8 @@ fn judge_late(worker: &str, run: &Event, closing: &Event, verdict: &mut Verdict)
 }
 
 /// Checks that a return is ended by its current cleaning run, regardless of the term.
-fn judge_end(worker: &str, began: Option<&Event>, run: &Event, end: &Event, verdict: &mut Verdict) {
-    judge_late(worker, run, end, verdict);
+fn check_end(worker: &str, began: Option<&Event>, run: &Event, end: &Event, verdict: &mut Verdict) {
+    check_timeout(worker, run, end, verdict);
     let spans_terms = began.is_some_and(|began| began.term != end.term);
     if spans_terms || end.to == Some(Condition::Ready) {
         verdict.require(end.run == 0 || end.run == run.run, || {
@@ -95,56 +95,56 @@ fn judge_end(worker: &str, began: Option<&Event>, run: &Event, end: &Event, verd
 
 #[cfg(test)]
 mod tests {
-    use super::super::sample::{good, rejected};
+    use super::super::sample::{valid_history, assert_rejected};
     use super::*;
 
     #[test]
     fn a_new_leader_that_starts_over_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         // The sample replaces a run after a new session. Without that session, nothing justifies the new run.
         bad.events.retain(|event| event.kind != "SessionOpened" || event.revision < 3);
-        rejected(judge, &bad, "without a new session");
+        assert_rejected(judge, &bad, "without a new session");
     }
 
     #[test]
     fn an_attempt_counted_twice_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         let rerun = bad.events.iter().position(|event| event.verdict == "TimedOut").unwrap();
         bad.events[rerun].attempt += 1;
-        rejected(judge, &bad, "attempt 3 after 1");
+        assert_rejected(judge, &bad, "attempt 3 after 1");
     }
 
     #[test]
     fn a_run_given_up_before_its_deadline_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         let rerun = bad.events.iter().position(|event| event.verdict == "TimedOut").unwrap();
         bad.events[rerun].deadline = bad.events[rerun].log_time + 1;
-        rejected(judge, &bad, "was late at");
+        assert_rejected(judge, &bad, "was late at");
     }
 
     #[test]
     fn a_last_run_given_up_before_its_deadline_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         let end = bad.events.iter().rposition(|event| event.to == Some(Condition::Ready)).unwrap();
         let end = &mut bad.events[end];
         let early = end.log_time + 1;
         (end.to, end.verdict, end.deadline) = (Some(Condition::Maintenance), "TimedOut".into(), early);
-        rejected(judge, &bad, "was late at");
+        assert_rejected(judge, &bad, "was late at");
     }
 
     #[test]
     fn a_failure_that_nobody_reported_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         let rerun = bad.events.iter().position(|event| event.verdict == "TimedOut").unwrap();
         bad.events[rerun].verdict = "CleaningFailed".into();
-        rejected(judge, &bad, "which was never reported");
+        assert_rejected(judge, &bad, "which was never reported");
     }
 
     #[test]
     fn a_return_ended_by_another_run_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         let passed = bad.events.iter().rposition(|event| event.to == Some(Condition::Ready)).unwrap();
         bad.events[passed].run -= 1;
-        rejected(judge, &bad, "ended by run");
+        assert_rejected(judge, &bad, "ended by run");
     }
 }

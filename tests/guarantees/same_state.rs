@@ -10,8 +10,8 @@ pub fn judge(history: &History) -> Verdict {
     let mut verdict = Verdict::new("same_state");
     let mut first: BTreeMap<(&str, u64), (u64, &str)> = BTreeMap::new();
     for statement in &history.statements {
-        let place = (statement.of.as_str(), statement.revision);
-        if let Some((replica, value)) = first.get(&place) {
+        let key = (statement.of.as_str(), statement.revision);
+        if let Some((replica, value)) = first.get(&key) {
             verdict.require(*value == statement.value, || {
                 format!(
                     "{} at {}: replica {replica} has {value}, replica {} has {}",
@@ -19,7 +19,7 @@ pub fn judge(history: &History) -> Verdict {
                 )
             });
         } else {
-            first.insert(place, (statement.replica, &statement.value));
+            first.insert(key, (statement.replica, &statement.value));
         }
     }
     verdict
@@ -27,19 +27,19 @@ pub fn judge(history: &History) -> Verdict {
 
 #[cfg(test)]
 mod tests {
-    use super::super::sample::{good, rejected};
+    use super::super::sample::{valid_history, assert_rejected};
     use super::*;
 
     #[test]
     fn two_states_at_one_revision_are_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         bad.statements[1].value = "beef".into();
-        rejected(judge, &bad, "replica 2 has beef");
+        assert_rejected(judge, &bad, "replica 2 has beef");
     }
 
     #[test]
     fn states_of_different_revisions_may_differ() {
-        let mut fine = good();
+        let mut fine = valid_history();
         fine.statements[1].revision += 1;
         fine.statements[1].value = "beef".into();
         assert!(judge(&fine).holds());

@@ -14,14 +14,14 @@ use super::history::{
 use super::{Judge, Verdict};
 
 /// Asserts that `judge` finds a violation in `history` whose message contains `expected`.
-pub(crate) fn rejected(judge: Judge, history: &History, words: &str) {
+pub(crate) fn assert_rejected(judge: Judge, history: &History, expected: &str) {
     let Verdict { promise, violations, .. } = judge(history);
-    let found = violations.iter().any(|violation| violation.contains(words));
-    assert!(found, "{promise}: expected a violation with {words:?}, found {violations:#?}");
+    let found = violations.iter().any(|violation| violation.contains(expected));
+    assert!(found, "{promise}: expected a violation with {expected:?}, found {violations:#?}");
 }
 
-fn moved(place: (u64, u32), from: Option<Condition>, to: Condition, token: u64, attempt: u32) -> Event {
-    let (revision, ordinal) = place;
+fn transition(position: (u64, u32), from: Option<Condition>, to: Condition, token: u64, attempt: u32) -> Event {
+    let (revision, ordinal) = position;
     let lease = to == Busy;
     Event {
         revision,
@@ -40,36 +40,36 @@ fn moved(place: (u64, u32), from: Option<Condition>, to: Condition, token: u64, 
     }
 }
 
-fn leased(place: (u64, u32), epoch: u64, job: &str) -> Event {
-    Event { job: job.into(), ..moved(place, Some(Available), Busy, epoch, 0) }
+fn leased(position: (u64, u32), epoch: u64, job: &str) -> Event {
+    Event { job: job.into(), ..transition(position, Some(Available), Busy, epoch, 0) }
 }
 
-fn returned(place: (u64, u32), run: u64, epoch: u64) -> Event {
-    Event { epoch, ..moved(place, Some(Busy), Cleaning, run, 1) }
+fn returned(position: (u64, u32), run: u64, epoch: u64) -> Event {
+    Event { epoch, ..transition(position, Some(Busy), Cleaning, run, 1) }
 }
 
-fn session(place: (u64, u32)) -> Event {
-    let event = moved(place, None, Cleaning, 0, 0);
+fn session(position: (u64, u32)) -> Event {
+    let event = transition(position, None, Cleaning, 0, 0);
     Event { kind: "SessionOpened".into(), worker: String::new(), to: None, ..event }
 }
 
 fn events() -> Vec<Event> {
     vec![
         session((2, 0)),
-        moved((2, 1), None, Cleaning, 10, 1),
-        moved((4, 0), Some(Cleaning), Ready, 10, 1),
-        moved((4, 1), Some(Ready), Available, 0, 0),
+        transition((2, 1), None, Cleaning, 10, 1),
+        transition((4, 0), Some(Cleaning), Ready, 10, 1),
+        transition((4, 1), Some(Ready), Available, 0, 0),
         leased((5, 0), 11, "j1"),
         returned((7, 0), 12, 11),
-        Event { verdict: "TimedOut".into(), deadline: 8_500, ..moved((9, 0), Some(Cleaning), Cleaning, 13, 2) },
+        Event { verdict: "TimedOut".into(), deadline: 8_500, ..transition((9, 0), Some(Cleaning), Cleaning, 13, 2) },
         session((10, 0)),
-        moved((10, 1), Some(Cleaning), Cleaning, 14, 2),
-        moved((12, 0), Some(Cleaning), Ready, 14, 2),
-        moved((12, 1), Some(Ready), Available, 0, 0),
+        transition((10, 1), Some(Cleaning), Cleaning, 14, 2),
+        transition((12, 0), Some(Cleaning), Ready, 14, 2),
+        transition((12, 1), Some(Ready), Available, 0, 0),
         leased((13, 0), 15, "j2"),
         returned((14, 0), 16, 15),
-        moved((16, 0), Some(Cleaning), Ready, 16, 1),
-        moved((16, 1), Some(Ready), Available, 0, 0),
+        transition((16, 0), Some(Cleaning), Ready, 16, 1),
+        transition((16, 1), Some(Ready), Available, 0, 0),
     ]
 }
 
@@ -91,25 +91,25 @@ fn op(id: u64, request: Option<&str>, call: Call, revision: u64, effect: Effect)
 fn ops() -> Vec<Op> {
     let worker = || "p/w".to_string();
     let acquire = |job: &str| Call::Acquire { pool: "p".into(), job: job.into(), wait_ms: 0, any: true };
-    let bring = |job: &str, epoch| Call::Return { worker: worker(), job: job.into(), epoch, declared: false };
+    let return_call = |job: &str, epoch| Call::Return { worker: worker(), job: job.into(), epoch, declared: false };
     let report = |run| Call::Report { worker: worker(), run, session: 1, clean: true, declared: false };
     let stale = Answer::Refused { revision: Some(15), reason: "STALE_LEASE".into(), superseded_by: Some(16) };
     let unknown = Answer::Refused { revision: None, reason: "TOKEN_UNKNOWN".into(), superseded_by: None };
-    let look = op(13, None, Call::Read { worker: worker(), stale: false }, 0, Effect::Missing);
+    let read = op(13, None, Call::Read { worker: worker(), stale: false }, 0, Effect::Missing);
     vec![
         op(1, None, report(10), 4, Effect::Judged { accepted: true }),
         op(2, Some("c#1"), acquire("j1"), 5, Effect::Granted { worker: worker(), epoch: 11 }),
         op(3, None, Call::Renew { worker: worker(), epoch: 11 }, 6, Effect::Done),
-        op(4, Some("c#2"), bring("j1", 11), 7, Effect::Returned { return_id: 12 }),
+        op(4, Some("c#2"), return_call("j1", 11), 7, Effect::Returned { return_id: 12 }),
         // The first response was lost, so the retry gets the same response.
-        Op { attempt: 2, ..op(5, Some("c#2"), bring("j1", 11), 7, Effect::Returned { return_id: 12 }) },
+        Op { attempt: 2, ..op(5, Some("c#2"), return_call("j1", 11), 7, Effect::Returned { return_id: 12 }) },
         op(6, None, report(14), 12, Effect::Judged { accepted: true }),
         op(7, Some("c#3"), acquire("j2"), 13, Effect::Granted { worker: worker(), epoch: 15 }),
-        op(8, Some("c#4"), bring("j2", 15), 14, Effect::Returned { return_id: 16 }),
+        op(8, Some("c#4"), return_call("j2", 15), 14, Effect::Returned { return_id: 16 }),
         Op { answer: stale, ..op(9, None, Call::Renew { worker: worker(), epoch: 11 }, 15, Effect::Done) },
         op(10, None, report(16), 16, Effect::Judged { accepted: true }),
         op(11, None, Call::Read { worker: worker(), stale: false }, 16, Effect::Seen { state: Available, token: 16 }),
-        Op { process: "guest".into(), answer: unknown, ..look },
+        Op { process: "guest".into(), answer: unknown, ..read },
         Op {
             answer: Answer::Absent { reason: "NOT_ACCEPTED".into() },
             ..op(12, Some("c#5"), acquire("j3"), 0, Effect::Done)
@@ -118,7 +118,7 @@ fn ops() -> Vec<Op> {
 }
 
 /// Returns the valid sample history.
-pub(crate) fn good() -> History {
+pub(crate) fn valid_history() -> History {
     let deed = |at, deed| HostRecord { at, worker: "p/w".into(), deed };
     let request =
         |revision, id: &str, effect| Committed { revision, log_time: revision * 1_000, request_id: id.into(), effect };

@@ -12,18 +12,18 @@ use super::history::{Call, Condition, Deed, Effect, Event, History};
 /// Checks that no worker in `history` ever had two holders at once.
 pub fn judge(history: &History) -> Verdict {
     let mut verdict = Verdict::new("single_holder");
-    for (worker, moves) in history.lives().iter() {
-        judge_moves(worker, moves, &mut verdict);
+    for (worker, transitions) in history.lives().iter() {
+        check_transitions(worker, transitions, &mut verdict);
     }
-    judge_grants(history, &mut verdict);
-    judge_hosts(history, &mut verdict);
+    check_grants(history, &mut verdict);
+    check_hosts(history, &mut verdict);
     verdict
 }
 
 /// Checks that a worker has one lease at a time, and that each of its tokens is higher than the previous one.
-fn judge_moves(worker: &str, moves: &[&Event], verdict: &mut Verdict) {
+fn check_transitions(worker: &str, transitions: &[&Event], verdict: &mut Verdict) {
     let (mut token, mut open) = (0, None);
-    for event in moves {
+    for event in transitions {
         let at = event.position();
         match event.to {
             Some(Condition::Busy) if event.from != Some(Condition::Busy) => {
@@ -49,7 +49,7 @@ fn judge_moves(worker: &str, moves: &[&Event], verdict: &mut Verdict) {
 
 /// Checks that no epoch of a worker was granted to two jobs, and that every acknowledged grant was committed for its
 /// job.
-fn judge_grants(history: &History, verdict: &mut Verdict) {
+fn check_grants(history: &History, verdict: &mut Verdict) {
     let lives = history.lives();
     let mut holders: BTreeMap<(&str, u64), &str> = BTreeMap::new();
     for op in &history.ops {
@@ -69,7 +69,7 @@ fn judge_grants(history: &History, verdict: &mut Verdict) {
 }
 
 /// Checks that no job starts on a worker while another job's processes are still running there.
-fn judge_hosts(history: &History, verdict: &mut Verdict) {
+fn check_hosts(history: &History, verdict: &mut Verdict) {
     let mut running: BTreeMap<&str, u64> = BTreeMap::new();
     for record in &history.hosts {
         match record.deed {
@@ -91,48 +91,48 @@ fn judge_hosts(history: &History, verdict: &mut Verdict) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::sample::{good, rejected};
+    use super::super::sample::{valid_history, assert_rejected};
     use super::*;
 
     #[test]
-    fn a_second_lease_beside_a_live_one_is_rejected() {
-        let mut bad = good();
+    fn overlapping_leases_are_rejected() {
+        let mut bad = valid_history();
         let grant = bad.events.iter().position(|event| event.to == Some(Condition::Busy)).unwrap();
         let mut twice = bad.events[grant].clone();
         (twice.revision, twice.epoch, twice.job) = (twice.revision + 1, twice.epoch + 1, "thief".into());
         bad.events.insert(grant + 1, twice);
-        rejected(judge, &bad, "leased while epoch");
+        assert_rejected(judge, &bad, "leased while epoch");
     }
 
     #[test]
     fn a_token_used_again_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         let last = bad.events.iter().rposition(|event| event.to == Some(Condition::Busy)).unwrap();
         bad.events[last].epoch = 1;
-        rejected(judge, &bad, "is not above token");
+        assert_rejected(judge, &bad, "is not above token");
     }
 
     #[test]
     fn a_run_below_the_epoch_it_follows_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         let ended = bad.events.iter().position(|event| event.from == Some(Condition::Busy)).unwrap();
         bad.events[ended].run = 1;
-        rejected(judge, &bad, "run 1 is not above token");
+        assert_rejected(judge, &bad, "run 1 is not above token");
     }
 
     #[test]
     fn one_epoch_promised_to_two_jobs_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         let mut op = bad.ops.iter().find(|op| matches!(op.call, Call::Acquire { .. })).unwrap().clone();
         op.call = Call::Acquire { pool: "p".into(), job: "thief".into(), wait_ms: 0, any: true };
         bad.ops.push(op);
-        rejected(judge, &bad, "was promised to");
+        assert_rejected(judge, &bad, "was promised to");
     }
 
     #[test]
     fn two_jobs_on_one_host_are_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         bad.hosts.retain(|record| !matches!(record.deed, Deed::JobGone { .. }));
-        rejected(judge, &bad, "started while another job was running");
+        assert_rejected(judge, &bad, "started while another job was running");
     }
 }
