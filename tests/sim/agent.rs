@@ -1,8 +1,7 @@
-//! Agents: the real state machine of each worker (`remuda_agent::worker::state`) on a host that is made up.
+//! Simulated agents, which run the real per-worker state machine (`remuda_agent::worker::state`) on a simulated host.
 //!
-//! What an agent writes down outlives it; what it remembers does not. Jobs outlive it too, unless the host goes down.
-//!
-//! Never here: what an agent should do; that is decided by `WorkerStateMachine`.
+//! An agent's persisted state survives a crash, but its memory does not. Its jobs survive too, unless the host reboots.
+//! All decisions are made by `WorkerStateMachine`; this module only carries them out.
 
 mod runs;
 mod watch;
@@ -26,21 +25,21 @@ use crate::world::{Message, Origin, Timer, WORKERS, World};
 pub(crate) use watch::Assignments;
 use watch::Stream;
 
-/// Times of the agent that the simulation stands in for.
+/// Timing constants that stand in for those of the real agent.
 mod limits {
-    /// Heartbeats.
+    /// The interval between heartbeats.
     pub(super) const BEAT_MS: u64 = 1_000;
-    /// An open or a report that is not answered is sent again.
+    /// The delay before an unanswered session request or report is sent again.
     pub(super) const RETRY_MS: u64 = 1_500;
-    /// How often a replica looks for what a watch must be shown.
+    /// The interval at which a replica checks for new assignments to send on a watch.
     pub(super) const PUMP_MS: u64 = 60;
-    /// A watch that broke is opened anew elsewhere.
+    /// The delay before a broken watch is reopened.
     pub(super) const REWATCH_MS: u64 = 1_000;
-    /// Runs at work at once.
+    /// The maximum number of cleaning runs that an agent executes concurrently.
     pub(super) const PARALLEL: usize = 1;
 }
 
-/// What an agent does by itself.
+/// The timers of a simulated agent.
 #[derive(Debug, Clone)]
 pub(crate) enum AgentTimer {
     Open { incarnation: u64 },
@@ -55,13 +54,13 @@ pub(crate) enum AgentTimer {
     Report { worker: WorkerId, run: u64 },
 }
 
-/// A run at work.
+/// A cleaning run in progress.
 #[derive(Debug, Clone)]
 struct Run {
     order: CleaningRun,
     cancelled: bool,
     residue: u64,
-    /// It stops nothing: what it is up against does not die.
+    /// Whether the run fails to stop the job's processes, because they cannot be killed.
     powerless: bool,
 }
 
@@ -73,7 +72,7 @@ struct Report {
     ops: Vec<usize>,
 }
 
-/// One agent: its host and disk first, then what a process remembers.
+/// A simulated agent. The first fields model its host and disk, and the rest model the memory of its process.
 pub(crate) struct Agent {
     number: usize,
     workers: Vec<WorkerId>,
@@ -81,10 +80,10 @@ pub(crate) struct Agent {
     disk: BTreeMap<WorkerId, Facts>,
     boot: u64,
     processes: BTreeMap<WorkerId, BTreeSet<u64>>,
-    /// Counts processes of the agent; timers and messages of an earlier one are dropped.
+    /// Identifies the agent's current process. Timers and messages for an earlier process are dropped.
     life: u64,
     pub(crate) up: bool,
-    /// Nothing reaches it or comes from it until then.
+    /// The time until which the agent can neither send nor receive messages.
     pub(crate) isolated_until: u64,
     opening: Option<OpenSession>,
     session: Option<u64>,
@@ -131,7 +130,8 @@ impl Agent {
         format!("boot-{}", self.boot)
     }
 
-    /// What it says of a worker in an open: a job is lost where the host went down under it.
+    /// Returns the agent's description of a worker for a session request. A job is reported as lost if the host
+    /// rebooted while it was running.
     fn presence(&self, id: &WorkerId) -> WorkerPresence {
         let facts = self.machines[id].facts();
         let lost = facts.job.as_ref().is_some_and(|job| job.epoch == facts.epoch && job.boot_id != self.boot_id());
@@ -151,7 +151,8 @@ impl World {
         self.after(delay, Timer::Agent { agent, life, timer });
     }
 
-    /// The process dies, and its walkers with it; with a reboot its jobs too.
+    /// Kills the agent's process and its cleaning runs, and schedules a restart. With `reboot`, its jobs are killed
+    /// too.
     pub(crate) fn crash(&mut self, number: usize, reboot: bool) {
         let agent = &mut self.agents[number];
         if !agent.up {
@@ -178,7 +179,7 @@ impl World {
         self.after(down, Timer::Restart { agent: number });
     }
 
-    /// A process starts from what is on disk.
+    /// Starts an agent process from the state on its disk.
     pub(crate) fn start_agent(&mut self, number: usize) {
         let agent = &mut self.agents[number];
         if agent.up {
@@ -194,7 +195,7 @@ impl World {
         self.agent_after(number, limits::BEAT_MS, AgentTimer::Beat);
     }
 
-    /// Opens a session under the next incarnation.
+    /// Opens a new session under the agent's next incarnation.
     fn open(&mut self, number: usize) {
         let agent = &mut self.agents[number];
         agent.incarnation += 1;
@@ -229,7 +230,7 @@ impl World {
         self.agent_after(number, limits::RETRY_MS, AgentTimer::Open { incarnation });
     }
 
-    /// The open was accepted.
+    /// Handles the response that accepts an agent's session request.
     pub(crate) fn opened(
         &mut self,
         number: usize,
@@ -298,7 +299,8 @@ impl World {
         self.pump_queue(number);
     }
 
-    /// One step of a worker's state machine, and what it asks for; the process may die in the midst of that.
+    /// Feeds one input to a worker's state machine and performs the resulting actions. The agent may crash between two
+    /// actions.
     fn step(&mut self, number: usize, id: &WorkerId, input: Input) {
         let now = self.now;
         let Some(machine) = self.agents[number].machines.get_mut(id) else { return };

@@ -1,10 +1,11 @@
-//! Clients: acquire, run a job, renew, return; they retry what was not answered, die, sleep too long, and are stubborn.
+//! Simulated clients, which acquire a worker, run a job, renew the lease and return the worker. They retry unanswered
+//! requests, and they also crash, pause for too long and use leases that have ended.
 //!
 //! ```text
 //!   Idle ──acquire──> Asking ──granted──> Holding ──job done──> Returning ──answered──> Idle
 //! ```
 //!
-//! Never here: a guess at what the registry did; a client knows its answers.
+//! A client only knows what its responses have told it. It never inspects the registry to find out what a request did.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,29 +27,30 @@ use crate::operators;
 use crate::record::Sent;
 use crate::world::{AGENTS, Message, Origin, Phase, Timer, WORKERS, World};
 
-/// Times of the client library that the simulation stands in for.
+/// Timing constants that stand in for those of the real client library.
 mod limits {
-    /// Before a request that was not answered is sent again.
+    /// The delay before an unanswered request is sent again.
     pub(super) const RETRY_MS: u64 = 1_200;
-    /// The same, in haste: while the copy before it may well be under way.
+    /// The delay before an early retry, which is sent while the previous attempt is probably still in flight.
     pub(super) const HASTE_MS: u64 = 40;
-    /// The window of a request: shorter than the latest messages are late.
+    /// How long a request stays valid. This is shorter than the longest message delay, so some attempts arrive too
+    /// late.
     pub(super) const WINDOW_MS: u64 = 15_000;
-    /// A lease is renewed so often.
+    /// The interval between lease renewals.
     pub(super) const RENEW_MS: u64 = 2_500;
-    /// A request that is sent this often is given up.
+    /// The number of attempts after which a client gives up on a request.
     pub(super) const ATTEMPTS: u32 = 40;
 }
 
-/// A job that ends with this status says that its worker is broken.
+/// The exit code with which a job declares its worker broken.
 pub(crate) const BROKEN_CODE: u8 = 75;
-/// Keys of jobs: so few that some are fenced.
+/// The job keys that clients use. There are few enough that some of them get blocked.
 pub(crate) const KEYS: [&str; 3] = ["build", "test", "nightly"];
 
-/// The refusal of a copy that comes after its window.
+/// The refusal reason for an attempt that arrives after its request has expired.
 pub(crate) const TOO_OLD: &str = "REQUEST_TOO_OLD";
 
-/// A grant as the client gets it.
+/// A granted lease, as the client receives it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Grant {
     pub(crate) worker: WorkerId,
@@ -62,7 +64,7 @@ impl Grant {
     }
 }
 
-/// What a client does by itself.
+/// The timers of a simulated client.
 #[derive(Debug, Clone)]
 pub(crate) enum ClientTimer {
     Go,
@@ -72,7 +74,7 @@ pub(crate) enum ClientTimer {
     Execute { epoch: Token },
 }
 
-/// A request with all it takes to send it again.
+/// A request in flight, with everything that is needed to retry it.
 #[derive(Debug, Clone)]
 struct Asking {
     seq: u64,
@@ -91,7 +93,7 @@ struct Held {
     job: String,
 }
 
-/// One client after another under the same number.
+/// A slot for a simulated client. When a client dies, a new one takes over the slot.
 pub(crate) struct Client {
     number: usize,
     life: u64,
@@ -110,7 +112,7 @@ impl Client {
         ClientId::from(format!("client-{}-{}", self.number, self.life))
     }
 
-    /// Whether it is the living holder of this epoch.
+    /// Returns `true` if this client is alive and holds the lease with this epoch.
     pub(crate) fn holds(&self, worker: &WorkerId, epoch: Token) -> bool {
         self.held.as_ref().is_some_and(|held| held.worker == *worker && held.epoch == epoch)
     }
@@ -124,14 +126,15 @@ fn secret(job: &str) -> SecretHash {
     SecretHash(hash)
 }
 
-/// The worker of a number; the last of each agent's is in the other pool.
+/// Returns the id of the worker with the given index. The last worker of each agent but the first is in the second
+/// pool.
 pub(crate) fn worker(number: usize) -> WorkerId {
     let pool = if number % WORKERS == WORKERS - 1 && number > WORKERS { POOLS[1] } else { POOLS[0] };
     WorkerId::new(pool, format!("w{number}"))
 }
 
 impl World {
-    /// A client dies and leaves its lease behind; another begins.
+    /// Kills a client without returning its lease, and starts a new client in its place.
     pub(crate) fn kill_client(&mut self, number: usize) {
         let client = &mut self.clients[number];
         client.life += 1;
@@ -146,7 +149,7 @@ impl World {
             return;
         }
         if self.fault(6) {
-            // It sleeps through everything and then goes on as if nothing had been.
+            // Pause the client. It later continues as if no time had passed.
             self.clients[client].asleep_until = self.now + self.rng.below(30_000);
         }
         let asleep = self.clients[client].asleep_until;
@@ -175,7 +178,7 @@ impl World {
         self.after(delay, Timer::Client { client, life, timer });
     }
 
-    /// An idle client reads or acquires.
+    /// Makes an idle client send an acquire, sometimes preceded by a read.
     fn go(&mut self, client: usize) {
         if self.phase == Phase::Quiet || self.clients[client].asking.is_some() || self.clients[client].held.is_some() {
             return;
@@ -196,7 +199,7 @@ impl World {
         let mut job_labels = self.job_labels(pool, team, &job);
         job_labels.extend(team.map(|team| (in_turn::LABEL.into(), team.into())));
         let wait = if team.is_some_and(|team| team != in_turn::NIGHTLY) { wait.max(self.long()) } else { wait };
-        // A limit may refuse it while workers are free.
+        // A team's limit can cause a refusal even while workers are free.
         let any = any && team != Some(in_turn::LIMITED);
         let command = Command::AcquireWorker(Box::new(AcquireWorker {
             pool: PoolId::from(pool),
@@ -213,7 +216,7 @@ impl World {
         self.ask(client, command, Call::Acquire { pool: pool.into(), job, wait_ms: wait.0, any });
     }
 
-    /// Labels of a job: mostly one of a few keys.
+    /// Returns random labels for a job. Most jobs get one of a few job keys.
     fn job_labels(&mut self, pool: &str, team: Option<&str>, job: &str) -> Labels {
         if self.rng.chance(100) {
             return Labels::new();
@@ -224,7 +227,7 @@ impl World {
         [("job-key".into(), key.into())].into()
     }
 
-    /// Which workers would do: mostly any, else those of a label, or one by its name.
+    /// Returns a random selector and worker name for an acquire. Most acquires accept any worker.
     fn wants(&mut self) -> (Selector, Option<Arc<str>>) {
         match self.rng.below(10) {
             0 => {
@@ -248,12 +251,13 @@ impl World {
         self.send(Message::Ask(Ask::Read { from, op, worker, replica }));
     }
 
-    /// Begins a request.
+    /// Starts a new request and sends its first attempt.
     fn ask(&mut self, client: usize, command: Command, call: Call) {
-        // Some allow for no retry: a copy that has to be sent again comes after their window.
+        // Some requests expire so soon that any retry arrives too late.
         let window = if self.rng.chance(50) { limits::RETRY_MS } else { limits::WINDOW_MS };
         let not_after = self.heard_time().0 + window;
-        // A client need not say at once which answers it has: then nothing but the record keeps a late copy out.
+        // A client may delay acknowledging its responses. Then only the stored outcome prevents a late attempt from
+        // taking effect.
         let keeps_back = if self.rng.chance(500) { self.rng.below(5) } else { 0 };
         let it = &mut self.clients[client];
         it.seq += 1;
@@ -262,7 +266,7 @@ impl World {
         self.ask_again(client);
     }
 
-    /// Sends the request under way, for the first time or again.
+    /// Sends the next attempt of the client's pending request.
     fn ask_again(&mut self, client: usize) {
         let (now, it) = (self.now, &mut self.clients[client]);
         let (id, life) = (it.id(), it.life);
@@ -292,7 +296,7 @@ impl World {
         asking.ops.push(op);
         let request = Request { mark: Some(mark), command: asking.command.clone() };
         let message = Message::Ask(Ask::Write { from: Origin::Client { client, life }, op, request });
-        // Only a copy that says that it is one may be doubled: the first answer to a first copy is final.
+        // Only retries may be duplicated by the network, because the response to a first attempt is treated as final.
         if attempt > 1 {
             self.send_any(message)
         } else {
@@ -302,7 +306,7 @@ impl World {
         self.timer(client, patience, ClientTimer::Retry { seq });
     }
 
-    /// An answer has come; the request under way is over unless its effect is unknown.
+    /// Handles a response to a client. It completes the pending request, unless the request has to be retried.
     pub(crate) fn client_answered(
         &mut self,
         client: usize,
@@ -335,7 +339,7 @@ impl World {
         }
     }
 
-    /// A client that has waited for long enough asks for an end to its acquire, whatever became of it.
+    /// Randomly cancels the client's pending acquire, whatever its state. Returns `true` if it did.
     fn cancels(&mut self, client: usize) -> bool {
         let it = &self.clients[client];
         let Some(asking) = it.asking.as_ref().filter(|asking| matches!(asking.call, Call::Acquire { .. })) else {
@@ -343,20 +347,21 @@ impl World {
         };
         let request = RequestId::Numbered { client: it.id(), seq: asking.seq };
         let (not_after, below) = (LogTime(asking.not_after), asking.seq);
-        // Some must wait for long.
+        // Cancel less often in a shared pool, where some acquires must wait for a long time.
         if !self.rng.chance(if self.shared { 10 } else { 60 }) {
             return false;
         }
         let call = Call::Cancel { acquire: request.to_string() };
         self.ask(client, Command::CancelAcquire { request, not_after }, call);
-        // Who cancels has no answer to the acquire: to forget its row would be to forget what is to be cancelled.
+        // The client has no response to the acquire, so it must not acknowledge it. The registry would forget the
+        // request to cancel.
         if let Some(asking) = &mut self.clients[client].asking {
             asking.answered_below = asking.answered_below.min(below);
         }
         true
     }
 
-    /// A client holds nothing, and begins anew after a while.
+    /// Clears the client's lease and schedules its next acquire.
     fn rest(&mut self, client: usize) {
         self.clients[client].held = None;
         let idle = 100 + self.rng.below(900);
@@ -375,7 +380,7 @@ impl World {
         self.timer(client, limits::RENEW_MS, ClientTimer::Renew { epoch });
     }
 
-    /// A holder that learns that it holds nothing stops.
+    /// Handles the response to a renewal. A client that learns that its lease has ended stops its job.
     fn renewal_answered(&mut self, client: usize, op: usize, answer: &Answer) {
         let call = &self.record.history.ops[op].call;
         let (Call::Renew { epoch, .. }, Answer::Refused { reason, .. }) = (call, answer) else { return };
@@ -386,7 +391,7 @@ impl World {
         }
         let epoch = Token(*epoch);
         if reason == "INTERRUPTED" || self.rng.chance(600) {
-            // It may return it; or it does so although its lease has ended, and is refused.
+            // After an interruption the return is valid. Otherwise the lease has ended, and the return must be refused.
             self.give_back(client, epoch);
         } else {
             self.clients[client].held = None;
@@ -422,7 +427,7 @@ impl World {
         self.timer(client, 900, ClientTimer::Execute { epoch });
     }
 
-    /// A job that runs is not asked for again; one that cannot is given back.
+    /// Handles the agent's response to a job start. The client returns the worker if the job was interrupted.
     pub(crate) fn executed(&mut self, client: usize, life: u64, epoch: u64, verdict: JobVerdict) {
         if self.clients[client].life == life && matches!(verdict, JobVerdict::Interrupted) {
             self.give_back(client, Token(epoch));

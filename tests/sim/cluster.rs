@@ -1,16 +1,19 @@
-//! Three replicas, of which one leads: an abstraction of Raft that keeps what the registry is promised by it.
+//! A simulated cluster of three replicas. It abstracts Raft, and keeps only the guarantees that Raft gives the
+//! registry.
 //!
 //! ```text
-//!   asks ──> inbox ──flush──> pending (in flight) ──commit──> log ──apply──> leader, then followers, each when it likes
-//!                                └── a new leader keeps a prefix of what was in flight, with its old term
+//!   requests ──> inbox ──flush──> pending (in flight) ──commit──> log ──apply──> leader, then each follower at its own pace
+//!                                     └── a new leader keeps a prefix of what was in flight, with its old term
 //! ```
-//! A leader that is cut off commits nothing and its clock stands still. One that is deposed may go on believing that it
-//! leads, cut off from the others and still within reach of clients and agents, until it hears of the new term.
 //!
-//! Invariants
-//! * One log. Every replica applies all of it in order, and comes to the same digest.
+//! A partitioned leader commits nothing, and its clock stops. A deposed leader may keep acting as the leader until it
+//! learns of the new term. In the meantime it is cut off from the other replicas, but clients and agents can still
+//! reach it.
 //!
-//! Never here: a decision of the registry; what the clock demands is `due`.
+//! All decisions are made by the real registry, through `apply` and `due`.
+//!
+//! # Invariants
+//! * There is one log. Every replica applies all of it in order, and arrives at the same digest.
 
 mod asks;
 mod broken;
@@ -38,49 +41,50 @@ use crate::{client, guests};
 
 pub(crate) use asks::{Ask, Heartbeat};
 
-/// Replicas.
+/// The number of replicas.
 pub(crate) const REPLICAS: usize = 3;
-/// Pools of the simulation.
+/// The names of the pools that have workers.
 pub(crate) const POOLS: [&str; 2] = ["ci", "other"];
-/// A pool without workers, which operators make and delete.
+/// The name of a pool without workers, which operators keep creating and deleting.
 pub(crate) const BRIEF: &str = "brief";
-/// The probe of every pool. What it asks is the same for all workers, and not always there.
+/// The name of every pool's health probe. It checks a service that all workers share and that is sometimes down.
 pub(crate) const PROBE: &str = "db";
 
-/// Times of the server that the simulation stands in for.
+/// Timing constants that stand in for those of the real server.
 mod limits {
-    /// The leader's tick.
+    /// The interval between the leader's ticks.
     pub(super) const TICK_MS: u64 = 100;
-    /// A session is silent after this long.
+    /// How long an agent may go without a heartbeat before its session is ended.
     pub(super) const SILENT_MS: u64 = 5_000;
-    /// A new leader's first period is longer.
+    /// The extra time that a new leader gives agents to send their first heartbeat.
     pub(super) const FIRST_PERIOD_MS: u64 = 10_000;
-    /// A waiter that no replica confirms is dropped. Shorter than the server's, for no client here waits for long.
+    /// How long a waiter may go unconfirmed before it is dropped. This is shorter than on a real server, because
+    /// simulated clients do not wait for long.
     pub(super) const UNATTENDED_MS: u64 = 4_000;
-    /// While a deadline is pending a tick is written this long after the last stamp.
+    /// The longest time that the leader goes without writing log time to the log.
     pub(super) const STAMP_EVERY_MS: u64 = 1_000;
-    /// The leader's lease: so long after a quorum was last heard heartbeats are still answered.
+    /// The leader lease: how long a leader keeps answering heartbeats after it last heard from a quorum.
     pub(super) const LEASE_MS: u64 = 1_000;
-    /// A read that its replica cannot serve by then is not answered.
+    /// How long a replica may take to catch up for a read. After that, the read is not answered.
     pub(super) const READ_MS: u64 = 2_000;
-    /// Of a thousand calls so many go to a leader of the past, while one believes that it leads.
+    /// The number of calls per thousand that go to a deposed leader while there is one.
     pub(super) const ASTRAY: u64 = 300;
-    /// Replicas state their digests so often.
+    /// The number of revisions between the state digests that each replica records.
     pub(super) const STATEMENT_EVERY: u64 = 50;
 }
 
-/// One replica: its state and its durable copy.
+/// A simulated replica, with its in-memory state and its durable rows.
 pub(crate) struct Replica {
     pub(crate) state: State,
     pub(crate) rows: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// Revisions of which it has lost the last event.
+    /// The revisions whose last event this replica drops, because of an injected bug.
     pub(crate) lost: BTreeSet<Revision>,
     pub(crate) applied: u64,
-    /// It applies nothing until then.
+    /// The time until which the replica applies no entries.
     stalled_until: u64,
 }
 
-/// Who waits for the answer to a request in flight.
+/// The party that is waiting for the response to a proposed request.
 #[derive(Debug, Clone, Copy)]
 enum Asker {
     Op { from: Origin, op: usize },
@@ -94,17 +98,17 @@ struct InFlight {
     askers: Vec<Asker>,
 }
 
-/// What a leader knows that the state does not.
+/// The volatile state of a leader, which is not part of the replicated state.
 struct Leader {
     replica: usize,
     term: u64,
-    /// The accumulator.
+    /// The leader's current log time.
     clock: u64,
     ticked_at: u64,
     stamped: u64,
-    /// No quorum hears it.
+    /// Whether the leader is partitioned from the other replicas.
     cut: bool,
-    /// When a quorum was last heard, where it is cut off.
+    /// The time at which a partitioned leader last heard from a quorum.
     acked: u64,
     gap: bool,
     due_in_flight: bool,
@@ -116,12 +120,13 @@ struct Leader {
     calls: BTreeMap<WaiterId, Vec<(Origin, usize)>>,
 }
 
-/// The replicas, the log and the leader.
+/// The simulated Raft group: its replicas, its log and its leader.
 pub(crate) struct Cluster {
     pub(crate) replicas: Vec<Replica>,
     log: Vec<(u64, Option<Frame>)>,
     leader: Option<Leader>,
-    /// A leader that was deposed and has not heard of it; one at most, for two of three replicas make a quorum.
+    /// A deposed leader that has not learned of the new term yet. There is at most one, because a quorum needs the
+    /// other two replicas.
     believer: Option<Leader>,
     survivors: Vec<(u64, InFlight)>,
     term: u64,
@@ -140,17 +145,17 @@ impl Cluster {
         Self { replicas, log: Vec::new(), leader: None, believer: None, survivors: Vec::new(), term: 0 }
     }
 
-    /// The newest state: the one that has applied most.
+    /// Returns the state of the replica that has applied the most entries.
     pub(crate) fn newest(&self) -> &State {
         &self.replicas.iter().max_by_key(|replica| replica.applied).expect("there are replicas").state
     }
 
-    /// The leader's accumulator, or log time while there is none.
+    /// Returns the leader's log time, or the last committed log time if there is no leader.
     pub(crate) fn clock(&self) -> u64 {
         self.leader.as_ref().map_or(self.newest().log_time().0, |leader| leader.clock)
     }
 
-    /// Log time as one of the leaders tells it, of which one may be of the past.
+    /// Returns the log time of the deposed leader, if there is one.
     pub(crate) fn clock_of_the_past(&self) -> Option<u64> {
         self.believer.as_ref().map(|leader| leader.clock)
     }
@@ -159,7 +164,7 @@ impl Cluster {
         self.leader.is_some()
     }
 
-    /// Whether a replica leads, or believes so, without a quorum.
+    /// Returns `true` if `replica` acts as the leader but cannot reach a quorum.
     fn is_cut_off(&self, replica: usize) -> bool {
         let leaders = self.leader.iter().chain(&self.believer);
         leaders.into_iter().any(|leader| leader.replica == replica && leader.cut)
@@ -176,7 +181,7 @@ impl Cluster {
 }
 
 impl World {
-    /// The group and its pools, and the first leader.
+    /// Elects the first leader, bootstraps the cluster and creates its pools and accounts.
     pub(crate) fn bootstrap(&mut self) {
         self.elected(0);
         let voters = (1..=3).map(ReplicaId).collect();
@@ -185,7 +190,7 @@ impl World {
         let mut requests = vec![Request::unmarked(Command::Bootstrap(group)), Request::unmarked(level)];
         for pool in POOLS {
             let mut spec = Box::new(spec());
-            // In one pool a worker is flapping before it can fail its probation.
+            // In the second pool, a worker reaches the flap limit before it can fail its probation.
             spec.maintenance.flaps = if pool == POOLS[1] { 2 } else { 0 };
             spec.failure_options.never_suspend_probes = pool == POOLS[1];
             if pool == POOLS[0] {
@@ -204,7 +209,7 @@ impl World {
         self.cluster.leader.as_mut()
     }
 
-    /// Puts a request into the next frame.
+    /// Adds a request to the leader's next log entry. Does nothing if there is no leader.
     fn propose(&mut self, request: Request, asker: Asker) {
         let request = self.sabotage(request);
         let Some(leader) = self.leader() else { return };
@@ -215,7 +220,7 @@ impl World {
         }
     }
 
-    /// Sends what has gathered to the followers.
+    /// Packs the leader's queued requests into one entry and starts replicating it.
     pub(crate) fn flush(&mut self, term: u64) {
         let now = self.now;
         let latency = 1 + self.rng.below(25);
@@ -233,7 +238,7 @@ impl World {
         self.after(latency, Timer::Commit { term, upto: number });
     }
 
-    /// A quorum has what is in flight up to a number.
+    /// Commits the leader's pending entries up to number `upto`, unless it has lost its term or its quorum.
     pub(crate) fn commit_upto(&mut self, term: u64, upto: u64) {
         while let Some(leader) = self.leader().filter(|leader| leader.term == term && !leader.cut)
             && leader.pending.front().is_some_and(|first| first.number <= upto)
@@ -276,7 +281,7 @@ impl World {
         self.waiters_ended(&applied, revision);
     }
 
-    /// Leases of workers on probation, and falls before that was over.
+    /// Counts the leases granted to workers on probation, and the workers that failed their probation.
     fn count_probation(&mut self, replica: usize, applied: &Applied) {
         let state = &self.cluster.replicas[replica].state;
         for event in &applied.events {
@@ -294,13 +299,13 @@ impl World {
         }
     }
 
-    /// A replica reports what it had at a mark; without a leader, nothing comes of it.
+    /// Proposes a replica's state digest for the revision `mark`. The report is lost if there is no leader.
     pub(crate) fn report_digest(&mut self, mark: u64, replica: usize, digest: Digest) {
         let (mark, replica) = (Revision(mark), ReplicaId(replica as u64 + 1));
         self.propose(Request::unmarked(Command::ReportDigest { mark, replica, digest }), Asker::None);
     }
 
-    /// A replica applies the next entry of the log.
+    /// Applies the next log entry on one replica.
     fn apply_next(&mut self, number: usize) -> Applied {
         let loses_event = self.broken == Some(Broken::DropEvent) && self.rng.chance(100);
         let replica = &mut self.cluster.replicas[number];
@@ -338,7 +343,7 @@ impl World {
         self.record.history.statements.push(Statement { replica: number as u64 + 1, revision, value, of });
     }
 
-    /// A follower applies some of what it lacks.
+    /// Lets a follower apply some of the entries that it is missing, and schedules its next turn.
     pub(crate) fn follow(&mut self, number: usize) {
         let leads = self.cluster.leader.as_ref().is_some_and(|leader| leader.replica == number);
         let lacks = self.cluster.log.len() as u64 - self.cluster.replicas[number].applied;
@@ -354,7 +359,7 @@ impl World {
         self.after(next, Timer::Follow { replica: number });
     }
 
-    /// Every replica has every entry.
+    /// Applies the whole log on every replica, and records their final digests.
     pub(crate) fn catch_up(&mut self) {
         for number in 0..REPLICAS {
             while self.cluster.replicas[number].applied < self.cluster.log.len() as u64 {
@@ -365,7 +370,7 @@ impl World {
     }
 }
 
-/// Short times, so that everything passes within a run.
+/// Returns the settings of the simulated pools. Timeouts are short so that they all fire within one run.
 pub(crate) fn spec() -> PoolSpec {
     let mut spec = PoolSpec::default();
     spec.lease.ttl = Millis::secs(8);
@@ -395,7 +400,7 @@ pub(crate) fn spec() -> PoolSpec {
         success_threshold: 1,
         failure_threshold: 1,
     });
-    // The stronger step comes when the gentler have failed.
+    // Run the last cleaning step only after a first attempt without it has failed.
     spec.plan.steps.last_mut().expect("the default plan has steps").from_attempt = 2;
     spec
 }

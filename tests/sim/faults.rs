@@ -1,16 +1,15 @@
-//! How often what went wrong, counted where it had its effect; and how often it must have, over all seeds.
+//! Counts how often each fault took effect, and defines the minimum counts over all seeds.
 //!
-//! A fault that has become ineffective tries nothing any more, and every promise holds under it.
-//!
-//! Never here: when a fault strikes.
+//! The minimums matter because a fault that no longer has any effect tests nothing, and every guarantee trivially holds
+//! under it.
 
 use std::collections::BTreeMap;
 
-/// Fewer seeds than this are no sample: floors are asked of more only.
+/// The smallest number of seeds for which the minimum counts are enforced.
 const SAMPLE: u64 = 50;
 
-/// Commands that must have been accepted, each this often in a hundred seeds. What is missing here needs more workers or
-/// waiters than a simulation has (GrantOwed, EmptyPool).
+/// The minimum number of times that each command must be accepted per hundred seeds. `GrantOwed` and `EmptyPool` are
+/// not listed, because they need more workers or waiters than the simulation has.
 const DONE: [(&str, u64); 31] = [
     ("Bootstrap", 100),
     ("RaiseFeatureLevel", 100),
@@ -45,7 +44,7 @@ const DONE: [(&str, u64); 31] = [
     ("RemoveAccount", 100),
 ];
 
-/// What was done less often than it must be in this many seeds.
+/// Returns a message for each command that was accepted less often than its minimum for this number of seeds.
 pub(crate) fn undone(done: &BTreeMap<&'static str, u64>, seeds: u64) -> Vec<String> {
     let count = |name: &str| done.get(name).copied().unwrap_or(0);
     let few = DONE.iter().filter(|(name, floor)| seeds >= SAMPLE && count(name) < floor * seeds / 100);
@@ -54,20 +53,20 @@ pub(crate) fn undone(done: &BTreeMap<&'static str, u64>, seeds: u64) -> Vec<Stri
 
 macro_rules! counts {
     ($($(#[$doc:meta])* $field:ident >= $floor:literal),+ $(,)?) => {
-        /// How often what went wrong.
+        /// The number of times that each fault or notable event occurred.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
         pub(crate) struct Faults {
             $($(#[$doc])* pub(crate) $field: u64,)+
         }
 
         impl Faults {
-            /// Adds another run's.
+            /// Adds the counts of another run to these.
             pub(crate) fn add(&mut self, other: &Self) {
                 $(self.$field += other.$field;)+
             }
 
-            /// What happened less often than it must in this many seeds. Floors are per hundred seeds: about a third
-            /// of what is usual.
+            /// Returns a message for each counter that is below its minimum for this number of seeds. The minimums are
+            /// per hundred seeds, and are about a third of the usual counts.
             pub(crate) fn ineffective(&self, seeds: u64) -> Vec<String> {
                 let counts = [$((stringify!($field), self.$field, $floor)),+];
                 let few = counts.into_iter().filter(|(_, count, floor)| seeds >= SAMPLE && *count < floor * seeds / 100);
@@ -77,90 +76,90 @@ macro_rules! counts {
     };
 }
 counts! {
-    /// Messages that arrived.
+    /// The number of messages that were delivered.
     delivered >= 200_000,
-    /// Messages lost.
+    /// The number of messages that the network lost.
     lost >= 3_000,
-    /// Messages of an agent that nothing reached.
+    /// The number of messages that were lost because their agent was partitioned.
     lost_in_isolation >= 6_000,
-    /// Messages that came seconds late.
+    /// The number of messages that were delayed by seconds.
     late >= 3_000,
-    /// Messages that came twice.
+    /// The number of messages that were delivered twice.
     doubled >= 1_000,
-    /// Leaders deposed.
+    /// The number of leaders that were deposed.
     leader_changes >= 500,
-    /// Leaders cut off from the others.
+    /// The number of times that a leader was partitioned from the other replicas.
     cuts >= 70,
-    /// Deposed leaders that went on believing.
+    /// The number of deposed leaders that kept acting as the leader.
     believers >= 130,
-    /// Writes that came to a leader of the past.
+    /// The number of writes that were sent to a deposed leader.
     sent_to_deposed >= 1_300,
-    /// Heartbeats that a leader without a quorum did not answer.
+    /// The number of heartbeats that a leader without a quorum did not answer.
     beats_refused >= 1_000,
-    /// Reads that no quorum confirmed.
+    /// The number of reads that failed because no quorum confirmed the leader.
     reads_unconfirmed >= 150,
-    /// Calls that were sent to and answered by a replica that was cut off.
+    /// The number of calls that a replica received and answered while it was partitioned.
     answers_while_cut >= 150,
-    /// Entries of a deposed leader that were not committed.
+    /// The number of a deposed leader's pending entries that were never committed.
     entries_dropped >= 300,
-    /// Entries of a deposed leader that its successor committed.
+    /// The number of a deposed leader's pending entries that its successor committed.
     entries_survived >= 400,
-    /// Agents that died.
+    /// The number of agent crashes.
     agent_crashes >= 500,
-    /// Hosts that went down under their jobs.
+    /// The number of host reboots, which kill the host's jobs.
     reboots >= 50,
-    /// Agents that died between two actions.
+    /// The number of agents that crashed between two actions of a state machine step.
     torn_actions >= 10,
-    /// Runs slower than their deadline.
+    /// The number of cleaning runs that were slowed down so that they could miss their deadline.
     slow_runs >= 50,
-    /// Runs that left no receipt.
+    /// The number of cleaning runs that failed without a receipt.
     blind_runs >= 20,
-    /// Returns and reports by which a job declared its worker unfit.
+    /// The number of returns and reports in which a job declared its worker broken or not reusable.
     declared >= 100,
-    /// Job keys that were fenced.
+    /// The number of job keys that were blocked.
     keys_fenced >= 20,
-    /// Workers that were fenced.
+    /// The number of workers that were quarantined.
     workers_fenced >= 6,
-    /// Checks while what the probe asks was not there.
+    /// The number of health checks that ran while the probed service was down.
     probe_failures >= 100,
-    /// Probes that were suspended for that.
+    /// The number of probes that the circuit breaker suspended.
     probes_suspended >= 20,
-    /// Times at which most of a pool failed the same check.
+    /// The number of pool outages, in which most workers of a pool failed the same check.
     pool_outages >= 20,
-    /// Leases of workers on probation.
+    /// The number of leases granted to workers on probation.
     probation_leases >= 100,
-    /// Workers that fell before their probation was over.
+    /// The number of workers that failed again during their probation.
     probation_failed >= 8,
-    /// Workers that were given up for flapping.
+    /// The number of workers that were given up because they were flapping.
     workers_flapping >= 3,
-    /// Hosts that were low on disk.
+    /// The number of receipts that reported low disk space.
     low_measures >= 20,
-    /// Hosts that had just enough for a worker that was well.
+    /// The number of receipts that reported just enough disk space for a healthy worker.
     edge_measures >= 200,
-    /// Of them, under a worker that had missed it before.
+    /// The number of borderline disk space reports for a worker that had missed the threshold before.
     edges_unwell >= 15,
-    /// Runs that found something left.
+    /// The number of cleaning runs that found leftovers.
     residue >= 50,
-    /// Streams of assignments that broke.
+    /// The number of agents' assignment watches that broke.
     watches_broken >= 1_000,
-    /// Watchers that were refused because what they asked for is gone.
+    /// The number of times that a watcher asked for events that had been compacted.
     compactions >= 50,
-    /// Clients that died and left their lease behind.
+    /// The number of clients that died without returning their lease.
     client_deaths >= 70,
-    /// Steps that a sleeping client put off.
+    /// The number of client timers that were postponed because the client was paused.
     client_pauses >= 300,
-    /// Requests that were sent again.
+    /// The number of request retries.
     retries >= 8_000,
-    /// Retries that came after their window.
+    /// The number of retries that arrived after their request had expired.
     too_old >= 50,
-    /// Calls that were refused.
+    /// The number of calls that were refused.
     refusals >= 5_000,
-    /// Calls of guests whose account had been removed.
+    /// The number of calls that were refused because the guest's account had been removed.
     guests_refused >= 500,
-    /// Replicas that started anew from their durable copy.
+    /// The number of replicas that restarted from their durable rows.
     replica_restarts >= 70,
-    /// Times at which a replica that lacked entries applied none.
+    /// The number of times that a stalled follower did not apply the entries that it was missing.
     stalls >= 15_000,
-    /// Workers granted.
+    /// The number of leases that were granted.
     grants >= 5_000,
 }

@@ -1,9 +1,8 @@
-//! Guests: each calls under an account of its own, and goes on calling when an operator has removed it.
+//! Simulated guests, which exercise `access_ends`. Each guest calls under its own account, and keeps calling after an
+//! operator has removed that account.
 //!
-//! What the server does for them is done here too: a read is judged by the state that it is answered from, and a write by the
-//! leader. Everybody else in the simulation needs no account.
-//!
-//! Never here: a decision of the registry.
+//! This module also simulates the server's authorization: a read is checked against the state that serves it, and a
+//! write is checked by the leader. No other caller in the simulation needs an account.
 
 use remuda_registry::account::{Role, Scope};
 use remuda_registry::command::{NewAccount, Operation};
@@ -16,17 +15,17 @@ use crate::record::Sent;
 use crate::rules::Broken;
 use crate::world::{AGENTS, Message, Origin, Phase, Timer, WORKERS, World};
 
-/// How many there are.
+/// The number of guests.
 pub(crate) const GUESTS: usize = 4;
 
-/// What the token of all of them hashes to.
+/// The hash of the access token that all guests use.
 const SECRET: SecretHash = SecretHash([7; 32]);
 
 fn account(guest: usize) -> AccountId {
     AccountId::from(format!("guest-{guest}"))
 }
 
-/// What makes their accounts.
+/// Returns the commands that create the guests' accounts.
 pub(crate) fn accounts() -> impl Iterator<Item = Command> {
     (0..GUESTS).map(|guest| {
         Command::CreateAccount(Box::new(NewAccount {
@@ -43,7 +42,7 @@ pub(crate) fn accounts() -> impl Iterator<Item = Command> {
 }
 
 impl World {
-    /// A guest looks at a worker, or puts it back into use.
+    /// Makes a guest either read or uncordon a random worker, and schedules its next call.
     pub(crate) fn visit(&mut self, guest: usize) {
         let next = 1_000 + self.rng.below(4_000);
         self.after(next, Timer::Guest { guest });
@@ -68,7 +67,7 @@ impl World {
         }
     }
 
-    /// An operator removes the account of a guest.
+    /// Sends an operator's request to remove a guest's account.
     pub(crate) fn show_out(&mut self, guest: usize) {
         let (name, now) = (account(guest).to_string(), self.now);
         let removals = &mut self.record.history.removals;
@@ -81,7 +80,7 @@ impl World {
         self.send(Message::Ask(Ask::Write { from: Origin::Remover { guest }, op, request }));
     }
 
-    /// The operator hears that the account is gone.
+    /// Records that the removal of a guest's account has been acknowledged.
     pub(crate) fn shown_out(&mut self, guest: usize, answer: &Answer) {
         let Answer::Ok { revision, .. } = answer else { return };
         let (name, now) = (account(guest).to_string(), self.now);
@@ -90,14 +89,15 @@ impl World {
         (removal.answered_at, removal.revision) = (now, *revision);
     }
 
-    /// The leader judges who writes; not so where it believes the replica that was called, which may be far behind.
+    /// Returns `true` if the leader authorizes the caller's write. With the `BelieveFollower` bug, the replica that
+    /// lags the most decides instead.
     pub(crate) fn admits_write(&mut self, from: Origin, op: usize, leader: usize) -> bool {
         let last = || (0..REPLICAS).min_by_key(|replica| self.cluster.replicas[*replica].applied);
         let called = last().filter(|_| self.broken == Some(Broken::BelieveFollower));
         self.admits(from, op, called.unwrap_or(leader))
     }
 
-    /// Whether a replica knows the account of who calls.
+    /// Returns `true` if the caller needs no account, or has a valid one in the state of `replica`.
     pub(crate) fn admits(&mut self, from: Origin, op: usize, replica: usize) -> bool {
         let state = &self.cluster.replicas[replica].state;
         let account = AccountId::from(self.record.history.ops[op].process.as_str());
@@ -107,7 +107,7 @@ impl World {
     }
 }
 
-/// What a replica tells whom it does not know.
+/// Returns the refusal for a caller whose account is unknown.
 pub(crate) fn unknown() -> Answer {
     Answer::Refused { revision: None, reason: "TOKEN_UNKNOWN".into(), superseded_by: None }
 }

@@ -1,16 +1,22 @@
-//! The simulation: registry, `due` and the agents' state machines under a network and processes that fail, from a seed.
+//! A deterministic simulation of the registry, its reconciler (`due`) and the agents' state machines, with a faulty
+//! network and failing processes.
 //!
-//! One thread, one queue, no clock. In the safety phase messages are lost, late and doubled, leaders are deposed or cut
-//! off, replicas lag and start anew, agents crash in the middle of anything, hosts go down, clients die or sleep. In the
-//! liveness phase none of that happens, and clients go on; then they stop, a night passes after which nothing of the day
-//! before is kept, and a morning begins. In the end every worker must be at rest. The
-//! judges of `remuda_tests::guarantees` read the whole history of every seed.
+//! The simulation uses one thread, one event queue and no real clock, so a seed determines everything. Each run has
+//! these phases:
 //!
-//! `REMUDA_SEED=n` runs one seed and tells more; `REMUDA_SEEDS=n` runs that many.
+//! 1. Safety: messages are lost, delayed and duplicated, leaders are deposed or partitioned, replicas lag and restart,
+//!    agents crash at any point, hosts reboot, and clients die or pause.
+//! 2. Liveness: the faults stop and the clients continue.
+//! 3. The clients stop, 25 hours pass so that all old records expire, and the clients briefly start again.
 //!
-//! Invariants
-//! * The same seed gives the same history.
-//! * A rule that is broken on purpose is found.
+//! At the end, every worker must be in a stable state. The checkers in `remuda_tests::guarantees` verify the whole
+//! history of every seed.
+//!
+//! Set `REMUDA_SEED=n` to run one seed, or `REMUDA_SEEDS=n` to run that many seeds.
+//!
+//! # Invariants
+//! * The same seed produces the same history.
+//! * Every deliberately injected bug is detected.
 
 mod agent;
 mod client;
@@ -43,45 +49,46 @@ use remuda_tests::guarantees::{Verdict, honest_answer, in_turn, judge, recovers}
 use rules::Broken;
 use world::{Phase, World};
 
-/// Seeds of one test.
+/// The number of seeds to run by default.
 const SEEDS: u64 = 200;
-/// The safety phase, in milliseconds of the world.
+/// The length of the safety phase, in simulated milliseconds.
 const SAFETY_MS: u64 = 90_000;
-/// Clients go on for this long after the faults have ended.
+/// How long clients keep working after the faults have stopped.
 const LIVENESS_MS: u64 = 60_000;
-/// And everything comes to rest within this: the longest lease, grace and cleaning one after another.
+/// The time that the system gets to settle after clients stop. It covers the longest lease, its grace period and a
+/// cleaning.
 const QUIET_MS: u64 = 75_000;
-/// A night in which nothing happens: longer than anything is kept but workers and pools.
+/// The length of the idle period. It exceeds the retention of every record except workers and pools.
 const NIGHT_MS: u64 = 25 * 60 * 60 * 1_000;
-/// Clients go on for this long the next morning.
+/// How long clients work again after the idle period.
 const MORNING_MS: u64 = 12_000;
-/// A check of an idle worker takes no longer than this, where nothing fails.
+/// The longest time that an idle check takes when there are no faults.
 const CHECK_MS: u64 = 10_000;
-/// Messages delivered per seed, at least.
+/// The minimum number of messages that must be delivered in each seed.
 const DELIVERED_MIN: u64 = 2_000;
-/// Leader changes per seed, and crashes of agents, at least.
+/// The minimum number of leader changes in each seed, and also of agent crashes.
 const CHANGES_MIN: u64 = 5;
 
-/// How often, by name.
+/// Counters by name.
 type Counts = BTreeMap<&'static str, u64>;
-/// Of all seeds: faults, facts judged by promise, commands accepted.
+/// The totals over all seeds: faults, checks made per guarantee, and accepted commands.
 type Totals = (Faults, Counts, Counts);
 
-/// What a seed came to.
+/// The result of simulating one seed.
 struct Run {
     history: History,
     verdicts: Vec<Verdict>,
     faults: Faults,
-    /// Commands that were accepted, by name.
+    /// The number of accepted commands, by command name.
     done: Counts,
     trace: u64,
-    /// Grants made after the faults had ended.
+    /// The number of leases that were granted after the faults had stopped.
     lively: u64,
-    /// Grants to jobs whose key was fenced.
+    /// A description of each lease that was wrongly granted to a job with a blocked key.
     granted_fenced: Vec<String>,
 }
 
-/// Runs a seed to its end.
+/// Simulates one seed through all phases, optionally with an injected bug, and checks its history.
 fn run(seed: u64, broken: Option<Broken>) -> Run {
     let mut world = World::new(seed, broken);
     world.run(SAFETY_MS);
@@ -131,7 +138,7 @@ fn run(seed: u64, broken: Option<Broken>) -> Run {
 }
 
 impl World {
-    /// Goes on until no worker is being checked for having stood idle: that comes again for ever, and takes a moment.
+    /// Runs until no worker is in an idle check. Idle checks recur forever, but each one is short.
     fn finish_checks(&mut self) {
         let latest = self.now + CHECK_MS;
         let checked = |world: &Self| {
@@ -145,7 +152,7 @@ impl World {
     }
 }
 
-/// Writes down where each worker came to rest.
+/// Records the final state of each worker in the history.
 fn end(world: &mut World) {
     let state = world.cluster.newest();
     state.check().expect("the state keeps its invariants");
@@ -175,7 +182,7 @@ fn seeds() -> Vec<u64> {
     }
 }
 
-/// Judges one seed; what is wrong with it.
+/// Simulates one seed, adds its counts to `totals` and returns a message for each failure.
 fn failures(seed: u64, totals: &Mutex<Totals>) -> Vec<String> {
     let run = match catch_unwind(AssertUnwindSafe(|| run(seed, None))) {
         Ok(run) => run,

@@ -1,6 +1,5 @@
-//! Operators: they cordon, drain, hold, retire and put back into use, and make, change and delete pools.
-//!
-//! Never here: a thought of what would be sensible; operators try everything.
+//! Simulated operators. They cordon, drain, hold, retire and resume workers, and they create, update and delete pools.
+//! Their actions are random rather than sensible.
 
 use remuda_registry::command::Operation;
 use remuda_registry::worker::Then;
@@ -14,16 +13,18 @@ use crate::record::Sent;
 use crate::recovery::removed_by;
 use crate::world::{AGENTS, Message, Origin, Phase, Timer, WORKERS, World};
 
-/// Workers that operators retire: few, for they do not come back, and clients need some.
+/// The indexes of the workers that may be retired. There are only a few, because retirement is permanent and clients
+/// need workers.
 const RETIRED: [usize; 2] = [0, 2];
 
-/// Whether a worker is one of those that clients can do without.
+/// Returns `true` if this worker may be retired permanently during the simulation.
 pub(crate) fn may_be_the_last(id: &WorkerId) -> bool {
     RETIRED.iter().any(|number| worker(*number) == *id)
 }
 
 impl World {
-    /// An operator's wish; once the faults have ended operators restore the workers that wait for them.
+    /// Performs random operator actions during the safety phase. Afterwards, only restores the workers that need an
+    /// operator.
     pub(crate) fn operate(&mut self) {
         match self.phase {
             Phase::Safety => {
@@ -89,7 +90,7 @@ impl World {
         }
     }
 
-    /// An order after which a worker does not come back.
+    /// Returns a random operation that retires a worker permanently.
     fn last_wish(&mut self) -> Operation {
         let now = self.rng.chance(400);
         if self.rng.chance(500) {
@@ -99,7 +100,8 @@ impl World {
         }
     }
 
-    /// Pools come, change and go: one without workers, in which acquires wait, and the settings of another.
+    /// Creates or deletes the pool without workers, in which acquires have to wait, or changes the settings of the
+    /// first pool.
     fn settle_pool(&mut self) {
         let actor = "operator".into();
         let command = match self.rng.below(3) {
@@ -117,14 +119,14 @@ impl World {
         self.give(call, command);
     }
 
-    /// A job key gets workers again, whatever its jobs did.
+    /// Unblocks a job key, regardless of what its jobs did.
     fn forgive(&mut self, pool: &str, key: &str) {
         let call = Call::Operate { worker: String::new(), verb: "UnfenceJobKey".into() };
         let (pool, key) = (PoolId::from(pool), key.into());
         self.give(call, Command::UnfenceJobKey { pool, key, actor: "operator".into(), reason: "because".into() });
     }
 
-    /// A pool's probe is judged again, whatever it did.
+    /// Resumes a pool's probe, regardless of why it was suspended.
     fn judge_again(&mut self, pool: &str) {
         let call = Call::Operate { worker: String::new(), verb: "ResumeProbe".into() };
         let (pool, probe, actor, reason) = (PoolId::from(pool), PROBE.into(), "operator".into(), "because".into());

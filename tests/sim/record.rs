@@ -1,6 +1,4 @@
-//! What the simulation writes down for the judges: events in their words, calls with their answers, deeds on hosts.
-//!
-//! Never here: a judgment.
+//! Records the history that the checkers verify: committed events, calls with their responses, and actions on hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,25 +10,25 @@ use remuda_tests::guarantees::history::{
 };
 use remuda_wire::reasons;
 
-/// The history in the making.
+/// Builds the history of a simulation run.
 #[derive(Default)]
 pub(crate) struct Record {
     pub(crate) history: History,
-    /// Commands that were accepted, by name.
+    /// The number of accepted commands, by command name.
     pub(crate) done: BTreeMap<&'static str, u64>,
-    /// When the run that an event closes was late.
+    /// The deadline of the cleaning run that each event closes, by the event's position.
     deadlines: BTreeMap<(u64, u32), u64>,
-    /// Jobs by their waiters.
+    /// The job of each waiter.
     waiters: BTreeMap<remuda_registry::WaiterId, String>,
     deeds: u64,
-    /// The pool and key of each job that has one.
+    /// The pool and job key of each job that has a key.
     pub(crate) keys: BTreeMap<String, (String, String)>,
     fenced: BTreeSet<(String, String)>,
-    /// Grants to jobs whose key was fenced.
+    /// A description of each lease that was wrongly granted to a job with a blocked key.
     pub(crate) granted_fenced: Vec<String>,
 }
 
-/// What makes a call's op.
+/// The details of a call that is being sent.
 pub(crate) struct Sent<'a> {
     pub(crate) process: String,
     pub(crate) call: Call,
@@ -39,7 +37,7 @@ pub(crate) struct Sent<'a> {
 }
 
 impl Record {
-    /// A call is sent; nothing is known of it yet.
+    /// Records that a call was sent, with an unknown outcome so far. Returns the index of its op.
     pub(crate) fn sent(&mut self, now: u64, sent: Sent<'_>) -> usize {
         let id = self.history.ops.len();
         self.history.ops.push(Op {
@@ -57,7 +55,7 @@ impl Record {
         id
     }
 
-    /// A call is answered; `false` where it had been answered before.
+    /// Records the response to a call. Returns `false`, and changes nothing, if the call already has a response.
     pub(crate) fn answered(&mut self, op: usize, now: u64, by: u64, answer: Answer) -> bool {
         let op = &mut self.history.ops[op];
         if op.returned_at.is_some() {
@@ -67,19 +65,20 @@ impl Record {
         true
     }
 
-    /// A replica that was cut off hears the others again.
+    /// Records that a partitioned replica can reach the others again.
     pub(crate) fn reached(&mut self, replica: u64, now: u64) {
         let open = self.history.cuts.iter_mut().filter(|cut| cut.replica == replica && cut.until == u64::MAX);
         open.for_each(|cut| cut.until = now);
     }
 
-    /// Something happened on a host.
+    /// Records an action on a worker's host.
     pub(crate) fn deed(&mut self, worker: &WorkerId, deed: Deed) {
         self.deeds += 1;
         self.history.hosts.push(HostRecord { at: self.deeds, worker: worker.to_string(), deed });
     }
 
-    /// An entry was committed with these events; `late` says when a worker's open run was late before it.
+    /// Records the events of a committed entry. `deadlines_before` holds the deadline of each worker's open cleaning
+    /// run before the entry was applied.
     pub(crate) fn committed(&mut self, revision: u64, events: &[Event], late: &BTreeMap<WorkerId, u64>) {
         self.history.to_revision = revision;
         for (ordinal, event) in (0..).zip(events) {
@@ -97,7 +96,7 @@ impl Record {
         }
     }
 
-    /// Follows which keys are fenced, by what the log tells, and finds grants that jobs with such a key should not have had.
+    /// Tracks which job keys are blocked, and records any lease that is granted to a job with a blocked key.
     fn fence(&mut self, revision: u64, fact: &Fact) {
         match fact {
             Fact::JobKeyFenced { pool, key, .. } => {
@@ -117,14 +116,15 @@ impl Record {
         }
     }
 
-    /// Counts what was done, by the names of the commands.
+    /// Counts the accepted commands of an entry, by command name.
     pub(crate) fn accepted(&mut self, requests: &[Request], results: &[Result<Outcome, Refusal>]) {
         for (request, _) in requests.iter().zip(results).filter(|(_, result)| result.is_ok()) {
             *self.done.entry(request.command.name()).or_default() += 1;
         }
     }
 
-    /// The requests of an entry; each event that only one of them can have made is the effect of one copy.
+    /// Records the request ids of an entry. Each event is attributed to at most one attempt, which is then marked as
+    /// having taken effect.
     pub(crate) fn requests(&mut self, revision: u64, log_time: u64, requests: &[Request], events: &[Event]) {
         let mut taken = vec![false; events.len()];
         for request in requests {
@@ -142,7 +142,7 @@ impl Record {
         }
     }
 
-    /// An event in the judges' words.
+    /// Converts a registry event to the checkers' event type.
     pub(crate) fn judged_event(&self, revision: u64, ordinal: u32, event: &Event) -> JudgedEvent {
         let mut judged = JudgedEvent {
             revision,
@@ -192,7 +192,8 @@ impl Record {
     }
 }
 
-/// Whether only this request can have made that event. To wait is no effect: it may still come to nothing.
+/// Returns `true` if only `request` can have produced `event`. Queuing a waiter does not count as an effect, because it
+/// may never be granted.
 fn is_effect(request: &Request, event: &Event) -> bool {
     use remuda_registry::Command;
     match (&request.command, &event.fact) {
@@ -200,7 +201,7 @@ fn is_effect(request: &Request, event: &Event) -> bool {
             moved.to == Some(StateKind::Busy) && moved.job.as_ref() == Some(&acquire.job)
         }
         (Command::BeginReturn { worker, epoch, .. }, Fact::Worker(moved)) => {
-            // The clock or an operator may have ended the lease earlier in the same entry.
+            // A timeout or an operator may have ended the lease earlier in the same entry.
             let returned = moved.cause == Some(Cause::Returned);
             returned && moved.worker == *worker && moved.from == Some(StateKind::Busy) && moved.epoch == Some(*epoch)
         }
@@ -220,7 +221,8 @@ pub(crate) fn condition(state: StateKind) -> Condition {
     }
 }
 
-/// A result in the judges' words. `first` is the revision at which a remembered answer was made.
+/// Converts a registry result to the checkers' `Answer` type. For a repeated request, `first` is the revision of the
+/// original response.
 pub(crate) fn answer(result: &Result<Outcome, Refusal>, revision: u64, first: Option<u64>) -> Answer {
     let ok = |revision, effect| Answer::Ok { revision, effect };
     let first = first.unwrap_or(revision);

@@ -7,7 +7,7 @@ use remuda_tests::guarantees::recovers::{Observation, RemovedBy};
 use crate::record::condition;
 use crate::world::World;
 
-/// Returns who removed a worker from service, or `None` if it must come back by itself.
+/// Returns the reason why a worker was taken out of service, or `None` if it must come back by itself.
 pub(crate) fn removed_by(worker: &Worker) -> Option<RemovedBy> {
     match &worker.state {
         _ if worker.cordon.is_some() || worker.pending_move.is_some() => Some(RemovedBy::Operator),

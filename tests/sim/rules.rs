@@ -1,10 +1,8 @@
-//! Rules of the product that are broken on purpose, one at a time, to see the judges find it.
+//! Injects bugs into the simulation one at a time, to verify that the checkers detect them.
 //!
-//! Each rule names the promise that it breaks and the words by which that promise's judge must tell it; every promise has
-//! one at least. What is broken is what the simulation stands in for, or what goes into apply; apply itself is the
-//! registry's.
-//!
-//! Never here: how a rule is broken; that stands where the rule does.
+//! Each bug names the guarantee that it violates, and text that must appear in that checker's violation message. Every
+//! guarantee has at least one bug. The bugs are injected into the simulated components or into the input of `apply`,
+//! never into the registry itself.
 
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -14,18 +12,18 @@ use remuda_tests::guarantees::history::History;
 
 use crate::run;
 
-/// Seeds in which a broken rule must be found at least once.
+/// The number of seeds within which an injected bug must be detected.
 const SEEDS: u64 = 100;
 
 macro_rules! rules {
     ($($(#[$doc:meta])* $rule:ident breaks $promise:ident: $test:ident says $words:literal;)+) => {
-        /// A rule that is broken on purpose.
+        /// A bug that is deliberately injected into the simulation.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub(crate) enum Broken {
             $($(#[$doc])* $rule,)+
         }
 
-        /// The promises that have a broken rule.
+        /// The guarantees that at least one injected bug violates.
         const TRIED: &[&str] = &[$(stringify!($promise)),+];
 
         $(#[test]
@@ -35,49 +33,50 @@ macro_rules! rules {
     };
 }
 rules! {
-    /// An agent runs the job of every caller, under any epoch.
+    /// Agents start every requested job, regardless of its epoch.
     ExecuteAny breaks single_holder: a_job_under_a_stale_epoch_is_found says "began beside the one of";
-    /// A new leader says of the runs that it finds open that they are clean.
+    /// A new leader forges a clean report for every open cleaning run.
     ForgedReport breaks one_door: a_leader_that_reports_for_the_agent_is_found says "no agent had reported";
-    /// What holders and jobs declare of a worker is not heard.
+    /// Declarations that a worker is broken or not reusable are ignored.
     ForgetDeclared breaks one_door: a_declaration_that_is_forgotten_is_found says "had been declared unfit";
-    /// Returns are taken under the live epoch, whatever they present.
+    /// Returns are applied to the current lease, regardless of the epoch that they present.
     EpochCheck breaks fenced: a_return_under_a_stale_epoch_is_found says "ended no lease";
-    /// An agent starts what is new before what is old has been joined.
+    /// Agents start new work before a cancelled cleaning run has finished.
     SkipJoin breaks fenced: a_run_that_was_not_joined_is_found says "a run acted under";
-    /// Refusals name what was presented as what superseded it.
+    /// Refusals name the caller's own epoch as the one that superseded it.
     NameThePresented breaks fenced: a_refusal_that_names_what_was_presented_is_found says "is not newer than";
-    /// A leader acknowledges before the entry is committed.
+    /// The leader acknowledges a write before its entry is committed.
     EarlyAck breaks acked_is_durable: an_early_acknowledgement_is_found says "left no event";
-    /// Requests are done without being remembered.
+    /// Requests are executed without storing their outcome.
     ForgetOutcome breaks exactly_once: a_forgotten_outcome_is_found says "was granted epochs";
-    /// Requests are done whatever their `not_after`.
+    /// Requests are executed even after their `not_after` time.
     ForgetWindow breaks exactly_once: a_request_after_its_window_is_found says "was executed at";
-    /// Leases that ran out are not ended.
+    /// Expired leases are never ended.
     LoseDue breaks no_lost_worker: a_deadline_that_nobody_proposes_is_found says "ended Some(Busy)";
     /// Workers in Maintenance are never retried.
     LoseRetries breaks recovers: a_worker_that_is_never_retried_is_found says "is still Maintenance";
-    /// A replica answers reads without asking how far the log is.
+    /// Replicas serve reads without catching up with the committed log.
     StaleRead breaks linearizable: a_read_that_is_behind_is_found says "had been answered before it was sent";
-    /// A replica loses an event now and then.
+    /// Replicas occasionally drop an event.
     DropEvent breaks faithful_events: a_lost_event_is_found says "was sent as";
-    /// A leader that is cut off, or was deposed, answers reads that no quorum has confirmed.
+    /// A partitioned or deposed leader serves reads without confirmation from a quorum.
     AnswerWhileCut breaks honest_answer: an_answer_of_a_leader_that_is_cut_off_is_found says "while cut off";
-    /// The refusal of a retry is not remembered.
+    /// The refusal of a retry is not stored.
     ForgetRefusals breaks honest_answer: a_forgotten_refusal_is_found says "had been refused for good";
-    /// A replica keeps time by itself.
+    /// One replica uses its own clock instead of the entry's timestamp.
     OwnClock breaks same_state: a_replica_that_reads_a_clock_is_found says "state at";
-    /// A new leader says of the runs that it finds open that they failed.
+    /// A new leader forges a failure report for every open cleaning run.
     StartOver breaks resumed_return: a_leader_that_starts_over_is_found says "which was never reported";
-    /// Reports are taken for the open run and session, whatever they present.
+    /// Reports are applied to the current run and session, regardless of the tokens that they present.
     RunCheck breaks observed_clean: a_report_of_a_stale_run_is_found says "observed: ";
-    /// A leader takes writes from followers without asking whose they are.
+    /// The leader accepts writes forwarded by followers without checking the caller's account.
     BelieveFollower breaks access_ends: a_removed_account_that_still_writes_is_found says "had been removed";
-    /// Agents report clean what they have not looked at.
+    /// Agents report a worker as clean regardless of what they observed.
     BareVerdict breaks observed_clean: a_bare_verdict_is_found says "observed: Some(";
 }
 
-/// What a run's judges say, each with its promise; or what made it stop.
+/// Simulates one seed with an injected bug, and returns each violation with the name of its guarantee. If the run
+/// panics, returns the panic message instead.
 fn violations_of(seed: u64, broken: Broken) -> Vec<(&'static str, String)> {
     match catch_unwind(AssertUnwindSafe(|| run(seed, Some(broken)))) {
         Ok(run) => {
@@ -94,7 +93,7 @@ fn violations_of(seed: u64, broken: Broken) -> Vec<(&'static str, String)> {
     }
 }
 
-/// Some seed finds it, by a violation of this promise that says this.
+/// Asserts that some seed with this bug produces a violation of `promise` whose message contains `expected`.
 fn is_found(broken: Broken, promise: &str, says: &str) {
     let mut other = None;
     for seed in 1..=SEEDS {

@@ -1,6 +1,5 @@
-//! In some seeds the first pool is shared among teams, one of which has a limit and one of which makes way.
-//!
-//! Never here: whose turn it is; `in_turn` judges that.
+//! Sets up the seeds in which the first pool is shared among teams. One team has a worker limit, and another has
+//! preemptible jobs. The `in_turn` checker verifies the result.
 
 use std::sync::Arc;
 
@@ -13,14 +12,14 @@ use crate::SAFETY_MS;
 use crate::cluster::POOLS;
 use crate::world::{Phase, World};
 
-/// Longer than it takes until a job makes way, and shorter than `lease.max`.
+/// The length of a long wait or job. It is longer than the preemption delay and shorter than `lease.max`.
 const LONG_MS: u64 = 50_000;
 
-/// Those of `make test`. All from the first on have a shared pool.
+/// The seeds with a shared pool that `make test` runs. All higher seeds have a shared pool too.
 pub(crate) const SEEDS: std::ops::Range<u64> = 1_000_000..1_000_030;
 
 impl World {
-    /// The settings of the first pool.
+    /// Returns the sharing settings of the first pool.
     pub(crate) fn sharing(&self) -> Sharing {
         if !self.shared {
             return Sharing::default();
@@ -32,7 +31,8 @@ impl World {
         Sharing { share_by: Some(LABEL.into()), make_way: Some(of(NIGHTLY)), limits }
     }
 
-    /// The team of a client's new job, where its pool is shared. While there are faults, three clients run nightlies.
+    /// Returns the team of a client's next job, or `None` if the pool is not shared. During the safety phase, three
+    /// clients run nightly jobs.
     pub(crate) fn team(&mut self, client: usize, pool: &str) -> Option<&'static str> {
         if !self.shared || pool != POOLS[0] {
             return None;
@@ -44,8 +44,8 @@ impl World {
         })
     }
 
-    /// The worker that a team's job insists on: one that a nightly has just got. Any other becomes free before a job is asked to
-    /// make way.
+    /// Returns the worker that a team's job asks for by name: the one most recently leased to a nightly job. Any other
+    /// worker would become free before a preemption is due.
     pub(crate) fn coveted(&self, team: Option<&str>) -> Option<Arc<str>> {
         let workers = self.cluster.newest().workers().filter_map(|worker| Some((worker.lease()?, &worker.id.name)));
         let newest =
@@ -55,7 +55,8 @@ impl World {
             .map(|(_, name)| name.clone())
     }
 
-    /// A long time that ends with the faults; none after them, when all is to come to rest.
+    /// Returns a long duration that ends no later than the safety phase. After that phase it is zero, so that the
+    /// system can settle.
     pub(crate) fn long(&self) -> Millis {
         Millis(LONG_MS.min(SAFETY_MS.saturating_sub(self.now)))
     }

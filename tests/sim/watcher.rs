@@ -1,6 +1,7 @@
-//! Watchers: each follows the events that a replica has on disk, and goes on at another replica where it left off.
+//! Simulated watchers. Each one follows the events in a replica's durable rows, and sometimes resumes at another
+//! replica where it left off.
 //!
-//! Never here: a filter of the product; the prefix is the judge's.
+//! Watchers filter by the checkers' worker name prefix, rather than with the product's filter.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use remuda_tests::guarantees::history::{Event, Watch, WatchItem};
 
 use crate::world::{Timer, World};
 
-/// One watcher.
+/// A simulated watcher and the messages that it has received.
 pub(crate) struct Watcher {
     pub(crate) watch: Watch,
     replica: usize,
@@ -25,7 +26,7 @@ impl Watcher {
 }
 
 impl World {
-    /// Sends a watcher what its replica has for it.
+    /// Delivers new events to a watcher, occasionally moving it to another replica first, and schedules its next turn.
     pub(crate) fn watch(&mut self, number: usize) {
         if self.fault(60) {
             let replica = self.rng.index(3);
@@ -38,20 +39,20 @@ impl World {
         self.after(next, Timer::Watch { watcher: number });
     }
 
-    /// A watcher begins again with the first revision.
+    /// Restarts a watcher from the first revision.
     pub(crate) fn begin_again(&mut self, number: usize) {
         let watcher = &mut self.watchers[number];
         watcher.watch.items.push(WatchItem::From(0));
         watcher.passed = 0;
     }
 
-    /// The same, now.
+    /// Delivers all events that the watcher's replica has applied since the last delivery.
     pub(crate) fn show(&mut self, number: usize) {
         let watcher = &mut self.watchers[number];
         let replica = &self.cluster.replicas[watcher.replica];
         let trimmed = replica.state.events_trimmed().0;
         if watcher.passed < trimmed {
-            // What it asks for is gone: it is refused, and goes on with what there is.
+            // The requested events have been compacted. Report that, and continue with the oldest remaining ones.
             watcher.watch.items.extend([WatchItem::Compacted(trimmed + 1), WatchItem::From(trimmed)]);
             watcher.passed = trimmed;
             self.faults.compactions += 1;

@@ -1,14 +1,12 @@
-//! The simulated world: one clock, one queue, one random generator; everything else is driven from here.
+//! The simulated world, which drives everything else from one clock, one event queue and one random number generator.
 //!
 //! ```text
-//!   queue ──message──> cluster · agents · clients ──send (lost, late, doubled)──> queue
-//!         ──timer────> ticks, crashes, elections, cuts
+//!   queue ──message──> cluster · agents · clients ──send (lost, delayed, duplicated)──> queue
+//!         ──timer────> ticks, crashes, elections, partitions
 //! ```
 //!
-//! Invariants
-//! * What happens depends on the seed alone: no map here has an order of its own.
-//!
-//! Never here: what a replica, an agent or a client does with a message.
+//! # Invariants
+//! * A run depends only on its seed, so the simulation uses no map with a nondeterministic iteration order.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,28 +24,28 @@ use crate::rng::Rng;
 use crate::rules::Broken;
 use crate::watcher::Watcher;
 
-/// Agents, each on a host of its own.
+/// The number of agents. Each one has its own host.
 pub(crate) const AGENTS: usize = 3;
-/// Workers of an agent.
+/// The number of workers per agent.
 pub(crate) const WORKERS: usize = 2;
-/// Clients at a time.
+/// The number of concurrent clients.
 const CLIENTS: usize = 5;
 
-/// Bounds of the faults; of a thousand messages so many are lost, late or doubled.
+/// The rates of network faults, and the normal message delay.
 mod limits {
-    /// Lost.
+    /// The number of messages per thousand that are lost.
     pub(super) const LOST: u64 = 30;
-    /// Late by seconds.
+    /// The number of messages per thousand that are delayed by seconds.
     pub(super) const LATE: u64 = 50;
-    /// Late by more than any deadline of the pool.
+    /// The number of messages per thousand that may be delayed beyond the pools' deadlines.
     pub(super) const VERY_LATE: u64 = 6;
-    /// Doubled, where a network may do that.
+    /// The number of messages per thousand that are duplicated, among those that may be.
     pub(super) const DOUBLED: u64 = 30;
-    /// A message that is not late.
+    /// The maximum delay of a normal message.
     pub(super) const DELAY_MS: u64 = 30;
 }
 
-/// Who asked.
+/// The sender of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin {
     Client {
@@ -59,34 +57,34 @@ pub(crate) enum Origin {
         life: u64,
     },
     Operator,
-    /// An operator who removes the account of a guest.
+    /// An operator who is removing a guest's account.
     Remover {
         guest: usize,
     },
     Guest,
 }
 
-/// What travels.
+/// A message on the simulated network.
 #[derive(Debug, Clone)]
 pub(crate) enum Message {
-    /// To the leader.
+    /// A call to the cluster.
     Ask(Ask),
-    /// Back to who asked.
+    /// A replica's response to a call.
     Answer { to: Origin, op: usize, by: u64, answer: Answer, grant: Option<Box<Grant>> },
-    /// The answer to a heartbeat: the session lives or does not.
+    /// The response to a heartbeat, which tells the agent whether its session is still alive.
     Beaten { agent: usize, life: u64, session: u64, lives: bool },
-    /// An accepted open.
+    /// The response that accepts an agent's session request.
     Opened { agent: usize, life: u64, incarnation: u64, session: u64, revision: u64, served: Vec<WorkerId> },
-    /// Assignments of a watch.
+    /// A message of an agent's assignment watch.
     Assignments { agent: usize, life: u64, sent: Assignments },
-    /// A client asks an agent to run its job.
+    /// A client's request to an agent to start its job.
     Execute { client: usize, life: u64, agent: usize, worker: WorkerId, epoch: u64, job: String },
-    /// And learns whether it runs.
+    /// The agent's response to a request to start a job.
     Executed { client: usize, life: u64, epoch: u64, verdict: remuda_agent::worker::state::JobVerdict },
 }
 
 impl Message {
-    /// The agent that sends or is sent it.
+    /// Returns the agent that sends or receives this message, if there is one.
     fn agent(&self) -> Option<usize> {
         match self {
             Self::Ask(Ask::Write { from, .. } | Ask::Read { from, .. }) | Self::Answer { to: from, .. } => match from {
@@ -103,7 +101,7 @@ impl Message {
     }
 }
 
-/// What happens by itself.
+/// A timer in the simulation's event queue.
 #[derive(Debug, Clone)]
 pub(crate) enum Timer {
     Tick,
@@ -131,23 +129,23 @@ enum Item {
     Timer(Timer),
 }
 
-/// What the run is about.
+/// The phase of a simulation run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// Everything goes wrong.
+    /// Faults are being injected.
     Safety,
-    /// Nothing goes wrong any more, and clients go on.
+    /// The faults have stopped, and clients keep working.
     Liveness,
-    /// Nothing new is asked for.
+    /// Clients start no new work, so that the system can settle.
     Quiet,
 }
 
-/// Everything.
+/// The complete state of a simulation run.
 pub(crate) struct World {
     pub(crate) now: u64,
     pub(crate) rng: Rng,
     pub(crate) phase: Phase,
-    /// The first pool is shared among teams.
+    /// Whether the first pool is shared among teams.
     pub(crate) shared: bool,
     pub(crate) broken: Option<Broken>,
     pub(crate) cluster: Cluster,
@@ -156,11 +154,11 @@ pub(crate) struct World {
     pub(crate) watchers: Vec<Watcher>,
     pub(crate) record: Record,
     pub(crate) faults: Faults,
-    /// What the pools' probe asks is not there until then.
+    /// The time until which the service that the pools probe is down.
     pub(crate) unanswered_until: u64,
     queue: BTreeMap<(u64, u64), Item>,
     sent: u64,
-    /// Everything that happened, hashed.
+    /// A running hash of every message and timer, which is used to check that runs are deterministic.
     pub(crate) trace: u64,
 }
 
@@ -205,17 +203,17 @@ impl World {
         world
     }
 
-    /// Whether things go wrong.
+    /// Returns `true` if faults are being injected in the current phase.
     pub(crate) fn faulty(&self) -> bool {
         self.phase == Phase::Safety
     }
 
-    /// True in `permille` of a thousand cases, while things go wrong.
+    /// Returns `true` with a probability of `permille` in a thousand, but only while faults are being injected.
     pub(crate) fn fault(&mut self, permille: u64) -> bool {
         self.faulty() && self.rng.chance(permille)
     }
 
-    /// Sets a timer.
+    /// Schedules `timer` to fire after `delay` milliseconds.
     pub(crate) fn after(&mut self, delay: u64, timer: Timer) {
         self.push(delay, Item::Timer(timer));
     }
@@ -225,12 +223,12 @@ impl World {
         self.queue.insert((self.now + delay.max(1), self.sent), item);
     }
 
-    /// Sends what a network must not double.
+    /// Sends a message that the network may lose or delay, but not duplicate.
     pub(crate) fn send(&mut self, message: Message) {
         self.transmit(message, false);
     }
 
-    /// Sends what a network or a retry may double.
+    /// Sends a message that the network may lose, delay or duplicate.
     pub(crate) fn send_any(&mut self, message: Message) {
         self.transmit(message, true);
     }
@@ -269,14 +267,14 @@ impl World {
         delay
     }
 
-    /// A stream breaks where it loses a message; everything else is simply not heard.
+    /// Handles a lost message. Losing a watch message breaks its stream, and any other loss goes unnoticed.
     fn lost(&mut self, message: &Message) {
         if let Message::Assignments { agent, life, sent } = message {
             self.break_watch(*agent, *life, sent.stream);
         }
     }
 
-    /// Lets the world go on until `until`.
+    /// Processes messages and timers until the simulated time `until`.
     pub(crate) fn run(&mut self, until: u64) {
         while let Some(entry) = self.queue.first_entry() {
             if entry.key().0 > until {
@@ -343,11 +341,11 @@ impl World {
         }
     }
 
-    /// An answer reaches who asked; the first one counts.
+    /// Delivers a response to its caller. Only the first response to a call is recorded.
     fn answered(&mut self, (to, op): (Origin, usize), by: u64, answer: Answer, grant: Option<Box<Grant>>) {
         let now = self.now;
         let answer = match answer {
-            // What came too late was not done; what became of the copies before it, it cannot tell.
+            // An expired retry was not executed, but an earlier attempt may have been, so the outcome is unknown.
             Answer::Refused { reason, .. } if reason == TOO_OLD && self.record.history.ops[op].attempt > 1 => {
                 self.faults.too_old += 1;
                 Answer::Unknown { reason }
@@ -366,7 +364,7 @@ impl World {
         }
     }
 
-    /// One of the greater faults, and the next one is due.
+    /// Injects one major fault, such as a crash or a partition, and schedules the next one.
     fn strike(&mut self) {
         if !self.faulty() {
             return;
@@ -395,7 +393,7 @@ impl World {
         self.after(next, Timer::Fault);
     }
 
-    /// Log time as a client may have heard it.
+    /// Returns the log time as a client might have last seen it, which may come from a deposed leader.
     pub(crate) fn heard_time(&mut self) -> LogTime {
         match self.cluster.clock_of_the_past() {
             Some(past) if self.rng.chance(300) => LogTime(past),
@@ -403,12 +401,12 @@ impl World {
         }
     }
 
-    /// The label of an agent's workers.
+    /// Returns the `host` label of an agent's workers.
     pub(crate) fn label(agent: usize) -> Arc<str> {
         format!("h{agent}").into()
     }
 
-    /// The agent that serves a worker, by the worker's number.
+    /// Returns the index of the agent that serves a worker.
     pub(crate) fn host_of(worker: &WorkerId) -> usize {
         let number: usize = worker.name[1..].parse().expect("workers are numbered");
         number / WORKERS

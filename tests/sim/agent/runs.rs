@@ -1,9 +1,7 @@
-//! An agent's runs, reports and jobs: what their state machines ask for, done on a host that is made up.
+//! Simulates an agent's cleaning runs, reports and jobs, as its state machines request them.
 //!
-//! A run acts three times and then looks. One that is cancelled acts once more before it is joined, as a walker that
-//! wakes late would.
-//!
-//! Never here: whether a run may begin; the state machine has said so.
+//! A cleaning run acts three times and then inspects the host. A cancelled run acts once more before it is joined, like
+//! a real cleanup thread that notices the cancellation late.
 
 use std::sync::Arc;
 
@@ -21,7 +19,7 @@ use crate::rules::Broken;
 use crate::world::{Message, Origin, Phase, World};
 
 impl World {
-    /// The next run in the queue has its turn, where there is room.
+    /// Starts the next queued cleaning run if the agent has a free slot.
     pub(super) fn pump_queue(&mut self, number: usize) {
         let agent = &mut self.agents[number];
         let joins = self.broken != Some(Broken::SkipJoin);
@@ -57,13 +55,13 @@ impl World {
         if self.broken == Some(Broken::SkipJoin) {
             self.step(number, &worker, Input::RunEnded { run, receipt: None });
         }
-        // A walker that wakes late finishes what it was about before it sees that it is cancelled.
+        // A cleanup thread finishes its current action before it notices that it has been cancelled.
         let late = 2 + self.rng.below(if self.faulty() { 900 } else { 50 });
         self.agent_after(number, late - 1, AgentTimer::Act { worker: worker.clone(), run });
         self.agent_after(number, late, AgentTimer::Join { worker, run });
     }
 
-    /// A run stops and removes what it finds; some processes do not die at once.
+    /// Performs one action of a cleaning run, which kills the worker's processes unless they are unkillable.
     pub(super) fn act(&mut self, number: usize, id: &WorkerId, run: u64) {
         let Some(at_work) = self.agents[number].runs.get(&(id.clone(), run)) else { return };
         let powerless = at_work.powerless;
@@ -89,7 +87,7 @@ impl World {
         let blind = self.fault(15);
         if blind {
             self.faults.blind_runs += 1;
-            // Its task fails and leaves no receipt.
+            // Simulate a cleaning task that fails without producing a receipt.
             self.agents[number].runs.get_mut(&(id.clone(), run)).expect("it is at work").cancelled = true;
         }
         self.agent_after(number, 1, AgentTimer::Join { worker: id.clone(), run });
@@ -106,7 +104,7 @@ impl World {
         self.faults.edges_unwell += u64::from(edge && unwell);
         let disk_free_bytes = match (low, edge) {
             (true, _) => 1,
-            // Enough for a worker that was well, too little for one that missed it.
+            // This is enough for a healthy worker, but not for one that is recovering from a missed threshold.
             (false, true) => (256 << 20) + 1,
             (false, false) => 100 << 30,
         };
@@ -132,7 +130,7 @@ impl World {
         self.step(number, id, Input::RunEnded { run, receipt });
     }
 
-    /// Sends a report, until it is answered.
+    /// Sends a cleaning report, and schedules a retry in case there is no response.
     pub(super) fn report(&mut self, number: usize, id: &WorkerId, run: u64) {
         let agent = &mut self.agents[number];
         let (process, life) = (agent.id().to_string(), agent.life);
@@ -174,7 +172,7 @@ impl World {
             }
             return;
         }
-        // An open that was refused is tried under the next incarnation.
+        // A refused session request is retried under the next incarnation.
         if matches!(answer, Answer::Refused { .. }) && self.agents[number].opens.contains(&op) {
             let waits = self.agents[number].opening.is_some();
             if waits {
@@ -183,7 +181,7 @@ impl World {
         }
     }
 
-    /// A client asks for its job to be run.
+    /// Handles a client's request to start its job on a worker.
     pub(crate) fn execute(
         &mut self,
         number: usize,
@@ -214,7 +212,7 @@ impl World {
     }
 }
 
-/// What the run observed.
+/// Builds the receipt for a cleaning run from what the run observed.
 fn receipt(order: &CleaningRun, residue: u64, disk_free_bytes: u64) -> v1::CleaningReceipt {
     let step = |step: &v1::Step| v1::StepResult {
         name: step.name.clone(),

@@ -1,8 +1,7 @@
-//! An agent's watch: what a replica shows it of its workers, over a stream that breaks.
+//! Simulates the watch on which a replica sends an agent its workers' assignments.
 //!
-//! A message that is lost breaks the stream: nothing in it is skipped. The next one begins anew, at any replica.
-//!
-//! Never here: what an agent makes of an assignment; that is decided by `WorkerStateMachine`.
+//! Losing a message breaks the stream, so no message within a stream is skipped. The agent then opens a new stream at
+//! any replica, which starts from the current state.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +14,7 @@ use super::{AgentTimer, limits};
 use crate::cluster::REPLICAS;
 use crate::world::{Message, World};
 
-/// Assignments as a watch sends them.
+/// One message of an agent's watch, with the assignments that have changed.
 #[derive(Debug, Clone)]
 pub(crate) struct Assignments {
     pub(crate) stream: u64,
@@ -24,7 +23,7 @@ pub(crate) struct Assignments {
     assignments: Vec<(WorkerId, v1::Assignment)>,
 }
 
-/// A watch at a replica.
+/// The replica's side of an agent's watch.
 #[derive(Debug, Clone)]
 pub(super) struct Stream {
     number: u64,
@@ -34,7 +33,7 @@ pub(super) struct Stream {
 }
 
 impl World {
-    /// Opens a watch at some replica.
+    /// Opens a new watch for the agent at a random replica.
     pub(super) fn rewatch(&mut self, number: usize) {
         let replica = self.rng.index(REPLICAS);
         let agent = &mut self.agents[number];
@@ -44,7 +43,7 @@ impl World {
         self.agent_after(number, 5, AgentTimer::Pump { stream });
     }
 
-    /// A message of a watch was lost: the stream is broken.
+    /// Breaks the agent's watch after one of its messages was lost, and schedules a reopen.
     pub(crate) fn break_watch(&mut self, number: usize, life: u64, stream: u64) {
         let agent = &mut self.agents[number];
         if agent.life == life && agent.stream.as_ref().is_some_and(|live| live.number == stream) {
@@ -54,7 +53,7 @@ impl World {
         }
     }
 
-    /// A replica shows a watch what has changed.
+    /// Sends the agent any assignments that have changed at the replica that it watches.
     pub(super) fn pump(&mut self, number: usize, stream: u64) {
         let now = LogTime(self.cluster.clock());
         let agent = &mut self.agents[number];

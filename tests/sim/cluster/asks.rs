@@ -1,10 +1,9 @@
-//! What replicas are asked and what they answer: writes and heartbeats at who leads or believes so, reads anywhere.
+//! Handles the calls that simulated replicas receive. Writes and heartbeats go to the leader or to a deposed leader,
+//! and reads go to any replica.
 //!
-//! A leader that was deposed and has not heard of it takes calls like any other. What keeps its answers honest is what
-//! keeps the server's: a write is answered once it is committed, a heartbeat while a quorum was heard from a short while
-//! ago, a read once a quorum has said that this is the leader.
-//!
-//! Never here: a decision of the registry.
+//! A deposed leader that has not learned of the new term accepts calls like any other. The same rules as in the real
+//! server keep its responses correct: a write is acknowledged once it is committed, a heartbeat only within the leader
+//! lease, and a read only after a quorum has confirmed the leader.
 
 use remuda_registry::command::RunProgress;
 use remuda_registry::event::WaiterEnd;
@@ -17,18 +16,18 @@ use crate::rules::Broken;
 use crate::world::{Message, Origin, Timer, World};
 use crate::{guests, record};
 
-/// What the leader is asked.
+/// A call to the cluster.
 #[derive(Debug, Clone)]
 pub(crate) enum Ask {
-    /// A write.
+    /// A write request.
     Write { from: Origin, op: usize, request: Request },
-    /// A heartbeat: leader-local but for what it reports.
+    /// A heartbeat. The leader handles it locally, and only proposes the progress that it reports.
     Heartbeat(Heartbeat),
-    /// A linearizable read, at any replica.
+    /// A linearizable read, which any replica can serve.
     Read { from: Origin, op: usize, worker: WorkerId, replica: usize },
 }
 
-/// An agent's sign of life.
+/// A heartbeat from an agent.
 #[derive(Debug, Clone)]
 pub(crate) struct Heartbeat {
     pub(crate) agent: usize,
@@ -39,7 +38,7 @@ pub(crate) struct Heartbeat {
 }
 
 impl World {
-    /// A message for who leads, or for who believes so, has come.
+    /// Handles a call that arrives at the cluster. Some calls are routed to the deposed leader, if there is one.
     pub(crate) fn asked(&mut self, ask: Ask) {
         let astray = self.cluster.believer.is_some() && self.rng.chance(limits::ASTRAY);
         match ask {
@@ -59,7 +58,7 @@ impl World {
                 self.propose(request, Asker::Op { from, op });
             }
             Ask::Write { from, op, .. } => {
-                // No leader is known: definitely absent; or no replica answers.
+                // With no leader, the caller either gets a definite `NO_LEADER` error or no response at all.
                 if self.rng.chance(500) {
                     let by = self.rng.index(REPLICAS);
                     self.reply(by, (from, op), Answer::Absent { reason: "NO_LEADER".into() }, None);
@@ -69,7 +68,7 @@ impl World {
         }
     }
 
-    /// Takes a heartbeat, while a quorum was heard from within the leader's lease.
+    /// Handles a heartbeat. The leader only responds while its leader lease is valid.
     fn heartbeat(&mut self, heartbeat: Heartbeat, astray: bool) {
         let Heartbeat { agent, life, session, progress, retired } = heartbeat;
         let now = self.now;
@@ -93,13 +92,13 @@ impl World {
         for worker in retired {
             commands.push(Command::AcknowledgeRetired { worker, session: SessionId(session) });
         }
-        // What a leader without followers proposes is never heard of again.
+        // A deposed leader's proposals are never committed, so skip them.
         for command in commands.into_iter().filter(|_| !astray) {
             self.propose(Request::unmarked(command), Asker::None);
         }
     }
 
-    /// Sends the answer of a replica.
+    /// Sends a replica's response to the caller.
     pub(super) fn reply(
         &mut self,
         replica: usize,
@@ -110,7 +109,8 @@ impl World {
         self.send(Message::Answer { to, op, by: replica as u64 + 1, answer, grant });
     }
 
-    /// Answers a call, or keeps it open while its waiter waits. `first` is where a remembered answer was made.
+    /// Responds to a committed request, or keeps the call open if it was queued as a waiter. For a repeated request,
+    /// `first` is the revision of the original response.
     pub(super) fn answer(
         &mut self,
         (to, op): (Origin, usize),
@@ -130,7 +130,7 @@ impl World {
             (result, to, &request.command)
         {
             leader.heard.insert(opened.session, leader.clock);
-            // One that was retired while its agent was away is shown by the watch as what it is.
+            // Include workers that were retired while the agent was away, so that it learns of that through its watch.
             let shown = |result: &Result<_, _>| matches!(result, Ok(_) | Err(Refusal::WorkerRetired { .. }));
             let served = opened.workers.iter().filter(|row| shown(&row.result)).map(|row| row.worker.clone()).collect();
             let (session, revision) = (opened.session.0, opened.revision.0);
@@ -142,7 +142,7 @@ impl World {
         self.reply(replica, (to, op), answer, grant);
     }
 
-    /// Calls whose waiter is over are answered from the record.
+    /// Responds to the open calls whose waiters ended in this entry.
     pub(super) fn waiters_ended(&mut self, applied: &Applied, revision: u64) {
         for event in &applied.events {
             let Fact::WaiterEnded { waiter, end, .. } = &event.fact else { continue };
@@ -178,7 +178,7 @@ impl World {
         }
     }
 
-    /// A read goes on only where a quorum confirms that there is a leader whom this replica hears.
+    /// Starts a linearizable read. It fails unless the replica can reach a leader that has a quorum.
     fn begin_read(&mut self, asker: (Origin, usize), worker: WorkerId, replica: usize) {
         let mut needed = self.cluster.log.len() as u64;
         let until = self.now + limits::READ_MS;
@@ -194,7 +194,7 @@ impl World {
         self.read_at(replica, needed, until, asker, worker);
     }
 
-    /// Serves a read once the replica has what was committed when it came.
+    /// Serves a read once the replica has applied everything that was committed when the read arrived.
     pub(crate) fn read_at(
         &mut self,
         replica: usize,

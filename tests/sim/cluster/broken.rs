@@ -1,6 +1,7 @@
-//! Rules of apply and of leaders, broken from outside, to see the judges find it.
+//! The bugs that can be injected into the simulated leader and into the input of `apply`, to verify that the checkers
+//! detect them.
 //!
-//! Never here: anything that happens in a run whose rules hold.
+//! None of this code has any effect in a run without an injected bug.
 
 use remuda_registry::lease::JobOutcome;
 use remuda_registry::plan::{CleaningPlan, Receipt};
@@ -13,7 +14,7 @@ use crate::rules::Broken;
 use crate::world::{Origin, World};
 
 impl World {
-    /// A return is acknowledged before its entry is committed.
+    /// Injects the bug of acknowledging a return before its entry is committed.
     pub(super) fn acknowledge_early(&mut self, from: Origin, op: usize, request: &Request) {
         if self.broken != Some(Broken::EarlyAck) {
             return;
@@ -24,7 +25,7 @@ impl World {
         self.reply(leader, (from, op), Answer::Ok { revision, effect }, None);
     }
 
-    /// A new leader reports on the runs that it finds open as if it had looked: that they are clean, or that they failed.
+    /// Injects the bug in which a new leader forges a report, clean or failed, for every open cleaning run.
     pub(super) fn report_for_agents(&mut self) {
         let Some(leader) = &self.cluster.leader else { return };
         let state = &self.cluster.replicas[leader.replica].state;
@@ -46,7 +47,7 @@ impl World {
         }
     }
 
-    /// What was presented stands as what superseded it.
+    /// Injects the bug in which a refusal names the caller's own epoch as the one that superseded it.
     pub(super) fn name_the_presented(&self, op: usize, answer: &mut Answer) {
         if self.broken == Some(Broken::NameThePresented)
             && let Answer::Refused { superseded_by: Some(named), .. } = answer
@@ -56,7 +57,7 @@ impl World {
         }
     }
 
-    /// Drops the ends of leases, or the retries, from the commands that are due.
+    /// Injects the bug of dropping lease expirations or Maintenance retries from the commands that are due.
     pub(super) fn forget_due(&self, due: &mut Vec<Command>) {
         if self.broken == Some(Broken::LoseDue) {
             due.retain(|command| !matches!(command, Command::EndLease { .. }));
@@ -66,14 +67,15 @@ impl World {
         }
     }
 
-    /// A replica adds a millisecond of its own to what the entry says.
+    /// Injects the bug in which one replica uses its own clock, by adding a millisecond to the entry's timestamp.
     pub(super) fn own_clock(&self, replica: usize, frame: &mut Frame) {
         if self.broken == Some(Broken::OwnClock) && replica == 2 {
             frame.stamp.0 += 1;
         }
     }
 
-    /// Breaks a rule of apply from outside: a stale token is made the live one, a mark is lost or says something else.
+    /// Injects bugs into `apply` by altering its input, for example by replacing a stale token with the current one or
+    /// by removing a request's id.
     pub(super) fn sabotage(&self, mut request: Request) -> Request {
         let far = self.cluster.newest().log_time() + limits::REQUEST_WINDOW;
         match self.broken {

@@ -1,6 +1,4 @@
-//! Leaders: elected, deposed, cut off; their clock, their tick and what they alone know.
-//!
-//! Never here: a decision of the registry; what the clock demands is `due`.
+//! Simulates leaders: their election, partitioning and removal, their clock and their periodic tick.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,7 +10,8 @@ use crate::rules::Broken;
 use crate::world::{Timer, World};
 
 impl World {
-    /// The leader's tick: time, silence, and what is due.
+    /// Runs the leader's tick: advances log time, ends timed-out sessions and waiters, and proposes the commands that
+    /// are due.
     pub(crate) fn tick(&mut self) {
         self.after(limits::TICK_MS, Timer::Tick);
         let now = self.now;
@@ -53,7 +52,8 @@ impl World {
         }
     }
 
-    /// The leader is deposed; what was in flight survives up to some point. It may go on believing that it leads.
+    /// Deposes the leader and schedules an election. A random prefix of its pending entries survives, and it may keep
+    /// acting as the leader for a while.
     pub(crate) fn depose(&mut self) {
         let Some(mut old) = self.cluster.leader.take() else { return };
         self.faults.leader_changes += 1;
@@ -65,7 +65,7 @@ impl World {
         }
         self.faults.entries_dropped += old.pending.len() as u64;
         if old.cut && self.cluster.believer.is_some() {
-            // Two of three are not cut off: they are who elects.
+            // An election needs two connected replicas, so the earlier deposed leader must rejoin first.
             self.hears();
         }
         let election = 150 + self.rng.below(2_500);
@@ -78,7 +78,7 @@ impl World {
         }
     }
 
-    /// A deposed leader is cut off and believes for a while that it leads.
+    /// Partitions a deposed leader, which keeps acting as the leader until it learns of the new term.
     fn believe(&mut self, mut old: Leader) {
         let (now, term) = (self.now, old.term);
         if !old.cut {
@@ -91,7 +91,8 @@ impl World {
         self.cluster.believer = Some(old);
     }
 
-    /// The leader of the past hears of the new term, and answers its callers that the effect is unknown.
+    /// Makes the deposed leader learn of the new term. It tells its waiting callers that the outcome of their calls is
+    /// unknown.
     pub(crate) fn hears(&mut self) {
         let Some(old) = self.cluster.believer.take() else { return };
         self.record.reached(old.replica as u64 + 1, self.now);
@@ -105,14 +106,15 @@ impl World {
         }
     }
 
-    /// The same, where it is still the leader of that term.
+    /// Makes the deposed leader step down if it is still the leader of `term`.
     pub(crate) fn hears_of(&mut self, term: u64) {
         if self.cluster.believer.as_ref().is_some_and(|leader| leader.term == term) {
             self.hears();
         }
     }
 
-    /// A replica leads: it has all that was committed, and commits what survived before anything of its own.
+    /// Makes a replica the leader. It first applies all committed entries, and then commits its predecessor's surviving
+    /// entries before any of its own.
     pub(crate) fn elected(&mut self, number: usize) {
         while self.cluster.replicas[number].applied < self.cluster.log.len() as u64 {
             self.apply_next(number);
@@ -122,7 +124,7 @@ impl World {
         let now = self.now;
         self.cluster.leader = Some(Leader::new(number, term, now));
         for (old, mut entry) in std::mem::take(&mut self.cluster.survivors) {
-            // Callers of the deposed leader get no answer.
+            // The deposed leader's callers get no response.
             entry.askers.fill(Asker::None);
             self.commit(old, entry);
         }
@@ -139,7 +141,7 @@ impl World {
         self.propose(Request::unmarked(Command::Tick), Asker::None);
     }
 
-    /// The leader cannot reach a quorum for a while; the others may elect another meanwhile.
+    /// Partitions the leader from the other replicas for a while. They may elect a new leader in the meantime.
     pub(crate) fn cut(&mut self) {
         let lasts = 500 + self.rng.below(20_000);
         let Some(mut leader) = self.cluster.leader.take_if(|leader| !leader.cut) else { return };
@@ -154,7 +156,7 @@ impl World {
         }
     }
 
-    /// A night passes in which nothing happens but that agents beat: log time leaps.
+    /// Advances log time by `duration` at once, as if nothing but heartbeats had happened during that time.
     pub(crate) fn night(&mut self, lasts: u64) {
         let leader = self.leader().expect("nothing fails at night");
         leader.clock += lasts;
@@ -167,7 +169,7 @@ impl World {
         self.record.history.cuts.push(Cut { replica: leader.replica as u64 + 1, from: self.now, until: u64::MAX });
     }
 
-    /// The others elect another leader, if this one is still cut off.
+    /// Deposes the leader of `term` if it is still partitioned.
     pub(crate) fn succeeded(&mut self, term: u64) {
         if self.cluster.leader.as_ref().is_some_and(|leader| leader.term == term && leader.cut) {
             self.depose();
@@ -183,13 +185,13 @@ impl World {
         self.commit_upto(term, u64::MAX);
     }
 
-    /// A follower applies nothing for a while: its watchers lag.
+    /// Stops a random follower from applying entries for a while, so that its watchers lag.
     pub(crate) fn stall_replica(&mut self) {
         let number = self.rng.index(REPLICAS);
         self.cluster.replicas[number].stalled_until = self.now + self.rng.below(15_000);
     }
 
-    /// A replica starts anew from its durable copy.
+    /// Restarts a random replica from its durable rows, and checks that its state digest is unchanged.
     pub(crate) fn restart_replica(&mut self) {
         let number = self.rng.index(REPLICAS);
         let replica = &mut self.cluster.replicas[number];
@@ -225,12 +227,12 @@ impl Leader {
         }
     }
 
-    /// Whether a quorum was heard from within the leader's lease.
+    /// Returns `true` if the leader has heard from a quorum within its leader lease.
     pub(super) fn is_backed(&self, now: u64) -> bool {
         !self.cut || now < self.acked + limits::LEASE_MS
     }
 
-    /// The accumulator adds real time, unless no quorum is heard.
+    /// Advances the leader's log time by the elapsed real time, unless the leader is partitioned.
     pub(super) fn advance(&mut self, now: u64) {
         if !self.cut {
             self.clock += now - self.ticked_at;
