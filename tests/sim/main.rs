@@ -186,7 +186,7 @@ fn seeds() -> Vec<u64> {
 fn failures(seed: u64, totals: &Mutex<Totals>) -> Vec<String> {
     let run = match catch_unwind(AssertUnwindSafe(|| run(seed, None))) {
         Ok(run) => run,
-        Err(_) => return vec![format!("seed {seed}: stopped, see above")],
+        Err(_) => return vec![format!("seed {seed}: panicked, see above")],
     };
     let mut found: Vec<String> = run.granted_fenced.iter().map(|text| format!("seed {seed}: {text}")).collect();
     for verdict in &run.verdicts {
@@ -203,7 +203,7 @@ fn failures(seed: u64, totals: &Mutex<Totals>) -> Vec<String> {
     ];
     for (what, count, least) in enough {
         if count < least {
-            found.push(format!("seed {seed}: only {count} {what} of {least}"));
+            found.push(format!("seed {seed}: only {count} {what}, expected at least {least}"));
         }
     }
     let mut totals = totals.lock().expect("no test panics while it holds this");
@@ -261,6 +261,6 @@ fn the_same_seed_is_the_same_history() {
     for seed in [1, 2, 3] {
         let (first, second) = (run(seed, None), run(seed, None));
         assert_eq!((first.trace, first.faults), (second.trace, second.faults), "seed {seed}");
-        assert!(first.history == second.history, "seed {seed}: two histories");
+        assert!(first.history == second.history, "seed {seed}: the two runs have different histories");
     }
 }

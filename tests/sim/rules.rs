@@ -34,7 +34,7 @@ macro_rules! rules {
 }
 rules! {
     /// Agents start every requested job, regardless of its epoch.
-    ExecuteAny breaks single_holder: a_job_under_a_stale_epoch_is_found says "began beside the one of";
+    ExecuteAny breaks single_holder: a_job_under_a_stale_epoch_is_found says "started while another job was running";
     /// A new leader forges a clean report for every open cleaning run.
     ForgedReport breaks one_door: a_leader_that_reports_for_the_agent_is_found says "no agent had reported";
     /// Declarations that a worker is broken or not reusable are ignored.
