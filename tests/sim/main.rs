@@ -125,7 +125,7 @@ fn run(seed: u64, broken: Option<Broken>) -> Run {
     for watcher in 0..world.watchers.len() {
         world.show(watcher);
     }
-    end(&mut world);
+    record_endings(&mut world);
     let done = std::mem::take(&mut world.record.done);
     let granted_fenced = std::mem::take(&mut world.record.granted_fenced);
     let mut history = std::mem::take(&mut world.record.history);
@@ -153,7 +153,7 @@ impl World {
 }
 
 /// Records the final state of each worker in the history.
-fn end(world: &mut World) {
+fn record_endings(world: &mut World) {
     let state = world.cluster.newest();
     state.check().expect("the state keeps its invariants");
     for worker in state.workers() {

@@ -82,7 +82,7 @@ impl World {
         let lives = state.session(SessionId(session)).is_some();
         let retired: Vec<_> = retired.into_iter().filter(|worker| lives && state.worker(worker).is_some()).collect();
         if lives {
-            leader.heard.insert(SessionId(session), leader.clock);
+            leader.last_heartbeats.insert(SessionId(session), leader.clock);
         }
         self.send(Message::Beaten { agent, life, session, lives });
         let mut commands = Vec::new();
@@ -129,7 +129,7 @@ impl World {
         if let (Ok(Outcome::SessionOpened(opened)), Origin::Agent { agent, life }, Command::OpenSession(open)) =
             (result, to, &request.command)
         {
-            leader.heard.insert(opened.session, leader.clock);
+            leader.last_heartbeats.insert(opened.session, leader.clock);
             // Include workers that were retired while the agent was away, so that it learns of that through its watch.
             let shown = |result: &Result<_, _>| matches!(result, Ok(_) | Err(Refusal::WorkerRetired { .. }));
             let served = opened.workers.iter().filter(|row| shown(&row.result)).map(|row| row.worker.clone()).collect();

@@ -18,12 +18,12 @@ impl World {
         let Some(leader) = self.cluster.leader.as_mut() else { return };
         leader.advance(now);
         let clock = leader.clock;
-        let silent: Vec<_> = leader.heard.iter().filter(|(_, heard)| **heard + limits::SILENT_MS < clock).collect();
+        let silent: Vec<_> = leader.last_heartbeats.iter().filter(|(_, heard)| **heard + limits::SILENT_MS < clock).collect();
         let silent: Vec<_> = silent.into_iter().map(|(session, _)| *session).collect();
         let unattended: Vec<_> = leader.vouched.iter().filter(|(_, at)| **at + limits::UNATTENDED_MS < clock).collect();
         let unattended: Vec<_> = unattended.into_iter().map(|(waiter, _)| *waiter).collect();
         for session in &silent {
-            leader.heard.remove(session);
+            leader.last_heartbeats.remove(session);
         }
         for waiter in &unattended {
             leader.vouched.remove(waiter);
@@ -135,7 +135,7 @@ impl World {
         let leader = self.cluster.leader.as_mut().expect("it was set above");
         leader.clock = state.log_time().0;
         let first = leader.clock + limits::FIRST_PERIOD_MS;
-        leader.heard = state.sessions().map(|(session, _)| (session, first)).collect();
+        leader.last_heartbeats = state.sessions().map(|(session, _)| (session, first)).collect();
         leader.vouched = state.waiters().map(|waiter| (waiter.id, leader.clock)).collect();
         self.report_for_agents();
         self.propose(Request::unmarked(Command::Tick), Asker::None);
@@ -160,7 +160,7 @@ impl World {
     pub(crate) fn night(&mut self, lasts: u64) {
         let leader = self.leader().expect("nothing fails at night");
         leader.clock += lasts;
-        leader.heard.values_mut().chain(leader.vouched.values_mut()).for_each(|heard| *heard += lasts);
+        leader.last_heartbeats.values_mut().chain(leader.vouched.values_mut()).for_each(|heard| *heard += lasts);
     }
 
     fn cut_off(&mut self, leader: &mut Leader) {
@@ -221,7 +221,7 @@ impl Leader {
             inbox: Vec::new(),
             pending: VecDeque::new(),
             numbered: 0,
-            heard: BTreeMap::new(),
+            last_heartbeats: BTreeMap::new(),
             vouched: BTreeMap::new(),
             calls: BTreeMap::new(),
         }
