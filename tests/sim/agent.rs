@@ -18,9 +18,9 @@ use remuda_tests::guarantees::history::{Call, Deed};
 use remuda_wire::v1;
 
 use crate::client::worker;
-use crate::cluster::{Ask, Heartbeat};
+use crate::cluster::{ClusterCall, Heartbeat};
 use crate::record::Sent;
-use crate::world::{Message, Origin, Timer, WORKERS, World};
+use crate::world::{Message, Origin, Timer, WORKERS_PER_AGENT, World};
 
 pub(crate) use watch::Assignments;
 use watch::Stream;
@@ -28,26 +28,26 @@ use watch::Stream;
 /// Timing constants that stand in for those of the real agent.
 mod limits {
     /// The interval between heartbeats.
-    pub(super) const BEAT_MS: u64 = 1_000;
+    pub(super) const HEARTBEAT_INTERVAL_MS: u64 = 1_000;
     /// The delay before an unanswered session request or report is sent again.
     pub(super) const RETRY_MS: u64 = 1_500;
     /// The interval at which a replica checks for new assignments to send on a watch.
-    pub(super) const PUMP_MS: u64 = 60;
+    pub(super) const WATCH_POLL_INTERVAL_MS: u64 = 60;
     /// The delay before a broken watch is reopened.
-    pub(super) const REWATCH_MS: u64 = 1_000;
+    pub(super) const WATCH_REOPEN_DELAY_MS: u64 = 1_000;
     /// The maximum number of cleaning runs that an agent executes concurrently.
-    pub(super) const PARALLEL: usize = 1;
+    pub(super) const MAX_CONCURRENT_RUNS: usize = 1;
 }
 
 /// The timers of a simulated agent.
 #[derive(Debug, Clone)]
 pub(crate) enum AgentTimer {
     Open { incarnation: u64 },
-    Beat,
-    Pump { stream: u64 },
+    Heartbeat,
+    PollWatch { stream: u64 },
     Watch,
-    Woke { worker: WorkerId },
-    Turn { worker: WorkerId, run: u64 },
+    StateMachine { worker: WorkerId },
+    GrantSlot { worker: WorkerId, run: u64 },
     Act { worker: WorkerId, run: u64 },
     Observe { worker: WorkerId, run: u64 },
     Join { worker: WorkerId, run: u64 },
@@ -61,7 +61,7 @@ struct Run {
     cancelled: bool,
     residue: u64,
     /// Whether the run fails to stop the job's processes, because they cannot be killed.
-    powerless: bool,
+    cannot_kill: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -81,7 +81,7 @@ pub(crate) struct Agent {
     boot: u64,
     processes: BTreeMap<WorkerId, BTreeSet<u64>>,
     /// Identifies the agent's current process. Timers and messages for an earlier process are dropped.
-    life: u64,
+    instance: u64,
     pub(crate) up: bool,
     /// The time until which the agent can neither send nor receive messages.
     pub(crate) isolated_until: u64,
@@ -101,12 +101,12 @@ impl Agent {
     pub(crate) fn new(number: usize) -> Self {
         Self {
             number,
-            workers: (0..WORKERS).map(|index| worker(number * WORKERS + index)).collect(),
+            workers: (0..WORKERS_PER_AGENT).map(|index| worker(number * WORKERS_PER_AGENT + index)).collect(),
             incarnation: 0,
             disk: BTreeMap::new(),
             boot: 1,
             processes: BTreeMap::new(),
-            life: 0,
+            instance: 0,
             up: false,
             isolated_until: 0,
             opening: None,
@@ -147,8 +147,8 @@ impl Agent {
 
 impl World {
     fn agent_after(&mut self, agent: usize, delay: u64, timer: AgentTimer) {
-        let life = self.agents[agent].life;
-        self.after(delay, Timer::Agent { agent, life, timer });
+        let instance = self.agents[agent].instance;
+        self.after(delay, Timer::Agent { agent, instance, timer });
     }
 
     /// Kills the agent's process and its cleaning runs, and schedules a restart. With `reboot`, its jobs are killed
@@ -159,7 +159,7 @@ impl World {
             return;
         }
         (agent.up, agent.session, agent.stream, agent.opening) = (false, None, None, None);
-        agent.life += 1;
+        agent.instance += 1;
         agent.machines.clear();
         agent.queue.clear();
         agent.runs.clear();
@@ -186,13 +186,13 @@ impl World {
             return;
         }
         agent.up = true;
-        agent.life += 1;
+        agent.instance += 1;
         for id in agent.workers.clone() {
             let facts = agent.disk.get(&id).cloned().unwrap_or_default();
             agent.machines.insert(id, WorkerStateMachine::new(facts));
         }
         self.open(number);
-        self.agent_after(number, limits::BEAT_MS, AgentTimer::Beat);
+        self.agent_after(number, limits::HEARTBEAT_INTERVAL_MS, AgentTimer::Heartbeat);
     }
 
     /// Opens a new session under the agent's next incarnation.
@@ -215,18 +215,18 @@ impl World {
         });
         agent.opens.clear();
         let incarnation = agent.incarnation;
-        self.ask_open(number, incarnation);
+        self.send_open_session(number, incarnation);
     }
 
-    fn ask_open(&mut self, number: usize, incarnation: u64) {
+    fn send_open_session(&mut self, number: usize, incarnation: u64) {
         let agent = &self.agents[number];
         let Some(open) = agent.opening.clone().filter(|open| open.incarnation == incarnation) else { return };
-        let (process, life) = (agent.id().to_string(), agent.life);
+        let (process, instance) = (agent.id().to_string(), agent.instance);
         let call = Call::Open { agent: process.clone(), incarnation };
         let op = self.record.sent(self.now, Sent { process, call, request: None, attempt: 1 });
         self.agents[number].opens.push(op);
         let request = Request::unmarked(Command::OpenSession(Box::new(open)));
-        self.send_any(Message::Ask(Ask::Write { from: Origin::Agent { agent: number, life }, op, request }));
+        self.send_duplicable(Message::ClusterCall(ClusterCall::Write { from: Origin::Agent { agent: number, instance }, op, request }));
         self.agent_after(number, limits::RETRY_MS, AgentTimer::Open { incarnation });
     }
 
@@ -234,14 +234,14 @@ impl World {
     pub(crate) fn opened(
         &mut self,
         number: usize,
-        life: u64,
+        instance: u64,
         incarnation: u64,
         (session, revision): (u64, u64),
         served: &[WorkerId],
     ) {
         let agent = &mut self.agents[number];
         let current = agent.opening.as_ref().is_some_and(|open| open.incarnation == incarnation);
-        if agent.life != life || !current {
+        if agent.instance != instance || !current {
             return;
         }
         agent.opening = None;
@@ -249,19 +249,19 @@ impl World {
         for id in served {
             self.step(number, id, Input::SessionOpened { session, revision });
         }
-        self.rewatch(number);
+        self.reopen_watch(number);
     }
 
-    pub(crate) fn beaten(&mut self, number: usize, life: u64, session: u64, lives: bool) {
+    pub(crate) fn on_heartbeat_response(&mut self, number: usize, instance: u64, session: u64, session_alive: bool) {
         let agent = &self.agents[number];
-        if agent.life == life && agent.session == Some(session) && !lives {
+        if agent.instance == instance && agent.session == Some(session) && !session_alive {
             self.open(number);
         }
     }
 
-    fn beat(&mut self, number: usize) {
+    fn send_heartbeat(&mut self, number: usize) {
         let agent = &self.agents[number];
-        let life = agent.life;
+        let instance = agent.instance;
         if let Some(session) = agent.session {
             let progress = agent.machines.iter().filter_map(|(id, machine)| {
                 let (run, heard) = machine.progress()?;
@@ -271,32 +271,32 @@ impl World {
             let progress = progress.collect();
             let retired = agent.machines.iter().filter(|(_, machine)| machine.facts().retired.is_some());
             let retired = retired.map(|(id, _)| id.clone()).collect();
-            self.send_any(Message::Ask(Ask::Heartbeat(Heartbeat { agent: number, life, session, progress, retired })));
+            self.send_duplicable(Message::ClusterCall(ClusterCall::Heartbeat(Heartbeat { agent: number, instance, session, progress, retired })));
         }
-        self.agent_after(number, limits::BEAT_MS, AgentTimer::Beat);
+        self.agent_after(number, limits::HEARTBEAT_INTERVAL_MS, AgentTimer::Heartbeat);
     }
 
-    pub(crate) fn agent_timer(&mut self, number: usize, life: u64, timer: AgentTimer) {
-        if self.agents[number].life != life {
+    pub(crate) fn agent_timer(&mut self, number: usize, instance: u64, timer: AgentTimer) {
+        if self.agents[number].instance != instance {
             return;
         }
         match timer {
-            AgentTimer::Open { incarnation } => self.ask_open(number, incarnation),
-            AgentTimer::Beat => self.beat(number),
-            AgentTimer::Pump { stream } => self.pump(number, stream),
+            AgentTimer::Open { incarnation } => self.send_open_session(number, incarnation),
+            AgentTimer::Heartbeat => self.send_heartbeat(number),
+            AgentTimer::PollWatch { stream } => self.poll_watch(number, stream),
             AgentTimer::Watch => {
                 if self.agents[number].stream.is_none() && self.agents[number].session.is_some() {
-                    self.rewatch(number);
+                    self.reopen_watch(number);
                 }
             }
-            AgentTimer::Woke { worker } => self.step(number, &worker, Input::TimerFired),
-            AgentTimer::Turn { worker, run } => self.step(number, &worker, Input::SlotGranted { run }),
+            AgentTimer::StateMachine { worker } => self.step(number, &worker, Input::TimerFired),
+            AgentTimer::GrantSlot { worker, run } => self.step(number, &worker, Input::SlotGranted { run }),
             AgentTimer::Act { worker, run } => self.act(number, &worker, run),
             AgentTimer::Observe { worker, run } => self.observe(number, &worker, run),
             AgentTimer::Join { worker, run } => self.join(number, &worker, run),
             AgentTimer::Report { worker, run } => self.report(number, &worker, run),
         }
-        self.pump_queue(number);
+        self.start_next_run(number);
     }
 
     /// Feeds one input to a worker's state machine and performs the resulting actions. The agent may crash between two
@@ -305,9 +305,9 @@ impl World {
         let now = self.now;
         let Some(machine) = self.agents[number].machines.get_mut(id) else { return };
         let actions = machine.step(now, input);
-        let life = self.agents[number].life;
+        let instance = self.agents[number].instance;
         for action in actions {
-            if self.agents[number].life != life {
+            if self.agents[number].instance != instance {
                 return;
             }
             self.perform(number, id, action);
@@ -326,7 +326,7 @@ impl World {
             }
             Action::SetTimer(at) => {
                 let delay = at.saturating_sub(self.now);
-                self.agent_after(number, delay, AgentTimer::Woke { worker });
+                self.agent_after(number, delay, AgentTimer::StateMachine { worker });
             }
             Action::Queue { run } => self.agents[number].queue.push_back((worker, run)),
             Action::Dequeue { run } => self.agents[number].queue.retain(|queued| *queued != (worker.clone(), run)),

@@ -22,30 +22,30 @@ use remuda_registry::{
 use remuda_tests::guarantees::history::{Answer, Call};
 use remuda_tests::guarantees::in_turn;
 
-use crate::cluster::{Ask, BRIEF, POOLS};
+use crate::cluster::{ClusterCall, TRANSIENT_POOL, POOLS};
 use crate::operators;
 use crate::record::Sent;
-use crate::world::{AGENTS, Message, Origin, Phase, Timer, WORKERS, World};
+use crate::world::{AGENTS, Message, Origin, Phase, Timer, WORKERS_PER_AGENT, World};
 
 /// Timing constants that stand in for those of the real client library.
 mod limits {
     /// The delay before an unanswered request is sent again.
     pub(super) const RETRY_MS: u64 = 1_200;
     /// The delay before an early retry, which is sent while the previous attempt is probably still in flight.
-    pub(super) const HASTE_MS: u64 = 40;
+    pub(super) const EARLY_RETRY_MS: u64 = 40;
     /// How long a request stays valid. This is shorter than the longest message delay, so some attempts arrive too
     /// late.
-    pub(super) const WINDOW_MS: u64 = 15_000;
+    pub(super) const REQUEST_LIFETIME_MS: u64 = 15_000;
     /// The interval between lease renewals.
     pub(super) const RENEW_MS: u64 = 2_500;
     /// The number of attempts after which a client gives up on a request.
-    pub(super) const ATTEMPTS: u32 = 40;
+    pub(super) const MAX_ATTEMPTS: u32 = 40;
 }
 
 /// The exit code with which a job declares its worker broken.
-pub(crate) const BROKEN_CODE: u8 = 75;
+pub(crate) const BROKEN_EXIT_CODE: u8 = 75;
 /// The job keys that clients use. There are few enough that some of them get blocked.
-pub(crate) const KEYS: [&str; 3] = ["build", "test", "nightly"];
+pub(crate) const JOB_KEYS: [&str; 3] = ["build", "test", "nightly"];
 
 /// The refusal reason for an attempt that arrives after its request has expired.
 pub(crate) const TOO_OLD: &str = "REQUEST_TOO_OLD";
@@ -67,7 +67,7 @@ impl Grant {
 /// The timers of a simulated client.
 #[derive(Debug, Clone)]
 pub(crate) enum ClientTimer {
-    Go,
+    Start,
     Retry { seq: u64 },
     Renew { epoch: Token },
     Done { epoch: Token },
@@ -76,7 +76,7 @@ pub(crate) enum ClientTimer {
 
 /// A request in flight, with everything that is needed to retry it.
 #[derive(Debug, Clone)]
-struct Asking {
+struct PendingRequest {
     seq: u64,
     not_after: u64,
     answered_below: u64,
@@ -96,20 +96,20 @@ struct Held {
 /// A slot for a simulated client. When a client dies, a new one takes over the slot.
 pub(crate) struct Client {
     number: usize,
-    life: u64,
+    instance: u64,
     seq: u64,
-    asking: Option<Asking>,
+    pending: Option<PendingRequest>,
     held: Option<Held>,
     asleep_until: u64,
 }
 
 impl Client {
     pub(crate) fn new(number: usize) -> Self {
-        Self { number, life: 1, seq: 0, asking: None, held: None, asleep_until: 0 }
+        Self { number, instance: 1, seq: 0, pending: None, held: None, asleep_until: 0 }
     }
 
     fn id(&self) -> ClientId {
-        ClientId::from(format!("client-{}-{}", self.number, self.life))
+        ClientId::from(format!("client-{}-{}", self.number, self.instance))
     }
 
     /// Returns `true` if this client is alive and holds the lease with this epoch.
@@ -129,7 +129,7 @@ fn secret(job: &str) -> SecretHash {
 /// Returns the id of the worker with the given index. The last worker of each agent but the first is in the second
 /// pool.
 pub(crate) fn worker(number: usize) -> WorkerId {
-    let pool = if number % WORKERS == WORKERS - 1 && number > WORKERS { POOLS[1] } else { POOLS[0] };
+    let pool = if number % WORKERS_PER_AGENT == WORKERS_PER_AGENT - 1 && number > WORKERS_PER_AGENT { POOLS[1] } else { POOLS[0] };
     WorkerId::new(pool, format!("w{number}"))
 }
 
@@ -137,15 +137,15 @@ impl World {
     /// Kills a client without returning its lease, and starts a new client in its place.
     pub(crate) fn kill_client(&mut self, number: usize) {
         let client = &mut self.clients[number];
-        client.life += 1;
-        (client.asking, client.held, client.seq, client.asleep_until) = (None, None, 0, 0);
-        let life = client.life;
+        client.instance += 1;
+        (client.pending, client.held, client.seq, client.asleep_until) = (None, None, 0, 0);
+        let instance = client.instance;
         self.faults.client_deaths += 1;
-        self.after(700, Timer::Client { client: number, life, timer: ClientTimer::Go });
+        self.after(700, Timer::Client { client: number, instance, timer: ClientTimer::Start });
     }
 
-    pub(crate) fn client_timer(&mut self, client: usize, life: u64, timer: ClientTimer) {
-        if self.clients[client].life != life {
+    pub(crate) fn client_timer(&mut self, client: usize, instance: u64, timer: ClientTimer) {
+        if self.clients[client].instance != instance {
             return;
         }
         if self.fault(6) {
@@ -155,50 +155,50 @@ impl World {
         let asleep = self.clients[client].asleep_until;
         if asleep > self.now {
             self.faults.client_pauses += 1;
-            self.after(asleep - self.now, Timer::Client { client, life, timer });
+            self.after(asleep - self.now, Timer::Client { client, instance, timer });
             return;
         }
         match timer {
-            ClientTimer::Go => self.go(client),
+            ClientTimer::Start => self.start_next_job(client),
             ClientTimer::Retry { seq } => {
-                let waits = self.clients[client].asking.as_ref().is_some_and(|asking| asking.seq == seq);
-                if waits && !self.cancels(client) {
+                let waits = self.clients[client].pending.as_ref().is_some_and(|pending| pending.seq == seq);
+                if waits && !self.maybe_cancel(client) {
                     self.faults.retries += 1;
-                    self.ask_again(client);
+                    self.send_attempt(client);
                 }
             }
             ClientTimer::Renew { epoch } => self.renew(client, epoch),
-            ClientTimer::Done { epoch } => self.give_back(client, epoch),
-            ClientTimer::Execute { epoch } => self.ask_execute(client, epoch),
+            ClientTimer::Done { epoch } => self.return_worker(client, epoch),
+            ClientTimer::Execute { epoch } => self.send_execute(client, epoch),
         }
     }
 
     fn timer(&mut self, client: usize, delay: u64, timer: ClientTimer) {
-        let life = self.clients[client].life;
-        self.after(delay, Timer::Client { client, life, timer });
+        let instance = self.clients[client].instance;
+        self.after(delay, Timer::Client { client, instance, timer });
     }
 
     /// Makes an idle client send an acquire, sometimes preceded by a read.
-    fn go(&mut self, client: usize) {
-        if self.phase == Phase::Quiet || self.clients[client].asking.is_some() || self.clients[client].held.is_some() {
+    fn start_next_job(&mut self, client: usize) {
+        if self.phase == Phase::Quiet || self.clients[client].pending.is_some() || self.clients[client].held.is_some() {
             return;
         }
         if self.rng.chance(500) {
             self.read(client);
         }
-        let pool = if self.rng.chance(100) { BRIEF } else { POOLS[usize::from(self.rng.chance(250))] };
-        let (selector, name) = self.wants();
-        let longest = if pool == BRIEF { 30_000 } else { 9_000 };
+        let pool = if self.rng.chance(100) { TRANSIENT_POOL } else { POOLS[usize::from(self.rng.chance(250))] };
+        let (selector, name) = self.random_placement();
+        let longest = if pool == TRANSIENT_POOL { 30_000 } else { 9_000 };
         let wait = if self.rng.chance(600) { Millis(1_000 + self.rng.below(longest)) } else { Millis(0) };
         let team = self.team(client, pool);
-        let name = name.or_else(|| self.coveted(team));
+        let name = name.or_else(|| self.contested_worker(team));
         let any = selector == Selector::default() && name.is_none();
         let number = &self.clients[client];
-        let job = format!("job-{client}-{}-{}", number.life, number.seq + 1);
+        let job = format!("job-{client}-{}-{}", number.instance, number.seq + 1);
         let job = team.map_or_else(|| job.clone(), |team| in_turn::job(&job, team, any));
         let mut job_labels = self.job_labels(pool, team, &job);
         job_labels.extend(team.map(|team| (in_turn::LABEL.into(), team.into())));
-        let wait = if team.is_some_and(|team| team != in_turn::NIGHTLY) { wait.max(self.long()) } else { wait };
+        let wait = if team.is_some_and(|team| team != in_turn::NIGHTLY) { wait.max(self.long_duration()) } else { wait };
         // A team's limit can cause a refusal even while workers are free.
         let any = any && team != Some(in_turn::LIMITED);
         let command = Command::AcquireWorker(Box::new(AcquireWorker {
@@ -213,7 +213,7 @@ impl World {
             wait,
             priority: u32::try_from(self.rng.below(3)).expect("a small number"),
         }));
-        self.ask(client, command, Call::Acquire { pool: pool.into(), job, wait_ms: wait.0, any });
+        self.start_request(client, command, Call::Acquire { pool: pool.into(), job, wait_ms: wait.0, any });
     }
 
     /// Returns random labels for a job. Most jobs get one of a few job keys.
@@ -221,66 +221,66 @@ impl World {
         if self.rng.chance(100) {
             return Labels::new();
         }
-        let key = KEYS[self.rng.index(KEYS.len())];
+        let key = JOB_KEYS[self.rng.index(JOB_KEYS.len())];
         let name = team.map_or_else(|| key.to_owned(), |team| format!("{team}/{key}"));
         self.record.keys.insert(job.to_owned(), (pool.to_owned(), name));
         [("job-key".into(), key.into())].into()
     }
 
     /// Returns a random selector and worker name for an acquire. Most acquires accept any worker.
-    fn wants(&mut self) -> (Selector, Option<Arc<str>>) {
+    fn random_placement(&mut self) -> (Selector, Option<Arc<str>>) {
         match self.rng.below(10) {
             0 => {
                 let host = World::label(self.rng.index(AGENTS));
                 let condition = Condition::In(BTreeSet::from([host]));
                 (Selector::new(vec![Requirement { key: "host".into(), condition }]), None)
             }
-            1 => (Selector::default(), Some(worker(self.rng.index(AGENTS * WORKERS)).name)),
+            1 => (Selector::default(), Some(worker(self.rng.index(AGENTS * WORKERS_PER_AGENT)).name)),
             _ => (Selector::default(), None),
         }
     }
 
     fn read(&mut self, client: usize) {
-        let number = self.rng.index(AGENTS * WORKERS);
+        let number = self.rng.index(AGENTS * WORKERS_PER_AGENT);
         let replica = self.rng.index(3);
         let worker = worker(number);
         let call = Call::Read { worker: worker.to_string(), stale: false };
         let process = self.clients[client].id().to_string();
         let op = self.record.sent(self.now, Sent { process, call, request: None, attempt: 1 });
-        let from = Origin::Client { client, life: self.clients[client].life };
-        self.send(Message::Ask(Ask::Read { from, op, worker, replica }));
+        let from = Origin::Client { client, instance: self.clients[client].instance };
+        self.send(Message::ClusterCall(ClusterCall::Read { from, op, worker, replica }));
     }
 
     /// Starts a new request and sends its first attempt.
-    fn ask(&mut self, client: usize, command: Command, call: Call) {
+    fn start_request(&mut self, client: usize, command: Command, call: Call) {
         // Some requests expire so soon that any retry arrives too late.
-        let window = if self.rng.chance(50) { limits::RETRY_MS } else { limits::WINDOW_MS };
-        let not_after = self.heard_time().0 + window;
+        let window = if self.rng.chance(50) { limits::RETRY_MS } else { limits::REQUEST_LIFETIME_MS };
+        let not_after = self.client_log_time().0 + window;
         // A client may delay acknowledging its responses. Then only the stored outcome prevents a late attempt from
         // taking effect.
-        let keeps_back = if self.rng.chance(500) { self.rng.below(5) } else { 0 };
-        let it = &mut self.clients[client];
-        it.seq += 1;
-        let (seq, answered_below) = (it.seq, it.seq.saturating_sub(keeps_back).max(1));
-        it.asking = Some(Asking { seq, not_after, answered_below, attempts: 0, command, call, ops: Vec::new() });
-        self.ask_again(client);
+        let unacknowledged = if self.rng.chance(500) { self.rng.below(5) } else { 0 };
+        let state = &mut self.clients[client];
+        state.seq += 1;
+        let (seq, answered_below) = (state.seq, state.seq.saturating_sub(unacknowledged).max(1));
+        state.pending = Some(PendingRequest { seq, not_after, answered_below, attempts: 0, command, call, ops: Vec::new() });
+        self.send_attempt(client);
     }
 
     /// Sends the next attempt of the client's pending request.
-    fn ask_again(&mut self, client: usize) {
-        let (now, it) = (self.now, &mut self.clients[client]);
-        let (id, life) = (it.id(), it.life);
-        let Some(asking) = &mut it.asking else { return };
-        asking.attempts += 1;
-        if asking.attempts > limits::ATTEMPTS {
-            it.asking = None;
-            it.held = None;
-            self.timer(client, 1_000, ClientTimer::Go);
+    fn send_attempt(&mut self, client: usize) {
+        let (now, state) = (self.now, &mut self.clients[client]);
+        let (id, instance) = (state.id(), state.instance);
+        let Some(pending) = &mut state.pending else { return };
+        pending.attempts += 1;
+        if pending.attempts > limits::MAX_ATTEMPTS {
+            state.pending = None;
+            state.held = None;
+            self.timer(client, 1_000, ClientTimer::Start);
             return;
         }
-        let request = RequestId::Numbered { client: id.clone(), seq: asking.seq };
+        let request = RequestId::Numbered { client: id.clone(), seq: pending.seq };
         let (attempt, not_after, seq, answered_below) =
-            (asking.attempts, asking.not_after, asking.seq, asking.answered_below);
+            (pending.attempts, pending.not_after, pending.seq, pending.answered_below);
         let mut identity = [0; 16];
         identity[..8].copy_from_slice(&seq.to_be_bytes());
         let mark = RequestMark {
@@ -291,92 +291,92 @@ impl World {
             answered_below,
         };
         let sent =
-            Sent { process: id.to_string(), call: asking.call.clone(), request: Some((&request, not_after)), attempt };
+            Sent { process: id.to_string(), call: pending.call.clone(), request: Some((&request, not_after)), attempt };
         let op = self.record.sent(now, sent);
-        asking.ops.push(op);
-        let request = Request { mark: Some(mark), command: asking.command.clone() };
-        let message = Message::Ask(Ask::Write { from: Origin::Client { client, life }, op, request });
+        pending.ops.push(op);
+        let request = Request { mark: Some(mark), command: pending.command.clone() };
+        let message = Message::ClusterCall(ClusterCall::Write { from: Origin::Client { client, instance }, op, request });
         // Only retries may be duplicated by the network, because the response to a first attempt is treated as final.
         if attempt > 1 {
-            self.send_any(message)
+            self.send_duplicable(message)
         } else {
             self.send(message)
         }
-        let patience = if self.rng.chance(300) { limits::HASTE_MS } else { limits::RETRY_MS };
-        self.timer(client, patience, ClientTimer::Retry { seq });
+        let retry_delay = if self.rng.chance(300) { limits::EARLY_RETRY_MS } else { limits::RETRY_MS };
+        self.timer(client, retry_delay, ClientTimer::Retry { seq });
     }
 
     /// Handles a response to a client. It completes the pending request, unless the request has to be retried.
     pub(crate) fn client_answered(
         &mut self,
         client: usize,
-        life: u64,
+        instance: u64,
         op: usize,
         answer: &Answer,
         grant: Option<Box<Grant>>,
     ) {
-        let it = &mut self.clients[client];
-        if it.life != life {
+        let state = &mut self.clients[client];
+        if state.instance != instance {
             return;
         }
-        let Some(asking) = it.asking.take_if(|asking| asking.ops.contains(&op)) else {
+        let Some(pending) = state.pending.take_if(|pending| pending.ops.contains(&op)) else {
             self.renewal_answered(client, op, answer);
             return;
         };
-        match (answer, &asking.call, grant) {
-            (Answer::Unknown { reason }, ..) if reason == TOO_OLD => self.rest(client),
-            (Answer::Unknown { .. } | Answer::Absent { .. }, ..) => it.asking = Some(asking),
+        match (answer, &pending.call, grant) {
+            (Answer::Unknown { reason }, ..) if reason == TOO_OLD => self.become_idle(client),
+            (Answer::Unknown { .. } | Answer::Absent { .. }, ..) => state.pending = Some(pending),
             (Answer::Ok { .. }, Call::Acquire { job, .. }, Some(grant)) => {
                 let (worker, epoch) = (grant.worker, grant.epoch);
-                it.held = Some(Held { worker, epoch, job: job.clone() });
-                let least = if job.ends_with(in_turn::NIGHTLY) { self.long().0 } else { 0 };
+                state.held = Some(Held { worker, epoch, job: job.clone() });
+                let least = if job.ends_with(in_turn::NIGHTLY) { self.long_duration().0 } else { 0 };
                 self.timer(client, 1, ClientTimer::Renew { epoch });
                 self.timer(client, 2, ClientTimer::Execute { epoch });
-                let works = least.max(300 + self.rng.below(6_000));
-                self.timer(client, works, ClientTimer::Done { epoch });
+                let job_duration = least.max(300 + self.rng.below(6_000));
+                self.timer(client, job_duration, ClientTimer::Done { epoch });
             }
-            _ => self.rest(client),
+            _ => self.become_idle(client),
         }
     }
 
     /// Randomly cancels the client's pending acquire, whatever its state. Returns `true` if it did.
-    fn cancels(&mut self, client: usize) -> bool {
-        let it = &self.clients[client];
-        let Some(asking) = it.asking.as_ref().filter(|asking| matches!(asking.call, Call::Acquire { .. })) else {
+    fn maybe_cancel(&mut self, client: usize) -> bool {
+        let state = &self.clients[client];
+        let Some(pending) = state.pending.as_ref().filter(|pending| matches!(pending.call, Call::Acquire { .. })) else {
             return false;
         };
-        let request = RequestId::Numbered { client: it.id(), seq: asking.seq };
-        let (not_after, below) = (LogTime(asking.not_after), asking.seq);
+        let request = RequestId::Numbered { client: state.id(), seq: pending.seq };
+        let (not_after, below) = (LogTime(pending.not_after), pending.seq);
         // Cancel less often in a shared pool, where some acquires must wait for a long time.
         if !self.rng.chance(if self.shared { 10 } else { 60 }) {
             return false;
         }
         let call = Call::Cancel { acquire: request.to_string() };
-        self.ask(client, Command::CancelAcquire { request, not_after }, call);
+        self.start_request(client, Command::CancelAcquire { request, not_after }, call);
         // The client has no response to the acquire, so it must not acknowledge it. The registry would forget the
         // request to cancel.
-        if let Some(asking) = &mut self.clients[client].asking {
-            asking.answered_below = asking.answered_below.min(below);
+        if let Some(pending) = &mut self.clients[client].pending {
+            pending.answered_below = pending.answered_below.min(below);
         }
         true
     }
 
     /// Clears the client's lease and schedules its next acquire.
-    fn rest(&mut self, client: usize) {
+    fn become_idle(&mut self, client: usize) {
         self.clients[client].held = None;
         let idle = 100 + self.rng.below(900);
-        self.timer(client, idle, ClientTimer::Go);
+        self.timer(client, idle, ClientTimer::Start);
     }
 
     fn renew(&mut self, client: usize, epoch: Token) {
-        let it = &self.clients[client];
-        let Some(held) = it.held.clone().filter(|held| held.epoch == epoch) else { return };
-        let (process, life) = (it.id().to_string(), it.life);
+        let state = &self.clients[client];
+        let Some(held) = state.held.clone().filter(|held| held.epoch == epoch) else { return };
+        let (process, instance) = (state.id().to_string(), state.instance);
         let call = Call::Renew { worker: held.worker.to_string(), epoch: epoch.0 };
         let op = self.record.sent(self.now, Sent { process, call, request: None, attempt: 1 });
         let renewal = Renewal { worker: held.worker, epoch, secret: secret(&held.job), ttl: None };
         let request = Request::unmarked(Command::RenewLeases { renewals: vec![renewal] });
-        self.send_any(Message::Ask(Ask::Write { from: Origin::Client { client, life }, op, request }));
+        self.send_duplicable(Message::ClusterCall(ClusterCall::Write { from: Origin::Client { client, instance }, op, request }));
         self.timer(client, limits::RENEW_MS, ClientTimer::Renew { epoch });
     }
 
@@ -384,25 +384,25 @@ impl World {
     fn renewal_answered(&mut self, client: usize, op: usize, answer: &Answer) {
         let call = &self.record.history.ops[op].call;
         let (Call::Renew { epoch, .. }, Answer::Refused { reason, .. }) = (call, answer) else { return };
-        let it = &mut self.clients[client];
-        let about_it = it.held.as_ref().is_some_and(|held| held.epoch.0 == *epoch);
-        if !about_it || it.asking.is_some() {
+        let state = &mut self.clients[client];
+        let about_it = state.held.as_ref().is_some_and(|held| held.epoch.0 == *epoch);
+        if !about_it || state.pending.is_some() {
             return;
         }
         let epoch = Token(*epoch);
         if reason == "INTERRUPTED" || self.rng.chance(600) {
             // After an interruption the return is valid. Otherwise the lease has ended, and the return must be refused.
-            self.give_back(client, epoch);
+            self.return_worker(client, epoch);
         } else {
             self.clients[client].held = None;
-            self.timer(client, 200, ClientTimer::Go);
+            self.timer(client, 200, ClientTimer::Start);
         }
     }
 
-    fn give_back(&mut self, client: usize, epoch: Token) {
-        let it = &self.clients[client];
-        let Some(held) = it.held.clone().filter(|held| held.epoch == epoch && it.asking.is_none()) else { return };
-        let last = operators::may_be_the_last(&held.worker);
+    fn return_worker(&mut self, client: usize, epoch: Token) {
+        let state = &self.clients[client];
+        let Some(held) = state.held.clone().filter(|held| held.epoch == epoch && state.pending.is_none()) else { return };
+        let last = operators::may_be_retired(&held.worker);
         let outcome = match self.rng.below(1_000) {
             0..=29 => JobOutcome::Broken,
             30..=149 => JobOutcome::Failure,
@@ -410,27 +410,27 @@ impl World {
             250..=279 => JobOutcome::NotStarted,
             _ => JobOutcome::Success,
         };
-        let exit_code = self.rng.chance(30).then_some(BROKEN_CODE);
+        let exit_code = self.rng.chance(30).then_some(BROKEN_EXIT_CODE);
         let declared = exit_code.is_some() || outcome.declares().is_some();
         self.faults.declared += u64::from(declared);
         let (worker, job) = (held.worker.to_string(), held.job.clone());
         let call = Call::Return { worker, job, epoch: epoch.0, declared };
         let (job, secret) = (JobId::from(held.job.as_str()), secret(&held.job));
-        self.ask(client, Command::BeginReturn { worker: held.worker, job, epoch, secret, outcome, exit_code }, call);
+        self.start_request(client, Command::BeginReturn { worker: held.worker, job, epoch, secret, outcome, exit_code }, call);
     }
 
-    fn ask_execute(&mut self, client: usize, epoch: Token) {
-        let it = &self.clients[client];
-        let Some(held) = it.held.clone().filter(|held| held.epoch == epoch) else { return };
-        let (life, agent) = (it.life, World::host_of(&held.worker));
-        self.send_any(Message::Execute { client, life, agent, worker: held.worker, epoch: epoch.0, job: held.job });
+    fn send_execute(&mut self, client: usize, epoch: Token) {
+        let state = &self.clients[client];
+        let Some(held) = state.held.clone().filter(|held| held.epoch == epoch) else { return };
+        let (instance, agent) = (state.instance, World::host_of(&held.worker));
+        self.send_duplicable(Message::Execute { client, instance, agent, worker: held.worker, epoch: epoch.0, job: held.job });
         self.timer(client, 900, ClientTimer::Execute { epoch });
     }
 
     /// Handles the agent's response to a job start. The client returns the worker if the job was interrupted.
-    pub(crate) fn executed(&mut self, client: usize, life: u64, epoch: u64, verdict: JobVerdict) {
-        if self.clients[client].life == life && matches!(verdict, JobVerdict::Interrupted) {
-            self.give_back(client, Token(epoch));
+    pub(crate) fn on_execute_response(&mut self, client: usize, instance: u64, epoch: u64, verdict: JobVerdict) {
+        if self.clients[client].instance == instance && matches!(verdict, JobVerdict::Interrupted) {
+            self.return_worker(client, Token(epoch));
         }
     }
 }

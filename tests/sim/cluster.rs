@@ -39,14 +39,14 @@ use crate::rules::Broken;
 use crate::world::{Origin, Timer, World};
 use crate::{client, guests};
 
-pub(crate) use asks::{Ask, Heartbeat};
+pub(crate) use asks::{ClusterCall, Heartbeat};
 
 /// The number of replicas.
 pub(crate) const REPLICAS: usize = 3;
 /// The names of the pools that have workers.
 pub(crate) const POOLS: [&str; 2] = ["ci", "other"];
 /// The name of a pool without workers, which operators keep creating and deleting.
-pub(crate) const BRIEF: &str = "brief";
+pub(crate) const TRANSIENT_POOL: &str = "brief";
 /// The name of every pool's health probe. It checks a service that all workers share and that is sometimes down.
 pub(crate) const PROBE: &str = "db";
 
@@ -55,22 +55,22 @@ mod limits {
     /// The interval between the leader's ticks.
     pub(super) const TICK_MS: u64 = 100;
     /// How long an agent may go without a heartbeat before its session is ended.
-    pub(super) const SILENT_MS: u64 = 5_000;
+    pub(super) const SESSION_TIMEOUT_MS: u64 = 5_000;
     /// The extra time that a new leader gives agents to send their first heartbeat.
-    pub(super) const FIRST_PERIOD_MS: u64 = 10_000;
+    pub(super) const NEW_LEADER_GRACE_MS: u64 = 10_000;
     /// How long a waiter may go unconfirmed before it is dropped. This is shorter than on a real server, because
     /// simulated clients do not wait for long.
-    pub(super) const UNATTENDED_MS: u64 = 4_000;
+    pub(super) const WAITER_TIMEOUT_MS: u64 = 4_000;
     /// The longest time that the leader goes without writing log time to the log.
     pub(super) const STAMP_EVERY_MS: u64 = 1_000;
     /// The leader lease: how long a leader keeps answering heartbeats after it last heard from a quorum.
-    pub(super) const LEASE_MS: u64 = 1_000;
+    pub(super) const LEADER_LEASE_MS: u64 = 1_000;
     /// How long a replica may take to catch up for a read. After that, the read is not answered.
-    pub(super) const READ_MS: u64 = 2_000;
+    pub(super) const READ_TIMEOUT_MS: u64 = 2_000;
     /// The number of calls per thousand that go to a deposed leader while there is one.
-    pub(super) const ASTRAY: u64 = 300;
+    pub(super) const MISDIRECTED_PERMILLE: u64 = 300;
     /// The number of revisions between the state digests that each replica records.
-    pub(super) const STATEMENT_EVERY: u64 = 50;
+    pub(super) const DIGEST_INTERVAL: u64 = 50;
 }
 
 /// A simulated replica, with its in-memory state and its durable rows.
@@ -86,7 +86,7 @@ pub(crate) struct Replica {
 
 /// The party that is waiting for the response to a proposed request.
 #[derive(Debug, Clone, Copy)]
-enum Asker {
+enum Requester {
     Op { from: Origin, op: usize },
     Due,
     None,
@@ -95,7 +95,7 @@ enum Asker {
 struct InFlight {
     number: u64,
     frame: Frame,
-    askers: Vec<Asker>,
+    requesters: Vec<Requester>,
 }
 
 /// The volatile state of a leader, which is not part of the replicated state.
@@ -112,11 +112,11 @@ struct Leader {
     acked: u64,
     gap: bool,
     due_in_flight: bool,
-    inbox: Vec<(Request, Asker)>,
+    inbox: Vec<(Request, Requester)>,
     pending: VecDeque<InFlight>,
-    numbered: u64,
-    heard: BTreeMap<SessionId, u64>,
-    vouched: BTreeMap<WaiterId, u64>,
+    last_entry_number: u64,
+    last_heartbeats: BTreeMap<SessionId, u64>,
+    waiters_confirmed_at: BTreeMap<WaiterId, u64>,
     calls: BTreeMap<WaiterId, Vec<(Origin, usize)>>,
 }
 
@@ -127,7 +127,7 @@ pub(crate) struct Cluster {
     leader: Option<Leader>,
     /// A deposed leader that has not learned of the new term yet. There is at most one, because a quorum needs the
     /// other two replicas.
-    believer: Option<Leader>,
+    deposed_leader: Option<Leader>,
     survivors: Vec<(u64, InFlight)>,
     term: u64,
 }
@@ -142,7 +142,7 @@ impl Cluster {
             stalled_until: 0,
         };
         let replicas = (0..REPLICAS).map(|_| replica()).collect();
-        Self { replicas, log: Vec::new(), leader: None, believer: None, survivors: Vec::new(), term: 0 }
+        Self { replicas, log: Vec::new(), leader: None, deposed_leader: None, survivors: Vec::new(), term: 0 }
     }
 
     /// Returns the state of the replica that has applied the most entries.
@@ -156,8 +156,8 @@ impl Cluster {
     }
 
     /// Returns the log time of the deposed leader, if there is one.
-    pub(crate) fn clock_of_the_past(&self) -> Option<u64> {
-        self.believer.as_ref().map(|leader| leader.clock)
+    pub(crate) fn deposed_leader_clock(&self) -> Option<u64> {
+        self.deposed_leader.as_ref().map(|leader| leader.clock)
     }
 
     pub(crate) fn has_leader(&self) -> bool {
@@ -166,7 +166,7 @@ impl Cluster {
 
     /// Returns `true` if `replica` acts as the leader but cannot reach a quorum.
     fn is_cut_off(&self, replica: usize) -> bool {
-        let leaders = self.leader.iter().chain(&self.believer);
+        let leaders = self.leader.iter().chain(&self.deposed_leader);
         leaders.into_iter().any(|leader| leader.replica == replica && leader.cut)
     }
 
@@ -201,7 +201,7 @@ impl World {
         }
         requests.extend(guests::accounts().map(Request::unmarked));
         for request in requests {
-            self.propose(request, Asker::None);
+            self.propose(request, Requester::None);
         }
     }
 
@@ -210,10 +210,10 @@ impl World {
     }
 
     /// Adds a request to the leader's next log entry. Does nothing if there is no leader.
-    fn propose(&mut self, request: Request, asker: Asker) {
+    fn propose(&mut self, request: Request, requester: Requester) {
         let request = self.sabotage(request);
         let Some(leader) = self.leader() else { return };
-        leader.inbox.push((request, asker));
+        leader.inbox.push((request, requester));
         if leader.inbox.len() == 1 {
             let term = leader.term;
             self.after(2, Timer::Flush { term });
@@ -228,13 +228,13 @@ impl World {
             return;
         };
         leader.advance(now);
-        let (requests, askers) = leader.inbox.drain(..).unzip();
+        let (requests, requesters) = leader.inbox.drain(..).unzip();
         let stamp = LogTime(leader.clock);
         let frame = Frame { term, stamp, wall_ms: now, gap: std::mem::take(&mut leader.gap), requests };
         leader.stamped = leader.clock;
-        leader.numbered += 1;
-        let number = leader.numbered;
-        leader.pending.push_back(InFlight { number, frame, askers });
+        leader.last_entry_number += 1;
+        let number = leader.last_entry_number;
+        leader.pending.push_back(InFlight { number, frame, requesters });
         self.after(latency, Timer::Commit { term, upto: number });
     }
 
@@ -269,13 +269,13 @@ impl World {
         self.record.accepted(&entry.frame.requests, &applied.results);
         let log_time = self.cluster.replicas[replica].state.log_time().0;
         self.record.requests(revision, log_time, &entry.frame.requests, &applied.events);
-        for (at, asker) in (0..).zip(&entry.askers) {
+        for (at, requester) in (0..).zip(&entry.requesters) {
             let (request, result) = (&entry.frame.requests[at as usize], &applied.results[at as usize]);
             let first = applied.repeated.get(&at).map(|first| first.0);
-            match asker {
-                Asker::Op { from, op } => self.answer((*from, *op), request, result, (revision, first)),
-                Asker::Due => self.leader().expect("it leads").due_in_flight = false,
-                Asker::None => {}
+            match requester {
+                Requester::Op { from, op } => self.answer((*from, *op), request, result, (revision, first)),
+                Requester::Due => self.leader().expect("it leads").due_in_flight = false,
+                Requester::None => {}
             }
         }
         self.waiters_ended(&applied, revision);
@@ -290,10 +290,10 @@ impl World {
             else {
                 continue;
             };
-            let gave_up = |rests: &Maintenance| rests.given_up == Some(NoRetryReason::FellInProbation);
+            let gave_up = |maintenance: &Maintenance| maintenance.given_up == Some(NoRetryReason::FellInProbation);
             match &worker.state {
                 WorkerState::Busy(lease) => self.faults.probation_leases += u64::from(lease.probation),
-                WorkerState::Maintenance(rests) => self.faults.probation_failed += u64::from(gave_up(rests)),
+                WorkerState::Maintenance(maintenance) => self.faults.probation_failed += u64::from(gave_up(maintenance)),
                 _ => {}
             }
         }
@@ -302,7 +302,7 @@ impl World {
     /// Proposes a replica's state digest for the revision `mark`. The report is lost if there is no leader.
     pub(crate) fn report_digest(&mut self, mark: u64, replica: usize, digest: Digest) {
         let (mark, replica) = (Revision(mark), ReplicaId(replica as u64 + 1));
-        self.propose(Request::unmarked(Command::ReportDigest { mark, replica, digest }), Asker::None);
+        self.propose(Request::unmarked(Command::ReportDigest { mark, replica, digest }), Requester::None);
     }
 
     /// Applies the next log entry on one replica.
@@ -314,7 +314,7 @@ impl World {
         let revision = replica.applied;
         let Some(frame) = frame else { return Applied::default() };
         let (term, mut frame) = (*term, Frame::decode(&frame.encode()).expect("a frame survives its encoding"));
-        self.own_clock(number, &mut frame);
+        self.skew_replica_clock(number, &mut frame);
         let replica = &mut self.cluster.replicas[number];
         let applied = apply(&mut replica.state, Revision(revision), term, &frame);
         Cluster::write_rows(replica);
@@ -327,16 +327,16 @@ impl World {
             self.after(later, Timer::Digest { mark: revision, replica: number, digest });
         }
         let replica = &self.cluster.replicas[number];
-        if revision.is_multiple_of(limits::STATEMENT_EVERY) {
+        if revision.is_multiple_of(limits::DIGEST_INTERVAL) {
             if let Err(why) = replica.state.check() {
                 panic!("replica {number} at {revision}: {why}");
             }
-            self.state_digest(number);
+            self.record_digest(number);
         }
         applied
     }
 
-    fn state_digest(&mut self, number: usize) {
+    fn record_digest(&mut self, number: usize) {
         let replica = &self.cluster.replicas[number];
         let value = replica.state.digest().to_string();
         let (of, revision) = ("state".into(), replica.applied);
@@ -346,11 +346,11 @@ impl World {
     /// Lets a follower apply some of the entries that it is missing, and schedules its next turn.
     pub(crate) fn follow(&mut self, number: usize) {
         let leads = self.cluster.leader.as_ref().is_some_and(|leader| leader.replica == number);
-        let lacks = self.cluster.log.len() as u64 - self.cluster.replicas[number].applied;
+        let missing = self.cluster.log.len() as u64 - self.cluster.replicas[number].applied;
         let stalled = self.cluster.replicas[number].stalled_until > self.now;
-        self.faults.stalls += u64::from(!leads && stalled && lacks > 0);
+        self.faults.stalls += u64::from(!leads && stalled && missing > 0);
         if !leads && !stalled {
-            let some = if self.faulty() { self.rng.below(lacks + 1) } else { lacks };
+            let some = if self.faulty() { self.rng.below(missing + 1) } else { missing };
             for _ in 0..some {
                 self.apply_next(number);
             }
@@ -365,7 +365,7 @@ impl World {
             while self.cluster.replicas[number].applied < self.cluster.log.len() as u64 {
                 self.apply_next(number);
             }
-            self.state_digest(number);
+            self.record_digest(number);
         }
     }
 }
@@ -388,7 +388,7 @@ pub(crate) fn spec() -> PoolSpec {
     spec.retention.retired = Millis::secs(8);
     spec.retention.hold_max_age = Millis::secs(6);
     (spec.faults.job_key_workers, spec.faults.worker_jobs, spec.faults.window) = (2, 2, Millis::mins(10));
-    spec.faults.exit_codes = [(client::BROKEN_CODE, Declaration::Broken)].into();
+    spec.faults.exit_codes = [(client::BROKEN_EXIT_CODE, Declaration::Broken)].into();
     spec.maintenance.probation = 2;
     spec.breaker = BreakerRules { share_permille: 400, workers: 2, window: Millis::secs(30) };
     spec.plan.probes.push(Probe {

@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 
 /// The smallest number of seeds for which the minimum counts are enforced.
-const SAMPLE: u64 = 50;
+const MIN_SEEDS_FOR_FLOORS: u64 = 50;
 
 /// The minimum number of times that each command must be accepted per hundred seeds. `GrantOwed` and `EmptyPool` are
 /// not listed, because they need more workers or waiters than the simulation has.
-const DONE: [(&str, u64); 31] = [
+const MIN_COMMAND_COUNTS: [(&str, u64); 31] = [
     ("Bootstrap", 100),
     ("RaiseFeatureLevel", 100),
     ("CreatePool", 200),
@@ -45,9 +45,9 @@ const DONE: [(&str, u64); 31] = [
 ];
 
 /// Returns a message for each command that was accepted less often than its minimum for this number of seeds.
-pub(crate) fn undone(done: &BTreeMap<&'static str, u64>, seeds: u64) -> Vec<String> {
+pub(crate) fn commands_below_minimum(done: &BTreeMap<&'static str, u64>, seeds: u64) -> Vec<String> {
     let count = |name: &str| done.get(name).copied().unwrap_or(0);
-    let few = DONE.iter().filter(|(name, floor)| seeds >= SAMPLE && count(name) < floor * seeds / 100);
+    let few = MIN_COMMAND_COUNTS.iter().filter(|(name, floor)| seeds >= MIN_SEEDS_FOR_FLOORS && count(name) < floor * seeds / 100);
     few.map(|(name, floor)| format!("{name}: only {} in {seeds} seeds, at least {floor} in 100", count(name))).collect()
 }
 
@@ -69,7 +69,7 @@ macro_rules! counts {
             /// per hundred seeds, and are about a third of the usual counts.
             pub(crate) fn ineffective(&self, seeds: u64) -> Vec<String> {
                 let counts = [$((stringify!($field), self.$field, $floor)),+];
-                let few = counts.into_iter().filter(|(_, count, floor)| seeds >= SAMPLE && *count < floor * seeds / 100);
+                let few = counts.into_iter().filter(|(_, count, floor)| seeds >= MIN_SEEDS_FOR_FLOORS && *count < floor * seeds / 100);
                 few.map(|(what, count, floor)| format!("{what}: only {count} in {seeds} seeds, at least {floor} in 100")).collect()
             }
         }

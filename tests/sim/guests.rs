@@ -10,10 +10,10 @@ use remuda_registry::{AccountId, Command, Request, SecretHash};
 use remuda_tests::guarantees::history::{Answer, Call, Removal};
 
 use crate::client::worker;
-use crate::cluster::{Ask, REPLICAS};
+use crate::cluster::{ClusterCall, REPLICAS};
 use crate::record::Sent;
 use crate::rules::Broken;
-use crate::world::{AGENTS, Message, Origin, Phase, Timer, WORKERS, World};
+use crate::world::{AGENTS, Message, Origin, Phase, Timer, WORKERS_PER_AGENT, World};
 
 /// The number of guests.
 pub(crate) const GUESTS: usize = 4;
@@ -43,32 +43,32 @@ pub(crate) fn accounts() -> impl Iterator<Item = Command> {
 
 impl World {
     /// Makes a guest either read or uncordon a random worker, and schedules its next call.
-    pub(crate) fn visit(&mut self, guest: usize) {
+    pub(crate) fn guest_call(&mut self, guest: usize) {
         let next = 1_000 + self.rng.below(4_000);
         self.after(next, Timer::Guest { guest });
         if self.phase == Phase::Quiet {
             return;
         }
-        let (process, worker) = (account(guest).to_string(), worker(self.rng.index(AGENTS * WORKERS)));
-        let looks = self.rng.chance(500);
-        let call = match looks {
+        let (process, worker) = (account(guest).to_string(), worker(self.rng.index(AGENTS * WORKERS_PER_AGENT)));
+        let is_read = self.rng.chance(500);
+        let call = match is_read {
             true => Call::Read { worker: worker.to_string(), stale: false },
             false => Call::Operate { worker: worker.to_string(), verb: "Uncordon".into() },
         };
         let op = self.record.sent(self.now, Sent { process, call, request: None, attempt: 1 });
         let from = Origin::Guest;
-        if looks {
+        if is_read {
             let replica = self.rng.index(REPLICAS);
-            self.send(Message::Ask(Ask::Read { from, op, worker, replica }));
+            self.send(Message::ClusterCall(ClusterCall::Read { from, op, worker, replica }));
         } else {
             let (actor, reason) = ("guest".into(), "because".into());
             let command = Command::Operate { worker, operation: Operation::Uncordon, actor, reason, etag: None };
-            self.send(Message::Ask(Ask::Write { from, op, request: Request::unmarked(command) }));
+            self.send(Message::ClusterCall(ClusterCall::Write { from, op, request: Request::unmarked(command) }));
         }
     }
 
     /// Sends an operator's request to remove a guest's account.
-    pub(crate) fn show_out(&mut self, guest: usize) {
+    pub(crate) fn remove_guest(&mut self, guest: usize) {
         let (name, now) = (account(guest).to_string(), self.now);
         let removals = &mut self.record.history.removals;
         if removals.iter().all(|removal| removal.account != name) {
@@ -77,11 +77,11 @@ impl World {
         let call = Call::Operate { worker: String::new(), verb: "RemoveAccount".into() };
         let op = self.record.sent(self.now, Sent { process: "operator".into(), call, request: None, attempt: 1 });
         let request = Request::unmarked(Command::RemoveAccount { account: account(guest) });
-        self.send(Message::Ask(Ask::Write { from: Origin::Remover { guest }, op, request }));
+        self.send(Message::ClusterCall(ClusterCall::Write { from: Origin::Remover { guest }, op, request }));
     }
 
     /// Records that the removal of a guest's account has been acknowledged.
-    pub(crate) fn shown_out(&mut self, guest: usize, answer: &Answer) {
+    pub(crate) fn on_guest_removed(&mut self, guest: usize, answer: &Answer) {
         let Answer::Ok { revision, .. } = answer else { return };
         let (name, now) = (account(guest).to_string(), self.now);
         let asked = self.record.history.removals.iter_mut().find(|removal| removal.account == name);
@@ -91,14 +91,14 @@ impl World {
 
     /// Returns `true` if the leader authorizes the caller's write. With the `BelieveFollower` bug, the replica that
     /// lags the most decides instead.
-    pub(crate) fn admits_write(&mut self, from: Origin, op: usize, leader: usize) -> bool {
+    pub(crate) fn authorizes_write(&mut self, from: Origin, op: usize, leader: usize) -> bool {
         let last = || (0..REPLICAS).min_by_key(|replica| self.cluster.replicas[*replica].applied);
         let called = last().filter(|_| self.broken == Some(Broken::BelieveFollower));
-        self.admits(from, op, called.unwrap_or(leader))
+        self.authorizes(from, op, called.unwrap_or(leader))
     }
 
     /// Returns `true` if the caller needs no account, or has a valid one in the state of `replica`.
-    pub(crate) fn admits(&mut self, from: Origin, op: usize, replica: usize) -> bool {
+    pub(crate) fn authorizes(&mut self, from: Origin, op: usize, replica: usize) -> bool {
         let state = &self.cluster.replicas[replica].state;
         let account = AccountId::from(self.record.history.ops[op].process.as_str());
         let known = from != Origin::Guest || state.role_of(&account, &SECRET, state.log_time()).is_some();
@@ -108,6 +108,6 @@ impl World {
 }
 
 /// Returns the refusal for a caller whose account is unknown.
-pub(crate) fn unknown() -> Answer {
+pub(crate) fn token_unknown() -> Answer {
     Answer::Refused { revision: None, reason: "TOKEN_UNKNOWN".into(), superseded_by: None }
 }

@@ -59,15 +59,15 @@ const LIVENESS_MS: u64 = 60_000;
 /// cleaning.
 const QUIET_MS: u64 = 75_000;
 /// The length of the idle period. It exceeds the retention of every record except workers and pools.
-const NIGHT_MS: u64 = 25 * 60 * 60 * 1_000;
+const IDLE_PERIOD_MS: u64 = 25 * 60 * 60 * 1_000;
 /// How long clients work again after the idle period.
-const MORNING_MS: u64 = 12_000;
+const AFTER_IDLE_MS: u64 = 12_000;
 /// The longest time that an idle check takes when there are no faults.
-const CHECK_MS: u64 = 10_000;
+const IDLE_CHECK_MS: u64 = 10_000;
 /// The minimum number of messages that must be delivered in each seed.
-const DELIVERED_MIN: u64 = 2_000;
+const MIN_DELIVERED: u64 = 2_000;
 /// The minimum number of leader changes in each seed, and also of agent crashes.
-const CHANGES_MIN: u64 = 5;
+const MIN_FAILOVERS_AND_CRASHES: u64 = 5;
 
 /// Counters by name.
 type Counts = BTreeMap<&'static str, u64>;
@@ -83,7 +83,7 @@ struct Run {
     done: Counts,
     trace: u64,
     /// The number of leases that were granted after the faults had stopped.
-    lively: u64,
+    grants_after_faults: u64,
     /// A description of each lease that was wrongly granted to a job with a blocked key.
     granted_fenced: Vec<String>,
 }
@@ -92,12 +92,12 @@ struct Run {
 fn run(seed: u64, broken: Option<Broken>) -> Run {
     let mut world = World::new(seed, broken);
     world.run(SAFETY_MS);
-    while world.faults.leader_changes < CHANGES_MIN {
+    while world.faults.leader_changes < MIN_FAILOVERS_AND_CRASHES {
         world.depose();
         let later = world.now + 3_000;
         world.run(later);
     }
-    while world.faults.agent_crashes < CHANGES_MIN {
+    while world.faults.agent_crashes < MIN_FAILOVERS_AND_CRASHES {
         for agent in 0..world::AGENTS {
             world.crash(agent, false);
         }
@@ -107,23 +107,23 @@ fn run(seed: u64, broken: Option<Broken>) -> Run {
     world.phase = Phase::Liveness;
     let (safe, grants) = (world.now, world.faults.grants);
     world.run(safe + LIVENESS_MS);
-    let lively = world.faults.grants - grants;
+    let grants_after_faults = world.faults.grants - grants;
     world.phase = Phase::Quiet;
     world.run(safe + LIVENESS_MS + QUIET_MS);
     assert!(world.cluster.has_leader(), "there is no leader though nothing fails");
     let recovered = recovers::judge(&world.observe_recovery());
-    world.night(NIGHT_MS);
+    world.skip_time(IDLE_PERIOD_MS);
     world.phase = Phase::Liveness;
-    let dawn = world.now;
-    world.begin_again(0);
-    world.run(dawn + MORNING_MS);
+    let after_idle = world.now;
+    world.restart_watcher(0);
+    world.run(after_idle + AFTER_IDLE_MS);
     world.phase = Phase::Quiet;
-    world.run(dawn + MORNING_MS + QUIET_MS);
+    world.run(after_idle + AFTER_IDLE_MS + QUIET_MS);
     world.finish_checks();
     assert!(world.cluster.has_leader(), "there is no leader though nothing fails");
     world.catch_up();
     for watcher in 0..world.watchers.len() {
-        world.show(watcher);
+        world.deliver_events(watcher);
     }
     record_endings(&mut world);
     let done = std::mem::take(&mut world.record.done);
@@ -134,13 +134,13 @@ fn run(seed: u64, broken: Option<Broken>) -> Run {
     verdicts.push(recovered);
     verdicts.extend(world.shared.then(|| in_turn::judge(&history.events)));
     world.faults.answers_while_cut = honest_answer::answers_while_cut(&history).len() as u64;
-    Run { history, verdicts, done, faults: world.faults, trace: world.trace, lively, granted_fenced }
+    Run { history, verdicts, done, faults: world.faults, trace: world.trace, grants_after_faults, granted_fenced }
 }
 
 impl World {
     /// Runs until no worker is in an idle check. Idle checks recur forever, but each one is short.
     fn finish_checks(&mut self) {
-        let latest = self.now + CHECK_MS;
+        let latest = self.now + IDLE_CHECK_MS;
         let checked = |world: &Self| {
             let cleaning = world.cluster.newest().workers().filter_map(Worker::cleaning);
             cleaning.into_iter().any(|cleaning| cleaning.cause == Cause::IdleCheck)
@@ -171,14 +171,14 @@ fn record_endings(world: &mut World) {
     }
 }
 
-fn number(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().expect("a number"))
 }
 
 fn seeds() -> Vec<u64> {
-    match number("REMUDA_SEED") {
+    match env_number("REMUDA_SEED") {
         Some(seed) => vec![seed],
-        None => (1..=number("REMUDA_SEEDS").unwrap_or(SEEDS)).collect(),
+        None => (1..=env_number("REMUDA_SEEDS").unwrap_or(SEEDS)).collect(),
     }
 }
 
@@ -196,10 +196,10 @@ fn failures(seed: u64, totals: &Mutex<Totals>) -> Vec<String> {
         }
     }
     let enough = [
-        ("messages", run.faults.delivered, DELIVERED_MIN),
-        ("leader changes", run.faults.leader_changes, CHANGES_MIN),
-        ("agent crashes", run.faults.agent_crashes, CHANGES_MIN),
-        ("grants after the faults", run.lively, 10),
+        ("messages", run.faults.delivered, MIN_DELIVERED),
+        ("leader changes", run.faults.leader_changes, MIN_FAILOVERS_AND_CRASHES),
+        ("agent crashes", run.faults.agent_crashes, MIN_FAILOVERS_AND_CRASHES),
+        ("grants after the faults", run.grants_after_faults, 10),
     ];
     for (what, count, least) in enough {
         if count < least {
@@ -238,7 +238,7 @@ fn every_promise_holds_under_every_seed() {
     println!("{} seeds: {faults:?}\njudged: {judged:?}\ndone: {done:?}", seeds.len());
     let mut found = found.into_inner().expect("no thread panicked");
     found.extend(faults.ineffective(seeds.len() as u64));
-    found.extend(faults::undone(&done, seeds.len() as u64));
+    found.extend(faults::commands_below_minimum(&done, seeds.len() as u64));
     let shown = found.iter().take(20).cloned().collect::<Vec<_>>().join("\n");
     assert!(found.is_empty(), "{} violations; REMUDA_SEED=n runs one seed alone:\n{shown}", found.len());
 }
@@ -247,7 +247,7 @@ fn every_promise_holds_under_every_seed() {
 fn every_promise_holds_in_a_shared_pool() {
     let totals = Mutex::default();
     let seeds =
-        number("REMUDA_SEEDS").map_or(sharing::SEEDS, |count| sharing::SEEDS.start..sharing::SEEDS.start + count);
+        env_number("REMUDA_SEEDS").map_or(sharing::SEEDS, |count| sharing::SEEDS.start..sharing::SEEDS.start + count);
     let found: Vec<_> = seeds.clone().flat_map(|seed| failures(seed, &totals)).collect();
     let (_, judged, done) = totals.into_inner().expect("no thread panicked");
     let asked = done.get("AskToMakeWay").copied().unwrap_or(0);
@@ -257,7 +257,7 @@ fn every_promise_holds_in_a_shared_pool() {
 }
 
 #[test]
-fn the_same_seed_is_the_same_history() {
+fn same_seed_produces_the_same_history() {
     for seed in [1, 2, 3] {
         let (first, second) = (run(seed, None), run(seed, None));
         assert_eq!((first.trace, first.faults), (second.trace, second.faults), "seed {seed}");

@@ -6,20 +6,20 @@ use remuda_registry::worker::Then;
 use remuda_registry::{Command, Millis, PoolId, Request, WorkerId};
 use remuda_tests::guarantees::history::Call;
 
-use crate::client::{KEYS, worker};
-use crate::cluster::{Ask, BRIEF, POOLS, PROBE, spec};
+use crate::client::{JOB_KEYS, worker};
+use crate::cluster::{ClusterCall, TRANSIENT_POOL, POOLS, PROBE, spec};
 use crate::guests::GUESTS;
 use crate::record::Sent;
 use crate::recovery::removed_by;
-use crate::world::{AGENTS, Message, Origin, Phase, Timer, WORKERS, World};
+use crate::world::{AGENTS, Message, Origin, Phase, Timer, WORKERS_PER_AGENT, World};
 
 /// The indexes of the workers that may be retired. There are only a few, because retirement is permanent and clients
 /// need workers.
-const RETIRED: [usize; 2] = [0, 2];
+const RETIRABLE_WORKERS: [usize; 2] = [0, 2];
 
 /// Returns `true` if this worker may be retired permanently during the simulation.
-pub(crate) fn may_be_the_last(id: &WorkerId) -> bool {
-    RETIRED.iter().any(|number| worker(*number) == *id)
+pub(crate) fn may_be_retired(id: &WorkerId) -> bool {
+    RETIRABLE_WORKERS.iter().any(|number| worker(*number) == *id)
 }
 
 impl World {
@@ -28,55 +28,55 @@ impl World {
     pub(crate) fn operate(&mut self) {
         match self.phase {
             Phase::Safety => {
-                let number = self.rng.index(AGENTS * WORKERS);
+                let number = self.rng.index(AGENTS * WORKERS_PER_AGENT);
                 if self.rng.chance(150) {
-                    self.settle_pool();
+                    self.change_random_pool();
                 }
                 if self.rng.chance(40) {
-                    let worker = worker(RETIRED[self.rng.index(RETIRED.len())]);
-                    let operation = self.last_wish();
-                    self.order(worker, operation);
+                    let worker = worker(RETIRABLE_WORKERS[self.rng.index(RETIRABLE_WORKERS.len())]);
+                    let operation = self.random_retirement();
+                    self.send_operation(worker, operation);
                 }
                 if self.rng.chance(100) {
                     let guest = self.rng.index(GUESTS);
-                    self.show_out(guest);
+                    self.remove_guest(guest);
                 }
                 if self.rng.chance(400) {
-                    let (pool, key) = (self.rng.index(POOLS.len()), self.rng.index(KEYS.len()));
-                    self.forgive(POOLS[pool], KEYS[key]);
+                    let (pool, key) = (self.rng.index(POOLS.len()), self.rng.index(JOB_KEYS.len()));
+                    self.unblock_job_key(POOLS[pool], JOB_KEYS[key]);
                 }
                 if self.rng.chance(300) {
                     let pool = self.rng.index(POOLS.len());
-                    self.judge_again(POOLS[pool]);
+                    self.resume_probe(POOLS[pool]);
                 }
-                let operation = self.wish();
-                self.order(worker(number), operation);
+                let operation = self.random_operation();
+                self.send_operation(worker(number), operation);
                 let next = 500 + self.rng.below(2_500);
                 self.after(next, Timer::Operate);
             }
             Phase::Liveness => {
-                for number in 0..AGENTS * WORKERS {
+                for number in 0..AGENTS * WORKERS_PER_AGENT {
                     // All other workers must come back without help, which is what `recovers` checks.
                     let needs_operator = self.cluster.newest().worker(&worker(number)).and_then(removed_by).is_some();
                     if needs_operator {
-                        self.order(worker(number), Operation::Uncordon);
-                        self.order(worker(number), Operation::Resume);
+                        self.send_operation(worker(number), Operation::Uncordon);
+                        self.send_operation(worker(number), Operation::Resume);
                     }
                 }
-                for (pool, key) in POOLS.into_iter().flat_map(|pool| KEYS.map(|key| (pool, key))) {
-                    self.forgive(pool, key);
+                for (pool, key) in POOLS.into_iter().flat_map(|pool| JOB_KEYS.map(|key| (pool, key))) {
+                    self.unblock_job_key(pool, key);
                 }
                 for pool in POOLS {
-                    self.judge_again(pool);
+                    self.resume_probe(pool);
                 }
-                self.show_out(0);
+                self.remove_guest(0);
                 self.after(10_000, Timer::Operate);
             }
             Phase::Quiet => {}
         }
     }
 
-    fn wish(&mut self) -> Operation {
+    fn random_operation(&mut self) -> Operation {
         let now = self.rng.chance(400);
         match self.rng.below(22) {
             0..=2 => Operation::Cordon,
@@ -91,7 +91,7 @@ impl World {
     }
 
     /// Returns a random operation that retires a worker permanently.
-    fn last_wish(&mut self) -> Operation {
+    fn random_retirement(&mut self) -> Operation {
         let now = self.rng.chance(400);
         if self.rng.chance(500) {
             Operation::Retire { now }
@@ -102,11 +102,11 @@ impl World {
 
     /// Creates or deletes the pool without workers, in which acquires have to wait, or changes the settings of the
     /// first pool.
-    fn settle_pool(&mut self) {
+    fn change_random_pool(&mut self) {
         let actor = "operator".into();
         let command = match self.rng.below(3) {
-            0 => Command::CreatePool { pool: PoolId::from(BRIEF), spec: Box::new(spec()), actor },
-            1 => Command::DeletePool { pool: PoolId::from(BRIEF), etag: None, actor },
+            0 => Command::CreatePool { pool: PoolId::from(TRANSIENT_POOL), spec: Box::new(spec()), actor },
+            1 => Command::DeletePool { pool: PoolId::from(TRANSIENT_POOL), etag: None, actor },
             _ => {
                 let mut spec = Box::new(spec());
                 spec.placement.sharing = self.sharing();
@@ -116,33 +116,33 @@ impl World {
             }
         };
         let call = Call::Operate { worker: String::new(), verb: command.name().into() };
-        self.give(call, command);
+        self.send_command(call, command);
     }
 
     /// Unblocks a job key, regardless of what its jobs did.
-    fn forgive(&mut self, pool: &str, key: &str) {
+    fn unblock_job_key(&mut self, pool: &str, key: &str) {
         let call = Call::Operate { worker: String::new(), verb: "UnfenceJobKey".into() };
         let (pool, key) = (PoolId::from(pool), key.into());
-        self.give(call, Command::UnfenceJobKey { pool, key, actor: "operator".into(), reason: "because".into() });
+        self.send_command(call, Command::UnfenceJobKey { pool, key, actor: "operator".into(), reason: "because".into() });
     }
 
     /// Resumes a pool's probe, regardless of why it was suspended.
-    fn judge_again(&mut self, pool: &str) {
+    fn resume_probe(&mut self, pool: &str) {
         let call = Call::Operate { worker: String::new(), verb: "ResumeProbe".into() };
         let (pool, probe, actor, reason) = (PoolId::from(pool), PROBE.into(), "operator".into(), "because".into());
-        self.give(call, Command::ResumeProbe { pool, probe, actor, reason });
+        self.send_command(call, Command::ResumeProbe { pool, probe, actor, reason });
     }
 
-    fn order(&mut self, worker: WorkerId, operation: Operation) {
+    fn send_operation(&mut self, worker: WorkerId, operation: Operation) {
         let verb = format!("{operation:?}");
         let call = Call::Operate { worker: worker.to_string(), verb };
         let (actor, reason) = ("operator".into(), "because".into());
-        self.give(call, Command::Operate { worker, operation, actor, reason, etag: None });
+        self.send_command(call, Command::Operate { worker, operation, actor, reason, etag: None });
     }
 
-    fn give(&mut self, call: Call, command: Command) {
+    fn send_command(&mut self, call: Call, command: Command) {
         let op = self.record.sent(self.now, Sent { process: "operator".into(), call, request: None, attempt: 1 });
         let request = Request::unmarked(command);
-        self.send(Message::Ask(Ask::Write { from: Origin::Operator, op, request }));
+        self.send(Message::ClusterCall(ClusterCall::Write { from: Origin::Operator, op, request }));
     }
 }

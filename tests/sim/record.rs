@@ -6,7 +6,7 @@ use remuda_registry::event::Note;
 use remuda_registry::worker::{Cause, StateKind};
 use remuda_registry::{Event, Fact, Outcome, Refusal, Request, RequestId, WorkerId};
 use remuda_tests::guarantees::history::{
-    Answer, Call, Committed, Condition, Deed, Effect, Event as JudgedEvent, History, HostRecord, Op,
+    Answer, Call, Committed, Condition, Deed, Effect, Event as HistoryEvent, History, HostRecord, Op,
 };
 use remuda_wire::reasons;
 
@@ -66,7 +66,7 @@ impl Record {
     }
 
     /// Records that a partitioned replica can reach the others again.
-    pub(crate) fn reached(&mut self, replica: u64, now: u64) {
+    pub(crate) fn end_partition(&mut self, replica: u64, now: u64) {
         let open = self.history.cuts.iter_mut().filter(|cut| cut.replica == replica && cut.until == u64::MAX);
         open.for_each(|cut| cut.until = now);
     }
@@ -79,25 +79,25 @@ impl Record {
 
     /// Records the events of a committed entry. `deadlines_before` holds the deadline of each worker's open cleaning
     /// run before the entry was applied.
-    pub(crate) fn committed(&mut self, revision: u64, events: &[Event], late: &BTreeMap<WorkerId, u64>) {
+    pub(crate) fn committed(&mut self, revision: u64, events: &[Event], deadlines_before: &BTreeMap<WorkerId, u64>) {
         self.history.to_revision = revision;
         for (ordinal, event) in (0..).zip(events) {
             if let Fact::Worker(moved) = &event.fact
-                && let Some(deadline) = late.get(&moved.worker)
+                && let Some(deadline) = deadlines_before.get(&moved.worker)
             {
                 self.deadlines.insert((revision, ordinal), *deadline);
             }
             if let Fact::WaiterQueued { waiter, job, .. } = &event.fact {
                 self.waiters.insert(*waiter, job.to_string());
             }
-            self.fence(revision, &event.fact);
-            let judged = self.judged_event(revision, ordinal, event);
+            self.track_blocked_keys(revision, &event.fact);
+            let judged = self.history_event(revision, ordinal, event);
             self.history.events.push(judged);
         }
     }
 
     /// Tracks which job keys are blocked, and records any lease that is granted to a job with a blocked key.
-    fn fence(&mut self, revision: u64, fact: &Fact) {
+    fn track_blocked_keys(&mut self, revision: u64, fact: &Fact) {
         match fact {
             Fact::JobKeyFenced { pool, key, .. } => {
                 self.fenced.insert((pool.to_string(), key.to_string()));
@@ -143,8 +143,8 @@ impl Record {
     }
 
     /// Converts a registry event to the checkers' event type.
-    pub(crate) fn judged_event(&self, revision: u64, ordinal: u32, event: &Event) -> JudgedEvent {
-        let mut judged = JudgedEvent {
+    pub(crate) fn history_event(&self, revision: u64, ordinal: u32, event: &Event) -> HistoryEvent {
+        let mut judged = HistoryEvent {
             revision,
             ordinal,
             term: event.term,
@@ -152,7 +152,7 @@ impl Record {
             kind: event.fact.name().to_owned(),
             worker: event.fact.worker().map(ToString::to_string).unwrap_or_default(),
             deadline: self.deadlines.get(&(revision, ordinal)).copied().unwrap_or(0),
-            ..JudgedEvent::default()
+            ..HistoryEvent::default()
         };
         match &event.fact {
             Fact::Worker(moved) => {

@@ -24,11 +24,11 @@ macro_rules! rules {
         }
 
         /// The guarantees that at least one injected bug violates.
-        const TRIED: &[&str] = &[$(stringify!($promise)),+];
+        const COVERED_GUARANTEES: &[&str] = &[$(stringify!($promise)),+];
 
         $(#[test]
         fn $test() {
-            is_found(Broken::$rule, stringify!($promise), $words);
+            assert_detected(Broken::$rule, stringify!($promise), $words);
         })+
     };
 }
@@ -44,7 +44,7 @@ rules! {
     /// Agents start new work before a cancelled cleaning run has finished.
     SkipJoin breaks fenced: a_run_that_was_not_joined_is_found says "a run acted under";
     /// Refusals name the caller's own epoch as the one that superseded it.
-    NameThePresented breaks fenced: a_refusal_that_names_what_was_presented_is_found says "is not newer than";
+    NameThePresented breaks fenced: a_refusal_naming_the_presented_epoch_is_found says "is not newer than";
     /// The leader acknowledges a write before its entry is committed.
     EarlyAck breaks acked_is_durable: an_early_acknowledgement_is_found says "left no event";
     /// Requests are executed without storing their outcome.
@@ -72,7 +72,7 @@ rules! {
     /// The leader accepts writes forwarded by followers without checking the caller's account.
     BelieveFollower breaks access_ends: a_removed_account_that_still_writes_is_found says "had been removed";
     /// Agents report a worker as clean regardless of what they observed.
-    BareVerdict breaks observed_clean: a_bare_verdict_is_found says "observed: Some(";
+    BareVerdict breaks observed_clean: a_false_clean_report_is_found says "observed: Some(";
 }
 
 /// Simulates one seed with an injected bug, and returns each violation with the name of its guarantee. If the run
@@ -94,23 +94,23 @@ fn violations_of(seed: u64, broken: Broken) -> Vec<(&'static str, String)> {
 }
 
 /// Asserts that some seed with this bug produces a violation of `promise` whose message contains `expected`.
-fn is_found(broken: Broken, promise: &str, says: &str) {
+fn assert_detected(broken: Broken, promise: &str, expected: &str) {
     let mut other = None;
     for seed in 1..=SEEDS {
         let found = violations_of(seed, broken);
-        if let Some((_, violation)) = found.iter().find(|(of, text)| *of == promise && text.contains(says)) {
+        if let Some((_, violation)) = found.iter().find(|(of, text)| *of == promise && text.contains(expected)) {
             println!("{broken:?} is found by seed {seed}: {promise}: {violation}");
             return;
         }
         other = other.or(found.into_iter().next());
     }
-    panic!("{broken:?} was not found by {promise} as {says:?}; something else: {other:?}");
+    panic!("{broken:?} was not found by {promise} as {expected:?}; something else: {other:?}");
 }
 
 #[test]
 fn every_promise_has_a_broken_rule() {
     let verdicts = guarantees::judge(&History::default()).into_iter().chain([guarantees::recovers::judge(&[])]);
     let promises: BTreeSet<_> = verdicts.map(|verdict| verdict.promise).collect();
-    let tried: BTreeSet<_> = TRIED.iter().copied().collect();
+    let tried: BTreeSet<_> = COVERED_GUARANTEES.iter().copied().collect();
     assert_eq!(tried, promises);
 }

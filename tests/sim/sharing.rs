@@ -46,7 +46,7 @@ impl World {
 
     /// Returns the worker that a team's job asks for by name: the one most recently leased to a nightly job. Any other
     /// worker would become free before a preemption is due.
-    pub(crate) fn coveted(&self, team: Option<&str>) -> Option<Arc<str>> {
+    pub(crate) fn contested_worker(&self, team: Option<&str>) -> Option<Arc<str>> {
         let workers = self.cluster.newest().workers().filter_map(|worker| Some((worker.lease()?, &worker.id.name)));
         let newest =
             workers.filter(|(lease, _)| lease.job.as_str().ends_with(NIGHTLY)).max_by_key(|(lease, _)| lease.epoch);
@@ -57,7 +57,7 @@ impl World {
 
     /// Returns a long duration that ends no later than the safety phase. After that phase it is zero, so that the
     /// system can settle.
-    pub(crate) fn long(&self) -> Millis {
+    pub(crate) fn long_duration(&self) -> Millis {
         Millis(LONG_MS.min(SAFETY_MS.saturating_sub(self.now)))
     }
 }

@@ -15,13 +15,13 @@ use crate::world::{Timer, World};
 pub(crate) struct Watcher {
     pub(crate) watch: Watch,
     replica: usize,
-    passed: u64,
+    delivered_revision: u64,
 }
 
 impl Watcher {
     pub(crate) fn new(name: &str, prefix: &str) -> Self {
         let items = vec![WatchItem::From(0)];
-        Self { watch: Watch { name: name.into(), prefix: prefix.into(), items }, replica: 0, passed: 0 }
+        Self { watch: Watch { name: name.into(), prefix: prefix.into(), items }, replica: 0, delivered_revision: 0 }
     }
 }
 
@@ -32,32 +32,32 @@ impl World {
             let replica = self.rng.index(3);
             let watcher = &mut self.watchers[number];
             watcher.replica = replica;
-            watcher.watch.items.push(WatchItem::From(watcher.passed));
+            watcher.watch.items.push(WatchItem::From(watcher.delivered_revision));
         }
-        self.show(number);
+        self.deliver_events(number);
         let next = 100 + self.rng.below(400);
         self.after(next, Timer::Watch { watcher: number });
     }
 
     /// Restarts a watcher from the first revision.
-    pub(crate) fn begin_again(&mut self, number: usize) {
+    pub(crate) fn restart_watcher(&mut self, number: usize) {
         let watcher = &mut self.watchers[number];
         watcher.watch.items.push(WatchItem::From(0));
-        watcher.passed = 0;
+        watcher.delivered_revision = 0;
     }
 
     /// Delivers all events that the watcher's replica has applied since the last delivery.
-    pub(crate) fn show(&mut self, number: usize) {
+    pub(crate) fn deliver_events(&mut self, number: usize) {
         let watcher = &mut self.watchers[number];
         let replica = &self.cluster.replicas[watcher.replica];
         let trimmed = replica.state.events_trimmed().0;
-        if watcher.passed < trimmed {
+        if watcher.delivered_revision < trimmed {
             // The requested events have been compacted. Report that, and continue with the oldest remaining ones.
             watcher.watch.items.extend([WatchItem::Compacted(trimmed + 1), WatchItem::From(trimmed)]);
-            watcher.passed = trimmed;
+            watcher.delivered_revision = trimmed;
             self.faults.compactions += 1;
         }
-        let (from, to) = (watcher.passed + 1, replica.applied);
+        let (from, to) = (watcher.delivered_revision + 1, replica.applied);
         if to < from {
             return;
         }
@@ -70,7 +70,7 @@ impl World {
                 events.pop();
             }
             for (ordinal, event) in (0..).zip(events) {
-                let judged = self.record.judged_event(revision.0, ordinal, &event);
+                let judged = self.record.history_event(revision.0, ordinal, &event);
                 if judged.worker.starts_with(&watcher.watch.prefix) {
                     batches.entry(revision.0).or_default().push(judged);
                 }
@@ -79,6 +79,6 @@ impl World {
         let watcher = &mut self.watchers[number];
         watcher.watch.items.extend(batches.into_values().map(WatchItem::Batch));
         watcher.watch.items.push(WatchItem::Bookmark(to));
-        watcher.passed = to;
+        watcher.delivered_revision = to;
     }
 }

@@ -16,7 +16,7 @@ use remuda_tests::guarantees::history::Answer;
 
 use crate::agent::{Agent, AgentTimer, Assignments};
 use crate::client::{Client, ClientTimer, Grant, TOO_OLD};
-use crate::cluster::{Ask, Cluster, Heartbeat};
+use crate::cluster::{ClusterCall, Cluster, Heartbeat};
 use crate::faults::Faults;
 use crate::guests::GUESTS;
 use crate::record::Record;
@@ -27,22 +27,22 @@ use crate::watcher::Watcher;
 /// The number of agents. Each one has its own host.
 pub(crate) const AGENTS: usize = 3;
 /// The number of workers per agent.
-pub(crate) const WORKERS: usize = 2;
+pub(crate) const WORKERS_PER_AGENT: usize = 2;
 /// The number of concurrent clients.
 const CLIENTS: usize = 5;
 
 /// The rates of network faults, and the normal message delay.
 mod limits {
     /// The number of messages per thousand that are lost.
-    pub(super) const LOST: u64 = 30;
+    pub(super) const LOST_PERMILLE: u64 = 30;
     /// The number of messages per thousand that are delayed by seconds.
-    pub(super) const LATE: u64 = 50;
+    pub(super) const LATE_PERMILLE: u64 = 50;
     /// The number of messages per thousand that may be delayed beyond the pools' deadlines.
-    pub(super) const VERY_LATE: u64 = 6;
+    pub(super) const VERY_LATE_PERMILLE: u64 = 6;
     /// The number of messages per thousand that are duplicated, among those that may be.
-    pub(super) const DOUBLED: u64 = 30;
+    pub(super) const DUPLICATED_PERMILLE: u64 = 30;
     /// The maximum delay of a normal message.
-    pub(super) const DELAY_MS: u64 = 30;
+    pub(super) const MAX_NORMAL_DELAY_MS: u64 = 30;
 }
 
 /// The sender of a call.
@@ -50,11 +50,11 @@ mod limits {
 pub(crate) enum Origin {
     Client {
         client: usize,
-        life: u64,
+        instance: u64,
     },
     Agent {
         agent: usize,
-        life: u64,
+        instance: u64,
     },
     Operator,
     /// An operator who is removing a guest's account.
@@ -68,31 +68,31 @@ pub(crate) enum Origin {
 #[derive(Debug, Clone)]
 pub(crate) enum Message {
     /// A call to the cluster.
-    Ask(Ask),
+    ClusterCall(ClusterCall),
     /// A replica's response to a call.
     Answer { to: Origin, op: usize, by: u64, answer: Answer, grant: Option<Box<Grant>> },
     /// The response to a heartbeat, which tells the agent whether its session is still alive.
-    Beaten { agent: usize, life: u64, session: u64, lives: bool },
+    HeartbeatResponse { agent: usize, instance: u64, session: u64, session_alive: bool },
     /// The response that accepts an agent's session request.
-    Opened { agent: usize, life: u64, incarnation: u64, session: u64, revision: u64, served: Vec<WorkerId> },
+    Opened { agent: usize, instance: u64, incarnation: u64, session: u64, revision: u64, served: Vec<WorkerId> },
     /// A message of an agent's assignment watch.
-    Assignments { agent: usize, life: u64, sent: Assignments },
+    Assignments { agent: usize, instance: u64, sent: Assignments },
     /// A client's request to an agent to start its job.
-    Execute { client: usize, life: u64, agent: usize, worker: WorkerId, epoch: u64, job: String },
+    Execute { client: usize, instance: u64, agent: usize, worker: WorkerId, epoch: u64, job: String },
     /// The agent's response to a request to start a job.
-    Executed { client: usize, life: u64, epoch: u64, verdict: remuda_agent::worker::state::JobVerdict },
+    Executed { client: usize, instance: u64, epoch: u64, verdict: remuda_agent::worker::state::JobVerdict },
 }
 
 impl Message {
     /// Returns the agent that sends or receives this message, if there is one.
     fn agent(&self) -> Option<usize> {
         match self {
-            Self::Ask(Ask::Write { from, .. } | Ask::Read { from, .. }) | Self::Answer { to: from, .. } => match from {
+            Self::ClusterCall(ClusterCall::Write { from, .. } | ClusterCall::Read { from, .. }) | Self::Answer { to: from, .. } => match from {
                 Origin::Agent { agent, .. } => Some(*agent),
                 Origin::Client { .. } | Origin::Operator | Origin::Remover { .. } | Origin::Guest => None,
             },
-            Self::Ask(Ask::Heartbeat(Heartbeat { agent, .. }))
-            | Self::Beaten { agent, .. }
+            Self::ClusterCall(ClusterCall::Heartbeat(Heartbeat { agent, .. }))
+            | Self::HeartbeatResponse { agent, .. }
             | Self::Opened { agent, .. }
             | Self::Assignments { agent, .. }
             | Self::Execute { agent, .. } => Some(*agent),
@@ -111,12 +111,12 @@ pub(crate) enum Timer {
     Elected { replica: usize },
     Digest { mark: u64, replica: usize, digest: Digest },
     Healed { term: u64 },
-    Succeeded { term: u64 },
-    Hears { term: u64 },
-    ReadIndex { replica: usize, needed: u64, until: u64, asker: (Origin, usize), worker: WorkerId },
-    Agent { agent: usize, life: u64, timer: AgentTimer },
+    ReplaceLeader { term: u64 },
+    StepDown { term: u64 },
+    ReadIndex { replica: usize, needed: u64, until: u64, requester: (Origin, usize), worker: WorkerId },
+    Agent { agent: usize, instance: u64, timer: AgentTimer },
     Restart { agent: usize },
-    Client { client: usize, life: u64, timer: ClientTimer },
+    Client { client: usize, instance: u64, timer: ClientTimer },
     Watch { watcher: usize },
     Guest { guest: usize },
     Operate,
@@ -155,7 +155,7 @@ pub(crate) struct World {
     pub(crate) record: Record,
     pub(crate) faults: Faults,
     /// The time until which the service that the pools probe is down.
-    pub(crate) unanswered_until: u64,
+    pub(crate) probed_service_down_until: u64,
     queue: BTreeMap<(u64, u64), Item>,
     sent: u64,
     /// A running hash of every message and timer, which is used to check that runs are deterministic.
@@ -176,7 +176,7 @@ impl World {
             watchers: vec![Watcher::new("all", ""), Watcher::new("ci", "ci/"), Watcher::new("other", "other/")],
             record: Record::default(),
             faults: Faults::default(),
-            unanswered_until: 0,
+            probed_service_down_until: 0,
             queue: BTreeMap::new(),
             sent: 0,
             trace: 0xcbf2_9ce4_8422_2325,
@@ -190,7 +190,7 @@ impl World {
             world.after(1 + agent as u64, Timer::Restart { agent });
         }
         for client in 0..CLIENTS {
-            world.after(500, Timer::Client { client, life: 1, timer: ClientTimer::Go });
+            world.after(500, Timer::Client { client, instance: 1, timer: ClientTimer::Start });
         }
         for watcher in 0..world.watchers.len() {
             world.after(50, Timer::Watch { watcher });
@@ -229,7 +229,7 @@ impl World {
     }
 
     /// Sends a message that the network may lose, delay or duplicate.
-    pub(crate) fn send_any(&mut self, message: Message) {
+    pub(crate) fn send_duplicable(&mut self, message: Message) {
         self.transmit(message, true);
     }
 
@@ -240,13 +240,13 @@ impl World {
             self.lost(&message);
             return;
         }
-        if self.fault(limits::LOST) {
+        if self.fault(limits::LOST_PERMILLE) {
             self.faults.lost += 1;
             self.lost(&message);
             return;
         }
         let delay = self.delay();
-        if may_double && self.fault(limits::DOUBLED) {
+        if may_double && self.fault(limits::DUPLICATED_PERMILLE) {
             self.faults.doubled += 1;
             let later = self.delay();
             self.push(later, Item::Message(Box::new(message.clone())));
@@ -255,12 +255,12 @@ impl World {
     }
 
     fn delay(&mut self) -> u64 {
-        let delay = 1 + self.rng.below(limits::DELAY_MS);
-        if self.fault(limits::VERY_LATE) {
+        let delay = 1 + self.rng.below(limits::MAX_NORMAL_DELAY_MS);
+        if self.fault(limits::VERY_LATE_PERMILLE) {
             self.faults.late += 1;
             return delay + self.rng.below(40_000);
         }
-        if self.fault(limits::LATE) {
+        if self.fault(limits::LATE_PERMILLE) {
             self.faults.late += 1;
             return delay + self.rng.below(4_000);
         }
@@ -269,8 +269,8 @@ impl World {
 
     /// Handles a lost message. Losing a watch message breaks its stream, and any other loss goes unnoticed.
     fn lost(&mut self, message: &Message) {
-        if let Message::Assignments { agent, life, sent } = message {
-            self.break_watch(*agent, *life, sent.stream);
+        if let Message::Assignments { agent, instance, sent } = message {
+            self.break_watch(*agent, *instance, sent.stream);
         }
     }
 
@@ -282,7 +282,7 @@ impl World {
             }
             let ((now, _), item) = entry.remove_entry();
             self.now = now;
-            self.note(&item);
+            self.update_trace(&item);
             match item {
                 Item::Message(message) => {
                     self.faults.delivered += 1;
@@ -294,7 +294,7 @@ impl World {
         self.now = until;
     }
 
-    fn note(&mut self, item: &Item) {
+    fn update_trace(&mut self, item: &Item) {
         let text = format!("{} {item:?}", self.now);
         for byte in text.bytes() {
             self.trace = (self.trace ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
@@ -303,17 +303,17 @@ impl World {
 
     fn deliver(&mut self, message: Message) {
         match message {
-            Message::Ask(ask) => self.asked(ask),
+            Message::ClusterCall(ask) => self.handle_call(ask),
             Message::Answer { to, op, by, answer, grant } => self.answered((to, op), by, answer, grant),
-            Message::Beaten { agent, life, session, lives } => self.beaten(agent, life, session, lives),
-            Message::Opened { agent, life, incarnation, session, revision, served } => {
-                self.opened(agent, life, incarnation, (session, revision), &served);
+            Message::HeartbeatResponse { agent, instance, session, session_alive } => self.on_heartbeat_response(agent, instance, session, session_alive),
+            Message::Opened { agent, instance, incarnation, session, revision, served } => {
+                self.opened(agent, instance, incarnation, (session, revision), &served);
             }
-            Message::Assignments { agent, life, sent } => self.assigned(agent, life, &sent),
-            Message::Execute { client, life, agent, worker, epoch, job } => {
-                self.execute(agent, &worker, epoch, &job, (client, life));
+            Message::Assignments { agent, instance, sent } => self.on_assignments(agent, instance, &sent),
+            Message::Execute { client, instance, agent, worker, epoch, job } => {
+                self.execute(agent, &worker, epoch, &job, (client, instance));
             }
-            Message::Executed { client, life, epoch, verdict } => self.executed(client, life, epoch, verdict),
+            Message::Executed { client, instance, epoch, verdict } => self.on_execute_response(client, instance, epoch, verdict),
         }
     }
 
@@ -326,18 +326,18 @@ impl World {
             Timer::Elected { replica } => self.elected(replica),
             Timer::Digest { mark, replica, digest } => self.report_digest(mark, replica, digest),
             Timer::Healed { term } => self.healed(term),
-            Timer::Succeeded { term } => self.succeeded(term),
-            Timer::Hears { term } => self.hears_of(term),
-            Timer::ReadIndex { replica, needed, until, asker, worker } => {
-                self.read_at(replica, needed, until, asker, worker);
+            Timer::ReplaceLeader { term } => self.depose_if_partitioned(term),
+            Timer::StepDown { term } => self.step_down_if_term(term),
+            Timer::ReadIndex { replica, needed, until, requester, worker } => {
+                self.read_at(replica, needed, until, requester, worker);
             }
-            Timer::Agent { agent, life, timer } => self.agent_timer(agent, life, timer),
+            Timer::Agent { agent, instance, timer } => self.agent_timer(agent, instance, timer),
             Timer::Restart { agent } => self.start_agent(agent),
-            Timer::Client { client, life, timer } => self.client_timer(client, life, timer),
+            Timer::Client { client, instance, timer } => self.client_timer(client, instance, timer),
             Timer::Watch { watcher } => self.watch(watcher),
-            Timer::Guest { guest } => self.visit(guest),
+            Timer::Guest { guest } => self.guest_call(guest),
             Timer::Operate => self.operate(),
-            Timer::Fault => self.strike(),
+            Timer::Fault => self.inject_fault(),
         }
     }
 
@@ -352,20 +352,20 @@ impl World {
             }
             answer => answer,
         };
-        let heard = self.record.answered(op, now, by, answer.clone());
-        if matches!(answer, Answer::Refused { .. }) && heard {
+        let is_first_response = self.record.answered(op, now, by, answer.clone());
+        if matches!(answer, Answer::Refused { .. }) && is_first_response {
             self.faults.refusals += 1;
         }
         match to {
-            Origin::Client { client, life } => self.client_answered(client, life, op, &answer, grant),
-            Origin::Agent { agent, life } => self.agent_answered(agent, life, op, &answer),
-            Origin::Remover { guest } => self.shown_out(guest, &answer),
+            Origin::Client { client, instance } => self.client_answered(client, instance, op, &answer, grant),
+            Origin::Agent { agent, instance } => self.agent_answered(agent, instance, op, &answer),
+            Origin::Remover { guest } => self.on_guest_removed(guest, &answer),
             Origin::Operator | Origin::Guest => {}
         }
     }
 
     /// Injects one major fault, such as a crash or a partition, and schedules the next one.
-    fn strike(&mut self) {
+    fn inject_fault(&mut self) {
         if !self.faulty() {
             return;
         }
@@ -386,7 +386,7 @@ impl World {
                 let agent = self.rng.index(AGENTS);
                 self.agents[agent].isolated_until = self.now + self.rng.below(20_000);
             }
-            11 => self.unanswered_until = self.now + self.rng.below(12_000),
+            11 => self.probed_service_down_until = self.now + self.rng.below(12_000),
             _ => self.stall_replica(),
         }
         let next = 1_000 + self.rng.below(5_000);
@@ -394,8 +394,8 @@ impl World {
     }
 
     /// Returns the log time as a client might have last seen it, which may come from a deposed leader.
-    pub(crate) fn heard_time(&mut self) -> LogTime {
-        match self.cluster.clock_of_the_past() {
+    pub(crate) fn client_log_time(&mut self) -> LogTime {
+        match self.cluster.deposed_leader_clock() {
             Some(past) if self.rng.chance(300) => LogTime(past),
             Some(_) | None => LogTime(self.cluster.clock()),
         }
@@ -409,6 +409,6 @@ impl World {
     /// Returns the index of the agent that serves a worker.
     pub(crate) fn host_of(worker: &WorkerId) -> usize {
         let number: usize = worker.name[1..].parse().expect("workers are numbered");
-        number / WORKERS
+        number / WORKERS_PER_AGENT
     }
 }

@@ -12,7 +12,7 @@ use remuda_wire::convert::agent::report_in;
 use remuda_wire::{name, v1};
 
 use super::{AgentTimer, Run, limits};
-use crate::cluster::Ask;
+use crate::cluster::ClusterCall;
 use crate::operators;
 use crate::record::Sent;
 use crate::rules::Broken;
@@ -20,23 +20,23 @@ use crate::world::{Message, Origin, Phase, World};
 
 impl World {
     /// Starts the next queued cleaning run if the agent has a free slot.
-    pub(super) fn pump_queue(&mut self, number: usize) {
+    pub(super) fn start_next_run(&mut self, number: usize) {
         let agent = &mut self.agents[number];
         let joins = self.broken != Some(Broken::SkipJoin);
-        let at_work = agent.runs.values().filter(|at_work| joins || !at_work.cancelled).count();
-        if at_work < limits::PARALLEL
+        let active = agent.runs.values().filter(|active| joins || !active.cancelled).count();
+        if active < limits::MAX_CONCURRENT_RUNS
             && let Some((worker, run)) = agent.queue.pop_front()
         {
             let delay = 1 + self.rng.below(60);
-            self.agent_after(number, delay, AgentTimer::Turn { worker, run });
+            self.agent_after(number, delay, AgentTimer::GrantSlot { worker, run });
         }
     }
 
     pub(super) fn begin_run(&mut self, number: usize, worker: WorkerId, order: CleaningRun) {
         let run = order.run;
-        let powerless = self.fault(80);
-        let at_work = Run { order, cancelled: false, residue: 0, powerless };
-        self.agents[number].runs.insert((worker.clone(), run), at_work);
+        let cannot_kill = self.fault(80);
+        let active = Run { order, cancelled: false, residue: 0, cannot_kill };
+        self.agents[number].runs.insert((worker.clone(), run), active);
         let slow = self.fault(60);
         self.faults.slow_runs += u64::from(slow);
         let mut at = 0;
@@ -49,8 +49,8 @@ impl World {
     }
 
     pub(super) fn cancel(&mut self, number: usize, worker: WorkerId, run: u64) {
-        if let Some(at_work) = self.agents[number].runs.get_mut(&(worker.clone(), run)) {
-            at_work.cancelled = true;
+        if let Some(active) = self.agents[number].runs.get_mut(&(worker.clone(), run)) {
+            active.cancelled = true;
         }
         if self.broken == Some(Broken::SkipJoin) {
             self.step(number, &worker, Input::RunEnded { run, receipt: None });
@@ -63,11 +63,11 @@ impl World {
 
     /// Performs one action of a cleaning run, which kills the worker's processes unless they are unkillable.
     pub(super) fn act(&mut self, number: usize, id: &WorkerId, run: u64) {
-        let Some(at_work) = self.agents[number].runs.get(&(id.clone(), run)) else { return };
-        let powerless = at_work.powerless;
+        let Some(active) = self.agents[number].runs.get(&(id.clone(), run)) else { return };
+        let cannot_kill = active.cannot_kill;
         self.record.deed(id, Deed::RunActed { run });
         let jobs = self.agents[number].processes.entry(id.clone()).or_default();
-        if powerless {
+        if cannot_kill {
             return;
         }
         for epoch in std::mem::take(jobs) {
@@ -78,10 +78,10 @@ impl World {
     pub(super) fn observe(&mut self, number: usize, id: &WorkerId, run: u64) {
         let agent = &mut self.agents[number];
         let residue = agent.processes.get(id).map_or(0, |jobs| jobs.len() as u64);
-        let Some(at_work) = agent.runs.get_mut(&(id.clone(), run)).filter(|at_work| !at_work.cancelled) else {
+        let Some(active) = agent.runs.get_mut(&(id.clone(), run)).filter(|active| !active.cancelled) else {
             return;
         };
-        at_work.residue = residue;
+        active.residue = residue;
         self.faults.residue += u64::from(residue > 0);
         self.record.deed(id, Deed::RunObserved { run, residue });
         let blind = self.fault(15);
@@ -94,14 +94,14 @@ impl World {
     }
 
     pub(super) fn join(&mut self, number: usize, id: &WorkerId, run: u64) {
-        let Some(at_work) = self.agents[number].runs.remove(&(id.clone(), run)) else { return };
-        let whole = !at_work.cancelled;
-        let low = self.fault(50) && whole;
-        let unwell = self.cluster.newest().worker(id).is_some_and(|worker| !worker.missed_thresholds().is_empty());
-        let edge = !low && self.fault(if unwell { 500 } else { 100 }) && whole;
+        let Some(active) = self.agents[number].runs.remove(&(id.clone(), run)) else { return };
+        let completed = !active.cancelled;
+        let low = self.fault(50) && completed;
+        let was_unhealthy = self.cluster.newest().worker(id).is_some_and(|worker| !worker.missed_thresholds().is_empty());
+        let edge = !low && self.fault(if was_unhealthy { 500 } else { 100 }) && completed;
         self.faults.low_measures += u64::from(low);
         self.faults.edge_measures += u64::from(edge);
-        self.faults.edges_unwell += u64::from(edge && unwell);
+        self.faults.edges_unwell += u64::from(edge && was_unhealthy);
         let disk_free_bytes = match (low, edge) {
             (true, _) => 1,
             // This is enough for a healthy worker, but not for one that is recovering from a missed threshold.
@@ -109,31 +109,31 @@ impl World {
             (false, false) => 100 << 30,
         };
         let bare = self.broken == Some(Broken::BareVerdict);
-        let residue = if bare { 0 } else { at_work.residue };
+        let residue = if bare { 0 } else { active.residue };
         let declares = self.phase == Phase::Safety && self.rng.chance(20);
-        let declared = match (declares, operators::may_be_the_last(id)) {
+        let declared = match (declares, operators::may_be_retired(id)) {
             (false, _) => v1::Declaration::Unspecified,
             (true, false) => v1::Declaration::Broken,
             (true, true) => v1::Declaration::DoNotReuse,
         };
-        let answered = !self.faulty() || self.unanswered_until <= self.now;
-        self.faults.probe_failures += u64::from(!answered && whole);
+        let answered = !self.faulty() || self.probed_service_down_until <= self.now;
+        self.faults.probe_failures += u64::from(!answered && completed);
         let probe =
             |probe: &v1::Probe| v1::ProbeResult { name: probe.name.clone(), passed: answered, ..Default::default() };
-        let probes = at_work.order.plan.probes.iter().map(probe).collect();
+        let probes = active.order.plan.probes.iter().map(probe).collect();
         let made = || v1::CleaningReceipt {
             declared: declared.into(),
             probes,
-            ..receipt(&at_work.order, residue, disk_free_bytes)
+            ..receipt(&active.order, residue, disk_free_bytes)
         };
-        let receipt = (!at_work.cancelled).then(|| Arc::new(made()));
+        let receipt = (!active.cancelled).then(|| Arc::new(made()));
         self.step(number, id, Input::RunEnded { run, receipt });
     }
 
     /// Sends a cleaning report, and schedules a retry in case there is no response.
     pub(super) fn report(&mut self, number: usize, id: &WorkerId, run: u64) {
         let agent = &mut self.agents[number];
-        let (process, life) = (agent.id().to_string(), agent.life);
+        let (process, instance) = (agent.id().to_string(), agent.instance);
         let Some(report) = agent.reports.get_mut(id).filter(|report| report.run == run) else { return };
         let request = v1::ReportCleaningRequest {
             agent_id: process.clone(),
@@ -149,13 +149,13 @@ impl World {
         let call = Call::Report { worker: id.to_string(), run, session: report.session, clean, declared };
         let op = self.record.sent(self.now, Sent { process, call, request: None, attempt: 1 });
         report.ops.push(op);
-        let from = Origin::Agent { agent: number, life };
-        self.send_any(Message::Ask(Ask::Write { from, op, request: Request::unmarked(command) }));
+        let from = Origin::Agent { agent: number, instance };
+        self.send_duplicable(Message::ClusterCall(ClusterCall::Write { from, op, request: Request::unmarked(command) }));
         self.agent_after(number, limits::RETRY_MS, AgentTimer::Report { worker: id.clone(), run });
     }
 
-    pub(crate) fn agent_answered(&mut self, number: usize, life: u64, op: usize, answer: &Answer) {
-        if self.agents[number].life != life || matches!(answer, Answer::Unknown { .. } | Answer::Absent { .. }) {
+    pub(crate) fn agent_answered(&mut self, number: usize, instance: u64, op: usize, answer: &Answer) {
+        if self.agents[number].instance != instance || matches!(answer, Answer::Unknown { .. } | Answer::Absent { .. }) {
             return;
         }
         let about = self.agents[number].reports.iter().find(|(_, report)| report.ops.contains(&op));
@@ -166,7 +166,7 @@ impl World {
             if let Answer::Refused { reason, .. } = answer
                 && reason == "SESSION_ENDED"
                 && self.agents[number].session.is_some()
-                && self.agents[number].life == life
+                && self.agents[number].instance == instance
             {
                 self.open(number);
             }
@@ -188,7 +188,7 @@ impl World {
         id: &WorkerId,
         epoch: u64,
         job: &str,
-        (client, life): (usize, u64),
+        (client, instance): (usize, u64),
     ) {
         let now = self.now;
         let any = self.broken == Some(Broken::ExecuteAny);
@@ -208,7 +208,7 @@ impl World {
             JobVerdict::Stale { .. } => self.record.deed(id, Deed::TurnedAway { token: epoch }),
             JobVerdict::Begun | JobVerdict::Another | JobVerdict::Interrupted | JobVerdict::NotYet => {}
         }
-        self.send(Message::Executed { client, life, epoch, verdict });
+        self.send(Message::Executed { client, instance, epoch, verdict });
     }
 }
 

@@ -29,32 +29,32 @@ pub(super) struct Stream {
     number: u64,
     replica: usize,
     sent: BTreeMap<WorkerId, v1::Assignment>,
-    marked: u64,
+    last_sent_at: u64,
 }
 
 impl World {
     /// Opens a new watch for the agent at a random replica.
-    pub(super) fn rewatch(&mut self, number: usize) {
+    pub(super) fn reopen_watch(&mut self, number: usize) {
         let replica = self.rng.index(REPLICAS);
         let agent = &mut self.agents[number];
         agent.streams += 1;
         let stream = agent.streams;
-        agent.stream = Some(Stream { number: stream, replica, sent: BTreeMap::new(), marked: 0 });
-        self.agent_after(number, 5, AgentTimer::Pump { stream });
+        agent.stream = Some(Stream { number: stream, replica, sent: BTreeMap::new(), last_sent_at: 0 });
+        self.agent_after(number, 5, AgentTimer::PollWatch { stream });
     }
 
     /// Breaks the agent's watch after one of its messages was lost, and schedules a reopen.
-    pub(crate) fn break_watch(&mut self, number: usize, life: u64, stream: u64) {
+    pub(crate) fn break_watch(&mut self, number: usize, instance: u64, stream: u64) {
         let agent = &mut self.agents[number];
-        if agent.life == life && agent.stream.as_ref().is_some_and(|live| live.number == stream) {
+        if agent.instance == instance && agent.stream.as_ref().is_some_and(|live| live.number == stream) {
             agent.stream = None;
             self.faults.watches_broken += 1;
-            self.agent_after(number, limits::REWATCH_MS, AgentTimer::Watch);
+            self.agent_after(number, limits::WATCH_REOPEN_DELAY_MS, AgentTimer::Watch);
         }
     }
 
     /// Sends the agent any assignments that have changed at the replica that it watches.
-    pub(super) fn pump(&mut self, number: usize, stream: u64) {
+    pub(super) fn poll_watch(&mut self, number: usize, stream: u64) {
         let now = LogTime(self.cluster.clock());
         let agent = &mut self.agents[number];
         let (Some(session), Some(live)) = (agent.session, agent.stream.as_mut().filter(|live| live.number == stream))
@@ -65,8 +65,8 @@ impl World {
         if replica.applied >= agent.opened_at {
             let state = &replica.state;
             if state.session(SessionId(session)).is_none() {
-                let life = agent.life;
-                self.send(Message::Beaten { agent: number, life, session, lives: false });
+                let instance = agent.instance;
+                self.send(Message::HeartbeatResponse { agent: number, instance, session, session_alive: false });
             } else {
                 let mut changed = Vec::new();
                 for id in &agent.workers {
@@ -76,24 +76,24 @@ impl World {
                         changed.push((id.clone(), assignment));
                     }
                 }
-                if !changed.is_empty() || live.marked + 1_000 <= self.now {
-                    live.marked = self.now;
+                if !changed.is_empty() || live.last_sent_at + 1_000 <= self.now {
+                    live.last_sent_at = self.now;
                     let sent = Assignments { stream, session, revision: replica.applied, assignments: changed };
-                    let life = agent.life;
-                    self.send_any(Message::Assignments { agent: number, life, sent });
+                    let instance = agent.instance;
+                    self.send_duplicable(Message::Assignments { agent: number, instance, sent });
                 }
             }
         }
         if self.fault(3) {
-            let life = self.agents[number].life;
-            self.break_watch(number, life, stream);
+            let instance = self.agents[number].instance;
+            self.break_watch(number, instance, stream);
         }
-        self.agent_after(number, limits::PUMP_MS, AgentTimer::Pump { stream });
+        self.agent_after(number, limits::WATCH_POLL_INTERVAL_MS, AgentTimer::PollWatch { stream });
     }
 
-    pub(crate) fn assigned(&mut self, number: usize, life: u64, sent: &Assignments) {
+    pub(crate) fn on_assignments(&mut self, number: usize, instance: u64, sent: &Assignments) {
         for (id, message) in &sent.assignments {
-            if self.agents[number].life != life {
+            if self.agents[number].instance != instance {
                 return;
             }
             let (session, revision) = (sent.session, sent.revision);

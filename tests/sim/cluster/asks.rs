@@ -10,7 +10,7 @@ use remuda_registry::event::WaiterEnd;
 use remuda_registry::{Applied, Command, Fact, Outcome, Refusal, Request, SessionId, WorkerId};
 use remuda_tests::guarantees::history::{Answer, Effect};
 
-use super::{Asker, REPLICAS, limits};
+use super::{Requester, REPLICAS, limits};
 use crate::client::Grant;
 use crate::rules::Broken;
 use crate::world::{Message, Origin, Timer, World};
@@ -18,7 +18,7 @@ use crate::{guests, record};
 
 /// A call to the cluster.
 #[derive(Debug, Clone)]
-pub(crate) enum Ask {
+pub(crate) enum ClusterCall {
     /// A write request.
     Write { from: Origin, op: usize, request: Request },
     /// A heartbeat. The leader handles it locally, and only proposes the progress that it reports.
@@ -31,7 +31,7 @@ pub(crate) enum Ask {
 #[derive(Debug, Clone)]
 pub(crate) struct Heartbeat {
     pub(crate) agent: usize,
-    pub(crate) life: u64,
+    pub(crate) instance: u64,
     pub(crate) session: u64,
     pub(crate) progress: Vec<RunProgress>,
     pub(crate) retired: Vec<WorkerId>,
@@ -39,62 +39,62 @@ pub(crate) struct Heartbeat {
 
 impl World {
     /// Handles a call that arrives at the cluster. Some calls are routed to the deposed leader, if there is one.
-    pub(crate) fn asked(&mut self, ask: Ask) {
-        let astray = self.cluster.believer.is_some() && self.rng.chance(limits::ASTRAY);
+    pub(crate) fn handle_call(&mut self, ask: ClusterCall) {
+        let to_deposed_leader = self.cluster.deposed_leader.is_some() && self.rng.chance(limits::MISDIRECTED_PERMILLE);
         match ask {
-            Ask::Read { from, op, worker, replica } => self.begin_read((from, op), worker, replica),
-            Ask::Write { from, op, request } if astray => {
+            ClusterCall::Read { from, op, worker, replica } => self.begin_read((from, op), worker, replica),
+            ClusterCall::Write { from, op, request } if to_deposed_leader => {
                 self.faults.sent_to_deposed += 1;
-                let believer = self.cluster.believer.as_mut().expect("it was there a moment ago");
-                believer.inbox.push((request, Asker::Op { from, op }));
+                let deposed_leader = self.cluster.deposed_leader.as_mut().expect("it was there a moment ago");
+                deposed_leader.inbox.push((request, Requester::Op { from, op }));
             }
-            Ask::Write { from, op, request } if self.cluster.leader.is_some() => {
+            ClusterCall::Write { from, op, request } if self.cluster.leader.is_some() => {
                 let leader = self.cluster.leader.as_ref().expect("there is one").replica;
-                if !self.admits_write(from, op, leader) {
-                    self.reply(leader, (from, op), guests::unknown(), None);
+                if !self.authorizes_write(from, op, leader) {
+                    self.reply(leader, (from, op), guests::token_unknown(), None);
                     return;
                 }
                 self.acknowledge_early(from, op, &request);
-                self.propose(request, Asker::Op { from, op });
+                self.propose(request, Requester::Op { from, op });
             }
-            Ask::Write { from, op, .. } => {
+            ClusterCall::Write { from, op, .. } => {
                 // With no leader, the caller either gets a definite `NO_LEADER` error or no response at all.
                 if self.rng.chance(500) {
                     let by = self.rng.index(REPLICAS);
                     self.reply(by, (from, op), Answer::Absent { reason: "NO_LEADER".into() }, None);
                 }
             }
-            Ask::Heartbeat(heartbeat) => self.heartbeat(heartbeat, astray),
+            ClusterCall::Heartbeat(heartbeat) => self.heartbeat(heartbeat, to_deposed_leader),
         }
     }
 
     /// Handles a heartbeat. The leader only responds while its leader lease is valid.
-    fn heartbeat(&mut self, heartbeat: Heartbeat, astray: bool) {
-        let Heartbeat { agent, life, session, progress, retired } = heartbeat;
+    fn heartbeat(&mut self, heartbeat: Heartbeat, to_deposed_leader: bool) {
+        let Heartbeat { agent, instance, session, progress, retired } = heartbeat;
         let now = self.now;
-        let asked = if astray { &mut self.cluster.believer } else { &mut self.cluster.leader };
-        let Some(leader) = asked.as_mut() else { return };
-        if !leader.is_backed(now) {
+        let target = if to_deposed_leader { &mut self.cluster.deposed_leader } else { &mut self.cluster.leader };
+        let Some(leader) = target.as_mut() else { return };
+        if !leader.has_leader_lease(now) {
             self.faults.beats_refused += 1;
             return;
         }
         let state = &self.cluster.replicas[leader.replica].state;
-        let lives = state.session(SessionId(session)).is_some();
-        let retired: Vec<_> = retired.into_iter().filter(|worker| lives && state.worker(worker).is_some()).collect();
-        if lives {
+        let session_alive = state.session(SessionId(session)).is_some();
+        let retired: Vec<_> = retired.into_iter().filter(|worker| session_alive && state.worker(worker).is_some()).collect();
+        if session_alive {
             leader.last_heartbeats.insert(SessionId(session), leader.clock);
         }
-        self.send(Message::Beaten { agent, life, session, lives });
+        self.send(Message::HeartbeatResponse { agent, instance, session, session_alive });
         let mut commands = Vec::new();
-        if lives && !progress.is_empty() {
+        if session_alive && !progress.is_empty() {
             commands.push(Command::ReportProgress { runs: progress });
         }
         for worker in retired {
             commands.push(Command::AcknowledgeRetired { worker, session: SessionId(session) });
         }
         // A deposed leader's proposals are never committed, so skip them.
-        for command in commands.into_iter().filter(|_| !astray) {
-            self.propose(Request::unmarked(command), Asker::None);
+        for command in commands.into_iter().filter(|_| !to_deposed_leader) {
+            self.propose(Request::unmarked(command), Requester::None);
         }
     }
 
@@ -120,13 +120,13 @@ impl World {
     ) {
         let leader = self.cluster.leader.as_mut().expect("only leaders answer");
         if let Ok(Outcome::Queued { waiter, .. }) = result {
-            leader.vouched.insert(*waiter, leader.clock);
+            leader.waiters_confirmed_at.insert(*waiter, leader.clock);
             leader.calls.entry(*waiter).or_default().push((to, op));
             return;
         }
         let replica = leader.replica;
         let grant = Grant::of(result);
-        if let (Ok(Outcome::SessionOpened(opened)), Origin::Agent { agent, life }, Command::OpenSession(open)) =
+        if let (Ok(Outcome::SessionOpened(opened)), Origin::Agent { agent, instance }, Command::OpenSession(open)) =
             (result, to, &request.command)
         {
             leader.last_heartbeats.insert(opened.session, leader.clock);
@@ -134,11 +134,11 @@ impl World {
             let shown = |result: &Result<_, _>| matches!(result, Ok(_) | Err(Refusal::WorkerRetired { .. }));
             let served = opened.workers.iter().filter(|row| shown(&row.result)).map(|row| row.worker.clone()).collect();
             let (session, revision) = (opened.session.0, opened.revision.0);
-            self.send_any(Message::Opened { agent, life, incarnation: open.incarnation, session, revision, served });
+            self.send_duplicable(Message::Opened { agent, instance, incarnation: open.incarnation, session, revision, served });
         }
         self.faults.grants += u64::from(grant.is_some());
         let mut answer = record::answer(result, revision, first);
-        self.name_the_presented(op, &mut answer);
+        self.misreport_superseding_epoch(op, &mut answer);
         self.reply(replica, (to, op), answer, grant);
     }
 
@@ -147,7 +147,7 @@ impl World {
         for event in &applied.events {
             let Fact::WaiterEnded { waiter, end, .. } = &event.fact else { continue };
             let leader = self.cluster.leader.as_mut().expect("only leaders commit");
-            leader.vouched.remove(waiter);
+            leader.waiters_confirmed_at.remove(waiter);
             let calls = leader.calls.remove(waiter).unwrap_or_default();
             let replica = leader.replica;
             let state = &self.cluster.replicas[replica].state;
@@ -179,19 +179,19 @@ impl World {
     }
 
     /// Starts a linearizable read. It fails unless the replica can reach a leader that has a quorum.
-    fn begin_read(&mut self, asker: (Origin, usize), worker: WorkerId, replica: usize) {
+    fn begin_read(&mut self, requester: (Origin, usize), worker: WorkerId, replica: usize) {
         let mut needed = self.cluster.log.len() as u64;
-        let until = self.now + limits::READ_MS;
+        let until = self.now + limits::READ_TIMEOUT_MS;
         let cut_off = self.cluster.is_cut_off(replica);
         let confirmed = !cut_off && self.cluster.leader.as_ref().is_some_and(|leader| !leader.cut);
         if self.broken == Some(Broken::StaleRead) || (cut_off && self.broken == Some(Broken::AnswerWhileCut)) {
             needed = 0;
         } else if !confirmed {
             self.faults.reads_unconfirmed += 1;
-            self.reply(replica, asker, Answer::Absent { reason: "NO_QUORUM".into() }, None);
+            self.reply(replica, requester, Answer::Absent { reason: "NO_QUORUM".into() }, None);
             return;
         }
-        self.read_at(replica, needed, until, asker, worker);
+        self.read_at(replica, needed, until, requester, worker);
     }
 
     /// Serves a read once the replica has applied everything that was committed when the read arrived.
@@ -200,18 +200,18 @@ impl World {
         replica: usize,
         needed: u64,
         until: u64,
-        asker: (Origin, usize),
+        requester: (Origin, usize),
         worker: WorkerId,
     ) {
         let served = &self.cluster.replicas[replica];
         if served.applied < needed {
             if self.now < until {
-                self.after(20, Timer::ReadIndex { replica, needed, until, asker, worker });
+                self.after(20, Timer::ReadIndex { replica, needed, until, requester, worker });
             }
             return;
         }
-        if !self.admits(asker.0, asker.1, replica) {
-            self.reply(replica, asker, guests::unknown(), None);
+        if !self.authorizes(requester.0, requester.1, replica) {
+            self.reply(replica, requester, guests::token_unknown(), None);
             return;
         }
         let served = &self.cluster.replicas[replica];
@@ -220,6 +220,6 @@ impl World {
             token: row.token.0,
         });
         let answer = Answer::Ok { revision: served.applied, effect };
-        self.reply(replica, asker, answer, None);
+        self.reply(replica, requester, answer, None);
     }
 }

@@ -8,7 +8,7 @@ use remuda_registry::plan::{CleaningPlan, Receipt};
 use remuda_registry::{Command, Frame, Request, limits};
 use remuda_tests::guarantees::history::{Answer, Call, Effect};
 
-use super::Asker;
+use super::Requester;
 use crate::receipt;
 use crate::rules::Broken;
 use crate::world::{Origin, World};
@@ -43,12 +43,12 @@ impl World {
             reports.push(Command::CompleteCleaning { worker: row.id.clone(), run: cleaning.run, session, receipt });
         }
         for report in reports {
-            self.propose(Request::unmarked(report), Asker::None);
+            self.propose(Request::unmarked(report), Requester::None);
         }
     }
 
     /// Injects the bug in which a refusal names the caller's own epoch as the one that superseded it.
-    pub(super) fn name_the_presented(&self, op: usize, answer: &mut Answer) {
+    pub(super) fn misreport_superseding_epoch(&self, op: usize, answer: &mut Answer) {
         if self.broken == Some(Broken::NameThePresented)
             && let Answer::Refused { superseded_by: Some(named), .. } = answer
             && let Call::Return { epoch, .. } | Call::Renew { epoch, .. } = &self.record.history.ops[op].call
@@ -68,7 +68,7 @@ impl World {
     }
 
     /// Injects the bug in which one replica uses its own clock, by adding a millisecond to the entry's timestamp.
-    pub(super) fn own_clock(&self, replica: usize, frame: &mut Frame) {
+    pub(super) fn skew_replica_clock(&self, replica: usize, frame: &mut Frame) {
         if self.broken == Some(Broken::OwnClock) && replica == 2 {
             frame.stamp.0 += 1;
         }

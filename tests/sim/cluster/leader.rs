@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use remuda_registry::{Command, Request, State, due};
 use remuda_tests::guarantees::history::{Answer, Cut};
 
-use super::{Asker, Leader, REPLICAS, limits};
+use super::{Requester, Leader, REPLICAS, limits};
 use crate::rules::Broken;
 use crate::world::{Timer, World};
 
@@ -18,21 +18,21 @@ impl World {
         let Some(leader) = self.cluster.leader.as_mut() else { return };
         leader.advance(now);
         let clock = leader.clock;
-        let silent: Vec<_> = leader.last_heartbeats.iter().filter(|(_, heard)| **heard + limits::SILENT_MS < clock).collect();
+        let silent: Vec<_> = leader.last_heartbeats.iter().filter(|(_, heard)| **heard + limits::SESSION_TIMEOUT_MS < clock).collect();
         let silent: Vec<_> = silent.into_iter().map(|(session, _)| *session).collect();
-        let unattended: Vec<_> = leader.vouched.iter().filter(|(_, at)| **at + limits::UNATTENDED_MS < clock).collect();
+        let unattended: Vec<_> = leader.waiters_confirmed_at.iter().filter(|(_, at)| **at + limits::WAITER_TIMEOUT_MS < clock).collect();
         let unattended: Vec<_> = unattended.into_iter().map(|(waiter, _)| *waiter).collect();
         for session in &silent {
             leader.last_heartbeats.remove(session);
         }
         for waiter in &unattended {
-            leader.vouched.remove(waiter);
+            leader.waiters_confirmed_at.remove(waiter);
         }
         for session in silent {
-            self.propose(Request::unmarked(Command::EndSession { session }), Asker::None);
+            self.propose(Request::unmarked(Command::EndSession { session }), Requester::None);
         }
         for waiter in unattended {
-            self.propose(Request::unmarked(Command::DropWaiter { waiter }), Asker::None);
+            self.propose(Request::unmarked(Command::DropWaiter { waiter }), Requester::None);
         }
         let leader = self.cluster.leader.as_ref().expect("it was there a moment ago");
         if leader.cut {
@@ -44,11 +44,11 @@ impl World {
         self.forget_due(&mut due);
         if !due.is_empty() {
             for command in due {
-                self.propose(Request::unmarked(command), Asker::Due);
+                self.propose(Request::unmarked(command), Requester::Due);
             }
             self.leader().expect("it leads").due_in_flight = true;
         } else if stamped + limits::STAMP_EVERY_MS <= clock {
-            self.propose(Request::unmarked(Command::Tick), Asker::None);
+            self.propose(Request::unmarked(Command::Tick), Requester::None);
         }
     }
 
@@ -64,52 +64,52 @@ impl World {
             self.cluster.survivors.push((old.term, entry));
         }
         self.faults.entries_dropped += old.pending.len() as u64;
-        if old.cut && self.cluster.believer.is_some() {
+        if old.cut && self.cluster.deposed_leader.is_some() {
             // An election needs two connected replicas, so the earlier deposed leader must rejoin first.
-            self.hears();
+            self.step_down_deposed_leader();
         }
         let election = 150 + self.rng.below(2_500);
-        let past = self.cluster.believer.as_ref().map(|leader| leader.replica);
+        let past = self.cluster.deposed_leader.as_ref().map(|leader| leader.replica);
         let others: Vec<_> = (0..REPLICAS).filter(|other| *other != old.replica && Some(*other) != past).collect();
         let other = others[self.rng.index(others.len())];
         self.after(election, Timer::Elected { replica: other });
         if old.cut || (past.is_none() && self.fault(500)) {
-            self.believe(old);
+            self.keep_deposed_leader(old);
         }
     }
 
     /// Partitions a deposed leader, which keeps acting as the leader until it learns of the new term.
-    fn believe(&mut self, mut old: Leader) {
+    fn keep_deposed_leader(&mut self, mut old: Leader) {
         let (now, term) = (self.now, old.term);
         if !old.cut {
             self.cut_off(&mut old);
         }
         self.faults.believers += 1;
-        let hears = 500 + self.rng.below(12_000);
-        self.cluster.replicas[old.replica].stalled_until = now + hears;
-        self.after(hears, Timer::Hears { term });
-        self.cluster.believer = Some(old);
+        let step_down_delay = 500 + self.rng.below(12_000);
+        self.cluster.replicas[old.replica].stalled_until = now + step_down_delay;
+        self.after(step_down_delay, Timer::StepDown { term });
+        self.cluster.deposed_leader = Some(old);
     }
 
     /// Makes the deposed leader learn of the new term. It tells its waiting callers that the outcome of their calls is
     /// unknown.
-    pub(crate) fn hears(&mut self) {
-        let Some(old) = self.cluster.believer.take() else { return };
-        self.record.reached(old.replica as u64 + 1, self.now);
+    pub(crate) fn step_down_deposed_leader(&mut self) {
+        let Some(old) = self.cluster.deposed_leader.take() else { return };
+        self.record.end_partition(old.replica as u64 + 1, self.now);
         self.cluster.replicas[old.replica].stalled_until = self.now;
-        let pending = old.pending.into_iter().flat_map(|entry| entry.askers);
-        let asked: Vec<_> = old.inbox.into_iter().map(|(_, asker)| asker).collect();
-        for asker in pending.chain(asked) {
-            if let Asker::Op { from, op } = asker {
+        let pending = old.pending.into_iter().flat_map(|entry| entry.requesters);
+        let asked: Vec<_> = old.inbox.into_iter().map(|(_, requester)| requester).collect();
+        for requester in pending.chain(asked) {
+            if let Requester::Op { from, op } = requester {
                 self.reply(old.replica, (from, op), Answer::Unknown { reason: "LEADERSHIP_LOST".into() }, None);
             }
         }
     }
 
     /// Makes the deposed leader step down if it is still the leader of `term`.
-    pub(crate) fn hears_of(&mut self, term: u64) {
-        if self.cluster.believer.as_ref().is_some_and(|leader| leader.term == term) {
-            self.hears();
+    pub(crate) fn step_down_if_term(&mut self, term: u64) {
+        if self.cluster.deposed_leader.as_ref().is_some_and(|leader| leader.term == term) {
+            self.step_down_deposed_leader();
         }
     }
 
@@ -125,7 +125,7 @@ impl World {
         self.cluster.leader = Some(Leader::new(number, term, now));
         for (old, mut entry) in std::mem::take(&mut self.cluster.survivors) {
             // The deposed leader's callers get no response.
-            entry.askers.fill(Asker::None);
+            entry.requesters.fill(Requester::None);
             self.commit(old, entry);
         }
         self.cluster.log.push((term, None));
@@ -134,33 +134,33 @@ impl World {
         let state = &self.cluster.replicas[number].state;
         let leader = self.cluster.leader.as_mut().expect("it was set above");
         leader.clock = state.log_time().0;
-        let first = leader.clock + limits::FIRST_PERIOD_MS;
+        let first = leader.clock + limits::NEW_LEADER_GRACE_MS;
         leader.last_heartbeats = state.sessions().map(|(session, _)| (session, first)).collect();
-        leader.vouched = state.waiters().map(|waiter| (waiter.id, leader.clock)).collect();
+        leader.waiters_confirmed_at = state.waiters().map(|waiter| (waiter.id, leader.clock)).collect();
         self.report_for_agents();
-        self.propose(Request::unmarked(Command::Tick), Asker::None);
+        self.propose(Request::unmarked(Command::Tick), Requester::None);
     }
 
     /// Partitions the leader from the other replicas for a while. They may elect a new leader in the meantime.
     pub(crate) fn cut(&mut self) {
-        let lasts = 500 + self.rng.below(20_000);
+        let duration = 500 + self.rng.below(20_000);
         let Some(mut leader) = self.cluster.leader.take_if(|leader| !leader.cut) else { return };
         let term = leader.term;
         self.cut_off(&mut leader);
         self.cluster.leader = Some(leader);
         self.faults.cuts += 1;
-        self.after(lasts, Timer::Healed { term });
+        self.after(duration, Timer::Healed { term });
         if self.rng.chance(500) {
-            let patience = 1_000 + self.rng.below(4_000);
-            self.after(patience, Timer::Succeeded { term });
+            let election_delay = 1_000 + self.rng.below(4_000);
+            self.after(election_delay, Timer::ReplaceLeader { term });
         }
     }
 
     /// Advances log time by `duration` at once, as if nothing but heartbeats had happened during that time.
-    pub(crate) fn night(&mut self, lasts: u64) {
+    pub(crate) fn skip_time(&mut self, duration: u64) {
         let leader = self.leader().expect("nothing fails at night");
-        leader.clock += lasts;
-        leader.last_heartbeats.values_mut().chain(leader.vouched.values_mut()).for_each(|heard| *heard += lasts);
+        leader.clock += duration;
+        leader.last_heartbeats.values_mut().chain(leader.waiters_confirmed_at.values_mut()).for_each(|heard| *heard += duration);
     }
 
     fn cut_off(&mut self, leader: &mut Leader) {
@@ -170,7 +170,7 @@ impl World {
     }
 
     /// Deposes the leader of `term` if it is still partitioned.
-    pub(crate) fn succeeded(&mut self, term: u64) {
+    pub(crate) fn depose_if_partitioned(&mut self, term: u64) {
         if self.cluster.leader.as_ref().is_some_and(|leader| leader.term == term && leader.cut) {
             self.depose();
         }
@@ -181,7 +181,7 @@ impl World {
         let Some(leader) = self.leader().filter(|leader| leader.term == term) else { return };
         (leader.cut, leader.gap, leader.ticked_at) = (false, true, now);
         let replica = leader.replica as u64 + 1;
-        self.record.reached(replica, now);
+        self.record.end_partition(replica, now);
         self.commit_upto(term, u64::MAX);
     }
 
@@ -220,16 +220,16 @@ impl Leader {
             due_in_flight: false,
             inbox: Vec::new(),
             pending: VecDeque::new(),
-            numbered: 0,
+            last_entry_number: 0,
             last_heartbeats: BTreeMap::new(),
-            vouched: BTreeMap::new(),
+            waiters_confirmed_at: BTreeMap::new(),
             calls: BTreeMap::new(),
         }
     }
 
     /// Returns `true` if the leader has heard from a quorum within its leader lease.
-    pub(super) fn is_backed(&self, now: u64) -> bool {
-        !self.cut || now < self.acked + limits::LEASE_MS
+    pub(super) fn has_leader_lease(&self, now: u64) -> bool {
+        !self.cut || now < self.acked + limits::LEADER_LEASE_MS
     }
 
     /// Advances the leader's log time by the elapsed real time, unless the leader is partitioned.
