@@ -35,7 +35,7 @@ use remuda_registry::{
 };
 use remuda_tests::guarantees::history::Statement;
 
-use crate::rules::Broken;
+use crate::rules::InjectedBug;
 use crate::world::{Origin, Timer, World};
 use crate::{client, guests};
 
@@ -307,7 +307,7 @@ impl World {
 
     /// Applies the next log entry on one replica.
     fn apply_next(&mut self, number: usize) -> Applied {
-        let loses_event = self.broken == Some(Broken::DropEvent) && self.rng.chance(100);
+        let loses_event = self.injected_bug == Some(InjectedBug::DropEvent) && self.rng.chance(100);
         let replica = &mut self.cluster.replicas[number];
         let (term, frame) = &self.cluster.log[usize::try_from(replica.applied).expect("a small number")];
         replica.applied += 1;

@@ -12,7 +12,7 @@ use remuda_tests::guarantees::history::{Answer, Call, Removal};
 use crate::client::worker;
 use crate::cluster::{ClusterCall, REPLICAS};
 use crate::record::Sent;
-use crate::rules::Broken;
+use crate::rules::InjectedBug;
 use crate::world::{AGENTS, Message, Origin, Phase, Timer, WORKERS_PER_AGENT, World};
 
 /// The number of guests.
@@ -93,7 +93,7 @@ impl World {
     /// lags the most decides instead.
     pub(crate) fn authorizes_write(&mut self, from: Origin, op: usize, leader: usize) -> bool {
         let last = || (0..REPLICAS).min_by_key(|replica| self.cluster.replicas[*replica].applied);
-        let called = last().filter(|_| self.broken == Some(Broken::BelieveFollower));
+        let called = last().filter(|_| self.injected_bug == Some(InjectedBug::BelieveFollower));
         self.authorizes(from, op, called.unwrap_or(leader))
     }
 

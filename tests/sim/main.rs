@@ -46,7 +46,7 @@ use faults::Faults;
 use remuda_registry::worker::{Cause, Worker, WorkerState};
 use remuda_tests::guarantees::history::{Ending, History};
 use remuda_tests::guarantees::{Verdict, honest_answer, in_turn, judge, recovers};
-use rules::Broken;
+use rules::InjectedBug;
 use world::{Phase, World};
 
 /// The number of seeds to run by default.
@@ -89,8 +89,8 @@ struct Run {
 }
 
 /// Simulates one seed through all phases, optionally with an injected bug, and checks its history.
-fn run(seed: u64, broken: Option<Broken>) -> Run {
-    let mut world = World::new(seed, broken);
+fn run(seed: u64, injected_bug: Option<InjectedBug>) -> Run {
+    let mut world = World::new(seed, injected_bug);
     world.run(SAFETY_MS);
     while world.faults.leader_changes < MIN_FAILOVERS_AND_CRASHES {
         world.depose();

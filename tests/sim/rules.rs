@@ -19,7 +19,7 @@ macro_rules! rules {
     ($($(#[$doc:meta])* $rule:ident breaks $promise:ident: $test:ident says $words:literal;)+) => {
         /// A bug that is deliberately injected into the simulation.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        pub(crate) enum Broken {
+        pub(crate) enum InjectedBug {
             $($(#[$doc])* $rule,)+
         }
 
@@ -28,7 +28,7 @@ macro_rules! rules {
 
         $(#[test]
         fn $test() {
-            assert_detected(Broken::$rule, stringify!($promise), $words);
+            assert_detected(InjectedBug::$rule, stringify!($promise), $words);
         })+
     };
 }
@@ -77,8 +77,8 @@ rules! {
 
 /// Simulates one seed with an injected bug, and returns each violation with the name of its guarantee. If the run
 /// panics, returns the panic message instead.
-fn violations_of(seed: u64, broken: Broken) -> Vec<(&'static str, String)> {
-    match catch_unwind(AssertUnwindSafe(|| run(seed, Some(broken)))) {
+fn violations_of(seed: u64, injected_bug: InjectedBug) -> Vec<(&'static str, String)> {
+    match catch_unwind(AssertUnwindSafe(|| run(seed, Some(injected_bug)))) {
         Ok(run) => {
             let verdicts = run.verdicts.into_iter();
             verdicts
@@ -94,17 +94,17 @@ fn violations_of(seed: u64, broken: Broken) -> Vec<(&'static str, String)> {
 }
 
 /// Asserts that some seed with this bug produces a violation of `promise` whose message contains `expected`.
-fn assert_detected(broken: Broken, promise: &str, expected: &str) {
+fn assert_detected(injected_bug: InjectedBug, promise: &str, expected: &str) {
     let mut other = None;
     for seed in 1..=SEEDS {
-        let found = violations_of(seed, broken);
+        let found = violations_of(seed, injected_bug);
         if let Some((_, violation)) = found.iter().find(|(of, text)| *of == promise && text.contains(expected)) {
-            println!("{broken:?} is found by seed {seed}: {promise}: {violation}");
+            println!("{injected_bug:?} is found by seed {seed}: {promise}: {violation}");
             return;
         }
         other = other.or(found.into_iter().next());
     }
-    panic!("{broken:?} was not found by {promise} as {expected:?}; something else: {other:?}");
+    panic!("{injected_bug:?} was not found by {promise} as {expected:?}; something else: {other:?}");
 }
 
 #[test]

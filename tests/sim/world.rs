@@ -21,7 +21,7 @@ use crate::faults::Faults;
 use crate::guests::GUESTS;
 use crate::record::Record;
 use crate::rng::Rng;
-use crate::rules::Broken;
+use crate::rules::InjectedBug;
 use crate::watcher::Watcher;
 
 /// The number of agents. Each one has its own host.
@@ -147,7 +147,7 @@ pub(crate) struct World {
     pub(crate) phase: Phase,
     /// Whether the first pool is shared among teams.
     pub(crate) shared: bool,
-    pub(crate) broken: Option<Broken>,
+    pub(crate) injected_bug: Option<InjectedBug>,
     pub(crate) cluster: Cluster,
     pub(crate) agents: Vec<Agent>,
     pub(crate) clients: Vec<Client>,
@@ -163,13 +163,13 @@ pub(crate) struct World {
 }
 
 impl World {
-    pub(crate) fn new(seed: u64, broken: Option<Broken>) -> Self {
+    pub(crate) fn new(seed: u64, injected_bug: Option<InjectedBug>) -> Self {
         let mut world = Self {
             now: 0,
             rng: Rng::new(seed),
             phase: Phase::Safety,
             shared: seed >= crate::sharing::SEEDS.start,
-            broken,
+            injected_bug,
             cluster: Cluster::new(),
             agents: (0..AGENTS).map(Agent::new).collect(),
             clients: (0..CLIENTS).map(Client::new).collect(),

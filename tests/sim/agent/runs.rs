@@ -15,14 +15,14 @@ use super::{AgentTimer, Run, limits};
 use crate::cluster::ClusterCall;
 use crate::operators;
 use crate::record::Sent;
-use crate::rules::Broken;
+use crate::rules::InjectedBug;
 use crate::world::{Message, Origin, Phase, World};
 
 impl World {
     /// Starts the next queued cleaning run if the agent has a free slot.
     pub(super) fn start_next_run(&mut self, number: usize) {
         let agent = &mut self.agents[number];
-        let joins = self.broken != Some(Broken::SkipJoin);
+        let joins = self.injected_bug != Some(InjectedBug::SkipJoin);
         let active = agent.runs.values().filter(|active| joins || !active.cancelled).count();
         if active < limits::MAX_CONCURRENT_RUNS
             && let Some((worker, run)) = agent.queue.pop_front()
@@ -52,7 +52,7 @@ impl World {
         if let Some(active) = self.agents[number].runs.get_mut(&(worker.clone(), run)) {
             active.cancelled = true;
         }
-        if self.broken == Some(Broken::SkipJoin) {
+        if self.injected_bug == Some(InjectedBug::SkipJoin) {
             self.step(number, &worker, Input::RunEnded { run, receipt: None });
         }
         // A cleanup thread finishes its current action before it notices that it has been cancelled.
@@ -108,7 +108,7 @@ impl World {
             (false, true) => (256 << 20) + 1,
             (false, false) => 100 << 30,
         };
-        let bare = self.broken == Some(Broken::BareVerdict);
+        let bare = self.injected_bug == Some(InjectedBug::BareVerdict);
         let residue = if bare { 0 } else { active.residue };
         let declares = self.phase == Phase::Safety && self.rng.chance(20);
         let declared = match (declares, operators::may_be_retired(id)) {
@@ -191,7 +191,7 @@ impl World {
         (client, instance): (usize, u64),
     ) {
         let now = self.now;
-        let any = self.broken == Some(Broken::ExecuteAny);
+        let any = self.injected_bug == Some(InjectedBug::ExecuteAny);
         let agent = &mut self.agents[number];
         let boot_id = agent.boot_id();
         let Some(machine) = agent.machines.get_mut(id) else { return };

@@ -12,7 +12,7 @@ use remuda_tests::guarantees::history::{Answer, Effect};
 
 use super::{Requester, REPLICAS, limits};
 use crate::client::Grant;
-use crate::rules::Broken;
+use crate::rules::InjectedBug;
 use crate::world::{Message, Origin, Timer, World};
 use crate::{guests, record};
 
@@ -184,7 +184,7 @@ impl World {
         let until = self.now + limits::READ_TIMEOUT_MS;
         let cut_off = self.cluster.is_cut_off(replica);
         let confirmed = !cut_off && self.cluster.leader.as_ref().is_some_and(|leader| !leader.cut);
-        if self.broken == Some(Broken::StaleRead) || (cut_off && self.broken == Some(Broken::AnswerWhileCut)) {
+        if self.injected_bug == Some(InjectedBug::StaleRead) || (cut_off && self.injected_bug == Some(InjectedBug::AnswerWhileCut)) {
             needed = 0;
         } else if !confirmed {
             self.faults.reads_unconfirmed += 1;

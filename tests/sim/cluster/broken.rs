@@ -10,13 +10,13 @@ use remuda_tests::guarantees::history::{Answer, Call, Effect};
 
 use super::Requester;
 use crate::receipt;
-use crate::rules::Broken;
+use crate::rules::InjectedBug;
 use crate::world::{Origin, World};
 
 impl World {
     /// Injects the bug of acknowledging a return before its entry is committed.
     pub(super) fn acknowledge_early(&mut self, from: Origin, op: usize, request: &Request) {
-        if self.broken != Some(Broken::EarlyAck) {
+        if self.injected_bug != Some(InjectedBug::EarlyAck) {
             return;
         }
         let Command::BeginReturn { epoch, .. } = &request.command else { return };
@@ -34,9 +34,9 @@ impl World {
             let (Some(cleaning), Some(session)) = (row.cleaning(), row.session) else { continue };
             let settings =
                 state.settings(&row.id.pool, cleaning.generation).expect("the settings of open runs are kept");
-            let plan = match self.broken {
-                Some(Broken::ForgedReport) => settings.plan.clone(),
-                Some(Broken::StartOver) => CleaningPlan { steps: Vec::new(), ..settings.plan.clone() },
+            let plan = match self.injected_bug {
+                Some(InjectedBug::ForgedReport) => settings.plan.clone(),
+                Some(InjectedBug::StartOver) => CleaningPlan { steps: Vec::new(), ..settings.plan.clone() },
                 _ => return,
             };
             let receipt = receipt::clean(&plan, cleaning.generation).into();
@@ -49,7 +49,7 @@ impl World {
 
     /// Injects the bug in which a refusal names the caller's own epoch as the one that superseded it.
     pub(super) fn misreport_superseding_epoch(&self, op: usize, answer: &mut Answer) {
-        if self.broken == Some(Broken::NameThePresented)
+        if self.injected_bug == Some(InjectedBug::NameThePresented)
             && let Answer::Refused { superseded_by: Some(named), .. } = answer
             && let Call::Return { epoch, .. } | Call::Renew { epoch, .. } = &self.record.history.ops[op].call
         {
@@ -59,17 +59,17 @@ impl World {
 
     /// Injects the bug of dropping lease expirations or Maintenance retries from the commands that are due.
     pub(super) fn forget_due(&self, due: &mut Vec<Command>) {
-        if self.broken == Some(Broken::LoseDue) {
+        if self.injected_bug == Some(InjectedBug::LoseDue) {
             due.retain(|command| !matches!(command, Command::EndLease { .. }));
         }
-        if self.broken == Some(Broken::LoseRetries) {
+        if self.injected_bug == Some(InjectedBug::LoseRetries) {
             due.retain(|command| !matches!(command, Command::RetryWorker { .. }));
         }
     }
 
     /// Injects the bug in which one replica uses its own clock, by adding a millisecond to the entry's timestamp.
     pub(super) fn skew_replica_clock(&self, replica: usize, frame: &mut Frame) {
-        if self.broken == Some(Broken::OwnClock) && replica == 2 {
+        if self.injected_bug == Some(InjectedBug::OwnClock) && replica == 2 {
             frame.stamp.0 += 1;
         }
     }
@@ -78,26 +78,26 @@ impl World {
     /// by removing a request's id.
     pub(super) fn sabotage(&self, mut request: Request) -> Request {
         let far = self.cluster.newest().log_time() + limits::REQUEST_WINDOW;
-        match self.broken {
-            Some(Broken::ForgetOutcome) => request.mark = None,
-            Some(Broken::ForgetWindow) => request.mark.iter_mut().for_each(|mark| mark.not_after = far),
-            Some(Broken::ForgetRefusals) => request.mark.iter_mut().for_each(|mark| mark.retry = false),
+        match self.injected_bug {
+            Some(InjectedBug::ForgetOutcome) => request.mark = None,
+            Some(InjectedBug::ForgetWindow) => request.mark.iter_mut().for_each(|mark| mark.not_after = far),
+            Some(InjectedBug::ForgetRefusals) => request.mark.iter_mut().for_each(|mark| mark.retry = false),
             Some(_) | None => {}
         }
         let state = self.cluster.newest();
-        match (&mut request.command, self.broken) {
-            (Command::BeginReturn { worker, epoch, job, secret, .. }, Some(Broken::EpochCheck)) => {
+        match (&mut request.command, self.injected_bug) {
+            (Command::BeginReturn { worker, epoch, job, secret, .. }, Some(InjectedBug::EpochCheck)) => {
                 if let Some(lease) = state.worker(worker).and_then(|row| row.lease()) {
                     (*epoch, *job, *secret) = (lease.epoch, lease.job.clone(), lease.secret);
                 }
             }
-            (Command::BeginReturn { outcome, exit_code, .. }, Some(Broken::ForgetDeclared)) => {
+            (Command::BeginReturn { outcome, exit_code, .. }, Some(InjectedBug::ForgetDeclared)) => {
                 (*outcome, *exit_code) = (JobOutcome::Success, None);
             }
-            (Command::CompleteCleaning { receipt, .. }, Some(Broken::ForgetDeclared)) => {
+            (Command::CompleteCleaning { receipt, .. }, Some(InjectedBug::ForgetDeclared)) => {
                 *receipt = Receipt { declared: None, ..receipt.decode() }.into();
             }
-            (Command::CompleteCleaning { worker, run, session, .. }, Some(Broken::RunCheck)) => {
+            (Command::CompleteCleaning { worker, run, session, .. }, Some(InjectedBug::RunCheck)) => {
                 if let Some(row) = state.worker(worker)
                     && let (Some(cleaning), Some(live)) = (row.cleaning(), row.session)
                 {

@@ -6,7 +6,7 @@ use remuda_registry::{Command, Request, State, due};
 use remuda_tests::guarantees::history::{Answer, Cut};
 
 use super::{Requester, Leader, REPLICAS, limits};
-use crate::rules::Broken;
+use crate::rules::InjectedBug;
 use crate::world::{Timer, World};
 
 impl World {
@@ -195,7 +195,7 @@ impl World {
     pub(crate) fn restart_replica(&mut self) {
         let number = self.rng.index(REPLICAS);
         let replica = &mut self.cluster.replicas[number];
-        if replica.applied == 0 || self.broken == Some(Broken::DropEvent) {
+        if replica.applied == 0 || self.injected_bug == Some(InjectedBug::DropEvent) {
             return;
         }
         let rows = replica.rows.iter().map(|(key, value)| (key.clone().into(), value.clone().into()));
