@@ -267,7 +267,13 @@ impl Client {
     }
 
     /// Decides what to do after an acquire request has failed. If the request may still take effect, cancels it first.
-    async fn handle_failed_acquire(&self, cancel: &mut CancelOnDrop, acquire: &Acquire, error: Error, wait: Duration) -> NextStep {
+    async fn handle_failed_acquire(
+        &self,
+        cancel: &mut CancelOnDrop,
+        acquire: &Acquire,
+        error: Error,
+        wait: Duration,
+    ) -> NextStep {
         if error.outcome() == Outcome::Absent {
             cancel.ticket = None;
             return match error.reason() {
@@ -275,7 +281,9 @@ impl Client {
                 "WAITER_EXPIRED" => NextStep::Failed(no_worker_error(acquire)),
                 // The cluster executed none of the attempts, so it is safe to start over.
                 "REQUEST_TOO_OLD" if !wait.is_zero() => NextStep::RetryAfter(Duration::ZERO),
-                "QUEUE_FULL" if !wait.is_zero() => NextStep::RetryAfter(error.retry_after().unwrap_or(limits::QUEUE_FULL_RETRY_DELAY)),
+                "QUEUE_FULL" if !wait.is_zero() => {
+                    NextStep::RetryAfter(error.retry_after().unwrap_or(limits::QUEUE_FULL_RETRY_DELAY))
+                }
                 _ => NextStep::Failed(error),
             };
         }
@@ -388,6 +396,9 @@ mod tests {
         let election = error(Code::Unavailable, "NOT_ACCEPTED");
         assert!(timed_out_in_queue(&election, "WAITER"));
         assert!(!timed_out_in_queue(&election, "ABSENT"), "it never waited: there was no leader");
-        assert!(!timed_out_in_queue(&error(Code::Unauthenticated, "TOKEN_EXPIRED"), "WAITER"), "it may not wait any more");
+        assert!(
+            !timed_out_in_queue(&error(Code::Unauthenticated, "TOKEN_EXPIRED"), "WAITER"),
+            "it may not wait any more"
+        );
     }
 }

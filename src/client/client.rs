@@ -191,13 +191,16 @@ impl Client {
             attempts += 1;
             let ticket = if request.waits() { self.separate_ticket(window).await } else { self.ticket(window).await };
             // Failing to get a ticket sends no write, but the previous request may have taken effect.
-            let ticket = ticket.map_err(|error| if outcome_unknown { error.with_outcome(Outcome::Unknown) } else { error })?;
+            let ticket =
+                ticket.map_err(|error| if outcome_unknown { error.with_outcome(Outcome::Unknown) } else { error })?;
             let total = deadline.saturating_duration_since(Instant::now());
             match self.write_with_ticket(&ticket, Patience { total, ..patience.clone() }, &request).await {
                 Err(error) if error.was_too_old() && attempts < MAX_WRITE_ATTEMPTS => {}
                 // This happens if the cluster is restored from a backup during the call, because it then forgets all
                 // earlier requests.
-                Err(error) if error.is(reason::REQUEST_TOO_OLD) && request.is_fenced() && attempts < MAX_WRITE_ATTEMPTS => {
+                Err(error)
+                    if error.is(reason::REQUEST_TOO_OLD) && request.is_fenced() && attempts < MAX_WRITE_ATTEMPTS =>
+                {
                     outcome_unknown = true;
                 }
                 // This request may have failed only because the previous one took effect.

@@ -77,7 +77,13 @@ impl Connections {
     /// Creates an empty set of connections. They are opened on first use.
     pub(crate) fn new(route: Route) -> Self {
         let no_connections = Vec::new;
-        Self { route, leases: no_connections(), waits: no_connections(), watches: no_connections(), others: no_connections() }
+        Self {
+            route,
+            leases: no_connections(),
+            waits: no_connections(),
+            watches: no_connections(),
+            others: no_connections(),
+        }
     }
 
     /// Returns how many TCP connections to this replica have closed or failed.
@@ -133,11 +139,14 @@ mod tests {
     #[tokio::test]
     async fn opens_connections_on_demand_up_to_the_limit() {
         let mut connections = no_connections();
-        let mut calls: Vec<_> = (0..limits::MAX_CALLS_PER_CONNECTION).map(|_| connections.take(Purpose::Wait)).collect();
+        let mut calls: Vec<_> =
+            (0..limits::MAX_CALLS_PER_CONNECTION).map(|_| connections.take(Purpose::Wait)).collect();
         assert_eq!(connections.waits.len(), 1);
         calls.push(connections.take(Purpose::Wait));
         assert_eq!(connections.waits.len(), 2);
-        calls.extend((0..limits::MAX_CALLS_PER_CONNECTION * limits::MAX_CONNECTIONS).map(|_| connections.take(Purpose::Wait)));
+        calls.extend(
+            (0..limits::MAX_CALLS_PER_CONNECTION * limits::MAX_CONNECTIONS).map(|_| connections.take(Purpose::Wait)),
+        );
         assert_eq!(connections.waits.len(), limits::MAX_CONNECTIONS);
         let (most, least) = (
             connections.waits.iter().map(Connection::in_use).max(),

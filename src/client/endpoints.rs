@@ -85,7 +85,11 @@ impl EndpointSet {
     /// Returns `true` if `member` has not failed recently and is not known to belong to another cluster.
     fn is_preferred(&self, member: &Member, now: Instant) -> bool {
         let has_recovered = |failed| {
-            let wait = if self.identity.is_accepted(&member.url) { limits::FAILED_COOLDOWN } else { limits::UNREACHED_COOLDOWN };
+            let wait = if self.identity.is_accepted(&member.url) {
+                limits::FAILED_COOLDOWN
+            } else {
+                limits::UNREACHED_COOLDOWN
+            };
             now.saturating_duration_since(failed) > wait
         };
         member.failed.is_none_or(has_recovered) && !self.is_foreign(member)
@@ -186,7 +190,10 @@ impl Endpoints {
     /// Returns `true` if future calls will carry a different access token than `refused`, which the cluster has
     /// rejected.
     pub(crate) fn has_replaced_token(&self, refused: Option<&TokenHeader>) -> bool {
-        self.credentials.as_ref().zip(refused).is_some_and(|(credentials, refused)| credentials.reload_if_refused(refused))
+        self.credentials
+            .as_ref()
+            .zip(refused)
+            .is_some_and(|(credentials, refused)| credentials.reload_if_refused(refused))
     }
 
     /// Stops leader hints from adding endpoints to this set.

@@ -223,8 +223,11 @@ impl Error {
     pub(crate) fn with_endpoint(mut self, url: &str) -> Self {
         if !self.0.from_cluster {
             let has_no_port = url.starts_with("http://") && url.parse::<Uri>().is_ok_and(|uri| uri.port().is_none());
-            let port =
-                if has_no_port { " (no port given, so port 80 was used; replicas listen on 7400 by default)" } else { "" };
+            let port = if has_no_port {
+                " (no port given, so port 80 was used; replicas listen on 7400 by default)"
+            } else {
+                ""
+            };
             self.0.message = format!("{url}{port}: {}", self.0.message);
         }
         self
@@ -345,8 +348,13 @@ mod tests {
 
     #[test]
     fn message_points_out_a_missing_port() {
-        let message_for = |url| Error::from_status(&Status::unavailable("refused")).with_endpoint(url).message().to_owned();
-        assert!(message_for("http://r1").starts_with("http://r1 (no port given, so port 80 was used"), "{}", message_for("http://r1"));
+        let message_for =
+            |url| Error::from_status(&Status::unavailable("refused")).with_endpoint(url).message().to_owned();
+        assert!(
+            message_for("http://r1").starts_with("http://r1 (no port given, so port 80 was used"),
+            "{}",
+            message_for("http://r1")
+        );
         assert_eq!(message_for("http://r1:7400"), "http://r1:7400: refused");
     }
 

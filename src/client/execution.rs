@@ -89,7 +89,8 @@ pub struct Execution {
     unreachable_timeout: Duration,
     merge_output: bool,
     terminal: Option<TerminalSize>,
-    directory: String, no_cache: bool,
+    directory: String,
+    no_cache: bool,
 }
 
 /// The agent's endpoint and the channel to it. There is no channel while the agent is disconnected from the cluster.
@@ -222,11 +223,15 @@ impl Execution {
             return self.execute(ExecuteRequest { command, ..request }).await;
         }
         let command_bytes = command.into_iter().map(OsString::into_vec).collect();
-        let response = self.execute(ExecuteRequest { command: nonexistent_command(), command_bytes, ..request }).await?;
+        let response =
+            self.execute(ExecuteRequest { command: nonexistent_command(), command_bytes, ..request }).await?;
         if response.copies {
             return Ok(response);
         }
-        let message = format!("the agent of {} runs an earlier release, which only supports UTF-8 command arguments", self.key.worker);
+        let message = format!(
+            "the agent of {} runs an earlier release, which only supports UTF-8 command arguments",
+            self.key.worker
+        );
         Err(Error::own(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message))
     }
 
@@ -310,7 +315,8 @@ impl Execution {
                 let (lease, execution) = self.command_reference();
                 WriteInputRequest { lease, execution, offset, data: chunk.to_vec(), end: end && last }
             };
-            let accepted = self.call_with_builder(request, async |mut agent, r| agent.write_input(r).await).await?.accepted;
+            let accepted =
+                self.call_with_builder(request, async |mut agent, r| agent.write_input(r).await).await?.accepted;
             if accepted >= until && last {
                 return Ok(until);
             }
@@ -355,7 +361,8 @@ impl Execution {
     /// # Errors
     /// Fails if the agent refuses the request or cannot be reached.
     pub async fn resize(&self, rows: u16, columns: u16) -> Result<(), Error> {
-        let request = ResizeTerminalRequest { execution: self.command_reference().1, size: Some(terminal_size(rows, columns)) };
+        let request =
+            ResizeTerminalRequest { execution: self.command_reference().1, size: Some(terminal_size(rows, columns)) };
         self.call(&request, async |mut agent, r| agent.resize_terminal(r).await).await?;
         Ok(())
     }
@@ -403,13 +410,19 @@ impl Execution {
     fn error_from_status(&self, status: &Status) -> Error {
         let error = Error::from_status(status);
         if self.key.secret.is_visit() && error.is("WRONG_SECRET") {
-            let message = format!("the agent of {} runs an earlier release, which does not support visiting a job without its lease", self.key.worker);
+            let message = format!(
+                "the agent of {} runs an earlier release, which does not support visiting a job without its lease",
+                self.key.worker
+            );
             return Error::own(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message);
         }
         if self.id.is_none() || !error.violations().iter().any(|violation| violation.field == "lease") {
             return error;
         }
-        let message = format!("the agent of {} runs an earlier release, which supports only one command per lease", self.key.worker);
+        let message = format!(
+            "the agent of {} runs an earlier release, which supports only one command per lease",
+            self.key.worker
+        );
         Error::own(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message)
     }
 

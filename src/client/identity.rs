@@ -118,7 +118,8 @@ impl Identity {
             return true;
         }
         let reported = self.reported.get(url).filter(|reported| reported.closed == closed);
-        reported.is_some_and(|reported| reported.cluster == self.cluster || (is_configured && reported.cluster.is_empty()))
+        reported
+            .is_some_and(|reported| reported.cluster == self.cluster || (is_configured && reported.cluster.is_empty()))
     }
 
     /// Returns `true` if `url` is known to lead to another cluster, which cannot be a successor of the client's.
@@ -140,7 +141,8 @@ impl Identity {
                 false
             }
             _ => {
-                self.reported.insert(url.to_owned(), ReportedCluster { cluster: sender.cluster.to_owned(), since: now, closed });
+                self.reported
+                    .insert(url.to_owned(), ReportedCluster { cluster: sender.cluster.to_owned(), since: now, closed });
                 true
             }
         };
@@ -177,7 +179,8 @@ impl Identity {
             return self.cluster.is_empty();
         }
         let Some(served_at) = self.served_at else { return true };
-        let has_waited = |reported: &ReportedCluster| served_at < reported.since && now >= reported.since + TAKEOVER_DELAY;
+        let has_waited =
+            |reported: &ReportedCluster| served_at < reported.since && now >= reported.since + TAKEOVER_DELAY;
         self.configured.iter().all(|url| self.other_cluster_at(url).is_some())
             || self.reported.get(url).is_some_and(has_waited)
     }
@@ -208,7 +211,9 @@ pub(crate) async fn check(endpoints: &Endpoints, chosen: &Chosen, timeout: Durat
     };
     // Checks are rare, so their state is boxed rather than made part of the future of every call.
     let result = Box::pin(tokio::time::timeout(timeout, shared)).await;
-    result.unwrap_or_else(|_| Err(timeout_error(&chosen.url, timeout))).map_err(|error| error.with_outcome(Outcome::Absent))
+    result
+        .unwrap_or_else(|_| Err(timeout_error(&chosen.url, timeout)))
+        .map_err(|error| error.with_outcome(Outcome::Absent))
 }
 
 async fn query_cluster_id(endpoints: &Endpoints, chosen: &Chosen, timeout: Duration) -> Result<bool, Error> {

@@ -89,7 +89,10 @@ impl Logs {
     /// [`Client::visit`] has ended, and `AGENT_TOO_OLD` if the agent does not support this call. Also fails if the
     /// agent does not respond.
     pub async fn commands(&self) -> Result<ListCommandsResponse, Error> {
-        self.await_response(self.agent.clone().list_commands(ListCommandsRequest { lease: Some(lease_proof(&self.key)) })).await
+        self.await_response(
+            self.agent.clone().list_commands(ListCommandsRequest { lease: Some(lease_proof(&self.key)) }),
+        )
+        .await
     }
 
     /// Reads the output of the command `id`, starting at `offsets` in standard output and standard error. If `wait` is
@@ -100,16 +103,24 @@ impl Logs {
     pub async fn read(&self, id: &str, offsets: [u64; 2], wait: bool) -> Result<ReadOutputResponse, Error> {
         let ([stdout_offset, stderr_offset], lease) = (offsets, Some(lease_proof(&self.key)));
         let (id, wait) = (id.to_owned(), wait.then_some(OUTPUT_WAIT));
-        self.await_response(self.agent.clone().read_output(ReadOutputRequest { lease, id, stdout_offset, stderr_offset, wait }))
-            .await
+        self.await_response(self.agent.clone().read_output(ReadOutputRequest {
+            lease,
+            id,
+            stdout_offset,
+            stderr_offset,
+            wait,
+        }))
+        .await
     }
 
     async fn await_response<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Error> {
         match tokio::time::timeout(CALL_TIMEOUT, call).await.map_err(|_| agent_unreachable_error(&self.key))? {
             Ok(response) => Ok(response.into_inner()),
             Err(status) if status.code() == Code::Unimplemented => {
-                let message =
-                    format!("the agent of {} runs an earlier release, which does not support reading a job's output", self.key.worker);
+                let message = format!(
+                    "the agent of {} runs an earlier release, which does not support reading a job's output",
+                    self.key.worker
+                );
                 Err(Error::own(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message))
             }
             Err(status) => {

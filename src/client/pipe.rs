@@ -21,7 +21,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Response, Status, Streaming};
 
 use crate::error::Unsent;
-use crate::token::{TokenHeader, with_task_token, task_token};
+use crate::token::{TokenHeader, task_token, with_task_token};
 
 /// Size limits for call streams.
 pub mod limits {

@@ -7,7 +7,9 @@ use crate::route::UNIX_SOCKET_PREFIX;
 /// Returns `true` if traffic to `url` is safe from eavesdropping, because it uses TLS, a Unix socket or a loopback
 /// address. `url` must be in the form that [`Endpoints::urls`](crate::endpoints::Endpoints::urls) returns.
 pub fn transport_is_private(url: &str) -> bool {
-    url.starts_with("https://") || url.starts_with(UNIX_SOCKET_PREFIX) || url.strip_prefix("http://").is_some_and(is_loopback)
+    url.starts_with("https://")
+        || url.starts_with(UNIX_SOCKET_PREFIX)
+        || url.strip_prefix("http://").is_some_and(is_loopback)
 }
 
 /// Returns `true` if `address`, written as `host:port`, refers to the local machine.

@@ -177,7 +177,8 @@ impl Client {
     /// worker. By default agents listen on loopback, where only clients on the same machine can reach them.
     fn should_check_agent(&self, acquire: &Acquire, key: &LeaseKey) -> bool {
         let is_local = |url: &String| {
-            url.starts_with(UNIX_SOCKET_PREFIX) || url.split_once("://").is_some_and(|(_, address)| is_loopback(address))
+            url.starts_with(UNIX_SOCKET_PREFIX)
+                || url.split_once("://").is_some_and(|(_, address)| is_loopback(address))
         };
         let agent = ExecutionEndpoint::parse(&key.execution_endpoint);
         let reaches =
@@ -205,7 +206,9 @@ impl Client {
         self.renew_in_background();
         tokio::time::sleep(limits::AGENT_RESPONSE_TIMEOUT - limits::RENEWAL_DELAY).await;
         let wait = until.saturating_duration_since(Instant::now());
-        let Ok((lease, granted)) = self.acquire_one(&acquire.clone().wait(wait)).await else { return AgentCheck::Unreachable };
+        let Ok((lease, granted)) = self.acquire_one(&acquire.clone().wait(wait)).await else {
+            return AgentCheck::Unreachable;
+        };
         self.renew_in_background();
         let mut unused = UnusedLease::new(self, lease, JobOutcome::Success);
         if let Ok(execution) = self.execution(unused.lease.key())

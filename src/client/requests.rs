@@ -189,11 +189,14 @@ mod tests {
     #[tokio::test]
     async fn ids_are_short_enough_and_grow_by_one() {
         let requests = Requests::new();
-        let (a, b) = (requests.ticket(5, limits::REQUEST_LIFETIME).await, requests.ticket(5, limits::REQUEST_LIFETIME).await);
+        let (a, b) =
+            (requests.ticket(5, limits::REQUEST_LIFETIME).await, requests.ticket(5, limits::REQUEST_LIFETIME).await);
         let sequence = |t: &Ticket| t.request_id().split_once('/').map(|(_, s)| s.to_owned());
         assert_eq!((sequence(&a).as_deref(), sequence(&b).as_deref()), (Some("1"), Some("2")));
         assert_eq!(a.not_after_ms(), 60_005);
-        for id_number in [RequestNumber::Sequenced(9_999_999_999_999_999_999), RequestNumber::Separate(9_999_999_999_999_999_999)] {
+        for id_number in
+            [RequestNumber::Sequenced(9_999_999_999_999_999_999), RequestNumber::Separate(9_999_999_999_999_999_999)]
+        {
             let longest = Ticket { requests: Requests::new(), id_number, not_after_ms: 0 };
             assert!(longest.request_id().len() <= 36, "{}", longest.request_id());
         }
@@ -202,7 +205,9 @@ mod tests {
     #[tokio::test]
     async fn a_retry_repeats_id_and_not_after() {
         let requests = Requests::new();
-        for ticket in [requests.ticket(7, limits::REQUEST_LIFETIME).await, requests.separate_ticket(7, limits::REQUEST_LIFETIME)] {
+        for ticket in
+            [requests.ticket(7, limits::REQUEST_LIFETIME).await, requests.separate_ticket(7, limits::REQUEST_LIFETIME)]
+        {
             let (first, second) = (ticket.options(1), ticket.options(2));
             assert_eq!((&first.request_id, first.not_after_ms), (&second.request_id, second.not_after_ms));
             assert_eq!((first.attempt, second.attempt), (1, 2));
@@ -213,7 +218,8 @@ mod tests {
     async fn answered_below_tracks_the_oldest_sequenced_request_only() {
         let requests = Requests::new();
         let separate = requests.separate_ticket(0, limits::REQUEST_LIFETIME);
-        let (a, b) = (requests.ticket(0, limits::REQUEST_LIFETIME).await, requests.ticket(0, limits::REQUEST_LIFETIME).await);
+        let (a, b) =
+            (requests.ticket(0, limits::REQUEST_LIFETIME).await, requests.ticket(0, limits::REQUEST_LIFETIME).await);
         assert_eq!((separate.options(1).answered_below, b.options(1).answered_below), (0, 1));
         drop(a);
         assert_eq!(b.options(2).answered_below, 2);

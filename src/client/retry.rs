@@ -84,7 +84,13 @@ pub struct Patience {
 
 impl Default for Patience {
     fn default() -> Self {
-        Self { total: limits::DEFAULT_CALL_TIMEOUT, attempt: limits::DEFAULT_ATTEMPT_TIMEOUT, effect: false, first: None, attempts: u32::MAX }
+        Self {
+            total: limits::DEFAULT_CALL_TIMEOUT,
+            attempt: limits::DEFAULT_ATTEMPT_TIMEOUT,
+            effect: false,
+            first: None,
+            attempts: u32::MAX,
+        }
     }
 }
 
@@ -98,7 +104,11 @@ impl Patience {
     /// Returns timeouts that allow `total` for the whole call. Each attempt gets a quarter of that, adjusted to between
     /// 2.5 and 5 seconds and never more than `total`.
     pub fn within(total: Duration) -> Self {
-        Self { total, attempt: (total / 4).clamp(limits::DEFAULT_ATTEMPT_TIMEOUT.min(total), limits::DEFAULT_ATTEMPT_TIMEOUT * 2), ..Self::default() }
+        Self {
+            total,
+            attempt: (total / 4).clamp(limits::DEFAULT_ATTEMPT_TIMEOUT.min(total), limits::DEFAULT_ATTEMPT_TIMEOUT * 2),
+            ..Self::default()
+        }
     }
 
     /// Returns limits that allow a single attempt with the timeout `total`, for callers that do their own retries.
@@ -352,7 +362,11 @@ impl<'a> Retry<'a> {
             return error.with_outcome(self.outcome());
         }
         let is_inconclusive = INCONCLUSIVE_REFUSALS.iter().any(|reason| error.is(reason));
-        if is_inconclusive && self.outcome_unknown && self.patience.effect { error.with_outcome(Outcome::Unknown) } else { error }
+        if is_inconclusive && self.outcome_unknown && self.patience.effect {
+            error.with_outcome(Outcome::Unknown)
+        } else {
+            error
+        }
     }
 
     /// Returns whether any of the unanswered attempts may have taken effect.

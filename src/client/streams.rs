@@ -42,7 +42,9 @@ impl Streams {
         let pipe = if R::STREAMED { self.pipe(&attempt) } else { None };
         let Some(pipe) = pipe else { return request.send(attempt.channel, attempt.timeout).await };
         let answer = pipe.call(|tag| LeaseCall { tag, call: request.streamed() }).await?;
-        R::answered(answer).map(Response::new).ok_or_else(|| Status::internal("the response belongs to a different kind of call"))
+        R::answered(answer)
+            .map(Response::new)
+            .ok_or_else(|| Status::internal("the response belongs to a different kind of call"))
     }
 
     /// Returns the stream to the attempt's replica. It uses the lease connection, where waiting calls cannot block it.

@@ -22,7 +22,7 @@ use crate::error::{Error, Outcome, reason};
 use crate::identity::{self, Sender, wrong_cluster};
 use crate::pipe;
 use crate::retry::is_transient;
-use crate::token::{TokenHeader, with_task_token, signed};
+use crate::token::{TokenHeader, signed, with_task_token};
 
 /// Timeouts for watches.
 mod limits {
@@ -186,10 +186,12 @@ impl Changes {
                         Err(error) => return Some(Err(error)),
                     }
                 }
-                Err(_) => match self.handle_stream_error(&broken_stream_error("the stream sent nothing for too long")).await {
-                    Ok(()) => continue,
-                    Err(error) => return Some(Err(error)),
-                },
+                Err(_) => {
+                    match self.handle_stream_error(&broken_stream_error("the stream sent nothing for too long")).await {
+                        Ok(()) => continue,
+                        Err(error) => return Some(Err(error)),
+                    }
+                }
             };
             if let Err(error) = self.observe(&message) {
                 match self.handle_stream_error(&error).await {
@@ -329,7 +331,8 @@ impl Changes {
         tracing::debug!(%error, "a watch was interrupted; resuming it");
         self.drop_stream();
         let endpoints = &self.client.inner.endpoints;
-        let has_new_token = error.code() == Code::Unauthenticated && endpoints.has_replaced_token(self.access_token.as_ref());
+        let has_new_token =
+            error.code() == Code::Unauthenticated && endpoints.has_replaced_token(self.access_token.as_ref());
         if error.is("SLOW_CONSUMER") || has_new_token {
             self.tried.clear();
             return Ok(());
@@ -343,7 +346,9 @@ impl Changes {
             && self.token.is_none()
             && (self.tried.is_empty() || self.tried.len() >= self.client.inner.endpoints.urls().len());
         let failing_since = *self.failing_since.get_or_insert_with(Instant::now);
-        if tls_failed_everywhere || failing_since.elapsed() > self.options.give_up.unwrap_or(limits::DEFAULT_RETRY_TIMEOUT) {
+        if tls_failed_everywhere
+            || failing_since.elapsed() > self.options.give_up.unwrap_or(limits::DEFAULT_RETRY_TIMEOUT)
+        {
             self.failing_since = None;
             return Err(error.clone().with_outcome(Outcome::Absent));
         }

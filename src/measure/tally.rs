@@ -32,7 +32,8 @@ struct Series {
 impl Series {
     fn new() -> Self {
         let longest = micros(MAX_LATENCY);
-        let took = Histogram::new_with_bounds(1, longest, SIGNIFICANT_DIGITS).expect("constant bounds that a histogram can have");
+        let took = Histogram::new_with_bounds(1, longest, SIGNIFICANT_DIGITS)
+            .expect("constant bounds that a histogram can have");
         Self { took, failed: BTreeMap::new() }
     }
 }

@@ -106,7 +106,8 @@ impl TestCluster {
             start(replica, None)?;
         }
         let client = Client::new((1..=REPLICAS).map(|id| address(id, CLIENT_PORT_OFFSET)))?;
-        let mut farm = Self { client, replicas, agents: Vec::new(), setups_created: 0, contained: Vec::new(), fake_clock };
+        let mut farm =
+            Self { client, replicas, agents: Vec::new(), setups_created: 0, contained: Vec::new(), fake_clock };
         let mut wanted: Vec<AgentSetup> = Vec::new();
         for agent_setup in setups {
             if !wanted.contains(&agent_setup) {
@@ -199,7 +200,10 @@ impl TestCluster {
         isolation::run_shell(&format!("chmod 1777 {} {}", outside(setup).display(), scratch(setup, &name).display()))?;
         let user = user(setup);
         if user.is_some() {
-            isolation::run_shell(&format!("chown -R {UNPRIVILEGED_UID}:{UNPRIVILEGED_UID} {f}/state {f}/scratch", f = directory.display()))?;
+            isolation::run_shell(&format!(
+                "chown -R {UNPRIVILEGED_UID}:{UNPRIVILEGED_UID} {f}/state {f}/scratch",
+                f = directory.display()
+            ))?;
         }
         let mut text = format!(
             "endpoints = {:?}\nstate_dir = \"{}\"\n[[workers]]\npool = \"{}\"\nname = \"{name}\"\n\
@@ -223,7 +227,9 @@ impl TestCluster {
 
     /// Destroys a setup after a failed trial, including its processes and mounts, and creates it again.
     pub(crate) async fn recreate_setup(&mut self, setup: AgentSetup) -> Result<()> {
-        let Some(index) = self.agents.iter().position(|(agent_setup, _)| *agent_setup == setup) else { bail!("this agent setup is not running") };
+        let Some(index) = self.agents.iter().position(|(agent_setup, _)| *agent_setup == setup) else {
+            bail!("this agent setup is not running")
+        };
         let (_, mut agent) = self.agents.remove(index);
         eprintln!("---- end of the agent's log\n{}", agent.tail());
         agent.kill()?;
@@ -246,7 +252,9 @@ impl TestCluster {
         self.set_pool_spec(setup, Self::spec(setup)).await?;
         // The recursive unmount also removes any mounts that the job left.
         isolation::run_shell(&format!("umount -R -l {}", setup_dir(setup).display()))?;
-        isolation::run_shell("find /tmp /var/tmp /dev/shm /var/spool -mindepth 1 -not -path '/var/spool/cron*' -delete")?;
+        isolation::run_shell(
+            "find /tmp /var/tmp /dev/shm /var/spool -mindepth 1 -not -path '/var/spool/cron*' -delete",
+        )?;
         self.create_setup(setup).await
     }
 
@@ -296,7 +304,11 @@ impl TestCluster {
     pub(crate) fn observed_paths(&self) -> ObservedPaths {
         let setups: Vec<AgentSetup> = self.agents.iter().map(|(agent_setup, _)| *agent_setup).collect();
         ObservedPaths {
-            folders: setups.iter().flat_map(|setup| [outside(*setup), setup_dir(*setup).join("scratch")]).chain([clocks()]).collect(),
+            folders: setups
+                .iter()
+                .flat_map(|setup| [outside(*setup), setup_dir(*setup).join("scratch")])
+                .chain([clocks()])
+                .collect(),
             workers: setups.iter().map(|setup| setup_dir(*setup).join("state/workers")).collect(),
             group: isolation::group(),
         }

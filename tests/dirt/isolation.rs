@@ -28,7 +28,8 @@ const CGROUP_ENV: &str = "REMUDA_DIRT_GROUP";
 /// The mount point of the in-memory file system that holds all files of the test.
 pub(crate) const TEST_ROOT: &str = "/mnt";
 /// The system directories that are replaced by empty file systems inside the namespaces.
-pub(crate) const PRIVATE_DIRS: [&str; 6] = ["/tmp", "/var/tmp", "/dev/shm", "/var/spool", OPTIONAL_PRIVATE_DIRS[0], OPTIONAL_PRIVATE_DIRS[1]];
+pub(crate) const PRIVATE_DIRS: [&str; 6] =
+    ["/tmp", "/var/tmp", "/dev/shm", "/var/spool", OPTIONAL_PRIVATE_DIRS[0], OPTIONAL_PRIVATE_DIRS[1]];
 /// The private directories that exist only on some machines: cron's daily jobs and systemd's units.
 const OPTIONAL_PRIVATE_DIRS: [&str; 2] = ["/etc/cron.daily", "/etc/systemd/system"];
 /// The mount point for POSIX message queues. The usual `/dev/mqueue` is not used, because `/dev` belongs to the
@@ -107,14 +108,20 @@ fn prepare() -> Result<()> {
     let outer = std::env::var_os(INSIDE_ENV).map(PathBuf::from).context("inside")?;
     // Before mounting anything, make sure that this really is the inner process, whose parent is the shell at pid 1.
     let first = std::fs::read_to_string("/proc/1/comm")?;
-    ensure!(std::os::unix::process::parent_id() == 1 && first.trim() == "sh", "{INSIDE_ENV} is set, but this is outside");
+    ensure!(
+        std::os::unix::process::parent_id() == 1 && first.trim() == "sh",
+        "{INSIDE_ENV} is set, but this is outside"
+    );
     if let Some(group) = group() {
         std::fs::write(group.join("cgroup.procs"), "0")?;
     }
     run_shell(&format!("mount -t tmpfs -o mode=755,size=1g remuda-dirt {TEST_ROOT}"))?;
     std::fs::write(program(), "")?;
     run_shell(&format!("mount --bind {} {}", outer.display(), program().display()))?;
-    for directory in PRIVATE_DIRS.into_iter().filter(|directory| !OPTIONAL_PRIVATE_DIRS.contains(directory) || Path::new(directory).is_dir()) {
+    for directory in PRIVATE_DIRS
+        .into_iter()
+        .filter(|directory| !OPTIONAL_PRIVATE_DIRS.contains(directory) || Path::new(directory).is_dir())
+    {
         let mode = if OPTIONAL_PRIVATE_DIRS.contains(&directory) { "0755" } else { "1777" };
         std::fs::create_dir_all(directory)?;
         run_shell(&format!("mount -t tmpfs -o mode={mode},size=64m remuda-dirt {directory}"))?;

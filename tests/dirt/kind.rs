@@ -23,7 +23,8 @@ pub(crate) enum AgentSetup {
 }
 
 impl AgentSetup {
-    pub(crate) const ALL: [AgentSetup; 5] = [AgentSetup::Strong, AgentSetup::Bare, AgentSetup::User, AgentSetup::BareUser, AgentSetup::Fresh];
+    pub(crate) const ALL: [AgentSetup; 5] =
+        [AgentSetup::Strong, AgentSetup::Bare, AgentSetup::User, AgentSetup::BareUser, AgentSetup::Fresh];
     /// The setups whose agent runs as root, without fresh roots.
     pub(crate) const ROOT: [AgentSetup; 2] = [AgentSetup::Strong, AgentSetup::Bare];
     /// The setups whose agent runs as an unprivileged user.

@@ -83,7 +83,8 @@ fn every_dirty_job_has_the_expected_result_on_every_agent() {
 #[test]
 fn catalog_is_large_enough_and_has_unique_names() {
     let kinds = zoo::all();
-    let as_root = kinds.iter().filter(|kind| kind.setups.contains(&AgentSetup::Strong) && kind.needs == kind::Needs::Nothing);
+    let as_root =
+        kinds.iter().filter(|kind| kind.setups.contains(&AgentSetup::Strong) && kind.needs == kind::Needs::Nothing);
     assert!(as_root.count() >= limits::MIN_KINDS);
     let names: std::collections::BTreeSet<_> = kinds.iter().map(|kind| kind.name).collect();
     assert_eq!(names.len(), kinds.len());
@@ -112,7 +113,9 @@ fn run(trials: &[(AgentSetup, Kind)]) -> Result<usize> {
                 Err(error) => eprintln!("{:>9} {:>6} ms  {}: WRONG: {error:#}", setup.name(), took, kind.name),
             }
             match result {
-                Ok(verdict) => cleaned += usize::from(*setup == AgentSetup::Strong && verdict == trial::Verdict::Cleaned),
+                Ok(verdict) => {
+                    cleaned += usize::from(*setup == AgentSetup::Strong && verdict == trial::Verdict::Cleaned)
+                }
                 Err(error) => {
                     failed.push(format!("{} on {}: {error:#}", kind.name, setup.name()));
                     cluster.recreate_setup(*setup).await.context("recreating the agent setup")?;

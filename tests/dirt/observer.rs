@@ -219,7 +219,9 @@ fn checksum(path: &Path, size: u64) -> u64 {
     /// The size of the largest file that is checksummed. Guarded files are far smaller.
     const MAX_CHECKSUM_BYTES: u64 = 1 << 16;
     let bytes = if size <= MAX_CHECKSUM_BYTES { fs::read(path).unwrap_or_default() } else { Vec::new() };
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |checksum, byte| (checksum ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
+    bytes
+        .iter()
+        .fold(0xcbf2_9ce4_8422_2325, |checksum, byte| (checksum ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
 fn escape_path(path: &Path) -> String {

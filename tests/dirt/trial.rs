@@ -20,7 +20,7 @@ use rustix::fs::{Mode, OFlags, RenameFlags};
 
 use crate::farm::{self, TestCluster, limits, until};
 use crate::isolation;
-use crate::kind::{Expected, AgentSetup, Kind, Needs, PRELUDE};
+use crate::kind::{AgentSetup, Expected, Kind, Needs, PRELUDE};
 use crate::observer::{self, Snapshot};
 
 /// How long the host may take to look clean after the return has finished. The agent is done by then, but the kernel
@@ -80,7 +80,11 @@ pub(crate) async fn trial(cluster: &mut TestCluster, setup: AgentSetup, kind: &K
         cleaning.steps.insert(1, v1::Step { name, kind: v1::step::Kind::Root.into(), timeout, ..Default::default() });
     }
     let kind = &Kind {
-        expected: if contained == Contained::default() { kind.expected_uncontained.unwrap_or(kind.expected) } else { kind.expected },
+        expected: if contained == Contained::default() {
+            kind.expected_uncontained.unwrap_or(kind.expected)
+        } else {
+            kind.expected
+        },
         ..*kind
     };
     let has_custom_spec = spec != TestCluster::spec(setup);
@@ -95,9 +99,11 @@ pub(crate) async fn trial(cluster: &mut TestCluster, setup: AgentSetup, kind: &K
     let observed_paths = cluster.observed_paths();
     // A new agent builds a trial root from its template. Wait until the kernel has collected the zombies and keys from
     // that.
-    let is_over =
-        |snapshot: &Snapshot| !is_fresh || !snapshot.iter().any(|it| it.starts_with("zombie") || it.starts_with("keys"));
-    let before = until("a quiet host", async || Ok(Some(observer::take_snapshot(&observed_paths)?).filter(is_over))).await?;
+    let is_over = |snapshot: &Snapshot| {
+        !is_fresh || !snapshot.iter().any(|it| it.starts_with("zombie") || it.starts_with("keys"))
+    };
+    let before =
+        until("a quiet host", async || Ok(Some(observer::take_snapshot(&observed_paths)?).filter(is_over))).await?;
     let (key, status) = run_job(cluster, setup, kind.script).await?;
     let symlink_race = if kind.symlink_race { Some(SymlinkSwapper::begin(setup)?) } else { None };
     // Only the processes and the directory of a fresh root are visible from the host.
@@ -211,8 +217,15 @@ async fn check_result(
 ) -> Result<Verdict> {
     match worker.state() {
         State::Available => {
-            wait_until_clean(cluster, before).await.with_context(|| format!("AVAILABLE WITH LEFTOVERS; {}", evidence(returned)))?;
-            ensure!(kind.expected == Expected::Cleaned, "cleaned, instead of {:?}; {}", kind.expected, evidence(returned));
+            wait_until_clean(cluster, before)
+                .await
+                .with_context(|| format!("AVAILABLE WITH LEFTOVERS; {}", evidence(returned)))?;
+            ensure!(
+                kind.expected == Expected::Cleaned,
+                "cleaned, instead of {:?}; {}",
+                kind.expected,
+                evidence(returned)
+            );
             Ok(Verdict::Cleaned)
         }
         State::Maintenance => {
@@ -244,7 +257,8 @@ async fn wait_until_clean(cluster: &TestCluster, before: &Snapshot) -> Result<()
         if left.is_empty() {
             return Ok(());
         }
-        let settling = if left.iter().all(|line| observer::is_set_aside(line)) { limits::TIMEOUT } else { SETTLE_TIMEOUT };
+        let settling =
+            if left.iter().all(|line| observer::is_set_aside(line)) { limits::TIMEOUT } else { SETTLE_TIMEOUT };
         ensure!(begun.elapsed() < settling, "left: {left:#?}");
         tokio::time::sleep(limits::POLL_INTERVAL).await;
     }

@@ -9,7 +9,8 @@ use super::Verdict;
 use super::history::{Answer, Call, History, Op, Removal};
 
 /// The error reasons which mean that the caller's credentials or permissions were rejected.
-const ACCESS_DENIED_REASONS: [&str; 5] = ["AGENT_NOT_ENROLLED", "ROLE_MISSING", "TOKEN_EXPIRED", "TOKEN_NEEDED", "TOKEN_UNKNOWN"];
+const ACCESS_DENIED_REASONS: [&str; 5] =
+    ["AGENT_NOT_ENROLLED", "ROLE_MISSING", "TOKEN_EXPIRED", "TOKEN_NEEDED", "TOKEN_UNKNOWN"];
 
 /// Checks the guarantee against the account removals in `history`. The `process` of each op is the name of its account.
 pub fn judge(history: &History) -> Verdict {
@@ -62,7 +63,7 @@ fn is_accepted(op: &Op, removal: &Removal) -> bool {
 #[cfg(test)]
 mod tests {
     use super::super::history::Effect;
-    use super::super::sample::{valid_history, assert_rejected};
+    use super::super::sample::{assert_rejected, valid_history};
     use super::*;
 
     /// Returns the sample history with the response to the guest's call replaced. The call runs from time 130 to 135.

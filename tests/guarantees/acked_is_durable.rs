@@ -68,7 +68,7 @@ fn has_expected_event(lives: &Lives<'_>, op: &Op, revision: u64, effect: &Effect
 #[cfg(test)]
 mod tests {
     use super::super::history::Answer;
-    use super::super::sample::{valid_history, assert_rejected};
+    use super::super::sample::{assert_rejected, valid_history};
     use super::*;
 
     #[test]

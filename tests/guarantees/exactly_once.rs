@@ -115,7 +115,7 @@ fn check_cancellations(history: &History, verdict: &mut Verdict) {
 #[cfg(test)]
 mod tests {
     use super::super::history::Answer;
-    use super::super::sample::{valid_history, assert_rejected};
+    use super::super::sample::{assert_rejected, valid_history};
     use super::*;
 
     #[test]

@@ -93,7 +93,7 @@ fn check_batch(history: &History, watch: &Watch, passed: u64, events: &[Event], 
 
 #[cfg(test)]
 mod tests {
-    use super::super::sample::{valid_history, assert_rejected};
+    use super::super::sample::{assert_rejected, valid_history};
     use super::*;
 
     fn batch(history: &mut History, index: usize) -> &mut Vec<Event> {

@@ -22,9 +22,10 @@ pub fn judge(history: &History) -> Verdict {
         {
             let at = revision.unwrap_or(history.to_revision);
             match superseded_by {
-                Some(newer) => verdict.require(*newer > presented || ended_without_successor(&lives, op, *newer, at), || {
-                    format!("op {}: {reason} names {newer}, which is not newer than {presented}", op.id)
-                }),
+                Some(newer) => verdict
+                    .require(*newer > presented || ended_without_successor(&lives, op, *newer, at), || {
+                        format!("op {}: {reason} names {newer}, which is not newer than {presented}", op.id)
+                    }),
                 None => verdict.require(session_has_no_successor(history, op, reason, at), || {
                     format!("op {}: {reason} names nothing newer: {:?} at {at}", op.id, op.call)
                 }),
@@ -142,7 +143,7 @@ fn check_hosts(history: &History, verdict: &mut Verdict) {
 #[cfg(test)]
 mod tests {
     use super::super::history::HostRecord;
-    use super::super::sample::{valid_history, assert_rejected};
+    use super::super::sample::{assert_rejected, valid_history};
     use super::*;
 
     #[test]

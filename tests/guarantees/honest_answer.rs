@@ -122,7 +122,7 @@ fn check_refusals_are_final(history: &History, verdict: &mut Verdict) {
 #[cfg(test)]
 mod tests {
     use super::super::history::Committed;
-    use super::super::sample::{valid_history, assert_rejected};
+    use super::super::sample::{assert_rejected, valid_history};
     use super::*;
 
     #[test]

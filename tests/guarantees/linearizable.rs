@@ -136,7 +136,7 @@ fn update_free_workers<'a>(free: &mut BTreeMap<&'a str, BTreeSet<&'a str>>, even
 
 #[cfg(test)]
 mod tests {
-    use super::super::sample::{valid_history, assert_rejected};
+    use super::super::sample::{assert_rejected, valid_history};
     use super::*;
 
     #[test]

@@ -56,7 +56,7 @@ fn check_final_state(ending: &Ending, verdict: &mut Verdict) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::sample::{valid_history, assert_rejected};
+    use super::super::sample::{assert_rejected, valid_history};
     use super::*;
 
     #[test]

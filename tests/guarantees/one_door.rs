@@ -119,13 +119,17 @@ fn check_transitions(worker: &str, transitions: &[&Event], verdict: &mut Verdict
                 verdict.require(from == Retired, || format!("{at:?} {worker}: removed while {from:?}"));
             }
             (Some(from), Some(to)) => {
-                let known = ALLOWED_TRANSITIONS.contains(&(from, to)) || RARE_TRANSITIONS.contains(&(from, to)) || (from, to) == (Busy, Busy);
+                let known = ALLOWED_TRANSITIONS.contains(&(from, to))
+                    || RARE_TRANSITIONS.contains(&(from, to))
+                    || (from, to) == (Busy, Busy);
                 verdict.require(known, || format!("{at:?} {worker}: {from:?} to {to:?} is not an allowed transition"));
             }
             (None, None) => {}
         }
         if (event.from, event.to) == (Some(Retired), Some(Cleaning)) {
-            verdict.require(!PERMANENT_RETIREMENTS.contains(&retired), || format!("{at:?} {worker}: back after {retired}"));
+            verdict.require(!PERMANENT_RETIREMENTS.contains(&retired), || {
+                format!("{at:?} {worker}: back after {retired}")
+            });
         }
         if event.to == Some(Retired) {
             retired = event.kind.as_str();
@@ -143,7 +147,7 @@ fn check_transitions(worker: &str, transitions: &[&Event], verdict: &mut Verdict
 
 #[cfg(test)]
 mod tests {
-    use super::super::sample::{valid_history, assert_rejected};
+    use super::super::sample::{assert_rejected, valid_history};
     use super::*;
 
     #[test]

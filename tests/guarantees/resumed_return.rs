@@ -67,9 +67,10 @@ fn check_new_run(worker: &str, run: &Event, next: &Event, opened: &BTreeSet<(u64
     let at = next.position();
     let session = opened.contains(&(next.revision, next.agent.as_str()));
     let by_operator = next.verdict == "Overtaken";
-    verdict.require(next.attempt == run.attempt + 1 || (next.attempt == run.attempt && (session || by_operator)), || {
-        format!("{at:?} {worker}: attempt {} after {} without a new session", next.attempt, run.attempt)
-    });
+    verdict
+        .require(next.attempt == run.attempt + 1 || (next.attempt == run.attempt && (session || by_operator)), || {
+            format!("{at:?} {worker}: attempt {} after {} without a new session", next.attempt, run.attempt)
+        });
     check_timeout(worker, run, next, verdict);
 }
 
@@ -95,7 +96,7 @@ fn check_end(worker: &str, began: Option<&Event>, run: &Event, end: &Event, verd
 
 #[cfg(test)]
 mod tests {
-    use super::super::sample::{valid_history, assert_rejected};
+    use super::super::sample::{assert_rejected, valid_history};
     use super::*;
 
     #[test]

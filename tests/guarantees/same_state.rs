@@ -27,7 +27,7 @@ pub fn judge(history: &History) -> Verdict {
 
 #[cfg(test)]
 mod tests {
-    use super::super::sample::{valid_history, assert_rejected};
+    use super::super::sample::{assert_rejected, valid_history};
     use super::*;
 
     #[test]

@@ -76,7 +76,10 @@ fn check_hosts(history: &History, verdict: &mut Verdict) {
             Deed::JobStarted { epoch } => {
                 let other = running.insert(&record.worker, epoch);
                 verdict.require(other.is_none_or(|other| other == epoch), || {
-                    format!("{}: job of epoch {epoch} started while another job was running, with epoch {other:?}", record.worker)
+                    format!(
+                        "{}: job of epoch {epoch} started while another job was running, with epoch {other:?}",
+                        record.worker
+                    )
                 });
             }
             Deed::JobGone { epoch } => {
@@ -91,7 +94,7 @@ fn check_hosts(history: &History, verdict: &mut Verdict) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::sample::{valid_history, assert_rejected};
+    use super::super::sample::{assert_rejected, valid_history};
     use super::*;
 
     #[test]

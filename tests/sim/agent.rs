@@ -226,7 +226,11 @@ impl World {
         let op = self.record.sent(self.now, Sent { process, call, request: None, attempt: 1 });
         self.agents[number].opens.push(op);
         let request = Request::unmarked(Command::OpenSession(Box::new(open)));
-        self.send_duplicable(Message::ClusterCall(ClusterCall::Write { from: Origin::Agent { agent: number, instance }, op, request }));
+        self.send_duplicable(Message::ClusterCall(ClusterCall::Write {
+            from: Origin::Agent { agent: number, instance },
+            op,
+            request,
+        }));
         self.agent_after(number, limits::RETRY_MS, AgentTimer::Open { incarnation });
     }
 
@@ -271,7 +275,13 @@ impl World {
             let progress = progress.collect();
             let retired = agent.machines.iter().filter(|(_, machine)| machine.facts().retired.is_some());
             let retired = retired.map(|(id, _)| id.clone()).collect();
-            self.send_duplicable(Message::ClusterCall(ClusterCall::Heartbeat(Heartbeat { agent: number, instance, session, progress, retired })));
+            self.send_duplicable(Message::ClusterCall(ClusterCall::Heartbeat(Heartbeat {
+                agent: number,
+                instance,
+                session,
+                progress,
+                retired,
+            })));
         }
         self.agent_after(number, limits::HEARTBEAT_INTERVAL_MS, AgentTimer::Heartbeat);
     }

@@ -22,7 +22,7 @@ use remuda_registry::{
 use remuda_tests::guarantees::history::{Answer, Call};
 use remuda_tests::guarantees::in_turn;
 
-use crate::cluster::{ClusterCall, TRANSIENT_POOL, POOLS};
+use crate::cluster::{ClusterCall, POOLS, TRANSIENT_POOL};
 use crate::operators;
 use crate::record::Sent;
 use crate::world::{AGENTS, Message, Origin, Phase, Timer, WORKERS_PER_AGENT, World};
@@ -129,7 +129,11 @@ fn secret(job: &str) -> SecretHash {
 /// Returns the id of the worker with the given index. The last worker of each agent but the first is in the second
 /// pool.
 pub(crate) fn worker(number: usize) -> WorkerId {
-    let pool = if number % WORKERS_PER_AGENT == WORKERS_PER_AGENT - 1 && number > WORKERS_PER_AGENT { POOLS[1] } else { POOLS[0] };
+    let pool = if number % WORKERS_PER_AGENT == WORKERS_PER_AGENT - 1 && number > WORKERS_PER_AGENT {
+        POOLS[1]
+    } else {
+        POOLS[0]
+    };
     WorkerId::new(pool, format!("w{number}"))
 }
 
@@ -198,7 +202,8 @@ impl World {
         let job = team.map_or_else(|| job.clone(), |team| in_turn::job(&job, team, any));
         let mut job_labels = self.job_labels(pool, team, &job);
         job_labels.extend(team.map(|team| (in_turn::LABEL.into(), team.into())));
-        let wait = if team.is_some_and(|team| team != in_turn::NIGHTLY) { wait.max(self.long_duration()) } else { wait };
+        let wait =
+            if team.is_some_and(|team| team != in_turn::NIGHTLY) { wait.max(self.long_duration()) } else { wait };
         // A team's limit can cause a refusal even while workers are free.
         let any = any && team != Some(in_turn::LIMITED);
         let command = Command::AcquireWorker(Box::new(AcquireWorker {
@@ -262,7 +267,8 @@ impl World {
         let state = &mut self.clients[client];
         state.seq += 1;
         let (seq, answered_below) = (state.seq, state.seq.saturating_sub(unacknowledged).max(1));
-        state.pending = Some(PendingRequest { seq, not_after, answered_below, attempts: 0, command, call, ops: Vec::new() });
+        state.pending =
+            Some(PendingRequest { seq, not_after, answered_below, attempts: 0, command, call, ops: Vec::new() });
         self.send_attempt(client);
     }
 
@@ -295,7 +301,8 @@ impl World {
         let op = self.record.sent(now, sent);
         pending.ops.push(op);
         let request = Request { mark: Some(mark), command: pending.command.clone() };
-        let message = Message::ClusterCall(ClusterCall::Write { from: Origin::Client { client, instance }, op, request });
+        let message =
+            Message::ClusterCall(ClusterCall::Write { from: Origin::Client { client, instance }, op, request });
         // Only retries may be duplicated by the network, because the response to a first attempt is treated as final.
         if attempt > 1 {
             self.send_duplicable(message)
@@ -342,7 +349,8 @@ impl World {
     /// Randomly cancels the client's pending acquire, whatever its state. Returns `true` if it did.
     fn maybe_cancel(&mut self, client: usize) -> bool {
         let state = &self.clients[client];
-        let Some(pending) = state.pending.as_ref().filter(|pending| matches!(pending.call, Call::Acquire { .. })) else {
+        let Some(pending) = state.pending.as_ref().filter(|pending| matches!(pending.call, Call::Acquire { .. }))
+        else {
             return false;
         };
         let request = RequestId::Numbered { client: state.id(), seq: pending.seq };
@@ -376,7 +384,11 @@ impl World {
         let op = self.record.sent(self.now, Sent { process, call, request: None, attempt: 1 });
         let renewal = Renewal { worker: held.worker, epoch, secret: secret(&held.job), ttl: None };
         let request = Request::unmarked(Command::RenewLeases { renewals: vec![renewal] });
-        self.send_duplicable(Message::ClusterCall(ClusterCall::Write { from: Origin::Client { client, instance }, op, request }));
+        self.send_duplicable(Message::ClusterCall(ClusterCall::Write {
+            from: Origin::Client { client, instance },
+            op,
+            request,
+        }));
         self.timer(client, limits::RENEW_MS, ClientTimer::Renew { epoch });
     }
 
@@ -401,7 +413,9 @@ impl World {
 
     fn return_worker(&mut self, client: usize, epoch: Token) {
         let state = &self.clients[client];
-        let Some(held) = state.held.clone().filter(|held| held.epoch == epoch && state.pending.is_none()) else { return };
+        let Some(held) = state.held.clone().filter(|held| held.epoch == epoch && state.pending.is_none()) else {
+            return;
+        };
         let last = operators::may_be_retired(&held.worker);
         let outcome = match self.rng.below(1_000) {
             0..=29 => JobOutcome::Broken,
@@ -416,14 +430,25 @@ impl World {
         let (worker, job) = (held.worker.to_string(), held.job.clone());
         let call = Call::Return { worker, job, epoch: epoch.0, declared };
         let (job, secret) = (JobId::from(held.job.as_str()), secret(&held.job));
-        self.start_request(client, Command::BeginReturn { worker: held.worker, job, epoch, secret, outcome, exit_code }, call);
+        self.start_request(
+            client,
+            Command::BeginReturn { worker: held.worker, job, epoch, secret, outcome, exit_code },
+            call,
+        );
     }
 
     fn send_execute(&mut self, client: usize, epoch: Token) {
         let state = &self.clients[client];
         let Some(held) = state.held.clone().filter(|held| held.epoch == epoch) else { return };
         let (instance, agent) = (state.instance, World::host_of(&held.worker));
-        self.send_duplicable(Message::Execute { client, instance, agent, worker: held.worker, epoch: epoch.0, job: held.job });
+        self.send_duplicable(Message::Execute {
+            client,
+            instance,
+            agent,
+            worker: held.worker,
+            epoch: epoch.0,
+            job: held.job,
+        });
         self.timer(client, 900, ClientTimer::Execute { epoch });
     }
 

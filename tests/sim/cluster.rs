@@ -293,7 +293,9 @@ impl World {
             let gave_up = |maintenance: &Maintenance| maintenance.given_up == Some(NoRetryReason::FellInProbation);
             match &worker.state {
                 WorkerState::Busy(lease) => self.faults.probation_leases += u64::from(lease.probation),
-                WorkerState::Maintenance(maintenance) => self.faults.probation_failed += u64::from(gave_up(maintenance)),
+                WorkerState::Maintenance(maintenance) => {
+                    self.faults.probation_failed += u64::from(gave_up(maintenance))
+                }
                 _ => {}
             }
         }

@@ -47,7 +47,9 @@ const MIN_COMMAND_COUNTS: [(&str, u64); 31] = [
 /// Returns a message for each command that was accepted less often than its minimum for this number of seeds.
 pub(crate) fn commands_below_minimum(done: &BTreeMap<&'static str, u64>, seeds: u64) -> Vec<String> {
     let count = |name: &str| done.get(name).copied().unwrap_or(0);
-    let few = MIN_COMMAND_COUNTS.iter().filter(|(name, floor)| seeds >= MIN_SEEDS_FOR_FLOORS && count(name) < floor * seeds / 100);
+    let few = MIN_COMMAND_COUNTS
+        .iter()
+        .filter(|(name, floor)| seeds >= MIN_SEEDS_FOR_FLOORS && count(name) < floor * seeds / 100);
     few.map(|(name, floor)| format!("{name}: only {} in {seeds} seeds, at least {floor} in 100", count(name))).collect()
 }
 

@@ -7,7 +7,7 @@ use remuda_registry::{Command, Millis, PoolId, Request, WorkerId};
 use remuda_tests::guarantees::history::Call;
 
 use crate::client::{JOB_KEYS, worker};
-use crate::cluster::{ClusterCall, TRANSIENT_POOL, POOLS, PROBE, spec};
+use crate::cluster::{ClusterCall, POOLS, PROBE, TRANSIENT_POOL, spec};
 use crate::guests::GUESTS;
 use crate::record::Sent;
 use crate::recovery::removed_by;
@@ -123,7 +123,10 @@ impl World {
     fn unblock_job_key(&mut self, pool: &str, key: &str) {
         let call = Call::Operate { worker: String::new(), verb: "UnfenceJobKey".into() };
         let (pool, key) = (PoolId::from(pool), key.into());
-        self.send_command(call, Command::UnfenceJobKey { pool, key, actor: "operator".into(), reason: "because".into() });
+        self.send_command(
+            call,
+            Command::UnfenceJobKey { pool, key, actor: "operator".into(), reason: "because".into() },
+        );
     }
 
     /// Resumes a pool's probe, regardless of why it was suspended.

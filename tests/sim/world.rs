@@ -16,7 +16,7 @@ use remuda_tests::guarantees::history::Answer;
 
 use crate::agent::{Agent, AgentTimer, Assignments};
 use crate::client::{Client, ClientTimer, Grant, TOO_OLD};
-use crate::cluster::{ClusterCall, Cluster, Heartbeat};
+use crate::cluster::{Cluster, ClusterCall, Heartbeat};
 use crate::faults::Faults;
 use crate::guests::GUESTS;
 use crate::record::Record;
@@ -87,7 +87,8 @@ impl Message {
     /// Returns the agent that sends or receives this message, if there is one.
     fn agent(&self) -> Option<usize> {
         match self {
-            Self::ClusterCall(ClusterCall::Write { from, .. } | ClusterCall::Read { from, .. }) | Self::Answer { to: from, .. } => match from {
+            Self::ClusterCall(ClusterCall::Write { from, .. } | ClusterCall::Read { from, .. })
+            | Self::Answer { to: from, .. } => match from {
                 Origin::Agent { agent, .. } => Some(*agent),
                 Origin::Client { .. } | Origin::Operator | Origin::Remover { .. } | Origin::Guest => None,
             },
@@ -305,7 +306,9 @@ impl World {
         match message {
             Message::ClusterCall(ask) => self.handle_call(ask),
             Message::Answer { to, op, by, answer, grant } => self.answered((to, op), by, answer, grant),
-            Message::HeartbeatResponse { agent, instance, session, session_alive } => self.on_heartbeat_response(agent, instance, session, session_alive),
+            Message::HeartbeatResponse { agent, instance, session, session_alive } => {
+                self.on_heartbeat_response(agent, instance, session, session_alive)
+            }
             Message::Opened { agent, instance, incarnation, session, revision, served } => {
                 self.opened(agent, instance, incarnation, (session, revision), &served);
             }
@@ -313,7 +316,9 @@ impl World {
             Message::Execute { client, instance, agent, worker, epoch, job } => {
                 self.execute(agent, &worker, epoch, &job, (client, instance));
             }
-            Message::Executed { client, instance, epoch, verdict } => self.on_execute_response(client, instance, epoch, verdict),
+            Message::Executed { client, instance, epoch, verdict } => {
+                self.on_execute_response(client, instance, epoch, verdict)
+            }
         }
     }
 

@@ -60,7 +60,8 @@ impl Secret {
     pub fn random_of(cluster: &str) -> Self {
         let mut secret = Self::random();
         if !cluster.is_empty() {
-            secret.0[..limits::CLUSTER_PREFIX_BYTES].copy_from_slice(&Sha256::digest(cluster)[..limits::CLUSTER_PREFIX_BYTES]);
+            secret.0[..limits::CLUSTER_PREFIX_BYTES]
+                .copy_from_slice(&Sha256::digest(cluster)[..limits::CLUSTER_PREFIX_BYTES]);
         }
         secret
     }
@@ -70,7 +71,8 @@ impl Secret {
     /// `false` does not prove that the lease belongs to another cluster. Releases up to 0.1.0 do not tie secrets to a
     /// cluster, and a cluster that was restored from a backup has a new id.
     pub fn is_of(&self, cluster: &str) -> bool {
-        !cluster.is_empty() && self.0[..limits::CLUSTER_PREFIX_BYTES] == Sha256::digest(cluster)[..limits::CLUSTER_PREFIX_BYTES]
+        !cluster.is_empty()
+            && self.0[..limits::CLUSTER_PREFIX_BYTES] == Sha256::digest(cluster)[..limits::CLUSTER_PREFIX_BYTES]
     }
 
     /// Returns `true` if both secrets were generated for the same cluster. As with [`Secret::is_of`], `false` is

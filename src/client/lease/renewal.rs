@@ -98,7 +98,8 @@ impl Client {
     ) -> Result<Answered<RenewLeasesResponse>, Error> {
         let mut patience = Patience::within(limits::RENEWAL_TIMEOUT).with_effect();
         if let Some(remaining) = remaining {
-            patience.attempt = patience.attempt.min((remaining / limits::ATTEMPT_TIMEOUT_DIVISOR).max(limits::MIN_ATTEMPT_TIMEOUT));
+            patience.attempt =
+                patience.attempt.min((remaining / limits::ATTEMPT_TIMEOUT_DIVISOR).max(limits::MIN_ATTEMPT_TIMEOUT));
         }
         self.ask_with(patience, RenewLeasesRequest { renewals }).await
     }

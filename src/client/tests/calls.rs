@@ -339,7 +339,8 @@ async fn abandoned_multi_acquire_stops_renewing_its_leases() {
     // Refuse the renewal of one of the two leases, as if it had been claimed too late.
     a.scripts.renew.set(|request, _| {
         let refused = |r: &v1::Renewal| if r.epoch == 9 { "LEASE_ENDED".to_owned() } else { String::new() };
-        let results = request.renewals.iter().map(|r| v1::RenewalResult { refused: refused(r), ..renewal_result_for(r) });
+        let results =
+            request.renewals.iter().map(|r| v1::RenewalResult { refused: refused(r), ..renewal_result_for(r) });
         Ok(v1::RenewLeasesResponse { header: header(3), results: results.collect() })
     });
     a.scripts.return_worker.set(|_, _| Err(error(Code::Unavailable, "NO_LEADER", "absent")));
@@ -358,7 +359,11 @@ async fn abandoned_multi_acquire_stops_renewing_its_leases() {
     // One renewal may still be in flight, so wait for a few more.
     until("further renewals", || a.scripts.renew.seen().len() > sent + 2).await;
     let last = a.scripts.renew.seen().pop().unwrap();
-    assert_eq!(last.renewals.iter().map(|r| r.epoch).collect::<Vec<_>>(), [7], "the abandoned lease must not be renewed");
+    assert_eq!(
+        last.renewals.iter().map(|r| r.epoch).collect::<Vec<_>>(),
+        [7],
+        "the abandoned lease must not be renewed"
+    );
 }
 
 #[tokio::test]
@@ -431,7 +436,9 @@ async fn return_with_result(result: v1::r#return::Result, reason: &'static str) 
     let a = Replica::start().await;
     grant_all_renewals(&a, 30);
     let name = format!("{WORKER}/returns/7");
-    a.scripts.return_worker.set(move |_, _| Ok(v1::ReturnWorkerResponse { header: header(8), return_name: name.clone() }));
+    a.scripts
+        .return_worker
+        .set(move |_, _| Ok(v1::ReturnWorkerResponse { header: header(8), return_name: name.clone() }));
     a.scripts.get_return.set(move |_, call_index| match call_index {
         0 => Ok(ended(v1::r#return::Result::Unspecified, "")),
         _ => Ok(ended(result, reason)),

@@ -207,7 +207,11 @@ async fn keeps_the_first_worker_if_no_agent_responds() {
     let (a, client) = cluster([url(first), url(second)]).await;
     let (kept, given_up, returns) = acquire_any(&a, &client, "pools/ci").await;
     assert_eq!((kept, given_up.len()), (vec!["w-0".to_owned()], 0));
-    assert_eq!(returns, [(W1.to_owned(), v1::JobOutcome::Success as i32)], "the second worker is returned without a failure");
+    assert_eq!(
+        returns,
+        [(W1.to_owned(), v1::JobOutcome::Success as i32)],
+        "the second worker is returned without a failure"
+    );
 }
 
 #[tokio::test]

@@ -8,7 +8,7 @@
 use remuda_wire::v1;
 use remuda_wire::v1::step::Kind as Step;
 
-use crate::kind::{CLEANED, Expected, AgentSetup, Kind};
+use crate::kind::{AgentSetup, CLEANED, Expected, Kind};
 
 /// Sets the cleaning plan to the default steps followed by `more`. A baseline step guards the paths in `guarded`, which
 /// are relative to the setup's directory.
@@ -31,7 +31,8 @@ fn set_cleaning_steps(spec: &mut v1::PoolSpec, more: &[Step], guarded: &[&str]) 
 }
 
 /// The default values for kinds that are detected by an explicit baseline step.
-const WITH_BASELINE: Kind = Kind { needs_warmup: true, configure_pool: |spec| set_cleaning_steps(spec, &[Step::Baseline], &[]), ..CLEANED };
+const WITH_BASELINE: Kind =
+    Kind { needs_warmup: true, configure_pool: |spec| set_cleaning_steps(spec, &[Step::Baseline], &[]), ..CLEANED };
 
 /// The explanation for leftovers that have no identifiable owner, and are only known not to have been in the baseline.
 const OWNER_UNKNOWN: &str = "jobs have the agent's user there, so that nothing says whose it is";

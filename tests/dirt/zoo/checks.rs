@@ -9,12 +9,13 @@ use remuda_wire::v1;
 use remuda_wire::v1::probe::Action;
 use remuda_wire::v1::step::Kind as Step;
 
-use crate::kind::{CLEANED, Expected, AgentSetup, Kind};
+use crate::kind::{AgentSetup, CLEANED, Expected, Kind};
 
 /// A job that leaves a single file, which is enough for the observer to see.
 const TRIVIAL_JOB: &str = "echo x > file; dirty";
 
-const CHECKED: Kind = Kind { script: TRIVIAL_JOB, observed_as: "work/file file", setups: &[AgentSetup::Strong], ..CLEANED };
+const CHECKED: Kind =
+    Kind { script: TRIVIAL_JOB, observed_as: "work/file file", setups: &[AgentSetup::Strong], ..CLEANED };
 
 /// The explanation for a worker that is in Maintenance because of a failing hook.
 const WHY_HOOK_FAILED: &str = "what the pool's own hook was to clean only that hook can clean";
@@ -84,13 +85,21 @@ pub(crate) const KINDS: &[Kind] = &[
     Kind {
         name: "hook-that-fails",
         configure_pool: |spec| hook(spec, &["sh", "-c", "echo the cache is locked; exit 3"]),
-        expected: Expected::Maintenance { reason: "CLEANING_FAILED", evidence_text: "the cache is locked", why: WHY_HOOK_FAILED },
+        expected: Expected::Maintenance {
+            reason: "CLEANING_FAILED",
+            evidence_text: "the cache is locked",
+            why: WHY_HOOK_FAILED,
+        },
         ..CHECKED
     },
     Kind {
         name: "hook-that-is-not-there",
         configure_pool: |spec| hook(spec, &["/no/such/hook"]),
-        expected: Expected::Maintenance { reason: "CLEANING_FAILED", evidence_text: "/no/such/hook", why: WHY_HOOK_FAILED },
+        expected: Expected::Maintenance {
+            reason: "CLEANING_FAILED",
+            evidence_text: "/no/such/hook",
+            why: WHY_HOOK_FAILED,
+        },
         ..CHECKED
     },
     Kind {
@@ -117,7 +126,11 @@ pub(crate) const KINDS: &[Kind] = &[
             let flap = "if rmdir /mnt/said/flap 2> /dev/null; then exit 1; else mkdir /mnt/said/flap; fi";
             probe(spec, exec(&["sh", "-c", flap]), 2);
         },
-        expected: Expected::Maintenance { reason: "PROBE_FAILED", evidence_text: "neither passed nor failed", why: WHY_PROBE_FAILED },
+        expected: Expected::Maintenance {
+            reason: "PROBE_FAILED",
+            evidence_text: "neither passed nor failed",
+            why: WHY_PROBE_FAILED,
+        },
         ..CHECKED
     },
     Kind {
@@ -138,14 +151,22 @@ pub(crate) const KINDS: &[Kind] = &[
             let script = "echo Systemd is not supported; echo and more; echo noise >&2; exit $UNKNOWN";
             plugin(spec, script);
         },
-        expected: Expected::Maintenance { reason: "PROBE_UNKNOWN", evidence_text: "fit: UNKNOWN: Systemd is not supported", why: WHY_PROBE_FAILED },
+        expected: Expected::Maintenance {
+            reason: "PROBE_UNKNOWN",
+            evidence_text: "fit: UNKNOWN: Systemd is not supported",
+            why: WHY_PROBE_FAILED,
+        },
         in_sample: true,
         ..CHECKED
     },
     Kind {
         name: "plugin-that-finds-something",
         configure_pool: |spec| plugin(spec, "echo NTP service is not running; exit $NONOK"),
-        expected: Expected::Maintenance { reason: "PROBE_FAILED", evidence_text: "NONOK: NTP service is not running", why: WHY_PROBE_FAILED },
+        expected: Expected::Maintenance {
+            reason: "PROBE_FAILED",
+            evidence_text: "NONOK: NTP service is not running",
+            why: WHY_PROBE_FAILED,
+        },
         ..CHECKED
     },
     Kind {
@@ -159,13 +180,21 @@ pub(crate) const KINDS: &[Kind] = &[
             let exec = v1::ExecProbe { command: to_strings(&["/no/such/plugin"]), plugin: true };
             probe(spec, Action::Exec(exec), 1);
         },
-        expected: Expected::Maintenance { reason: "PROBE_UNKNOWN", evidence_text: "has no meaning for a plugin", why: WHY_PROBE_FAILED },
+        expected: Expected::Maintenance {
+            reason: "PROBE_UNKNOWN",
+            evidence_text: "has no meaning for a plugin",
+            why: WHY_PROBE_FAILED,
+        },
         ..CHECKED
     },
     Kind {
         name: "plugin-that-hangs",
         configure_pool: |spec| plugin(spec, "trap '' TERM; (setsid sleep 1000 &); sleep 1000"),
-        expected: Expected::Maintenance { reason: "PROBE_FAILED", evidence_text: "killed after", why: WHY_PROBE_FAILED },
+        expected: Expected::Maintenance {
+            reason: "PROBE_FAILED",
+            evidence_text: "killed after",
+            why: WHY_PROBE_FAILED,
+        },
         ..CHECKED
     },
     Kind {
@@ -187,7 +216,11 @@ pub(crate) const KINDS: &[Kind] = &[
         // Every round trip takes longer than a limit of zero.
         name: "replicas-too-far",
         configure_pool: |spec| health(spec, |health| health.round_trip_ms = Some(0)),
-        expected: Expected::Maintenance { reason: "LINK_SLOW", evidence_text: "round trip ms", why: WHY_HOST_UNHEALTHY },
+        expected: Expected::Maintenance {
+            reason: "LINK_SLOW",
+            evidence_text: "round trip ms",
+            why: WHY_HOST_UNHEALTHY,
+        },
         ..CHECKED
     },
     Kind {
@@ -208,20 +241,32 @@ pub(crate) const KINDS: &[Kind] = &[
     Kind {
         name: "too-little-disk",
         configure_pool: |spec| health(spec, |health| health.disk_free_bytes = Some(1 << 50)),
-        expected: Expected::Maintenance { reason: "DISK_LOW", evidence_text: "disk free bytes", why: WHY_HOST_UNHEALTHY },
+        expected: Expected::Maintenance {
+            reason: "DISK_LOW",
+            evidence_text: "disk free bytes",
+            why: WHY_HOST_UNHEALTHY,
+        },
         ..CHECKED
     },
     Kind {
         // The threshold requires all inodes to be free, which no cleaning can achieve.
         name: "too-few-inodes",
         configure_pool: |spec| health(spec, |health| health.inodes_free_permille = Some(1000)),
-        expected: Expected::Maintenance { reason: "INODES_LOW", evidence_text: "inodes free permille", why: WHY_HOST_UNHEALTHY },
+        expected: Expected::Maintenance {
+            reason: "INODES_LOW",
+            evidence_text: "inodes free permille",
+            why: WHY_HOST_UNHEALTHY,
+        },
         ..CHECKED
     },
     Kind {
         name: "too-little-memory",
         configure_pool: |spec| health(spec, |health| health.memory_available_bytes = Some(1 << 60)),
-        expected: Expected::Maintenance { reason: "MEMORY_LOW", evidence_text: "memory available bytes", why: WHY_HOST_UNHEALTHY },
+        expected: Expected::Maintenance {
+            reason: "MEMORY_LOW",
+            evidence_text: "memory available bytes",
+            why: WHY_HOST_UNHEALTHY,
+        },
         ..CHECKED
     },
 ];

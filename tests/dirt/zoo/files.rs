@@ -1,6 +1,6 @@
 //! Jobs that leave files in and around their directories.
 
-use crate::kind::{CLEANED, Expected, AgentSetup, Kind};
+use crate::kind::{AgentSetup, CLEANED, Expected, Kind};
 
 /// The setups whose jobs may set file flags, create devices and reach outside their directories.
 const ROOT: &[AgentSetup] = &AgentSetup::ROOT;

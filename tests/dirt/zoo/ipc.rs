@@ -3,7 +3,7 @@
 //! If the job has its own namespaces and uid, these either disappear with the job or can be identified by the uid. If
 //! jobs share the agent's user and namespaces, the agent reports the new items and an operator decides.
 
-use crate::kind::{CLEANED, Expected, AgentSetup, Kind, Needs};
+use crate::kind::{AgentSetup, CLEANED, Expected, Kind, Needs};
 
 /// The default values for kinds that only containment can prevent or attribute to a job.
 const CONTAINED: Kind = Kind { needs: Needs::Containment, setups: &[AgentSetup::Strong], ..CLEANED };

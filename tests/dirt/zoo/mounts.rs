@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::kind::{CLEANED, Expected, AgentSetup, Kind};
+use crate::kind::{AgentSetup, CLEANED, Expected, Kind};
 
 /// The setups on which a job may be able to mount.
 const ROOT: &[AgentSetup] = &AgentSetup::ROOT;

@@ -1,6 +1,6 @@
 //! Jobs that leave processes running.
 
-use crate::kind::{CLEANED, Expected, AgentSetup, Kind};
+use crate::kind::{AgentSetup, CLEANED, Expected, Kind};
 
 pub(super) const KINDS: &[Kind] = &[
     Kind {

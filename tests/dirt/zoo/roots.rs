@@ -1,6 +1,6 @@
 //! Jobs that leave things that only root can create. In a fresh root, all of these disappear together with the root.
 
-use crate::kind::{CLEANED, AgentSetup, Kind};
+use crate::kind::{AgentSetup, CLEANED, Kind};
 
 const IN_A_ROOT: Kind = Kind { setups: &[AgentSetup::Fresh], ..CLEANED };
 

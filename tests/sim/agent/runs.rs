@@ -97,7 +97,8 @@ impl World {
         let Some(active) = self.agents[number].runs.remove(&(id.clone(), run)) else { return };
         let completed = !active.cancelled;
         let low = self.fault(50) && completed;
-        let was_unhealthy = self.cluster.newest().worker(id).is_some_and(|worker| !worker.missed_thresholds().is_empty());
+        let was_unhealthy =
+            self.cluster.newest().worker(id).is_some_and(|worker| !worker.missed_thresholds().is_empty());
         let edge = !low && self.fault(if was_unhealthy { 500 } else { 100 }) && completed;
         self.faults.low_measures += u64::from(low);
         self.faults.edge_measures += u64::from(edge);
@@ -150,12 +151,17 @@ impl World {
         let op = self.record.sent(self.now, Sent { process, call, request: None, attempt: 1 });
         report.ops.push(op);
         let from = Origin::Agent { agent: number, instance };
-        self.send_duplicable(Message::ClusterCall(ClusterCall::Write { from, op, request: Request::unmarked(command) }));
+        self.send_duplicable(Message::ClusterCall(ClusterCall::Write {
+            from,
+            op,
+            request: Request::unmarked(command),
+        }));
         self.agent_after(number, limits::RETRY_MS, AgentTimer::Report { worker: id.clone(), run });
     }
 
     pub(crate) fn agent_answered(&mut self, number: usize, instance: u64, op: usize, answer: &Answer) {
-        if self.agents[number].instance != instance || matches!(answer, Answer::Unknown { .. } | Answer::Absent { .. }) {
+        if self.agents[number].instance != instance || matches!(answer, Answer::Unknown { .. } | Answer::Absent { .. })
+        {
             return;
         }
         let about = self.agents[number].reports.iter().find(|(_, report)| report.ops.contains(&op));

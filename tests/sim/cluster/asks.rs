@@ -10,7 +10,7 @@ use remuda_registry::event::WaiterEnd;
 use remuda_registry::{Applied, Command, Fact, Outcome, Refusal, Request, SessionId, WorkerId};
 use remuda_tests::guarantees::history::{Answer, Effect};
 
-use super::{Requester, REPLICAS, limits};
+use super::{REPLICAS, Requester, limits};
 use crate::client::Grant;
 use crate::rules::InjectedBug;
 use crate::world::{Message, Origin, Timer, World};
@@ -80,7 +80,8 @@ impl World {
         }
         let state = &self.cluster.replicas[leader.replica].state;
         let session_alive = state.session(SessionId(session)).is_some();
-        let retired: Vec<_> = retired.into_iter().filter(|worker| session_alive && state.worker(worker).is_some()).collect();
+        let retired: Vec<_> =
+            retired.into_iter().filter(|worker| session_alive && state.worker(worker).is_some()).collect();
         if session_alive {
             leader.last_heartbeats.insert(SessionId(session), leader.clock);
         }
@@ -134,7 +135,14 @@ impl World {
             let shown = |result: &Result<_, _>| matches!(result, Ok(_) | Err(Refusal::WorkerRetired { .. }));
             let served = opened.workers.iter().filter(|row| shown(&row.result)).map(|row| row.worker.clone()).collect();
             let (session, revision) = (opened.session.0, opened.revision.0);
-            self.send_duplicable(Message::Opened { agent, instance, incarnation: open.incarnation, session, revision, served });
+            self.send_duplicable(Message::Opened {
+                agent,
+                instance,
+                incarnation: open.incarnation,
+                session,
+                revision,
+                served,
+            });
         }
         self.faults.grants += u64::from(grant.is_some());
         let mut answer = record::answer(result, revision, first);
@@ -184,7 +192,9 @@ impl World {
         let until = self.now + limits::READ_TIMEOUT_MS;
         let cut_off = self.cluster.is_cut_off(replica);
         let confirmed = !cut_off && self.cluster.leader.as_ref().is_some_and(|leader| !leader.cut);
-        if self.injected_bug == Some(InjectedBug::StaleRead) || (cut_off && self.injected_bug == Some(InjectedBug::AnswerWhileCut)) {
+        if self.injected_bug == Some(InjectedBug::StaleRead)
+            || (cut_off && self.injected_bug == Some(InjectedBug::AnswerWhileCut))
+        {
             needed = 0;
         } else if !confirmed {
             self.faults.reads_unconfirmed += 1;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use remuda_registry::{Command, Request, State, due};
 use remuda_tests::guarantees::history::{Answer, Cut};
 
-use super::{Requester, Leader, REPLICAS, limits};
+use super::{Leader, REPLICAS, Requester, limits};
 use crate::rules::InjectedBug;
 use crate::world::{Timer, World};
 
@@ -18,9 +18,11 @@ impl World {
         let Some(leader) = self.cluster.leader.as_mut() else { return };
         leader.advance(now);
         let clock = leader.clock;
-        let silent: Vec<_> = leader.last_heartbeats.iter().filter(|(_, heard)| **heard + limits::SESSION_TIMEOUT_MS < clock).collect();
+        let silent: Vec<_> =
+            leader.last_heartbeats.iter().filter(|(_, heard)| **heard + limits::SESSION_TIMEOUT_MS < clock).collect();
         let silent: Vec<_> = silent.into_iter().map(|(session, _)| *session).collect();
-        let unattended: Vec<_> = leader.waiters_confirmed_at.iter().filter(|(_, at)| **at + limits::WAITER_TIMEOUT_MS < clock).collect();
+        let unattended: Vec<_> =
+            leader.waiters_confirmed_at.iter().filter(|(_, at)| **at + limits::WAITER_TIMEOUT_MS < clock).collect();
         let unattended: Vec<_> = unattended.into_iter().map(|(waiter, _)| *waiter).collect();
         for session in &silent {
             leader.last_heartbeats.remove(session);
@@ -160,7 +162,11 @@ impl World {
     pub(crate) fn skip_time(&mut self, duration: u64) {
         let leader = self.leader().expect("nothing fails at night");
         leader.clock += duration;
-        leader.last_heartbeats.values_mut().chain(leader.waiters_confirmed_at.values_mut()).for_each(|heard| *heard += duration);
+        leader
+            .last_heartbeats
+            .values_mut()
+            .chain(leader.waiters_confirmed_at.values_mut())
+            .for_each(|heard| *heard += duration);
     }
 
     fn cut_off(&mut self, leader: &mut Leader) {

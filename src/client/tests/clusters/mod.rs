@@ -174,7 +174,8 @@ async fn configured_endpoints_of_two_clusters_are_not_mixed() {
     for _ in 0..4 {
         client.write(return_request()).await.unwrap();
     }
-    let (chosen, cluster, ignored) = if write_count(&one) > 0 { (&one, "one", &other) } else { (&other, "other", &one) };
+    let (chosen, cluster, ignored) =
+        if write_count(&one) > 0 { (&one, "one", &other) } else { (&other, "other", &one) };
     assert_eq!((write_count(chosen), write_count(ignored)), (4, 0));
     lose_leader(chosen, cluster, "");
     client.write_with(Patience { attempts: 3, ..Patience::default() }, return_request()).await.unwrap_err();

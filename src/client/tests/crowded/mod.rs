@@ -7,7 +7,7 @@ use remuda_client::{Acquire, Client, From, Part, WatchOptions};
 use tokio::task::JoinSet;
 
 use crate::fake::{Replica, header};
-use crate::{WORKER, key, lease, grant_all_renewals, until};
+use crate::{WORKER, grant_all_renewals, key, lease, until};
 
 /// The number of concurrent calls that a replica accepts on one connection.
 const CALLS_PER_CONNECTION: usize = 1_024;

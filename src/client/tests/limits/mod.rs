@@ -7,7 +7,7 @@ use remuda_client::wire::v1;
 use remuda_client::{Acquire, Client, Patience};
 
 use crate::fake::{Replica, header};
-use crate::{WORKER, ended, key, grant_all_renewals};
+use crate::{WORKER, ended, grant_all_renewals, key};
 
 #[tokio::test]
 async fn rejects_durations_that_overflow_the_protocol() {

@@ -47,7 +47,10 @@ async fn client_with_a_ca_uses_tls_for_a_discovered_leader() {
         let header = header(1).map(|header| v1::ResponseHeader { leader_endpoint: hint.clone(), ..header });
         Ok(v1::GetTimeResponse { header })
     });
-    leader.scripts.return_worker.set(|_, _| Ok(v1::ReturnWorkerResponse { header: header(2), return_name: "r".into() }));
+    leader
+        .scripts
+        .return_worker
+        .set(|_, _| Ok(v1::ReturnWorkerResponse { header: header(2), return_name: "r".into() }));
     let client = Client::builder([a.url()]).ca_file(&ca).build().unwrap();
     client.write(return_request()).await.unwrap();
     assert_eq!(leader.scripts.return_worker.seen().len(), 1);
@@ -69,7 +72,10 @@ async fn tls_mismatch_fails_immediately() {
 
     // One replica with working TLS is enough.
     let both = Client::builder([secure.url(), plain.url()]).ca_file(&ca).build().unwrap();
-    secure.scripts.return_worker.set(|_, _| Ok(v1::ReturnWorkerResponse { header: header(2), return_name: "r".into() }));
+    secure
+        .scripts
+        .return_worker
+        .set(|_, _| Ok(v1::ReturnWorkerResponse { header: header(2), return_name: "r".into() }));
     for _ in 0..4 {
         both.write(return_request()).await.unwrap();
     }

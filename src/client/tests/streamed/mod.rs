@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tonic::Code;
 
 use crate::fake::{Replica, StreamBehavior, error_with, header};
-use crate::{lease, grant_all_renewals};
+use crate::{grant_all_renewals, lease};
 
 /// The number of concurrent calls that a test makes.
 const CALLS: usize = 300;

@@ -8,7 +8,7 @@ use tokio::runtime::{Builder, Runtime};
 use tonic::Code;
 
 use crate::fake::{Replica, error};
-use crate::{WORKER, key, lease, grant_all_renewals, return_request, until};
+use crate::{WORKER, grant_all_renewals, key, lease, return_request, until};
 
 fn header_at(log_time_ms: u64) -> Option<v1::ResponseHeader> {
     Some(v1::ResponseHeader { revision: 1, term: 1, log_time_ms, ..Default::default() })
@@ -27,7 +27,9 @@ async fn paused_client_refreshes_log_time_and_retries() {
     for waits in [Duration::ZERO, Duration::from_secs(20)] {
         let a = Replica::start().await;
         grant_all_renewals(&a, 30);
-        a.scripts.time.set(|_, before| Ok(v1::GetTimeResponse { header: header_at(if before == 0 { 1_000 } else { LOG_TIME_AFTER_PAUSE }) }));
+        a.scripts.time.set(|_, before| {
+            Ok(v1::GetTimeResponse { header: header_at(if before == 0 { 1_000 } else { LOG_TIME_AFTER_PAUSE }) })
+        });
         a.scripts.return_worker.set(|request, _| {
             check_not_expired(&request.request)?;
             Ok(v1::ReturnWorkerResponse { header: header_at(LOG_TIME_AFTER_PAUSE), return_name: "r".into() })
