@@ -53,7 +53,7 @@ impl Client {
     /// Leases a worker whose agent is reachable, so that commands can be run on it.
     ///
     /// If the agent of the granted worker does not respond within 2 seconds, the client also requests another worker
-    /// for the rest of [`Acquire::wait`], and uses whichever becomes usable first. It replaces the worker at most five
+    /// for the rest of `acquire.wait`, and uses whichever becomes usable first. It replaces the worker at most five
     /// times.
     ///
     /// Each replaced worker is returned to its pool, and `given_up` is called with its name. Nothing has been started
@@ -115,7 +115,7 @@ impl Client {
     /// connect to their workers by other means, such as SSH.
     ///
     /// If a worker's agent does not respond within 2 seconds, the client requests another worker for the rest of
-    /// [`Acquire::wait`]. If that worker's agent responds, the first worker is returned and `given_up` is called with
+    /// `acquire.wait`. If that worker's agent responds, the first worker is returned and `given_up` is called with
     /// its name. Otherwise the first worker is kept.
     ///
     /// Returns the key of each lease and the cluster's description of it. The leases are not renewed in the background,
