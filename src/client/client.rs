@@ -317,7 +317,7 @@ impl Client {
         let answered = self
             .call_for(Purpose::Lease, &Patience::default(), |attempt| async move {
                 let response = GetTimeRequest {}.send(attempt.channel, attempt.timeout).await?;
-                if known(&response) {
+                if has_log_time(&response) {
                     Ok(response)
                 } else {
                     Err(Status::unavailable("the replica does not know log time"))

@@ -114,7 +114,7 @@ pub(crate) async fn trial(cluster: &mut TestCluster, setup: AgentSetup, kind: &K
     }
     let returned = return_worker(cluster, &key).await;
     let swaps = symlink_race.map_or(1, SymlinkSwapper::stop);
-    ensure!(swaps > 0, "nothing was swapped while the folder was deleted");
+    ensure!(swaps > 0, "no symlink was swapped in while the directory was being deleted");
     let returned = returned?;
     let worker = cluster.worker(setup).await?;
     // Leftovers disappear together with a fresh root, so only failing hooks and health checks can lead to Maintenance
@@ -330,7 +330,7 @@ impl SymlinkSwapper {
         let mut workers = std::fs::read_dir(farm::setup_dir(setup).join("state/workers"))?.flatten();
         let work = workers.find_map(|worker| Some(worker.path().join(work.trim())).filter(|work| work.is_dir()));
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let directory: OwnedFd = rustix::fs::open(work.context("the job's folder")?, flags, Mode::empty())?;
+        let directory: OwnedFd = rustix::fs::open(work.context("the job's work directory")?, flags, Mode::empty())?;
         let (done, guarded) = (Arc::new(AtomicBool::new(false)), farm::outside(setup).join("guarded"));
         let until = Arc::clone(&done);
         let swapping = std::thread::spawn(move || {
