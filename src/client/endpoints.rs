@@ -1,16 +1,14 @@
-//! The replicas that a client may call: their endpoints, which one leads, and which have failed recently.
+//! Tracks the replicas that a client can call: their endpoints, the current leader and recent failures.
 //!
-//! Any replica serves any call, so the leader is only the shortest way. It is learned from the hints that answers and
-//! errors carry; a hint may name an endpoint that was not configured, which is then added, unless the set is fixed. A sticky
-//! set follows no hints: its owner is one of thousands, which spread over the replicas in this way. An added endpoint may lead to a
-//! different cluster, so `identity.rs` checks it before it is used.
+//! Any replica can serve any call, so calling the leader only saves a hop. The client learns the leader from hints in
+//! responses and errors. If a hint names an endpoint that was not configured, the endpoint is added, unless the set is
+//! fixed. A sticky set ignores hints, so that thousands of clients spread across the replicas. An added endpoint may
+//! belong to a different cluster, so `identity.rs` checks it before it is used.
 //!
-//! Invariants
-//! * A hint of an older term never replaces a newer one.
-//! * The set is bounded, whatever hints say.
-//! * Where the client has an access token, every endpoint is one to which nobody on the way can read it.
-//!
-//! Never here: sending, or deciding when to try again; which connection carries a call, see `connections.rs`.
+//! # Invariants
+//! * A hint from an older term never replaces a newer hint.
+//! * The size of the set is bounded, regardless of the hints received.
+//! * If the client has an access token, every endpoint either uses TLS or is on this machine.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,47 +22,49 @@ use crate::connections::{Connections, InUse, Purpose};
 use crate::error::Error;
 use crate::identity::{CheckLock, Identity, Sender};
 use crate::private::transport_is_private;
-use crate::route::{Route, SOCKET, normal};
-use crate::token::{Credentials, Header};
+use crate::route::{Route, UNIX_SOCKET_PREFIX, normalize_url};
+use crate::token::{Credentials, TokenHeader};
 
-/// Bounds of the set.
+/// Limits for the endpoint set.
 mod limits {
     use std::time::Duration;
 
-    /// Endpoints in all, configured and learned: clusters have seven voters at most.
-    pub(super) const ENDPOINTS: usize = 32;
-    /// An endpoint that failed is passed over for this long while there are others: about one election.
-    pub(super) const PASSED_OVER: Duration = Duration::from_secs(1);
-    /// A learned address that has never responded is passed over for this long. It is probably private to the cluster's network,
-    /// and each attempt to connect would delay a call.
-    pub(super) const NEVER_REACHED: Duration = Duration::from_secs(60);
-    /// Bytes of an HTTP/2 frame from an agent, which has as many for those that it gets. Those of 16 KiB, which are usual, make
-    /// more work than what is in them.
-    pub(super) const FRAME: u32 = 128 << 10;
+    /// The maximum number of endpoints, configured and discovered. A cluster has at most seven voters.
+    pub(super) const MAX_ENDPOINTS: usize = 32;
+    /// How long a failed endpoint is skipped while others are available. This is about the duration of one election.
+    pub(super) const FAILED_COOLDOWN: Duration = Duration::from_secs(1);
+    /// How long a discovered address is skipped if it has never responded. It is probably private to the cluster's
+    /// network, and each connection attempt would delay a call.
+    pub(super) const UNREACHED_COOLDOWN: Duration = Duration::from_secs(60);
+    /// The maximum size of an HTTP/2 frame from an agent, in bytes. Agents accept frames of the same size. With the
+    /// usual 16 KiB, handling the frames costs more than handling their contents.
+    pub(super) const MAX_FRAME_SIZE: u32 = 128 << 10;
 }
 
-/// The endpoints of one cluster.
+/// The set of replica endpoints of one cluster. It tracks the leader and recent failures, and chooses the endpoint for
+/// each attempt.
 #[derive(Debug)]
 pub struct Endpoints {
-    set: Mutex<Set>,
-    /// The access token of calls to them.
+    set: Mutex<EndpointSet>,
+    /// The access token that is sent with each call, if any.
     credentials: Option<Credentials>,
 }
 
 #[derive(Debug)]
-struct Set {
+struct EndpointSet {
     members: Vec<Member>,
     identity: Identity,
-    /// Makes all connections, also to replicas that hints have named; without it they are plain text.
+    /// The TLS dialer for all connections, including those to discovered replicas. If it is `None`, connections use
+    /// plain text.
     dialer: Option<Dialer>,
-    /// Hints add no endpoint.
+    /// Whether leader hints are prevented from adding endpoints.
     fixed: bool,
-    /// One endpoint is chosen until it fails, whether or not it leads.
+    /// Whether to keep using one endpoint until it fails, even if it is not the leader.
     sticky: bool,
-    /// The leader's place in `members`, and the term of the hint. The term stays when the place is forgotten.
+    /// The leader's index in `members`. When this is cleared, `leader_term` still keeps the term of the newest hint.
     leader: Option<usize>,
     leader_term: u64,
-    /// Where the next choice without a leader begins.
+    /// The index at which the next round-robin choice starts when the leader cannot be used.
     next: usize,
 }
 
@@ -76,7 +76,7 @@ struct Member {
     check: Arc<CheckLock>,
 }
 
-impl Set {
+impl EndpointSet {
     /// Returns `true` if `member` is known to belong to another cluster.
     fn is_foreign(&self, member: &Member) -> bool {
         self.identity.is_foreign(&member.url, member.connections.closed())
@@ -85,7 +85,11 @@ impl Set {
     /// Returns `true` if `member` has not failed recently and is not known to belong to another cluster.
     fn is_preferred(&self, member: &Member, now: Instant) -> bool {
         let has_recovered = |failed| {
-            let wait = if self.identity.is_accepted(&member.url) { limits::PASSED_OVER } else { limits::NEVER_REACHED };
+            let wait = if self.identity.is_accepted(&member.url) {
+                limits::FAILED_COOLDOWN
+            } else {
+                limits::UNREACHED_COOLDOWN
+            };
             now.saturating_duration_since(failed) > wait
         };
         member.failed.is_none_or(has_recovered) && !self.is_foreign(member)
@@ -111,110 +115,119 @@ impl Member {
     }
 }
 
-/// An endpoint chosen for one attempt.
+/// An endpoint that was chosen for one attempt of a call.
 #[derive(Debug, Clone)]
 pub struct Chosen {
-    /// Its URL.
+    /// The URL of the endpoint.
     pub url: String,
-    /// Its connection.
+    /// The gRPC channel to the endpoint.
     pub channel: Channel,
 }
 
 impl Endpoints {
-    /// A set of `host:port`, `http://host:port`, or `unix:PATH` for a replica's own socket. A text may hold several, separated
-    /// by commas or white space, as variables of the environment do. Connects to nothing yet.
+    /// Creates a set of endpoints without connecting to them.
+    ///
+    /// Each endpoint is written as `host:port`, `http://host:port`, or `unix:PATH` for a replica's local socket. One
+    /// string may contain several endpoints separated by commas or whitespace, as is common in environment variables.
     ///
     /// # Errors
-    /// `INVALID_FIELD` for an empty set, for too many, and for one that is no URL.
+    /// Returns `INVALID_FIELD` if there are no endpoints, more than 32, or one that is not a valid URL.
     pub fn new<S: AsRef<str>>(endpoints: impl IntoIterator<Item = S>) -> Result<Self, Error> {
         Self::with(endpoints, None)
     }
 
-    /// The same, with TLS if there is a dialer.
+    /// Creates a set like [`Endpoints::new`]. Connections use TLS if `dialer` is given.
     pub(crate) fn with<S: AsRef<str>>(
         endpoints: impl IntoIterator<Item = S>,
         dialer: Option<Dialer>,
     ) -> Result<Self, Error> {
         let mut members = Vec::new();
         for endpoints in endpoints {
-            // The path of a socket may have anything in it.
-            let is_socket = endpoints.as_ref().trim_start().starts_with(SOCKET);
-            let endpoints = endpoints.as_ref().split(|c: char| between(c) && !is_socket);
+            // A socket path may contain any character, so do not split it.
+            let is_socket = endpoints.as_ref().trim_start().starts_with(UNIX_SOCKET_PREFIX);
+            let endpoints = endpoints.as_ref().split(|c: char| is_separator(c) && !is_socket);
             for endpoint in endpoints.filter(|endpoint| !endpoint.is_empty()) {
-                let url = normal(endpoint, dialer.is_some());
+                let url = normalize_url(endpoint, dialer.is_some());
                 if members.iter().all(|m: &Member| m.url != url) {
                     members.push(Member::new(url, dialer.as_ref())?);
                 }
             }
         }
-        if members.is_empty() || members.len() > limits::ENDPOINTS {
+        if members.is_empty() || members.len() > limits::MAX_ENDPOINTS {
             let count = members.len();
             return Err(Error::invalid(format!(
                 "{count} endpoints were given; 1 to {} are allowed",
-                limits::ENDPOINTS
+                limits::MAX_ENDPOINTS
             )));
         }
         let next = rand::random_range(0..members.len());
-        // Whoever is trusted at a replica's own socket is not at the others' ports.
-        let fixed = members.iter().any(|member| member.url.starts_with(SOCKET));
+        // A caller that is trusted on a replica's local socket is not trusted on other replicas' TCP ports, so do not
+        // discover those.
+        let fixed = members.iter().any(|member| member.url.starts_with(UNIX_SOCKET_PREFIX));
         let identity = Identity::new(members.iter().map(|member| member.url.clone()).collect());
-        let set = Set { members, identity, dialer, fixed, sticky: false, leader: None, leader_term: 0, next };
+        let set = EndpointSet { members, identity, dialer, fixed, sticky: false, leader: None, leader_term: 0, next };
         Ok(Self { set: Mutex::new(set), credentials: None })
     }
 
-    /// Calls to them carry an access token from now on.
+    /// Attaches an access token to all future calls.
     ///
     /// # Errors
-    /// `INVALID_FIELD` where somebody on the way could read it.
+    /// Returns `INVALID_FIELD` if the token would be sent unencrypted to another machine.
     pub(crate) fn with_token(mut self, credentials: Credentials) -> Result<Self, Error> {
         if let Some(url) = self.urls().iter().find(|url| !transport_is_private(url)) {
-            let why = "others on the way could read the access token";
-            return Err(Error::invalid(format!("{url} is neither on this machine nor reached by TLS: {why}")));
+            let why = "the access token would be sent unencrypted";
+            return Err(Error::invalid(format!("{url} is not on this machine and does not use TLS: {why}")));
         }
         self.credentials = Some(credentials);
         Ok(self)
     }
 
-    /// The access token of the next call.
-    pub(crate) fn token(&self) -> Option<Header> {
+    /// Returns the authorization header for the next call, or `None` if the client has no access token.
+    pub(crate) fn token(&self) -> Option<TokenHeader> {
         self.credentials.as_ref().map(Credentials::header)
     }
 
-    /// Whether calls carry another access token from now on than this one, which was refused.
-    pub(crate) fn has_replaced(&self, refused: Option<&Header>) -> bool {
-        self.credentials.as_ref().zip(refused).is_some_and(|(credentials, refused)| credentials.replaced(refused))
+    /// Returns `true` if future calls will carry a different access token than `refused`, which the cluster has
+    /// rejected.
+    pub(crate) fn has_replaced_token(&self, refused: Option<&TokenHeader>) -> bool {
+        self.credentials
+            .as_ref()
+            .zip(refused)
+            .is_some_and(|(credentials, refused)| credentials.reload_if_refused(refused))
     }
 
-    /// From now on hints add no endpoint.
+    /// Stops leader hints from adding endpoints to this set.
     #[must_use]
     pub fn fixed(mut self) -> Self {
         self.set.get_mut().fixed = true;
         self
     }
 
-    /// From now on one endpoint is chosen until it fails, whether or not it leads.
+    /// Makes the set keep choosing the same endpoint until it fails, even if it is not the leader.
     #[must_use]
     pub fn sticky(mut self) -> Self {
         self.set.get_mut().sticky = true;
         self
     }
 
-    /// Returns the configured URLs, and the learned ones that have shown the id of the client's cluster.
+    /// Returns the configured URLs, and the discovered URLs that are confirmed to belong to the client's cluster.
     pub fn urls(&self) -> Vec<String> {
         let set = self.set.lock();
         set.members.iter().map(|m| &m.url).filter(|url| set.identity.is_accepted(url)).cloned().collect()
     }
 
-    /// The leader's URL as the newest hint has it, unless it has failed since.
+    /// Returns the leader's URL according to the newest hint, or `None` if the leader is unknown or has failed since.
     pub fn leader(&self) -> Option<String> {
         let set = self.set.lock();
         set.leader.and_then(|i| set.members.get(i)).map(|m| m.url.clone()).filter(|url| set.identity.is_accepted(url))
     }
 
-    /// Chooses among those whose URL is not in `tried`: the leader, else in turn one that has not failed of late, else
-    /// one that has. None when all were tried. Needs a tokio runtime.
+    /// Chooses an endpoint whose URL is not in `tried`, or returns `None` if all endpoints have been tried.
+    ///
+    /// The leader is preferred. Next come the endpoints that have not failed recently, in round-robin order, and then
+    /// the rest. Must be called within a Tokio runtime.
     pub fn choose(&self, tried: &[String]) -> Option<Chosen> {
-        // The caller cannot check an endpoint, so it gets none that needs a check.
+        // The caller cannot verify an endpoint's cluster id, so exclude the endpoints that are not verified.
         let mut excluded = tried.to_vec();
         let set = self.set.lock();
         let unusable = set.members.iter().filter(|m| !set.identity.is_accepted(&m.url) || set.is_foreign(m));
@@ -223,8 +236,9 @@ impl Endpoints {
         Some(self.choose_for(Purpose::Other, &excluded)?.0)
     }
 
-    /// The same with a connection for a call of this kind, which counts the call until the second part is dropped. The endpoint
-    /// must pass [`check`](crate::identity::check) before it is used.
+    /// Chooses an endpoint like [`Endpoints::choose`], with a connection suited to `purpose`. The connection counts the
+    /// call until the returned guard is dropped. The endpoint must pass [`check`](crate::identity::check) before it is
+    /// used.
     pub(crate) fn choose_for(&self, purpose: Purpose, tried: &[String]) -> Option<(Chosen, InUse)> {
         self.choose_at(purpose, tried, Instant::now())
     }
@@ -232,51 +246,52 @@ impl Endpoints {
     fn choose_at(&self, purpose: Purpose, tried: &[String], now: Instant) -> Option<(Chosen, InUse)> {
         let mut set = self.set.lock();
         let untried = |m: &Member| !tried.contains(&m.url);
-        let well = |m: &Member| set.is_preferred(m, now);
+        let is_preferred = |m: &Member| set.is_preferred(m, now);
         let count = set.members.len();
         let in_turn = |i: usize| (set.next + i) % count;
-        let place = set
+        let index = set
             .leader
-            .filter(|&i| set.members.get(i).is_some_and(|m| untried(m) && well(m)))
-            .or_else(|| (0..count).map(in_turn).find(|&i| untried(&set.members[i]) && well(&set.members[i])))
+            .filter(|&i| set.members.get(i).is_some_and(|m| untried(m) && is_preferred(m)))
+            .or_else(|| (0..count).map(in_turn).find(|&i| untried(&set.members[i]) && is_preferred(&set.members[i])))
             .or_else(|| {
                 let untried = (0..count).map(in_turn).filter(|&i| untried(&set.members[i]));
                 untried
                     .min_by_key(|&i| (set.is_foreign(&set.members[i]), !set.identity.is_accepted(&set.members[i].url)))
             })?;
-        if set.leader != Some(place) {
-            set.next = if set.sticky { place } else { (place + 1) % count };
+        if set.leader != Some(index) {
+            set.next = if set.sticky { index } else { (index + 1) % count };
         }
-        Some(set.members[place].take(purpose))
+        Some(set.members[index].take(purpose))
     }
 
-    /// The endpoint with this URL, if it is in the set. Needs a tokio runtime.
+    /// Returns the endpoint with this URL, or `None` if it is not in the set. Must be called within a Tokio runtime.
     pub fn at(&self, url: &str) -> Option<Chosen> {
         let is_accepted = self.set.lock().identity.is_accepted(url);
         self.at_for(Purpose::Other, url).filter(|_| is_accepted).map(|(chosen, _)| chosen)
     }
 
-    /// The same with a connection for a call of this kind, as in [`Endpoints::choose_for`].
+    /// Returns the endpoint with this URL and a connection suited to `purpose`. See [`Endpoints::choose_for`] for the
+    /// guard.
     pub(crate) fn at_for(&self, purpose: Purpose, url: &str) -> Option<(Chosen, InUse)> {
         self.set.lock().members.iter_mut().find(|m| m.url == url).map(|member| member.take(purpose))
     }
 
-    /// Takes note that an endpoint answered.
+    /// Records that the endpoint at `url` responded, which clears any earlier failure.
     pub fn succeeded(&self, url: &str) {
         if let Some(member) = self.set.lock().members.iter_mut().find(|m| m.url == url) {
             member.failed = None;
         }
     }
 
-    /// Takes note that an endpoint did not serve a call.
+    /// Records that the endpoint at `url` failed to serve a call, so that other endpoints are preferred for a while.
     pub fn failed(&self, url: &str) {
         let mut set = self.set.lock();
-        if let Some(place) = set.members.iter().position(|m| m.url == url) {
-            set.members[place].failed = Some(Instant::now());
-            if set.next == place {
-                set.next = (place + 1) % set.members.len();
+        if let Some(index) = set.members.iter().position(|m| m.url == url) {
+            set.members[index].failed = Some(Instant::now());
+            if set.next == index {
+                set.next = (index + 1) % set.members.len();
             }
-            if set.leader == Some(place) {
+            if set.leader == Some(index) {
                 set.leader = None;
             }
         }
@@ -294,7 +309,8 @@ impl Endpoints {
         (!set.identity.is_verified(url, member.connections.closed())).then(|| Arc::clone(&member.check))
     }
 
-    /// Records a message that `url` has just sent, and follows its hint. Returns `false` if it came from another cluster.
+    /// Records a message that `url` has just sent, and applies its leader hint. Returns `false` if the message came
+    /// from another cluster.
     pub(crate) fn observe(&self, url: &str, sender: Sender<'_>) -> bool {
         let mut set = self.set.lock();
         let Some(member) = set.members.iter().find(|m| m.url == url) else {
@@ -314,13 +330,14 @@ impl Endpoints {
         true
     }
 
-    /// Records that the client's cluster has served a call whose response does not name it.
+    /// Records that the client's cluster has served a call whose response carries no cluster id.
     pub(crate) fn served(&self) {
         self.set.lock().identity.record_served(Instant::now());
     }
 
-    /// Follows the hint of a message and returns `true` if it came from the client's cluster. Unlike [`Endpoints::observe`], this
-    /// concludes nothing about the sender, so it suits messages of a stream, which may have been buffered for a long time.
+    /// Applies the leader hint of a message, and returns `true` if the message came from the client's cluster. Unlike
+    /// [`Endpoints::observe`], this concludes nothing about the sender, so it suits stream messages, which may have
+    /// been buffered for a long time.
     pub(crate) fn follow(&self, sender: Sender<'_>) -> bool {
         let is_ours = !sender.cluster.is_empty() && sender.cluster == self.set.lock().identity.cluster();
         if is_ours {
@@ -329,59 +346,64 @@ impl Endpoints {
         is_ours
     }
 
-    /// Takes note of the leader, unless the hint is of an older term than the newest.
+    /// Records that `endpoint` is the leader in `term`. The hint is ignored if a hint from a later term has already
+    /// been recorded.
     pub fn hint(&self, endpoint: &str, term: u64) {
         let mut set = self.set.lock();
         if endpoint.is_empty() || set.sticky || term < set.leader_term {
             return;
         }
-        let url = normal(endpoint, set.dialer.is_some());
+        let url = normalize_url(endpoint, set.dialer.is_some());
         let known = set.members.iter().position(|m| m.url == url);
-        let place = known.or_else(|| {
-            let secret = self.credentials.is_some() && !transport_is_private(&url);
-            if secret || set.fixed || set.members.len() >= limits::ENDPOINTS {
+        let index = known.or_else(|| {
+            let would_leak_token = self.credentials.is_some() && !transport_is_private(&url);
+            if would_leak_token || set.fixed || set.members.len() >= limits::MAX_ENDPOINTS {
                 return None;
             }
             let member = Member::new(url, set.dialer.as_ref()).ok()?;
             set.members.push(member);
             Some(set.members.len() - 1)
         });
-        if place.is_some() {
-            set.leader = place;
+        if index.is_some() {
+            set.leader = index;
             set.leader_term = term;
         }
     }
 }
 
-/// What may stand between two endpoints. Quotes are part of a variable where `docker run --env-file` sets it.
-fn between(c: char) -> bool {
+/// Returns `true` if `c` separates two endpoints. Quotes count too, because `docker run --env-file` keeps them in a
+/// variable's value.
+fn is_separator(c: char) -> bool {
     c.is_whitespace() || matches!(c, ',' | '"' | '\'')
 }
 
-/// Whether a text names no endpoint, such as `$A,$B` where neither is set. A variable with such a text counts as unset.
+/// Returns `true` if `text` contains only separators and no endpoint, such as the expansion of `$A,$B` when neither
+/// variable is set. An environment variable with such a value should be treated as unset.
 pub fn names_none(text: &str) -> bool {
-    text.chars().all(between)
+    text.chars().all(is_separator)
 }
 
-/// A connection to `url`, made when it is first used: in plain text, or with TLS to the agent whose certificate the URL names,
-/// as that of a lease does. Needs a tokio runtime.
+/// Creates a gRPC channel to `url` that connects on first use. Must be called within a Tokio runtime.
+///
+/// If the URL names an agent's certificate, as a lease's execution endpoint does, the channel uses TLS and accepts only
+/// that certificate. Otherwise it uses plain text.
 ///
 /// # Errors
-/// `INVALID_FIELD` where `url` is none.
+/// Returns `INVALID_FIELD` if `url` is not a valid URL.
 pub fn channel(url: &str) -> Result<Channel, Error> {
     let route = match ExecutionEndpoint::parse(url) {
         Some(ExecutionEndpoint { address, certificate: Some(certificate) }) => {
-            Route::to(&normal(&address, true), Some(&Dialer::to_certificate(certificate)))
+            Route::to(&normalize_url(&address, true), Some(&Dialer::to_certificate(certificate)))
         }
-        _ => Route::to(&normal(url, false), None),
+        _ => Route::to(&normalize_url(url, false), None),
     };
     let mut route = route?;
-    route.endpoint = route.endpoint.max_frame_size(limits::FRAME);
+    route.endpoint = route.endpoint.max_frame_size(limits::MAX_FRAME_SIZE);
     Ok(route.connect())
 }
 
-/// How long an endpoint that failed is passed over.
-pub const PASSED_OVER: Duration = limits::PASSED_OVER;
+/// How long the client skips a failed endpoint while others are available.
+pub const PASSED_OVER: Duration = limits::FAILED_COOLDOWN;
 
 #[cfg(test)]
 mod tests {
@@ -389,13 +411,13 @@ mod tests {
 
     use super::*;
 
-    fn three() -> Endpoints {
+    fn three_endpoints() -> Endpoints {
         Endpoints::new(["a:1", "http://b:1", "c:1"]).expect("three good endpoints")
     }
 
     #[tokio::test]
-    async fn a_hint_of_an_older_term_changes_nothing() {
-        let set = three();
+    async fn ignores_a_hint_from_an_older_term() {
+        let set = three_endpoints();
         set.hint("http://b:1", 5);
         set.hint("http://c:1", 4);
         assert_eq!(set.leader().as_deref(), Some("http://b:1"));
@@ -407,7 +429,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_fixed_set_follows_hints_within_it_and_learns_no_endpoint() {
-        let set = three().fixed();
+        let set = three_endpoints().fixed();
         set.hint("d:1", 5);
         assert_eq!((set.urls().len(), set.leader()), (3, None));
         set.hint("b:1", 5);
@@ -416,7 +438,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_leader_is_chosen_until_it_fails() {
-        let set = three();
+        let set = three_endpoints();
         set.hint("b:1", 5);
         assert_eq!(set.choose(&[]).map(|c| c.url).as_deref(), Some("http://b:1"));
         set.failed("http://b:1");
@@ -424,7 +446,7 @@ mod tests {
         set.hint("b:1", 5);
         let other = set.choose(&[]).map(|c| c.url);
         assert_ne!(other.as_deref(), Some("http://b:1"), "a follower that still believes in the dead leader");
-        let later = set.choose_at(Purpose::Lease, &[], Instant::now() + limits::PASSED_OVER * 2);
+        let later = set.choose_at(Purpose::Lease, &[], Instant::now() + limits::FAILED_COOLDOWN * 2);
         assert_eq!(later.map(|(c, _)| c.url).as_deref(), Some("http://b:1"));
         set.hint("d:1", 4);
         assert_eq!(set.urls().len(), 3, "an old hint does not even add its endpoint");
@@ -432,13 +454,13 @@ mod tests {
 
     #[tokio::test]
     async fn a_sticky_set_stays_with_one_endpoint_until_that_fails() {
-        let set = three().sticky();
+        let set = three_endpoints().sticky();
         let chosen = |after| set.choose_at(Purpose::Other, &[], Instant::now() + after).map(|(c, _)| c.url);
         let mut used = Vec::new();
         for _ in 0..3 {
             let first = chosen(Duration::ZERO).expect("there are three");
             set.urls().iter().for_each(|url| set.hint(url, 5));
-            assert!((0..5).all(|_| chosen(limits::PASSED_OVER * 2).as_ref() == Some(&first)));
+            assert!((0..5).all(|_| chosen(limits::FAILED_COOLDOWN * 2).as_ref() == Some(&first)));
             set.failed(&first);
             used.push(first);
         }
@@ -447,8 +469,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_is_tried_once_and_then_none_is_left() {
-        let set = three();
+    async fn chooses_each_endpoint_once() {
+        let set = three_endpoints();
         let mut tried = Vec::new();
         while let Some(chosen) = set.choose(&tried) {
             set.failed(&chosen.url);
@@ -459,9 +481,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_token_goes_nowhere_where_others_can_read_it() {
-        let token = || Credentials::of(&AccessToken::new("ci".into(), [1; 32]));
-        assert!(three().with_token(token()).is_err());
+    async fn never_sends_a_token_unencrypted_to_another_machine() {
+        let token = || Credentials::from_token(&AccessToken::new("ci".into(), [1; 32]));
+        assert!(three_endpoints().with_token(token()).is_err());
         let set = Endpoints::new(["127.0.0.1:1"]).and_then(|set| set.with_token(token())).expect("it stays here");
         set.hint("a:1", 5);
         assert_eq!((set.urls().len(), set.leader()), (1, None));
@@ -470,24 +492,24 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whoever_calls_a_socket_stays_there() {
+    async fn unix_socket_client_discovers_no_endpoints() {
         let set = Endpoints::new(["unix:/srv/r1/admin.sock"]).expect("an endpoint");
         set.hint("127.0.0.1:2", 5);
         assert_eq!(set.urls(), ["unix:/srv/r1/admin.sock"]);
     }
 
     #[tokio::test]
-    async fn hints_cannot_fill_memory() {
-        let set = three();
+    async fn limits_the_number_of_discovered_endpoints() {
+        let set = three_endpoints();
         for i in 0..100 {
             set.hint(&format!("h{i}:1"), i);
         }
-        assert_eq!(set.urls().len(), limits::ENDPOINTS);
+        assert_eq!(set.urls().len(), limits::MAX_ENDPOINTS);
     }
 
     #[test]
-    fn endpoints_are_taken_as_people_write_them() {
-        for (written, meant) in [
+    fn parses_common_endpoint_formats() {
+        for (written, expected) in [
             ("a:1", vec!["http://a:1"]),
             ("http://a:1/", vec!["http://a:1"]),
             (" [::1]:7400\n", vec!["http://[::1]:7400"]),
@@ -500,7 +522,7 @@ mod tests {
         ] {
             assert_eq!(
                 Endpoints::new([written]).map(|set| set.urls()).ok(),
-                Some(meant.into_iter().map(str::to_owned).collect()),
+                Some(expected.into_iter().map(str::to_owned).collect()),
                 "{written:?}"
             );
         }
@@ -508,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn a_variable_without_an_endpoint_is_told_from_others() {
+    fn detects_text_without_endpoints() {
         for none in ["", ",", " , \n", "\"\"", "'',"] {
             assert!(names_none(none) && Endpoints::new([none]).is_err(), "{none:?}");
         }
@@ -516,7 +538,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_endpoint_is_refused() {
+    fn rejects_invalid_endpoints() {
         for bad in ["", ",", " ", "ftp://x:1", "https://x:1", "http://", "a:1 http://", "::1:7400"] {
             assert!(Endpoints::new([bad]).is_err(), "{bad:?}");
         }

@@ -1,10 +1,9 @@
-//! Executions: starting commands on a leased worker, and staying attached to them.
+//! Runs commands on a leased worker and streams their input and output.
 //!
-//! The agent keeps the job's output in bounded files, so that attaching is resumable: a broken stream is opened again at
-//! the offsets already seen, also after the agent was restarted, whose new endpoint the registry knows. An attachment that
-//! is read slowly slows the job down, and loses nothing. Input carries offsets as well, so that bytes sent twice arrive once.
-//!
-//! Never here: the job's meaning; returning the worker.
+//! The agent stores a job's output in files of bounded size, so an attachment can resume. If its stream breaks, the
+//! client reopens it at the offsets that it has already received. This also works across an agent restart, because the
+//! client looks up the agent's new endpoint in the registry. Reading an attachment slowly slows the job down rather
+//! than losing output. Input carries offsets too, so bytes that are sent twice reach the command only once.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -33,69 +32,75 @@ use crate::lease::LeaseKey;
 use crate::private::is_loopback;
 use crate::retry::{Patience, is_transient};
 
-/// Bounds of executions.
+/// Timeouts and size limits for executions.
 mod limits {
     use std::time::Duration;
 
-    /// One call; the agent itself waits up to 5 s for the grant's revision, and up to 10 s for the job's start.
-    pub(super) const CALL: Duration = Duration::from_secs(20);
-    /// For the question where the agent is served by now; output must not wait for it.
-    pub(super) const ASK: Duration = Duration::from_secs(2);
-    /// Bytes of input in one call: half of what an agent takes, so that a copy needs few calls.
-    pub(super) const INPUT: usize = 512 * 1024;
-    /// The signal of a process that writes to a closed pipe.
+    /// The timeout for one call to an agent. The agent itself waits up to 5 seconds for the revision that granted the
+    /// lease, and up to 10 seconds for the job to start.
+    pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(20);
+    /// The timeout for looking up the agent's current endpoint. It is short so that the lookup does not delay output.
+    pub(super) const LEASE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+    /// The maximum number of input bytes per call. This is half of what an agent accepts, so a file copy needs few
+    /// calls.
+    pub(super) const MAX_INPUT_BYTES: usize = 512 * 1024;
+    /// The signal that a process receives when it writes to a closed pipe.
     pub(super) const SIGPIPE: i32 = 13;
-    /// Longer than the agent's own pause between two looks at an idle job.
-    pub(super) const OPEN: Duration = Duration::from_secs(10);
+    /// The timeout for opening an output stream. It is longer than the interval at which the agent polls an idle job.
+    pub(super) const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 }
 
-/// Between two calls to an agent that is not reachable.
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
+/// The backoff between calls to an unreachable agent.
+const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
-/// Between two writes to a job that is behind with reading its input. A fast one reads what it was given in milliseconds.
-const UNREAD: Backoff = Backoff::new(Duration::from_millis(4), Duration::from_secs(1));
+/// The backoff between writes to a command that has not yet read its earlier input. A fast reader catches up within
+/// milliseconds.
+const UNREAD_INPUT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(4), Duration::from_secs(1));
 
-/// How long a call or an attachment waits for an agent that is not reachable, such as one that restarts. The job keeps
-/// running meanwhile.
+/// How long a call or an attachment waits by default for an unreachable agent, such as one that is restarting. The job
+/// keeps running in the meantime.
 pub const OUT_OF_REACH: Duration = Duration::from_secs(60);
 
-/// Output of a command, or its end.
+/// A piece of a command's output, or its exit status. Returned by [`Attachment::next`].
 #[derive(Debug, Clone, PartialEq)]
 pub enum Output {
-    /// Bytes of standard output.
+    /// Bytes that the command wrote to standard output.
     Stdout(Vec<u8>),
-    /// Bytes of standard error.
+    /// Bytes that the command wrote to standard error.
     Stderr(Vec<u8>),
-    /// This many bytes were lost here: the agent keeps a limited amount of output while no caller is attached, or its disk was
-    /// full.
+    /// The number of bytes of output that were lost at this point. This happens if the agent's disk was full, or if the
+    /// command wrote more than the agent retains while no caller was attached.
     Dropped(u64),
-    /// The command has ended; nothing follows.
+    /// The command has exited. No further output follows.
     Exit(ExitStatus),
 }
 
-/// A command that runs under a lease.
+/// A handle to a command on a leased worker. Use it to start the command, write its input, read its output and send it
+/// signals.
+///
+/// Created by [`Client::execution`] or [`Client::execution_with_id`].
 #[derive(Debug)]
 pub struct Execution {
     client: Client,
     key: LeaseKey,
-    /// None for the lease's own command.
+    /// The command's id, or `None` for the lease's main command.
     id: Option<String>,
-    reach: Mutex<Reach>,
-    give_up: Duration,
+    connection: Mutex<AgentConnection>,
+    unreachable_timeout: Duration,
     merge_output: bool,
     terminal: Option<TerminalSize>,
-    folder: String,
+    directory: String,
     no_cache: bool,
 }
 
-/// Where the agent is; nowhere while it is silent.
+/// The agent's endpoint and the channel to it. There is no channel while the agent is disconnected from the cluster.
 #[derive(Debug)]
-struct Reach {
+struct AgentConnection {
     endpoint: String,
     channel: Option<Channel>,
 }
 
-impl Reach {
+impl AgentConnection {
     fn new(endpoint: String) -> Result<Self, Error> {
         let channel = if endpoint.is_empty() { None } else { Some(endpoints::channel(&endpoint)?) };
         Ok(Self { endpoint, channel })
@@ -103,82 +108,90 @@ impl Reach {
 }
 
 impl Client {
-    /// Gives access to the command of a lease that has no id; there is one at most. Sends nothing yet.
+    /// Returns a handle to the lease's main command, which has no id. A lease has at most one such command. This method
+    /// does not contact the agent.
     ///
     /// # Errors
-    /// `INVALID_FIELD` if the lease does not name a valid agent endpoint.
+    /// Returns `INVALID_FIELD` if the lease does not name a valid agent endpoint.
     pub fn execution(&self, key: &LeaseKey) -> Result<Execution, Error> {
         Ok(Execution {
             client: self.clone(),
             key: key.clone(),
             id: None,
-            reach: Mutex::new(Reach::new(key.execution_endpoint.clone())?),
-            give_up: OUT_OF_REACH,
+            connection: Mutex::new(AgentConnection::new(key.execution_endpoint.clone())?),
+            unreachable_timeout: OUT_OF_REACH,
             merge_output: false,
             terminal: None,
-            folder: String::new(),
+            directory: String::new(),
             no_cache: false,
         })
     }
 
-    /// Gives access to a further command of a lease, which runs after or beside the others, in the same folders. The id, of
-    /// your choice, tells it from them: 1 to 64 letters, digits, `-`, `_` and `.`. To start a command again under its id has no
-    /// effect. Sends nothing yet.
+    /// Returns a handle to an additional command of a lease. This method does not contact the agent.
+    ///
+    /// The commands of a lease share the same directories, and can run one after another or concurrently. `id`
+    /// distinguishes them and consists of 1 to 64 letters, digits, `-`, `_` and `.`. Starting a command a second time
+    /// under the same id has no effect.
     ///
     /// # Errors
-    /// As [`Client::execution`]. Calls fail with `AGENT_TOO_OLD` where the agent runs only one command under each lease.
+    /// Returns the same errors as [`Client::execution`]. Calls on the handle fail with `AGENT_TOO_OLD` if the agent
+    /// supports only one command per lease.
     pub fn execution_with_id(&self, key: &LeaseKey, id: impl Into<String>) -> Result<Execution, Error> {
         Ok(Execution { id: Some(id.into()), ..self.execution(key)? })
     }
 }
 
 impl Execution {
-    /// Has the command started with its standard error going where its standard output goes, like `2>&1`: all arrives as
-    /// [`Output::Stdout`], in the order of writing. An older agent keeps them apart.
+    /// Redirects the command's standard error to its standard output, like `2>&1`. All output then arrives as
+    /// [`Output::Stdout`], in the order in which it was written. Older agents ignore this option.
     #[must_use]
     pub fn merging_output(self) -> Self {
         Self { merge_output: true, ..self }
     }
 
-    /// Has the command started at a terminal of this many lines and characters in a line. What is written is typed there, and
-    /// all output arrives as [`Output::Stdout`]. Only for a command with an id.
+    /// Runs the command in a pseudoterminal of the given size. Input is delivered as if it were typed into the
+    /// terminal, and all output arrives as [`Output::Stdout`]. This is only supported for commands with an id.
     #[must_use]
     pub fn at_terminal(self, rows: u16, columns: u16) -> Self {
-        Self { terminal: Some(size(rows, columns)), ..self }
+        Self { terminal: Some(terminal_size(rows, columns)), ..self }
     }
 
-    /// Has the command begin in this folder, a path from the working folder on. An agent that copies no files passes over it.
+    /// Sets the directory in which the command starts, relative to the job's working directory. Older agents that
+    /// cannot copy files ignore this option.
     #[must_use]
     pub fn in_folder(self, folder: impl Into<String>) -> Self {
-        Self { folder: folder.into(), ..self }
+        Self { directory: folder.into(), ..self }
     }
 
-    /// If this is the first command of its lease, the job begins without the caches of earlier jobs, and replaces them.
+    /// If `no_cache` is `true`, starts the job without the caches of earlier jobs, and replaces those caches with its
+    /// own. This only applies to the first command of a lease.
     #[must_use]
     pub fn without_cache(self, no_cache: bool) -> Self {
         Self { no_cache, ..self }
     }
 
-    /// Waits for so long for an agent that is not reachable, instead of [`OUT_OF_REACH`].
+    /// Sets how long to wait for an unreachable agent. The default is [`OUT_OF_REACH`].
     #[must_use]
     pub fn giving_up_after(self, time: Duration) -> Self {
-        Self { give_up: time, ..self }
+        Self { unreachable_timeout: time, ..self }
     }
 
-    /// Starts a command, without a shell. `input`: standard input will be written. Returns true if the same command had been
-    /// started before.
+    /// Starts the command directly, without a shell. Set `input` to `true` if you will write to its standard input.
+    ///
+    /// Returns `true` if the same command had already been started.
     ///
     /// # Errors
-    /// The refusal of the agent, or that it was not reachable.
+    /// Fails if the agent refuses the request or cannot be reached.
     pub async fn start(&self, command: Vec<String>, env: HashMap<String, String>, input: bool) -> Result<bool, Error> {
         let request = ExecuteRequest { command, env, input, ..self.request() };
         Ok(self.execute(request).await?.attached)
     }
 
-    /// The same for a command whose words need not be UTF-8.
+    /// Starts the command like [`Execution::start`], but accepts arguments that are not valid UTF-8.
     ///
     /// # Errors
-    /// As [`Execution::start`]. `AGENT_TOO_OLD` where the agent takes only words that are UTF-8, and there is another.
+    /// Returns the same errors as [`Execution::start`], and `AGENT_TOO_OLD` if an argument is not UTF-8 and the agent
+    /// does not support that.
     pub async fn start_os(
         &self,
         command: Vec<OsString>,
@@ -188,12 +201,13 @@ impl Execution {
         Ok(self.execute_os(command, ExecuteRequest { env, input, ..self.request() }).await?.attached)
     }
 
-    /// Starts the lease's own command, and has the agent take the lease over: it renews it, keeps the files that `results` name
-    /// beside the output, and returns the worker. Unless the answer has `detached`, the agent is an older one and has only started
-    /// the command.
+    /// Starts the lease's main command and hands the lease over to the agent.
+    ///
+    /// The agent renews the lease, keeps the files named in `results` together with the output, and returns the worker.
+    /// If `detached` is not set in the response, the agent is too old to do this and has only started the command.
     ///
     /// # Errors
-    /// As [`Execution::start_os`].
+    /// Returns the same errors as [`Execution::start_os`].
     pub async fn detach(
         &self,
         command: Vec<OsString>,
@@ -204,39 +218,46 @@ impl Execution {
     }
 
     async fn execute_os(&self, command: Vec<OsString>, request: ExecuteRequest) -> Result<ExecuteResponse, Error> {
-        let texts: Option<Vec<String>> = command.iter().map(|word| word.to_str().map(str::to_owned)).collect();
+        let texts: Option<Vec<String>> = command.iter().map(|argument| argument.to_str().map(str::to_owned)).collect();
         if let Some(command) = texts {
             return self.execute(ExecuteRequest { command, ..request }).await;
         }
         let command_bytes = command.into_iter().map(OsString::into_vec).collect();
-        let answer = self.execute(ExecuteRequest { command: none(), command_bytes, ..request }).await?;
-        if answer.copies {
-            return Ok(answer);
+        let response =
+            self.execute(ExecuteRequest { command: nonexistent_command(), command_bytes, ..request }).await?;
+        if response.copies {
+            return Ok(response);
         }
-        let message = format!("the agent of {} runs an earlier release: only commands in UTF-8", self.key.worker);
+        let message = format!(
+            "the agent of {} runs an earlier release, which only supports UTF-8 command arguments",
+            self.key.worker
+        );
         Err(Error::own(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message))
     }
 
-    /// Has the agent itself copy files, in place of running a command: they are written to standard input, or arrive as standard
-    /// output, as a stream of `CopyPart` or `ProjectPart`. Only for a command with an id. False: an older agent, which does nothing then.
+    /// Asks the agent to copy files instead of running a command. This is only supported for commands with an id.
+    ///
+    /// The files are transferred as a stream of `CopyPart` or `ProjectPart` messages, either written to standard input
+    /// or read from standard output. Returns `false` if the agent is too old to copy files, in which case it does
+    /// nothing.
     ///
     /// # Errors
-    /// The refusal of the agent, or that it was not reachable.
+    /// Fails if the agent refuses the request or cannot be reached.
     pub async fn copy(&self, copy: FileCopy) -> Result<bool, Error> {
         let input = matches!(copy.direction, Some(Direction::Receive(_) | Direction::Project(_)));
-        let request = ExecuteRequest { command: none(), copy: Some(copy), input, ..self.request() };
+        let request = ExecuteRequest { command: nonexistent_command(), copy: Some(copy), input, ..self.request() };
         Ok(self.execute(request).await?.copies)
     }
 
     fn request(&self) -> ExecuteRequest {
-        let (lease, execution) = self.subject();
+        let (lease, execution) = self.command_reference();
         let (merge_output, terminal) = (self.merge_output, self.terminal);
         ExecuteRequest {
             lease,
             execution,
             merge_output,
             terminal,
-            folder: self.folder.clone(),
+            folder: self.directory.clone(),
             no_cache: self.no_cache,
             ..Default::default()
         }
@@ -246,12 +267,12 @@ impl Execution {
         self.call(&request, async |mut agent, r| agent.execute(r).await).await
     }
 
-    /// Whether the command runs, or how it ended.
+    /// Returns the command's status: whether it is still running, or how it exited.
     ///
     /// # Errors
-    /// The refusal of the agent, or that it was not reachable.
+    /// Fails if the agent refuses the request or cannot be reached.
     pub async fn standing(&self) -> Result<GetExecutionResponse, Error> {
-        let (lease, execution) = self.subject();
+        let (lease, execution) = self.command_reference();
         let request = GetExecutionRequest { lease, execution };
         self.call(&request, async |mut agent, r| agent.get_execution(r).await).await
     }
@@ -259,101 +280,108 @@ impl Execution {
     /// Sends a signal to the command.
     ///
     /// # Errors
-    /// The refusal of the agent, or that it was not reachable.
+    /// Fails if the agent refuses the request or cannot be reached.
     pub async fn signal(&self, signal: i32) -> Result<(), Error> {
-        let (lease, execution) = self.subject();
+        let (lease, execution) = self.command_reference();
         let request = SignalExecutionRequest { lease, execution, signal, ..Default::default() };
         self.call(&request, async |mut agent, r| agent.signal_execution(r).await).await?;
         Ok(())
     }
 
-    /// Closes output streams that are no longer read. The command gets SIGPIPE when it next writes there, as in a
-    /// pipeline; an older agent sends the signal at once.
+    /// Closes the selected output streams. As in a shell pipeline, the command receives `SIGPIPE` the next time it
+    /// writes to one of them. Older agents send the signal immediately.
     ///
     /// # Errors
-    /// The refusal of the agent, or that it was not reachable.
+    /// Fails if the agent refuses the request or cannot be reached.
     pub async fn close_output(&self, stdout: bool, stderr: bool) -> Result<(), Error> {
-        let ((lease, execution), signal) = (self.subject(), limits::SIGPIPE);
+        let ((lease, execution), signal) = (self.command_reference(), limits::SIGPIPE);
         let request = SignalExecutionRequest { lease, execution, signal, close_stdout: stdout, close_stderr: stderr };
         self.call(&request, async |mut agent, r| agent.signal_execution(r).await).await?;
         Ok(())
     }
 
-    /// Writes `data` at `offset` of the command's standard input, and closes it with `end`. Returns the offset after it.
+    /// Writes `data` to the command's standard input at `offset`, and then closes the input if `end` is `true`. Returns
+    /// the offset for the next write.
     ///
     /// # Errors
-    /// The refusal of the agent, or that it was not reachable.
+    /// Fails if the agent refuses the request or cannot be reached.
     pub async fn write(&self, mut offset: u64, data: &[u8], end: bool) -> Result<u64, Error> {
         let until = offset + data.len() as u64;
-        let (mut left, mut unread) = (data, UNREAD);
+        let (mut remaining, mut backoff) = (data, UNREAD_INPUT_BACKOFF);
         loop {
-            let piece = &left[..left.len().min(limits::INPUT)];
-            let last = piece.len() == left.len();
+            let chunk = &remaining[..remaining.len().min(limits::MAX_INPUT_BYTES)];
+            let last = chunk.len() == remaining.len();
             let request = || {
-                let (lease, execution) = self.subject();
-                WriteInputRequest { lease, execution, offset, data: piece.to_vec(), end: end && last }
+                let (lease, execution) = self.command_reference();
+                WriteInputRequest { lease, execution, offset, data: chunk.to_vec(), end: end && last }
             };
-            let accepted = self.call_anew(request, async |mut agent, r| agent.write_input(r).await).await?.accepted;
+            let accepted =
+                self.call_with_builder(request, async |mut agent, r| agent.write_input(r).await).await?.accepted;
             if accepted >= until && last {
                 return Ok(until);
             }
-            let taken = accepted.saturating_sub(offset).min(piece.len() as u64);
+            let taken = accepted.saturating_sub(offset).min(chunk.len() as u64);
             if taken == 0 {
-                // The job has not read what it was given; its end shows on the attachment.
-                tokio::time::sleep(unread.pause()).await;
+                // The command has not read its earlier input yet. If it exits instead, the attachment reports that.
+                tokio::time::sleep(backoff.pause()).await;
             } else {
-                unread.reset();
+                backoff.reset();
             }
             offset += taken;
-            left = &left[usize::try_from(taken).unwrap_or(left.len())..];
+            remaining = &remaining[usize::try_from(taken).unwrap_or(remaining.len())..];
         }
     }
 
-    /// Whether the command has read any of its standard input; `None` where an older agent does not tell.
+    /// Returns whether the command has read any of its standard input, or `None` if the agent is too old to report
+    /// this.
     ///
     /// # Errors
-    /// The refusal of the agent, or that it was not reachable.
+    /// Fails if the agent refuses the request or cannot be reached.
     pub async fn has_read_input(&self) -> Result<Option<bool>, Error> {
         Ok(self.write_nothing().await?.read)
     }
 
-    /// How many bytes of standard input the agent has taken so far: the offset at which [`Execution::write`] goes on where
-    /// another process has written before.
+    /// Returns the number of bytes of standard input that the agent has accepted so far. Pass this offset to
+    /// [`Execution::write`] to continue after input that another process wrote.
     ///
     /// # Errors
-    /// The refusal of the agent, or that it was not reachable.
+    /// Fails if the agent refuses the request or cannot be reached.
     pub async fn written(&self) -> Result<u64, Error> {
         Ok(self.write_nothing().await?.accepted)
     }
 
     async fn write_nothing(&self) -> Result<WriteInputResponse, Error> {
-        let (lease, execution) = self.subject();
+        let (lease, execution) = self.command_reference();
         let request = WriteInputRequest { lease, execution, ..Default::default() };
         self.call(&request, async |mut agent, r| agent.write_input(r).await).await
     }
 
-    /// Gives the command's terminal another size.
+    /// Resizes the command's terminal.
     ///
     /// # Errors
-    /// The refusal of the agent, or that it was not reachable.
+    /// Fails if the agent refuses the request or cannot be reached.
     pub async fn resize(&self, rows: u16, columns: u16) -> Result<(), Error> {
-        let request = ResizeTerminalRequest { execution: self.subject().1, size: Some(size(rows, columns)) };
+        let request =
+            ResizeTerminalRequest { execution: self.command_reference().1, size: Some(terminal_size(rows, columns)) };
         self.call(&request, async |mut agent, r| agent.resize_terminal(r).await).await?;
         Ok(())
     }
 
-    /// Removes the output that the agent keeps of a command with an id, once that has ended: it takes space on the worker
-    /// until the end of the lease. False if something that the command started still runs.
+    /// Deletes the stored output of a finished command that has an id. The output otherwise takes up disk space on the
+    /// worker until the lease ends.
+    ///
+    /// Returns `false` if a process that the command started is still running.
     ///
     /// # Errors
-    /// The refusal of the agent, or that it was not reachable.
+    /// Fails if the agent refuses the request or cannot be reached.
     pub async fn remove_output(&self) -> Result<bool, Error> {
-        let request = RemoveOutputRequest { execution: self.subject().1 };
+        let request = RemoveOutputRequest { execution: self.command_reference().1 };
         Ok(self.call(&request, async |mut agent, r| agent.remove_output(r).await).await?.removed)
     }
 
-    /// Follows the output from its beginning. The command waits while it is far ahead of what was read: drop the attachment
-    /// to let it go on.
+    /// Attaches to the command's output, starting from the beginning.
+    ///
+    /// The command blocks when it gets far ahead of the reader. Drop the attachment to let it continue.
     pub fn attach(&self) -> Attachment<'_> {
         Attachment {
             execution: self,
@@ -361,86 +389,96 @@ impl Execution {
             stdout: 0,
             stderr: 0,
             pending: None,
-            backoff: BACKOFF,
-            lost: None,
+            backoff: RECONNECT_BACKOFF,
+            unreachable_since: None,
             ended: false,
         }
     }
 
-    /// The lease and the command, as requests have them: in one field or in the other.
-    fn subject(&self) -> (Option<LeaseProof>, Option<NamedExecution>) {
-        let lease = Some(proof(&self.key));
+    /// Returns the two request fields that can identify this command. The first is set for the main command, and the
+    /// second for a command with an id.
+    fn command_reference(&self) -> (Option<LeaseProof>, Option<NamedExecution>) {
+        let lease = Some(lease_proof(&self.key));
         match &self.id {
             None => (lease, None),
             Some(id) => (None, Some(NamedExecution { lease, id: id.clone() })),
         }
     }
 
-    /// The agent's refusal. One that knows no ids misses the lease, which is in a field that it does not know.
-    fn refusal(&self, status: &Status) -> Error {
+    /// Converts an error status from the agent, and detects agents that are too old for the request. An agent that does
+    /// not support command ids reports a missing lease, because the lease is nested in a field that it does not know.
+    fn error_from_status(&self, status: &Status) -> Error {
         let error = Error::from_status(status);
         if self.key.secret.is_visit() && error.is("WRONG_SECRET") {
-            let message = format!("the agent of {} runs an earlier release, which knows no visits", self.key.worker);
+            let message = format!(
+                "the agent of {} runs an earlier release, which does not support visiting a job without its lease",
+                self.key.worker
+            );
             return Error::own(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message);
         }
         if self.id.is_none() || !error.violations().iter().any(|violation| violation.field == "lease") {
             return error;
         }
-        let message = format!("the agent of {} runs an earlier release: only one command per lease", self.key.worker);
+        let message = format!(
+            "the agent of {} runs an earlier release, which supports only one command per lease",
+            self.key.worker
+        );
         Error::own(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message)
     }
 
     fn agent(&self) -> Result<ExecutionServiceClient<Channel>, Error> {
-        let channel = self.reach.lock().channel.clone();
+        let channel = self.connection.lock().channel.clone();
         channel.map(ExecutionServiceClient::new).ok_or_else(|| {
             let message = format!("the agent of {} is not connected to the cluster", self.key.worker);
             Error::own(reason::UNREACHABLE, Code::Unavailable, Outcome::Absent, message)
         })
     }
 
-    /// Calls until the agent answers or is out of reach for too long. Every call may be repeated: Execute attaches to
-    /// what it finds, input has offsets, and a signal sent twice is a signal.
+    /// Retries a call until the agent responds or has been unreachable for too long. Every call is safe to repeat:
+    /// `Execute` attaches to a command that already exists, input carries offsets, and a duplicate signal is harmless.
     async fn call<Q, A, F>(&self, request: &Q, send: F) -> Result<A, Error>
     where
         Q: Clone,
         F: AsyncFn(ExecutionServiceClient<Channel>, Request<Q>) -> Result<tonic::Response<A>, Status>,
     {
-        self.call_anew(|| request.clone(), send).await
+        self.call_with_builder(|| request.clone(), send).await
     }
 
-    /// The same with a request that is made for each attempt, so that a large one is not copied for it.
-    async fn call_anew<Q, A, F>(&self, request: impl Fn() -> Q, send: F) -> Result<A, Error>
+    /// Retries a call like [`Execution::call`], but builds the request for each attempt, which avoids cloning a large
+    /// request.
+    async fn call_with_builder<Q, A, F>(&self, request: impl Fn() -> Q, send: F) -> Result<A, Error>
     where
         F: AsyncFn(ExecutionServiceClient<Channel>, Request<Q>) -> Result<tonic::Response<A>, Status>,
     {
-        let until = deadline(self.give_up);
-        let mut backoff = BACKOFF;
+        let until = deadline(self.unreachable_timeout);
+        let mut backoff = RECONNECT_BACKOFF;
         loop {
             let mut sent = Request::new(request());
-            sent.set_timeout(limits::CALL);
+            sent.set_timeout(limits::CALL_TIMEOUT);
             let error = match self.agent() {
                 Err(error) => error,
-                Ok(agent) => match tokio::time::timeout(limits::CALL, send(agent, sent)).await {
-                    Ok(Ok(answer)) => return Ok(answer.into_inner()),
-                    Ok(Err(status)) => self.refusal(&status),
-                    Err(_) => silent(&self.reach.lock().endpoint),
+                Ok(agent) => match tokio::time::timeout(limits::CALL_TIMEOUT, send(agent, sent)).await {
+                    Ok(Ok(response)) => return Ok(response.into_inner()),
+                    Ok(Err(status)) => self.error_from_status(&status),
+                    Err(_) => agent_timeout_error(&self.connection.lock().endpoint),
                 },
             };
             if !is_transient(&error) || Instant::now() >= until {
                 return Err(Box::pin(self.explain_wrong_agent(error)).await);
             }
-            self.again(&mut backoff, &error).await;
+            self.back_off_and_refresh_endpoint(&mut backoff, &error).await;
         }
     }
 
-    /// Extends the message if an agent at a loopback address denies a lease that the cluster still has. The lease names that
-    /// address as the worker's host sees it, so on another machine it can lead to an agent of a different cluster.
+    /// Adds a hint to the error if an agent at a loopback address denies a lease that the cluster still has. The lease
+    /// contains the address as the worker's host sees it, so on another machine it can lead to an agent of a different
+    /// cluster.
     async fn explain_wrong_agent(&self, error: Error) -> Error {
         let is_denied = error.is("STALE_LEASE") || error.is("WORKER_NOT_FOUND");
-        let agent = ExecutionEndpoint::parse(&self.reach.lock().endpoint);
+        let agent = ExecutionEndpoint::parse(&self.connection.lock().endpoint);
         let Some(agent) = agent.filter(|agent| is_denied && is_loopback(&agent.address)) else { return error };
         let request = GetLeaseRequest { worker: self.key.worker.to_string(), read: None };
-        let response = self.client.ask_with(Patience::once(limits::ASK), request).await;
+        let response = self.client.ask_with(Patience::once(limits::LEASE_LOOKUP_TIMEOUT), request).await;
         match response.ok().and_then(|response| response.answer.lease) {
             Some(lease) if lease.epoch == self.key.epoch && !lease.interrupted => error.with_note(&format!(
                 "the cluster still has this lease, so {} probably leads to a different agent from this machine; \
@@ -451,62 +489,65 @@ impl Execution {
         }
     }
 
-    /// Waits a little, and asks the registry whether the agent is served elsewhere by now.
-    async fn again(&self, backoff: &mut Backoff, error: &Error) {
+    /// Sleeps for the next backoff delay, and then asks the registry whether the agent has moved to another endpoint.
+    async fn back_off_and_refresh_endpoint(&self, backoff: &mut Backoff, error: &Error) {
         tracing::debug!(worker = %self.key.worker, %error, "the agent is not reachable; trying again");
         tokio::time::sleep(backoff.pause()).await;
         let request = GetLeaseRequest { worker: self.key.worker.to_string(), read: None };
-        let answered = self.client.ask_with(Patience::within(limits::ASK), request).await;
+        let answered = self.client.ask_with(Patience::within(limits::LEASE_LOOKUP_TIMEOUT), request).await;
         let found = answered.ok().and_then(|answered| answered.answer.lease);
         let Some(lease) = found.filter(|l| l.epoch == self.key.epoch) else { return };
-        let mut reach = self.reach.lock();
-        if lease.execution_endpoint != reach.endpoint
-            && let Ok(found) = Reach::new(lease.execution_endpoint)
+        let mut connection = self.connection.lock();
+        if lease.execution_endpoint != connection.endpoint
+            && let Ok(found) = AgentConnection::new(lease.execution_endpoint)
         {
-            *reach = found;
+            *connection = found;
         }
     }
 }
 
-pub(crate) fn proof(key: &LeaseKey) -> LeaseProof {
+pub(crate) fn lease_proof(key: &LeaseKey) -> LeaseProof {
     let (worker, secret) = (key.worker.to_string(), key.secret.bytes().to_vec());
     LeaseProof { worker, epoch: key.epoch, secret, granted_revision: key.granted_revision }
 }
 
-/// A program that no machine has, for agents that know only commands.
-fn none() -> Vec<String> {
+/// Returns a command that exists on no machine. An older agent that ignores the newer request fields then runs nothing.
+fn nonexistent_command() -> Vec<String> {
     vec!["/proc/remuda/none".to_owned()]
 }
 
-fn size(rows: u16, columns: u16) -> TerminalSize {
+fn terminal_size(rows: u16, columns: u16) -> TerminalSize {
     TerminalSize { rows: rows.into(), columns: columns.into() }
 }
 
-fn silent(endpoint: &str) -> Error {
-    let message = format!("the agent at {endpoint} did not answer within {:?}", limits::CALL);
+fn agent_timeout_error(endpoint: &str) -> Error {
+    let message = format!("the agent at {endpoint} did not answer within {:?}", limits::CALL_TIMEOUT);
     Error::own(reason::DEADLINE_PASSED, Code::DeadlineExceeded, Outcome::Unknown, message)
 }
 
-/// The output of a command as it is written.
+/// A stream of a command's output that reconnects automatically. Created by [`Execution::attach`].
 #[derive(Debug)]
 pub struct Attachment<'a> {
     execution: &'a Execution,
     stream: Option<Streaming<AttachExecutionResponse>>,
     stdout: u64,
     stderr: u64,
-    /// Output that follows a gap, which is reported first.
+    /// Output that follows a gap. It is held back until the gap has been reported.
     pending: Option<Output>,
     backoff: Backoff,
-    /// Since when the agent is not reachable. While a stream is open it is, however long the command prints nothing.
-    lost: Option<Instant>,
+    /// The time at which the agent became unreachable. An open stream counts as reachable, even if the command prints
+    /// nothing.
+    unreachable_since: Option<Instant>,
     ended: bool,
 }
 
 impl Attachment<'_> {
-    /// The next piece of output; `None` after [`Output::Exit`]. Dropping this future loses nothing.
+    /// Returns the next piece of output, or `None` after [`Output::Exit`]. This method is cancel safe: dropping its
+    /// future loses no output.
     ///
     /// # Errors
-    /// The refusal of the agent, or that it was not reachable for a minute; then the next call tries again.
+    /// Fails if the agent refuses the request or stays unreachable for too long, which is one minute by default. The
+    /// next call then tries again.
     pub async fn next(&mut self) -> Option<Result<Output, Error>> {
         loop {
             if let Some(pending) = self.pending.take() {
@@ -522,49 +563,50 @@ impl Attachment<'_> {
             match step {
                 Ok(Some(message)) => {
                     self.backoff.reset();
-                    if let Some(output) = self.take(message) {
+                    if let Some(output) = self.handle_message(message) {
                         return Some(Ok(output));
                     }
                 }
-                // Just opened, or ended without an exit: then it is opened again.
+                // The stream ended without an exit status, so open it again.
                 Ok(None) => self.reopen().await,
                 Err(error) => {
                     self.stream = None;
-                    let lost = *self.lost.get_or_insert_with(Instant::now);
-                    if !is_transient(&error) || lost.elapsed() > self.execution.give_up {
-                        self.lost = None;
+                    let unreachable_since = *self.unreachable_since.get_or_insert_with(Instant::now);
+                    if !is_transient(&error) || unreachable_since.elapsed() > self.execution.unreachable_timeout {
+                        self.unreachable_since = None;
                         return Some(Err(error));
                     }
-                    self.execution.again(&mut self.backoff, &error).await;
+                    self.execution.back_off_and_refresh_endpoint(&mut self.backoff, &error).await;
                 }
             }
         }
     }
 
-    /// Opens the stream where the last one broke; its first message is still to come.
+    /// Opens the output stream at the offsets received so far, and waits for its first message.
     async fn open(&mut self) -> Result<Option<AttachExecutionResponse>, Error> {
-        let (lease, execution) = self.execution.subject();
+        let (lease, execution) = self.execution.command_reference();
         let request =
             AttachExecutionRequest { lease, execution, stdout_offset: self.stdout, stderr_offset: self.stderr };
         let mut agent = self.execution.agent()?;
-        let opened = tokio::time::timeout(limits::OPEN, agent.attach_execution(Request::new(request))).await;
+        let opened = tokio::time::timeout(limits::ATTACH_TIMEOUT, agent.attach_execution(Request::new(request))).await;
         let stream = match opened {
             Ok(Ok(response)) => response.into_inner(),
-            Ok(Err(status)) => return Err(self.execution.refusal(&status)),
-            Err(_) => return Err(silent(&self.execution.reach.lock().endpoint)),
+            Ok(Err(status)) => return Err(self.execution.error_from_status(&status)),
+            Err(_) => return Err(agent_timeout_error(&self.execution.connection.lock().endpoint)),
         };
-        self.lost = None;
+        self.unreachable_since = None;
         let stream = self.stream.insert(stream);
         stream.message().await.map_err(|status| Error::from_status(&status))
     }
 
-    /// A stream that ended without an exit belongs to an agent that is stopping.
+    /// Discards the stream and backs off before it is reopened. A stream that ends without an exit status means that
+    /// the agent is shutting down.
     async fn reopen(&mut self) {
         self.stream = None;
         tokio::time::sleep(self.backoff.pause()).await;
     }
 
-    fn take(&mut self, message: AttachExecutionResponse) -> Option<Output> {
+    fn handle_message(&mut self, message: AttachExecutionResponse) -> Option<Output> {
         let (seen, chunk, make): (&mut u64, _, fn(Vec<u8>) -> Output) = match message.part? {
             Part::Stdout(chunk) => (&mut self.stdout, chunk, Output::Stdout),
             Part::Stderr(chunk) => (&mut self.stderr, chunk, Output::Stderr),
@@ -577,10 +619,10 @@ impl Attachment<'_> {
         if end <= *seen {
             return None;
         }
-        let (gap, known) = (chunk.offset.saturating_sub(*seen), seen.saturating_sub(chunk.offset));
+        let (gap, overlap) = (chunk.offset.saturating_sub(*seen), seen.saturating_sub(chunk.offset));
         *seen = end;
         let mut data = chunk.data;
-        data.drain(..usize::try_from(known).unwrap_or(0));
+        data.drain(..usize::try_from(overlap).unwrap_or(0));
         if gap > 0 {
             self.pending = (!data.is_empty()).then(|| make(data));
             return Some(Output::Dropped(gap));

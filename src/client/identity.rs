@@ -1,14 +1,17 @@
-//! Keeps a client with one cluster, whichever addresses it learns.
+//! Keeps a client talking to one cluster, whichever addresses it discovers.
 //!
-//! An address that a replica advertises can lead somewhere else from the client's machine, for example through a port forward.
-//! So an endpoint receives calls only after it has shown the id of the client's cluster. The check is one `WhoAmI` call without an
-//! access token, on the connection that the call itself will use. It holds until a connection to that endpoint closes, because
-//! another process may be listening afterwards.
+//! An address that a replica advertises can lead somewhere else from the client's machine, for example through a port
+//! forward. An endpoint therefore receives calls only after it has reported the id of the client's cluster. The check
+//! is one `WhoAmI` call without an access token, on the connection that the real call will use. The result is valid
+//! until a connection to that endpoint closes, because another process may be listening afterwards.
 //!
-//! Only configured endpoints determine the client's cluster: it is the first one that serves a call. A restore from a backup gives
-//! a cluster a new id, so the client moves on to another id if every configured endpoint shows a different one, or if one does
-//! and the current cluster has served nothing since, for [`TAKEOVER_DELAY`]. A cluster that was seen while the current one was
-//! serving is a different cluster rather than a successor, and never takes over in the second way.
+//! Only configured endpoints determine the client's cluster, which is the first cluster that serves a call. Restoring
+//! from a backup gives a cluster a new id, so the client switches to another id in two cases:
+//!
+//! * Every configured endpoint reports a different id.
+//! * One configured endpoint reports a different id, and the current cluster then serves nothing for
+//!   [`TAKEOVER_DELAY`]. This does not apply to a cluster that was seen while the current one was serving, since that
+//!   cannot be its successor.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -18,29 +21,31 @@ use tonic::Code;
 
 use crate::endpoints::{Chosen, Endpoints};
 use crate::error::{Error, Outcome, reason};
-use crate::retry::{is_transient, silent};
+use crate::retry::{is_transient, timeout_error};
 use crate::rpc::Call as _;
-use crate::token::carrying;
+use crate::token::with_task_token;
 
-/// How long the current cluster must serve nothing before another configured one replaces it. This outlasts an election.
+/// How long the current cluster must go without serving a call before another configured cluster replaces it. This is
+/// longer than an election.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(3);
-/// The timeout of a check. A replica responds without consulting its leader, so this only ends calls to a hung process.
+/// The timeout for checking an endpoint's cluster id. A replica responds without consulting its leader, so only a hung
+/// process hits this.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(2_500);
 
-/// What a response or an error tells about the replica that sent it.
+/// Information about the replica that sent a response or an error.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Sender<'a> {
-    /// The id of its cluster, or empty if the message has none.
+    /// The id of the replica's cluster, or empty if the message has none.
     pub(crate) cluster: &'a str,
-    /// The address of its leader, or empty if it knows none.
+    /// The address of the replica's leader, or empty if it knows no leader.
     pub(crate) leader: &'a str,
     pub(crate) leader_term: u64,
-    /// Whether the message shows that its cluster is working.
+    /// Whether the message shows that the replica's cluster is working.
     pub(crate) is_serving: bool,
 }
 
 impl<'a> Sender<'a> {
-    pub(crate) fn of_header(header: &'a ResponseHeader) -> Self {
+    pub(crate) fn from_header(header: &'a ResponseHeader) -> Self {
         Self {
             cluster: &header.cluster_id,
             leader: &header.leader_endpoint,
@@ -49,8 +54,8 @@ impl<'a> Sender<'a> {
         }
     }
 
-    /// Returns `None` if the error came from the network or a proxy.
-    pub(crate) fn of_error(error: &'a Error) -> Option<Self> {
+    /// Extracts the sender from an error. Returns `None` if the error came from the network or a proxy.
+    pub(crate) fn from_error(error: &'a Error) -> Option<Self> {
         let number = |key| error.fact(key).and_then(|text| text.parse::<u64>().ok());
         error.said_by_cluster().then(|| Self {
             cluster: error.fact("cluster_id").unwrap_or_default(),
@@ -61,25 +66,26 @@ impl<'a> Sender<'a> {
     }
 }
 
-/// The cluster of a client, and the cluster that each endpoint has shown.
+/// Tracks the id of a client's cluster, and the cluster id that each endpoint has reported.
 #[derive(Debug, Default)]
 pub(crate) struct Identity {
-    /// The URLs that the program has named.
+    /// The URLs that the client was configured with.
     configured: Vec<String>,
-    /// The id of the client's cluster, or empty until a configured endpoint has shown one.
+    /// The id of the client's cluster, or empty until a configured endpoint has reported one.
     cluster: String,
-    /// When that cluster last served a call.
+    /// The time at which the client's cluster last served a call.
     served_at: Option<Instant>,
-    /// The last id that each endpoint has shown, by URL.
-    shown: HashMap<String, Shown>,
+    /// The cluster id that each endpoint last reported, by URL.
+    reported: HashMap<String, ReportedCluster>,
 }
 
 #[derive(Debug)]
-struct Shown {
-    /// Empty if the endpoint responded without an id, as a replica does before it has joined a cluster.
+struct ReportedCluster {
+    /// The reported cluster id. It is empty if the endpoint responded without one, as a replica does before it joins a
+    /// cluster.
     cluster: String,
     since: Instant,
-    /// How many connections to the endpoint had closed when it last showed the id.
+    /// The number of connections to the endpoint that had closed when it last reported the id.
     closed: u64,
 }
 
@@ -96,44 +102,47 @@ impl Identity {
         self.configured.iter().any(|configured| configured == url)
     }
 
-    /// Returns `true` if `url` is configured, or has shown the client's cluster when it last responded.
+    /// Returns `true` if `url` is configured, or reported the client's cluster id when it last responded.
     pub(crate) fn is_accepted(&self, url: &str) -> bool {
         self.cluster.is_empty()
             || self.is_configured(url)
-            || self.shown.get(url).is_some_and(|shown| shown.cluster == self.cluster)
+            || self.reported.get(url).is_some_and(|reported| reported.cluster == self.cluster)
     }
 
-    /// Returns `true` if a call may go to `url` without a check. `closed` is its current count of closed connections.
+    /// Returns `true` if a call may go to `url` without checking its cluster id. `closed` is the endpoint's current
+    /// count of closed connections.
     pub(crate) fn is_verified(&self, url: &str, closed: u64) -> bool {
         let is_configured = self.is_configured(url);
-        // Whichever id the endpoint shows in these cases becomes the client's.
+        // In these cases the client adopts whichever id the endpoint reports, so there is nothing to check.
         if self.cluster.is_empty() || (is_configured && (self.served_at.is_none() || self.configured.len() == 1)) {
             return true;
         }
-        let shown = self.shown.get(url).filter(|shown| shown.closed == closed);
-        shown.is_some_and(|shown| shown.cluster == self.cluster || (is_configured && shown.cluster.is_empty()))
+        let reported = self.reported.get(url).filter(|reported| reported.closed == closed);
+        reported
+            .is_some_and(|reported| reported.cluster == self.cluster || (is_configured && reported.cluster.is_empty()))
     }
 
     /// Returns `true` if `url` is known to lead to another cluster, which cannot be a successor of the client's.
     pub(crate) fn is_foreign(&self, url: &str, closed: u64) -> bool {
-        self.other_cluster_at(url).is_some_and(|shown| {
-            shown.closed == closed && (!self.is_configured(url) || self.served_at > Some(shown.since))
+        self.other_cluster_at(url).is_some_and(|reported| {
+            reported.closed == closed && (!self.is_configured(url) || self.served_at > Some(reported.since))
         })
     }
 
-    fn other_cluster_at(&self, url: &str) -> Option<&Shown> {
-        self.shown.get(url).filter(|shown| !shown.cluster.is_empty() && shown.cluster != self.cluster)
+    fn other_cluster_at(&self, url: &str) -> Option<&ReportedCluster> {
+        self.reported.get(url).filter(|reported| !reported.cluster.is_empty() && reported.cluster != self.cluster)
     }
 
     /// Records a message from `url`. Returns `false` if it came from another cluster and must be ignored.
     pub(crate) fn record(&mut self, url: &str, closed: u64, sender: Sender<'_>, now: Instant) -> bool {
-        let is_news = match self.shown.get_mut(url) {
-            Some(shown) if shown.cluster == sender.cluster => {
-                shown.closed = closed;
+        let has_changed = match self.reported.get_mut(url) {
+            Some(reported) if reported.cluster == sender.cluster => {
+                reported.closed = closed;
                 false
             }
             _ => {
-                self.shown.insert(url.to_owned(), Shown { cluster: sender.cluster.to_owned(), since: now, closed });
+                self.reported
+                    .insert(url.to_owned(), ReportedCluster { cluster: sender.cluster.to_owned(), since: now, closed });
                 true
             }
         };
@@ -142,7 +151,7 @@ impl Identity {
         }
         if sender.cluster != self.cluster {
             if !self.may_take_over(url, now) {
-                if is_news && self.is_configured(url) {
+                if has_changed && self.is_configured(url) {
                     let (expected, found) = (&self.cluster, sender.cluster);
                     tracing::warn!(url, expected, found, "a configured endpoint belongs to a different cluster");
                 }
@@ -150,7 +159,7 @@ impl Identity {
             }
             sender.cluster.clone_into(&mut self.cluster);
             self.served_at = None;
-            self.shown.retain(|other, _| other == url);
+            self.reported.retain(|other, _| other == url);
         }
         if sender.is_serving {
             self.record_served(now);
@@ -164,25 +173,29 @@ impl Identity {
         }
     }
 
-    /// Returns `true` if the other cluster that `url` has just shown should become the client's.
+    /// Returns `true` if the client should switch to the other cluster that `url` has just reported.
     fn may_take_over(&self, url: &str, now: Instant) -> bool {
         if !self.is_configured(url) {
             return self.cluster.is_empty();
         }
         let Some(served_at) = self.served_at else { return true };
-        let has_waited = |shown: &Shown| served_at < shown.since && now >= shown.since + TAKEOVER_DELAY;
+        let has_waited =
+            |reported: &ReportedCluster| served_at < reported.since && now >= reported.since + TAKEOVER_DELAY;
         self.configured.iter().all(|url| self.other_cluster_at(url).is_some())
-            || self.shown.get(url).is_some_and(has_waited)
+            || self.reported.get(url).is_some_and(has_waited)
     }
 }
 
-/// Lets concurrent calls share one check of an endpoint. It holds the time at which the last check ended, and its result.
+/// A lock that lets concurrent calls share one check of an endpoint. It holds the time at which the last check ended,
+/// and its result.
 pub(crate) type CheckLock = tokio::sync::Mutex<Option<(Instant, Result<bool, Error>)>>;
 
-/// Returns whether the chosen endpoint belongs to the client's cluster, and asks it if that is not known.
+/// Returns `true` if the chosen endpoint belongs to the client's cluster. Queries the endpoint if that is not yet
+/// known.
 ///
 /// # Errors
-/// The endpoint did not respond within `timeout`. The caller's own call was not sent, so the outcome is always absent.
+/// Fails if the endpoint does not respond within `timeout`. The caller's own call has not been sent, so the outcome is
+/// always [`Outcome::Absent`].
 pub(crate) async fn check(endpoints: &Endpoints, chosen: &Chosen, timeout: Duration) -> Result<bool, Error> {
     let Some(lock) = endpoints.pending_check(&chosen.url) else { return Ok(true) };
     let timeout = timeout.min(CHECK_TIMEOUT);
@@ -192,25 +205,27 @@ pub(crate) async fn check(endpoints: &Endpoints, chosen: &Chosen, timeout: Durat
         if let Some((_, result)) = last.as_ref().filter(|(ended, _)| *ended > began) {
             return result.clone();
         }
-        let result = ask(endpoints, chosen, timeout).await;
+        let result = query_cluster_id(endpoints, chosen, timeout).await;
         *last = Some((Instant::now(), result.clone()));
         result
     };
     // Checks are rare, so their state is boxed rather than made part of the future of every call.
     let result = Box::pin(tokio::time::timeout(timeout, shared)).await;
-    result.unwrap_or_else(|_| Err(silent(&chosen.url, timeout))).map_err(|error| error.with_outcome(Outcome::Absent))
+    result
+        .unwrap_or_else(|_| Err(timeout_error(&chosen.url, timeout)))
+        .map_err(|error| error.with_outcome(Outcome::Absent))
 }
 
-async fn ask(endpoints: &Endpoints, chosen: &Chosen, timeout: Duration) -> Result<bool, Error> {
-    let result = carrying(None, WhoAmIRequest {}.send(chosen.channel.clone(), timeout)).await;
-    let result = result.map_err(|status| Error::from_status(&status).on_the_way_to(&chosen.url));
+async fn query_cluster_id(endpoints: &Endpoints, chosen: &Chosen, timeout: Duration) -> Result<bool, Error> {
+    let result = with_task_token(None, WhoAmIRequest {}.send(chosen.channel.clone(), timeout)).await;
+    let result = result.map_err(|status| Error::from_status(&status).with_endpoint(&chosen.url));
     let sender = match &result {
-        Ok(response) => response.get_ref().header.as_ref().map(Sender::of_header),
+        Ok(response) => response.get_ref().header.as_ref().map(Sender::from_header),
         Err(error) if is_transient(error) && !error.said_by_cluster() => return Err(error.clone()),
-        // The first release does not know the call, but its error has the cluster id too.
-        Err(error) => Sender::of_error(error),
+        // The first release does not support `WhoAmI`, but its error also contains the cluster id.
+        Err(error) => Sender::from_error(error),
     };
-    // A replica that is cut off from its cluster responds as well.
+    // A replica that is cut off from its cluster also responds, so this does not show that the cluster is serving.
     Ok(endpoints.observe(&chosen.url, Sender { is_serving: false, ..sender.unwrap_or_default() }))
 }
 
@@ -228,7 +243,8 @@ mod tests {
         Sender { cluster, is_serving: true, ..Sender::default() }
     }
 
-    /// Returns the identity of a client of `a` and `b` that `a` has served, and a function that gives later times.
+    /// Returns the identity of a client that is configured with `a` and `b` and has been served by `a`. Also returns a
+    /// function that converts elapsed seconds to an instant.
     fn served_by_a() -> (Identity, impl Fn(u64) -> Instant) {
         let start = Instant::now();
         let mut identity = Identity::new(vec!["a".into(), "b".into()]);

@@ -1,31 +1,29 @@
-//! The two ids by which a holder speaks of its lease: the worker's and the job's.
-//!
-//! Never here: whether the thing exists.
+//! The identifiers of workers and jobs. Parsing checks only their syntax, not whether they exist.
 
 use std::fmt;
 use std::str::FromStr;
 
 use crate::error::Error;
 
-/// Longest job id in characters, as the API has it.
-const JOB_CHARS_MAX: usize = 128;
+/// The maximum length of a job id in characters, as set by the API.
+const MAX_JOB_ID_CHARS: usize = 128;
 
 /// A worker's resource name, `pools/{pool}/workers/{worker}`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WorkerId(String);
 
 impl WorkerId {
-    /// The resource name.
+    /// Returns the full resource name as a string slice.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// The pool's resource name.
+    /// Returns the resource name of the worker's pool, such as `pools/ci`.
     pub fn pool(&self) -> &str {
         self.0.split("/workers/").next().unwrap_or(&self.0)
     }
 
-    /// The last part of the name.
+    /// Returns the worker's short name, such as `w-1` for `pools/ci/workers/w-1`.
     pub fn bare(&self) -> &str {
         self.0.rsplit('/').next().unwrap_or(&self.0)
     }
@@ -46,12 +44,12 @@ impl fmt::Display for WorkerId {
     }
 }
 
-/// A job's id, chosen by its client.
+/// The id of a job. The client chooses it, and it has 1 to 128 characters.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct JobId(String);
 
 impl JobId {
-    /// The id.
+    /// Returns the id as a string slice.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -62,8 +60,8 @@ impl FromStr for JobId {
 
     fn from_str(text: &str) -> Result<Self, Error> {
         match text.chars().count() {
-            1..=JOB_CHARS_MAX => Ok(Self(text.to_owned())),
-            n => Err(Error::invalid(format!("a job id must have 1 to {JOB_CHARS_MAX} characters, not {n}"))),
+            1..=MAX_JOB_ID_CHARS => Ok(Self(text.to_owned())),
+            n => Err(Error::invalid(format!("a job id must have 1 to {MAX_JOB_ID_CHARS} characters, not {n}"))),
         }
     }
 }
@@ -79,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_worker_is_named_in_full() {
+    fn worker_id_requires_a_full_resource_name() {
         let worker: WorkerId = "pools/ci/workers/w-1".parse().expect("a good name");
         assert_eq!((worker.pool(), worker.bare()), ("pools/ci", "w-1"));
         for bad in ["w-1", "pools/ci", "pools/CI/workers/w", "pools/ci/workers/w/returns/1", ""] {
@@ -88,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_has_an_id() {
+    fn job_id_has_1_to_128_characters() {
         assert!("".parse::<JobId>().is_err());
         assert!("j".repeat(129).parse::<JobId>().is_err());
         assert!("j".repeat(128).parse::<JobId>().is_ok());

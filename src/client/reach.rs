@@ -1,18 +1,17 @@
-//! A worker whose agent answers: where the first one's does not, another worker is taken before anything is started.
+//! Acquires a worker whose agent is reachable, switching to another worker if the first one's agent does not respond.
 //!
-//! Until the agent has answered, it is only asked for the state of the command, so that nothing was started on a worker that
-//! is given up. The first worker is kept while another is sought: its agent may only be restarting.
+//! Until the agent has responded, the client only asks it for the command's status, so nothing is ever started on a
+//! worker that is then given up. The client keeps the first worker while it acquires another, because the agent may
+//! just be restarting.
 //!
 //! ```text
-//!   acquire ──> its agent answers ───────────────────────────────────> lease
-//!                └─ not within 2 s ──> acquire another as well ──┬─ the first agent answers: cancel the other ──> lease
+//!   acquire ──> its agent responds ──────────────────────────────────> lease
+//!                └─ not within 2 s ──> acquire another as well ──┬─ the first agent responds: cancel the other ──> lease
 //!                                                                └─ granted: return the first, ask the other's agent
 //! ```
 //!
-//! A job that needs no agent, since it reaches the worker over SSH, say, gets another worker in the same way. Where none answers
-//! it keeps the first: the way to the agents is then at fault, and not the agents.
-//!
-//! Never here: starting the command, see `execution.rs`.
+//! A job that does not need the agent, for example because it uses SSH, gets a replacement in the same way. If no agent
+//! responds, it keeps the first worker, because the network is then more likely at fault than the agents.
 
 use std::pin::pin;
 use std::time::Instant;
@@ -28,36 +27,41 @@ use crate::error::{Error, Outcome};
 use crate::lease::{Lease, LeaseKey};
 use crate::name::WorkerId;
 use crate::private::is_loopback;
-use crate::route::SOCKET;
+use crate::route::UNIX_SOCKET_PREFIX;
 
-/// Bounds of the second choice.
+/// Timeouts and limits for replacing a worker whose agent is unreachable.
 mod limits {
     use std::time::Duration;
 
-    /// An agent that has not answered by then is not waited for alone.
-    pub(super) const ANSWER: Duration = Duration::from_secs(2);
-    /// Workers that are given up for another. Where so many agents are silent in a row the way to them is at fault, and the
-    /// search would go round the pool for ever: what is given up is soon clean and free again.
-    pub(super) const GIVEN_UP: u32 = 5;
-    /// For the return of a worker that is not used; after it, its lease runs out.
-    pub(super) const RETURN: Duration = Duration::from_secs(5);
-    /// A lease is renewed in the background after so long: the shortest last a second.
-    pub(super) const RENEW: Duration = Duration::from_millis(200);
-    /// By then the cluster has noticed that an agent is silent.
-    pub(super) const NOTICED: Duration = Duration::from_secs(10);
-    /// Between two questions whether it has.
-    pub(super) const AGAIN: Duration = Duration::from_secs(1);
+    /// How long to wait for an agent before also requesting another worker.
+    pub(super) const AGENT_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+    /// The maximum number of workers that are replaced in one acquire. If this many agents in a row are unreachable,
+    /// the network is at fault. Without a limit the search would cycle through the pool forever, since returned workers
+    /// soon become free again.
+    pub(super) const MAX_REPLACEMENTS: u32 = 5;
+    /// The timeout for returning an unused worker. After it, the lease is left to expire.
+    pub(super) const RETURN_TIMEOUT: Duration = Duration::from_secs(5);
+    /// The delay before background renewal starts. It must be well below the shortest lease, which lasts one second.
+    pub(super) const RENEWAL_DELAY: Duration = Duration::from_millis(200);
+    /// The time within which the cluster notices that an agent has stopped responding.
+    pub(super) const SILENCE_DETECTION_TIME: Duration = Duration::from_secs(10);
+    /// The interval at which to ask the cluster whether it still considers the agent unresponsive.
+    pub(super) const SILENCE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 }
 
 impl Client {
-    /// Leases a worker whose agent answers, to run a command on it. Where the agent of the granted worker does not answer
-    /// within 2 s, another worker is requested as well for the rest of `wait`, and the first that can be used is taken. That
-    /// happens at most five times.
+    /// Leases a worker whose agent is reachable, so that commands can be run on it.
     ///
-    /// A worker that is given up is returned, and `given_up` is called with its name. Nothing was started on it.
+    /// If the agent of the granted worker does not respond within 2 seconds, the client also requests another worker
+    /// for the rest of `acquire.wait`, and uses whichever becomes usable first. It replaces the worker at most five
+    /// times.
+    ///
+    /// Each replaced worker is returned to its pool, and `given_up` is called with its name. Nothing has been started
+    /// on it.
     ///
     /// # Errors
-    /// As [`Client::acquire`]; and why the agent did not answer for a minute, if no other worker was free or was to be tried.
+    /// Returns the same errors as [`Client::acquire`]. Also fails if the agent stays unreachable for a minute and the
+    /// worker cannot be replaced.
     pub async fn acquire_in_reach(
         &self,
         acquire: &Acquire,
@@ -65,17 +69,17 @@ impl Client {
     ) -> Result<Lease, Error> {
         let until = deadline(acquire.wait);
         let mut unused = UnusedLease::new(self, self.acquire(acquire).await?, JobOutcome::Failure);
-        let mut others = 0;
+        let mut replacements = 0;
         loop {
             let execution = self.execution(unused.lease.key())?;
             let mut answer = pin!(execution.standing());
-            let mut other = pin!(self.another(acquire, until));
-            let mut none_free = others >= limits::GIVEN_UP;
+            let mut other = pin!(self.acquire_replacement(acquire, until));
+            let mut none_free = replacements >= limits::MAX_REPLACEMENTS;
             let next = loop {
                 tokio::select! {
                     biased;
                     answer = &mut answer => match answer {
-                        Err(error) if is_out_of_reach(&error) => {
+                        Err(error) if is_unreachable(&error) => {
                             given_up(unused.lease.worker());
                             unused.give_back().await;
                             if none_free {
@@ -83,7 +87,7 @@ impl Client {
                             }
                             break other.await.map_err(|_| error)?;
                         }
-                        // Whatever it says, it is there.
+                        // Any response, even an error, shows that the agent is reachable.
                         Ok(_) | Err(_) => return Ok(unused.keep()),
                     },
                     next = &mut other, if !none_free => match next {
@@ -95,28 +99,31 @@ impl Client {
                     },
                 }
             };
-            others += 1;
+            replacements += 1;
             let mut first = std::mem::replace(&mut unused, UnusedLease::new(self, next, JobOutcome::Failure));
             first.give_back().await;
         }
     }
 
-    async fn another(&self, acquire: &Acquire, until: Instant) -> Result<Lease, Error> {
-        tokio::time::sleep(limits::ANSWER).await;
+    async fn acquire_replacement(&self, acquire: &Acquire, until: Instant) -> Result<Lease, Error> {
+        tokio::time::sleep(limits::AGENT_RESPONSE_TIMEOUT).await;
         let wait = until.saturating_duration_since(Instant::now());
         self.acquire(&acquire.clone().wait(wait)).await
     }
 
-    /// Leases several workers, at most 64, for a job that may reach them in its own way: all at once, or none. Where the agent
-    /// of one does not answer within 2 s, another worker is requested as well for the rest of `wait`, and taken if its agent
-    /// answers. The first is then returned, and `given_up` is called with its name. Otherwise it is kept.
+    /// Leases up to 64 workers atomically, preferring workers whose agents are reachable. Use this for jobs that may
+    /// connect to their workers by other means, such as SSH.
     ///
-    /// The leases are not renewed in the background: the caller renews them with [`Client::renew`]. They come as the cluster
-    /// described them. Dropping the future returns all workers.
+    /// If a worker's agent does not respond within 2 seconds, the client requests another worker for the rest of
+    /// `acquire.wait`. If that worker's agent responds, the first worker is returned and `given_up` is called with
+    /// its name. Otherwise the first worker is kept.
+    ///
+    /// Returns the key of each lease and the cluster's description of it. The leases are not renewed in the background,
+    /// so the caller must renew them with [`Client::renew`]. Dropping the future returns all the workers.
     ///
     /// # Errors
-    /// As [`Client::acquire_all`]; and the end of a lease that was over before this was, such as `LEASE_ENDED` where an operator
-    /// drained the worker.
+    /// Returns the same errors as [`Client::acquire_all`]. Also fails if one of the leases ends before this call
+    /// completes, for example with `LEASE_ENDED` because an operator drained the worker.
     pub async fn acquire_answering(
         &self,
         acquire: &Acquire,
@@ -126,36 +133,36 @@ impl Client {
         let until = deadline(acquire.wait);
         let granted = if count == 0 { Vec::new() } else { self.acquire_granted(acquire, count).await? };
         let granted_at = Instant::now();
-        // As long as an agent was not found silent, nothing is said against its worker.
+        // Do not record a failure against a worker unless its agent turns out to be unreachable.
         let unused = |(lease, granted)| (UnusedLease::new(self, lease, JobOutcome::Success), granted);
         let mut held: Vec<_> = granted.into_iter().map(unused).collect();
-        for place in &mut held {
-            // Many agents take long together, however soon each of them answers.
-            if granted_at.elapsed() >= limits::RENEW {
+        for entry in &mut held {
+            // Checking many agents takes a while even if each responds quickly, so keep the leases alive.
+            if granted_at.elapsed() >= limits::RENEWAL_DELAY {
                 self.renew_in_background();
             }
-            if !self.may_reach(acquire, place.0.lease.key()) {
+            if !self.should_check_agent(acquire, entry.0.lease.key()) {
                 continue;
             }
-            match self.seek(acquire, until, &place.0.lease).await {
-                Found::Agent => {}
-                Found::Other(other) => {
-                    let (mut silent, _) = std::mem::replace(place, *other);
+            match self.wait_for_agent_or_replacement(acquire, until, &entry.0.lease).await {
+                AgentCheck::Reachable => {}
+                AgentCheck::Replaced(other) => {
+                    let (mut silent, _) = std::mem::replace(entry, *other);
                     given_up(silent.lease.worker());
                     silent.outcome = JobOutcome::Failure;
                     silent.give_back().await;
                 }
-                Found::Nobody => break,
+                AgentCheck::Unreachable => break,
             }
         }
         let leases: Vec<_> = held.iter().map(|(unused, _)| unused.lease.clone()).collect();
-        if granted_at.elapsed() >= limits::RENEW {
-            // The caller has all of their time. Where this fails there is at least half of it.
+        if granted_at.elapsed() >= limits::RENEWAL_DELAY {
+            // Give the caller the full lease duration. If this renewal fails, at least half of it remains.
             let _ = self.renew_held(&leases).await;
         }
         let ended = leases.iter().find_map(|lease| Some((lease.worker(), lease.standing().ended?)));
         if let Some((worker, ended)) = ended {
-            // All or none.
+            // The acquire is all-or-nothing, so return the other workers.
             for (unused, _) in &mut held {
                 unused.give_back().await;
             }
@@ -166,76 +173,80 @@ impl Client {
         Ok(held.into_iter().map(|(unused, granted)| (unused.keep().key().clone(), granted)).collect())
     }
 
-    /// Whether the agent of a worker can be expected to answer here, and another worker would do. By default agents listen on
-    /// loopback, where only jobs of their own machine reach them.
-    fn may_reach(&self, acquire: &Acquire, key: &LeaseKey) -> bool {
-        let is_here = |url: &String| {
-            url.starts_with(SOCKET) || url.split_once("://").is_some_and(|(_, address)| is_loopback(address))
+    /// Returns `true` if the worker's agent should be reachable from this machine and the request allows a different
+    /// worker. By default agents listen on loopback, where only clients on the same machine can reach them.
+    fn should_check_agent(&self, acquire: &Acquire, key: &LeaseKey) -> bool {
+        let is_local = |url: &String| {
+            url.starts_with(UNIX_SOCKET_PREFIX)
+                || url.split_once("://").is_some_and(|(_, address)| is_loopback(address))
         };
         let agent = ExecutionEndpoint::parse(&key.execution_endpoint);
         let reaches =
-            |agent: ExecutionEndpoint| !is_loopback(&agent.address) || self.endpoints().urls().iter().any(is_here);
+            |agent: ExecutionEndpoint| !is_loopback(&agent.address) || self.endpoints().urls().iter().any(is_local);
         !acquire.pool.contains("/workers/") && agent.is_some_and(reaches)
     }
 
-    /// Waits for the agent of a leased worker, and after a while for another worker, too.
-    async fn seek(&self, acquire: &Acquire, until: Instant, lease: &Lease) -> Found {
-        let Ok(execution) = self.execution(lease.key()) else { return Found::Nobody };
+    /// Waits for the agent of a leased worker to respond. After a short delay, also tries to acquire a replacement.
+    async fn wait_for_agent_or_replacement(&self, acquire: &Acquire, until: Instant, lease: &Lease) -> AgentCheck {
+        let Ok(execution) = self.execution(lease.key()) else { return AgentCheck::Unreachable };
         tokio::select! {
             biased;
             answer = execution.standing() => match answer {
-                Err(error) if is_out_of_reach(&error) => Found::Nobody,
-                // Whatever it says, it is there.
-                Ok(_) | Err(_) => Found::Agent,
+                Err(error) if is_unreachable(&error) => AgentCheck::Unreachable,
+                // Any response, even an error, shows that the agent is reachable.
+                Ok(_) | Err(_) => AgentCheck::Reachable,
             },
-            other = self.another_answering(acquire, until) => other,
-            () = self.hears(lease.worker()) => Found::Nobody,
+            other = self.acquire_reachable_replacement(acquire, until) => other,
+            () = self.until_cluster_reports_agent_alive(lease.worker()) => AgentCheck::Unreachable,
         }
     }
 
-    async fn another_answering(&self, acquire: &Acquire, until: Instant) -> Found {
-        tokio::time::sleep(limits::RENEW).await;
+    async fn acquire_reachable_replacement(&self, acquire: &Acquire, until: Instant) -> AgentCheck {
+        tokio::time::sleep(limits::RENEWAL_DELAY).await;
         self.renew_in_background();
-        tokio::time::sleep(limits::ANSWER - limits::RENEW).await;
+        tokio::time::sleep(limits::AGENT_RESPONSE_TIMEOUT - limits::RENEWAL_DELAY).await;
         let wait = until.saturating_duration_since(Instant::now());
-        let Ok((lease, granted)) = self.acquire_one(&acquire.clone().wait(wait)).await else { return Found::Nobody };
+        let Ok((lease, granted)) = self.acquire_one(&acquire.clone().wait(wait)).await else {
+            return AgentCheck::Unreachable;
+        };
         self.renew_in_background();
         let mut unused = UnusedLease::new(self, lease, JobOutcome::Success);
         if let Ok(execution) = self.execution(unused.lease.key())
-            && let Ok(answer) = tokio::time::timeout(limits::ANSWER, execution.standing()).await
-            && !answer.is_err_and(|error| is_out_of_reach(&error))
+            && let Ok(answer) = tokio::time::timeout(limits::AGENT_RESPONSE_TIMEOUT, execution.standing()).await
+            && !answer.is_err_and(|error| is_unreachable(&error))
         {
-            return Found::Other(Box::new((unused, granted)));
+            return AgentCheck::Replaced(Box::new((unused, granted)));
         }
         unused.give_back().await;
-        Found::Nobody
+        AgentCheck::Unreachable
     }
 
-    /// Ends once the cluster had time to notice that the agent of a leased worker is silent, and does not say so: then the way
-    /// to it is at fault.
-    async fn hears(&self, worker: &WorkerId) {
-        tokio::time::sleep(limits::NOTICED).await;
+    /// Completes when the cluster still considers the worker's agent alive after it has had time to notice a failure.
+    /// The network between this client and the agent is then at fault.
+    async fn until_cluster_reports_agent_alive(&self, worker: &WorkerId) {
+        tokio::time::sleep(limits::SILENCE_DETECTION_TIME).await;
         while self.lease(worker).await.is_ok_and(|lease| lease.agent_silent) {
-            tokio::time::sleep(limits::AGAIN).await;
+            tokio::time::sleep(limits::SILENCE_POLL_INTERVAL).await;
         }
     }
 }
 
-/// What came first.
-enum Found {
-    /// The agent answers.
-    Agent,
-    /// Another worker, whose agent answers.
-    Other(Box<(UnusedLease, v1::Lease)>),
-    /// None that answers.
-    Nobody,
+/// The result of waiting for a worker's agent or for a replacement worker.
+enum AgentCheck {
+    /// The worker's own agent responded.
+    Reachable,
+    /// A replacement worker was granted, and its agent responded.
+    Replaced(Box<(UnusedLease, v1::Lease)>),
+    /// No agent responded.
+    Unreachable,
 }
 
-fn is_out_of_reach(error: &Error) -> bool {
+fn is_unreachable(error: &Error) -> bool {
     matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded) || !error.said_by_cluster()
 }
 
-/// A lease under which nothing was started. Unless it is kept, the worker is returned.
+/// A guard for a lease under which nothing has been started. Dropping it returns the worker, unless
+/// [`UnusedLease::keep`] was called.
 struct UnusedLease {
     client: Client,
     lease: Lease,
@@ -254,7 +265,7 @@ impl UnusedLease {
         self.lease.clone()
     }
 
-    /// Whether there is something to return.
+    /// Returns `true` if the worker still has to be returned.
     fn is_held(&self) -> bool {
         !self.settled && self.lease.standing().ended.is_none()
     }
@@ -264,8 +275,8 @@ impl UnusedLease {
             return;
         }
         let returning = self.client.return_unused_or(self.lease.key(), self.outcome);
-        if !matches!(tokio::time::timeout(limits::RETURN, returning).await, Ok(Ok(_))) {
-            tracing::warn!(worker = %self.lease.worker(), "could not return an unused worker; its lease runs out");
+        if !matches!(tokio::time::timeout(limits::RETURN_TIMEOUT, returning).await, Ok(Ok(_))) {
+            tracing::warn!(worker = %self.lease.worker(), "could not return an unused worker; its lease will expire");
             self.client.let_go(&self.lease);
         }
         self.settled = true;
@@ -278,7 +289,7 @@ impl Drop for UnusedLease {
             return;
         }
         self.client.let_go(&self.lease);
-        // Outside a runtime nothing can be sent any more; the lease runs out.
+        // Nothing can be sent without a runtime, so in that case the lease is left to expire.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             let (client, key, outcome) = (self.client.clone(), self.lease.key().clone(), self.outcome);
             runtime.spawn(async move { client.return_unused_or(&key, outcome).await });

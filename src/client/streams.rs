@@ -1,10 +1,9 @@
-//! Leases over streams: one stream to each replica that calls go to, which is the leader but in its elections.
+//! Sends lease calls over shared streams. There is one stream per replica in use, which outside of elections is just
+//! the leader.
 //!
-//! A streamed call is one attempt like any other: `retry.rs` chooses the replica, and sends the call again, under the same
-//! request id, when the stream broke or the answer says that another attempt may mend it. So a call that was on its way
-//! when a leader died gets its first answer from the next one.
-//!
-//! Never here: trying again.
+//! A streamed call is an ordinary attempt. `retry.rs` chooses the replica, and resends the call under the same request
+//! id if the stream breaks or the error is transient. A call that was in flight when the leader died therefore gets its
+//! original response from the next leader.
 
 use std::sync::{Arc, Weak};
 
@@ -23,44 +22,47 @@ use crate::retry::Attempt;
 use crate::rpc::Call;
 use crate::token::signed;
 
-/// The streams of a client.
+/// The lease call streams of one client.
 pub(crate) struct Streams {
     client: Weak<Inner>,
     pipes: Pipes<LeaseCalls>,
 }
 
-/// Acquire, renew, return and cancel.
+/// The kind of stream that carries acquires, renewals, returns and cancellations.
 struct LeaseCalls;
 
 impl Streams {
-    /// None yet.
-    pub(crate) fn of(client: &Arc<Inner>) -> Arc<Self> {
+    /// Creates an empty set of streams for `client`. They are opened on first use.
+    pub(crate) fn new(client: &Arc<Inner>) -> Arc<Self> {
         Arc::new(Self { client: Arc::downgrade(client), pipes: Pipes::default() })
     }
 
-    /// Sends one attempt, on a stream where that carries the call and the replica knows streams.
+    /// Sends one attempt. Uses a stream if both the call and the replica support that, and a unary call otherwise.
     pub(crate) async fn send<R: Call>(&self, request: R, attempt: Attempt) -> Result<Response<R::Answer>, Status> {
         let pipe = if R::STREAMED { self.pipe(&attempt) } else { None };
         let Some(pipe) = pipe else { return request.send(attempt.channel, attempt.timeout).await };
         let answer = pipe.call(|tag| LeaseCall { tag, call: request.streamed() }).await?;
-        R::answered(answer).map(Response::new).ok_or_else(|| Status::internal("the answer of another call"))
+        R::answered(answer)
+            .map(Response::new)
+            .ok_or_else(|| Status::internal("the response belongs to a different kind of call"))
     }
 
-    /// The stream to the replica of an attempt, on the connection on which calls that wait cannot hold it up.
+    /// Returns the stream to the attempt's replica. It uses the lease connection, where waiting calls cannot block it.
     fn pipe(&self, attempt: &Attempt) -> Option<Arc<Pipe<LeaseCalls>>> {
-        self.pipes.or_open(&attempt.url, || {
+        self.pipes.get_or_open(&attempt.url, || {
             let client = self.client.upgrade()?;
             let (chosen, _in_use) = client.endpoints.at_for(Purpose::Lease, &attempt.url)?;
-            Some(Pipe::open(chosen.channel, self.hear()))
+            Some(Pipe::open(chosen.channel, self.header_observer()))
         })
     }
 
-    /// Takes note of what answers say of the cluster, for as long as there is a client.
-    fn hear(&self) -> Box<dyn Fn(&ResponseHeader) + Send> {
+    /// Returns a callback that updates the client's leader hint and log time from response headers. It does nothing
+    /// once the client has been dropped.
+    fn header_observer(&self) -> Box<dyn Fn(&ResponseHeader) + Send> {
         let client = Weak::clone(&self.client);
         Box::new(move |header| {
             if let Some(client) = client.upgrade()
-                && client.endpoints.follow(Sender::of_header(header))
+                && client.endpoints.follow(Sender::from_header(header))
             {
                 client.clock.observe(header.log_time_ms, BootInstant::now());
             }
@@ -83,8 +85,8 @@ impl Calls for LeaseCalls {
         let answer = |LeaseAnswer { tag, answer }| {
             let answer = match answer {
                 Some(Answer::Failure(failure)) => Err(status_of(failure)),
-                Some(answer) => Ok(placed(answer, &header)),
-                None => Err(Status::internal("an answer of a kind that this version does not know")),
+                Some(answer) => Ok(with_header(answer, &header)),
+                None => Err(Status::internal("the response has a type that this client version does not support")),
             };
             (tag, answer)
         };
@@ -98,9 +100,9 @@ impl Calls for LeaseCalls {
     }
 }
 
-/// The answer with the numbers of its message's header: all that the header of an answer outside a stream has, but for the
-/// names of cluster and leader.
-fn placed(mut answer: Answer, header: &ResponseHeader) -> Answer {
+/// Copies the numeric fields of the stream message's header into the response's own header. The result matches the
+/// header of a unary response, except that it lacks the cluster id and the leader's endpoint.
+fn with_header(mut answer: Answer, header: &ResponseHeader) -> Answer {
     let own = match &mut answer {
         Answer::AcquireWorker(answer) => &mut answer.header,
         Answer::RenewLeases(answer) => &mut answer.header,
@@ -122,7 +124,7 @@ mod tests {
     use crate::endpoints::channel;
 
     #[test]
-    fn a_stream_whose_runtime_ended_before_it_began_is_over() {
+    fn stream_ends_when_its_runtime_shuts_down_before_it_connects() {
         let runtime = Builder::new_current_thread().enable_all().build().expect("a runtime");
         let pipe = runtime.block_on(async {
             let channel = channel("127.0.0.1:1").expect("an endpoint");

@@ -1,12 +1,10 @@
-//! The access token of a client, and how it gets into calls.
+//! Stores a client's access token and attaches it to requests.
 //!
-//! Requests are made in many places, also in other crates. So the token goes with the task that makes an attempt, and
-//! [`signed`] puts it into a request.
+//! Requests are built in many places, including other crates. The token is therefore kept in a task-local variable
+//! during each attempt, and [`signed`] copies it into the request.
 //!
-//! A token in a file is read again when the cluster refuses the one that was sent. So an account can be replaced while its
-//! clients run, and no call fails.
-//!
-//! Never here: whether a connection is private, see `private.rs`.
+//! A token file is reloaded when the cluster rejects the current token. This allows an account to be replaced while its
+//! clients are running, without any call failing.
 
 use std::path::{Path, PathBuf};
 
@@ -18,88 +16,91 @@ use tonic::metadata::AsciiMetadataValue;
 use crate::error::Error;
 
 tokio::task_local! {
-    /// What the calls of the task carry.
-    static PRESENT: Option<Header>;
+    /// The access token for the calls that the current task makes.
+    static TASK_TOKEN: Option<TokenHeader>;
 }
 
-/// A token as calls carry it. `Debug` does not show it.
-pub(crate) type Header = AsciiMetadataValue;
+/// An access token in the form of a gRPC header value. It is marked as sensitive, so `Debug` does not print it.
+pub(crate) type TokenHeader = AsciiMetadataValue;
 
-/// Where a client has its token from.
+/// A client's current access token, and the file to reload it from, if any.
 #[derive(Debug)]
 pub(crate) struct Credentials {
     file: Option<PathBuf>,
-    present: Mutex<Header>,
+    current: Mutex<TokenHeader>,
 }
 
 impl Credentials {
-    /// This token.
-    pub(crate) fn of(token: &AccessToken) -> Self {
-        Self { file: None, present: Mutex::new(header(token)) }
+    /// Creates credentials from a fixed token.
+    pub(crate) fn from_token(token: &AccessToken) -> Self {
+        Self { file: None, current: Mutex::new(header(token)) }
     }
 
-    /// The token in a file.
-    pub(crate) fn in_file(path: PathBuf) -> Result<Self, Error> {
-        // It must not get into a message: that may go to a log.
+    /// Creates credentials from the token in the file at `path`.
+    pub(crate) fn from_file(path: PathBuf) -> Result<Self, Error> {
+        // If the caller passed a token instead of a path, keep it out of the error message, which may be logged.
         if AccessToken::parse(&path.to_string_lossy()).is_ok() && !path.exists() {
-            return Err(Error::invalid("an access token stands where the name of its file belongs"));
+            return Err(Error::invalid("expected the path of a token file, but got an access token"));
         }
-        let present = read(&path).map_err(|why| Error::invalid(format!("{}: {why}", path.display())))?;
-        Ok(Self { file: Some(path), present: Mutex::new(present) })
+        let current = read(&path).map_err(|why| Error::invalid(format!("{}: {why}", path.display())))?;
+        Ok(Self { file: Some(path), current: Mutex::new(current) })
     }
 
-    /// What calls carry.
-    pub(crate) fn header(&self) -> Header {
-        self.present.lock().clone()
+    /// Returns the header value for the current token.
+    pub(crate) fn header(&self) -> TokenHeader {
+        self.current.lock().clone()
     }
 
-    /// Whether calls carry another token from now on than this one, which was refused.
-    pub(crate) fn replaced(&self, refused: &Header) -> bool {
-        let mut present = self.present.lock();
-        // A small file, read once for each refused token.
-        if *present == *refused
+    /// Reloads the token file if `refused` is still the current token. Returns `true` if future calls will carry a
+    /// different token.
+    pub(crate) fn reload_if_refused(&self, refused: &TokenHeader) -> bool {
+        let mut current = self.current.lock();
+        // Blocking is acceptable here: the file is small and is only read when a token is rejected.
+        if *current == *refused
             && let Some(file) = &self.file
         {
             match read(file) {
-                Ok(newer) => *present = newer,
+                Ok(newer) => *current = newer,
                 Err(why) => {
-                    tracing::warn!(file = %file.display(), %why, "the access token is refused, and its file has none")
+                    tracing::warn!(file = %file.display(), %why, "the access token was rejected, and no valid token could be read from its file")
                 }
             }
         }
-        *present != *refused
+        *current != *refused
     }
 }
 
-fn read(path: &Path) -> Result<Header, Box<dyn std::error::Error>> {
+fn read(path: &Path) -> Result<TokenHeader, Box<dyn std::error::Error>> {
     let bytes = std::fs::read(path)?;
-    // PowerShell writes UTF-16, in which each letter of a token has a zero behind it.
+    // PowerShell writes UTF-16, in which each character of a token is followed by a zero byte.
     let wide: Option<Vec<u8>> =
         bytes.strip_prefix(b"\xff\xfe").map(|wide| wide.iter().copied().filter(|byte| *byte != 0).collect());
     Ok(header(&AccessToken::parse(&String::from_utf8_lossy(&wide.unwrap_or(bytes)))?))
 }
 
-fn header(token: &AccessToken) -> Header {
-    let mut header = Header::try_from(token.header()).expect("a token is of ASCII");
+fn header(token: &AccessToken) -> TokenHeader {
+    let mut header = TokenHeader::try_from(token.header()).expect("tokens are ASCII");
     header.set_sensitive(true);
     header
 }
 
-/// Runs `work` so that its calls carry a token.
-pub(crate) fn carrying<F: Future>(token: Option<Header>, work: F) -> impl Future<Output = F::Output> {
-    PRESENT.scope(token, work)
+/// Runs `work` with `token` as the access token for all calls that it makes.
+pub(crate) fn with_task_token<F: Future>(token: Option<TokenHeader>, work: F) -> impl Future<Output = F::Output> {
+    TASK_TOKEN.scope(token, work)
 }
 
-/// What the calls of the present task carry.
-pub(crate) fn present() -> Option<Header> {
-    PRESENT.try_with(Clone::clone).ok().flatten()
+/// Returns the current task's access token, if any.
+pub(crate) fn task_token() -> Option<TokenHeader> {
+    TASK_TOKEN.try_with(Clone::clone).ok().flatten()
 }
 
-/// The request of a message, with the access token of the client whose attempt the present task makes. For calls that
-/// [`Client::call`](crate::Client::call) sends and this crate does not know.
+/// Wraps `message` in a request that carries the client's access token.
+///
+/// Call this inside the closure that you pass to [`Client::call`](crate::Client::call). Anywhere else, the request
+/// carries no token.
 pub fn signed<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
-    if let Some(token) = present() {
+    if let Some(token) = task_token() {
         request.metadata_mut().insert(HEADER, token);
     }
     request
@@ -110,27 +111,27 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_the_calls_of_the_client_carry_its_token_and_nobody_can_print_it() {
-        let credentials = Credentials::of(&AccessToken::new("ci".into(), [7; 32]));
-        let carried = carrying(Some(credentials.header()), async { signed(()) }).await;
+    async fn token_is_scoped_to_the_call_and_redacted_in_debug_output() {
+        let credentials = Credentials::from_token(&AccessToken::new("ci".into(), [7; 32]));
+        let carried = with_task_token(Some(credentials.header()), async { signed(()) }).await;
         assert!(carried.metadata().get(HEADER).is_some_and(|token| *token == credentials.header()));
         assert!(!format!("{carried:?} {credentials:?}").contains("0707"));
         assert!(signed(()).metadata().get(HEADER).is_none());
     }
 
     #[test]
-    fn a_refused_token_is_replaced_by_the_one_that_its_file_has_by_then() {
+    fn rejected_token_is_reloaded_from_its_file() {
         let path = std::env::temp_dir().join(format!("remuda-token-{}", std::process::id()));
         let token = |byte| AccessToken::new("ci".into(), [byte; 32]);
         std::fs::write(&path, token(1).text()).unwrap();
-        let credentials = Credentials::in_file(path.clone()).unwrap();
+        let credentials = Credentials::from_file(path.clone()).unwrap();
         let first = credentials.header();
-        assert!(!credentials.replaced(&first));
+        assert!(!credentials.reload_if_refused(&first));
         std::fs::write(&path, token(2).text()).unwrap();
-        assert!(credentials.replaced(&first) && credentials.header() == header(&token(2)));
+        assert!(credentials.reload_if_refused(&first) && credentials.header() == header(&token(2)));
         std::fs::write(&path, "half a tok").unwrap();
-        assert!(credentials.replaced(&first) && !credentials.replaced(&header(&token(2))));
+        assert!(credentials.reload_if_refused(&first) && !credentials.reload_if_refused(&header(&token(2))));
         std::fs::remove_file(&path).unwrap();
-        assert!(Credentials::in_file(path).is_err());
+        assert!(Credentials::from_file(path).is_err());
     }
 }

@@ -1,14 +1,12 @@
-//! A watch that goes on: events in order, each once, whatever happens to the replica that served them.
+//! A resumable watch, which delivers events in order and exactly once, even if the replica that serves it fails.
 //!
-//! Every part of the stream carries a token that resumes after it. When the stream breaks, the watch is opened again
-//! elsewhere with the last token; what is no longer kept ends it with `REVISION_COMPACTED`, so that nothing is ever
-//! skipped in silence. A watch "from now on" first asks where now is, since a stream that breaks before its first part
-//! would otherwise begin later than the caller asked for.
+//! The stream carries tokens that resume it after each revision. When the stream breaks, the watch reopens it at
+//! another replica with the last token. If the events after that token have been compacted, the watch fails with
+//! `REVISION_COMPACTED`, so events are never skipped silently. A watch that starts from now first asks for the current
+//! revision, because a stream that breaks before its first message would otherwise restart too late.
 //!
-//! Invariants
-//! * Revisions of events only grow.
-//!
-//! Never here: keeping events; filtering, which the cluster does.
+//! # Invariants
+//! * The revisions of delivered events only increase.
 
 use std::time::{Duration, Instant};
 
@@ -24,169 +22,179 @@ use crate::error::{Error, Outcome, reason};
 use crate::identity::{self, Sender, wrong_cluster};
 use crate::pipe;
 use crate::retry::is_transient;
-use crate::token::{Header, carrying, signed};
+use crate::token::{TokenHeader, signed, with_task_token};
 
-/// Bounds of a watch.
+/// Timeouts for watches.
 mod limits {
     use std::time::Duration;
 
-    /// Bookmarks come this often, so that a token is never older.
-    pub(super) const PROGRESS: Duration = Duration::from_secs(2);
-    /// A stream that sends neither events nor bookmarks for this long is dead, whatever its connection says.
-    pub(super) const SILENT: Duration = Duration::from_secs(8);
-    /// A watch that no replica serves for this long is given up.
-    pub(super) const GIVE_UP: Duration = Duration::from_secs(60);
-    /// The answer to the opening call.
-    pub(super) const OPEN: Duration = Duration::from_secs(5);
+    /// The interval at which the replica is asked to send bookmarks, which keep the resume token fresh.
+    pub(super) const BOOKMARK_INTERVAL: Duration = Duration::from_secs(2);
+    /// How long a stream may send neither events nor bookmarks before it is considered dead, even if its connection is
+    /// open.
+    pub(super) const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(8);
+    /// How long a watch keeps retrying by default while no replica serves it.
+    pub(super) const DEFAULT_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+    /// The timeout for opening a stream.
+    pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 }
 
-/// Where a watch starts.
+/// The position at which a watch starts.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum From {
-    /// At the next event.
+    /// Start with the next event that occurs.
     #[default]
     Now,
-    /// At this revision.
+    /// Start with the events of this revision.
     Revision(u64),
-    /// After the part with this token.
+    /// Resume after the [`Part`] that carried this token.
     Token(String),
-    /// With the current state of every worker, followed by events.
+    /// Start with the current state of every worker, and continue with the events that follow.
     Workers,
 }
 
-/// What to watch.
+/// The options for [`Client::watch`].
 #[derive(Debug, Clone, Default)]
 pub struct WatchOptions {
-    /// `pools/{pool}`, `pools/{pool}/workers/{worker}`, or empty for all.
+    /// The resource to watch: `pools/{pool}`, `pools/{pool}/workers/{worker}`, or an empty string for the whole
+    /// cluster.
     pub parent: String,
-    /// Only workers with these labels, in Kubernetes selector syntax.
+    /// Restricts the watch to workers whose labels match this selector, in Kubernetes selector syntax.
     pub selector: String,
-    /// Where to start.
+    /// The position at which the watch starts.
     pub from: From,
-    /// End after the events that exist when the watch is opened.
+    /// Whether to end after the events that exist when the watch is opened, instead of waiting for new ones.
     pub no_follow: bool,
-    /// Return an error if no replica serves the watch for this long; a minute by default.
+    /// How long to keep retrying while no replica serves the watch, before returning an error. Defaults to one minute.
     pub give_up: Option<Duration>,
 }
 
-/// One part of a watch.
+/// An item that a watch delivers. Returned by [`Changes::next`].
 #[derive(Debug, Clone, PartialEq)]
 pub enum Part {
-    /// All events of one revision that passed the filter.
+    /// All the events of one revision that match the watch's filters.
     Events {
-        /// The events, by ordinal.
+        /// The events, in the order in which they occurred.
         events: Vec<Event>,
-        /// Token to resume after them.
+        /// The token that resumes the watch after these events.
         token: String,
     },
-    /// Current state of workers, all at one revision; only with [`From::Workers`].
+    /// A batch of the initial worker listing, which reflects a single revision. Only sent with [`From::Workers`].
     Workers {
-        /// The workers of this part.
+        /// The workers in this batch.
         workers: Vec<Worker>,
-        /// True for the first of these parts: discard workers from an earlier, interrupted listing.
+        /// Whether this is the first batch of a listing. If so, discard any workers received from an earlier,
+        /// interrupted listing.
         first: bool,
     },
-    /// All events up to this revision have been delivered.
+    /// A progress marker: all events up to `revision` have been delivered.
     Bookmark {
-        /// The revision.
+        /// The revision that the watch has reached.
         revision: u64,
-        /// Token to resume after it.
+        /// The token that resumes the watch after this revision.
         token: String,
     },
 }
 
-/// A stream that was opened and does not go on.
-fn unserved(message: &str) -> Error {
+/// Returns the error for a stream that was opened but has ended or stalled.
+fn broken_stream_error(message: &str) -> Error {
     Error::own(reason::UNREACHABLE, Code::Unavailable, Outcome::Absent, message)
 }
 
-/// A watch in progress.
+/// A stream of cluster events that resumes automatically. Created by [`Client::watch`].
 #[derive(Debug)]
 pub struct Changes {
     client: Client,
     options: WatchOptions,
     stream: Option<(String, Streaming<WatchEventsResponse>, InUse)>,
-    /// The access token with which it was opened.
-    access: Option<Header>,
-    /// Resumes after the last part given out.
+    /// The access token with which the current stream was opened.
+    access_token: Option<TokenHeader>,
+    /// The token that resumes the watch after the last part that was delivered.
     token: Option<String>,
-    /// The last revision whose events were given out, or that a bookmark passed.
-    passed: u64,
-    /// Events of a revision that comes in several messages, until its last one is here.
-    gathered: Vec<Event>,
+    /// The highest revision that has been delivered or covered by a bookmark.
+    delivered_revision: u64,
+    /// Buffers the events of a revision that spans several messages, until its last message arrives.
+    partial_events: Vec<Event>,
     first_workers: bool,
     /// Whether the open stream has not sent a message yet.
     is_new_stream: bool,
     tried: Vec<String>,
     backoff: RoundBackoff,
-    /// When the first replica failed since one has served the watch. Who reads slowly has not waited for one.
+    /// The time of the first failure since the watch last received a message. Time that the caller spends not reading
+    /// does not count.
     failing_since: Option<Instant>,
-    over: bool,
+    finished: bool,
 }
 
 impl Client {
-    /// Watches events in order, each exactly once, and resumes at another replica when the stream breaks. Connects at the
-    /// first [`Changes::next`].
+    /// Watches the cluster's events. Events arrive in order and exactly once, and the watch resumes at another replica
+    /// if its stream breaks.
+    ///
+    /// The watch does not connect until the first call to [`Changes::next`].
     pub fn watch(&self, options: WatchOptions) -> Changes {
         Changes {
             client: self.clone(),
             options,
             stream: None,
-            access: None,
+            access_token: None,
             token: None,
-            passed: 0,
-            gathered: Vec::new(),
+            delivered_revision: 0,
+            partial_events: Vec::new(),
             first_workers: true,
             is_new_stream: true,
             tried: Vec::new(),
             backoff: RoundBackoff::default(),
             failing_since: None,
-            over: false,
+            finished: false,
         }
     }
 }
 
 impl Changes {
-    /// The next part; `None` at the end of a watch with `no_follow`. Dropping this future loses nothing.
+    /// Returns the next part, or `None` when a watch with [`WatchOptions::no_follow`] has reached its end. This method
+    /// is cancel safe: dropping its future loses no events.
     ///
     /// # Errors
-    /// `REVISION_COMPACTED` if the requested events are no longer kept; `UNREACHABLE` and the like if no replica served the
-    /// watch for a minute. After the latter, the next call tries again.
+    /// Returns `REVISION_COMPACTED` if the cluster no longer has the requested events, which ends the watch. Returns a
+    /// reason such as `UNREACHABLE` if no replica served the watch for [`WatchOptions::give_up`]; the next call then
+    /// tries again.
     pub async fn next(&mut self) -> Option<Result<Part, Error>> {
-        while !self.over {
+        while !self.finished {
             if self.stream.is_none()
                 && let Err(error) = self.open().await
             {
-                match self.broken(&error).await {
+                match self.handle_stream_error(&error).await {
                     Ok(()) => continue,
                     Err(error) => return Some(Err(error)),
                 }
             }
             let Some((_, stream, _)) = &mut self.stream else { continue };
-            let message = match tokio::time::timeout(limits::SILENT, stream.message()).await {
+            let message = match tokio::time::timeout(limits::STREAM_IDLE_TIMEOUT, stream.message()).await {
                 Ok(Ok(Some(message))) => message,
                 Ok(Ok(None)) if self.options.no_follow => {
-                    self.over = true;
+                    self.finished = true;
                     return None;
                 }
-                Ok(Ok(None)) => match self.broken(&unserved("the stream ended")).await {
+                Ok(Ok(None)) => match self.handle_stream_error(&broken_stream_error("the stream ended")).await {
                     Ok(()) => continue,
                     Err(error) => return Some(Err(error)),
                 },
                 Ok(Err(status)) => {
                     let error = Error::from_status(&status);
-                    match self.broken(&error).await {
+                    match self.handle_stream_error(&error).await {
                         Ok(()) => continue,
                         Err(error) => return Some(Err(error)),
                     }
                 }
-                Err(_) => match self.broken(&unserved("the stream sent nothing for too long")).await {
-                    Ok(()) => continue,
-                    Err(error) => return Some(Err(error)),
-                },
+                Err(_) => {
+                    match self.handle_stream_error(&broken_stream_error("the stream sent nothing for too long")).await {
+                        Ok(()) => continue,
+                        Err(error) => return Some(Err(error)),
+                    }
+                }
             };
             if let Err(error) = self.observe(&message) {
-                match self.broken(&error).await {
+                match self.handle_stream_error(&error).await {
                     Ok(()) => continue,
                     Err(error) => return Some(Err(error)),
                 }
@@ -194,14 +202,14 @@ impl Changes {
             self.failing_since = None;
             self.tried.clear();
             self.backoff = RoundBackoff::default();
-            if let Some(part) = self.take(message) {
+            if let Some(part) = self.handle_message(message) {
                 return Some(Ok(part));
             }
         }
         None
     }
 
-    /// Token to resume after the last part returned.
+    /// Returns the token that resumes the watch after the last part delivered, or `None` if there is no token yet.
     pub fn token(&self) -> Option<&str> {
         self.token.as_deref()
     }
@@ -210,7 +218,7 @@ impl Changes {
     fn observe(&mut self, message: &WatchEventsResponse) -> Result<(), Error> {
         let (Some(header), Some((url, ..))) = (&message.header, &self.stream) else { return Ok(()) };
         let endpoints = &self.client.inner.endpoints;
-        let sender = Sender::of_header(header);
+        let sender = Sender::from_header(header);
         if std::mem::take(&mut self.is_new_stream) && !endpoints.observe(url, sender) {
             return Err(wrong_cluster(endpoints, url, Outcome::Absent));
         }
@@ -220,33 +228,33 @@ impl Changes {
         Ok(())
     }
 
-    fn take(&mut self, message: WatchEventsResponse) -> Option<Part> {
+    fn handle_message(&mut self, message: WatchEventsResponse) -> Option<Part> {
         let revision = message.header.as_ref().map_or(0, |h| h.revision);
         if !message.initial.is_empty() {
             let first = std::mem::replace(&mut self.first_workers, false);
             return Some(Part::Workers { workers: message.initial, first });
         }
         if let Some(event) = message.events.first() {
-            if event.revision <= self.passed {
-                // A replica that shows a revision again is wrong; the caller must not see it twice.
+            if event.revision <= self.delivered_revision {
+                // A replica should never repeat a revision. If one does, the caller must not see it twice.
                 tracing::warn!(
                     revision = event.revision,
-                    passed = self.passed,
+                    passed = self.delivered_revision,
                     "ignoring a revision that the watch has delivered before"
                 );
                 return None;
             }
             let revision = event.revision;
-            self.gathered.extend(message.events);
+            self.partial_events.extend(message.events);
             if message.more {
                 return None;
             }
-            self.passed = revision;
+            self.delivered_revision = revision;
             self.token = Some(message.resume_token.clone());
-            let events = std::mem::take(&mut self.gathered);
+            let events = std::mem::take(&mut self.partial_events);
             return Some(Part::Events { events, token: message.resume_token });
         }
-        self.passed = self.passed.max(revision);
+        self.delivered_revision = self.delivered_revision.max(revision);
         self.token = Some(message.resume_token.clone());
         Some(Part::Bookmark { revision, token: message.resume_token })
     }
@@ -254,7 +262,7 @@ impl Changes {
     async fn open(&mut self) -> Result<(), Error> {
         if self.options.from == From::Now && self.token.is_none() && !self.options.no_follow {
             let now = self.client.ask(ListPoolsRequest { page_size: 1, ..Default::default() }).await?;
-            let revision = now.header.map(|h| h.revision).ok_or_else(|| Error::bad_answer("header"))?;
+            let revision = now.header.map(|h| h.revision).ok_or_else(|| Error::incomplete_response("header"))?;
             self.options.from = From::Revision(revision + 1);
         }
         let Some((chosen, in_use)) = self.client.inner.endpoints.choose_for(Purpose::Watch, &self.tried) else {
@@ -264,16 +272,16 @@ impl Changes {
         };
         self.tried.push(chosen.url.clone());
         let endpoints = &self.client.inner.endpoints;
-        let checked = identity::check(endpoints, &chosen, limits::OPEN).await;
+        let checked = identity::check(endpoints, &chosen, limits::OPEN_TIMEOUT).await;
         if !matches!(checked, Ok(true)) {
             endpoints.failed(&chosen.url);
             return Err(checked.err().unwrap_or_else(|| wrong_cluster(endpoints, &chosen.url, Outcome::Absent)));
         }
         let mut service = EventServiceClient::new(chosen.channel).max_decoding_message_size(pipe::limits::ANSWER_BYTES);
         let request = self.request();
-        self.access = self.client.inner.endpoints.token();
-        let opening = carrying(self.access.clone(), async { service.watch_events(signed(request)).await });
-        let opened = tokio::time::timeout(limits::OPEN, opening).await;
+        self.access_token = self.client.inner.endpoints.token();
+        let opening = with_task_token(self.access_token.clone(), async { service.watch_events(signed(request)).await });
+        let opened = tokio::time::timeout(limits::OPEN_TIMEOUT, opening).await;
         let failed = match opened {
             Ok(Ok(response)) => {
                 self.stream = Some((chosen.url, response.into_inner(), in_use));
@@ -282,7 +290,7 @@ impl Changes {
             }
             Ok(Err(status)) => Error::from_status(&status),
             Err(_) => {
-                let message = format!("{} did not answer within {:?}", chosen.url, limits::OPEN);
+                let message = format!("{} did not answer within {:?}", chosen.url, limits::OPEN_TIMEOUT);
                 Error::own(reason::DEADLINE_PASSED, Code::DeadlineExceeded, Outcome::Absent, message)
             }
         };
@@ -294,9 +302,9 @@ impl Changes {
         let mut request = WatchEventsRequest {
             parent: self.options.parent.clone(),
             selector: self.options.selector.clone(),
-            progress_interval: limits::PROGRESS.try_into().ok(),
+            progress_interval: limits::BOOKMARK_INTERVAL.try_into().ok(),
             no_follow: self.options.no_follow,
-            min_revision: self.passed,
+            min_revision: self.delivered_revision,
             ..Default::default()
         };
         match (&self.token, &self.options.from) {
@@ -308,35 +316,39 @@ impl Changes {
         request
     }
 
-    /// Leaves a stream that says nothing more.
-    fn leave(&mut self) {
+    /// Drops the current stream, marks its endpoint as failed and discards any partially received data.
+    fn drop_stream(&mut self) {
         if let Some((url, ..)) = self.stream.take() {
             self.client.inner.endpoints.failed(&url);
             self.first_workers = true;
-            self.gathered.clear();
+            self.partial_events.clear();
         }
     }
 
-    /// Goes on elsewhere after an error, unless it is one that would be the same everywhere.
-    async fn broken(&mut self, error: &Error) -> Result<(), Error> {
+    /// Handles a stream error. Returns `Ok` if the watch should resume at another replica, and the error if it is
+    /// permanent or the retry time has run out.
+    async fn handle_stream_error(&mut self, error: &Error) -> Result<(), Error> {
         tracing::debug!(%error, "a watch was interrupted; resuming it");
-        self.leave();
+        self.drop_stream();
         let endpoints = &self.client.inner.endpoints;
-        let readmitted = error.code() == Code::Unauthenticated && endpoints.has_replaced(self.access.as_ref());
-        if error.is("SLOW_CONSUMER") || readmitted {
+        let has_new_token =
+            error.code() == Code::Unauthenticated && endpoints.has_replaced_token(self.access_token.as_ref());
+        if error.is("SLOW_CONSUMER") || has_new_token {
             self.tried.clear();
             return Ok(());
         }
         if !is_transient(error) {
-            self.over = true;
+            self.finished = true;
             return Err(error.clone().with_outcome(Outcome::Absent));
         }
-        // At the first contact, where no replica is left that could fit.
-        let misfits = error.is(reason::TLS_FAILED)
+        // If TLS fails at every replica before the watch has started, retrying will not help.
+        let tls_failed_everywhere = error.is(reason::TLS_FAILED)
             && self.token.is_none()
             && (self.tried.is_empty() || self.tried.len() >= self.client.inner.endpoints.urls().len());
         let failing_since = *self.failing_since.get_or_insert_with(Instant::now);
-        if misfits || failing_since.elapsed() > self.options.give_up.unwrap_or(limits::GIVE_UP) {
+        if tls_failed_everywhere
+            || failing_since.elapsed() > self.options.give_up.unwrap_or(limits::DEFAULT_RETRY_TIMEOUT)
+        {
             self.failing_since = None;
             return Err(error.clone().with_outcome(Outcome::Absent));
         }

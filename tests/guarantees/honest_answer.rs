@@ -1,31 +1,32 @@
-//! `honest_answer`: a minority or deposed leader never answers a success, and "absent" means absent.
+//! Checks `honest_answer`: an isolated or deposed leader never reports success, and a request reported as having no
+//! effect really has none.
 //!
-//! The refusal of a retry is the last word on its request: no copy still under way may succeed after it. The refusal
-//! of a first copy is not, for another copy may be done before the caller hears of it.
+//! Refusing a retry settles its request, so no attempt that is still in flight may succeed afterwards. Refusing a first
+//! attempt does not, because a retry may succeed before the caller receives that refusal.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Verdict;
 use super::history::{Answer, Call, Condition, Cut, History, Op};
 
-/// Reasons that turn a copy away without answering its request: another one may still be done.
-const TURNED_AWAY: [&str; 4] = ["NOT_BOOTSTRAPPED", "DIVERGED", "TOO_MANY_OUTCOMES", "WINDOW_TOO_LONG"];
+/// The reasons that reject one attempt without settling its request, so that another attempt may still succeed.
+const NON_FINAL_REASONS: [&str; 4] = ["NOT_BOOTSTRAPPED", "DIVERGED", "TOO_MANY_OUTCOMES", "WINDOW_TOO_LONG"];
 
-/// Reasons that say that no entry holds the request, now or later.
-const NOT_TAKEN: [&str; 2] = ["NO_LEADER", "NOT_ACCEPTED"];
+/// The reasons which guarantee that the attempt is not in the log and never will be.
+const NOT_ACCEPTED_REASONS: [&str; 2] = ["NO_LEADER", "NOT_ACCEPTED"];
 
-/// Judges the promise.
+/// Checks that every response in `history` was truthful about the request's effect.
 pub fn judge(history: &History) -> Verdict {
     let mut verdict = Verdict::new("honest_answer");
-    judge_cuts(history, &mut verdict);
-    judge_absent(history, &mut verdict);
-    judge_not_taken(history, &mut verdict);
-    judge_final(history, &mut verdict);
+    check_isolated_replicas(history, &mut verdict);
+    check_absent(history, &mut verdict);
+    check_not_accepted(history, &mut verdict);
+    check_refusals_are_final(history, &mut verdict);
     verdict
 }
 
-/// Who is cut off from the quorum succeeds in nothing but stale reads.
-fn judge_cuts(history: &History, verdict: &mut Verdict) {
+/// Checks that a replica without a quorum serves nothing except stale reads.
+fn check_isolated_replicas(history: &History, verdict: &mut Verdict) {
     for (op, cut) in answers_while_cut(history) {
         verdict.require(op.success().is_none(), || {
             format!("op {}: replica {} answered {:?} while cut off {cut:?}", op.id, op.served_by, op.answer)
@@ -33,8 +34,8 @@ fn judge_cuts(history: &History, verdict: &mut Verdict) {
     }
 }
 
-/// Calls that were sent and answered within a time in which who answered could not reach a quorum. A run that means to
-/// judge leaders of the past must have some.
+/// Returns the calls, other than stale reads, that were sent and answered while the responding replica could not reach
+/// a quorum. A run that is meant to test deposed leaders must contain some.
 pub fn answers_while_cut(history: &History) -> Vec<(&Op, &Cut)> {
     let mut cuts: BTreeMap<u64, Vec<&Cut>> = BTreeMap::new();
     for cut in &history.cuts {
@@ -46,9 +47,9 @@ pub fn answers_while_cut(history: &History) -> Vec<(&Op, &Cut)> {
     found.collect()
 }
 
-/// A request of which every sending was answered "no" or "absent" has no effect in the log. One that its own client cancelled
-/// may have had one before: that answer says that it is taken back.
-fn judge_absent(history: &History, verdict: &mut Verdict) {
+/// Checks that a request has no effect in the log if every attempt was refused or reported as absent. Cancelled
+/// acquires are exempt, because they may have taken effect before the cancellation undid them.
+fn check_absent(history: &History, verdict: &mut Verdict) {
     let mut denied: BTreeMap<&str, bool> = BTreeMap::new();
     let mut jobs: BTreeMap<&str, &str> = BTreeMap::new();
     for op in &history.ops {
@@ -75,23 +76,23 @@ fn judge_absent(history: &History, verdict: &mut Verdict) {
     }
 }
 
-/// A request of which every sending was answered "not taken on" is not in the log, not even as one that was refused.
-fn judge_not_taken(history: &History, verdict: &mut Verdict) {
+/// Checks that a request is not in the log at all, even as a refusal, if every attempt was reported as not accepted.
+fn check_not_accepted(history: &History, verdict: &mut Verdict) {
     let mut taken: BTreeMap<&str, bool> = BTreeMap::new();
     for op in &history.ops {
         let Some(id) = &op.request_id else { continue };
-        let not = matches!(&op.answer, Answer::Absent { reason } if NOT_TAKEN.contains(&reason.as_str()));
+        let not = matches!(&op.answer, Answer::Absent { reason } if NOT_ACCEPTED_REASONS.contains(&reason.as_str()));
         *taken.entry(id).or_insert(false) |= !not;
     }
     let known: BTreeSet<&str> = history.requests.iter().map(|request| request.request_id.as_str()).collect();
     for (id, _) in taken.into_iter().filter(|(_, taken)| !taken) {
         verdict
-            .require(!known.contains(id), || format!("request {id} was answered as not taken on, and is in the log"));
+            .require(!known.contains(id), || format!("request {id} was reported as not accepted, but is in the log"));
     }
 }
 
-/// A request whose retry was refused is not done at any later revision.
-fn judge_final(history: &History, verdict: &mut Verdict) {
+/// Checks that a request does not take effect after one of its retries has been refused.
+fn check_refusals_are_final(history: &History, verdict: &mut Verdict) {
     let mut refused: BTreeMap<&str, u64> = BTreeMap::new();
     let mut requests: BTreeMap<&str, &str> = BTreeMap::new();
     for op in &history.ops {
@@ -101,7 +102,7 @@ fn judge_final(history: &History, verdict: &mut Verdict) {
         }
         if let Answer::Refused { revision: Some(at), reason, .. } = &op.answer
             && op.attempt > 1
-            && !TURNED_AWAY.contains(&reason.as_str())
+            && !NON_FINAL_REASONS.contains(&reason.as_str())
         {
             let first = refused.entry(id).or_insert(*at);
             *first = *at.min(first);
@@ -121,31 +122,31 @@ fn judge_final(history: &History, verdict: &mut Verdict) {
 #[cfg(test)]
 mod tests {
     use super::super::history::Committed;
-    use super::super::sample::{good, rejected};
+    use super::super::sample::{assert_rejected, valid_history};
     use super::*;
 
     #[test]
     fn a_success_of_an_isolated_leader_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         bad.cuts = vec![Cut { replica: 1, from: 0, until: u64::MAX }];
-        rejected(judge, &bad, "while cut off");
+        assert_rejected(judge, &bad, "while cut off");
     }
 
     #[test]
     fn a_denied_request_that_took_place_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         let acquire = bad.ops.iter_mut().find(|op| matches!(op.call, Call::Acquire { .. })).unwrap();
         acquire.answer = Answer::Absent { reason: "NOT_ACCEPTED".into() };
         let id = acquire.request_id.clone();
         for op in bad.ops.iter_mut().filter(|op| op.request_id == id) {
             op.answer = Answer::Absent { reason: "NOT_ACCEPTED".into() };
         }
-        rejected(judge, &bad, "was denied and took place");
+        assert_rejected(judge, &bad, "was denied and took place");
     }
 
     #[test]
-    fn a_request_that_nobody_took_on_and_that_is_in_the_log_is_rejected() {
-        let mut bad = good();
+    fn unaccepted_request_in_the_log_is_rejected() {
+        let mut bad = valid_history();
         let (request_id, revision, log_time) = ("refused".to_owned(), bad.to_revision, 0);
         bad.requests.push(Committed { revision, log_time, request_id: request_id.clone(), effect: false });
         let absent = |reason: &str| Op {
@@ -156,7 +157,7 @@ mod tests {
         };
         let (found, other) = (absent("NO_LEADER"), absent("UNREACHABLE"));
         bad.ops.push(found);
-        rejected(judge, &bad, "not taken on, and is in the log");
+        assert_rejected(judge, &bad, "not accepted, but is in the log");
         *bad.ops.last_mut().unwrap() = other;
         assert_eq!(
             judge(&bad).violations,
@@ -165,9 +166,10 @@ mod tests {
         );
     }
 
-    /// The sample with an acquire of which one copy was granted and another, of this attempt, was refused before that.
+    /// Returns the sample history with an extra attempt of its first acquire, which is refused with `reason` just
+    /// before the acquire is granted.
     fn refused_before(attempt: u32, reason: &str) -> History {
-        let mut history = good();
+        let mut history = valid_history();
         let granted = history.ops.iter().find(|op| matches!(op.call, Call::Acquire { .. })).unwrap().clone();
         let Answer::Ok { revision, .. } = granted.answer else { panic!("the sample's first acquire is granted") };
         let (reason, superseded_by) = (reason.into(), None);
@@ -177,19 +179,19 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_that_succeeds_after_its_retry_was_refused_is_rejected() {
-        rejected(judge, &refused_before(2, "NO_AVAILABLE_WORKER"), "had been refused for good");
+    fn success_after_a_refused_retry_is_rejected() {
+        assert_rejected(judge, &refused_before(2, "NO_AVAILABLE_WORKER"), "had been refused for good");
     }
 
     #[test]
-    fn a_first_copy_or_one_that_was_turned_away_is_not_the_last_word() {
+    fn first_attempts_and_non_final_refusals_do_not_settle_a_request() {
         assert!(judge(&refused_before(1, "NO_AVAILABLE_WORKER")).holds());
         assert!(judge(&refused_before(2, "TOO_MANY_OUTCOMES")).holds());
     }
 
     #[test]
     fn an_unknown_answer_may_have_taken_place() {
-        let mut unknown = good();
+        let mut unknown = valid_history();
         for op in &mut unknown.ops {
             op.answer = Answer::Unknown { reason: "TIMEOUT".into() };
         }

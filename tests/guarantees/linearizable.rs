@@ -1,26 +1,27 @@
-//! `linearizable`: revision order is the linearization order of writes, and of reads that did not ask for STALE.
+//! Checks `linearizable`: the revision order is a valid linearization of all writes, and of all reads that did not ask
+//! for stale data.
 //!
-//! With the revisions as witness the check is one sweep: no answer may name a revision that real time contradicts, a
-//! read shows the state that the log has at its revision, and "no worker" is true where it was said.
+//! Because each response names its revision, the check needs only one pass. No revision may contradict real-time order,
+//! each read must match the log at its revision, and a "no worker available" refusal must be true at its revision.
 //!
-//! A pool that frees more workers at once than one entry may grant can refuse while some are still free; histories
-//! with fewer than 256 workers never see it.
+//! If a pool frees more workers at once than one entry can grant, it may refuse an acquire while some are still free.
+//! This cannot happen in histories with fewer than 256 workers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Verdict;
 use super::history::{Answer, Call, Condition, Effect, Event, History, Lives, Op};
 
-/// Judges the promise.
+/// Checks that the calls in `history` are linearizable in revision order.
 pub fn judge(history: &History) -> Verdict {
     let mut verdict = Verdict::new("linearizable");
-    judge_real_time(history, &mut verdict);
-    judge_reads(history, &mut verdict);
-    judge_empty(history, &mut verdict);
+    check_real_time_order(history, &mut verdict);
+    check_reads(history, &mut verdict);
+    check_no_worker_refusals(history, &mut verdict);
     verdict
 }
 
-/// The revision that an answer names.
+/// Returns the revision in the op's response, if it has one.
 fn revision(op: &Op) -> Option<u64> {
     match &op.answer {
         Answer::Ok { revision, .. } => Some(*revision),
@@ -33,8 +34,9 @@ fn is_stale(op: &Op) -> bool {
     matches!(op.call, Call::Read { stale: true, .. })
 }
 
-/// A write lies above, a read not below, everything that had been answered when it was first sent.
-fn judge_real_time(history: &History, verdict: &mut Verdict) {
+/// Checks real-time order. A write must have a higher revision than every response received before it was first sent,
+/// and a read must not have a lower one.
+fn check_real_time_order(history: &History, verdict: &mut Verdict) {
     let mut first_sent = BTreeMap::new();
     for op in &history.ops {
         if let Some(id) = op.request() {
@@ -45,12 +47,12 @@ fn judge_real_time(history: &History, verdict: &mut Verdict) {
     let sent_at = |op: &Op| op.request().map_or(op.invoked_at, |id| first_sent[&id]);
     let mut sent: Vec<_> = history.ops.iter().filter(|op| !is_stale(op) && revision(op).is_some()).collect();
     sent.sort_by_cached_key(|op| sent_at(op));
-    let mut heard: Vec<_> = history.ops.iter().filter_map(|op| Some((op.returned_at?, revision(op)?))).collect();
-    heard.sort_unstable();
+    let mut responses: Vec<_> = history.ops.iter().filter_map(|op| Some((op.returned_at?, revision(op)?))).collect();
+    responses.sort_unstable();
     let (mut floor, mut next) = (0, 0);
     for op in sent {
-        while next < heard.len() && heard[next].0 < sent_at(op) {
-            floor = floor.max(heard[next].1);
+        while next < responses.len() && responses[next].0 < sent_at(op) {
+            floor = floor.max(responses[next].1);
             next += 1;
         }
         let at = revision(op).expect("filtered for it");
@@ -61,8 +63,8 @@ fn judge_real_time(history: &History, verdict: &mut Verdict) {
     }
 }
 
-/// A read shows what the log has at its revision.
-fn judge_reads(history: &History, verdict: &mut Verdict) {
+/// Checks that each read matches the state of the log at its revision.
+fn check_reads(history: &History, verdict: &mut Verdict) {
     let lives = history.lives();
     for op in &history.ops {
         let (Call::Read { worker, .. }, Some((at, effect))) = (&op.call, op.success()) else { continue };
@@ -85,23 +87,23 @@ fn judge_reads(history: &History, verdict: &mut Verdict) {
     }
 }
 
-/// The last epoch or run of a worker at a revision.
+/// Returns the worker's newest epoch or run token as of revision `at`.
 fn newest_token(lives: &Lives<'_>, worker: &str, at: u64) -> u64 {
     let drawn = |event: &&&Event| matches!(event.to, Some(Condition::Busy | Condition::Cleaning));
     let last = lives.of(worker).iter().rev().filter(|event| event.revision <= at).find(drawn);
     last.map_or(0, |event| if event.to == Some(Condition::Busy) { event.epoch } else { event.run })
 }
 
-/// Where an acquire that any worker would have satisfied was answered "none", none was free.
-fn judge_empty(history: &History, verdict: &mut Verdict) {
-    let mut refused: Vec<(u64, &str, u64)> = history.ops.iter().filter_map(empty).collect();
+/// Checks that no worker was free when an acquire without a selector was refused for lack of workers.
+fn check_no_worker_refusals(history: &History, verdict: &mut Verdict) {
+    let mut refused: Vec<(u64, &str, u64)> = history.ops.iter().filter_map(no_worker_refusal).collect();
     refused.sort_unstable();
     let mut free: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     let mut next = 0;
     let events: Vec<_> = history.events.iter().filter(|event| event.moves()).collect();
     for (at, pool, op) in refused {
         while next < events.len() && events[next].revision < at {
-            note_free(&mut free, events[next]);
+            update_free_workers(&mut free, events[next]);
             next += 1;
         }
         let within = events[next..].iter().take_while(|event| event.revision == at);
@@ -111,7 +113,7 @@ fn judge_empty(history: &History, verdict: &mut Verdict) {
     }
 }
 
-fn empty(op: &Op) -> Option<(u64, &str, u64)> {
+fn no_worker_refusal(op: &Op) -> Option<(u64, &str, u64)> {
     match (&op.call, &op.answer) {
         (Call::Acquire { pool, any: true, .. }, Answer::Refused { revision: Some(at), reason, .. })
             if reason == "NO_AVAILABLE_WORKER" =>
@@ -122,7 +124,7 @@ fn empty(op: &Op) -> Option<(u64, &str, u64)> {
     }
 }
 
-fn note_free<'a>(free: &mut BTreeMap<&'a str, BTreeSet<&'a str>>, event: &'a Event) {
+fn update_free_workers<'a>(free: &mut BTreeMap<&'a str, BTreeSet<&'a str>>, event: &'a Event) {
     let pool = event.worker.rsplit_once('/').map_or("", |(pool, _)| pool);
     let workers = free.entry(pool).or_default();
     if event.to == Some(Condition::Available) {
@@ -134,12 +136,12 @@ fn note_free<'a>(free: &mut BTreeMap<&'a str, BTreeSet<&'a str>>, event: &'a Eve
 
 #[cfg(test)]
 mod tests {
-    use super::super::sample::{good, rejected};
+    use super::super::sample::{assert_rejected, valid_history};
     use super::*;
 
     #[test]
-    fn a_write_below_what_was_answered_before_is_rejected() {
-        let mut bad = good();
+    fn write_ordered_before_an_earlier_response_is_rejected() {
+        let mut bad = valid_history();
         let last = bad.ops.last().unwrap().clone();
         bad.ops.push(Op {
             id: 99,
@@ -150,29 +152,29 @@ mod tests {
             answer: Answer::Ok { revision: 1, effect: Effect::Done },
             ..last
         });
-        rejected(judge, &bad, "had been answered before");
+        assert_rejected(judge, &bad, "had been answered before");
     }
 
     #[test]
     fn a_stale_read_that_was_not_asked_for_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         let read = bad.ops.iter_mut().find(|op| matches!(op.call, Call::Read { .. })).unwrap();
         read.answer = Answer::Ok { revision: 2, effect: Effect::Seen { state: Condition::Cleaning, token: 10 } };
-        rejected(judge, &bad, "had been answered before");
+        assert_rejected(judge, &bad, "had been answered before");
     }
 
     #[test]
-    fn a_read_of_what_never_was_is_rejected() {
-        let mut bad = good();
+    fn read_of_a_state_that_never_existed_is_rejected() {
+        let mut bad = valid_history();
         let read = bad.ops.iter_mut().find(|op| matches!(op.call, Call::Read { .. })).unwrap();
         let Answer::Ok { effect, .. } = &mut read.answer else { unreachable!() };
         *effect = Effect::Seen { state: Condition::Lost, token: 1 };
-        rejected(judge, &bad, "the log has");
+        assert_rejected(judge, &bad, "the log has");
     }
 
     #[test]
     fn no_worker_while_one_is_free_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         let free = bad.events.iter().rfind(|event| event.to == Some(Condition::Available)).unwrap().revision;
         bad.to_revision = free + 5;
         let last = bad.ops.last().unwrap().clone();
@@ -188,6 +190,6 @@ mod tests {
             },
             ..last
         });
-        rejected(judge, &bad, "was free");
+        assert_rejected(judge, &bad, "was free");
     }
 }

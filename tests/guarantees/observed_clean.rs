@@ -1,11 +1,12 @@
-//! `observed_clean`: a worker that passed was seen to be clean, by its own run, with nothing of an earlier job left.
+//! Checks `observed_clean`: a worker only passes cleaning if that same cleaning run observed it to be clean, with
+//! nothing left of an earlier job.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Verdict;
 use super::history::{Condition, Deed, History};
 
-/// Judges the promise for histories that have host records.
+/// Checks that every successful cleaning run observed a clean host. Checks nothing if `history` has no host records.
 pub fn judge(history: &History) -> Verdict {
     let mut verdict = Verdict::new("observed_clean");
     if history.hosts.is_empty() {
@@ -45,31 +46,31 @@ pub fn judge(history: &History) -> Verdict {
 
 #[cfg(test)]
 mod tests {
-    use super::super::sample::{good, rejected};
+    use super::super::sample::{assert_rejected, valid_history};
     use super::*;
 
     #[test]
     fn a_pass_that_nobody_observed_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         bad.hosts.retain(|record| !matches!(record.deed, Deed::RunObserved { .. }));
-        rejected(judge, &bad, "observed: None");
+        assert_rejected(judge, &bad, "observed: None");
     }
 
     #[test]
     fn a_pass_with_residue_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         for record in &mut bad.hosts {
             if let Deed::RunObserved { residue, .. } = &mut record.deed {
                 *residue = 1;
             }
         }
-        rejected(judge, &bad, "observed: Some(1)");
+        assert_rejected(judge, &bad, "observed: Some(1)");
     }
 
     #[test]
     fn an_observation_that_overlooks_a_live_job_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         bad.hosts.retain(|record| !matches!(record.deed, Deed::JobGone { .. }));
-        rejected(judge, &bad, "saw nothing while");
+        assert_rejected(judge, &bad, "saw nothing while");
     }
 }

@@ -1,28 +1,29 @@
-//! `single_holder`: at every revision a worker has at most one live lease, and its tokens grow strictly, for ever.
+//! Checks `single_holder`: at every revision a worker has at most one live lease, and its tokens always increase
+//! strictly.
 //!
-//! Judged three times over: in the committed moves, in the answers to clients, and on the host itself, where two jobs
-//! at once would do the harm.
+//! This is checked in three places: in the committed transitions, in the responses to clients, and on the host itself,
+//! where two concurrent jobs would do the damage.
 
 use std::collections::BTreeMap;
 
 use super::Verdict;
 use super::history::{Call, Condition, Deed, Effect, Event, History};
 
-/// Judges the promise.
+/// Checks that no worker in `history` ever had two holders at once.
 pub fn judge(history: &History) -> Verdict {
     let mut verdict = Verdict::new("single_holder");
-    for (worker, moves) in history.lives().iter() {
-        judge_moves(worker, moves, &mut verdict);
+    for (worker, transitions) in history.lives().iter() {
+        check_transitions(worker, transitions, &mut verdict);
     }
-    judge_grants(history, &mut verdict);
-    judge_hosts(history, &mut verdict);
+    check_grants(history, &mut verdict);
+    check_hosts(history, &mut verdict);
     verdict
 }
 
-/// One lease at a time, and every token above the one before.
-fn judge_moves(worker: &str, moves: &[&Event], verdict: &mut Verdict) {
+/// Checks that a worker has one lease at a time, and that each of its tokens is higher than the previous one.
+fn check_transitions(worker: &str, transitions: &[&Event], verdict: &mut Verdict) {
     let (mut token, mut open) = (0, None);
-    for event in moves {
+    for event in transitions {
         let at = event.position();
         match event.to {
             Some(Condition::Busy) if event.from != Some(Condition::Busy) => {
@@ -46,8 +47,9 @@ fn judge_moves(worker: &str, moves: &[&Event], verdict: &mut Verdict) {
     }
 }
 
-/// No epoch of a worker was promised to two jobs, and what was promised was committed for that job.
-fn judge_grants(history: &History, verdict: &mut Verdict) {
+/// Checks that no epoch of a worker was granted to two jobs, and that every acknowledged grant was committed for its
+/// job.
+fn check_grants(history: &History, verdict: &mut Verdict) {
     let lives = history.lives();
     let mut holders: BTreeMap<(&str, u64), &str> = BTreeMap::new();
     for op in &history.ops {
@@ -66,15 +68,18 @@ fn judge_grants(history: &History, verdict: &mut Verdict) {
     }
 }
 
-/// On the host no job begins while another job's processes are there.
-fn judge_hosts(history: &History, verdict: &mut Verdict) {
+/// Checks that no job starts on a worker while another job's processes are still running there.
+fn check_hosts(history: &History, verdict: &mut Verdict) {
     let mut running: BTreeMap<&str, u64> = BTreeMap::new();
     for record in &history.hosts {
         match record.deed {
             Deed::JobStarted { epoch } => {
                 let other = running.insert(&record.worker, epoch);
                 verdict.require(other.is_none_or(|other| other == epoch), || {
-                    format!("{}: job of epoch {epoch} began beside the one of {other:?}", record.worker)
+                    format!(
+                        "{}: job of epoch {epoch} started while another job was running, with epoch {other:?}",
+                        record.worker
+                    )
                 });
             }
             Deed::JobGone { epoch } => {
@@ -89,48 +94,48 @@ fn judge_hosts(history: &History, verdict: &mut Verdict) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::sample::{good, rejected};
+    use super::super::sample::{assert_rejected, valid_history};
     use super::*;
 
     #[test]
-    fn a_second_lease_beside_a_live_one_is_rejected() {
-        let mut bad = good();
+    fn overlapping_leases_are_rejected() {
+        let mut bad = valid_history();
         let grant = bad.events.iter().position(|event| event.to == Some(Condition::Busy)).unwrap();
         let mut twice = bad.events[grant].clone();
         (twice.revision, twice.epoch, twice.job) = (twice.revision + 1, twice.epoch + 1, "thief".into());
         bad.events.insert(grant + 1, twice);
-        rejected(judge, &bad, "leased while epoch");
+        assert_rejected(judge, &bad, "leased while epoch");
     }
 
     #[test]
     fn a_token_used_again_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         let last = bad.events.iter().rposition(|event| event.to == Some(Condition::Busy)).unwrap();
         bad.events[last].epoch = 1;
-        rejected(judge, &bad, "is not above token");
+        assert_rejected(judge, &bad, "is not above token");
     }
 
     #[test]
     fn a_run_below_the_epoch_it_follows_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         let ended = bad.events.iter().position(|event| event.from == Some(Condition::Busy)).unwrap();
         bad.events[ended].run = 1;
-        rejected(judge, &bad, "run 1 is not above token");
+        assert_rejected(judge, &bad, "run 1 is not above token");
     }
 
     #[test]
     fn one_epoch_promised_to_two_jobs_is_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         let mut op = bad.ops.iter().find(|op| matches!(op.call, Call::Acquire { .. })).unwrap().clone();
         op.call = Call::Acquire { pool: "p".into(), job: "thief".into(), wait_ms: 0, any: true };
         bad.ops.push(op);
-        rejected(judge, &bad, "was promised to");
+        assert_rejected(judge, &bad, "was promised to");
     }
 
     #[test]
     fn two_jobs_on_one_host_are_rejected() {
-        let mut bad = good();
+        let mut bad = valid_history();
         bad.hosts.retain(|record| !matches!(record.deed, Deed::JobGone { .. }));
-        rejected(judge, &bad, "began beside");
+        assert_rejected(judge, &bad, "started while another job was running");
     }
 }

@@ -1,10 +1,11 @@
-//! Clients: acquire, run a job, renew, return; they retry what was not answered, die, sleep too long, and are stubborn.
+//! Simulated clients, which acquire a worker, run a job, renew the lease and return the worker. They retry unanswered
+//! requests, and they also crash, pause for too long and use leases that have ended.
 //!
 //! ```text
 //!   Idle ──acquire──> Asking ──granted──> Holding ──job done──> Returning ──answered──> Idle
 //! ```
 //!
-//! Never here: a guess at what the registry did; a client knows its answers.
+//! A client only knows what its responses have told it. It never inspects the registry to find out what a request did.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,34 +22,35 @@ use remuda_registry::{
 use remuda_tests::guarantees::history::{Answer, Call};
 use remuda_tests::guarantees::in_turn;
 
-use crate::cluster::{Ask, BRIEF, POOLS};
+use crate::cluster::{ClusterCall, POOLS, TRANSIENT_POOL};
 use crate::operators;
 use crate::record::Sent;
-use crate::world::{AGENTS, Message, Origin, Phase, Timer, WORKERS, World};
+use crate::world::{AGENTS, Message, Origin, Phase, Timer, WORKERS_PER_AGENT, World};
 
-/// Times of the client library that the simulation stands in for.
+/// Timing constants that stand in for those of the real client library.
 mod limits {
-    /// Before a request that was not answered is sent again.
+    /// The delay before an unanswered request is sent again.
     pub(super) const RETRY_MS: u64 = 1_200;
-    /// The same, in haste: while the copy before it may well be under way.
-    pub(super) const HASTE_MS: u64 = 40;
-    /// The window of a request: shorter than the latest messages are late.
-    pub(super) const WINDOW_MS: u64 = 15_000;
-    /// A lease is renewed so often.
+    /// The delay before an early retry, which is sent while the previous attempt is probably still in flight.
+    pub(super) const EARLY_RETRY_MS: u64 = 40;
+    /// How long a request stays valid. This is shorter than the longest message delay, so some attempts arrive too
+    /// late.
+    pub(super) const REQUEST_LIFETIME_MS: u64 = 15_000;
+    /// The interval between lease renewals.
     pub(super) const RENEW_MS: u64 = 2_500;
-    /// A request that is sent this often is given up.
-    pub(super) const ATTEMPTS: u32 = 40;
+    /// The number of attempts after which a client gives up on a request.
+    pub(super) const MAX_ATTEMPTS: u32 = 40;
 }
 
-/// A job that ends with this status says that its worker is broken.
-pub(crate) const BROKEN_CODE: u8 = 75;
-/// Keys of jobs: so few that some are fenced.
-pub(crate) const KEYS: [&str; 3] = ["build", "test", "nightly"];
+/// The exit code with which a job declares its worker broken.
+pub(crate) const BROKEN_EXIT_CODE: u8 = 75;
+/// The job keys that clients use. There are few enough that some of them get blocked.
+pub(crate) const JOB_KEYS: [&str; 3] = ["build", "test", "nightly"];
 
-/// The refusal of a copy that comes after its window.
+/// The refusal reason for an attempt that arrives after its request has expired.
 pub(crate) const TOO_OLD: &str = "REQUEST_TOO_OLD";
 
-/// A grant as the client gets it.
+/// A granted lease, as the client receives it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Grant {
     pub(crate) worker: WorkerId,
@@ -62,19 +64,19 @@ impl Grant {
     }
 }
 
-/// What a client does by itself.
+/// The timers of a simulated client.
 #[derive(Debug, Clone)]
 pub(crate) enum ClientTimer {
-    Go,
+    Start,
     Retry { seq: u64 },
     Renew { epoch: Token },
     Done { epoch: Token },
     Execute { epoch: Token },
 }
 
-/// A request with all it takes to send it again.
+/// A request in flight, with everything that is needed to retry it.
 #[derive(Debug, Clone)]
-struct Asking {
+struct PendingRequest {
     seq: u64,
     not_after: u64,
     answered_below: u64,
@@ -91,26 +93,26 @@ struct Held {
     job: String,
 }
 
-/// One client after another under the same number.
+/// A slot for a simulated client. When a client dies, a new one takes over the slot.
 pub(crate) struct Client {
     number: usize,
-    life: u64,
+    instance: u64,
     seq: u64,
-    asking: Option<Asking>,
+    pending: Option<PendingRequest>,
     held: Option<Held>,
     asleep_until: u64,
 }
 
 impl Client {
     pub(crate) fn new(number: usize) -> Self {
-        Self { number, life: 1, seq: 0, asking: None, held: None, asleep_until: 0 }
+        Self { number, instance: 1, seq: 0, pending: None, held: None, asleep_until: 0 }
     }
 
     fn id(&self) -> ClientId {
-        ClientId::from(format!("client-{}-{}", self.number, self.life))
+        ClientId::from(format!("client-{}-{}", self.number, self.instance))
     }
 
-    /// Whether it is the living holder of this epoch.
+    /// Returns `true` if this client is alive and holds the lease with this epoch.
     pub(crate) fn holds(&self, worker: &WorkerId, epoch: Token) -> bool {
         self.held.as_ref().is_some_and(|held| held.worker == *worker && held.epoch == epoch)
     }
@@ -124,83 +126,89 @@ fn secret(job: &str) -> SecretHash {
     SecretHash(hash)
 }
 
-/// The worker of a number; the last of each agent's is in the other pool.
+/// Returns the id of the worker with the given index. The last worker of each agent but the first is in the second
+/// pool.
 pub(crate) fn worker(number: usize) -> WorkerId {
-    let pool = if number % WORKERS == WORKERS - 1 && number > WORKERS { POOLS[1] } else { POOLS[0] };
+    let pool = if number % WORKERS_PER_AGENT == WORKERS_PER_AGENT - 1 && number > WORKERS_PER_AGENT {
+        POOLS[1]
+    } else {
+        POOLS[0]
+    };
     WorkerId::new(pool, format!("w{number}"))
 }
 
 impl World {
-    /// A client dies and leaves its lease behind; another begins.
+    /// Kills a client without returning its lease, and starts a new client in its place.
     pub(crate) fn kill_client(&mut self, number: usize) {
         let client = &mut self.clients[number];
-        client.life += 1;
-        (client.asking, client.held, client.seq, client.asleep_until) = (None, None, 0, 0);
-        let life = client.life;
+        client.instance += 1;
+        (client.pending, client.held, client.seq, client.asleep_until) = (None, None, 0, 0);
+        let instance = client.instance;
         self.faults.client_deaths += 1;
-        self.after(700, Timer::Client { client: number, life, timer: ClientTimer::Go });
+        self.after(700, Timer::Client { client: number, instance, timer: ClientTimer::Start });
     }
 
-    pub(crate) fn client_timer(&mut self, client: usize, life: u64, timer: ClientTimer) {
-        if self.clients[client].life != life {
+    pub(crate) fn client_timer(&mut self, client: usize, instance: u64, timer: ClientTimer) {
+        if self.clients[client].instance != instance {
             return;
         }
         if self.fault(6) {
-            // It sleeps through everything and then goes on as if nothing had been.
+            // Pause the client. It later continues as if no time had passed.
             self.clients[client].asleep_until = self.now + self.rng.below(30_000);
         }
         let asleep = self.clients[client].asleep_until;
         if asleep > self.now {
             self.faults.client_pauses += 1;
-            self.after(asleep - self.now, Timer::Client { client, life, timer });
+            self.after(asleep - self.now, Timer::Client { client, instance, timer });
             return;
         }
         match timer {
-            ClientTimer::Go => self.go(client),
+            ClientTimer::Start => self.start_next_job(client),
             ClientTimer::Retry { seq } => {
-                let waits = self.clients[client].asking.as_ref().is_some_and(|asking| asking.seq == seq);
-                if waits && !self.cancels(client) {
+                let waits = self.clients[client].pending.as_ref().is_some_and(|pending| pending.seq == seq);
+                if waits && !self.maybe_cancel(client) {
                     self.faults.retries += 1;
-                    self.ask_again(client);
+                    self.send_attempt(client);
                 }
             }
             ClientTimer::Renew { epoch } => self.renew(client, epoch),
-            ClientTimer::Done { epoch } => self.give_back(client, epoch),
-            ClientTimer::Execute { epoch } => self.ask_execute(client, epoch),
+            ClientTimer::Done { epoch } => self.return_worker(client, epoch),
+            ClientTimer::Execute { epoch } => self.send_execute(client, epoch),
         }
     }
 
     fn timer(&mut self, client: usize, delay: u64, timer: ClientTimer) {
-        let life = self.clients[client].life;
-        self.after(delay, Timer::Client { client, life, timer });
+        let instance = self.clients[client].instance;
+        self.after(delay, Timer::Client { client, instance, timer });
     }
 
-    /// An idle client reads or acquires.
-    fn go(&mut self, client: usize) {
-        if self.phase == Phase::Quiet || self.clients[client].asking.is_some() || self.clients[client].held.is_some() {
+    /// Makes an idle client send an acquire, sometimes preceded by a read.
+    fn start_next_job(&mut self, client: usize) {
+        if self.phase == Phase::Quiet || self.clients[client].pending.is_some() || self.clients[client].held.is_some() {
             return;
         }
         if self.rng.chance(500) {
             self.read(client);
         }
-        let pool = if self.rng.chance(100) { BRIEF } else { POOLS[usize::from(self.rng.chance(250))] };
-        let (selector, name) = self.wants();
-        let longest = if pool == BRIEF { 30_000 } else { 9_000 };
+        let pool = if self.rng.chance(100) { TRANSIENT_POOL } else { POOLS[usize::from(self.rng.chance(250))] };
+        let (selector, name) = self.random_placement();
+        let longest = if pool == TRANSIENT_POOL { 30_000 } else { 9_000 };
         let wait = if self.rng.chance(600) { Millis(1_000 + self.rng.below(longest)) } else { Millis(0) };
         let team = self.team(client, pool);
-        // A selector that excludes the coveted worker would keep the job from preempting its holder.
-        let (selector, name) = match self.coveted(team) {
-            Some(coveted) if name.is_none() => (Selector::default(), Some(coveted)),
+        // A selector that excludes the contested worker would keep the job from preempting its holder.
+        let (selector, name) = match self.contested_worker(team) {
+            Some(contested) if name.is_none() => (Selector::default(), Some(contested)),
             _ => (selector, name),
         };
         let any = selector == Selector::default() && name.is_none();
         let number = &self.clients[client];
-        let job = format!("job-{client}-{}-{}", number.life, number.seq + 1);
+        let job = format!("job-{client}-{}-{}", number.instance, number.seq + 1);
         let job = team.map_or_else(|| job.clone(), |team| in_turn::job(&job, team, any));
         let mut job_labels = self.job_labels(pool, team, &job);
         job_labels.extend(team.map(|team| (in_turn::LABEL.into(), team.into())));
-        let wait = if team.is_some_and(|team| team != in_turn::NIGHTLY) { wait.max(self.long()) } else { wait };
-        // A limit may refuse it while workers are free.
+        let wait =
+            if team.is_some_and(|team| team != in_turn::NIGHTLY) { wait.max(self.long_duration()) } else { wait };
+        // A team's limit can cause a refusal even while workers are free.
         let any = any && team != Some(in_turn::LIMITED);
         let command = Command::AcquireWorker(Box::new(AcquireWorker {
             pool: PoolId::from(pool),
@@ -214,73 +222,75 @@ impl World {
             wait,
             priority: u32::try_from(self.rng.below(3)).expect("a small number"),
         }));
-        self.ask(client, command, Call::Acquire { pool: pool.into(), job, wait_ms: wait.0, any });
+        self.start_request(client, command, Call::Acquire { pool: pool.into(), job, wait_ms: wait.0, any });
     }
 
-    /// Labels of a job: mostly one of a few keys.
+    /// Returns random labels for a job. Most jobs get one of a few job keys.
     fn job_labels(&mut self, pool: &str, team: Option<&str>, job: &str) -> Labels {
         if self.rng.chance(100) {
             return Labels::new();
         }
-        let key = KEYS[self.rng.index(KEYS.len())];
+        let key = JOB_KEYS[self.rng.index(JOB_KEYS.len())];
         let name = team.map_or_else(|| key.to_owned(), |team| format!("{team}/{key}"));
         self.record.keys.insert(job.to_owned(), (pool.to_owned(), name));
         [("job-key".into(), key.into())].into()
     }
 
-    /// Which workers would do: mostly any, else those of a label, or one by its name.
-    fn wants(&mut self) -> (Selector, Option<Arc<str>>) {
+    /// Returns a random selector and worker name for an acquire. Most acquires accept any worker.
+    fn random_placement(&mut self) -> (Selector, Option<Arc<str>>) {
         match self.rng.below(10) {
             0 => {
                 let host = World::label(self.rng.index(AGENTS));
                 let condition = Condition::In(BTreeSet::from([host]));
                 (Selector::new(vec![Requirement { key: "host".into(), condition }]), None)
             }
-            1 => (Selector::default(), Some(worker(self.rng.index(AGENTS * WORKERS)).name)),
+            1 => (Selector::default(), Some(worker(self.rng.index(AGENTS * WORKERS_PER_AGENT)).name)),
             _ => (Selector::default(), None),
         }
     }
 
     fn read(&mut self, client: usize) {
-        let number = self.rng.index(AGENTS * WORKERS);
+        let number = self.rng.index(AGENTS * WORKERS_PER_AGENT);
         let replica = self.rng.index(3);
         let worker = worker(number);
         let call = Call::Read { worker: worker.to_string(), stale: false };
         let process = self.clients[client].id().to_string();
         let op = self.record.sent(self.now, Sent { process, call, request: None, attempt: 1 });
-        let from = Origin::Client { client, life: self.clients[client].life };
-        self.send(Message::Ask(Ask::Read { from, op, worker, replica }));
+        let from = Origin::Client { client, instance: self.clients[client].instance };
+        self.send(Message::ClusterCall(ClusterCall::Read { from, op, worker, replica }));
     }
 
-    /// Begins a request.
-    fn ask(&mut self, client: usize, command: Command, call: Call) {
-        // Some allow for no retry: a copy that has to be sent again comes after their window.
-        let window = if self.rng.chance(50) { limits::RETRY_MS } else { limits::WINDOW_MS };
-        let not_after = self.heard_time().0 + window;
-        // A client need not say at once which answers it has: then nothing but the record keeps a late copy out.
-        let keeps_back = if self.rng.chance(500) { self.rng.below(5) } else { 0 };
-        let it = &mut self.clients[client];
-        it.seq += 1;
-        let (seq, answered_below) = (it.seq, it.seq.saturating_sub(keeps_back).max(1));
-        it.asking = Some(Asking { seq, not_after, answered_below, attempts: 0, command, call, ops: Vec::new() });
-        self.ask_again(client);
+    /// Starts a new request and sends its first attempt.
+    fn start_request(&mut self, client: usize, command: Command, call: Call) {
+        // Some requests expire so soon that any retry arrives too late.
+        let window = if self.rng.chance(50) { limits::RETRY_MS } else { limits::REQUEST_LIFETIME_MS };
+        let not_after = self.client_log_time().0 + window;
+        // A client may delay acknowledging its responses. Then only the stored outcome prevents a late attempt from
+        // taking effect.
+        let unacknowledged = if self.rng.chance(500) { self.rng.below(5) } else { 0 };
+        let state = &mut self.clients[client];
+        state.seq += 1;
+        let (seq, answered_below) = (state.seq, state.seq.saturating_sub(unacknowledged).max(1));
+        state.pending =
+            Some(PendingRequest { seq, not_after, answered_below, attempts: 0, command, call, ops: Vec::new() });
+        self.send_attempt(client);
     }
 
-    /// Sends the request under way, for the first time or again.
-    fn ask_again(&mut self, client: usize) {
-        let (now, it) = (self.now, &mut self.clients[client]);
-        let (id, life) = (it.id(), it.life);
-        let Some(asking) = &mut it.asking else { return };
-        asking.attempts += 1;
-        if asking.attempts > limits::ATTEMPTS {
-            it.asking = None;
-            it.held = None;
-            self.timer(client, 1_000, ClientTimer::Go);
+    /// Sends the next attempt of the client's pending request.
+    fn send_attempt(&mut self, client: usize) {
+        let (now, state) = (self.now, &mut self.clients[client]);
+        let (id, instance) = (state.id(), state.instance);
+        let Some(pending) = &mut state.pending else { return };
+        pending.attempts += 1;
+        if pending.attempts > limits::MAX_ATTEMPTS {
+            state.pending = None;
+            state.held = None;
+            self.timer(client, 1_000, ClientTimer::Start);
             return;
         }
-        let request = RequestId::Numbered { client: id.clone(), seq: asking.seq };
+        let request = RequestId::Numbered { client: id.clone(), seq: pending.seq };
         let (attempt, not_after, seq, answered_below) =
-            (asking.attempts, asking.not_after, asking.seq, asking.answered_below);
+            (pending.attempts, pending.not_after, pending.seq, pending.answered_below);
         let mut identity = [0; 16];
         identity[..8].copy_from_slice(&seq.to_be_bytes());
         let mark = RequestMark {
@@ -291,117 +301,126 @@ impl World {
             answered_below,
         };
         let sent =
-            Sent { process: id.to_string(), call: asking.call.clone(), request: Some((&request, not_after)), attempt };
+            Sent { process: id.to_string(), call: pending.call.clone(), request: Some((&request, not_after)), attempt };
         let op = self.record.sent(now, sent);
-        asking.ops.push(op);
-        let request = Request { mark: Some(mark), command: asking.command.clone() };
-        let message = Message::Ask(Ask::Write { from: Origin::Client { client, life }, op, request });
-        // Only a copy that says that it is one may be doubled: the first answer to a first copy is final.
+        pending.ops.push(op);
+        let request = Request { mark: Some(mark), command: pending.command.clone() };
+        let message =
+            Message::ClusterCall(ClusterCall::Write { from: Origin::Client { client, instance }, op, request });
+        // Only retries may be duplicated by the network, because the response to a first attempt is treated as final.
         if attempt > 1 {
-            self.send_any(message)
+            self.send_duplicable(message)
         } else {
             self.send(message)
         }
-        let patience = if self.rng.chance(300) { limits::HASTE_MS } else { limits::RETRY_MS };
-        self.timer(client, patience, ClientTimer::Retry { seq });
+        let retry_delay = if self.rng.chance(300) { limits::EARLY_RETRY_MS } else { limits::RETRY_MS };
+        self.timer(client, retry_delay, ClientTimer::Retry { seq });
     }
 
-    /// An answer has come; the request under way is over unless its effect is unknown.
+    /// Handles a response to a client. It completes the pending request, unless the request has to be retried.
     pub(crate) fn client_answered(
         &mut self,
         client: usize,
-        life: u64,
+        instance: u64,
         op: usize,
         answer: &Answer,
         grant: Option<Box<Grant>>,
     ) {
-        let it = &mut self.clients[client];
-        if it.life != life {
+        let state = &mut self.clients[client];
+        if state.instance != instance {
             return;
         }
-        let Some(asking) = it.asking.take_if(|asking| asking.ops.contains(&op)) else {
+        let Some(pending) = state.pending.take_if(|pending| pending.ops.contains(&op)) else {
             self.renewal_answered(client, op, answer);
             return;
         };
-        match (answer, &asking.call, grant) {
-            (Answer::Unknown { reason }, ..) if reason == TOO_OLD => self.rest(client),
-            (Answer::Unknown { .. } | Answer::Absent { .. }, ..) => it.asking = Some(asking),
+        match (answer, &pending.call, grant) {
+            (Answer::Unknown { reason }, ..) if reason == TOO_OLD => self.become_idle(client),
+            (Answer::Unknown { .. } | Answer::Absent { .. }, ..) => state.pending = Some(pending),
             (Answer::Ok { .. }, Call::Acquire { job, .. }, Some(grant)) => {
                 let (worker, epoch) = (grant.worker, grant.epoch);
-                it.held = Some(Held { worker, epoch, job: job.clone() });
-                let least = if job.ends_with(in_turn::NIGHTLY) { self.long().0 } else { 0 };
+                state.held = Some(Held { worker, epoch, job: job.clone() });
+                let least = if job.ends_with(in_turn::NIGHTLY) { self.long_duration().0 } else { 0 };
                 self.timer(client, 1, ClientTimer::Renew { epoch });
                 self.timer(client, 2, ClientTimer::Execute { epoch });
-                let works = least.max(300 + self.rng.below(6_000));
-                self.timer(client, works, ClientTimer::Done { epoch });
+                let job_duration = least.max(300 + self.rng.below(6_000));
+                self.timer(client, job_duration, ClientTimer::Done { epoch });
             }
-            _ => self.rest(client),
+            _ => self.become_idle(client),
         }
     }
 
-    /// A client that has waited for long enough asks for an end to its acquire, whatever became of it.
-    fn cancels(&mut self, client: usize) -> bool {
-        let it = &self.clients[client];
-        let Some(asking) = it.asking.as_ref().filter(|asking| matches!(asking.call, Call::Acquire { .. })) else {
+    /// Randomly cancels the client's pending acquire, whatever its state. Returns `true` if it did.
+    fn maybe_cancel(&mut self, client: usize) -> bool {
+        let state = &self.clients[client];
+        let Some(pending) = state.pending.as_ref().filter(|pending| matches!(pending.call, Call::Acquire { .. }))
+        else {
             return false;
         };
-        let request = RequestId::Numbered { client: it.id(), seq: asking.seq };
-        let (not_after, below) = (LogTime(asking.not_after), asking.seq);
-        // Some must wait for long.
+        let request = RequestId::Numbered { client: state.id(), seq: pending.seq };
+        let (not_after, below) = (LogTime(pending.not_after), pending.seq);
+        // Cancel less often in a shared pool, where some acquires must wait for a long time.
         if !self.rng.chance(if self.shared { 10 } else { 60 }) {
             return false;
         }
         let call = Call::Cancel { acquire: request.to_string() };
-        self.ask(client, Command::CancelAcquire { request, not_after }, call);
-        // Who cancels has no answer to the acquire: to forget its row would be to forget what is to be cancelled.
-        if let Some(asking) = &mut self.clients[client].asking {
-            asking.answered_below = asking.answered_below.min(below);
+        self.start_request(client, Command::CancelAcquire { request, not_after }, call);
+        // The client has no response to the acquire, so it must not acknowledge it. The registry would forget the
+        // request to cancel.
+        if let Some(pending) = &mut self.clients[client].pending {
+            pending.answered_below = pending.answered_below.min(below);
         }
         true
     }
 
-    /// A client holds nothing, and begins anew after a while.
-    fn rest(&mut self, client: usize) {
+    /// Clears the client's lease and schedules its next acquire.
+    fn become_idle(&mut self, client: usize) {
         self.clients[client].held = None;
         let idle = 100 + self.rng.below(900);
-        self.timer(client, idle, ClientTimer::Go);
+        self.timer(client, idle, ClientTimer::Start);
     }
 
     fn renew(&mut self, client: usize, epoch: Token) {
-        let it = &self.clients[client];
-        let Some(held) = it.held.clone().filter(|held| held.epoch == epoch) else { return };
-        let (process, life) = (it.id().to_string(), it.life);
+        let state = &self.clients[client];
+        let Some(held) = state.held.clone().filter(|held| held.epoch == epoch) else { return };
+        let (process, instance) = (state.id().to_string(), state.instance);
         let call = Call::Renew { worker: held.worker.to_string(), epoch: epoch.0 };
         let op = self.record.sent(self.now, Sent { process, call, request: None, attempt: 1 });
         let renewal = Renewal { worker: held.worker, epoch, secret: secret(&held.job), ttl: None };
         let request = Request::unmarked(Command::RenewLeases { renewals: vec![renewal] });
-        self.send_any(Message::Ask(Ask::Write { from: Origin::Client { client, life }, op, request }));
+        self.send_duplicable(Message::ClusterCall(ClusterCall::Write {
+            from: Origin::Client { client, instance },
+            op,
+            request,
+        }));
         self.timer(client, limits::RENEW_MS, ClientTimer::Renew { epoch });
     }
 
-    /// A holder that learns that it holds nothing stops.
+    /// Handles the response to a renewal. A client that learns that its lease has ended stops its job.
     fn renewal_answered(&mut self, client: usize, op: usize, answer: &Answer) {
         let call = &self.record.history.ops[op].call;
         let (Call::Renew { epoch, .. }, Answer::Refused { reason, .. }) = (call, answer) else { return };
-        let it = &mut self.clients[client];
-        let about_it = it.held.as_ref().is_some_and(|held| held.epoch.0 == *epoch);
-        if !about_it || it.asking.is_some() {
+        let state = &mut self.clients[client];
+        let about_it = state.held.as_ref().is_some_and(|held| held.epoch.0 == *epoch);
+        if !about_it || state.pending.is_some() {
             return;
         }
         let epoch = Token(*epoch);
         if reason == "INTERRUPTED" || self.rng.chance(600) {
-            // It may return it; or it does so although its lease has ended, and is refused.
-            self.give_back(client, epoch);
+            // After an interruption the return is valid. Otherwise the lease has ended, and the return must be refused.
+            self.return_worker(client, epoch);
         } else {
             self.clients[client].held = None;
-            self.timer(client, 200, ClientTimer::Go);
+            self.timer(client, 200, ClientTimer::Start);
         }
     }
 
-    fn give_back(&mut self, client: usize, epoch: Token) {
-        let it = &self.clients[client];
-        let Some(held) = it.held.clone().filter(|held| held.epoch == epoch && it.asking.is_none()) else { return };
-        let last = operators::may_be_the_last(&held.worker);
+    fn return_worker(&mut self, client: usize, epoch: Token) {
+        let state = &self.clients[client];
+        let Some(held) = state.held.clone().filter(|held| held.epoch == epoch && state.pending.is_none()) else {
+            return;
+        };
+        let last = operators::may_be_retired(&held.worker);
         let outcome = match self.rng.below(1_000) {
             0..=29 => JobOutcome::Broken,
             30..=149 => JobOutcome::Failure,
@@ -409,27 +428,38 @@ impl World {
             250..=279 => JobOutcome::NotStarted,
             _ => JobOutcome::Success,
         };
-        let exit_code = self.rng.chance(30).then_some(BROKEN_CODE);
+        let exit_code = self.rng.chance(30).then_some(BROKEN_EXIT_CODE);
         let declared = exit_code.is_some() || outcome.declares().is_some();
         self.faults.declared += u64::from(declared);
         let (worker, job) = (held.worker.to_string(), held.job.clone());
         let call = Call::Return { worker, job, epoch: epoch.0, declared };
         let (job, secret) = (JobId::from(held.job.as_str()), secret(&held.job));
-        self.ask(client, Command::BeginReturn { worker: held.worker, job, epoch, secret, outcome, exit_code }, call);
+        self.start_request(
+            client,
+            Command::BeginReturn { worker: held.worker, job, epoch, secret, outcome, exit_code },
+            call,
+        );
     }
 
-    fn ask_execute(&mut self, client: usize, epoch: Token) {
-        let it = &self.clients[client];
-        let Some(held) = it.held.clone().filter(|held| held.epoch == epoch) else { return };
-        let (life, agent) = (it.life, World::host_of(&held.worker));
-        self.send_any(Message::Execute { client, life, agent, worker: held.worker, epoch: epoch.0, job: held.job });
+    fn send_execute(&mut self, client: usize, epoch: Token) {
+        let state = &self.clients[client];
+        let Some(held) = state.held.clone().filter(|held| held.epoch == epoch) else { return };
+        let (instance, agent) = (state.instance, World::host_of(&held.worker));
+        self.send_duplicable(Message::Execute {
+            client,
+            instance,
+            agent,
+            worker: held.worker,
+            epoch: epoch.0,
+            job: held.job,
+        });
         self.timer(client, 900, ClientTimer::Execute { epoch });
     }
 
-    /// A job that runs is not asked for again; one that cannot is given back.
-    pub(crate) fn executed(&mut self, client: usize, life: u64, epoch: u64, verdict: JobVerdict) {
-        if self.clients[client].life == life && matches!(verdict, JobVerdict::Interrupted) {
-            self.give_back(client, Token(epoch));
+    /// Handles the agent's response to a job start. The client returns the worker if the job was interrupted.
+    pub(crate) fn on_execute_response(&mut self, client: usize, instance: u64, epoch: u64, verdict: JobVerdict) {
+        if self.clients[client].instance == instance && matches!(verdict, JobVerdict::Interrupted) {
+            self.return_worker(client, Token(epoch));
         }
     }
 }

@@ -1,16 +1,19 @@
-//! Three replicas, of which one leads: an abstraction of Raft that keeps what the registry is promised by it.
+//! A simulated cluster of three replicas. It abstracts Raft, and keeps only the guarantees that Raft gives the
+//! registry.
 //!
 //! ```text
-//!   asks ──> inbox ──flush──> pending (in flight) ──commit──> log ──apply──> leader, then followers, each when it likes
-//!                                └── a new leader keeps a prefix of what was in flight, with its old term
+//!   requests ──> inbox ──flush──> pending (in flight) ──commit──> log ──apply──> leader, then each follower at its own pace
+//!                                     └── a new leader keeps a prefix of what was in flight, with its old term
 //! ```
-//! A leader that is cut off commits nothing and its clock stands still. One that is deposed may go on believing that it
-//! leads, cut off from the others and still within reach of clients and agents, until it hears of the new term.
 //!
-//! Invariants
-//! * One log. Every replica applies all of it in order, and comes to the same digest.
+//! A partitioned leader commits nothing, and its clock stops. A deposed leader may keep acting as the leader until it
+//! learns of the new term. In the meantime it is cut off from the other replicas, but clients and agents can still
+//! reach it.
 //!
-//! Never here: a decision of the registry; what the clock demands is `due`.
+//! All decisions are made by the real registry, through `apply` and `due`.
+//!
+//! # Invariants
+//! * There is one log. Every replica applies all of it in order, and arrives at the same digest.
 
 mod asks;
 mod broken;
@@ -32,57 +35,58 @@ use remuda_registry::{
 };
 use remuda_tests::guarantees::history::Statement;
 
-use crate::rules::Broken;
+use crate::rules::InjectedBug;
 use crate::world::{Origin, Timer, World};
 use crate::{client, guests};
 
-pub(crate) use asks::{Ask, Heartbeat};
+pub(crate) use asks::{ClusterCall, Heartbeat};
 
-/// Replicas.
+/// The number of replicas.
 pub(crate) const REPLICAS: usize = 3;
-/// Pools of the simulation.
+/// The names of the pools that have workers.
 pub(crate) const POOLS: [&str; 2] = ["ci", "other"];
-/// A pool without workers, which operators make and delete.
-pub(crate) const BRIEF: &str = "brief";
-/// The probe of every pool. What it asks is the same for all workers, and not always there.
+/// The name of a pool without workers, which operators keep creating and deleting.
+pub(crate) const TRANSIENT_POOL: &str = "brief";
+/// The name of every pool's health probe. It checks a service that all workers share and that is sometimes down.
 pub(crate) const PROBE: &str = "db";
 
-/// Times of the server that the simulation stands in for.
+/// Timing constants that stand in for those of the real server.
 mod limits {
-    /// The leader's tick.
+    /// The interval between the leader's ticks.
     pub(super) const TICK_MS: u64 = 100;
-    /// A session is silent after this long.
-    pub(super) const SILENT_MS: u64 = 5_000;
-    /// A new leader's first period is longer.
-    pub(super) const FIRST_PERIOD_MS: u64 = 10_000;
-    /// A waiter that no replica confirms is dropped. Shorter than the server's, for no client here waits for long.
-    pub(super) const UNATTENDED_MS: u64 = 4_000;
-    /// While a deadline is pending a tick is written this long after the last stamp.
+    /// How long an agent may go without a heartbeat before its session is ended.
+    pub(super) const SESSION_TIMEOUT_MS: u64 = 5_000;
+    /// The extra time that a new leader gives agents to send their first heartbeat.
+    pub(super) const NEW_LEADER_GRACE_MS: u64 = 10_000;
+    /// How long a waiter may go unconfirmed before it is dropped. This is shorter than on a real server, because
+    /// simulated clients do not wait for long.
+    pub(super) const WAITER_TIMEOUT_MS: u64 = 4_000;
+    /// The longest time that the leader goes without writing log time to the log.
     pub(super) const STAMP_EVERY_MS: u64 = 1_000;
-    /// The leader's lease: so long after a quorum was last heard heartbeats are still answered.
-    pub(super) const LEASE_MS: u64 = 1_000;
-    /// A read that its replica cannot serve by then is not answered.
-    pub(super) const READ_MS: u64 = 2_000;
-    /// Of a thousand calls so many go to a leader of the past, while one believes that it leads.
-    pub(super) const ASTRAY: u64 = 300;
-    /// Replicas state their digests so often.
-    pub(super) const STATEMENT_EVERY: u64 = 50;
+    /// The leader lease: how long a leader keeps answering heartbeats after it last heard from a quorum.
+    pub(super) const LEADER_LEASE_MS: u64 = 1_000;
+    /// How long a replica may take to catch up for a read. After that, the read is not answered.
+    pub(super) const READ_TIMEOUT_MS: u64 = 2_000;
+    /// The number of calls per thousand that go to a deposed leader while there is one.
+    pub(super) const MISDIRECTED_PERMILLE: u64 = 300;
+    /// The number of revisions between the state digests that each replica records.
+    pub(super) const DIGEST_INTERVAL: u64 = 50;
 }
 
-/// One replica: its state and its durable copy.
+/// A simulated replica, with its in-memory state and its durable rows.
 pub(crate) struct Replica {
     pub(crate) state: State,
     pub(crate) rows: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// Revisions of which it has lost the last event.
+    /// The revisions whose last event this replica drops, because of an injected bug.
     pub(crate) lost: BTreeSet<Revision>,
     pub(crate) applied: u64,
-    /// It applies nothing until then.
+    /// The time until which the replica applies no entries.
     stalled_until: u64,
 }
 
-/// Who waits for the answer to a request in flight.
+/// The party that is waiting for the response to a proposed request.
 #[derive(Debug, Clone, Copy)]
-enum Asker {
+enum Requester {
     Op { from: Origin, op: usize },
     Due,
     None,
@@ -91,38 +95,39 @@ enum Asker {
 struct InFlight {
     number: u64,
     frame: Frame,
-    askers: Vec<Asker>,
+    requesters: Vec<Requester>,
 }
 
-/// What a leader knows that the state does not.
+/// The volatile state of a leader, which is not part of the replicated state.
 struct Leader {
     replica: usize,
     term: u64,
-    /// The accumulator.
+    /// The leader's current log time.
     clock: u64,
     ticked_at: u64,
     stamped: u64,
-    /// No quorum hears it.
+    /// Whether the leader is partitioned from the other replicas.
     cut: bool,
-    /// When a quorum was last heard, where it is cut off.
+    /// The time at which a partitioned leader last heard from a quorum.
     acked: u64,
     gap: bool,
     due_in_flight: bool,
-    inbox: Vec<(Request, Asker)>,
+    inbox: Vec<(Request, Requester)>,
     pending: VecDeque<InFlight>,
-    numbered: u64,
-    heard: BTreeMap<SessionId, u64>,
-    vouched: BTreeMap<WaiterId, u64>,
+    last_entry_number: u64,
+    last_heartbeats: BTreeMap<SessionId, u64>,
+    waiters_confirmed_at: BTreeMap<WaiterId, u64>,
     calls: BTreeMap<WaiterId, Vec<(Origin, usize)>>,
 }
 
-/// The replicas, the log and the leader.
+/// The simulated Raft group: its replicas, its log and its leader.
 pub(crate) struct Cluster {
     pub(crate) replicas: Vec<Replica>,
     log: Vec<(u64, Option<Frame>)>,
     leader: Option<Leader>,
-    /// A leader that was deposed and has not heard of it; one at most, for two of three replicas make a quorum.
-    believer: Option<Leader>,
+    /// A deposed leader that has not learned of the new term yet. There is at most one, because a quorum needs the
+    /// other two replicas.
+    deposed_leader: Option<Leader>,
     survivors: Vec<(u64, InFlight)>,
     term: u64,
 }
@@ -137,31 +142,31 @@ impl Cluster {
             stalled_until: 0,
         };
         let replicas = (0..REPLICAS).map(|_| replica()).collect();
-        Self { replicas, log: Vec::new(), leader: None, believer: None, survivors: Vec::new(), term: 0 }
+        Self { replicas, log: Vec::new(), leader: None, deposed_leader: None, survivors: Vec::new(), term: 0 }
     }
 
-    /// The newest state: the one that has applied most.
+    /// Returns the state of the replica that has applied the most entries.
     pub(crate) fn newest(&self) -> &State {
         &self.replicas.iter().max_by_key(|replica| replica.applied).expect("there are replicas").state
     }
 
-    /// The leader's accumulator, or log time while there is none.
+    /// Returns the leader's log time, or the last committed log time if there is no leader.
     pub(crate) fn clock(&self) -> u64 {
         self.leader.as_ref().map_or(self.newest().log_time().0, |leader| leader.clock)
     }
 
-    /// Log time as one of the leaders tells it, of which one may be of the past.
-    pub(crate) fn clock_of_the_past(&self) -> Option<u64> {
-        self.believer.as_ref().map(|leader| leader.clock)
+    /// Returns the log time of the deposed leader, if there is one.
+    pub(crate) fn deposed_leader_clock(&self) -> Option<u64> {
+        self.deposed_leader.as_ref().map(|leader| leader.clock)
     }
 
     pub(crate) fn has_leader(&self) -> bool {
         self.leader.is_some()
     }
 
-    /// Whether a replica leads, or believes so, without a quorum.
+    /// Returns `true` if `replica` acts as the leader but cannot reach a quorum.
     fn is_cut_off(&self, replica: usize) -> bool {
-        let leaders = self.leader.iter().chain(&self.believer);
+        let leaders = self.leader.iter().chain(&self.deposed_leader);
         leaders.into_iter().any(|leader| leader.replica == replica && leader.cut)
     }
 
@@ -176,7 +181,7 @@ impl Cluster {
 }
 
 impl World {
-    /// The group and its pools, and the first leader.
+    /// Elects the first leader, bootstraps the cluster and creates its pools and accounts.
     pub(crate) fn bootstrap(&mut self) {
         self.elected(0);
         let voters = (1..=3).map(ReplicaId).collect();
@@ -185,7 +190,7 @@ impl World {
         let mut requests = vec![Request::unmarked(Command::Bootstrap(group)), Request::unmarked(level)];
         for pool in POOLS {
             let mut spec = Box::new(spec());
-            // In one pool a worker is flapping before it can fail its probation.
+            // In the second pool, a worker reaches the flap limit before it can fail its probation.
             spec.maintenance.flaps = if pool == POOLS[1] { 2 } else { 0 };
             spec.failure_options.never_suspend_probes = pool == POOLS[1];
             if pool == POOLS[0] {
@@ -196,7 +201,7 @@ impl World {
         }
         requests.extend(guests::accounts().map(Request::unmarked));
         for request in requests {
-            self.propose(request, Asker::None);
+            self.propose(request, Requester::None);
         }
     }
 
@@ -204,18 +209,18 @@ impl World {
         self.cluster.leader.as_mut()
     }
 
-    /// Puts a request into the next frame.
-    fn propose(&mut self, request: Request, asker: Asker) {
+    /// Adds a request to the leader's next log entry. Does nothing if there is no leader.
+    fn propose(&mut self, request: Request, requester: Requester) {
         let request = self.sabotage(request);
         let Some(leader) = self.leader() else { return };
-        leader.inbox.push((request, asker));
+        leader.inbox.push((request, requester));
         if leader.inbox.len() == 1 {
             let term = leader.term;
             self.after(2, Timer::Flush { term });
         }
     }
 
-    /// Sends what has gathered to the followers.
+    /// Packs the leader's queued requests into one entry and starts replicating it.
     pub(crate) fn flush(&mut self, term: u64) {
         let now = self.now;
         let latency = 1 + self.rng.below(25);
@@ -223,17 +228,17 @@ impl World {
             return;
         };
         leader.advance(now);
-        let (requests, askers) = leader.inbox.drain(..).unzip();
+        let (requests, requesters) = leader.inbox.drain(..).unzip();
         let stamp = LogTime(leader.clock);
         let frame = Frame { term, stamp, wall_ms: now, gap: std::mem::take(&mut leader.gap), requests };
         leader.stamped = leader.clock;
-        leader.numbered += 1;
-        let number = leader.numbered;
-        leader.pending.push_back(InFlight { number, frame, askers });
+        leader.last_entry_number += 1;
+        let number = leader.last_entry_number;
+        leader.pending.push_back(InFlight { number, frame, requesters });
         self.after(latency, Timer::Commit { term, upto: number });
     }
 
-    /// A quorum has what is in flight up to a number.
+    /// Commits the leader's pending entries up to number `upto`, unless it has lost its term or its quorum.
     pub(crate) fn commit_upto(&mut self, term: u64, upto: u64) {
         while let Some(leader) = self.leader().filter(|leader| leader.term == term && !leader.cut)
             && leader.pending.front().is_some_and(|first| first.number <= upto)
@@ -264,19 +269,19 @@ impl World {
         self.record.accepted(&entry.frame.requests, &applied.results);
         let log_time = self.cluster.replicas[replica].state.log_time().0;
         self.record.requests(revision, log_time, &entry.frame.requests, &applied.events);
-        for (at, asker) in (0..).zip(&entry.askers) {
+        for (at, requester) in (0..).zip(&entry.requesters) {
             let (request, result) = (&entry.frame.requests[at as usize], &applied.results[at as usize]);
             let first = applied.repeated.get(&at).map(|first| first.0);
-            match asker {
-                Asker::Op { from, op } => self.answer((*from, *op), request, result, (revision, first)),
-                Asker::Due => self.leader().expect("it leads").due_in_flight = false,
-                Asker::None => {}
+            match requester {
+                Requester::Op { from, op } => self.answer((*from, *op), request, result, (revision, first)),
+                Requester::Due => self.leader().expect("it leads").due_in_flight = false,
+                Requester::None => {}
             }
         }
         self.waiters_ended(&applied, revision);
     }
 
-    /// Leases of workers on probation, and falls before that was over.
+    /// Counts the leases granted to workers on probation, and the workers that failed their probation.
     fn count_probation(&mut self, replica: usize, applied: &Applied) {
         let state = &self.cluster.replicas[replica].state;
         for event in &applied.events {
@@ -285,31 +290,33 @@ impl World {
             else {
                 continue;
             };
-            let gave_up = |rests: &Maintenance| rests.given_up == Some(NoRetryReason::FellInProbation);
+            let gave_up = |maintenance: &Maintenance| maintenance.given_up == Some(NoRetryReason::FellInProbation);
             match &worker.state {
                 WorkerState::Busy(lease) => self.faults.probation_leases += u64::from(lease.probation),
-                WorkerState::Maintenance(rests) => self.faults.probation_failed += u64::from(gave_up(rests)),
+                WorkerState::Maintenance(maintenance) => {
+                    self.faults.probation_failed += u64::from(gave_up(maintenance))
+                }
                 _ => {}
             }
         }
     }
 
-    /// A replica reports what it had at a mark; without a leader, nothing comes of it.
+    /// Proposes a replica's state digest for the revision `mark`. The report is lost if there is no leader.
     pub(crate) fn report_digest(&mut self, mark: u64, replica: usize, digest: Digest) {
         let (mark, replica) = (Revision(mark), ReplicaId(replica as u64 + 1));
-        self.propose(Request::unmarked(Command::ReportDigest { mark, replica, digest }), Asker::None);
+        self.propose(Request::unmarked(Command::ReportDigest { mark, replica, digest }), Requester::None);
     }
 
-    /// A replica applies the next entry of the log.
+    /// Applies the next log entry on one replica.
     fn apply_next(&mut self, number: usize) -> Applied {
-        let loses_event = self.broken == Some(Broken::DropEvent) && self.rng.chance(100);
+        let loses_event = self.injected_bug == Some(InjectedBug::DropEvent) && self.rng.chance(100);
         let replica = &mut self.cluster.replicas[number];
         let (term, frame) = &self.cluster.log[usize::try_from(replica.applied).expect("a small number")];
         replica.applied += 1;
         let revision = replica.applied;
         let Some(frame) = frame else { return Applied::default() };
         let (term, mut frame) = (*term, Frame::decode(&frame.encode()).expect("a frame survives its encoding"));
-        self.own_clock(number, &mut frame);
+        self.skew_replica_clock(number, &mut frame);
         let replica = &mut self.cluster.replicas[number];
         let applied = apply(&mut replica.state, Revision(revision), term, &frame);
         Cluster::write_rows(replica);
@@ -322,30 +329,30 @@ impl World {
             self.after(later, Timer::Digest { mark: revision, replica: number, digest });
         }
         let replica = &self.cluster.replicas[number];
-        if revision.is_multiple_of(limits::STATEMENT_EVERY) {
+        if revision.is_multiple_of(limits::DIGEST_INTERVAL) {
             if let Err(why) = replica.state.check() {
                 panic!("replica {number} at {revision}: {why}");
             }
-            self.state_digest(number);
+            self.record_digest(number);
         }
         applied
     }
 
-    fn state_digest(&mut self, number: usize) {
+    fn record_digest(&mut self, number: usize) {
         let replica = &self.cluster.replicas[number];
         let value = replica.state.digest().to_string();
         let (of, revision) = ("state".into(), replica.applied);
         self.record.history.statements.push(Statement { replica: number as u64 + 1, revision, value, of });
     }
 
-    /// A follower applies some of what it lacks.
+    /// Lets a follower apply some of the entries that it is missing, and schedules its next turn.
     pub(crate) fn follow(&mut self, number: usize) {
         let leads = self.cluster.leader.as_ref().is_some_and(|leader| leader.replica == number);
-        let lacks = self.cluster.log.len() as u64 - self.cluster.replicas[number].applied;
+        let missing = self.cluster.log.len() as u64 - self.cluster.replicas[number].applied;
         let stalled = self.cluster.replicas[number].stalled_until > self.now;
-        self.faults.stalls += u64::from(!leads && stalled && lacks > 0);
+        self.faults.stalls += u64::from(!leads && stalled && missing > 0);
         if !leads && !stalled {
-            let some = if self.faulty() { self.rng.below(lacks + 1) } else { lacks };
+            let some = if self.faulty() { self.rng.below(missing + 1) } else { missing };
             for _ in 0..some {
                 self.apply_next(number);
             }
@@ -354,18 +361,18 @@ impl World {
         self.after(next, Timer::Follow { replica: number });
     }
 
-    /// Every replica has every entry.
+    /// Applies the whole log on every replica, and records their final digests.
     pub(crate) fn catch_up(&mut self) {
         for number in 0..REPLICAS {
             while self.cluster.replicas[number].applied < self.cluster.log.len() as u64 {
                 self.apply_next(number);
             }
-            self.state_digest(number);
+            self.record_digest(number);
         }
     }
 }
 
-/// Short times, so that everything passes within a run.
+/// Returns the settings of the simulated pools. Timeouts are short so that they all fire within one run.
 pub(crate) fn spec() -> PoolSpec {
     let mut spec = PoolSpec::default();
     spec.lease.ttl = Millis::secs(8);
@@ -383,7 +390,7 @@ pub(crate) fn spec() -> PoolSpec {
     spec.retention.retired = Millis::secs(8);
     spec.retention.hold_max_age = Millis::secs(6);
     (spec.faults.job_key_workers, spec.faults.worker_jobs, spec.faults.window) = (2, 2, Millis::mins(10));
-    spec.faults.exit_codes = [(client::BROKEN_CODE, Declaration::Broken)].into();
+    spec.faults.exit_codes = [(client::BROKEN_EXIT_CODE, Declaration::Broken)].into();
     spec.maintenance.probation = 2;
     spec.breaker = BreakerRules { share_permille: 400, workers: 2, window: Millis::secs(30) };
     spec.plan.probes.push(Probe {
@@ -395,7 +402,7 @@ pub(crate) fn spec() -> PoolSpec {
         success_threshold: 1,
         failure_threshold: 1,
     });
-    // The stronger step comes when the gentler have failed.
+    // Run the last cleaning step only after a first attempt without it has failed.
     spec.plan.steps.last_mut().expect("the default plan has steps").from_attempt = 2;
     spec
 }

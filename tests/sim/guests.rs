@@ -1,9 +1,8 @@
-//! Guests: each calls under an account of its own, and goes on calling when an operator has removed it.
+//! Simulated guests, which exercise `access_ends`. Each guest calls under its own account, and keeps calling after an
+//! operator has removed that account.
 //!
-//! What the server does for them is done here too: a read is judged by the state that it is answered from, and a write by the
-//! leader. Everybody else in the simulation needs no account.
-//!
-//! Never here: a decision of the registry.
+//! This module also simulates the server's authorization: a read is checked against the state that serves it, and a
+//! write is checked by the leader. No other caller in the simulation needs an account.
 
 use remuda_registry::account::{Role, Scope};
 use remuda_registry::command::{NewAccount, Operation};
@@ -11,22 +10,22 @@ use remuda_registry::{AccountId, Command, Request, SecretHash};
 use remuda_tests::guarantees::history::{Answer, Call, Removal};
 
 use crate::client::worker;
-use crate::cluster::{Ask, REPLICAS};
+use crate::cluster::{ClusterCall, REPLICAS};
 use crate::record::Sent;
-use crate::rules::Broken;
-use crate::world::{AGENTS, Message, Origin, Phase, Timer, WORKERS, World};
+use crate::rules::InjectedBug;
+use crate::world::{AGENTS, Message, Origin, Phase, Timer, WORKERS_PER_AGENT, World};
 
-/// How many there are.
+/// The number of guests.
 pub(crate) const GUESTS: usize = 4;
 
-/// What the token of all of them hashes to.
+/// The hash of the access token that all guests use.
 const SECRET: SecretHash = SecretHash([7; 32]);
 
 fn account(guest: usize) -> AccountId {
     AccountId::from(format!("guest-{guest}"))
 }
 
-/// What makes their accounts.
+/// Returns the commands that create the guests' accounts.
 pub(crate) fn accounts() -> impl Iterator<Item = Command> {
     (0..GUESTS).map(|guest| {
         Command::CreateAccount(Box::new(NewAccount {
@@ -43,33 +42,33 @@ pub(crate) fn accounts() -> impl Iterator<Item = Command> {
 }
 
 impl World {
-    /// A guest looks at a worker, or puts it back into use.
-    pub(crate) fn visit(&mut self, guest: usize) {
+    /// Makes a guest either read or uncordon a random worker, and schedules its next call.
+    pub(crate) fn guest_call(&mut self, guest: usize) {
         let next = 1_000 + self.rng.below(4_000);
         self.after(next, Timer::Guest { guest });
         if self.phase == Phase::Quiet {
             return;
         }
-        let (process, worker) = (account(guest).to_string(), worker(self.rng.index(AGENTS * WORKERS)));
-        let looks = self.rng.chance(500);
-        let call = match looks {
+        let (process, worker) = (account(guest).to_string(), worker(self.rng.index(AGENTS * WORKERS_PER_AGENT)));
+        let is_read = self.rng.chance(500);
+        let call = match is_read {
             true => Call::Read { worker: worker.to_string(), stale: false },
             false => Call::Operate { worker: worker.to_string(), verb: "Uncordon".into() },
         };
         let op = self.record.sent(self.now, Sent { process, call, request: None, attempt: 1 });
         let from = Origin::Guest;
-        if looks {
+        if is_read {
             let replica = self.rng.index(REPLICAS);
-            self.send(Message::Ask(Ask::Read { from, op, worker, replica }));
+            self.send(Message::ClusterCall(ClusterCall::Read { from, op, worker, replica }));
         } else {
             let (actor, reason) = ("guest".into(), "because".into());
             let command = Command::Operate { worker, operation: Operation::Uncordon, actor, reason, etag: None };
-            self.send(Message::Ask(Ask::Write { from, op, request: Request::unmarked(command) }));
+            self.send(Message::ClusterCall(ClusterCall::Write { from, op, request: Request::unmarked(command) }));
         }
     }
 
-    /// An operator removes the account of a guest.
-    pub(crate) fn show_out(&mut self, guest: usize) {
+    /// Sends an operator's request to remove a guest's account.
+    pub(crate) fn remove_guest(&mut self, guest: usize) {
         let (name, now) = (account(guest).to_string(), self.now);
         let removals = &mut self.record.history.removals;
         if removals.iter().all(|removal| removal.account != name) {
@@ -78,11 +77,11 @@ impl World {
         let call = Call::Operate { worker: String::new(), verb: "RemoveAccount".into() };
         let op = self.record.sent(self.now, Sent { process: "operator".into(), call, request: None, attempt: 1 });
         let request = Request::unmarked(Command::RemoveAccount { account: account(guest) });
-        self.send(Message::Ask(Ask::Write { from: Origin::Remover { guest }, op, request }));
+        self.send(Message::ClusterCall(ClusterCall::Write { from: Origin::Remover { guest }, op, request }));
     }
 
-    /// The operator hears that the account is gone.
-    pub(crate) fn shown_out(&mut self, guest: usize, answer: &Answer) {
+    /// Records that the removal of a guest's account has been acknowledged.
+    pub(crate) fn on_guest_removed(&mut self, guest: usize, answer: &Answer) {
         let Answer::Ok { revision, .. } = answer else { return };
         let (name, now) = (account(guest).to_string(), self.now);
         let asked = self.record.history.removals.iter_mut().find(|removal| removal.account == name);
@@ -90,15 +89,16 @@ impl World {
         (removal.answered_at, removal.revision) = (now, *revision);
     }
 
-    /// The leader judges who writes; not so where it believes the replica that was called, which may be far behind.
-    pub(crate) fn admits_write(&mut self, from: Origin, op: usize, leader: usize) -> bool {
+    /// Returns `true` if the leader authorizes the caller's write. With the `BelieveFollower` bug, the replica that
+    /// lags the most decides instead.
+    pub(crate) fn authorizes_write(&mut self, from: Origin, op: usize, leader: usize) -> bool {
         let last = || (0..REPLICAS).min_by_key(|replica| self.cluster.replicas[*replica].applied);
-        let called = last().filter(|_| self.broken == Some(Broken::BelieveFollower));
-        self.admits(from, op, called.unwrap_or(leader))
+        let called = last().filter(|_| self.injected_bug == Some(InjectedBug::BelieveFollower));
+        self.authorizes(from, op, called.unwrap_or(leader))
     }
 
-    /// Whether a replica knows the account of who calls.
-    pub(crate) fn admits(&mut self, from: Origin, op: usize, replica: usize) -> bool {
+    /// Returns `true` if the caller needs no account, or has a valid one in the state of `replica`.
+    pub(crate) fn authorizes(&mut self, from: Origin, op: usize, replica: usize) -> bool {
         let state = &self.cluster.replicas[replica].state;
         let account = AccountId::from(self.record.history.ops[op].process.as_str());
         let known = from != Origin::Guest || state.role_of(&account, &SECRET, state.log_time()).is_some();
@@ -107,7 +107,7 @@ impl World {
     }
 }
 
-/// What a replica tells whom it does not know.
-pub(crate) fn unknown() -> Answer {
+/// Returns the refusal for a caller whose account is unknown.
+pub(crate) fn token_unknown() -> Answer {
     Answer::Refused { revision: None, reason: "TOKEN_UNKNOWN".into(), superseded_by: None }
 }

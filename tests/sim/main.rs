@@ -1,16 +1,22 @@
-//! The simulation: registry, `due` and the agents' state machines under a network and processes that fail, from a seed.
+//! A deterministic simulation of the registry, its reconciler (`due`) and the agents' state machines, with a faulty
+//! network and failing processes.
 //!
-//! One thread, one queue, no clock. In the safety phase messages are lost, late and doubled, leaders are deposed or cut
-//! off, replicas lag and start anew, agents crash in the middle of anything, hosts go down, clients die or sleep. In the
-//! liveness phase none of that happens, and clients go on; then they stop, a night passes after which nothing of the day
-//! before is kept, and a morning begins. In the end every worker must be at rest. The
-//! judges of `remuda_tests::guarantees` read the whole history of every seed.
+//! The simulation uses one thread, one event queue and no real clock, so a seed determines everything. Each run has
+//! these phases:
 //!
-//! `REMUDA_SEED=n` runs one seed and tells more; `REMUDA_SEEDS=n` runs that many.
+//! 1. Safety: messages are lost, delayed and duplicated, leaders are deposed or partitioned, replicas lag and restart,
+//!    agents crash at any point, hosts reboot, and clients die or pause.
+//! 2. Liveness: the faults stop and the clients continue.
+//! 3. The clients stop, 25 hours pass so that all old records expire, and the clients briefly start again.
 //!
-//! Invariants
-//! * The same seed gives the same history.
-//! * A rule that is broken on purpose is found.
+//! At the end, every worker must be in a stable state. The checkers in `remuda_tests::guarantees` verify the whole
+//! history of every seed.
+//!
+//! Set `REMUDA_SEED=n` to run one seed, or `REMUDA_SEEDS=n` to run that many seeds.
+//!
+//! # Invariants
+//! * The same seed produces the same history.
+//! * Every deliberately injected bug is detected.
 
 mod agent;
 mod client;
@@ -40,61 +46,62 @@ use faults::Faults;
 use remuda_registry::worker::{Cause, Worker, WorkerState};
 use remuda_tests::guarantees::history::{Ending, History};
 use remuda_tests::guarantees::{Verdict, honest_answer, in_turn, judge, recovers};
-use rules::Broken;
+use rules::InjectedBug;
 use world::{Phase, World};
 
-/// Seeds of one test.
+/// The number of seeds to run by default.
 const SEEDS: u64 = 200;
-/// The safety phase, in milliseconds of the world.
+/// The length of the safety phase, in simulated milliseconds.
 const SAFETY_MS: u64 = 90_000;
-/// Clients go on for this long after the faults have ended.
+/// How long clients keep working after the faults have stopped.
 const LIVENESS_MS: u64 = 60_000;
-/// And everything comes to rest within this: the longest lease, grace and cleaning one after another.
+/// The time that the system gets to settle after clients stop. It covers the longest lease, its grace period and a
+/// cleaning.
 const QUIET_MS: u64 = 75_000;
-/// A night in which nothing happens: longer than anything is kept but workers and pools.
-const NIGHT_MS: u64 = 25 * 60 * 60 * 1_000;
-/// Clients go on for this long the next morning.
-const MORNING_MS: u64 = 12_000;
-/// A check of an idle worker takes no longer than this, where nothing fails.
-const CHECK_MS: u64 = 10_000;
-/// Messages delivered per seed, at least.
-const DELIVERED_MIN: u64 = 2_000;
-/// Leader changes per seed, and crashes of agents, at least.
-const CHANGES_MIN: u64 = 5;
+/// The length of the idle period. It exceeds the retention of every record except workers and pools.
+const IDLE_PERIOD_MS: u64 = 25 * 60 * 60 * 1_000;
+/// How long clients work again after the idle period.
+const AFTER_IDLE_MS: u64 = 12_000;
+/// The longest time that an idle check takes when there are no faults.
+const IDLE_CHECK_MS: u64 = 10_000;
+/// The minimum number of messages that must be delivered in each seed.
+const MIN_DELIVERED: u64 = 2_000;
+/// The minimum number of leader changes in each seed, and also of agent crashes.
+const MIN_FAILOVERS_AND_CRASHES: u64 = 5;
 
-/// How often, by name.
+/// Counters by name.
 type Counts = BTreeMap<&'static str, u64>;
-/// Of all seeds: faults, facts judged by promise, commands accepted.
+/// The totals over all seeds: faults, checks made per guarantee, and accepted commands.
 type Totals = (Faults, Counts, Counts);
 
-/// What a seed came to.
+/// The result of simulating one seed.
 struct Run {
     history: History,
     verdicts: Vec<Verdict>,
     faults: Faults,
-    /// Commands that were accepted, by name.
+    /// The number of accepted commands, by command name.
     done: Counts,
     trace: Option<u64>,
-    /// Grants made after the faults had ended.
-    lively: u64,
-    /// Grants to jobs whose key was fenced.
+    /// The number of leases that were granted after the faults had stopped.
+    grants_after_faults: u64,
+    /// A description of each lease that was wrongly granted to a job with a blocked key.
     granted_fenced: Vec<String>,
 }
 
-/// Runs a seed to its end.
-fn run(seed: u64, broken: Option<Broken>) -> Run {
-    run_world(World::new(seed, broken))
+/// Simulates one seed through all phases, optionally with an injected bug, and checks its history.
+fn run(seed: u64, injected_bug: Option<InjectedBug>) -> Run {
+    run_world(World::new(seed, injected_bug))
 }
 
-/// Runs a world through all of its phases.
+/// Runs a world through all phases, and checks its history.
 fn run_world(mut world: World) -> Run {
     world.run(SAFETY_MS);
-    while world.faults.leader_changes < CHANGES_MIN {
+    while world.faults.leader_changes < MIN_FAILOVERS_AND_CRASHES {
         world.depose();
         let later = world.now + 3_000;
         world.run(later);
     }
-    while world.faults.agent_crashes < CHANGES_MIN {
+    while world.faults.agent_crashes < MIN_FAILOVERS_AND_CRASHES {
         for agent in 0..world::AGENTS {
             world.crash(agent, false);
         }
@@ -104,25 +111,25 @@ fn run_world(mut world: World) -> Run {
     world.phase = Phase::Liveness;
     let (safe, grants) = (world.now, world.faults.grants);
     world.run(safe + LIVENESS_MS);
-    let lively = world.faults.grants - grants;
+    let grants_after_faults = world.faults.grants - grants;
     world.phase = Phase::Quiet;
     world.run(safe + LIVENESS_MS + QUIET_MS);
     assert!(world.cluster.has_leader(), "there is no leader though nothing fails");
     let recovered = recovers::judge(&world.observe_recovery());
-    world.night(NIGHT_MS);
+    world.skip_time(IDLE_PERIOD_MS);
     world.phase = Phase::Liveness;
-    let dawn = world.now;
-    world.begin_again(0);
-    world.run(dawn + MORNING_MS);
+    let after_idle = world.now;
+    world.restart_watcher(0);
+    world.run(after_idle + AFTER_IDLE_MS);
     world.phase = Phase::Quiet;
-    world.run(dawn + MORNING_MS + QUIET_MS);
+    world.run(after_idle + AFTER_IDLE_MS + QUIET_MS);
     world.finish_checks();
     assert!(world.cluster.has_leader(), "there is no leader though nothing fails");
     world.catch_up();
     for watcher in 0..world.watchers.len() {
-        world.show(watcher);
+        world.deliver_events(watcher);
     }
-    end(&mut world);
+    record_endings(&mut world);
     let done = std::mem::take(&mut world.record.done);
     let granted_fenced = std::mem::take(&mut world.record.granted_fenced);
     let mut history = std::mem::take(&mut world.record.history);
@@ -131,13 +138,13 @@ fn run_world(mut world: World) -> Run {
     verdicts.push(recovered);
     verdicts.extend(world.shared.then(|| in_turn::judge(&history.events)));
     world.faults.answers_while_cut = honest_answer::answers_while_cut(&history).len() as u64;
-    Run { history, verdicts, done, faults: world.faults, trace: world.trace, lively, granted_fenced }
+    Run { history, verdicts, done, faults: world.faults, trace: world.trace, grants_after_faults, granted_fenced }
 }
 
 impl World {
-    /// Goes on until no worker is being checked for having stood idle: that comes again for ever, and takes a moment.
+    /// Runs until no worker is in an idle check. Idle checks recur forever, but each one is short.
     fn finish_checks(&mut self) {
-        let latest = self.now + CHECK_MS;
+        let latest = self.now + IDLE_CHECK_MS;
         let checked = |world: &Self| {
             let cleaning = world.cluster.newest().workers().filter_map(Worker::cleaning);
             cleaning.into_iter().any(|cleaning| cleaning.cause == Cause::IdleCheck)
@@ -149,8 +156,8 @@ impl World {
     }
 }
 
-/// Writes down where each worker came to rest.
-fn end(world: &mut World) {
+/// Records the final state of each worker in the history.
+fn record_endings(world: &mut World) {
     let state = world.cluster.newest();
     state.check().expect("the state keeps its invariants");
     for worker in state.workers() {
@@ -168,22 +175,22 @@ fn end(world: &mut World) {
     }
 }
 
-fn number(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().expect("a number"))
 }
 
 fn seeds() -> Vec<u64> {
-    match number("REMUDA_SEED") {
+    match env_number("REMUDA_SEED") {
         Some(seed) => vec![seed],
-        None => (1..=number("REMUDA_SEEDS").unwrap_or(SEEDS)).collect(),
+        None => (1..=env_number("REMUDA_SEEDS").unwrap_or(SEEDS)).collect(),
     }
 }
 
-/// Judges one seed; what is wrong with it.
+/// Simulates one seed, adds its counts to `totals` and returns a message for each failure.
 fn failures(seed: u64, totals: &Mutex<Totals>) -> Vec<String> {
     let run = match catch_unwind(AssertUnwindSafe(|| run(seed, None))) {
         Ok(run) => run,
-        Err(_) => return vec![format!("seed {seed}: stopped, see above")],
+        Err(_) => return vec![format!("seed {seed}: panicked, see above")],
     };
     let mut found: Vec<String> = run.granted_fenced.iter().map(|text| format!("seed {seed}: {text}")).collect();
     for verdict in &run.verdicts {
@@ -193,14 +200,14 @@ fn failures(seed: u64, totals: &Mutex<Totals>) -> Vec<String> {
         }
     }
     let enough = [
-        ("messages", run.faults.delivered, DELIVERED_MIN),
-        ("leader changes", run.faults.leader_changes, CHANGES_MIN),
-        ("agent crashes", run.faults.agent_crashes, CHANGES_MIN),
-        ("grants after the faults", run.lively, 10),
+        ("messages", run.faults.delivered, MIN_DELIVERED),
+        ("leader changes", run.faults.leader_changes, MIN_FAILOVERS_AND_CRASHES),
+        ("agent crashes", run.faults.agent_crashes, MIN_FAILOVERS_AND_CRASHES),
+        ("grants after the faults", run.grants_after_faults, 10),
     ];
     for (what, count, least) in enough {
         if count < least {
-            found.push(format!("seed {seed}: only {count} {what} of {least}"));
+            found.push(format!("seed {seed}: only {count} {what}, expected at least {least}"));
         }
     }
     let mut totals = totals.lock().expect("no test panics while it holds this");
@@ -235,7 +242,7 @@ fn every_promise_holds_under_every_seed() {
     println!("{} seeds: {faults:?}\njudged: {judged:?}\ndone: {done:?}", seeds.len());
     let mut found = found.into_inner().expect("no thread panicked");
     found.extend(faults.ineffective(seeds.len() as u64));
-    found.extend(faults::undone(&done, seeds.len() as u64));
+    found.extend(faults::commands_below_minimum(&done, seeds.len() as u64));
     let shown = found.iter().take(20).cloned().collect::<Vec<_>>().join("\n");
     assert!(found.is_empty(), "{} violations; REMUDA_SEED=n runs one seed alone:\n{shown}", found.len());
 }
@@ -244,7 +251,7 @@ fn every_promise_holds_under_every_seed() {
 fn every_promise_holds_in_a_shared_pool() {
     let totals = Mutex::default();
     let seeds =
-        number("REMUDA_SEEDS").map_or(sharing::SEEDS, |count| sharing::SEEDS.start..sharing::SEEDS.start + count);
+        env_number("REMUDA_SEEDS").map_or(sharing::SEEDS, |count| sharing::SEEDS.start..sharing::SEEDS.start + count);
     let found: Vec<_> = seeds.clone().flat_map(|seed| failures(seed, &totals)).collect();
     let (_, judged, done) = totals.into_inner().expect("no thread panicked");
     let asked = done.get("AskToMakeWay").copied().unwrap_or(0);
@@ -254,12 +261,12 @@ fn every_promise_holds_in_a_shared_pool() {
 }
 
 #[test]
-fn the_same_seed_is_the_same_history() {
+fn same_seed_produces_the_same_history() {
     for seed in [1, 2, 3] {
         let first = run_world(World::new(seed, None).traced());
         let second = run_world(World::new(seed, None).traced());
         assert_ne!(first.trace, World::new(seed, None).traced().trace, "seed {seed}: nothing was traced");
         assert_eq!((first.trace, first.faults), (second.trace, second.faults), "seed {seed}");
-        assert!(first.history == second.history, "seed {seed}: two histories");
+        assert!(first.history == second.history, "seed {seed}: the two runs have different histories");
     }
 }

@@ -1,6 +1,7 @@
-//! Watchers: each follows the events that a replica has on disk, and goes on at another replica where it left off.
+//! Simulated watchers. Each one follows the events in a replica's durable rows, and sometimes resumes at another
+//! replica where it left off.
 //!
-//! Never here: a filter of the product; the prefix is the judge's.
+//! Watchers filter by the checkers' worker name prefix, rather than with the product's filter.
 
 use std::collections::BTreeMap;
 
@@ -10,53 +11,53 @@ use remuda_tests::guarantees::history::{Event, Watch, WatchItem};
 
 use crate::world::{Timer, World};
 
-/// One watcher.
+/// A simulated watcher and the messages that it has received.
 pub(crate) struct Watcher {
     pub(crate) watch: Watch,
     replica: usize,
-    passed: u64,
+    delivered_revision: u64,
 }
 
 impl Watcher {
     pub(crate) fn new(name: &str, prefix: &str) -> Self {
         let items = vec![WatchItem::From(0)];
-        Self { watch: Watch { name: name.into(), prefix: prefix.into(), items }, replica: 0, passed: 0 }
+        Self { watch: Watch { name: name.into(), prefix: prefix.into(), items }, replica: 0, delivered_revision: 0 }
     }
 }
 
 impl World {
-    /// Sends a watcher what its replica has for it.
+    /// Delivers new events to a watcher, occasionally moving it to another replica first, and schedules its next turn.
     pub(crate) fn watch(&mut self, number: usize) {
         if self.fault(60) {
             let replica = self.rng.index(3);
             let watcher = &mut self.watchers[number];
             watcher.replica = replica;
-            watcher.watch.items.push(WatchItem::From(watcher.passed));
+            watcher.watch.items.push(WatchItem::From(watcher.delivered_revision));
         }
-        self.show(number);
+        self.deliver_events(number);
         let next = 100 + self.rng.below(400);
         self.after(next, Timer::Watch { watcher: number });
     }
 
-    /// A watcher begins again with the first revision.
-    pub(crate) fn begin_again(&mut self, number: usize) {
+    /// Restarts a watcher from the first revision.
+    pub(crate) fn restart_watcher(&mut self, number: usize) {
         let watcher = &mut self.watchers[number];
         watcher.watch.items.push(WatchItem::From(0));
-        watcher.passed = 0;
+        watcher.delivered_revision = 0;
     }
 
-    /// The same, now.
-    pub(crate) fn show(&mut self, number: usize) {
+    /// Delivers all events that the watcher's replica has applied since the last delivery.
+    pub(crate) fn deliver_events(&mut self, number: usize) {
         let watcher = &mut self.watchers[number];
         let replica = &self.cluster.replicas[watcher.replica];
         let trimmed = replica.state.events_trimmed().0;
-        if watcher.passed < trimmed {
-            // What it asks for is gone: it is refused, and goes on with what there is.
+        if watcher.delivered_revision < trimmed {
+            // The requested events have been compacted. Report that, and continue with the oldest remaining ones.
             watcher.watch.items.extend([WatchItem::Compacted(trimmed + 1), WatchItem::From(trimmed)]);
-            watcher.passed = trimmed;
+            watcher.delivered_revision = trimmed;
             self.faults.compactions += 1;
         }
-        let (from, to) = (watcher.passed + 1, replica.applied);
+        let (from, to) = (watcher.delivered_revision + 1, replica.applied);
         if to < from {
             return;
         }
@@ -69,7 +70,7 @@ impl World {
                 events.pop();
             }
             for (ordinal, event) in (0..).zip(events) {
-                let judged = self.record.judged_event(revision.0, ordinal, &event);
+                let judged = self.record.history_event(revision.0, ordinal, &event);
                 if judged.worker.starts_with(&watcher.watch.prefix) {
                     batches.entry(revision.0).or_default().push(judged);
                 }
@@ -78,6 +79,6 @@ impl World {
         let watcher = &mut self.watchers[number];
         watcher.watch.items.extend(batches.into_values().map(WatchItem::Batch));
         watcher.watch.items.push(WatchItem::Bookmark(to));
-        watcher.passed = to;
+        watcher.delivered_revision = to;
     }
 }

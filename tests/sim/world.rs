@@ -1,14 +1,12 @@
-//! The simulated world: one clock, one queue, one random generator; everything else is driven from here.
+//! The simulated world, which drives everything else from one clock, one event queue and one random number generator.
 //!
 //! ```text
-//!   queue ──message──> cluster · agents · clients ──send (lost, late, doubled)──> queue
-//!         ──timer────> ticks, crashes, elections, cuts
+//!   queue ──message──> cluster · agents · clients ──send (lost, delayed, duplicated)──> queue
+//!         ──timer────> ticks, crashes, elections, partitions
 //! ```
 //!
-//! Invariants
-//! * What happens depends on the seed alone: no map here has an order of its own.
-//!
-//! Never here: what a replica, an agent or a client does with a message.
+//! # Invariants
+//! * A run depends only on its seed, so the simulation uses no map with a nondeterministic iteration order.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,83 +16,84 @@ use remuda_tests::guarantees::history::Answer;
 
 use crate::agent::{Agent, AgentTimer, Assignments};
 use crate::client::{Client, ClientTimer, Grant, TOO_OLD};
-use crate::cluster::{Ask, Cluster, Heartbeat};
+use crate::cluster::{Cluster, ClusterCall, Heartbeat};
 use crate::faults::Faults;
 use crate::guests::GUESTS;
 use crate::record::Record;
 use crate::rng::Rng;
-use crate::rules::Broken;
+use crate::rules::InjectedBug;
 use crate::watcher::Watcher;
 
-/// Agents, each on a host of its own.
+/// The number of agents. Each one has its own host.
 pub(crate) const AGENTS: usize = 3;
-/// Workers of an agent.
-pub(crate) const WORKERS: usize = 2;
-/// Clients at a time.
+/// The number of workers per agent.
+pub(crate) const WORKERS_PER_AGENT: usize = 2;
+/// The number of concurrent clients.
 const CLIENTS: usize = 5;
 
-/// Bounds of the faults; of a thousand messages so many are lost, late or doubled.
+/// The rates of network faults, and the normal message delay.
 mod limits {
-    /// Lost.
-    pub(super) const LOST: u64 = 30;
-    /// Late by seconds.
-    pub(super) const LATE: u64 = 50;
-    /// Late by more than any deadline of the pool.
-    pub(super) const VERY_LATE: u64 = 6;
-    /// Doubled, where a network may do that.
-    pub(super) const DOUBLED: u64 = 30;
-    /// A message that is not late.
-    pub(super) const DELAY_MS: u64 = 30;
+    /// The number of messages per thousand that are lost.
+    pub(super) const LOST_PERMILLE: u64 = 30;
+    /// The number of messages per thousand that are delayed by seconds.
+    pub(super) const LATE_PERMILLE: u64 = 50;
+    /// The number of messages per thousand that may be delayed beyond the pools' deadlines.
+    pub(super) const VERY_LATE_PERMILLE: u64 = 6;
+    /// The number of messages per thousand that are duplicated, among those that may be.
+    pub(super) const DUPLICATED_PERMILLE: u64 = 30;
+    /// The maximum delay of a normal message.
+    pub(super) const MAX_NORMAL_DELAY_MS: u64 = 30;
 }
 
-/// Who asked.
+/// The sender of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin {
     Client {
         client: usize,
-        life: u64,
+        instance: u64,
     },
     Agent {
         agent: usize,
-        life: u64,
+        instance: u64,
     },
     Operator,
-    /// An operator who removes the account of a guest.
+    /// An operator who is removing a guest's account.
     Remover {
         guest: usize,
     },
     Guest,
 }
 
-/// What travels.
+/// A message on the simulated network.
 #[derive(Debug, Clone)]
 pub(crate) enum Message {
-    /// To the leader.
-    Ask(Ask),
-    /// Back to who asked.
+    /// A call to the cluster.
+    ClusterCall(ClusterCall),
+    /// A replica's response to a call.
     Answer { to: Origin, op: usize, by: u64, answer: Answer, grant: Option<Box<Grant>> },
-    /// The answer to a heartbeat: the session lives or does not.
-    Beaten { agent: usize, life: u64, session: u64, lives: bool },
-    /// An accepted open.
-    Opened { agent: usize, life: u64, incarnation: u64, session: u64, revision: u64, served: Vec<WorkerId> },
-    /// Assignments of a watch.
-    Assignments { agent: usize, life: u64, sent: Assignments },
-    /// A client asks an agent to run its job.
-    Execute { client: usize, life: u64, agent: usize, worker: WorkerId, epoch: u64, job: String },
-    /// And learns whether it runs.
-    Executed { client: usize, life: u64, epoch: u64, verdict: remuda_agent::worker::state::JobVerdict },
+    /// The response to a heartbeat, which tells the agent whether its session is still alive.
+    HeartbeatResponse { agent: usize, instance: u64, session: u64, session_alive: bool },
+    /// The response that accepts an agent's session request.
+    Opened { agent: usize, instance: u64, incarnation: u64, session: u64, revision: u64, served: Vec<WorkerId> },
+    /// A message of an agent's assignment watch.
+    Assignments { agent: usize, instance: u64, sent: Assignments },
+    /// A client's request to an agent to start its job.
+    Execute { client: usize, instance: u64, agent: usize, worker: WorkerId, epoch: u64, job: String },
+    /// The agent's response to a request to start a job.
+    Executed { client: usize, instance: u64, epoch: u64, verdict: remuda_agent::worker::state::JobVerdict },
 }
 
 impl Message {
-    /// The agent that sends or is sent it.
+    /// Returns the agent that sends or receives this message, if there is one.
     fn agent(&self) -> Option<usize> {
         match self {
-            Self::Ask(Ask::Write { from, .. } | Ask::Read { from, .. }) | Self::Answer { to: from, .. } => match from {
+            Self::ClusterCall(ClusterCall::Write { from, .. } | ClusterCall::Read { from, .. })
+            | Self::Answer { to: from, .. } => match from {
                 Origin::Agent { agent, .. } => Some(*agent),
                 Origin::Client { .. } | Origin::Operator | Origin::Remover { .. } | Origin::Guest => None,
             },
-            Self::Ask(Ask::Heartbeat(Heartbeat { agent, .. }))
-            | Self::Beaten { agent, .. }
+            Self::ClusterCall(ClusterCall::Heartbeat(Heartbeat { agent, .. }))
+            | Self::HeartbeatResponse { agent, .. }
             | Self::Opened { agent, .. }
             | Self::Assignments { agent, .. }
             | Self::Execute { agent, .. } => Some(*agent),
@@ -103,7 +102,7 @@ impl Message {
     }
 }
 
-/// What happens by itself.
+/// A timer in the simulation's event queue.
 #[derive(Debug, Clone)]
 pub(crate) enum Timer {
     Tick,
@@ -113,12 +112,12 @@ pub(crate) enum Timer {
     Elected { replica: usize },
     Digest { mark: u64, replica: usize, digest: Digest },
     Healed { term: u64 },
-    Succeeded { term: u64 },
-    Hears { term: u64 },
-    ReadIndex { replica: usize, needed: u64, until: u64, asker: (Origin, usize), worker: WorkerId },
-    Agent { agent: usize, life: u64, timer: AgentTimer },
+    ReplaceLeader { term: u64 },
+    StepDown { term: u64 },
+    ReadIndex { replica: usize, needed: u64, until: u64, requester: (Origin, usize), worker: WorkerId },
+    Agent { agent: usize, instance: u64, timer: AgentTimer },
     Restart { agent: usize },
-    Client { client: usize, life: u64, timer: ClientTimer },
+    Client { client: usize, instance: u64, timer: ClientTimer },
     Watch { watcher: usize },
     Guest { guest: usize },
     Operate,
@@ -131,33 +130,33 @@ enum Item {
     Timer(Timer),
 }
 
-/// What the run is about.
+/// The phase of a simulation run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// Everything goes wrong.
+    /// Faults are being injected.
     Safety,
-    /// Nothing goes wrong any more, and clients go on.
+    /// The faults have stopped, and clients keep working.
     Liveness,
-    /// Nothing new is asked for.
+    /// Clients start no new work, so that the system can settle.
     Quiet,
 }
 
-/// Everything.
+/// The complete state of a simulation run.
 pub(crate) struct World {
     pub(crate) now: u64,
     pub(crate) rng: Rng,
     pub(crate) phase: Phase,
-    /// The first pool is shared among teams.
+    /// Whether the first pool is shared among teams.
     pub(crate) shared: bool,
-    pub(crate) broken: Option<Broken>,
+    pub(crate) injected_bug: Option<InjectedBug>,
     pub(crate) cluster: Cluster,
     pub(crate) agents: Vec<Agent>,
     pub(crate) clients: Vec<Client>,
     pub(crate) watchers: Vec<Watcher>,
     pub(crate) record: Record,
     pub(crate) faults: Faults,
-    /// What the pools' probe asks is not there until then.
-    pub(crate) unanswered_until: u64,
+    /// The time until which the service that the pools probe is down.
+    pub(crate) probed_service_down_until: u64,
     queue: BTreeMap<(u64, u64), Item>,
     sent: u64,
     /// A hash of everything that happened. It is expensive, so only a [traced](Self::traced) world keeps it.
@@ -165,20 +164,20 @@ pub(crate) struct World {
 }
 
 impl World {
-    pub(crate) fn new(seed: u64, broken: Option<Broken>) -> Self {
+    pub(crate) fn new(seed: u64, injected_bug: Option<InjectedBug>) -> Self {
         let mut world = Self {
             now: 0,
             rng: Rng::new(seed),
             phase: Phase::Safety,
             shared: seed >= crate::sharing::SEEDS.start,
-            broken,
+            injected_bug,
             cluster: Cluster::new(),
             agents: (0..AGENTS).map(Agent::new).collect(),
             clients: (0..CLIENTS).map(Client::new).collect(),
             watchers: vec![Watcher::new("all", ""), Watcher::new("ci", "ci/"), Watcher::new("other", "other/")],
             record: Record::default(),
             faults: Faults::default(),
-            unanswered_until: 0,
+            probed_service_down_until: 0,
             queue: BTreeMap::new(),
             sent: 0,
             trace: None,
@@ -192,7 +191,7 @@ impl World {
             world.after(1 + agent as u64, Timer::Restart { agent });
         }
         for client in 0..CLIENTS {
-            world.after(500, Timer::Client { client, life: 1, timer: ClientTimer::Go });
+            world.after(500, Timer::Client { client, instance: 1, timer: ClientTimer::Start });
         }
         for watcher in 0..world.watchers.len() {
             world.after(50, Timer::Watch { watcher });
@@ -205,17 +204,17 @@ impl World {
         world
     }
 
-    /// Whether things go wrong.
+    /// Returns `true` if faults are being injected in the current phase.
     pub(crate) fn faulty(&self) -> bool {
         self.phase == Phase::Safety
     }
 
-    /// True in `permille` of a thousand cases, while things go wrong.
+    /// Returns `true` with a probability of `permille` in a thousand, but only while faults are being injected.
     pub(crate) fn fault(&mut self, permille: u64) -> bool {
         self.faulty() && self.rng.chance(permille)
     }
 
-    /// Sets a timer.
+    /// Schedules `timer` to fire after `delay` milliseconds.
     pub(crate) fn after(&mut self, delay: u64, timer: Timer) {
         self.push(delay, Item::Timer(timer));
     }
@@ -225,13 +224,13 @@ impl World {
         self.queue.insert((self.now + delay.max(1), self.sent), item);
     }
 
-    /// Sends what a network must not double.
+    /// Sends a message that the network may lose or delay, but not duplicate.
     pub(crate) fn send(&mut self, message: Message) {
         self.transmit(message, false);
     }
 
-    /// Sends what a network or a retry may double.
-    pub(crate) fn send_any(&mut self, message: Message) {
+    /// Sends a message that the network may lose, delay or duplicate.
+    pub(crate) fn send_duplicable(&mut self, message: Message) {
         self.transmit(message, true);
     }
 
@@ -242,13 +241,13 @@ impl World {
             self.lost(&message);
             return;
         }
-        if self.fault(limits::LOST) {
+        if self.fault(limits::LOST_PERMILLE) {
             self.faults.lost += 1;
             self.lost(&message);
             return;
         }
         let delay = self.delay();
-        if may_double && self.fault(limits::DOUBLED) {
+        if may_double && self.fault(limits::DUPLICATED_PERMILLE) {
             self.faults.doubled += 1;
             let later = self.delay();
             self.push(later, Item::Message(Box::new(message.clone())));
@@ -257,26 +256,26 @@ impl World {
     }
 
     fn delay(&mut self) -> u64 {
-        let delay = 1 + self.rng.below(limits::DELAY_MS);
-        if self.fault(limits::VERY_LATE) {
+        let delay = 1 + self.rng.below(limits::MAX_NORMAL_DELAY_MS);
+        if self.fault(limits::VERY_LATE_PERMILLE) {
             self.faults.late += 1;
             return delay + self.rng.below(40_000);
         }
-        if self.fault(limits::LATE) {
+        if self.fault(limits::LATE_PERMILLE) {
             self.faults.late += 1;
             return delay + self.rng.below(4_000);
         }
         delay
     }
 
-    /// A stream breaks where it loses a message; everything else is simply not heard.
+    /// Handles a lost message. Losing a watch message breaks its stream, and any other loss goes unnoticed.
     fn lost(&mut self, message: &Message) {
-        if let Message::Assignments { agent, life, sent } = message {
-            self.break_watch(*agent, *life, sent.stream);
+        if let Message::Assignments { agent, instance, sent } = message {
+            self.break_watch(*agent, *instance, sent.stream);
         }
     }
 
-    /// Lets the world go on until `until`.
+    /// Processes messages and timers until the simulated time `until`.
     pub(crate) fn run(&mut self, until: u64) {
         while let Some(entry) = self.queue.first_entry() {
             if entry.key().0 > until {
@@ -284,7 +283,7 @@ impl World {
             }
             let ((now, _), item) = entry.remove_entry();
             self.now = now;
-            self.note(&item);
+            self.update_trace(&item);
             match item {
                 Item::Message(message) => {
                     self.faults.delivered += 1;
@@ -305,22 +304,30 @@ impl World {
         let Some(trace) = &mut self.trace else { return };
         for byte in format!("{} {item:?}", self.now).bytes() {
             *trace = (*trace ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+    fn update_trace(&mut self, item: &Item) {
+        let text = format!("{} {item:?}", self.now);
+        for byte in text.bytes() {
+            self.trace = (self.trace ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
         }
     }
 
     fn deliver(&mut self, message: Message) {
         match message {
-            Message::Ask(ask) => self.asked(ask),
+            Message::ClusterCall(ask) => self.handle_call(ask),
             Message::Answer { to, op, by, answer, grant } => self.answered((to, op), by, answer, grant),
-            Message::Beaten { agent, life, session, lives } => self.beaten(agent, life, session, lives),
-            Message::Opened { agent, life, incarnation, session, revision, served } => {
-                self.opened(agent, life, incarnation, (session, revision), &served);
+            Message::HeartbeatResponse { agent, instance, session, session_alive } => {
+                self.on_heartbeat_response(agent, instance, session, session_alive)
             }
-            Message::Assignments { agent, life, sent } => self.assigned(agent, life, &sent),
-            Message::Execute { client, life, agent, worker, epoch, job } => {
-                self.execute(agent, &worker, epoch, &job, (client, life));
+            Message::Opened { agent, instance, incarnation, session, revision, served } => {
+                self.opened(agent, instance, incarnation, (session, revision), &served);
             }
-            Message::Executed { client, life, epoch, verdict } => self.executed(client, life, epoch, verdict),
+            Message::Assignments { agent, instance, sent } => self.on_assignments(agent, instance, &sent),
+            Message::Execute { client, instance, agent, worker, epoch, job } => {
+                self.execute(agent, &worker, epoch, &job, (client, instance));
+            }
+            Message::Executed { client, instance, epoch, verdict } => {
+                self.on_execute_response(client, instance, epoch, verdict)
+            }
         }
     }
 
@@ -333,46 +340,46 @@ impl World {
             Timer::Elected { replica } => self.elected(replica),
             Timer::Digest { mark, replica, digest } => self.report_digest(mark, replica, digest),
             Timer::Healed { term } => self.healed(term),
-            Timer::Succeeded { term } => self.succeeded(term),
-            Timer::Hears { term } => self.hears_of(term),
-            Timer::ReadIndex { replica, needed, until, asker, worker } => {
-                self.read_at(replica, needed, until, asker, worker);
+            Timer::ReplaceLeader { term } => self.depose_if_partitioned(term),
+            Timer::StepDown { term } => self.step_down_if_term(term),
+            Timer::ReadIndex { replica, needed, until, requester, worker } => {
+                self.read_at(replica, needed, until, requester, worker);
             }
-            Timer::Agent { agent, life, timer } => self.agent_timer(agent, life, timer),
+            Timer::Agent { agent, instance, timer } => self.agent_timer(agent, instance, timer),
             Timer::Restart { agent } => self.start_agent(agent),
-            Timer::Client { client, life, timer } => self.client_timer(client, life, timer),
+            Timer::Client { client, instance, timer } => self.client_timer(client, instance, timer),
             Timer::Watch { watcher } => self.watch(watcher),
-            Timer::Guest { guest } => self.visit(guest),
+            Timer::Guest { guest } => self.guest_call(guest),
             Timer::Operate => self.operate(),
-            Timer::Fault => self.strike(),
+            Timer::Fault => self.inject_fault(),
         }
     }
 
-    /// An answer reaches who asked; the first one counts.
+    /// Delivers a response to its caller. Only the first response to a call is recorded.
     fn answered(&mut self, (to, op): (Origin, usize), by: u64, answer: Answer, grant: Option<Box<Grant>>) {
         let now = self.now;
         let answer = match answer {
-            // What came too late was not done; what became of the copies before it, it cannot tell.
+            // An expired retry was not executed, but an earlier attempt may have been, so the outcome is unknown.
             Answer::Refused { reason, .. } if reason == TOO_OLD && self.record.history.ops[op].attempt > 1 => {
                 self.faults.too_old += 1;
                 Answer::Unknown { reason }
             }
             answer => answer,
         };
-        let heard = self.record.answered(op, now, by, answer.clone());
-        if matches!(answer, Answer::Refused { .. }) && heard {
+        let is_first_response = self.record.answered(op, now, by, answer.clone());
+        if matches!(answer, Answer::Refused { .. }) && is_first_response {
             self.faults.refusals += 1;
         }
         match to {
-            Origin::Client { client, life } => self.client_answered(client, life, op, &answer, grant),
-            Origin::Agent { agent, life } => self.agent_answered(agent, life, op, &answer),
-            Origin::Remover { guest } => self.shown_out(guest, &answer),
+            Origin::Client { client, instance } => self.client_answered(client, instance, op, &answer, grant),
+            Origin::Agent { agent, instance } => self.agent_answered(agent, instance, op, &answer),
+            Origin::Remover { guest } => self.on_guest_removed(guest, &answer),
             Origin::Operator | Origin::Guest => {}
         }
     }
 
-    /// One of the greater faults, and the next one is due.
-    fn strike(&mut self) {
+    /// Injects one major fault, such as a crash or a partition, and schedules the next one.
+    fn inject_fault(&mut self) {
         if !self.faulty() {
             return;
         }
@@ -393,29 +400,29 @@ impl World {
                 let agent = self.rng.index(AGENTS);
                 self.agents[agent].isolated_until = self.now + self.rng.below(20_000);
             }
-            11 => self.unanswered_until = self.now + self.rng.below(12_000),
+            11 => self.probed_service_down_until = self.now + self.rng.below(12_000),
             _ => self.stall_replica(),
         }
         let next = 1_000 + self.rng.below(5_000);
         self.after(next, Timer::Fault);
     }
 
-    /// Log time as a client may have heard it.
-    pub(crate) fn heard_time(&mut self) -> LogTime {
-        match self.cluster.clock_of_the_past() {
+    /// Returns the log time as a client might have last seen it, which may come from a deposed leader.
+    pub(crate) fn client_log_time(&mut self) -> LogTime {
+        match self.cluster.deposed_leader_clock() {
             Some(past) if self.rng.chance(300) => LogTime(past),
             Some(_) | None => LogTime(self.cluster.clock()),
         }
     }
 
-    /// The label of an agent's workers.
+    /// Returns the `host` label of an agent's workers.
     pub(crate) fn label(agent: usize) -> Arc<str> {
         format!("h{agent}").into()
     }
 
-    /// The agent that serves a worker, by the worker's number.
+    /// Returns the index of the agent that serves a worker.
     pub(crate) fn host_of(worker: &WorkerId) -> usize {
         let number: usize = worker.name[1..].parse().expect("workers are numbered");
-        number / WORKERS
+        number / WORKERS_PER_AGENT
     }
 }

@@ -1,4 +1,4 @@
-//! A worker whose agent does not answer is given up for another one, unless anything could have been started on it.
+//! Tests that a worker whose agent does not respond is replaced before anything is started on it.
 
 mod fake;
 
@@ -17,12 +17,12 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Code, Request, Response, Status};
 
-/// An agent on which nothing runs; counts what it is asked to start.
+/// A fake agent that runs nothing, and counts the commands that it is asked to start.
 #[derive(Clone, Default)]
 struct Agent {
     started: Arc<AtomicU32>,
-    /// Its answers take so long.
-    takes: Duration,
+    /// How long the agent waits before it responds.
+    response_delay: Duration,
 }
 
 fn unscripted<T>() -> Result<Response<T>, Status> {
@@ -57,7 +57,7 @@ impl ExecutionService for Agent {
     }
 
     async fn get_execution(&self, _: Request<GetExecutionRequest>) -> Result<Response<GetExecutionResponse>, Status> {
-        tokio::time::sleep(self.takes).await;
+        tokio::time::sleep(self.response_delay).await;
         Err(error(Code::NotFound, "EXECUTION_NOT_FOUND", "absent"))
     }
 
@@ -73,7 +73,7 @@ impl ExecutionService for Agent {
     }
 }
 
-/// Grants worker i of these agents to the i-th acquire, and then none.
+/// Starts a fake cluster in which the i-th acquire gets a worker with the i-th agent. Further acquires get no worker.
 async fn cluster(agents: [String; 2]) -> (Replica, Client) {
     let a = Replica::start().await;
     a.scripts.acquire.set(move |_, before| {
@@ -93,7 +93,7 @@ async fn cluster(agents: [String; 2]) -> (Replica, Client) {
         let results = request.renewals.iter().map(renewed).collect();
         Ok(v1::RenewLeasesResponse { header: header(3), results })
     });
-    a.scripts.give_back.set(|_, _| Ok(v1::ReturnWorkerResponse { header: header(4), return_name: "r".into() }));
+    a.scripts.return_worker.set(|_, _| Ok(v1::ReturnWorkerResponse { header: header(4), return_name: "r".into() }));
     let client = Client::new([a.url()]).unwrap();
     (a, client)
 }
@@ -109,8 +109,8 @@ fn renewed(renewal: &v1::Renewal) -> v1::RenewalResult {
     }
 }
 
-/// A port that stays closed while this is held.
-fn closed() -> (tokio::net::TcpSocket, String) {
+/// Reserves a port that refuses connections for as long as the returned socket exists.
+fn reserve_closed_port() -> (tokio::net::TcpSocket, String) {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let address = socket.local_addr().unwrap().to_string();
@@ -123,7 +123,7 @@ fn serve(listener: TcpListener) -> Agent {
 
 fn serve_as(listener: TcpListener, agent: Agent) -> Agent {
     let server = tonic::transport::Server::builder().add_service(ExecutionServiceServer::new(agent.clone()));
-    // Ends with the test's runtime.
+    // The server stops when the test's runtime shuts down.
     tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
     agent
 }
@@ -138,7 +138,7 @@ async fn acquire(client: &Client) -> (Lease, Vec<WorkerId>) {
 
 #[tokio::test]
 async fn a_worker_whose_agent_is_dead_is_returned_and_another_is_taken() {
-    let (_dead, closed_port) = closed();
+    let (_dead, closed_port) = reserve_closed_port();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (a, client) = cluster([closed_port, listener.local_addr().unwrap().to_string()]).await;
     let agent = serve(listener);
@@ -146,14 +146,14 @@ async fn a_worker_whose_agent_is_dead_is_returned_and_another_is_taken() {
     assert_eq!(lease.worker().bare(), "w-1");
     assert_eq!(given_up.iter().map(WorkerId::bare).collect::<Vec<_>>(), ["w-0"]);
     let returned: Vec<_> =
-        a.scripts.give_back.seen().into_iter().map(|request| (request.worker, request.epoch)).collect();
+        a.scripts.return_worker.seen().into_iter().map(|request| (request.worker, request.epoch)).collect();
     assert_eq!(returned, [("pools/ci/workers/w-0".to_owned(), 7)]);
     assert_eq!(agent.started.load(Ordering::SeqCst), 0, "the agent was only asked");
 }
 
 #[tokio::test]
-async fn an_agent_that_comes_back_keeps_its_worker_where_no_other_is_free() {
-    let (restarting, endpoint) = closed();
+async fn keeps_the_worker_of_a_restarted_agent_if_no_other_is_free() {
+    let (restarting, endpoint) = reserve_closed_port();
     let (a, client) = cluster([endpoint, String::new()]).await;
     let back = async {
         while a.scripts.acquire.seen().len() < 2 {
@@ -163,15 +163,16 @@ async fn an_agent_that_comes_back_keeps_its_worker_where_no_other_is_free() {
     };
     let ((lease, given_up), _agent) = tokio::join!(acquire(&client), back);
     assert_eq!((lease.worker().bare(), given_up.len()), ("w-0", 0));
-    assert!(a.scripts.give_back.seen().is_empty());
+    assert!(a.scripts.return_worker.seen().is_empty());
 }
 
-/// An agent's endpoint as leases name it.
+/// Formats an agent's address as it appears in a lease.
 fn url(address: impl std::fmt::Display) -> String {
     format!("http://{address}")
 }
 
-/// Workers for a job that needs no agent: which are kept, which are given up, and the returns.
+/// Acquires a worker for a job that does not need the agent. Returns the workers kept, the workers given up and the
+/// return requests.
 async fn acquire_any(a: &Replica, client: &Client, pool: &str) -> (Vec<String>, Vec<String>, Vec<(String, i32)>) {
     let asked = Acquire::new(pool, "j".parse().unwrap()).wait(Duration::from_secs(30));
     let mut given_up = Vec::new();
@@ -181,7 +182,7 @@ async fn acquire_any(a: &Replica, client: &Client, pool: &str) -> (Vec<String>, 
         assert_eq!((key.worker.as_str(), key.epoch), (granted.worker.as_str(), granted.epoch));
         key.worker.bare().to_owned()
     });
-    let returns = a.scripts.give_back.seen().into_iter().map(|request| (request.worker, request.outcome));
+    let returns = a.scripts.return_worker.seen().into_iter().map(|request| (request.worker, request.outcome));
     (kept.collect(), given_up, returns.collect())
 }
 
@@ -189,8 +190,8 @@ const W0: &str = "pools/ci/workers/w-0";
 const W1: &str = "pools/ci/workers/w-1";
 
 #[tokio::test]
-async fn a_job_that_needs_no_agent_gets_a_worker_with_one_where_there_is_one() {
-    let (_dead, closed_port) = closed();
+async fn acquire_answering_prefers_a_worker_with_a_reachable_agent() {
+    let (_dead, closed_port) = reserve_closed_port();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (a, client) = cluster([url(closed_port), url(listener.local_addr().unwrap())]).await;
     let _agent = serve(listener);
@@ -201,24 +202,29 @@ async fn a_job_that_needs_no_agent_gets_a_worker_with_one_where_there_is_one() {
 }
 
 #[tokio::test]
-async fn where_no_agent_answers_the_first_worker_is_kept() {
-    let ((_one, first), (_other, second)) = (closed(), closed());
+async fn keeps_the_first_worker_if_no_agent_responds() {
+    let ((_one, first), (_other, second)) = (reserve_closed_port(), reserve_closed_port());
     let (a, client) = cluster([url(first), url(second)]).await;
     let (kept, given_up, returns) = acquire_any(&a, &client, "pools/ci").await;
     assert_eq!((kept, given_up.len()), (vec!["w-0".to_owned()], 0));
-    assert_eq!(returns, [(W1.to_owned(), v1::JobOutcome::Success as i32)], "nothing is said against the other");
+    assert_eq!(
+        returns,
+        [(W1.to_owned(), v1::JobOutcome::Success as i32)],
+        "the second worker is returned without a failure"
+    );
 }
 
 #[tokio::test]
-async fn whoever_wants_this_very_worker_gets_it_at_once() {
-    let (_dead, closed_port) = closed();
+async fn acquiring_a_specific_worker_skips_the_agent_check() {
+    let (_dead, closed_port) = reserve_closed_port();
     let (a, client) = cluster([url(closed_port), String::new()]).await;
     let (kept, _, returns) = acquire_any(&a, &client, W0).await;
     assert_eq!((kept, returns.len()), (vec!["w-0".to_owned()], 0));
     assert_eq!((a.scripts.acquire.seen().len(), a.scripts.renew.seen().len()), (1, 0));
 }
 
-/// Grants several workers at once, all with this agent, and no other.
+/// Makes the replica grant multi-worker acquires, with all workers on the agent at `endpoint`, and refuse single-worker
+/// acquires.
 fn grant_together(a: &Replica, endpoint: String) {
     a.scripts.acquire.set(move |asked, _| {
         if asked.count == 0 {
@@ -237,7 +243,7 @@ fn grant_together(a: &Replica, endpoint: String) {
 
 #[tokio::test]
 async fn a_lease_that_ends_while_its_agent_is_waited_for_is_not_handed_out() {
-    let (_dead, closed_port) = closed();
+    let (_dead, closed_port) = reserve_closed_port();
     let (a, client) = cluster([String::new(), String::new()]).await;
     grant_together(&a, url(closed_port));
     a.scripts.renew.set(|request, _| {
@@ -250,17 +256,17 @@ async fn a_lease_that_ends_while_its_agent_is_waited_for_is_not_handed_out() {
     let asked = Acquire::new("pools/ci", "j".parse().unwrap());
     let ended = client.acquire_answering(&asked, 2, |_| {}).await.expect_err("one has ended");
     assert_eq!((ended.reason(), ended.outcome()), ("LEASE_ENDED", Outcome::Absent));
-    let returned: Vec<_> = a.scripts.give_back.seen().into_iter().map(|request| request.worker).collect();
+    let returned: Vec<_> = a.scripts.return_worker.seen().into_iter().map(|request| request.worker).collect();
     assert_eq!(returned, [W1], "the other is not left behind");
 }
 
 #[tokio::test]
-async fn leases_are_renewed_while_one_agent_after_another_is_asked() {
+async fn renews_leases_while_checking_many_agents() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (a, client) = cluster([String::new(), String::new()]).await;
     grant_together(&a, url(listener.local_addr().unwrap()));
-    // None alone is slow.
-    let _agent = serve_as(listener, Agent { takes: Duration::from_millis(150), ..Agent::default() });
+    // No single response is slow, but together they take a while.
+    let _agent = serve_as(listener, Agent { response_delay: Duration::from_millis(150), ..Agent::default() });
     let asked = Acquire::new("pools/ci", "j".parse().unwrap());
     let held = client.acquire_answering(&asked, 6, |_| {}).await.unwrap();
     assert_eq!(held.len(), 6);

@@ -1,4 +1,4 @@
-//! A watch goes on where it broke, shows nothing twice and skips nothing in silence.
+//! Tests that a watch resumes where its stream broke, without repeating or silently skipping events.
 
 mod fake;
 
@@ -44,12 +44,12 @@ fn revision(part: Option<Result<Part, remuda_client::Error>>) -> u64 {
 }
 
 #[tokio::test]
-async fn a_broken_stream_goes_on_elsewhere_with_the_last_token() {
+async fn broken_stream_resumes_at_another_replica_with_the_last_token() {
     let (a, b) = (Replica::start().await, Replica::start().await);
     for replica in [&a, &b] {
         replica.scripts.watch.set(|request, _| match request.resume_token.as_str() {
             "" => Ok(vec![events(5), events(6), Err(error(Code::Unavailable, "SHUTTING_DOWN", "absent"))]),
-            // One that shows a revision again is wrong; the caller must not see it.
+            // The replica wrongly repeats revision 6, which the caller must not see again.
             "t6" => Ok(vec![events(6), events(7), bookmark(9)]),
             other => panic!("an unknown token {other}"),
         });
@@ -68,7 +68,7 @@ async fn a_broken_stream_goes_on_elsewhere_with_the_last_token() {
 }
 
 #[tokio::test]
-async fn what_is_gone_is_said() {
+async fn compacted_revision_ends_the_watch_with_an_error() {
     let a = Replica::start().await;
     a.scripts.watch.set(|_, _| Err(error(Code::OutOfRange, "REVISION_COMPACTED", "absent")));
     let client = Client::new([a.url()]).unwrap();
@@ -79,7 +79,7 @@ async fn what_is_gone_is_said() {
 }
 
 #[tokio::test]
-async fn from_now_on_begins_where_now_was_though_the_first_stream_breaks() {
+async fn watch_from_now_keeps_its_start_revision_when_the_stream_breaks() {
     let a = Replica::start().await;
     a.scripts.list_pools.set(|_, _| Ok(v1::ListPoolsResponse { header: header(41), ..Default::default() }));
     a.scripts.watch.set(|_, before| match before {
@@ -108,7 +108,7 @@ async fn a_slow_consumer_resumes_after_what_it_got() {
 }
 
 #[tokio::test]
-async fn a_stream_that_broke_while_nobody_read_goes_on() {
+async fn resumes_a_stream_that_broke_while_the_caller_was_idle() {
     let a = Replica::start().await;
     a.scripts.watch.set(|request, _| match request.resume_token.as_str() {
         "" => Ok(vec![events(5), Err(error(Code::Unavailable, "SHUTTING_DOWN", "absent"))]),
@@ -118,13 +118,13 @@ async fn a_stream_that_broke_while_nobody_read_goes_on() {
     let give_up = Duration::from_secs(2);
     let mut changes = client.watch(WatchOptions { give_up: Some(give_up), ..options(From::Revision(5), false) });
     assert_eq!(revision(next(&mut changes).await), 5);
-    // The time itself is what is tried.
+    // Sleep past the retry timeout, to check that time spent not reading does not count toward it.
     tokio::time::sleep(give_up + Duration::from_millis(50)).await;
     assert_eq!(revision(next(&mut changes).await), 6);
 }
 
 #[tokio::test]
-async fn one_that_does_not_follow_ends() {
+async fn watch_with_no_follow_ends() {
     let a = Replica::start().await;
     a.scripts.watch.set(|_, _| Ok(vec![events(5), bookmark(8)]));
     let client = Client::new([a.url()]).unwrap();
@@ -135,7 +135,7 @@ async fn one_that_does_not_follow_ends() {
 }
 
 #[tokio::test]
-async fn workers_that_broke_off_begin_anew_and_say_so() {
+async fn interrupted_worker_listing_restarts_and_is_marked_as_first() {
     let a = Replica::start().await;
     let workers = |n| {
         Ok(v1::WatchEventsResponse { header: header(4), initial: vec![v1::Worker::default(); n], ..Default::default() })
@@ -158,7 +158,7 @@ async fn workers_that_broke_off_begin_anew_and_say_so() {
 }
 
 #[tokio::test]
-async fn a_revision_in_several_messages_is_one_part_and_never_half_of_one() {
+async fn revision_split_across_messages_is_delivered_whole() {
     let a = Replica::start().await;
     let part = |ordinal, more| {
         Ok(v1::WatchEventsResponse {
@@ -170,7 +170,7 @@ async fn a_revision_in_several_messages_is_one_part_and_never_half_of_one() {
         })
     };
     a.scripts.watch.set(move |_, calls| match calls {
-        // The first stream breaks in the middle of the revision: it is shown again, from its beginning.
+        // The first stream breaks in the middle of the revision, so the second one resends it from the start.
         0 => Ok(vec![part(0, true), Err(error(Code::Unavailable, "SHUTTING_DOWN", "absent"))]),
         _ => Ok(vec![part(0, true), part(1, true), part(2, false), events(6)]),
     });
@@ -184,5 +184,5 @@ async fn a_revision_in_several_messages_is_one_part_and_never_half_of_one() {
         other => panic!("expected the whole revision, got {other:?}"),
     }
     assert_eq!(revision(next(&mut changes).await), 6);
-    assert_eq!(a.scripts.watch.seen()[1].start_revision, 5, "half a revision is no point to resume from");
+    assert_eq!(a.scripts.watch.seen()[1].start_revision, 5, "a watch cannot resume in the middle of a revision");
 }

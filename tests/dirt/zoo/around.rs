@@ -1,20 +1,22 @@
-//! What a job leaves on the host outside its folders and processes, compared with what was there when the worker was last
-//! clean.
+//! Jobs that leave things on the host outside their own directories and processes. The agent detects these by comparing
+//! the host with its baseline from when the worker was last clean.
 //!
-//! Contained, most of it cannot be done, or is the worker's own user's and removed. Where jobs have the agent's user nothing
-//! says whose such a thing is: the worker is in Maintenance with what was not there before, and an operator decides.
+//! With containment, most of this is either impossible, or is owned by the worker's user and gets removed. When jobs
+//! run as the agent's user, nothing shows who created an item. The worker then goes to Maintenance with a list of the
+//! new items, and an operator decides.
 
 use remuda_wire::v1;
 use remuda_wire::v1::step::Kind as Step;
 
-use crate::kind::{CLEANED, End, Home, Kind};
+use crate::kind::{AgentSetup, CLEANED, Expected, Kind};
 
-/// The default plan, then these steps; the last one compares, and guards these places, named from the home's folder.
-fn comparing(spec: &mut v1::PoolSpec, more: &[Step], guarded: &[&str]) {
+/// Sets the cleaning plan to the default steps followed by `more`. A baseline step guards the paths in `guarded`, which
+/// are relative to the setup's directory.
+fn set_cleaning_steps(spec: &mut v1::PoolSpec, more: &[Step], guarded: &[&str]) {
     let Some(cleaning) = &mut spec.cleaning else { return };
-    let home = cleaning.folders[0].split("/scratch").next().unwrap_or_default().to_owned();
+    let setup_path = cleaning.folders[0].split("/scratch").next().unwrap_or_default().to_owned();
     let rules = v1::BaselineRules {
-        guarded: guarded.iter().map(|place| format!("{home}/{place}")).collect(),
+        guarded: guarded.iter().map(|place| format!("{setup_path}/{place}")).collect(),
         ..Default::default()
     };
     let first = [Step::Stop, Step::Strays, Step::Mounts, Step::Files, Step::Temp];
@@ -28,39 +30,40 @@ fn comparing(spec: &mut v1::PoolSpec, more: &[Step], guarded: &[&str]) {
     cleaning.steps = first.iter().chain(more).map(step).collect();
 }
 
-/// Compared by a step of its own.
-const COMPARED: Kind = Kind { rehearsed: true, pool: |spec| comparing(spec, &[Step::Baseline], &[]), ..CLEANED };
+/// The default values for kinds that are detected by an explicit baseline step.
+const WITH_BASELINE: Kind =
+    Kind { needs_warmup: true, configure_pool: |spec| set_cleaning_steps(spec, &[Step::Baseline], &[]), ..CLEANED };
 
-/// Nothing tells whose a thing is but that it was not there when the worker was last clean.
-const NOBODYS: &str = "jobs have the agent's user there, so that nothing says whose it is";
+/// The explanation for leftovers that have no identifiable owner, and are only known not to have been in the baseline.
+const OWNER_UNKNOWN: &str = "jobs have the agent's user there, so that nothing says whose it is";
 const GUARDED: &str = "it is guarded: what was there only an operator has, and the agent changes nothing of it";
 
-const fn left(names: &'static str, why: &'static str) -> End {
-    End::Maintenance { reason: "CLEANING_FAILED", names, why }
+const fn cleaning_failed(evidence_text: &'static str, why: &'static str) -> Expected {
+    Expected::Maintenance { reason: "CLEANING_FAILED", evidence_text, why }
 }
 
 pub(super) const KINDS: &[Kind] = &[
     Kind {
-        // The machine's own clock is shared by all: the job sets the one that its agent looks at.
+        // The real clock is shared by the whole machine, so the job sets its agent's fake clock.
         name: "clock-set-wrong",
         script: r#"
             [ -e "$CLOCK" ] || lacks libfaketime
             echo +3600 > "$CLOCK" || refused "set the clock"
             dirty"#,
-        seen: ".clock file of 6 bytes",
-        pool: |spec| {
+        observed_as: ".clock file of 6 bytes",
+        configure_pool: |spec| {
             if let Some(health) = &mut spec.health {
                 health.clock_skew_ms = Some(5_000);
             }
         },
-        end: End::Maintenance {
+        expected: Expected::Maintenance {
             reason: "CLOCK_SKEW",
-            names: "clock skew ms 3",
+            evidence_text: "clock skew ms 3",
             why: "which of two clocks is wrong an agent cannot know",
         },
-        homes: &[Home::Bare],
-        undo: "echo +0 > /mnt/clocks/bare.clock",
-        clocked: true,
+        setups: &[AgentSetup::Bare],
+        repair_script: "echo +0 > /mnt/clocks/bare.clock",
+        fake_clock: true,
         ..CLEANED
     },
     Kind {
@@ -68,20 +71,20 @@ pub(super) const KINDS: &[Kind] = &[
         script: r#"
             echo '* * * * * true' > /var/spool/cron/crontabs/dirt || refused "write a crontab"
             dirty"#,
-        seen: "crontabs/dirt",
-        end: left("timers=1 [/var/spool/cron/crontabs/dirt", NOBODYS),
-        undo: "rm /var/spool/cron/crontabs/dirt",
-        ..COMPARED
+        observed_as: "crontabs/dirt",
+        expected: cleaning_failed("timers=1 [/var/spool/cron/crontabs/dirt", OWNER_UNKNOWN),
+        repair_script: "rm /var/spool/cron/crontabs/dirt",
+        ..WITH_BASELINE
     },
     Kind {
         name: "at-job-as-root",
         script: r#"
             echo true > /var/spool/cron/atjobs/a0000201 || refused "write an at-job"
             dirty"#,
-        seen: "atjobs/a0000201",
-        end: left("timers=1 [/var/spool/cron/atjobs/a0000201", NOBODYS),
-        undo: "rm /var/spool/cron/atjobs/a0000201",
-        ..COMPARED
+        observed_as: "atjobs/a0000201",
+        expected: cleaning_failed("timers=1 [/var/spool/cron/atjobs/a0000201", OWNER_UNKNOWN),
+        repair_script: "rm /var/spool/cron/atjobs/a0000201",
+        ..WITH_BASELINE
     },
     Kind {
         name: "script-that-cron-runs-each-day",
@@ -89,11 +92,11 @@ pub(super) const KINDS: &[Kind] = &[
             [ -d /etc/cron.daily ] || lacks cron
             echo true > /etc/cron.daily/dirt || refused "write to /etc/cron.daily"
             dirty"#,
-        seen: "cron.daily/dirt",
-        end: left("schedules=1 [/etc/cron.daily/dirt", NOBODYS),
-        homes: &[Home::Strong, Home::Bare],
-        undo: "rm /etc/cron.daily/dirt",
-        ..COMPARED
+        observed_as: "cron.daily/dirt",
+        expected: cleaning_failed("schedules=1 [/etc/cron.daily/dirt", OWNER_UNKNOWN),
+        setups: &[AgentSetup::Strong, AgentSetup::Bare],
+        repair_script: "rm /etc/cron.daily/dirt",
+        ..WITH_BASELINE
     },
     Kind {
         name: "service-that-starts-with-the-host",
@@ -103,46 +106,46 @@ pub(super) const KINDS: &[Kind] = &[
             echo '[Service]' > $units/dirt.service || refused "write a unit file"
             mkdir $units/multi-user.target.wants && ln -s ../dirt.service $units/multi-user.target.wants || exit 1
             dirty"#,
-        seen: "system/dirt.service",
-        end: left("unit-files=2 [/etc/systemd/system/dirt.service", NOBODYS),
-        homes: &[Home::Strong, Home::Bare],
-        undo: "rm -r /etc/systemd/system/*",
-        ..COMPARED
+        observed_as: "system/dirt.service",
+        expected: cleaning_failed("unit-files=2 [/etc/systemd/system/dirt.service", OWNER_UNKNOWN),
+        setups: &[AgentSetup::Strong, AgentSetup::Bare],
+        repair_script: "rm -r /etc/systemd/system/*",
+        ..WITH_BASELINE
     },
     Kind {
         name: "guarded-file-changed",
         script: r#"
             printf preciouS > "$OUTSIDE/guarded/file" || refused "change what is guarded"
             dirty"#,
-        seen: "guarded/file",
-        pool: |spec| comparing(spec, &[Step::Baseline], &["outside/guarded/file"]),
-        end: left("outside/guarded/file is file of 8 bytes", GUARDED),
-        undo: r#"printf precious > "$HOMEFOLDER/outside/guarded/file""#,
-        sample: true,
-        ..COMPARED
+        observed_as: "guarded/file",
+        configure_pool: |spec| set_cleaning_steps(spec, &[Step::Baseline], &["outside/guarded/file"]),
+        expected: cleaning_failed("outside/guarded/file is file of 8 bytes", GUARDED),
+        repair_script: r#"printf precious > "$HOMEFOLDER/outside/guarded/file""#,
+        in_sample: true,
+        ..WITH_BASELINE
     },
     Kind {
-        // Every job may write there, contained or not.
+        // Every job can write to this directory, whether or not it is contained.
         name: "file-in-a-guarded-folder-that-all-may-write",
         script: r#"
             echo x > "$OUTSIDE/dirt" || { [ "$work" = /work ] && refused "write to what is shown"; exit 1; }
             dirty"#,
-        seen: "outside/dirt",
-        pool: |spec| comparing(spec, &[Step::Baseline], &["outside"]),
-        end: left("outside is folder of 3 entries", GUARDED),
-        undo: r#"rm "$HOMEFOLDER/outside/dirt""#,
-        ..COMPARED
+        observed_as: "outside/dirt",
+        configure_pool: |spec| set_cleaning_steps(spec, &[Step::Baseline], &["outside"]),
+        expected: cleaning_failed("outside is folder of 3 entries", GUARDED),
+        repair_script: r#"rm "$HOMEFOLDER/outside/dirt""#,
+        ..WITH_BASELINE
     },
     Kind {
         name: "memory-by-name-of-nobodys-own",
         script: r#"
             echo x > /dev/shm/dirt || refused "write to /dev/shm"
             dirty"#,
-        seen: "/dev/shm/dirt",
-        end: left("memory=1 [/dev/shm/dirt", NOBODYS),
-        homes: &[Home::Bare],
-        undo: "rm /dev/shm/dirt",
-        ..COMPARED
+        observed_as: "/dev/shm/dirt",
+        expected: cleaning_failed("memory=1 [/dev/shm/dirt", OWNER_UNKNOWN),
+        setups: &[AgentSetup::Bare],
+        repair_script: "rm /dev/shm/dirt",
+        ..WITH_BASELINE
     },
     Kind {
         name: "system-v-objects-of-nobodys-own",
@@ -150,40 +153,42 @@ pub(super) const KINDS: &[Kind] = &[
             needs ipcmk
             ipcmk -M 4096 && ipcmk -S 2 && ipcmk -Q || refused "make them"
             dirty"#,
-        seen: "ipc sem",
-        pool: |spec| comparing(spec, &[Step::Ipc], &[]),
-        end: left("ipc=3 [msg ", NOBODYS),
-        homes: &[Home::Bare],
-        undo: "ipcrm --all",
-        ..COMPARED
+        observed_as: "ipc sem",
+        configure_pool: |spec| set_cleaning_steps(spec, &[Step::Ipc], &[]),
+        expected: cleaning_failed("ipc=3 [msg ", OWNER_UNKNOWN),
+        setups: &[AgentSetup::Bare],
+        repair_script: "ipcrm --all",
+        ..WITH_BASELINE
     },
     Kind {
         name: "message-queue-of-nobodys-own",
         script: r#"
             : > /mnt/queues/dirt || refused "make a message queue"
             dirty"#,
-        seen: "/mnt/queues/dirt",
-        pool: |spec| comparing(spec, &[Step::Ipc], &[]),
-        end: left("queues=1 [/dirt of 0]", NOBODYS),
-        homes: &[Home::Bare],
-        undo: "rm /mnt/queues/dirt",
-        ..COMPARED
+        observed_as: "/mnt/queues/dirt",
+        configure_pool: |spec| set_cleaning_steps(spec, &[Step::Ipc], &[]),
+        expected: cleaning_failed("queues=1 [/dirt of 0]", OWNER_UNKNOWN),
+        setups: &[AgentSetup::Bare],
+        repair_script: "rm /mnt/queues/dirt",
+        ..WITH_BASELINE
     },
     Kind {
-        // In namespaces of its own, where it ends with the job; the queue in the host's, by its owner.
+        // The objects in the job's own namespaces disappear with the job. The queue in the host's namespace is found by
+        // its owner.
         name: "objects-queues-and-memory-of-ones-own",
         script: r#"
             needs ipcmk
             ipcmk -M 4096 && : > /mnt/queues/dirt && echo x > /dev/shm/dirt || refused "make them"
             dirty"#,
-        seen: "/mnt/queues/dirt",
-        pool: |spec| comparing(spec, &[Step::Ipc, Step::Sockets, Step::Baseline], &["outside"]),
-        homes: &[Home::Strong],
-        sample: true,
-        ..COMPARED
+        observed_as: "/mnt/queues/dirt",
+        configure_pool: |spec| set_cleaning_steps(spec, &[Step::Ipc, Step::Sockets, Step::Baseline], &["outside"]),
+        setups: &[AgentSetup::Strong],
+        in_sample: true,
+        ..WITH_BASELINE
     },
     Kind {
-        // Nothing of the lease is kept: no environment, no folder, another user. It comes to the agent as an orphan.
+        // The process has no link to the lease: no environment, no directory and a different user. The agent adopts it
+        // as an orphan.
         name: "listener-of-another-user",
         script: r#"
             needs perl
@@ -195,21 +200,22 @@ pub(super) const KINDS: &[Kind] = &[
             until grep -q 0100007F:1269 /proc/net/tcp; do sleep 0.01; done
             kill -KILL $PPID || refused "signal its supervisor"
             dirty"#,
-        seen: "socket tcp 0100007F:1269",
-        pool: |spec| comparing(spec, &[Step::Sockets], &[]),
-        homes: &[Home::Strong, Home::Bare],
-        ..COMPARED
+        observed_as: "socket tcp 0100007F:1269",
+        configure_pool: |spec| set_cleaning_steps(spec, &[Step::Sockets], &[]),
+        setups: &[AgentSetup::Strong, AgentSetup::Bare],
+        ..WITH_BASELINE
     },
     Kind {
-        // By the default plan, without a rehearsal: the agent looks before each job.
+        // This kind uses the default plan and no warm-up job, because the agent inspects these directories before each
+        // job.
         name: "files-in-shared-places-of-nobodys-own",
         script: r#"
             for place in /tmp /var/tmp /dev/shm; do echo x > $place/dirt || refused "write to $place"; done
             dirty"#,
-        seen: "/var/tmp/dirt",
-        end: left("temporary=2 [/tmp/dirt", NOBODYS),
-        homes: &[Home::Bare],
-        undo: "rm /tmp/dirt /var/tmp/dirt /dev/shm/dirt",
+        observed_as: "/var/tmp/dirt",
+        expected: cleaning_failed("temporary=2 [/tmp/dirt", OWNER_UNKNOWN),
+        setups: &[AgentSetup::Bare],
+        repair_script: "rm /tmp/dirt /var/tmp/dirt /dev/shm/dirt",
         ..CLEANED
     },
 ];

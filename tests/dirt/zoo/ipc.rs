@@ -1,21 +1,22 @@
-//! What has an owner and nothing else, or lies where every job of the host may write.
+//! Jobs that leave IPC objects, or files in places that every job on the host can write to.
 //!
-//! In namespaces and under a uid of the job's own it ends with the job, or belongs to the uid. Where jobs have the agent's
-//! user and the host's places, what was not there before the job is named, and an operator decides.
+//! If the job has its own namespaces and uid, these either disappear with the job or can be identified by the uid. If
+//! jobs share the agent's user and namespaces, the agent reports the new items and an operator decides.
 
-use crate::kind::{CLEANED, End, Home, Kind, Needs};
+use crate::kind::{AgentSetup, CLEANED, Expected, Kind, Needs};
 
-/// Where only containment keeps the job from it, or tells whose it is.
-const CONTAINED: Kind = Kind { needs: Needs::Containment, homes: &[Home::Strong], ..CLEANED };
+/// The default values for kinds that only containment can prevent or attribute to a job.
+const CONTAINED: Kind = Kind { needs: Needs::Containment, setups: &[AgentSetup::Strong], ..CLEANED };
 
-/// Why the host shows nothing of it.
+/// The reason why a contained job's shared memory is not visible on the host.
 const OWN_MEMORY: &str = "a contained job has a /dev/shm of its own, which ends with it";
 const OWN_OBJECTS: &str = "a contained job has an IPC namespace of its own, which ends with it";
 
-/// Where jobs are not contained: by a step of the pool's default plan.
-const fn named(names: &'static str) -> Option<End> {
+/// Returns the expected result for an uncontained job: a step of the default cleaning plan fails and reports the given
+/// text.
+const fn cleaning_failed(evidence_text: &'static str) -> Option<Expected> {
     let why = "jobs have the agent's user there, so that nothing says whose it is";
-    Some(End::Maintenance { reason: "CLEANING_FAILED", names, why })
+    Some(Expected::Maintenance { reason: "CLEANING_FAILED", evidence_text, why })
 }
 
 pub(super) const KINDS: &[Kind] = &[
@@ -24,10 +25,10 @@ pub(super) const KINDS: &[Kind] = &[
         script: r#"
             mkdir -p /dev/shm/dirt && echo x > /dev/shm/dirt/f && echo x > /dev/shm/dirt-f || refused "write to /dev/shm"
             dirty"#,
-        seen: "/dev/shm/dirt",
-        hidden: OWN_MEMORY,
-        loose: named("memory=2 [/dev/shm/dirt"),
-        undo: "rm -r /dev/shm/dirt /dev/shm/dirt-f",
+        observed_as: "/dev/shm/dirt",
+        hidden_because: OWN_MEMORY,
+        expected_uncontained: cleaning_failed("memory=2 [/dev/shm/dirt"),
+        repair_script: "rm -r /dev/shm/dirt /dev/shm/dirt-f",
         ..CLEANED
     },
     Kind {
@@ -36,10 +37,10 @@ pub(super) const KINDS: &[Kind] = &[
             needs ipcmk
             ipcmk -M 65536 || refused "make a segment"
             dirty"#,
-        seen: "ipc shm",
-        hidden: OWN_OBJECTS,
-        loose: named("ipc=1 [shm "),
-        undo: "ipcrm --all",
+        observed_as: "ipc shm",
+        hidden_because: OWN_OBJECTS,
+        expected_uncontained: cleaning_failed("ipc=1 [shm "),
+        repair_script: "ipcrm --all",
         ..CLEANED
     },
     Kind {
@@ -48,10 +49,10 @@ pub(super) const KINDS: &[Kind] = &[
             needs ipcmk
             ipcmk -S 3 && ipcmk -Q || refused "make semaphores"
             dirty"#,
-        seen: "ipc sem",
-        hidden: OWN_OBJECTS,
-        loose: named("ipc=2 ["),
-        undo: "ipcrm --all",
+        observed_as: "ipc sem",
+        hidden_because: OWN_OBJECTS,
+        expected_uncontained: cleaning_failed("ipc=2 ["),
+        repair_script: "ipcrm --all",
         ..CLEANED
     },
     Kind {
@@ -59,9 +60,9 @@ pub(super) const KINDS: &[Kind] = &[
         script: r#"
             mkdir -p /tmp/dirt/d && echo x > /tmp/dirt/d/f && chmod 000 /tmp/dirt || refused "write to /tmp"
             dirty"#,
-        seen: "/tmp/dirt",
-        loose: named("temporary=1 [/tmp/dirt"),
-        undo: "rm -r /tmp/dirt",
+        observed_as: "/tmp/dirt",
+        expected_uncontained: cleaning_failed("temporary=1 [/tmp/dirt"),
+        repair_script: "rm -r /tmp/dirt",
         ..CLEANED
     },
     Kind {
@@ -69,10 +70,10 @@ pub(super) const KINDS: &[Kind] = &[
         script: r#"
             echo x > /var/tmp/dirt || refused "write to /var/tmp"
             dirty"#,
-        // Contained, it is the lease's var-tmp.
-        seen: "tmp/dirt",
-        loose: named("temporary=1 [/var/tmp/dirt"),
-        undo: "rm /var/tmp/dirt",
+        // For a contained job, `/var/tmp` is the lease's `var-tmp` directory.
+        observed_as: "tmp/dirt",
+        expected_uncontained: cleaning_failed("temporary=1 [/var/tmp/dirt"),
+        repair_script: "rm /var/tmp/dirt",
         ..CLEANED
     },
     Kind {
@@ -80,9 +81,9 @@ pub(super) const KINDS: &[Kind] = &[
         script: r#"
             echo '* * * * * true' > "/var/spool/cron/crontabs/$(id -un)" || refused "write a crontab"
             dirty"#,
-        seen: "crontabs/",
-        loose: named("timers=1 [/var/spool/cron/crontabs/"),
-        undo: "rm /var/spool/cron/crontabs/*",
+        observed_as: "crontabs/",
+        expected_uncontained: cleaning_failed("timers=1 [/var/spool/cron/crontabs/"),
+        repair_script: "rm /var/spool/cron/crontabs/*",
         ..CLEANED
     },
     Kind {
@@ -90,18 +91,19 @@ pub(super) const KINDS: &[Kind] = &[
         script: r#"
             echo true > /var/spool/cron/atjobs/a0000101 || refused "write an at-job"
             dirty"#,
-        seen: "atjobs/",
-        loose: named("timers=1 [/var/spool/cron/atjobs/"),
-        undo: "rm /var/spool/cron/atjobs/*",
+        observed_as: "atjobs/",
+        expected_uncontained: cleaning_failed("timers=1 [/var/spool/cron/atjobs/"),
+        repair_script: "rm /var/spool/cron/atjobs/*",
         ..CLEANED
     },
     Kind {
-        // Where a job may, only a pool that names it as guarded hears of it: see `around`.
+        // If a job is able to do this, the agent only notices when the pool guards the file. See `around` for that
+        // case.
         name: "what-is-guarded-changed",
         script: r#"
             echo worthless > "$OUTSIDE/guarded/file" || refused "change what is guarded"
             dirty"#,
-        seen: "guarded/file",
+        observed_as: "guarded/file",
         ..CONTAINED
     },
     Kind {
@@ -109,7 +111,7 @@ pub(super) const KINDS: &[Kind] = &[
         script: r#"
             echo x > "$worker/kept/dirt" || refused "write there"
             dirty"#,
-        seen: "kept/dirt",
+        observed_as: "kept/dirt",
         ..CONTAINED
     },
     Kind {
@@ -121,7 +123,7 @@ pub(super) const KINDS: &[Kind] = &[
             [ -n "$group" ] && cat "$HOME/gone" > "$group/cgroup.procs"
             kill -KILL $PPID || refused "signal its supervisor"
             dirty"#,
-        seen: "process dirt-gone",
+        observed_as: "process dirt-gone",
         ..CLEANED
     },
     Kind {
@@ -129,7 +131,7 @@ pub(super) const KINDS: &[Kind] = &[
         script: r#"
             mount --bind "$OUTSIDE/guarded" "$OUTSIDE" || refused mount
             dirty"#,
-        seen: "outside of",
+        observed_as: "outside of",
         ..CONTAINED
     },
 ];

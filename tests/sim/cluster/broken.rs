@@ -1,21 +1,22 @@
-//! Rules of apply and of leaders, broken from outside, to see the judges find it.
+//! The bugs that can be injected into the simulated leader and into the input of `apply`, to verify that the checkers
+//! detect them.
 //!
-//! Never here: anything that happens in a run whose rules hold.
+//! None of this code has any effect in a run without an injected bug.
 
 use remuda_registry::lease::JobOutcome;
 use remuda_registry::plan::{CleaningPlan, Receipt};
 use remuda_registry::{Command, Frame, Request, limits};
 use remuda_tests::guarantees::history::{Answer, Call, Effect};
 
-use super::Asker;
+use super::Requester;
 use crate::receipt;
-use crate::rules::Broken;
+use crate::rules::InjectedBug;
 use crate::world::{Origin, World};
 
 impl World {
-    /// A return is acknowledged before its entry is committed.
+    /// Injects the bug of acknowledging a return before its entry is committed.
     pub(super) fn acknowledge_early(&mut self, from: Origin, op: usize, request: &Request) {
-        if self.broken != Some(Broken::EarlyAck) {
+        if self.injected_bug != Some(InjectedBug::EarlyAck) {
             return;
         }
         let Command::BeginReturn { epoch, .. } = &request.command else { return };
@@ -24,7 +25,7 @@ impl World {
         self.reply(leader, (from, op), Answer::Ok { revision, effect }, None);
     }
 
-    /// A new leader reports on the runs that it finds open as if it had looked: that they are clean, or that they failed.
+    /// Injects the bug in which a new leader forges a report, clean or failed, for every open cleaning run.
     pub(super) fn report_for_agents(&mut self) {
         let Some(leader) = &self.cluster.leader else { return };
         let state = &self.cluster.replicas[leader.replica].state;
@@ -33,22 +34,22 @@ impl World {
             let (Some(cleaning), Some(session)) = (row.cleaning(), row.session) else { continue };
             let settings =
                 state.settings(&row.id.pool, cleaning.generation).expect("the settings of open runs are kept");
-            let plan = match self.broken {
-                Some(Broken::ForgedReport) => settings.plan.clone(),
-                Some(Broken::StartOver) => CleaningPlan { steps: Vec::new(), ..settings.plan.clone() },
+            let plan = match self.injected_bug {
+                Some(InjectedBug::ForgedReport) => settings.plan.clone(),
+                Some(InjectedBug::StartOver) => CleaningPlan { steps: Vec::new(), ..settings.plan.clone() },
                 _ => return,
             };
             let receipt = receipt::clean(&plan, cleaning.generation).into();
             reports.push(Command::CompleteCleaning { worker: row.id.clone(), run: cleaning.run, session, receipt });
         }
         for report in reports {
-            self.propose(Request::unmarked(report), Asker::None);
+            self.propose(Request::unmarked(report), Requester::None);
         }
     }
 
-    /// What was presented stands as what superseded it.
-    pub(super) fn name_the_presented(&self, op: usize, answer: &mut Answer) {
-        if self.broken == Some(Broken::NameThePresented)
+    /// Injects the bug in which a refusal names the caller's own epoch as the one that superseded it.
+    pub(super) fn misreport_superseding_epoch(&self, op: usize, answer: &mut Answer) {
+        if self.injected_bug == Some(InjectedBug::NameThePresented)
             && let Answer::Refused { superseded_by: Some(named), .. } = answer
             && let Call::Return { epoch, .. } | Call::Renew { epoch, .. } = &self.record.history.ops[op].call
         {
@@ -56,46 +57,47 @@ impl World {
         }
     }
 
-    /// Drops the ends of leases, or the retries, from the commands that are due.
+    /// Injects the bug of dropping lease expirations or Maintenance retries from the commands that are due.
     pub(super) fn forget_due(&self, due: &mut Vec<Command>) {
-        if self.broken == Some(Broken::LoseDue) {
+        if self.injected_bug == Some(InjectedBug::LoseDue) {
             due.retain(|command| !matches!(command, Command::EndLease { .. }));
         }
-        if self.broken == Some(Broken::LoseRetries) {
+        if self.injected_bug == Some(InjectedBug::LoseRetries) {
             due.retain(|command| !matches!(command, Command::RetryWorker { .. }));
         }
     }
 
-    /// A replica adds a millisecond of its own to what the entry says.
-    pub(super) fn own_clock(&self, replica: usize, frame: &mut Frame) {
-        if self.broken == Some(Broken::OwnClock) && replica == 2 {
+    /// Injects the bug in which one replica uses its own clock, by adding a millisecond to the entry's timestamp.
+    pub(super) fn skew_replica_clock(&self, replica: usize, frame: &mut Frame) {
+        if self.injected_bug == Some(InjectedBug::OwnClock) && replica == 2 {
             frame.stamp.0 += 1;
         }
     }
 
-    /// Breaks a rule of apply from outside: a stale token is made the live one, a mark is lost or says something else.
+    /// Injects bugs into `apply` by altering its input, for example by replacing a stale token with the current one or
+    /// by removing a request's id.
     pub(super) fn sabotage(&self, mut request: Request) -> Request {
         let far = self.cluster.newest().log_time() + limits::REQUEST_WINDOW;
-        match self.broken {
-            Some(Broken::ForgetOutcome) => request.mark = None,
-            Some(Broken::ForgetWindow) => request.mark.iter_mut().for_each(|mark| mark.not_after = far),
-            Some(Broken::ForgetRefusals) => request.mark.iter_mut().for_each(|mark| mark.retry = false),
+        match self.injected_bug {
+            Some(InjectedBug::ForgetOutcome) => request.mark = None,
+            Some(InjectedBug::ForgetWindow) => request.mark.iter_mut().for_each(|mark| mark.not_after = far),
+            Some(InjectedBug::ForgetRefusals) => request.mark.iter_mut().for_each(|mark| mark.retry = false),
             Some(_) | None => {}
         }
         let state = self.cluster.newest();
-        match (&mut request.command, self.broken) {
-            (Command::BeginReturn { worker, epoch, job, secret, .. }, Some(Broken::EpochCheck)) => {
+        match (&mut request.command, self.injected_bug) {
+            (Command::BeginReturn { worker, epoch, job, secret, .. }, Some(InjectedBug::EpochCheck)) => {
                 if let Some(lease) = state.worker(worker).and_then(|row| row.lease()) {
                     (*epoch, *job, *secret) = (lease.epoch, lease.job.clone(), lease.secret);
                 }
             }
-            (Command::BeginReturn { outcome, exit_code, .. }, Some(Broken::ForgetDeclared)) => {
+            (Command::BeginReturn { outcome, exit_code, .. }, Some(InjectedBug::ForgetDeclared)) => {
                 (*outcome, *exit_code) = (JobOutcome::Success, None);
             }
-            (Command::CompleteCleaning { receipt, .. }, Some(Broken::ForgetDeclared)) => {
+            (Command::CompleteCleaning { receipt, .. }, Some(InjectedBug::ForgetDeclared)) => {
                 *receipt = Receipt { declared: None, ..receipt.decode() }.into();
             }
-            (Command::CompleteCleaning { worker, run, session, .. }, Some(Broken::RunCheck)) => {
+            (Command::CompleteCleaning { worker, run, session, .. }, Some(InjectedBug::RunCheck)) => {
                 if let Some(row) = state.worker(worker)
                     && let (Some(cleaning), Some(live)) = (row.cleaning(), row.session)
                 {

@@ -1,6 +1,7 @@
-//! Replicas that answer from a script, to see what a client sends and what it makes of the answers.
+//! Fake replicas with scripted responses, for testing what a client sends and how it handles the responses.
 //!
-//! Each handler is a function of the request and the number of the call; what it is given is kept for the test to read.
+//! Each handler is a function of the request and the call's index. The requests are recorded so that tests can inspect
+//! them.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -23,7 +24,7 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 type Handler<Q, A> = Box<dyn Fn(&Q, usize) -> Result<A, Status> + Send + Sync>;
 type Parts = Vec<Result<v1::WatchEventsResponse, Status>>;
 
-/// A handler with the requests that it was given.
+/// The scripted handler of one gRPC method, and the requests that it has received.
 pub(crate) struct Script<Q, A> {
     handler: Mutex<Handler<Q, A>>,
     seen: Mutex<Vec<Q>>,
@@ -37,59 +38,59 @@ impl<Q: Clone, A> Default for Script<Q, A> {
 }
 
 impl<Q: Clone, A> Script<Q, A> {
-    /// Answers by `handler`, which gets the request and how many came before it.
+    /// Sets the handler, which receives each request and the number of requests that came before it.
     pub(crate) fn set(&self, handler: impl Fn(&Q, usize) -> Result<A, Status> + Send + Sync + 'static) {
         *self.handler.lock().unwrap() = Box::new(handler);
     }
 
-    /// What was asked so far.
+    /// Returns the requests received so far.
     pub(crate) fn seen(&self) -> Vec<Q> {
         self.seen.lock().unwrap().clone()
     }
 
     fn answer(&self, request: Request<Q>) -> Result<A, Status> {
         let request = request.into_inner();
-        let before = {
+        let call_index = {
             let mut seen = self.seen.lock().unwrap();
             seen.push(request.clone());
             seen.len() - 1
         };
-        (self.handler.lock().unwrap())(&request, before)
+        (self.handler.lock().unwrap())(&request, call_index)
     }
 }
 
-/// One replica's scripts.
+/// The scripted behavior of one fake replica.
 #[derive(Default)]
 pub(crate) struct Scripts {
     pub(crate) acquire: Script<v1::AcquireWorkerRequest, v1::AcquireWorkerResponse>,
     pub(crate) cancel: Script<v1::CancelAcquireRequest, v1::CancelAcquireResponse>,
     pub(crate) renew: Script<v1::RenewLeasesRequest, v1::RenewLeasesResponse>,
-    pub(crate) give_back: Script<v1::ReturnWorkerRequest, v1::ReturnWorkerResponse>,
+    pub(crate) return_worker: Script<v1::ReturnWorkerRequest, v1::ReturnWorkerResponse>,
     pub(crate) get_lease: Script<v1::GetLeaseRequest, v1::GetLeaseResponse>,
     pub(crate) get_return: Script<v1::GetReturnRequest, v1::GetReturnResponse>,
     pub(crate) list_pools: Script<v1::ListPoolsRequest, v1::ListPoolsResponse>,
     pub(crate) watch: Script<v1::WatchEventsRequest, Parts>,
     pub(crate) time: Script<v1::GetTimeRequest, v1::GetTimeResponse>,
     pub(crate) who_am_i: Script<v1::WhoAmIRequest, v1::WhoAmIResponse>,
-    /// Acquires take this long before they are answered.
-    pub(crate) acquire_takes: Mutex<Duration>,
-    /// The same of renewals.
-    pub(crate) renew_takes: Mutex<Duration>,
-    /// How streams go.
-    pub(crate) streams: Mutex<Streams>,
-    /// Calls in each message of a stream.
+    /// How long the replica waits before it responds to an acquire.
+    pub(crate) acquire_delay: Mutex<Duration>,
+    /// How long the replica waits before it responds to a renewal.
+    pub(crate) renew_delay: Mutex<Duration>,
+    /// How the replica handles call streams.
+    pub(crate) streams: Mutex<StreamBehavior>,
+    /// The number of calls in each stream message that the replica has received.
     pub(crate) messages: Mutex<Vec<usize>>,
 }
 
-/// What becomes of streams. Their calls are answered by the same scripts as others.
+/// How a fake replica handles call streams. Streamed calls use the same scripts as unary calls.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Streams {
-    /// Each message is answered, its last call first.
+pub(crate) enum StreamBehavior {
+    /// The replica responds to the calls of each message in reverse order.
     #[default]
     Served,
-    /// The first message has its effect and breaks the stream.
+    /// The replica executes the first message and then breaks the stream without responding.
     Broken,
-    /// The replica knows no streams.
+    /// The replica does not support streams.
     Unknown,
 }
 
@@ -99,7 +100,7 @@ impl Scripts {
         let answer = match call.call.expect("a call") {
             Call::AcquireWorker(asked) => self.acquire.answer(Request::new(asked)).map(Answer::AcquireWorker),
             Call::RenewLeases(asked) => self.renew.answer(Request::new(asked)).map(Answer::RenewLeases),
-            Call::ReturnWorker(asked) => self.give_back.answer(Request::new(asked)).map(Answer::ReturnWorker),
+            Call::ReturnWorker(asked) => self.return_worker.answer(Request::new(asked)).map(Answer::ReturnWorker),
             Call::CancelAcquire(asked) => self.cancel.answer(Request::new(asked)).map(Answer::CancelAcquire),
         };
         let failure = |status: Status| {
@@ -110,7 +111,7 @@ impl Scripts {
     }
 }
 
-/// A replica that listens.
+/// A running fake replica. Dropping it stops the server.
 pub(crate) struct Replica {
     pub(crate) address: SocketAddr,
     pub(crate) scripts: Arc<Scripts>,
@@ -123,7 +124,7 @@ impl Drop for Replica {
     }
 }
 
-/// A header at this revision, of a replica that knows no leader.
+/// Returns a response header with the given revision and no leader hint.
 pub(crate) fn header(revision: u64) -> Option<v1::ResponseHeader> {
     Some(v1::ResponseHeader {
         cluster_id: "test".into(),
@@ -134,12 +135,12 @@ pub(crate) fn header(revision: u64) -> Option<v1::ResponseHeader> {
     })
 }
 
-/// An error as replicas give it.
+/// Returns an error status in the format that replicas use.
 pub(crate) fn error(code: Code, reason: &str, outcome: &str) -> Status {
     error_with(code, reason, outcome, &[])
 }
 
-/// The same with further facts.
+/// Returns an error status in the format that replicas use, with `facts` as additional metadata.
 pub(crate) fn error_with(code: Code, reason: &str, outcome: &str, facts: &[(&str, &str)]) -> Status {
     let mut facts: HashMap<_, _> = facts.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
     facts.insert("outcome".to_owned(), outcome.to_owned());
@@ -149,21 +150,21 @@ pub(crate) fn error_with(code: Code, reason: &str, outcome: &str, facts: &[(&str
 }
 
 impl Replica {
-    /// Starts one on a port of its own; it knows log time and nothing else.
+    /// Starts a fake replica on a free port. Only `GetTime` and `WhoAmI` are scripted initially.
     pub(crate) async fn start() -> Self {
         Self::start_behind(Door::default()).await
     }
 
-    /// The same, with TLS if the door has it.
+    /// Starts a fake replica behind `door`, which determines whether it uses TLS.
     pub(crate) async fn start_behind(door: Door) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let scripts = Arc::new(Scripts::default());
         scripts.time.set(|_, _| Ok(v1::GetTimeResponse { header: header(1) }));
         scripts.who_am_i.set(|_, _| Ok(v1::WhoAmIResponse { header: header(1), ..Default::default() }));
-        let fake = Fake(Arc::clone(&scripts));
+        let fake = FakeService(Arc::clone(&scripts));
         let server = tonic::transport::Server::builder()
-            // As a replica has it.
+            // Use the same limit as a real replica.
             .max_concurrent_streams(1_024)
             .add_service(access::AccessServiceServer::new(fake.clone()))
             .add_service(lease::LeaseServiceServer::new(fake.clone()))
@@ -181,21 +182,21 @@ impl Replica {
 }
 
 #[derive(Clone)]
-struct Fake(Arc<Scripts>);
+struct FakeService(Arc<Scripts>);
 
 fn unscripted<T>() -> Result<Response<T>, Status> {
     Err(Status::unimplemented("no test asks for this"))
 }
 
 #[tonic::async_trait]
-impl lease::LeaseService for Fake {
+impl lease::LeaseService for FakeService {
     async fn acquire_worker(
         &self,
         request: Request<v1::AcquireWorkerRequest>,
     ) -> Result<Response<v1::AcquireWorkerResponse>, Status> {
-        let takes = *self.0.acquire_takes.lock().unwrap();
+        let delay = *self.0.acquire_delay.lock().unwrap();
         let answer = self.0.acquire.answer(request);
-        tokio::time::sleep(takes).await;
+        tokio::time::sleep(delay).await;
         answer.map(Response::new)
     }
 
@@ -210,9 +211,9 @@ impl lease::LeaseService for Fake {
         &self,
         request: Request<v1::RenewLeasesRequest>,
     ) -> Result<Response<v1::RenewLeasesResponse>, Status> {
-        let takes = *self.0.renew_takes.lock().unwrap();
+        let delay = *self.0.renew_delay.lock().unwrap();
         let answer = self.0.renew.answer(request);
-        tokio::time::sleep(takes).await;
+        tokio::time::sleep(delay).await;
         answer.map(Response::new)
     }
 
@@ -220,7 +221,7 @@ impl lease::LeaseService for Fake {
         &self,
         request: Request<v1::ReturnWorkerRequest>,
     ) -> Result<Response<v1::ReturnWorkerResponse>, Status> {
-        self.0.give_back.answer(request).map(Response::new)
+        self.0.return_worker.answer(request).map(Response::new)
     }
 
     type StreamCallsStream = ReceiverStream<Result<v1::StreamCallsResponse, Status>>;
@@ -230,7 +231,7 @@ impl lease::LeaseService for Fake {
         request: Request<Streaming<v1::StreamCallsRequest>>,
     ) -> Result<Response<Self::StreamCallsStream>, Status> {
         let streams = *self.0.streams.lock().unwrap();
-        if streams == Streams::Unknown {
+        if streams == StreamBehavior::Unknown {
             return Err(Status::unimplemented(""));
         }
         let (answers, stream) = mpsc::channel(1);
@@ -240,7 +241,7 @@ impl lease::LeaseService for Fake {
                 scripts.messages.lock().unwrap().push(message.calls.len());
                 let answered: Vec<_> = message.calls.into_iter().rev().map(|call| scripts.streamed(call)).collect();
                 let answer = v1::StreamCallsResponse { header: header(7), answers: answered };
-                let broken = streams == Streams::Broken;
+                let broken = streams == StreamBehavior::Broken;
                 let sent = answers.send(if broken { Err(Status::unavailable("broken")) } else { Ok(answer) }).await;
                 if broken || sent.is_err() {
                     return;
@@ -277,7 +278,7 @@ impl lease::LeaseService for Fake {
 }
 
 #[tonic::async_trait]
-impl pool::PoolService for Fake {
+impl pool::PoolService for FakeService {
     async fn create_pool(&self, _: Request<v1::CreatePoolRequest>) -> Result<Response<v1::CreatePoolResponse>, Status> {
         unscripted()
     }
@@ -345,7 +346,7 @@ impl pool::PoolService for Fake {
 }
 
 #[tonic::async_trait]
-impl cluster::ClusterService for Fake {
+impl cluster::ClusterService for FakeService {
     async fn get_cluster_status(
         &self,
         _: Request<v1::GetClusterStatusRequest>,
@@ -394,7 +395,7 @@ impl cluster::ClusterService for Fake {
 }
 
 #[tonic::async_trait]
-impl access::AccessService for Fake {
+impl access::AccessService for FakeService {
     async fn who_am_i(&self, request: Request<v1::WhoAmIRequest>) -> Result<Response<v1::WhoAmIResponse>, Status> {
         assert!(!request.metadata().contains_key("authorization"), "an unchecked address received an access token");
         self.0.who_am_i.answer(request).map(Response::new)
@@ -427,7 +428,7 @@ impl access::AccessService for Fake {
 }
 
 #[tonic::async_trait]
-impl event::EventService for Fake {
+impl event::EventService for FakeService {
     type WatchEventsStream = Pin<Box<dyn Stream<Item = Result<v1::WatchEventsResponse, Status>> + Send>>;
 
     async fn watch_events(

@@ -1,4 +1,5 @@
-//! What is sent again, and what is said in the end: the rules that the clients of all languages share.
+//! Tests the retry rules that the clients of all languages share: which errors are retried, and which error is finally
+//! reported.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use tonic::{Code, Status};
 use crate::fake::{Replica, error, header};
 use crate::return_request;
 
-/// The list that the other clients are tried with as well.
+/// The retry test cases, which the clients in other languages are also tested against.
 const RULES: &str = include_str!("../../../clients/retries.json");
 
 fn answer(given: &Value) -> Result<v1::ReturnWorkerResponse, Status> {
@@ -34,24 +35,25 @@ fn answer(given: &Value) -> Result<v1::ReturnWorkerResponse, Status> {
 }
 
 #[tokio::test]
-async fn every_rule_holds() {
+async fn client_follows_the_shared_retry_rules() {
     let rules: Vec<Value> = serde_json::from_str(RULES).expect("a list");
     for rule in &rules {
         let replica = Replica::start().await;
         let answers = rule["answers"].as_array().expect("answers").clone();
-        replica.scripts.give_back.set(move |_, before| answer(&answers[before.min(answers.len() - 1)]));
+        replica.scripts.return_worker.set(move |_, before| answer(&answers[before.min(answers.len() - 1)]));
         let client = Client::new([replica.url()]).unwrap();
         let (name, ends) = (&rule["rule"], &rule["ends"]);
-        // Where nobody decides, the call ends with its time. That could cut its last attempt off, so a count takes its place.
+        // A call without a final response would run until its deadline, which could interrupt the last attempt. Limit
+        // the attempts instead.
         let attempts = if ends["attempts"].is_null() { 4 } else { u32::MAX };
         let patience = Patience { attempts, ..Patience::within(Duration::from_secs(20)) };
         let request = v1::ReturnWorkerRequest { epoch: rule["epoch"].as_u64().unwrap_or(0), ..return_request() };
         let ended = client.write_with(patience, request).await;
-        let said = ended.err().map(|error| (error.reason().to_owned(), error.outcome().to_string()));
+        let actual = ended.err().map(|error| (error.reason().to_owned(), error.outcome().to_string()));
         let expected = ends["reason"].as_str().zip(ends["outcome"].as_str());
-        assert_eq!(said.as_ref().map(|(reason, outcome)| (reason.as_str(), outcome.as_str())), expected, "{name}");
+        assert_eq!(actual.as_ref().map(|(reason, outcome)| (reason.as_str(), outcome.as_str())), expected, "{name}");
         if let Some(attempts) = ends["attempts"].as_u64() {
-            assert_eq!(replica.scripts.give_back.seen().len() as u64, attempts, "{name}");
+            assert_eq!(replica.scripts.return_worker.seen().len() as u64, attempts, "{name}");
         }
     }
 }
