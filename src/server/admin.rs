@@ -1,8 +1,7 @@
-//! Admin HTTP: metrics, health, the digest of a revision, and what was committed.
+//! The admin HTTP server, which serves metrics, health checks, state digests and the committed log.
 //!
-//! It serves from the beginning, so that a replica that waits for its peers shows which.
-//!
-//! Never here: writes, secrets; `console` adds pages that may write. The listener is on loopback by default.
+//! It starts first, so a replica that is waiting for its peers can report which ones. These pages are read-only and
+//! expose no secrets; `console` adds the routes that can write. The listener binds to loopback by default.
 
 use std::convert::Infallible;
 use std::io;
@@ -38,24 +37,24 @@ use crate::replica::Replica;
 use crate::watch::ledger::LogStream;
 use crate::watch::publisher::Publisher;
 
-/// To find out who asks, where this replica does not know it yet.
+/// How long to wait when authenticating a token that this replica does not know yet.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// What the admin port serves from.
+/// The shared state of the admin HTTP handlers.
 pub struct Admin {
-    /// The replica, once it runs.
+    /// The replica. Set once it has started.
     pub replica: OnceLock<Arc<Replica>>,
-    /// What its start waits for.
+    /// A description of what startup is currently waiting for.
     pub progress: watch::Receiver<String>,
-    /// All metrics.
+    /// The replica's metrics.
     pub metrics: Arc<Metrics>,
-    /// Recent digests and entries.
+    /// The source of recent digests and log entries.
     pub publisher: Arc<Publisher>,
     /// Cancelled once the replica stops accepting calls.
     pub closing: CancellationToken,
 }
 
-/// Serves these pages and `more` until the process ends or the replica is closed.
+/// Serves the admin pages and the routes in `more` until the process exits or the replica closes.
 pub async fn serve(listener: TcpListener, door: Door, admin: Arc<Admin>, more: Router) {
     let port = Port(remuda_transport::incoming(listener, door).boxed());
     let closing = admin.closing.clone();
@@ -74,7 +73,8 @@ pub async fn serve(listener: TcpListener, door: Door, admin: Arc<Admin>, more: R
     }
 }
 
-/// Lets those read a page who may. Before the replica runs there is nothing to hide.
+/// Middleware that authorizes access to a page. All pages are open until the replica has started, since there is no
+/// data to protect yet.
 async fn authorize(State(admin): State<Arc<Admin>>, request: Request, next: Next) -> Response {
     if let Some(replica) = admin.replica.get() {
         let (page, token) = (request.uri().path().to_owned(), request.headers().get(header::AUTHORIZATION).cloned());
@@ -96,17 +96,17 @@ async fn authorize(State(admin): State<Arc<Admin>>, request: Request, next: Next
     next.run(request).await
 }
 
-/// The connections of the port.
+/// Adapts the admin port's stream of connections to axum's `Listener`.
 struct Port(BoxStream<'static, io::Result<Connection>>);
 
 impl Listener for Port {
     type Io = Connection;
-    // No page depends on who asks.
+    // No handler needs the peer address.
     type Addr = ();
 
     async fn accept(&mut self) -> (Connection, ()) {
         loop {
-            // The log has said why another was refused. The stream has no end.
+            // Failed connections have already been logged, and the stream never ends.
             if let Some(Ok(connection)) = self.0.next().await {
                 return (connection, ());
             }
@@ -150,7 +150,7 @@ async fn readyz(State(admin): State<Arc<Admin>>, Query(query): Query<ReadyQuery>
     (status, text).into_response()
 }
 
-/// Whether the replica is ready, and the text that says so.
+/// Returns whether the replica is ready, and the response body for `/readyz`.
 fn describe(checks: &[(&str, CheckResult)], verbose: bool) -> (bool, String) {
     let ready = is_ready(checks);
     let mut text = String::new();
@@ -211,8 +211,8 @@ struct LogQuery {
     follow: Option<bool>,
 }
 
-/// Everything committed from a revision on, or from the oldest that is kept: one `remuda.v1.LogEntry` per line, as it commits.
-/// A failure is a last line with an `error`.
+/// Streams committed entries as JSON, one `remuda.v1.LogEntry` per line, starting at a given revision or the oldest
+/// retained one. A failure is reported as a final line with an `error` field.
 async fn log(
     State(admin): State<Arc<Admin>>,
     query: Result<Query<LogQuery>, axum::extract::rejection::QueryRejection>,
@@ -224,20 +224,20 @@ async fn log(
     let until = (!query.follow.unwrap_or(false)).then(|| replica.node.applied().borrow().revision);
     let from = query.from.unwrap_or_else(|| replica.node.read(|state| state.events_trimmed().0) + 1);
     let entries = LogStream::new(replica, admin.publisher.clone(), Revision(from.max(1)), until);
-    // The body is read after the request was served.
+    // The body is streamed after this handler returns, so it must carry the caller along.
     let caller = access::caller();
     let lines = stream::unfold(Some(entries), move |entries| access::serving(caller.clone(), next_line(entries)));
     ([(header::CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response()
 }
 
-/// The next line of a log, and what follows it.
+/// Returns the next line of the log and the remaining stream, which is `None` after an error.
 async fn next_line(entries: Option<LogStream>) -> Option<(Result<String, Infallible>, Option<LogStream>)> {
     let mut entries = entries?;
     let (line, rest) = match entries.next().await? {
         Ok(entry) => (to_json("remuda.v1.LogEntry", &entry).unwrap_or_default(), Some(entries)),
         Err(failure) => (serde_json::json!({ "error": failure.reason.name, "message": failure.message }), None),
     };
-    // Users' texts are escaped for `curl` in a terminal.
+    // Escape user-supplied text, since the output may be printed to a terminal by `curl`.
     Some((Ok(escape::json(&line.to_string()).into_owned() + "\n"), rest))
 }
 
@@ -252,7 +252,7 @@ mod tests {
     use crate::hub::Hub;
     use crate::minutes::Minutes;
 
-    /// How people ask for a page.
+    /// The manual page that contains the `curl` command under test.
     const MANUAL: &str = include_str!("../../docs/operations.md");
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

@@ -1,8 +1,7 @@
-//! Who did what, in the log: a line for each call that changes how the cluster is run, or stops or visits a job, and for what was refused.
+//! The audit log. It records denied calls, calls that change how the cluster runs, and calls that stop or visit a job.
 //!
-//! The target is `remuda::access`. Whoever is refused again and again, for the same reason, gets one line a minute.
-//!
-//! Never here: tokens.
+//! The log target is `remuda::access`. Repeated denials of the same caller for the same reason are logged once a
+//! minute. Access tokens must never be logged.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -10,31 +9,32 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tonic::Code;
 
-/// Between two lines about the same refusal.
+/// The minimum time between two log lines for the same denial.
 const EVERY: Duration = Duration::from_secs(60);
-/// Refusals that are remembered, unless there are more within that time.
+/// The number of tracked denials at which entries older than `LOG_INTERVAL` are pruned.
 const KEPT: usize = 1_000;
 
-/// One call as the log has it.
+/// The audit record of one call.
 pub(super) struct Record<'a> {
-    /// Whose it was.
+    /// The name of the caller.
     pub(super) actor: &'a str,
-    /// Where it came from.
+    /// The address or port that the call came from.
     pub(super) from: &'a str,
-    /// The method's path.
+    /// The path of the gRPC method or admin page.
     pub(super) method: &'a str,
-    /// What it was about, as far as that was found out.
+    /// The resource that the call concerned, if known.
     pub(super) about: &'a str,
-    /// How it ended.
+    /// The status code that the call returned.
     pub(super) code: Code,
 }
 
-/// Refusals of late: when each was logged, and how often it was repeated since.
+/// Recent denials by caller and status code, with the time at which each was last logged and a count of its
+/// occurrences.
 #[derive(Default)]
 pub(super) struct Refusals(Mutex<HashMap<(String, Code), (Instant, u64)>>);
 
 impl Refusals {
-    /// Writes the line of a call, unless it is a refusal like one of a moment ago.
+    /// Logs a call, unless the same denial was logged less than `LOG_INTERVAL` ago.
     pub(super) fn record(&self, record: &Record<'_>) {
         let Record { actor, from, method, about, code } = *record;
         if !matches!(code, Code::Unauthenticated | Code::PermissionDenied) {
@@ -46,7 +46,8 @@ impl Refusals {
         }
     }
 
-    /// How often the refusal was not logged since the last time; `None` where it is not to be logged now.
+    /// Counts a denial. Returns how many were suppressed since the last log line, or `None` if this one should be
+    /// suppressed too.
     fn news(&self, actor: &str, code: Code, now: Instant) -> Option<u64> {
         let mut known = self.0.lock();
         if known.len() >= KEPT {
@@ -57,7 +58,7 @@ impl Refusals {
             last.1 += 1;
             return None;
         }
-        // The first is counted too, so that a count of zero is only ever a new entry's.
+        // The count includes the logged denial itself, so zero always means a new entry.
         let repeated = last.1.saturating_sub(1);
         *last = (now, 1);
         Some(repeated)

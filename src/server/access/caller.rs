@@ -1,6 +1,4 @@
-//! Who makes a call, and whether it may do what the call is about.
-//!
-//! Never here: reading tokens; how much one account may take up.
+//! Identifies the caller of the current task and authorizes its access to pools, workers and jobs.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
@@ -24,14 +22,14 @@ use crate::raft::Node;
 use crate::raft::propose::Proposer;
 
 tokio::task_local! {
-    /// Whose call the task serves.
+    /// The caller whose call the current task is serving.
     static CALLER: Arc<Caller>;
 }
 
-/// What a call is about.
+/// The resource that a call accesses.
 #[derive(Debug, Clone, Copy)]
 pub enum About<'a> {
-    /// No pool, or several of which it shows only those of the caller.
+    /// No particular pool. If the call lists several pools, it shows only those that the caller may access.
     None,
     /// A pool.
     Pool(&'a PoolId),
@@ -41,27 +39,27 @@ pub enum About<'a> {
     All,
 }
 
-/// Who makes a call.
+/// The authenticated caller of one call, together with the access rule of the called method.
 pub struct Caller {
     who: Who,
     pub(super) rule: Rule,
-    /// For the log.
+    /// The name of the accessed resource, for the audit log.
     pub(super) about: OnceLock<String>,
     _share: Option<Share>,
 }
 
 #[derive(Debug, Clone)]
 pub(super) enum Who {
-    /// Whoever calls may do everything; without a name where that is so because accounts are not required.
+    /// A caller with full access. It has no name if it is trusted only because accounts are not required.
     Trusted(Option<String>),
-    /// Somebody without an account, where one is required.
+    /// An unauthenticated caller in a cluster that requires accounts.
     Stranger,
-    /// The holder of an account's token.
+    /// A caller that presented an account's token.
     Account(Proposer),
 }
 
 impl<'a> About<'a> {
-    /// The pool that it lies in.
+    /// Returns the pool that contains the resource, if there is one.
     fn pool(self) -> Option<&'a PoolId> {
         match self {
             Self::Pool(pool) => Some(pool),
@@ -81,43 +79,45 @@ impl<'a> From<&'a Parent> for About<'a> {
     }
 }
 
-/// Whose call the present task serves.
+/// Returns the caller that the current task is serving. Outside a call, it returns an anonymous caller with no
+/// permissions.
 pub fn caller() -> Arc<Caller> {
     let nobody = || Caller::new(Who::Stranger, Rule::Join, None);
     CALLER.try_with(Arc::clone).unwrap_or_else(|_| Arc::new(nobody()))
 }
 
-/// Runs what serves a call of `caller`.
+/// Runs `work` with `caller` as the task's current caller.
 pub fn serving<F: Future>(caller: Arc<Caller>, work: F) -> impl Future<Output = F::Output> {
     CALLER.scope(caller, work)
 }
 
-/// The same for work that does not wait.
+/// Runs the synchronous function `work` with `caller` as the current caller.
 pub fn serving_now<T>(caller: &Arc<Caller>, work: impl FnOnce() -> T) -> T {
     CALLER.sync_scope(Arc::clone(caller), work)
 }
 
-/// Judges what the present call is about, by this replica's state.
+/// Checks the caller's access to a resource, using this replica's state.
 ///
 /// # Errors
-/// As [`Access::identify`](super::Access::identify).
+/// Returns the same errors as [`Access::identify`](super::Access::identify).
 pub fn check(node: &Node, about: About<'_>) -> Result<(), Failure> {
     caller().ask(node, about)
 }
 
-/// Judges that the present call speaks for an agent.
+/// Checks that the caller may act as `agent`.
 ///
 /// # Errors
-/// As [`Access::identify`](super::Access::identify).
+/// Returns the same errors as [`Access::identify`](super::Access::identify).
 pub fn check_agent(node: &Node, agent: &AgentId) -> Result<(), Failure> {
     let caller = caller();
     caller.by_account(|| node.read(|state| caller.speaks_for(state, node.log_time(state), agent)))
 }
 
-/// Judges that the present call may stop or visit a job of this pool and team: a client's own team's, or an operator anybody's.
+/// Checks that the caller may stop or visit a job of the given pool and team. A client may do so for its own team, and
+/// an operator for any team.
 ///
 /// # Errors
-/// As [`Access::identify`](super::Access::identify).
+/// Returns the same errors as [`Access::identify`](super::Access::identify).
 pub fn check_team(node: &Node, pool: &PoolId, team: Option<&str>) -> Result<(), Failure> {
     let caller = caller();
     caller.ask(node, About::Pool(pool))?;
@@ -134,12 +134,13 @@ pub fn check_team(node: &Node, pool: &PoolId, team: Option<&str>) -> Result<(), 
     })
 }
 
-/// Judges that the present call presents the secret of each lease, unless it is a client's. The renewals of all callers are
-/// proposed together, so that the leader cannot judge whose they are: an account is judged here, by all that was written before
-/// the call.
+/// Checks that the caller presents each lease's secret or has the client role.
+///
+/// Renewals from all callers are proposed in one batch, so the leader cannot authorize them per account. The account is
+/// therefore checked here, after a read barrier that covers every earlier write.
 ///
 /// # Errors
-/// As [`Access::identify`](super::Access::identify).
+/// Returns the same errors as [`Access::identify`](super::Access::identify).
 pub async fn check_holder(node: &Node, renewals: &[Renewal], deadline: Instant) -> Result<(), Failure> {
     let caller = caller();
     if caller.account().is_some() {
@@ -153,23 +154,26 @@ pub async fn check_holder(node: &Node, renewals: &[Renewal], deadline: Instant) 
 }
 
 impl Caller {
-    /// Who makes a call with this rule, which takes up `share` of what its account may have under way.
+    /// Creates the caller of a method with the access rule `rule`. `share` is the call's part of the account's
+    /// in-flight quota.
     pub(super) fn new(who: Who, rule: Rule, share: Option<Share>) -> Self {
         Self { who, rule, about: OnceLock::new(), _share: share }
     }
 
-    /// The account, where there is one.
+    /// Returns the caller's account, if it has one.
     pub fn account(&self) -> Option<&Proposer> {
         if let Who::Account(proposer) = &self.who { Some(proposer) } else { None }
     }
 
-    /// Whether the caller is known, and not just anybody.
+    /// Returns `true` unless the caller is anonymous.
     pub fn has_name(&self) -> bool {
         matches!(self.who, Who::Account(_) | Who::Trusted(Some(_)))
     }
 
-    /// Whether its connection may stay where only accounts have access. Calls that are for everybody, such as that for health,
-    /// do not count. Whoever has no account may show the secret of a lease, which was accepted if the call has `succeeded`.
+    /// Returns `true` if this call authenticates its connection, so that it may stay open when accounts are required.
+    ///
+    /// Public calls such as health checks do not count. A caller without an account qualifies by presenting a valid
+    /// lease secret, which is the case if the call `succeeded`.
     pub fn may_stay(&self, succeeded: bool) -> bool {
         match self.who {
             Who::Trusted(_) | Who::Account(_) => true,
@@ -177,7 +181,8 @@ impl Caller {
         }
     }
 
-    /// Who it is, for logs and events; empty for just anybody.
+    /// Returns the caller's name for logs and events. It is empty for an anonymous caller when accounts are not
+    /// required.
     pub fn name(&self) -> String {
         match &self.who {
             Who::Trusted(name) => name.clone().unwrap_or_default(),
@@ -187,21 +192,21 @@ impl Caller {
         }
     }
 
-    /// `judge`, unless the caller may do everything.
+    /// Runs the access check `judge`, unless the caller has full access.
     fn by_account(&self, judge: impl FnOnce() -> Result<(), Failure>) -> Result<(), Failure> {
         if matches!(self.who, Who::Trusted(_)) { Ok(()) } else { judge() }
     }
 
-    /// Judges what the call is about, by a replica's present state.
+    /// Checks this caller's access to a resource, using the replica's current state.
     ///
     /// # Errors
-    /// As [`Access::identify`](super::Access::identify).
+    /// Returns the same errors as [`Access::identify`](super::Access::identify).
     pub fn ask(&self, node: &Node, about: About<'_>) -> Result<(), Failure> {
         self.notes(about);
         self.by_account(|| node.read(|state| self.judge(state, node.log_time(state), self.rule, about)))
     }
 
-    /// Whether a pool is among the caller's.
+    /// Returns `true` if the caller may access `pool`.
     pub fn covers(&self, state: &State, pool: &PoolId) -> bool {
         match &self.who {
             Who::Trusted(_) => true,
@@ -210,7 +215,7 @@ impl Caller {
         }
     }
 
-    /// Its pools.
+    /// Returns the pools that the caller may access.
     pub fn scope(&self, state: &State) -> Scope {
         match &self.who {
             Who::Trusted(_) => Scope::all(),
@@ -221,7 +226,7 @@ impl Caller {
         }
     }
 
-    /// The role of its account, where it has one.
+    /// Returns the role of the caller's account, if it has one.
     pub fn role(&self, state: &State) -> Option<Role> {
         Some(state.account(&self.account()?.account)?.role)
     }
@@ -232,7 +237,7 @@ impl Caller {
             About::Pool(pool) => name::pool_name(pool),
             About::Worker(worker) => name::worker_name(worker),
         };
-        // The first is enough for the log.
+        // The audit log only needs the first resource.
         let _ = self.about.set(text);
     }
 
@@ -271,7 +276,8 @@ impl Caller {
         Err(failure.with("needed_role", needed).with("pool", pools))
     }
 
-    /// Judges that it is this agent, or an admin: an admin can make the account of any agent.
+    /// Checks that the caller is `agent` or a cluster admin. An admin is allowed because it could create any agent's
+    /// account anyway.
     fn speaks_for(&self, state: &State, now: LogTime, agent: &AgentId) -> Result<(), Failure> {
         self.judge(state, now, Rule::Agent, About::None)?;
         match self.account().and_then(|proposer| proposer.account.agent()) {
@@ -284,8 +290,8 @@ impl Caller {
         }
     }
 
-    /// Judges that it presents the secret of a lease, or is a client: then the registry judges the secret. An account that has
-    /// ended renews nothing, also on a stream that it has opened before.
+    /// Checks that the caller presents the lease's secret or has the client role. For a client, the registry checks the
+    /// secret later. A removed or expired account is rejected, even on a stream that it opened earlier.
     fn holds(
         &self,
         state: &State,
@@ -302,7 +308,8 @@ impl Caller {
         if holds { Ok(()) } else { self.judge(state, now, Rule::Role(Role::Client), About::Worker(worker)) }
     }
 
-    /// Judges requests of the call: those that it may propose, signed by it, and the judgment of each.
+    /// Authorizes a batch of requests. Returns the allowed requests, with the caller recorded as their actor, and one
+    /// result for each original request.
     pub fn admit_all(&self, node: &Node, mut requests: Vec<Request>) -> (Vec<Request>, Vec<Result<(), Failure>>) {
         if matches!(self.who, Who::Trusted(None)) {
             let judged = vec![Ok(()); requests.len()];
@@ -316,7 +323,7 @@ impl Caller {
         (admitted.map(|(request, _)| request).collect(), judged)
     }
 
-    /// Judges a command by what it is about, and signs it.
+    /// Authorizes a command against the resource that it affects, and records the caller as its actor.
     fn admit(&self, state: &State, now: LogTime, command: &mut Command) -> Result<(), Failure> {
         let client = Rule::Role(Role::Client);
         match command {
@@ -334,7 +341,7 @@ impl Caller {
                 *actor = self.signed(actor);
                 self.judge(state, now, self.rule, About::Worker(worker))
             }
-            // Their service has judged whose job it is.
+            // The job service has already checked the job's team.
             Command::StopJob { actor, .. } => {
                 *actor = self.signed(actor);
                 self.judge(state, now, Rule::Team, About::None)
@@ -358,7 +365,7 @@ impl Caller {
             Command::OpenSession(open) => self.speaks_for(state, now, &open.agent),
             Command::CompleteCleaning { session, .. } => match state.session(*session) {
                 Some(agent) => self.speaks_for(state, now, agent),
-                // The registry refuses it.
+                // The session is unknown, so the registry will refuse the command.
                 None => self.judge(state, now, Rule::Agent, About::None),
             },
             Command::CreateAccount(_)
@@ -372,14 +379,16 @@ impl Caller {
         }
     }
 
-    /// Gives a job the team of its account, whatever it says itself: caches go by it.
+    /// Sets the job's `team` label to the account's team, overriding any value from the client, because caches are
+    /// keyed by it.
     pub fn set_team(&self, state: &State, job_labels: &mut Labels) {
         if let Some(proposer) = self.account().filter(|_| state.feature_level() >= CACHES_LEVEL) {
             job_labels.insert(TEAM_LABEL.into(), state.team(&proposer.account).into());
         }
     }
 
-    /// Who acts, and in brackets who it says it is, as far as there is room.
+    /// Returns the actor name to record: the authenticated name, followed by the self-reported `actor` in parentheses,
+    /// truncated to fit.
     pub fn signed(&self, actor: &Arc<str>) -> Arc<str> {
         let name = self.name();
         if name.is_empty() {
@@ -394,7 +403,7 @@ impl Caller {
     }
 }
 
-/// The pool of what is known of a request.
+/// Returns the pool that a recorded request concerned, if known.
 pub fn pool_of(state: &State, request: &RequestId) -> Option<PoolId> {
     match &state.outcome(request)?.record {
         Record::Waiting { waiter } => state.waiter(*waiter).map(|waiter| waiter.pool.clone()),

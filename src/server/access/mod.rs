@@ -1,20 +1,20 @@
-//! Who calls, and what it may do.
+//! Authentication and authorization of calls.
 //!
 //! ```text
-//!   metadata ──token──> account ──table──> may its role make the call? ──> the call's own code
-//!                                                                            │ reads:    `check` ┐ may it for this
-//!                                                                            └ proposes: `admit` ┘ pool?
+//!   metadata ──token──> account ──table──> may its role make the call? ──> the call's handler
+//!                                                                            │ reads:    `check` ┐ may it access
+//!                                                                            └ proposes: `admit` ┘ this pool?
 //! ```
-//! The caller goes with the task that serves its call. All that reads and proposes for calls asks for it, so no call can forget
-//! to, and a task without a caller may do nothing.
 //!
-//! Invariants
-//! * An account is looked up in the replicated state at each step, and never remembered. So once the removal of an account was
-//!   answered, no call that begins afterwards reads anything newer by it: a read is judged after the quorum has confirmed how
-//!   new it is, and so is a renewal. What else it writes is judged by the leader as well (`Node::vouch`).
-//! * A call is judged before anything is looked for: a refusal does not show whether that exists.
+//! The caller is stored in a task-local variable. Every code path that reads or proposes for a call consults it, so a
+//! handler cannot forget the check. A task without a caller has no permissions.
 //!
-//! Never here: tokens in a log or an error.
+//! # Invariants
+//! * Accounts are looked up in the replicated state at each step and never cached. Once an account's removal has been
+//!   acknowledged, no later call can read newer data with it: reads and renewals are authorized after the quorum has
+//!   confirmed the read index, and the leader authorizes all other writes again (`Node::vouch`).
+//! * A call is authorized before its resource is looked up, so a denial does not reveal whether the resource exists.
+//! * Tokens never appear in logs or errors.
 
 mod audit;
 mod caller;
@@ -44,45 +44,47 @@ pub use caller::{About, Caller, caller, check, check_agent, check_holder, check_
 pub use newcomers::{Newcomer, Newcomers};
 use table::Rule;
 
-/// Bounds of what accounts, and callers without one, may take up.
+/// Per-replica resource limits for accounts and unauthenticated callers.
 mod limits {
     use std::time::Duration;
 
-    /// Calls under way of one account at this replica: all that a client library opens, twice.
+    /// The maximum number of in-flight calls per account. This is twice what one client library can open.
     pub(super) const CALLS: usize = 16_384;
-    /// Commands of one account that this replica has handed to the leader. All replicas together leave room in its queue.
+    /// The maximum number of commands per account that this replica has pending at the leader. The total across
+    /// replicas leaves room in the leader's queue.
     pub(super) const COMMANDS: usize = 8_192;
-    /// Acquires of one account that wait here. All replicas together leave half of a pool's queue to others.
+    /// The maximum number of waiting acquires per account. The total across replicas leaves half of a pool's queue to
+    /// other accounts.
     pub(super) const WAITS: usize = 16_384;
-    /// Callers that are not known here, and wait until this replica has asked the leader what is new.
+    /// The maximum number of unrecognized callers that may wait for this replica to catch up with the leader.
     pub(super) const STRANGERS: usize = 64;
-    /// For how long they do.
+    /// How long an unrecognized caller waits for this replica to catch up.
     pub(super) const PATIENCE: Duration = Duration::from_secs(5);
 }
 
-/// Where a call comes from.
+/// The listener on which a call arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
     /// The client port.
     Port(SocketAddr),
     /// The admin port.
     Pages,
-    /// The replica's own socket: a user of this machine who owns the replica's data anyway.
+    /// The replica's local socket. Its callers are local users who own the replica's data anyway.
     Socket {
-        /// The user's number.
+        /// The caller's user id.
         uid: u32,
     },
 }
 
-/// A call that may not be made.
+/// A denied call.
 pub struct Refused {
-    /// Why.
+    /// The reason for the denial.
     pub failure: Failure,
-    /// Who makes it, where that was found out.
+    /// The caller, if it was identified.
     pub caller: Option<Arc<Caller>>,
 }
 
-/// The accounts of a replica's callers.
+/// A replica's access control state, including the per-account quotas.
 pub struct Access {
     required: bool,
     strangers: Semaphore,
@@ -109,7 +111,7 @@ impl From<Failure> for Refused {
 }
 
 impl Access {
-    /// Access to a replica; `required`: only by accounts.
+    /// Creates the access control state. If `required` is true, callers need an account.
     pub fn new(required: bool) -> Arc<Self> {
         Arc::new(Self {
             required,
@@ -121,15 +123,16 @@ impl Access {
         })
     }
 
-    /// Whether only accounts have access.
+    /// Returns `true` if callers need an account.
     pub fn is_required(&self) -> bool {
         self.required
     }
 
-    /// Finds out who makes a call, and whether it may, before its message is read.
+    /// Authenticates a caller and checks that its role may call the method. This runs before the request body is read.
     ///
     /// # Errors
-    /// TOKEN_NEEDED, TOKEN_UNKNOWN, TOKEN_EXPIRED, AGENT_NOT_ENROLLED, ROLE_MISSING, TOO_MANY_CALLS, NO_LEADER.
+    /// Fails with TOKEN_NEEDED, TOKEN_UNKNOWN, TOKEN_EXPIRED, AGENT_NOT_ENROLLED, ROLE_MISSING, TOO_MANY_CALLS or
+    /// NO_LEADER.
     pub async fn identify(
         &self,
         node: &Node,
@@ -142,7 +145,7 @@ impl Access {
             Origin::Socket { uid } => Who::Trusted(Some(format!("local/{uid}"))),
             Origin::Port(_) | Origin::Pages => self.who(node, presented, deadline).await?,
         };
-        // Who may do everything hears from the services that there is no such call.
+        // Trusted callers pass through, so that the services report an unknown method themselves.
         let unknown = || Failure::new(reasons::UNKNOWN_METHOD, reasons::UNKNOWN_METHOD.meaning);
         let rule = rule.or(matches!(who, Who::Trusted(_)).then_some(Rule::Anybody)).ok_or_else(unknown)?;
         let is_holder = matches!(who, Who::Stranger) && rule == Rule::Holder;
@@ -169,7 +172,7 @@ impl Access {
         let (account, secret) = (token.account().clone(), token.hash());
         let is_known = || node.read(|state| state.role_of(&account, &secret, state.log_time()).is_some());
         if account.agent().is_some() && !self.required {
-            // Agents present their keys everywhere, and join only where they must.
+            // Agents always send their keys, but enroll only if accounts are required.
             return Ok(if is_known() { Who::Trusted(Some(account.to_string())) } else { nobody });
         }
         if !is_known() {
@@ -182,7 +185,8 @@ impl Access {
         Ok(Who::Account(Proposer { account, secret }))
     }
 
-    /// Has this replica learn what was written before the call. One question to the leader serves all that wait.
+    /// Waits until this replica has applied every write that preceded the call. Concurrent callers share one request to
+    /// the leader.
     async fn catch_up(&self, node: &Node, deadline: Instant) -> Result<(), Failure> {
         let waits = self.strangers.try_acquire();
         let _waits = waits.map_err(|_| Failure::new(reasons::TOO_MANY_CALLS, "too many callers are not known here"))?;
@@ -190,18 +194,18 @@ impl Access {
         Ok(())
     }
 
-    /// Takes room for commands of the present caller.
+    /// Reserves `count` commands from the current caller's quota. Returns `None` if the caller has no account.
     ///
     /// # Errors
-    /// TOO_MANY_CALLS.
+    /// Fails with TOO_MANY_CALLS if the quota is exhausted.
     pub fn take_commands(&self, count: usize) -> Result<Option<Share>, Failure> {
         self.take(&self.commands, count)
     }
 
-    /// Takes room for an acquire of the present caller that waits.
+    /// Reserves one waiting acquire from the current caller's quota. Returns `None` if the caller has no account.
     ///
     /// # Errors
-    /// TOO_MANY_CALLS.
+    /// Fails with TOO_MANY_CALLS if the quota is exhausted.
     pub fn take_wait(&self) -> Result<Option<Share>, Failure> {
         self.take(&self.waits, 1)
     }
@@ -212,7 +216,7 @@ impl Access {
         account.map(|account| taken(of.take(account, count))).transpose()
     }
 
-    /// Writes a call into the log where it is of those that are written there.
+    /// Writes a call to the audit log if it was denied or is a privileged call by a named caller.
     pub fn record(&self, caller: Option<&Caller>, method: &str, origin: Origin, code: Code) {
         let is_refused = matches!(code, Code::Unauthenticated | Code::PermissionDenied);
         let notable = |caller: &Caller| {
@@ -226,14 +230,14 @@ impl Access {
     }
 }
 
-/// A quota for each account, so that one leaves room at this replica for others.
+/// A per-account quota, which keeps one account from exhausting this replica's capacity.
 struct Shares {
-    /// The most that one account may have.
+    /// The limit for each account.
     most: usize,
     taken: Mutex<HashMap<AccountId, usize>>,
 }
 
-/// A part of it, until it is dropped.
+/// A reservation from an account's quota, released on drop.
 pub struct Share {
     of: Arc<Shares>,
     account: AccountId,
@@ -241,12 +245,12 @@ pub struct Share {
 }
 
 impl Shares {
-    /// Nothing is taken.
     fn new(most: usize) -> Arc<Self> {
         Arc::new(Self { most, taken: Mutex::default() })
     }
 
-    /// Takes `count` for an account; `None` where it has too much already. One that has nothing gets anything.
+    /// Reserves `count` units for an account, or returns `None` if that would exceed its limit. An account with no
+    /// reservations may take any amount.
     fn take(self: &Arc<Self>, account: &AccountId, count: usize) -> Option<Share> {
         let mut taken = self.taken.lock();
         let has = taken.get(account).copied().unwrap_or(0);
@@ -270,7 +274,7 @@ impl Drop for Share {
     }
 }
 
-/// Room that was taken, or that there is none.
+/// Converts a failed reservation into a TOO_MANY_CALLS error.
 fn taken(share: Option<Share>) -> Result<Share, Failure> {
     share.ok_or_else(|| Failure::new(reasons::TOO_MANY_CALLS, "this account has too many calls under way here"))
 }

@@ -1,5 +1,7 @@
-//! Connections on which nobody has shown an account yet, or the secret of a lease. Where accounts are required there are few of
-//! them at once, and the oldest has to go: whoever has no account cannot keep others out.
+//! Tracks connections that have not yet authenticated with an account or a lease secret.
+//!
+//! When accounts are required, their number is limited and the oldest is evicted, so unauthenticated clients cannot
+//! lock others out.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,10 +10,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-/// So many agents may connect at the same moment, after a failover, before the first of them has to try again.
+/// The maximum number of unauthenticated connections. This many agents can reconnect at once after a failover without
+/// being evicted.
 const MOST: usize = 1_024;
 
-/// These connections, by age.
+/// The set of unauthenticated connections, ordered by age.
 #[derive(Default)]
 pub struct Newcomers(Mutex<Waiting>);
 
@@ -21,7 +24,7 @@ struct Waiting {
     connections: BTreeMap<u64, CancellationToken>,
 }
 
-/// One of them, or one that was.
+/// One connection's entry in [`Newcomers`].
 pub struct Newcomer {
     all: Arc<Newcomers>,
     number: u64,
@@ -30,7 +33,7 @@ pub struct Newcomer {
 }
 
 impl Newcomers {
-    /// A connection comes. Where there are too many the oldest goes.
+    /// Registers a new connection, and evicts the oldest if there are too many.
     pub fn enter(self: &Arc<Self>) -> Newcomer {
         let turned_out = CancellationToken::new();
         let mut waiting = self.0.lock();
@@ -47,14 +50,14 @@ impl Newcomers {
 }
 
 impl Newcomer {
-    /// Somebody has: it may stay.
+    /// Marks the connection as authenticated, so that it cannot be evicted.
     pub fn accept(&self) {
         if !self.accepted.swap(true, Ordering::Relaxed) {
             self.all.0.lock().connections.remove(&self.number);
         }
     }
 
-    /// Resolves when it has to go.
+    /// Resolves when the connection is evicted.
     pub async fn turned_out(&self) {
         self.turned_out.cancelled().await;
     }

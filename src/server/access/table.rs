@@ -1,36 +1,36 @@
-//! Which account may make which call, or read which page of the admin port: one row for each. What has no row is for nobody.
+//! The access rule of every gRPC method and admin page. A path without a rule is denied.
 //!
-//! Never here: pools. Whether a call is about a pool of the account is known once its message is read.
+//! Rules cover roles only. Access to a pool is checked later, once the request has been read.
 
 use remuda_registry::account::Role;
 
-/// Who may make a call.
+/// The callers that may use a method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rule {
-    /// Whoever reaches the port.
+    /// Any caller that can reach the port.
     Anybody,
-    /// An account of this role, or of one above it.
+    /// An account with this role or a higher one.
     Role(Role),
-    /// The same, if all pools are its own: the call is about the whole cluster.
+    /// An account with this role or a higher one, and with access to all pools. Used for cluster-wide calls.
     Cluster(Role),
-    /// A client; or whoever presents the secret of the lease that the message is about.
+    /// A client, or any caller that presents the secret of the lease in the request.
     Holder,
-    /// A client of the team whose job the message is about; or an operator.
+    /// An operator, or a client in the team that owns the job in the request.
     Team,
-    /// A viewer; or the agent of the worker that the message is about.
+    /// A viewer, or the agent of the worker in the request.
     ViewerOrAgent,
-    /// An operator; or the agent of the worker that the message is about.
+    /// An operator, or the agent of the worker in the request.
     OperatorOrAgent,
-    /// The agent that the message names.
+    /// The agent named in the request.
     Agent,
-    /// An account by which agents join.
+    /// A join account, which agents use to enroll.
     Join,
 }
 
 impl Rule {
-    /// Whether an account of this role may make such a call, as far as that does not depend on the message.
+    /// Returns `true` if `role` satisfies this rule, ignoring the conditions that depend on the request.
     pub(super) fn allows(self, role: Role) -> bool {
-        // The roles of people stand in their order, and those of agents above them.
+        // User roles are ordered by privilege, and the agent roles sort after `Admin`.
         let includes = |needed| role <= Role::Admin && role >= needed;
         match self {
             Self::Anybody | Self::Holder => true,
@@ -38,13 +38,13 @@ impl Rule {
             Self::Team => includes(Role::Client),
             Self::ViewerOrAgent => includes(Role::Viewer) || role == Role::Agent,
             Self::OperatorOrAgent => includes(Role::Operator) || role == Role::Agent,
-            // An admin can make the account of any agent.
+            // An admin could create any agent's account anyway.
             Self::Agent => role == Role::Agent || role == Role::Admin,
             Self::Join => role == Role::Join,
         }
     }
 
-    /// What a caller lacks that it does not allow.
+    /// Returns the role to name in the error when this rule denies a caller.
     pub(super) fn needs(self) -> Role {
         match self {
             Self::Anybody | Self::ViewerOrAgent => Role::Viewer,
@@ -57,16 +57,16 @@ impl Rule {
     }
 }
 
-/// The rule of a method, or of a page, by its path.
+/// Returns the rule for the path of a gRPC method or admin page, or `None` if the path is unknown.
 pub(super) fn rule(method: &str) -> Option<Rule> {
     use Role::{Admin, Client, Operator, Viewer};
     let Some(own) = method.strip_prefix("/remuda.v1.") else {
         return match method {
             "/livez" | "/readyz" | "/version" => Some(Rule::Anybody),
             "/digest" | "/metrics" => Some(Rule::Cluster(Viewer)),
-            // It shows request ids, by which acquires can be cancelled.
+            // The log exposes request ids, which can be used to cancel acquires.
             "/log" => Some(Rule::Cluster(Admin)),
-            // Health and reflection, which show nothing of the cluster.
+            // The gRPC health and reflection services expose no cluster data.
             other => other.starts_with("/grpc.").then_some(Rule::Anybody),
         };
     };
@@ -105,10 +105,10 @@ pub(super) fn rule(method: &str) -> Option<Rule> {
         | "WorkerService/ResumeWorker"
         | "WorkerService/SetMaintenance"
         | "WorkerService/UncordonWorker" => Rule::Role(Operator),
-        // Of a host that leaves.
+        // An agent retires its own workers when its host leaves the cluster.
         "WorkerService/RetireWorker" => Rule::OperatorOrAgent,
         "ClusterService/TransferLeader" => Rule::Cluster(Operator),
-        // Hooks, resets and probes of a pool run on its hosts, as the user of their agents.
+        // A pool's hooks, resets and probes run on its hosts as the agent's user.
         "PoolService/CreatePool" | "PoolService/DeletePool" | "PoolService/UpdatePool" => Rule::Role(Admin),
         "AccessService/CreateAccount"
         | "AccessService/ListAccounts"
