@@ -176,7 +176,7 @@ async fn digest(
     State(admin): State<Arc<Admin>>,
     query: Result<Query<DigestQuery>, axum::extract::rejection::QueryRejection>,
 ) -> Response {
-    let Ok(Query(DigestQuery { revision })) = query else { return bad("give ?revision=N") };
+    let Ok(Query(DigestQuery { revision })) = query else { return bad("expected the query ?revision=N") };
     let now = admin.replica.get().map(|replica| replica.node.digest());
     let known = admin.publisher.digest(Revision(revision));
     if let Some(digest) = known.or(now.filter(|now| now.0.0 == revision).map(|now| now.1)) {
@@ -217,7 +217,7 @@ async fn log(
     State(admin): State<Arc<Admin>>,
     query: Result<Query<LogQuery>, axum::extract::rejection::QueryRejection>,
 ) -> Response {
-    let Ok(Query(query)) = query else { return bad("give ?from=N&follow=true") };
+    let Ok(Query(query)) = query else { return bad("expected the query ?from=N&follow=true") };
     let Some(replica) = admin.replica.get().cloned() else {
         return (StatusCode::SERVICE_UNAVAILABLE, "not started\n").into_response();
     };

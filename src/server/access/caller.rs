@@ -128,7 +128,7 @@ pub fn check_team(node: &Node, pool: &PoolId, team: Option<&str>) -> Result<(), 
             return Ok(());
         }
         let whose = team.map_or_else(|| "no team".to_owned(), |team| format!("team {team}"));
-        let message = format!("the job is of {whose}, and account {account} of team {own}; this needs role operator");
+        let message = format!("the job belongs to {whose}, but account {account} is in team {own}; this needs role operator");
         let failure = Failure::new(reasons::ROLE_MISSING, message).with("account", account).with("role", Role::Client);
         Err(failure.with("needed_role", Role::Operator).with("pool", format!("pool {pool}")))
     })
@@ -268,7 +268,7 @@ impl Caller {
         let pools = match about.pool() {
             Some(pool) => format!("pool {pool}"),
             None if matches!(about, About::None) && !matches!(rule, Rule::Cluster(_)) => "its pools".to_owned(),
-            None => "all pools; name one of yours if the call can be about one".to_owned(),
+            None => "all pools; specify one of your pools if the call accepts one".to_owned(),
         };
         let needed = rule.needs();
         let message = format!("account {account} is a {role}; this needs role {needed} for {pools}");
@@ -283,7 +283,7 @@ impl Caller {
         match self.account().and_then(|proposer| proposer.account.agent()) {
             Some(own) if own == *agent => Ok(()),
             Some(own) => {
-                let message = format!("agent {own} cannot speak for agent {agent}");
+                let message = format!("agent {own} cannot act as agent {agent}");
                 Err(Failure::new(reasons::ROLE_MISSING, message).with("agent", own))
             }
             None => self.judge(state, now, Rule::Cluster(Role::Admin), About::None),
@@ -373,8 +373,8 @@ impl Caller {
             | Command::RemoveAccount { .. }
             | Command::RaiseFeatureLevel { .. } => self.judge(state, now, self.rule, About::None),
             other => {
-                tracing::error!(command = other.name(), "bug: a call proposes a command that is no caller's");
-                Err(Failure::new(reasons::INTERNAL, "no call may propose this"))
+                tracing::error!(command = other.name(), "bug: a call tried to propose an internal command");
+                Err(Failure::new(reasons::INTERNAL, "this command cannot be proposed by a client"))
             }
         }
     }

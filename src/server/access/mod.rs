@@ -189,7 +189,7 @@ impl Access {
     /// the leader.
     async fn catch_up(&self, node: &Node, deadline: Instant) -> Result<(), Failure> {
         let waits = self.strangers.try_acquire();
-        let _waits = waits.map_err(|_| Failure::new(reasons::TOO_MANY_CALLS, "too many callers are not known here"))?;
+        let _waits = waits.map_err(|_| Failure::new(reasons::TOO_MANY_CALLS, "too many unrecognized callers are waiting on this replica"))?;
         node.read_index(deadline.min(Instant::now() + limits::PATIENCE)).await?;
         Ok(())
     }
@@ -276,7 +276,7 @@ impl Drop for Share {
 
 /// Converts a failed reservation into a TOO_MANY_CALLS error.
 fn taken(share: Option<Share>) -> Result<Share, Failure> {
-    share.ok_or_else(|| Failure::new(reasons::TOO_MANY_CALLS, "this account has too many calls under way here"))
+    share.ok_or_else(|| Failure::new(reasons::TOO_MANY_CALLS, "this account has too many calls in flight on this replica"))
 }
 
 fn unknown(account: &AccountId) -> Failure {
@@ -299,7 +299,7 @@ mod tests {
         assert!(first.is_some() && shares.take(&one, 2).is_none());
         let second = shares.take(&one, 1);
         assert!(second.is_some() && shares.take(&one, 1).is_none());
-        assert!(shares.take(&other, 9).is_some(), "a single large call is no crowd");
+        assert!(shares.take(&other, 9).is_some(), "a single large call is allowed");
         drop((first, second));
         assert!(shares.taken.lock().is_empty());
     }
