@@ -193,8 +193,7 @@ impl Caller {
     }
 
     /// Runs the access check `judge`, unless the caller has full access.
-    fn by_account(&self, judge: impl FnOnce() -> Result<(), Failure>) -> Result<(), Failure> {
-        if matches!(self.who, Who::Trusted(_)) { Ok(()) } else { judge() }
+    fn by_account(&self, authorize: impl FnOnce() -> Result<(), Failure>) -> Result<(), Failure> { if matches!(self.who, Who::Trusted(_)) { Ok(()) } else { authorize() }
     }
 
     /// Checks this caller's access to a resource, using the replica's current state.
@@ -300,12 +299,12 @@ impl Caller {
         secret: &SecretHash,
     ) -> Result<(), Failure> {
         self.judge(state, now, Rule::Anybody, About::None)?;
-        let holds = state.worker(worker).is_some_and(|row| {
+        let has_secret = state.worker(worker).is_some_and(|row| {
             let live = row.lease().is_some_and(|lease| lease.epoch == epoch && lease.secret == *secret);
             let ended = row.last_lease.as_ref();
             live || ended.is_some_and(|lease| lease.epoch == epoch && lease.secret == *secret)
         });
-        if holds { Ok(()) } else { self.judge(state, now, Rule::Role(Role::Client), About::Worker(worker)) }
+        if has_secret { Ok(()) } else { self.judge(state, now, Rule::Role(Role::Client), About::Worker(worker)) }
     }
 
     /// Authorizes a batch of requests. Returns the allowed requests, with the caller recorded as their actor, and one
