@@ -38,7 +38,7 @@ use crate::watch::ledger::LogStream;
 use crate::watch::publisher::Publisher;
 
 /// How long to wait when authenticating a token that this replica does not know yet.
-const PATIENCE: Duration = Duration::from_secs(5);
+const AUTH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The shared state of the admin HTTP handlers.
 pub struct Admin {
@@ -78,7 +78,7 @@ pub async fn serve(listener: TcpListener, door: Door, admin: Arc<Admin>, more: R
 async fn authorize(State(admin): State<Arc<Admin>>, request: Request, next: Next) -> Response {
     if let Some(replica) = admin.replica.get() {
         let (page, token) = (request.uri().path().to_owned(), request.headers().get(header::AUTHORIZATION).cloned());
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + AUTH_TIMEOUT;
         let caller = replica.access.identify(&replica.node, (&page, token), Origin::Pages, deadline).await;
         let Refused { failure, caller } = match caller {
             Ok(caller) => return access::serving(caller, next.run(request)).await,
@@ -176,7 +176,7 @@ async fn digest(
     State(admin): State<Arc<Admin>>,
     query: Result<Query<DigestQuery>, axum::extract::rejection::QueryRejection>,
 ) -> Response {
-    let Ok(Query(DigestQuery { revision })) = query else { return bad("expected the query ?revision=N") };
+    let Ok(Query(DigestQuery { revision })) = query else { return bad_request("expected the query ?revision=N") };
     let now = admin.replica.get().map(|replica| replica.node.digest());
     let known = admin.publisher.digest(Revision(revision));
     if let Some(digest) = known.or(now.filter(|now| now.0.0 == revision).map(|now| now.1)) {
@@ -201,7 +201,7 @@ async fn digest(
     (StatusCode::NOT_FOUND, axum::Json(error)).into_response()
 }
 
-fn bad(text: &'static str) -> Response {
+fn bad_request(text: &'static str) -> Response {
     (StatusCode::BAD_REQUEST, format!("{text}\n")).into_response()
 }
 
@@ -217,7 +217,7 @@ async fn log(
     State(admin): State<Arc<Admin>>,
     query: Result<Query<LogQuery>, axum::extract::rejection::QueryRejection>,
 ) -> Response {
-    let Ok(Query(query)) = query else { return bad("expected the query ?from=N&follow=true") };
+    let Ok(Query(query)) = query else { return bad_request("expected the query ?from=N&follow=true") };
     let Some(replica) = admin.replica.get().cloned() else {
         return (StatusCode::SERVICE_UNAVAILABLE, "not started\n").into_response();
     };
@@ -256,19 +256,19 @@ mod tests {
     const MANUAL: &str = include_str!("../../docs/operations.md");
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn pages_are_served_over_tls_as_the_manual_asks_for_them() {
+    async fn curl_command_from_the_manual_works_over_tls() {
         if Command::new("curl").arg("--version").output().is_err() {
             assert!(std::env::var_os("CI").is_none(), "there is no curl; `.ci/deps check` installs it");
             eprintln!("skipped: there is no curl on this machine; `make test` installs it");
             return;
         }
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let ca = make::ca(Validity::days(1)).unwrap();
         let own = make::replica(&ca, &[], REPLICA_NAME, Validity::days(1)).unwrap();
-        std::fs::write(folder.path().join("admin.token"), "remuda_admin_").unwrap();
+        std::fs::write(directory.path().join("admin.token"), "remuda_admin_").unwrap();
         let [_, cert, key] =
             [("ca.pem", &ca.cert), ("own.pem", &own.cert), ("own.key", &own.key)].map(|(name, text)| {
-                let path = folder.path().join(name);
+                let path = directory.path().join(name);
                 std::fs::write(&path, text).unwrap();
                 path
             });
@@ -287,17 +287,17 @@ mod tests {
         let command = MANUAL.lines().find(|line| line.starts_with("curl ")).expect("the manual says how");
         let mut shell = Command::new("sh");
         shell.arg("-c").arg(command.replace("r1.example:7402", &address)).env("no_proxy", "*");
-        let output = shell.current_dir(&folder).output().unwrap();
+        let output = shell.current_dir(&directory).output().unwrap();
         assert!(output.status.success() && output.stdout == b"not started\n", "{output:?}");
     }
 
     #[test]
     fn a_warning_does_not_make_a_replica_unready() {
-        let poor = || ("disk", CheckResult::Warning("little space".to_owned()));
-        assert_eq!(describe(&[("leader", CheckResult::Passed), poor()], false), (true, "ok\n".to_owned()));
-        let (ready, text) = describe(&[("leader", CheckResult::Passed), poor()], true);
+        let warning = || ("disk", CheckResult::Warning("little space".to_owned()));
+        assert_eq!(describe(&[("leader", CheckResult::Passed), warning()], false), (true, "ok\n".to_owned()));
+        let (ready, text) = describe(&[("leader", CheckResult::Passed), warning()], true);
         assert!(ready && text == "[+]leader ok\n[!]disk warning: little space\nok\n", "{text}");
-        let (ready, text) = describe(&[("leader", CheckResult::Failed("silent".to_owned())), poor()], false);
+        let (ready, text) = describe(&[("leader", CheckResult::Failed("silent".to_owned())), warning()], false);
         assert!(!ready && text.starts_with("[-]leader failed: silent\n[!]disk"), "{text}");
     }
 }

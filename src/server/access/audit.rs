@@ -10,9 +10,9 @@ use parking_lot::Mutex;
 use tonic::Code;
 
 /// The minimum time between two log lines for the same denial.
-const EVERY: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The number of tracked denials at which entries older than `LOG_INTERVAL` are pruned.
-const KEPT: usize = 1_000;
+const PRUNE_THRESHOLD: usize = 1_000;
 
 /// The audit record of one call.
 pub(super) struct Record<'a> {
@@ -41,20 +41,20 @@ impl Refusals {
             tracing::info!(target: "remuda::access", actor, from, method, about, answer = ?code, "call");
             return;
         }
-        if let Some(repeated) = self.news(actor, code, Instant::now()) {
+        if let Some(repeated) = self.count_denial(actor, code, Instant::now()) {
             tracing::warn!(target: "remuda::access", actor, from, method, about, answer = ?code, repeated, "refused");
         }
     }
 
     /// Counts a denial. Returns how many were suppressed since the last log line, or `None` if this one should be
     /// suppressed too.
-    fn news(&self, actor: &str, code: Code, now: Instant) -> Option<u64> {
+    fn count_denial(&self, actor: &str, code: Code, now: Instant) -> Option<u64> {
         let mut known = self.0.lock();
-        if known.len() >= KEPT {
-            known.retain(|_, (logged, _)| now.duration_since(*logged) < EVERY);
+        if known.len() >= PRUNE_THRESHOLD {
+            known.retain(|_, (logged, _)| now.duration_since(*logged) < LOG_INTERVAL);
         }
         let last = known.entry((actor.to_owned(), code)).or_insert((now, 0));
-        if last.1 > 0 && now.duration_since(last.0) < EVERY {
+        if last.1 > 0 && now.duration_since(last.0) < LOG_INTERVAL {
             last.1 += 1;
             return None;
         }
@@ -72,8 +72,8 @@ mod tests {
     #[test]
     fn a_repeated_refusal_is_counted_and_logged_once_a_minute() {
         let (refusals, start) = (Refusals::default(), Instant::now());
-        let news = |actor, after| refusals.news(actor, Code::Unauthenticated, start + Duration::from_secs(after));
-        assert_eq!([news("a", 0), news("a", 1), news("b", 1), news("a", 59)], [Some(0), None, Some(0), None]);
-        assert_eq!([news("a", 60), news("a", 61)], [Some(2), None]);
+        let count_denial = |actor, after| refusals.count_denial(actor, Code::Unauthenticated, start + Duration::from_secs(after));
+        assert_eq!([count_denial("a", 0), count_denial("a", 1), count_denial("b", 1), count_denial("a", 59)], [Some(0), None, Some(0), None]);
+        assert_eq!([count_denial("a", 60), count_denial("a", 61)], [Some(2), None]);
     }
 }

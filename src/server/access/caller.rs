@@ -41,7 +41,7 @@ pub enum About<'a> {
 
 /// The authenticated caller of one call, together with the access rule of the called method.
 pub struct Caller {
-    who: Who,
+    who: Identity,
     pub(super) rule: Rule,
     /// The name of the accessed resource, for the audit log.
     pub(super) about: OnceLock<String>,
@@ -49,11 +49,11 @@ pub struct Caller {
 }
 
 #[derive(Debug, Clone)]
-pub(super) enum Who {
+pub(super) enum Identity {
     /// A caller with full access. It has no name if it is trusted only because accounts are not required.
     Trusted(Option<String>),
     /// An unauthenticated caller in a cluster that requires accounts.
-    Stranger,
+    Anonymous,
     /// A caller that presented an account's token.
     Account(Proposer),
 }
@@ -82,7 +82,7 @@ impl<'a> From<&'a Parent> for About<'a> {
 /// Returns the caller that the current task is serving. Outside a call, it returns an anonymous caller with no
 /// permissions.
 pub fn caller() -> Arc<Caller> {
-    let nobody = || Caller::new(Who::Stranger, Rule::Join, None);
+    let nobody = || Caller::new(Identity::Anonymous, Rule::Join, None);
     CALLER.try_with(Arc::clone).unwrap_or_else(|_| Arc::new(nobody()))
 }
 
@@ -110,7 +110,7 @@ pub fn check(node: &Node, about: About<'_>) -> Result<(), Failure> {
 /// Returns the same errors as [`Access::identify`](super::Access::identify).
 pub fn check_agent(node: &Node, agent: &AgentId) -> Result<(), Failure> {
     let caller = caller();
-    caller.by_account(|| node.read(|state| caller.speaks_for(state, node.log_time(state), agent)))
+    caller.unless_trusted(|| node.read(|state| caller.authorize_agent(state, node.log_time(state), agent)))
 }
 
 /// Checks that the caller may stop or visit a job of the given pool and team. A client may do so for its own team, and
@@ -127,8 +127,8 @@ pub fn check_team(node: &Node, pool: &PoolId, team: Option<&str>) -> Result<(), 
         if team == Some(own) || caller.role(state).is_some_and(|role| Rule::Role(Role::Operator).allows(role)) {
             return Ok(());
         }
-        let whose = team.map_or_else(|| "no team".to_owned(), |team| format!("team {team}"));
-        let message = format!("the job belongs to {whose}, but account {account} is in team {own}; this needs role operator");
+        let owner = team.map_or_else(|| "no team".to_owned(), |team| format!("team {team}"));
+        let message = format!("the job belongs to {owner}, but account {account} is in team {own}; this needs role operator");
         let failure = Failure::new(reasons::ROLE_MISSING, message).with("account", account).with("role", Role::Client);
         Err(failure.with("needed_role", Role::Operator).with("pool", format!("pool {pool}")))
     })
@@ -148,26 +148,26 @@ pub async fn check_holder(node: &Node, renewals: &[Renewal], deadline: Instant) 
     }
     let held = |state: &State| {
         let now = node.log_time(state);
-        renewals.iter().try_for_each(|lease| caller.holds(state, now, (&lease.worker, lease.epoch), &lease.secret))
+        renewals.iter().try_for_each(|lease| caller.authorize_holder(state, now, (&lease.worker, lease.epoch), &lease.secret))
     };
-    caller.by_account(|| node.read(held))
+    caller.unless_trusted(|| node.read(held))
 }
 
 impl Caller {
     /// Creates the caller of a method with the access rule `rule`. `share` is the call's part of the account's
     /// in-flight quota.
-    pub(super) fn new(who: Who, rule: Rule, share: Option<Share>) -> Self {
+    pub(super) fn new(who: Identity, rule: Rule, share: Option<Share>) -> Self {
         Self { who, rule, about: OnceLock::new(), _share: share }
     }
 
     /// Returns the caller's account, if it has one.
     pub fn account(&self) -> Option<&Proposer> {
-        if let Who::Account(proposer) = &self.who { Some(proposer) } else { None }
+        if let Identity::Account(proposer) = &self.who { Some(proposer) } else { None }
     }
 
     /// Returns `true` unless the caller is anonymous.
     pub fn has_name(&self) -> bool {
-        matches!(self.who, Who::Account(_) | Who::Trusted(Some(_)))
+        matches!(self.who, Identity::Account(_) | Identity::Trusted(Some(_)))
     }
 
     /// Returns `true` if this call authenticates its connection, so that it may stay open when accounts are required.
@@ -176,8 +176,8 @@ impl Caller {
     /// lease secret, which is the case if the call `succeeded`.
     pub fn may_stay(&self, succeeded: bool) -> bool {
         match self.who {
-            Who::Trusted(_) | Who::Account(_) => true,
-            Who::Stranger => succeeded && self.rule == Rule::Holder,
+            Identity::Trusted(_) | Identity::Account(_) => true,
+            Identity::Anonymous => succeeded && self.rule == Rule::Holder,
         }
     }
 
@@ -185,15 +185,15 @@ impl Caller {
     /// required.
     pub fn name(&self) -> String {
         match &self.who {
-            Who::Trusted(name) => name.clone().unwrap_or_default(),
-            Who::Stranger => "nobody".to_owned(),
-            Who::Account(proposer) if proposer.account.agent().is_some() => proposer.account.to_string(),
-            Who::Account(proposer) => format!("accounts/{}", proposer.account),
+            Identity::Trusted(name) => name.clone().unwrap_or_default(),
+            Identity::Anonymous => "nobody".to_owned(),
+            Identity::Account(proposer) if proposer.account.agent().is_some() => proposer.account.to_string(),
+            Identity::Account(proposer) => format!("accounts/{}", proposer.account),
         }
     }
 
-    /// Runs the access check `judge`, unless the caller has full access.
-    fn by_account(&self, authorize: impl FnOnce() -> Result<(), Failure>) -> Result<(), Failure> { if matches!(self.who, Who::Trusted(_)) { Ok(()) } else { authorize() }
+    /// Runs the access check `authorize`, unless the caller has full access.
+    fn unless_trusted(&self, authorize: impl FnOnce() -> Result<(), Failure>) -> Result<(), Failure> { if matches!(self.who, Identity::Trusted(_)) { Ok(()) } else { authorize() }
     }
 
     /// Checks this caller's access to a resource, using the replica's current state.
@@ -201,25 +201,25 @@ impl Caller {
     /// # Errors
     /// Returns the same errors as [`Access::identify`](super::Access::identify).
     pub fn ask(&self, node: &Node, about: About<'_>) -> Result<(), Failure> {
-        self.notes(about);
-        self.by_account(|| node.read(|state| self.judge(state, node.log_time(state), self.rule, about)))
+        self.record_resource(about);
+        self.unless_trusted(|| node.read(|state| self.authorize(state, node.log_time(state), self.rule, about)))
     }
 
     /// Returns `true` if the caller may access `pool`.
     pub fn covers(&self, state: &State, pool: &PoolId) -> bool {
         match &self.who {
-            Who::Trusted(_) => true,
-            Who::Stranger => false,
-            Who::Account(proposer) => state.covers(&proposer.account, pool),
+            Identity::Trusted(_) => true,
+            Identity::Anonymous => false,
+            Identity::Account(proposer) => state.covers(&proposer.account, pool),
         }
     }
 
     /// Returns the pools that the caller may access.
     pub fn scope(&self, state: &State) -> Scope {
         match &self.who {
-            Who::Trusted(_) => Scope::all(),
-            Who::Stranger => Scope::default(),
-            Who::Account(proposer) => {
+            Identity::Trusted(_) => Scope::all(),
+            Identity::Anonymous => Scope::default(),
+            Identity::Account(proposer) => {
                 state.account(&proposer.account).map_or_else(Scope::default, |account| account.pools.clone())
             }
         }
@@ -230,7 +230,7 @@ impl Caller {
         Some(state.account(&self.account()?.account)?.role)
     }
 
-    fn notes(&self, about: About<'_>) {
+    fn record_resource(&self, about: About<'_>) {
         let text = match about {
             About::None | About::All => return,
             About::Pool(pool) => name::pool_name(pool),
@@ -240,12 +240,12 @@ impl Caller {
         let _ = self.about.set(text);
     }
 
-    fn judge(&self, state: &State, now: LogTime, rule: Rule, about: About<'_>) -> Result<(), Failure> {
+    fn authorize(&self, state: &State, now: LogTime, rule: Rule, about: About<'_>) -> Result<(), Failure> {
         let Proposer { account, secret } = match &self.who {
-            Who::Trusted(_) => return Ok(()),
-            Who::Stranger if rule == Rule::Anybody => return Ok(()),
-            Who::Stranger => return Err(Failure::new(reasons::TOKEN_NEEDED, "this cluster requires an access token")),
-            Who::Account(proposer) => proposer,
+            Identity::Trusted(_) => return Ok(()),
+            Identity::Anonymous if rule == Rule::Anybody => return Ok(()),
+            Identity::Anonymous => return Err(Failure::new(reasons::TOKEN_NEEDED, "this cluster requires an access token")),
+            Identity::Account(proposer) => proposer,
         };
         let (role, expired) = state.role_of(account, secret, now).ok_or_else(|| unknown(account))?;
         if expired {
@@ -277,49 +277,49 @@ impl Caller {
 
     /// Checks that the caller is `agent` or a cluster admin. An admin is allowed because it could create any agent's
     /// account anyway.
-    fn speaks_for(&self, state: &State, now: LogTime, agent: &AgentId) -> Result<(), Failure> {
-        self.judge(state, now, Rule::Agent, About::None)?;
+    fn authorize_agent(&self, state: &State, now: LogTime, agent: &AgentId) -> Result<(), Failure> {
+        self.authorize(state, now, Rule::Agent, About::None)?;
         match self.account().and_then(|proposer| proposer.account.agent()) {
             Some(own) if own == *agent => Ok(()),
             Some(own) => {
                 let message = format!("agent {own} cannot act as agent {agent}");
                 Err(Failure::new(reasons::ROLE_MISSING, message).with("agent", own))
             }
-            None => self.judge(state, now, Rule::Cluster(Role::Admin), About::None),
+            None => self.authorize(state, now, Rule::Cluster(Role::Admin), About::None),
         }
     }
 
     /// Checks that the caller presents the lease's secret or has the client role. For a client, the registry checks the
     /// secret later. A removed or expired account is rejected, even on a stream that it opened earlier.
-    fn holds(
+    fn authorize_holder(
         &self,
         state: &State,
         now: LogTime,
         (worker, epoch): (&WorkerId, Token),
         secret: &SecretHash,
     ) -> Result<(), Failure> {
-        self.judge(state, now, Rule::Anybody, About::None)?;
+        self.authorize(state, now, Rule::Anybody, About::None)?;
         let has_secret = state.worker(worker).is_some_and(|row| {
             let live = row.lease().is_some_and(|lease| lease.epoch == epoch && lease.secret == *secret);
             let ended = row.last_lease.as_ref();
             live || ended.is_some_and(|lease| lease.epoch == epoch && lease.secret == *secret)
         });
-        if has_secret { Ok(()) } else { self.judge(state, now, Rule::Role(Role::Client), About::Worker(worker)) }
+        if has_secret { Ok(()) } else { self.authorize(state, now, Rule::Role(Role::Client), About::Worker(worker)) }
     }
 
     /// Authorizes a batch of requests. Returns the allowed requests, with the caller recorded as their actor, and one
     /// result for each original request.
     pub fn admit_all(&self, node: &Node, mut requests: Vec<Request>) -> (Vec<Request>, Vec<Result<(), Failure>>) {
-        if matches!(self.who, Who::Trusted(None)) {
-            let judged = vec![Ok(()); requests.len()];
-            return (requests, judged);
+        if matches!(self.who, Identity::Trusted(None)) {
+            let results = vec![Ok(()); requests.len()];
+            return (requests, results);
         }
-        let judged: Vec<_> = node.read(|state| {
+        let results: Vec<_> = node.read(|state| {
             let now = node.log_time(state);
             requests.iter_mut().map(|request| self.admit(state, now, &mut request.command)).collect()
         });
-        let admitted = requests.into_iter().zip(&judged).filter(|(_, judgment)| judgment.is_ok());
-        (admitted.map(|(request, _)| request).collect(), judged)
+        let admitted = requests.into_iter().zip(&results).filter(|(_, result)| result.is_ok());
+        (admitted.map(|(request, _)| request).collect(), results)
     }
 
     /// Authorizes a command against the resource that it affects, and records the caller as its actor.
@@ -331,46 +331,46 @@ impl Caller {
             | Command::DeletePool { pool, actor, .. }
             | Command::UnfenceJobKey { pool, actor, .. }
             | Command::ResumeProbe { pool, actor, .. } => {
-                self.notes(About::Pool(pool));
+                self.record_resource(About::Pool(pool));
                 *actor = self.signed(actor);
-                self.judge(state, now, self.rule, About::Pool(pool))
+                self.authorize(state, now, self.rule, About::Pool(pool))
             }
             Command::Operate { worker, actor, .. } => {
-                self.notes(About::Worker(worker));
+                self.record_resource(About::Worker(worker));
                 *actor = self.signed(actor);
-                self.judge(state, now, self.rule, About::Worker(worker))
+                self.authorize(state, now, self.rule, About::Worker(worker))
             }
             // The job service has already checked the job's team.
             Command::StopJob { actor, .. } => {
                 *actor = self.signed(actor);
-                self.judge(state, now, Rule::Team, About::None)
+                self.authorize(state, now, Rule::Team, About::None)
             }
             Command::VisitJob { worker, visitor, .. } => {
                 visitor.actor = self.signed(&visitor.actor);
-                self.judge(state, now, Rule::Team, About::Worker(worker))
+                self.authorize(state, now, Rule::Team, About::Worker(worker))
             }
             Command::AcquireWorker(acquire) | Command::AcquireWorkers { acquire, .. } => {
                 acquire.holder = self.signed(&acquire.holder);
                 self.set_team(state, &mut acquire.job_labels);
-                self.judge(state, now, client, About::Pool(&acquire.pool))
+                self.authorize(state, now, client, About::Pool(&acquire.pool))
             }
             Command::CancelAcquire { request, .. } => {
                 let pool = pool_of(state, request);
-                self.judge(state, now, client, pool.as_ref().map_or(About::None, About::Pool))
+                self.authorize(state, now, client, pool.as_ref().map_or(About::None, About::Pool))
             }
             Command::BeginReturn { worker, epoch, secret, .. } | Command::DescribeJob { worker, epoch, secret, .. } => {
-                self.holds(state, now, (worker, *epoch), secret)
+                self.authorize_holder(state, now, (worker, *epoch), secret)
             }
-            Command::OpenSession(open) => self.speaks_for(state, now, &open.agent),
+            Command::OpenSession(open) => self.authorize_agent(state, now, &open.agent),
             Command::CompleteCleaning { session, .. } => match state.session(*session) {
-                Some(agent) => self.speaks_for(state, now, agent),
+                Some(agent) => self.authorize_agent(state, now, agent),
                 // The session is unknown, so the registry will refuse the command.
-                None => self.judge(state, now, Rule::Agent, About::None),
+                None => self.authorize(state, now, Rule::Agent, About::None),
             },
             Command::CreateAccount(_)
             | Command::CreateTeamAccount { .. }
             | Command::RemoveAccount { .. }
-            | Command::RaiseFeatureLevel { .. } => self.judge(state, now, self.rule, About::None),
+            | Command::RaiseFeatureLevel { .. } => self.authorize(state, now, self.rule, About::None),
             other => {
                 tracing::error!(command = other.name(), "bug: a call tried to propose an internal command");
                 Err(Failure::new(reasons::INTERNAL, "this command cannot be proposed by a client"))
@@ -394,11 +394,11 @@ impl Caller {
             return Arc::clone(actor);
         }
         let room = ID_BYTES_MAX.saturating_sub(name.len() + " ()".len());
-        let said = &actor[..actor.floor_char_boundary(room)];
-        if said.is_empty() || name.rsplit('/').next() == Some(said) {
+        let claimed = &actor[..actor.floor_char_boundary(room)];
+        if claimed.is_empty() || name.rsplit('/').next() == Some(claimed) {
             return name.into();
         }
-        format!("{name} ({said})").into()
+        format!("{name} ({claimed})").into()
     }
 }
 
@@ -437,10 +437,10 @@ mod tests {
             [false, true].map(|succeeded| caller.may_stay(succeeded))
         };
         let account = Proposer { account: "ci".into(), secret: SecretHash::default() };
-        assert_eq!(stays(Who::Account(account), "/remuda.v1.EventService/WatchEvents"), [true, true]);
-        assert_eq!(stays(Who::Stranger, "/remuda.v1.LeaseService/RenewLeases"), [false, true]);
+        assert_eq!(stays(Identity::Account(account), "/remuda.v1.EventService/WatchEvents"), [true, true]);
+        assert_eq!(stays(Identity::Anonymous, "/remuda.v1.LeaseService/RenewLeases"), [false, true]);
         for open in ["/grpc.health.v1.Health/Check", "/remuda.v1.ClusterService/GetTime"] {
-            assert_eq!(stays(Who::Stranger, open), [false, false], "{open}");
+            assert_eq!(stays(Identity::Anonymous, open), [false, false], "{open}");
         }
     }
 }

@@ -39,7 +39,7 @@ use crate::failure::Failure;
 use crate::raft::Node;
 use crate::raft::propose::Proposer;
 use audit::{Record, Refusals};
-use caller::Who;
+use caller::Identity;
 pub use caller::{About, Caller, caller, check, check_agent, check_holder, check_team, pool_of, serving, serving_now};
 pub use newcomers::{Newcomer, Newcomers};
 use table::Rule;
@@ -57,9 +57,9 @@ mod limits {
     /// other accounts.
     pub(super) const WAITS: usize = 16_384;
     /// The maximum number of unrecognized callers that may wait for this replica to catch up with the leader.
-    pub(super) const STRANGERS: usize = 64;
+    pub(super) const UNRECOGNIZED_CALLERS: usize = 64;
     /// How long an unrecognized caller waits for this replica to catch up.
-    pub(super) const PATIENCE: Duration = Duration::from_secs(5);
+    pub(super) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 }
 
 /// The listener on which a call arrived.
@@ -87,10 +87,10 @@ pub struct Refused {
 /// A replica's access control state, including the per-account quotas.
 pub struct Access {
     required: bool,
-    strangers: Semaphore,
-    calls: Arc<Shares>,
-    commands: Arc<Shares>,
-    waits: Arc<Shares>,
+    unrecognized_callers: Semaphore,
+    calls: Arc<Quota>,
+    commands: Arc<Quota>,
+    waits: Arc<Quota>,
     refusals: Refusals,
 }
 
@@ -115,10 +115,10 @@ impl Access {
     pub fn new(required: bool) -> Arc<Self> {
         Arc::new(Self {
             required,
-            strangers: Semaphore::new(limits::STRANGERS),
-            calls: Shares::new(limits::CALLS),
-            commands: Shares::new(limits::COMMANDS),
-            waits: Shares::new(limits::WAITS),
+            unrecognized_callers: Semaphore::new(limits::UNRECOGNIZED_CALLERS),
+            calls: Quota::new(limits::CALLS),
+            commands: Quota::new(limits::COMMANDS),
+            waits: Quota::new(limits::WAITS),
             refusals: Refusals::default(),
         })
     }
@@ -142,20 +142,20 @@ impl Access {
     ) -> Result<Arc<Caller>, Refused> {
         let rule = table::rule(method);
         let who = match origin {
-            Origin::Socket { uid } => Who::Trusted(Some(format!("local/{uid}"))),
+            Origin::Socket { uid } => Identity::Trusted(Some(format!("local/{uid}"))),
             Origin::Port(_) | Origin::Pages => self.who(node, presented, deadline).await?,
         };
         // Trusted callers pass through, so that the services report an unknown method themselves.
         let unknown = || Failure::new(reasons::UNKNOWN_METHOD, reasons::UNKNOWN_METHOD.meaning);
-        let rule = rule.or(matches!(who, Who::Trusted(_)).then_some(Rule::Anybody)).ok_or_else(unknown)?;
-        let is_holder = matches!(who, Who::Stranger) && rule == Rule::Holder;
+        let rule = rule.or(matches!(who, Identity::Trusted(_)).then_some(Rule::Anybody)).ok_or_else(unknown)?;
+        let is_holder = matches!(who, Identity::Anonymous) && rule == Rule::Holder;
         if is_holder {
             // The lease may be newer than this replica's state.
             self.catch_up(node, deadline).await?;
         }
         let share = match &who {
-            Who::Account(proposer) => Some(taken(self.calls.take(&proposer.account, 1))?),
-            Who::Trusted(_) | Who::Stranger => None,
+            Identity::Account(proposer) => Some(taken(self.calls.take(&proposer.account, 1))?),
+            Identity::Trusted(_) | Identity::Anonymous => None,
         };
         let caller = Arc::new(Caller::new(who, rule, share));
         if !is_holder && let Err(failure) = caller.ask(node, About::None) {
@@ -164,16 +164,16 @@ impl Access {
         Ok(caller)
     }
 
-    async fn who(&self, node: &Node, presented: Option<HeaderValue>, deadline: Instant) -> Result<Who, Failure> {
-        let nobody = if self.required { Who::Stranger } else { Who::Trusted(None) };
+    async fn who(&self, node: &Node, presented: Option<HeaderValue>, deadline: Instant) -> Result<Identity, Failure> {
+        let anonymous = if self.required { Identity::Anonymous } else { Identity::Trusted(None) };
         let token = presented.map(|value| AccessToken::from_header(value.as_bytes())).transpose();
         let token = token.map_err(|malformed| Failure::new(reasons::TOKEN_UNKNOWN, malformed.to_string()))?;
-        let Some(token) = token.flatten() else { return Ok(nobody) };
+        let Some(token) = token.flatten() else { return Ok(anonymous) };
         let (account, secret) = (token.account().clone(), token.hash());
         let is_known = || node.read(|state| state.role_of(&account, &secret, state.log_time()).is_some());
         if account.agent().is_some() && !self.required {
             // Agents always send their keys, but enroll only if accounts are required.
-            return Ok(if is_known() { Who::Trusted(Some(account.to_string())) } else { nobody });
+            return Ok(if is_known() { Identity::Trusted(Some(account.to_string())) } else { anonymous });
         }
         if !is_known() {
             // The account may be newer than this replica's state.
@@ -182,15 +182,15 @@ impl Access {
                 return Err(unknown(&account));
             }
         }
-        Ok(Who::Account(Proposer { account, secret }))
+        Ok(Identity::Account(Proposer { account, secret }))
     }
 
     /// Waits until this replica has applied every write that preceded the call. Concurrent callers share one request to
     /// the leader.
     async fn catch_up(&self, node: &Node, deadline: Instant) -> Result<(), Failure> {
-        let waits = self.strangers.try_acquire();
+        let waits = self.unrecognized_callers.try_acquire();
         let _waits = waits.map_err(|_| Failure::new(reasons::TOO_MANY_CALLS, "too many unrecognized callers are waiting on this replica"))?;
-        node.read_index(deadline.min(Instant::now() + limits::PATIENCE)).await?;
+        node.read_index(deadline.min(Instant::now() + limits::CATCH_UP_TIMEOUT)).await?;
         Ok(())
     }
 
@@ -210,7 +210,7 @@ impl Access {
         self.take(&self.waits, 1)
     }
 
-    fn take(&self, of: &Arc<Shares>, count: usize) -> Result<Option<Share>, Failure> {
+    fn take(&self, of: &Arc<Quota>, count: usize) -> Result<Option<Share>, Failure> {
         let caller = caller();
         let account = caller.account().map(|proposer| &proposer.account);
         account.map(|account| taken(of.take(account, count))).transpose()
@@ -231,33 +231,33 @@ impl Access {
 }
 
 /// A per-account quota, which keeps one account from exhausting this replica's capacity.
-struct Shares {
+struct Quota {
     /// The limit for each account.
-    most: usize,
+    limit: usize,
     taken: Mutex<HashMap<AccountId, usize>>,
 }
 
 /// A reservation from an account's quota, released on drop.
 pub struct Share {
-    of: Arc<Shares>,
+    of: Arc<Quota>,
     account: AccountId,
     count: usize,
 }
 
-impl Shares {
-    fn new(most: usize) -> Arc<Self> {
-        Arc::new(Self { most, taken: Mutex::default() })
+impl Quota {
+    fn new(limit: usize) -> Arc<Self> {
+        Arc::new(Self { limit, taken: Mutex::default() })
     }
 
     /// Reserves `count` units for an account, or returns `None` if that would exceed its limit. An account with no
     /// reservations may take any amount.
     fn take(self: &Arc<Self>, account: &AccountId, count: usize) -> Option<Share> {
         let mut taken = self.taken.lock();
-        let has = taken.get(account).copied().unwrap_or(0);
-        if has > 0 && has + count > self.most {
+        let in_use = taken.get(account).copied().unwrap_or(0);
+        if in_use > 0 && in_use + count > self.limit {
             return None;
         }
-        taken.insert(account.clone(), has + count);
+        taken.insert(account.clone(), in_use + count);
         Some(Share { of: Arc::clone(self), account: account.clone(), count })
     }
 }
@@ -265,9 +265,9 @@ impl Shares {
 impl Drop for Share {
     fn drop(&mut self) {
         let mut taken = self.of.taken.lock();
-        if let Some(has) = taken.get_mut(&self.account) {
-            *has -= self.count;
-            if *has == 0 {
+        if let Some(in_use) = taken.get_mut(&self.account) {
+            *in_use -= self.count;
+            if *in_use == 0 {
                 taken.remove(&self.account);
             }
         }
@@ -292,8 +292,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_account_cannot_take_what_is_left_to_others() {
-        let shares = Shares::new(3);
+    fn quotas_are_per_account() {
+        let shares = Quota::new(3);
         let (one, other) = (AccountId::from("one"), AccountId::from("other"));
         let first = shares.take(&one, 2);
         assert!(first.is_some() && shares.take(&one, 2).is_none());

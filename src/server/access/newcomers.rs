@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 /// The maximum number of unauthenticated connections. This many agents can reconnect at once after a failover without
 /// being evicted.
-const MOST: usize = 1_024;
+const MAX_UNAUTHENTICATED: usize = 1_024;
 
 /// The set of unauthenticated connections, ordered by age.
 #[derive(Default)]
@@ -40,7 +40,7 @@ impl Newcomers {
         waiting.last += 1;
         let number = waiting.last;
         waiting.connections.insert(number, turned_out.clone());
-        if waiting.connections.len() > MOST
+        if waiting.connections.len() > MAX_UNAUTHENTICATED
             && let Some((_, oldest)) = waiting.connections.pop_first()
         {
             oldest.cancel();
@@ -74,11 +74,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_that_was_not_accepted_goes() {
+    fn evicts_the_oldest_unauthenticated_connection() {
         let all = Arc::<Newcomers>::default();
         let accepted = all.enter();
         accepted.accept();
-        let mut waiting: Vec<_> = (0..MOST).map(|_| all.enter()).collect();
+        let mut waiting: Vec<_> = (0..MAX_UNAUTHENTICATED).map(|_| all.enter()).collect();
         let gone = |waiting: &[Newcomer]| waiting.iter().position(|newcomer| newcomer.turned_out.is_cancelled());
         assert_eq!(gone(&waiting), None);
         waiting.push(all.enter());
