@@ -1,18 +1,17 @@
-//! Scheduled backups: each replica writes its own into a folder, also while there is no leader.
+//! Scheduled backups. Each replica writes its own backups to a directory, even while there is no leader.
 //!
 //! ```text
 //!   replica-CLUSTER-REVISION-HOST-PORT.partial ──synced, renamed──> replica-CLUSTER-REVISION-HOST-PORT.tar
 //! ```
 //!
-//! A backup is worth what is in it, whenever it was written. So its name has the last revision in it, and its time is that of
-//! the last change. A replica that is cut off has nothing new to write, and its files stay behind those of the others.
+//! Backups are ranked by their content rather than by when they were written. The file name contains the last revision,
+//! and the modification time is that of the last state change. A partitioned replica has nothing new to write, so its
+//! files never look newer than those of the other replicas. The archive format is in `raft/state/archive.rs`.
 //!
-//! Invariants
+//! # Invariants
 //! * A file that ends in `.tar` is complete.
-//! * Only files are removed that this replica has written for this cluster. Another one may use the same folder and have a
+//! * A replica deletes only files that it wrote for its own cluster. Another cluster may share the directory and have a
 //!   replica with the same address.
-//!
-//! Never here: copying them elsewhere; the format (`raft/state/archive.rs`).
 
 mod mount;
 
@@ -35,22 +34,23 @@ use crate::raft::state::archive::{self, Archive};
 use crate::raft::state::manifest::CHUNK_BYTES;
 use crate::steady::SteadyFile;
 
-/// After a failure, such as a mount that is away.
+/// The delay before retrying a failed backup, for example after a missing mount.
 const RETRY: Duration = Duration::from_secs(60);
-/// For getting what was committed before a backup. After that it is made of what the replica has: there may be no leader.
+/// How long to wait for the latest committed entries before a backup. There may be no leader, so the backup then
+/// proceeds with the local state.
 const CATCH_UP: Duration = Duration::from_secs(5);
-/// Between two such tries.
+/// The delay between attempts to catch up with the leader.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// How the names of all scheduled backups begin.
+/// The file name prefix of all scheduled backups.
 const BEGIN: &str = "replica-";
-/// How the name of a finished one ends.
+/// The file name suffix of a complete backup.
 const FINISHED: &str = ".tar";
-/// And that of an unfinished one.
+/// The file name suffix of a backup that is still being written.
 const PARTIAL: &str = ".partial";
-/// Letters of the cluster's id that names have.
+/// The number of characters of the cluster id that appear in file names.
 const ID_LETTERS: usize = 8;
-/// Letters of `2026-12-21T043000Z`: earlier releases have `replica-HOST-PORT-TIME.tar`.
+/// The length of a timestamp such as `2026-12-21T043000Z`. Earlier releases name backups `replica-HOST-PORT-TIME.tar`.
 const TIME_LETTERS: usize = 18;
 
 /// The scheduled backups of one replica.
@@ -61,32 +61,33 @@ pub struct Backups {
     standing: Mutex<Standing>,
 }
 
-/// How the scheduled backups go.
+/// The status of a replica's scheduled backups.
 #[derive(Debug, Clone)]
 pub struct Standing {
-    /// Whether there is one.
+    /// True if at least one backup exists.
     pub exists: bool,
-    /// Why the last try failed; empty if it did not.
+    /// The error of the last attempt, or empty if it succeeded.
     pub problem: String,
-    /// How old the newest was at a moment, or zero if there was none: wall clocks may be set.
+    /// The age of the newest backup at the instant `at`, or zero if there was none. It is tracked this way because the
+    /// wall clock can jump.
     age: Duration,
     at: Instant,
 }
 
 impl Standing {
-    /// Time since the newest had everything, or since the start if there is none.
+    /// Returns the time since the newest backup was last up to date, or since startup if there is no backup.
     pub fn age(&self) -> Duration {
         self.age.saturating_add(self.at.elapsed())
     }
 
-    /// When the newest had everything.
+    /// Returns the time at which the newest backup was last up to date, or `None` if there is no backup.
     pub fn newest(&self) -> Option<SystemTime> {
         SystemTime::now().checked_sub(self.age()).filter(|_| self.exists)
     }
 }
 
 impl Backups {
-    /// Those that the settings ask for.
+    /// Creates the backup task from the settings. Returns `None` if `backup.dir` is not set.
     pub fn new(node: &Node, settings: &ServerConfig) -> Option<Arc<Self>> {
         let path = settings.backup.dir.clone()?;
         let (keep, reserve) = (settings.backup.keep, settings.storage.disk_reserve_bytes);
@@ -101,17 +102,17 @@ impl Backups {
         }))
     }
 
-    /// The time between two.
+    /// Returns the interval between backups.
     pub fn every(&self) -> Duration {
         self.every
     }
 
-    /// How they go.
+    /// Returns the current backup status.
     pub fn standing(&self) -> Standing {
         self.standing.lock().clone()
     }
 
-    /// Writes them until the replica closes.
+    /// Writes backups on schedule until the replica closes.
     pub async fn run(self: Arc<Self>, closing: CancellationToken) {
         tokio::select! {
             () = self.write_on_time() => {}
@@ -120,7 +121,7 @@ impl Backups {
     }
 
     async fn write_on_time(&self) {
-        // Where that fails the first backup is due at once, and says why.
+        // If this fails, the first backup is due immediately and will report the error.
         if let Ok(Some(newest)) = self.newest().await {
             self.note_newest(newest.age(), Instant::now());
         }
@@ -148,7 +149,7 @@ impl Backups {
         }
     }
 
-    /// Waits until this replica has everything that was committed before the call. False if that takes too long.
+    /// Waits until this replica has applied everything that was committed before the call. Returns `false` on timeout.
     async fn catch_up(&self, patience: Duration) -> bool {
         let caught_up = async {
             while self.node.read_index(Instant::now() + CATCH_UP).await.is_err() {
@@ -178,7 +179,7 @@ impl Backups {
         Ok(found.await.map_err(io::Error::other)??.pop())
     }
 
-    /// Writes one, unless the newest has all that this replica has.
+    /// Writes a backup and returns its path, or `None` if the newest backup is already up to date.
     async fn write(&self) -> io::Result<Option<PathBuf>> {
         let has = self.node.applied().borrow().revision.0;
         if self.newest().await?.is_some_and(|newest| newest.revision >= has) {
@@ -194,28 +195,29 @@ impl Backups {
     }
 }
 
-/// Time until the next. It comes a little early, by another share each time: replicas that were started together would otherwise
-/// write theirs at the same moments for ever.
+/// Returns the time until the next backup. The interval is shortened by a random amount so that replicas that started
+/// together drift apart.
 fn due(standing: &Standing, every: Duration) -> Duration {
     let every = every.mul_f64(rand::random_range(0.9..1.0));
     if standing.exists { every.saturating_sub(standing.age()) } else { Duration::ZERO }
 }
 
-/// Where they lie. It may be a mount, so it is never made: without the mount the backups would fill another disk.
+/// The directory that holds the backups. It may be a mount point, so it is never created: without the mount, backups
+/// would fill another disk.
 #[derive(Debug, Clone)]
 struct BackupFolder {
     path: PathBuf,
-    /// This replica's address, as names have it. A replica that has lost its disk gets another number, and its older files would
-    /// stay for ever.
+    /// This replica's address as it appears in file names. The replica id is not used, because it changes after a disk
+    /// loss and the older files would then never be deleted.
     writer: String,
     keep: usize,
-    /// Free bytes that must be left: the folder may be on the disk of the replica's data.
+    /// The number of bytes that must remain free, since the directory may be on the replica's data disk.
     reserve: u64,
     /// The replica's data directory, which records the mount that the backups belong on.
     data_dir: PathBuf,
 }
 
-/// A file that this replica has written. Those with the later state are greater.
+/// A backup file that this replica wrote. Files are ordered by revision.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Written {
     revision: u64,
@@ -230,7 +232,7 @@ impl Written {
 }
 
 impl BackupFolder {
-    /// The files that this replica has written for its cluster and that end in this way, the newest last.
+    /// Lists the files with the suffix `end` that this replica wrote for `cluster`, oldest first.
     fn written(&self, cluster: &str, end: &str) -> io::Result<Vec<Written>> {
         access(&self.path, Access::WRITE_OK | Access::EXEC_OK)?;
         let mut found = Vec::new();
@@ -251,28 +253,30 @@ impl BackupFolder {
         name.strip_suffix(&self.writer)?.strip_suffix('-')?.parse().ok()
     }
 
-    /// The same of an earlier release's file. Of which cluster it is stands only in it.
+    /// Returns the revision of a backup from an earlier release. Its name lacks the cluster id, so the archive's
+    /// manifest is read.
     fn revision_in(&self, cluster: &str, name: &str, path: &Path) -> Option<u64> {
         let time = name.strip_prefix(&self.writer)?.strip_prefix('-')?;
         let archive = File::open(path).ok().filter(|_| time.len() == TIME_LETTERS).map(Archive::open)?.ok()?;
         Some(archive.manifest().revision).filter(|_| archive.manifest().cluster == cluster)
     }
 
-    /// Writes one, and removes those that are too many then. `changed` is when its last change was made.
+    /// Writes a backup, then deletes the oldest ones beyond `keep`. `changed` is the time of the snapshot's last state
+    /// change.
     fn write(&self, snapshot: &SnapshotDir, changed: SystemTime) -> io::Result<PathBuf> {
         let (cluster, revision) = (&snapshot.manifest().cluster, snapshot.manifest().revision);
-        // A crash may have left one.
+        // Remove partial files left by a crash.
         self.written(cluster, PARTIAL)?.iter().try_for_each(|left| fs::remove_file(&left.path))?;
         mount::check(&self.path, &self.data_dir)?;
         self.check_room(snapshot)?;
         let name = format!("{BEGIN}{}-{revision:012}-{}", short(cluster), self.writer);
         let (path, partial) = (self.path.join(format!("{name}{FINISHED}")), self.path.join(format!("{name}{PARTIAL}")));
         if let Err(error) = write_synced(snapshot, &partial) {
-            // The disk may be full of it. If it stays, the next try removes it.
+            // The partial file may have filled the disk. If removing it fails, the next attempt tries again.
             let _ = fs::remove_file(&partial);
             return Err(error);
         }
-        // Some mounts keep no times.
+        // Some file systems do not support setting times.
         let _ = File::open(&partial).and_then(|file| file.set_modified(changed));
         fs::rename(&partial, &path)?;
         File::open(&self.path)?.sync_all()?;
@@ -282,7 +286,7 @@ impl BackupFolder {
         Ok(path)
     }
 
-    /// Fails where less than the reserve would be left.
+    /// Fails if writing the snapshot would leave less free space than the reserve.
     fn check_room(&self, snapshot: &SnapshotDir) -> io::Result<()> {
         let bytes: u64 = snapshot.manifest().files.iter().map(|file| file.length).sum();
         let figures = rustix::fs::statvfs(&self.path)?;
@@ -295,7 +299,7 @@ impl BackupFolder {
     }
 }
 
-/// What names have of a cluster's id.
+/// Returns the prefix of a cluster id that is used in file names.
 fn short(cluster: &str) -> &str {
     cluster.get(..ID_LETTERS).unwrap_or(cluster)
 }
@@ -315,12 +319,12 @@ mod tests {
 
     const CLUSTER: &str = "a70a0d61-bd0a-43c3-b746-f825b8ae7af3";
 
-    /// A folder for the backups of the replica at `r:1`.
+    /// Returns a backup directory for the replica at `r:1`.
     fn folder(path: &Path) -> BackupFolder {
         BackupFolder { path: path.to_owned(), writer: "r-1".into(), keep: 2, reserve: 0, data_dir: path.to_owned() }
     }
 
-    /// The state of a cluster at a revision.
+    /// Creates a snapshot of `cluster` at `revision`.
     fn snapshot(path: &Path, cluster: &str, revision: u64) -> SnapshotDir {
         let manifest = Manifest::describe(path, cluster.into(), revision, 1).unwrap();
         SnapshotDir::new(path.to_owned(), manifest, AppliedRecord::default().meta(), false)
@@ -340,11 +344,11 @@ mod tests {
         assert_eq!(folder.written(CLUSTER, FINISHED).unwrap(), []);
         let others = [
             "notes",
-            // Another cluster's replica with the same address, what it is writing, and another replica of this one.
+            // Files of another cluster's replica with the same address, and of another replica in this cluster.
             "replica-5c3a11f0-000000000003-r-1.partial",
             "replica-5c3a11f0-000000000002-r-1.tar",
             "replica-a70a0d61-000000000001-r-11.tar",
-            // Such files of earlier releases say inside of which cluster they are, and these do not.
+            // Backups from earlier releases identify their cluster in the manifest, which these empty files lack.
             "replica-r-1-2026-12-21T000000Z.partial",
             "replica-r-1-2026-12-21T000000Z.tar",
         ];
@@ -376,7 +380,7 @@ mod tests {
             let path = target.path().join(name);
             write_synced(&snapshot(state.path(), cluster, revision), &path).unwrap();
         };
-        // The clock was ahead.
+        // This file was written while the clock was ahead.
         old(CLUSTER, 7, "replica-r-1-2030-12-21T000000Z.tar");
         old(CLUSTER, 9, "replica-r-1-2026-12-21T010000Z.tar");
         old(CLUSTER, 8, "replica-r-1-2026-12-21T030000Z.partial");
@@ -409,7 +413,7 @@ mod tests {
         fs::create_dir(&left).unwrap();
         std::os::unix::fs::symlink(elsewhere.path(), &mount).unwrap();
         let data = tempfile::tempdir().unwrap();
-        // Each call stands for a new process.
+        // Each call simulates a new process.
         let started = || BackupFolder { data_dir: data.path().to_owned(), ..folder(&mount) };
         started().write(&snapshot(state.path(), CLUSTER, 1), UNIX_EPOCH).unwrap();
         fs::remove_file(&mount).unwrap();

@@ -1,13 +1,12 @@
-//! A replica's settings: their schema, where they come from, and what is wrong with them.
+//! A replica's settings: their schema, sources and validation.
 //!
-//! Every setting stands once in [`SCHEMA`] with its default, its form and its meaning; `remuda_daemon::settings` reads the
-//! file, the environment and the flags against it. Precedence: flag, then `REMUDA_SERVER__SECTION__KEY`, then file, then
-//! default.
+//! Each setting is declared once in [`SCHEMA`] with its default, type and description. `remuda_daemon::settings` reads
+//! the file, environment and flags against that schema. A flag overrides `REMUDA_SERVER__SECTION__KEY`, which overrides
+//! the file, which overrides the default. Loading never touches the network or the data directory.
 //!
-//! Invariants
-//! * [`ServerConfig::load`] either gives settings that satisfy every rule here, or names every violation with its place.
-//!
-//! Never here: touching the network or the data folder.
+//! # Invariants
+//! * [`ServerConfig::load`] either returns settings that satisfy every rule here, or reports every violation with its
+//!   source.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -33,10 +32,10 @@ const REPLICAS: Form = Form::Text(|text| {
     let form = "must be a DNS name with a dot that no host has";
     is_replica_name(text).then_some(()).ok_or_else(|| format!("{form}, not {text:?}"))
 });
-/// A member holds commas, so that spaces stand between two.
+/// The list of cluster members. Members are separated by spaces, because each may contain a comma.
 const MEMBERS: Form = Form::List { between: &[' '], check: |list| member_list(list).map(|_| ()) };
 
-/// Names without a port.
+/// A comma-separated list of host names without ports.
 const HOSTS: Form = Form::List {
     between: &[','],
     check: |list| match list.iter().find(|text| !is_host(text)) {
@@ -46,65 +45,66 @@ const HOSTS: Form = Form::List {
 };
 
 remuda_daemon::settings! {
-    /// All settings.
+    /// The schema of all replica settings.
     pub const SCHEMA = "REMUDA_SERVER__";
 
     /// All settings of one replica.
     #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
     pub struct ServerConfig in "" {
-        /// Id of this replica in `cluster`. Only needed where `cluster` names it by another address than it advertises;
-        /// leave it out on a replica that joins later.
+        /// The id of this replica in `cluster`. Only needed if `cluster` lists the replica under a different address
+        /// from the one it advertises. Omit it on a replica that joins later.
         replica_id: Option<u64> = Form::Number { min: 1, max: u32::MAX as u64 }, Unset::Allowed;
-        /// Folder for everything that this replica stores. No other replica may use it.
+        /// The directory in which this replica stores all its data. It must not be shared with another replica.
         data_dir: PathBuf = Form::Path, Unset::Refused;
-        /// The replicas that form the cluster at the first start, the same list on each, as
-        /// `id=host:peerport[,[host:]clientport]`. Later a replica only looks for the others there, so addresses may
-        /// change.
+        /// The replicas that form the cluster at first start, each as `id=host:peerport[,[host:]clientport]`. Use the
+        /// same list on every replica. After the first start the list is only used to find the other replicas, so
+        /// addresses may change.
         #[serde(deserialize_with = "members")]
         cluster: BTreeMap<u64, MemberAddress> = MEMBERS, Unset::Refused;
-        /// Whether the replicas of `cluster` form a new cluster if all of them have an empty disk. With `false` they
-        /// wait for one that is restored: set it after the first start where all disks can be lost at once.
+        /// Whether the replicas in `cluster` create a new cluster when all of them have an empty disk. With `false`,
+        /// they wait for a replica that was restored from a backup. Set it to `false` after the first start if all
+        /// disks could be lost at once.
         bootstrap: bool = Form::Flag, Unset::Default("true");
-        /// Allows plain text on addresses other than loopback. With `[tls]` ports take both, while a running cluster
-        /// moves to TLS; without it nothing is encrypted.
+        /// Allows plaintext connections on non-loopback addresses. With `[tls]`, ports accept both plaintext and TLS,
+        /// which lets a running cluster migrate to TLS. Without `[tls]`, nothing is encrypted.
         insecure: bool = Form::Flag, Unset::Default("false");
         /// Serves gRPC reflection on the client port, for tools such as grpcurl.
         reflection: bool = Form::Flag, Unset::Default("true");
         ..
-        /// Who may call.
+        /// Access control settings.
         #[serde(default)]
         access: AccessSettings;
-        /// Where this replica listens.
+        /// The addresses on which this replica listens.
         listen: Listen;
         /// The endpoints that this replica advertises.
         advertise: Advertise;
-        /// Certificates.
+        /// TLS certificates and keys.
         tls: TlsSettings;
-        /// Replication.
+        /// Raft timing and snapshot settings.
         raft: RaftSettings;
-        /// Disk.
+        /// Disk space settings.
         storage: StorageSettings;
         /// Scheduled backups.
         backup: BackupSettings;
-        /// Agents' sessions.
+        /// Settings for agent heartbeats.
         agents: AgentSettings;
-        /// Watches.
+        /// Settings for event watches.
         watch: WatchSettings;
-        /// The console in the browser.
+        /// Settings for the web console.
         console: ConsoleSettings;
-        /// The end.
+        /// Graceful shutdown settings.
         shutdown: ShutdownSettings;
     }
 
-    /// Who may call.
+    /// Access control settings.
     #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
     pub struct AccessSettings in "access." {
-        /// Whether callers need an account. Unset: yes, unless `listen.client` is a loopback address or `insecure` is
-        /// true. Set it on all replicas, and make the first account before.
+        /// Whether callers need an account. If unset, they do unless `listen.client` is a loopback address or
+        /// `insecure` is true. Use the same value on all replicas, and create the first account before turning it on.
         required: Option<bool> = Form::Flag, Unset::Allowed;
     }
 
-    /// Listeners.
+    /// The addresses on which a replica listens.
     #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
     pub struct Listen in "listen." {
         /// Address on which clients and agents call this replica (gRPC).
@@ -115,36 +115,37 @@ remuda_daemon::settings! {
         admin: SocketAddr = Form::Address, Unset::Default("127.0.0.1:7402");
     }
 
-    /// Advertised endpoints; empty ones follow from `cluster` and `listen`.
+    /// The endpoints that a replica advertises. Empty ones are derived from `cluster` and `listen`.
     #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
     pub struct Advertise in "advertise." {
-        /// The `host:port` at which clients and agents reach this replica. Empty: the one in `cluster`, or else
-        /// `listen.client`, with the host of `cluster` if that is `0.0.0.0` or `[::]`.
+        /// The `host:port` at which clients and agents reach this replica. If empty, the client endpoint in `cluster`
+        /// is used, or else `listen.client`. If that is `0.0.0.0` or `[::]`, the host is taken from `cluster`.
         client: String = ENDPOINT, Unset::Default("");
         /// The `host:port` at which the other replicas reach this one. Empty: the one in `cluster`.
         peer: String = ENDPOINT, Unset::Default("");
     }
 
-    /// Certificates, as PEM files.
+    /// The paths of TLS certificates and keys, in PEM format.
     #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
     pub struct TlsSettings in "tls." {
-        /// Certificate of this replica, followed by those between it and its CA, as PEM. `remuda cert replica` makes
-        /// one. All files here are read again when they change. Unset: no TLS.
+        /// This replica's certificate followed by any intermediate certificates, as PEM. Create one with `remuda cert
+        /// replica`. All files in this section are reloaded when they change. Unset: TLS is off.
         cert: Option<PathBuf> = Form::Path, Unset::Allowed;
-        /// Key of `tls.cert`, as PEM.
+        /// The private key for `tls.cert`, as PEM.
         key: Option<PathBuf> = Form::Path, Unset::Allowed;
         /// Certificates of the CAs that sign replicas, as PEM.
         ca: Option<PathBuf> = Form::Path, Unset::Allowed;
-        /// Another certificate for clients and operators, such as one of a public CA. Unset: `tls.cert`.
+        /// A separate certificate to present to clients and operators, such as one from a public CA. Unset: `tls.cert`
+        /// is used.
         client_cert: Option<PathBuf> = Form::Path, Unset::Allowed;
-        /// Key of `tls.client_cert`.
+        /// The private key for `tls.client_cert`, as PEM.
         client_key: Option<PathBuf> = Form::Path, Unset::Allowed;
-        /// DNS name that the certificates of all replicas have, and no other certificate of their CA. Clusters that
-        /// share a CA need different ones.
+        /// The DNS name that identifies a certificate as a replica's. Every replica's certificate must contain it, and
+        /// no other certificate from the same CA may. Clusters that share a CA need different names.
         peer_name: String = REPLICAS, Unset::Default(REPLICA_NAME);
     }
 
-    /// Replication.
+    /// Raft timing and snapshot settings.
     #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
     pub struct RaftSettings in "raft." {
         /// Milliseconds between the leader's heartbeats to its followers.
@@ -152,32 +153,32 @@ remuda_daemon::settings! {
         /// Shortest time in milliseconds without a heartbeat after which a follower starts an election. Smaller values
         /// replace a dead leader sooner; on a slow network or disk they cause needless elections.
         election_min_ms: u64 = Form::Number { min: 50, max: 60_000 }, Unset::Default("200");
-        /// Longest such time in milliseconds; each follower draws its own between the two. After twice this time
-        /// without contact to a majority a leader refuses writes.
+        /// Longest election timeout in milliseconds. Each follower picks a random timeout between the minimum and this
+        /// value. A leader that has had no contact with a majority for twice this time refuses writes.
         election_max_ms: u64 = Form::Number { min: 60, max: 120_000 }, Unset::Default("400");
         /// Log entries between two snapshots. Larger values mean fewer snapshots and a longer log on disk.
         snapshot_entries: u64 = Form::Number { min: 10, max: 100_000_000 }, Unset::Default("200000");
-        /// Log entries kept although a snapshot covers them. A follower that is further behind receives a whole
-        /// snapshot.
+        /// The number of log entries to keep after a snapshot covers them. A follower that is further behind receives a
+        /// full snapshot.
         log_keep_entries: u64 = Form::Number { min: 0, max: 100_000_000 }, Unset::Default("100000");
-        /// Computes a checksum of the state after every log entry, which /digest and /log show. `false` saves processor
-        /// time: there is one only after every 10,000 entries and every 10 minutes.
+        /// Computes a checksum of the state after every log entry, which /digest and /log show. Set it to `false` to
+        /// save CPU time: the checksum is then computed only every 10,000 entries and every 10 minutes.
         entry_digests: bool = Form::Flag, Unset::Default("true");
     }
 
-    /// Disk.
+    /// Disk space settings.
     #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
     pub struct StorageSettings in "storage." {
-        /// Free disk space in bytes below which this replica refuses calls that acquire or register workers, and writes
-        /// no snapshots. It still takes renewals and returns.
+        /// Free disk space in bytes below which this replica stops writing snapshots and refuses calls that acquire or
+        /// register workers. It still accepts renewals and returns.
         disk_reserve_bytes: u64 = Form::Number { min: 0, max: 1 << 50 }, Unset::Default("268435456");
     }
 
     /// Scheduled backups.
     #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
     pub struct BackupSettings in "backup." {
-        /// Folder into which this replica writes backups of its own. It must exist, may be a mount, and several
-        /// replicas may use it. Unset: there are no scheduled backups.
+        /// The directory to which this replica writes its scheduled backups. It must already exist. It may be a mount
+        /// point, and several replicas may share it. Unset: scheduled backups are off.
         dir: Option<PathBuf> = Form::Path, Unset::Allowed;
         /// Minutes between two scheduled backups.
         every_minutes: u64 = Form::Number { min: 1, max: 525_600 }, Unset::Default("60");
@@ -185,7 +186,7 @@ remuda_daemon::settings! {
         keep: usize = Form::Number { min: 1, max: 1_000_000 }, Unset::Default("48");
     }
 
-    /// Agents' sessions.
+    /// Settings for agent heartbeats.
     #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
     pub struct AgentSettings in "agents." {
         /// Shortest heartbeat interval in milliseconds that agents are given. The interval grows with the number of
@@ -195,7 +196,7 @@ remuda_daemon::settings! {
         heartbeat_max_ms: u64 = Form::Number { min: 100, max: 600_000 }, Unset::Default("10000");
     }
 
-    /// Watches.
+    /// Settings for event watches.
     #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
     pub struct WatchSettings in "watch." {
         /// Recent events kept in memory for watchers. Older ones are read from disk.
@@ -205,50 +206,51 @@ remuda_daemon::settings! {
         lag_messages_max: usize = Form::Number { min: 16, max: 1_000_000 }, Unset::Default("1024");
     }
 
-    /// The console in the browser.
+    /// Settings for the web console.
     #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
     pub struct ConsoleSettings in "console." {
-        /// Whether the console takes orders from people who have not signed in. Whoever reaches `listen.admin` can then
-        /// give them, unless accounts are required.
+        /// Whether the console allows changes without signing in. Anyone who can reach `listen.admin` can then make
+        /// changes, unless accounts are required.
         write: bool = Form::Flag, Unset::Default("false");
-        /// Further names under which browsers open the console, such as that of a proxy. Without them it answers to
-        /// loopback addresses and the names that this replica advertises.
+        /// Additional host names under which browsers may open the console, such as the name of a proxy. Loopback
+        /// addresses and the names that this replica advertises are always accepted.
         #[serde(default)]
         hosts: Vec<String> = HOSTS, Unset::Allowed;
     }
 
-    /// The end.
+    /// Graceful shutdown settings.
     #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
     pub struct ShutdownSettings in "shutdown." {
         /// Milliseconds that a stopping leader may take to hand leadership to another replica.
         transfer_ms: u64 = Form::Number { min: 0, max: 60_000 }, Unset::Default("5000");
-        /// Milliseconds that the whole shutdown may take, `shutdown.transfer_ms` included. Open calls are dropped then.
+        /// Milliseconds that the whole shutdown may take, including `shutdown.transfer_ms`. Calls that are still open
+        /// after that are dropped.
         deadline_ms: u64 = Form::Number { min: 100, max: 600_000 }, Unset::Default("15000");
     }
 }
 
-/// One member of the cluster as the configuration names it.
+/// The endpoints of one member in the `cluster` setting.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberAddress {
     /// `host:port` for peers.
     pub peer: String,
-    /// `host:port` for clients, where it is given.
+    /// `host:port` for clients, if specified.
     pub client: Option<String>,
 }
 
 impl TlsSettings {
-    /// What this replica and the others know each other by; none without TLS.
+    /// Returns the files for mutual TLS between replicas, or `None` if TLS is off.
     pub fn replica(&self) -> Option<ReplicaFiles> {
         let (cert, key, ca) = (self.cert.clone()?, self.key.clone()?, self.ca.clone()?);
         Some(ReplicaFiles { cert, key, ca, name: self.peer_name.clone() })
     }
 
-    /// The certificate and key for clients, where they have their own.
+    /// Returns the separate certificate and key for client connections, if they are configured.
     pub fn for_clients(&self) -> Option<(&Path, &Path)> {
         Some((self.client_cert.as_deref()?, self.client_key.as_deref()?))
     }
 
-    /// Violations, each with the key to change.
+    /// Validates the TLS settings. Returns each violation with the key to change.
     fn rules(&self) -> Vec<(&'static str, String)> {
         let own = [("tls.cert", &self.cert), ("tls.key", &self.key), ("tls.ca", &self.ca)];
         let for_clients = [("tls.client_cert", &self.client_cert), ("tls.client_key", &self.client_key)];
@@ -270,10 +272,10 @@ impl TlsSettings {
 }
 
 impl ServerConfig {
-    /// Reads the settings.
+    /// Loads and validates the settings.
     ///
     /// # Errors
-    /// Everything that is wrong, each with file and line, variable or flag, and key.
+    /// Reports every invalid setting with its key and the file and line, variable or flag that set it.
     pub fn load(sources: &Sources) -> Result<Self, ConfigError> {
         let settings = SCHEMA.read(sources)?;
         let config: Self = settings.build()?;
@@ -281,12 +283,12 @@ impl ServerConfig {
         Ok(config)
     }
 
-    /// Whether only accounts may call.
+    /// Returns `true` if callers need an account.
     pub fn requires_accounts(&self) -> bool {
         self.access.required.unwrap_or(!self.listen.client.ip().is_loopback() && !self.insecure)
     }
 
-    /// Where clients reach this replica, `host:port`.
+    /// Returns the `host:port` at which clients reach this replica.
     pub fn client_endpoint(&self) -> String {
         let listed = match self.replica_id {
             Some(id) => self.cluster.get(&id),
@@ -295,41 +297,44 @@ impl ServerConfig {
         let listed = listed.and_then(|member| member.client.clone());
         let advertised = Some(self.advertise.client.clone()).filter(|endpoint| !endpoint.is_empty());
         advertised.or(listed).unwrap_or_else(|| {
-            // `0.0.0.0` and `[::]` are every address of this machine, and to another machine its own.
+            // `0.0.0.0` and `[::]` are wildcard addresses that other machines cannot connect to, so use the peer host.
             let peer = self.peer_endpoint();
             let host = endpoint(&peer).map(|(host, _)| host).filter(|_| self.listen.client.ip().is_unspecified());
             host.map_or_else(|| self.listen.client.to_string(), |host| format!("{host}:{}", self.listen.client.port()))
         })
     }
 
-    /// Where peers reach this replica, `host:port`.
+    /// Returns the `host:port` at which other replicas reach this one.
     pub fn peer_endpoint(&self) -> String {
         let listed = self.replica_id.and_then(|id| self.cluster.get(&id)).map(|member| member.peer.clone());
         let advertised = Some(self.advertise.peer.clone()).filter(|endpoint| !endpoint.is_empty());
         advertised.or(listed).unwrap_or_else(|| self.listen.peer.to_string())
     }
 
-    /// Where operators reach the admin port, `host:port`: from other machines only if it listens there.
+    /// Returns the `host:port` of the admin port. Other machines can reach it only if it listens on a non-loopback
+    /// address.
     pub fn admin_endpoint(&self) -> String {
-        // Clients may be sent to a balancer, peers are not.
+        // Use the peer host, because the client endpoint may be a load balancer.
         let (listens, peer) = (self.listen.admin, self.peer_endpoint());
         let host = endpoint(&peer).map(|(host, _)| host).filter(|_| listens.ip().is_unspecified());
         host.map_or_else(|| listens.to_string(), |host| format!("{host}:{}", listens.port()))
     }
 
-    /// Whether the admin port has TLS where the others have it: on loopback nobody is in between.
+    /// Returns `true` if the admin port uses TLS, which it does when TLS is configured and the port is not on loopback.
     pub fn protects_admin(&self) -> bool {
         !self.listen.admin.ip().is_loopback() && self.tls.replica().is_some()
     }
 
-    /// Without contact to a leader for longer, streams and waiting calls end: two election timeouts, and no less than a new
-    /// leader nearly always takes. Else each election would send every agent and waiting client to another replica, all at once.
+    /// Returns how long a replica may be without a leader before it ends streams and waiting calls.
+    ///
+    /// This is two election timeouts, but at least as long as an election normally takes. Otherwise every election
+    /// would make all agents and waiting clients switch replicas at once.
     pub fn contact_lost_after(&self) -> Duration {
         const ELECTED: Duration = Duration::from_millis(1_500);
         ELECTED.max(Duration::from_millis(2 * self.raft.election_max_ms))
     }
 
-    /// Violations of rules that concern more than one key, each with the key to change.
+    /// Checks the rules that involve several keys. Returns each violation with the key to change.
     fn rules(&self) -> Vec<(&'static str, String)> {
         let mut found = Vec::new();
         match self.replica_id {
@@ -362,7 +367,7 @@ impl ServerConfig {
             ("listen.peer", listen.peer, vec![listen.client]),
             ("listen.admin", listen.admin, vec![listen.client, listen.peer]),
         ] {
-            // Port 0 takes a free one.
+            // Port 0 selects a free port, so it cannot conflict.
             if address.port() != 0 && others.contains(&address) {
                 found.push((key, format!("{address} is already used by another listener")));
             }
@@ -385,7 +390,8 @@ impl ServerConfig {
     }
 }
 
-/// One member: `id=host:port` or `id=host:port,host:port` or `id=host:port,port` (peers, then clients).
+/// Parses one member: `id=host:port`, `id=host:port,host:port` or `id=host:port,port`. The peer endpoint comes first,
+/// then the client endpoint.
 pub(crate) fn member(text: &str) -> Result<(u64, MemberAddress), String> {
     let form = || format!("must hold members of the form id=host:peerport[,[host:]clientport], not {text:?}");
     let (id, rest) = text.split_once('=').ok_or_else(form)?;
@@ -402,7 +408,7 @@ pub(crate) fn member(text: &str) -> Result<(u64, MemberAddress), String> {
     Ok((id, MemberAddress { peer, client }))
 }
 
-/// Host and port of `host:port`.
+/// Splits `host:port` into its host and port, or returns `None` if it is malformed.
 pub(crate) fn endpoint(text: &str) -> Option<(&str, u16)> {
     let (host, port) = text.rsplit_once(':')?;
     let port = port.parse::<u16>().ok()?;
@@ -410,7 +416,7 @@ pub(crate) fn endpoint(text: &str) -> Option<(&str, u16)> {
     (!host.is_empty() && !lacks_brackets && !host.contains(['/', ' ', '@', '='])).then_some((host, port))
 }
 
-/// Whether a text is the name or address of a host, without a port.
+/// Returns `true` if `text` is a host name or address without a port.
 pub(crate) fn is_host(text: &str) -> bool {
     let of_name = |letter: char| letter.is_ascii_alphanumeric() || letter == '-' || letter == '.';
     let address = text.strip_prefix('[').and_then(|text| text.strip_suffix(']'));
@@ -424,7 +430,7 @@ fn members<'de, D: Deserializer<'de>>(input: D) -> Result<BTreeMap<u64, MemberAd
     member_list(&Vec::deserialize(input)?).map_err(serde::de::Error::custom)
 }
 
-/// The members of a list; each id once.
+/// Parses a list of members, rejecting duplicate ids and an empty list.
 fn member_list(list: &[String]) -> Result<BTreeMap<u64, MemberAddress>, String> {
     let mut members = BTreeMap::new();
     for text in list {

@@ -1,15 +1,12 @@
-//! The coordinator: proposes the commands that are due, while this replica leads.
+//! The reconciliation loop, which proposes due commands while this replica is the leader.
 //!
-//! This is the reconciler's loop. `registry::due` computes the commands from the state, the coordinator proposes them,
-//! and asks again once they are applied. It decides nothing itself, so two leaders at once do no harm: the later
-//! proposal is refused. What is due depends on the state alone, log time included, so nothing is computed while no
-//! entry is applied.
+//! `registry::due` computes the commands from the state. The coordinator proposes them and asks again once they are
+//! applied. It makes no decisions itself, so two concurrent leaders are harmless: the later proposal is refused. Due
+//! commands depend only on the state, which includes log time, so the loop is idle until an entry is applied.
 //!
-//! Invariants
+//! # Invariants
 //! * At most one batch of due commands is in flight.
-//! * The renewals that have arrived here are proposed before a batch.
-//!
-//! Never here: deadlines, the state's rules.
+//! * Renewals that have reached this replica are proposed before each batch.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -21,17 +18,17 @@ use crate::raft::Node;
 use crate::renewals::Renewals;
 use crate::ticks;
 
-/// Bounds of the loop.
+/// Timing limits of the loop.
 mod limits {
     use std::time::Duration;
 
-    /// Shortest time between two rounds, however much is applied.
+    /// The minimum time between two rounds, however many entries are applied.
     pub(super) const TICK: Duration = Duration::from_millis(100);
-    /// A batch without an answer for this long is given up. Its commands are due again.
+    /// How long to wait for a batch's result. After a timeout, its commands become due again.
     pub(super) const PATIENCE: Duration = Duration::from_secs(5);
 }
 
-/// Proposes what is due until the replica closes.
+/// Proposes due commands until the replica closes.
 pub async fn run(node: Node, renewals: Arc<Renewals>, closing: CancellationToken) {
     let (mut applied, mut leadership) = (node.applied(), node.leadership());
     let (mut ticks, mut last) = (ticks::every(limits::TICK), BatchResult::Failed);
@@ -55,18 +52,18 @@ pub async fn run(node: Node, renewals: Arc<Renewals>, closing: CancellationToken
     }
 }
 
-/// What became of a batch.
+/// The result of proposing one batch of due commands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum BatchResult {
     /// No command was due.
     Empty,
-    /// All of it was done. More may be due.
+    /// Every command was committed, and more may be due.
     Committed,
-    /// Some of it was refused, or has no known outcome.
+    /// At least one command was refused or has an unknown outcome.
     Failed,
 }
 
-/// Proposes one batch.
+/// Proposes the commands that are currently due as one batch.
 async fn propose_due(node: &Node, renewals: &Renewals, term: u64) -> BatchResult {
     let due = node.read(remuda_registry::due);
     if due.is_empty() {

@@ -1,16 +1,14 @@
-//! How many files and connections this process may have open.
+//! Manages this process's limit on open file descriptors.
 //!
-//! Shells and container runtimes give a program 1,024, and let it raise that itself: the low number is for programs that use
-//! `select`. Each connection takes one, and so does each file of the databases, which must never be refused theirs.
-//!
-//! Never here: what is opened.
+//! Shells and container runtimes set a soft limit of 1,024 for the sake of programs that use `select`, and let a
+//! process raise it. Connections and database files share the limit, and the databases must never run out.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Kept for the databases, the other replicas and the operators: some hundred files at most.
+/// File descriptors reserved for the databases, peer connections and the admin port, which need a few hundred at most.
 const KEPT: u64 = 512;
 
-/// Raises the number to the highest that the system allows.
+/// Raises the soft limit on open files to the hard limit.
 pub(crate) fn raise() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     if current == maximum {
@@ -21,13 +19,13 @@ pub(crate) fn raise() {
     }
 }
 
-/// How many connections of clients may be open at once, at most `wanted`.
+/// Returns how many client connections may be open at once, at most `wanted`.
 pub(crate) fn connections(wanted: usize) -> usize {
     let current = getrlimit(Resource::Nofile).current;
     current.map_or(wanted, |current| usize::try_from(left(current)).unwrap_or(wanted).min(wanted))
 }
 
-/// What of so many is left for connections.
+/// Returns how many of `files` descriptors are available for client connections.
 fn left(files: u64) -> u64 {
     files.saturating_sub(KEPT).max(files / 4).max(1)
 }

@@ -1,12 +1,10 @@
-//! Compares the digests of the replicas' states.
+//! Detects divergence by comparing digests of the replicas' states.
 //!
-//! Some entries are marks. Each replica reports its digest after a mark through the log, and compares it with the
-//! majority's. A report that fails is repeated for a while and then dropped, which does no harm.
+//! The registry designates certain log entries as marks. After each mark, every replica reports its digest through the
+//! log and compares it with the majority's. A failed report is retried for a while and then dropped, which is harmless.
 //!
-//! Invariants
-//! * A replica whose digest differs from that of a majority stops. A leader hands over first.
-//!
-//! Never here: which entries are marks, counting reports (the registry).
+//! # Invariants
+//! * A replica whose digest differs from the majority's stops. A leader tries to transfer leadership first.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -18,13 +16,13 @@ use tokio::sync::mpsc;
 use crate::raft::state::shared::Mark;
 use crate::raft::{Node, StopReason};
 
-/// How long one try to report may take.
+/// The timeout for one attempt to report a digest.
 const REPORT_DEADLINE: Duration = Duration::from_secs(5);
-/// Tries before a report is dropped.
+/// The number of attempts before a report is dropped.
 const REPORT_TRIES: u32 = 10;
-/// Pause between tries, and between comparisons.
+/// The interval between report attempts and between digest comparisons.
 const PAUSE: Duration = Duration::from_secs(1);
-/// A diverged leader hands over within this time, or stops as the leader.
+/// How long a diverged leader tries to transfer leadership before it stops anyway.
 const HAND_OVER: Duration = Duration::from_secs(5);
 
 /// Reports and compares the digests from `marks` until the node stops.
@@ -54,7 +52,8 @@ pub(crate) async fn run(node: Node, mut marks: mpsc::UnboundedReceiver<Mark>) {
     }
 }
 
-/// How this replica's digest at `mark` differs from that of a majority, if it does.
+/// Describes how this replica's digest at `mark` differs from the majority's. Returns `None` if it matches or there is
+/// no majority yet.
 fn difference(node: &Node, mark: &Mark) -> Option<String> {
     let majority = node.read_blocking(|state| state.reported(mark.revision))?;
     (majority != mark.digest).then(|| {
@@ -67,7 +66,7 @@ async fn stop(node: &Node, text: String) {
         %text,
         "this replica's state differs from the majority's: it stops, so that it serves no wrong answers"
     );
-    // It stops whether or not another replica takes over.
+    // The replica stops whether or not the transfer succeeds.
     let _ = node.transfer_leader(None, Instant::now() + HAND_OVER).await;
     node.stop(StopReason::Diverged(text));
 }
@@ -85,7 +84,7 @@ async fn try_to_report(node: &Node, mark: Mark) {
     for _ in 0..REPORT_TRIES {
         let requests = vec![Request::unmarked(command.clone())];
         let answers = node.propose(requests, Instant::now() + REPORT_DEADLINE).await;
-        // The first report per replica and mark counts, so another after an unknown outcome does no harm. A refusal is
+        // Only the first report per replica and mark counts, so retrying after an unknown outcome is safe. A refusal is
         // final.
         if answers.iter().all(Result::is_ok) {
             return;

@@ -1,10 +1,8 @@
-//! Errors as gRPC has them: the only file that picks codes and details.
+//! Converts errors to gRPC statuses. This is the only module that chooses status codes and details.
 //!
-//! A [`Failure`] has a reason from the table in `wire::reasons`; [`Failure::status`] makes the gRPC status of it, with
-//! all details that a caller may act on. Every error says where and when it was made, who leads, and whether the effect
-//! is absent or unknown.
-//!
-//! Never here: deciding that something failed.
+//! A [`Failure`] carries a reason from `wire::reasons`, and [`Failure::status`] turns it into a status with all the
+//! details that a caller can act on. Every status names the serving replica, its revision and the leader, and says
+//! whether the call's outcome is absent or unknown.
 
 mod truncate;
 
@@ -23,16 +21,16 @@ use tonic_types::{ErrorDetails, FieldViolation, PreconditionViolation, StatusExt
 use crate::raft::ReadError;
 use crate::raft::propose::{LeaderHint, ProposeError};
 
-/// Why a call failed.
+/// The error of a failed call, before it is converted to a gRPC status.
 #[derive(Debug, Clone)]
 pub struct Failure {
-    /// The row of the table.
+    /// The machine-readable reason, from the table in `wire::reasons`.
     pub reason: &'static Reason,
-    /// For people; its dynamic parts are in `metadata` too.
+    /// The human-readable message. Its variable parts are also in `metadata`.
     pub message: String,
-    /// Whether the effect can have happened.
+    /// True if the call may have taken effect.
     pub unknown: bool,
-    /// The revision in which the registry refused it; `None` for all other failures.
+    /// The revision at which the registry refused the call, or `None` for any other failure.
     pub revision: Option<Revision>,
     metadata: Vec<(&'static str, String)>,
     violations: Vec<FieldViolation>,
@@ -41,7 +39,7 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// A failure for `reason`.
+    /// Creates a failure with the given reason and message.
     pub fn new(reason: &'static Reason, message: impl Into<String>) -> Self {
         Self {
             reason,
@@ -55,60 +53,60 @@ impl Failure {
         }
     }
 
-    /// With a dynamic part.
+    /// Adds a key and value to the error's metadata.
     #[must_use]
     pub fn with(mut self, key: &'static str, value: impl ToString) -> Self {
         self.metadata.push((key, value.to_string()));
         self
     }
 
-    /// About this resource.
+    /// Sets the type and name of the resource that the error concerns.
     #[must_use]
     pub fn about(mut self, kind: &'static str, name: String) -> Self {
         self.resource = Some((kind, name));
         self
     }
 
-    /// Refused by the registry at `revision`.
+    /// Records that the registry refused the call at `revision`.
     #[must_use]
     pub fn decided_at(mut self, revision: Revision) -> Self {
         self.revision = Some(revision);
         self
     }
 
-    /// The effect may have happened.
+    /// Marks the call as one that may have taken effect.
     #[must_use]
     pub fn outcome_unknown(mut self) -> Self {
         self.unknown = true;
         self
     }
 
-    /// The deadline passed; `unknown` where a command had been handed over.
+    /// Creates a DEADLINE_PASSED failure. Pass `unknown` as true if a command was already submitted.
     pub fn deadline(unknown: bool) -> Self {
         let mut failure = Self::new(reasons::DEADLINE_PASSED, "the call's deadline passed");
         failure.unknown = unknown;
         failure
     }
 
-    /// This replica is stopping.
+    /// Creates the failure for a call that arrives while this replica is shutting down.
     pub fn stopping() -> Self {
         Self::new(reasons::SHUTTING_DOWN, "this replica is stopping")
     }
 
-    /// The registry answered with the outcome of another command, which is a bug.
+    /// Logs and reports a bug: the registry returned an outcome that belongs to another kind of command.
     pub fn unexpected(outcome: &Outcome) -> Self {
         tracing::error!(%outcome, "bug: the registry answered with the outcome of another command");
         Self::new(reasons::INTERNAL, "the outcome is of another command")
             .with("outcome_kind", word(&outcome.to_string()))
     }
 
-    /// A row of the state database cannot be read.
+    /// Logs and reports a failure to read a row of the state database.
     pub fn unreadable(error: impl std::fmt::Display) -> Self {
         tracing::error!(%error, "cannot read a row of the state database");
         Self::new(reasons::INTERNAL, format!("cannot read a row of the state database: {error}"))
     }
 
-    /// The status, as made at the place that `header` describes.
+    /// Converts the failure to a gRPC status, taking the replica, revision and leader from `header`.
     pub fn status(self, header: &ResponseHeader) -> Status {
         let reason = self.reason;
         let message = truncate::text(&self.message, truncate::MESSAGE_BYTES);
@@ -199,7 +197,7 @@ impl From<Refusal> for Failure {
     }
 }
 
-/// Adds what the refusal carries.
+/// Adds a refusal's fields to the failure as resource information and metadata.
 fn detailed(failure: Failure, refusal: Refusal) -> Failure {
     match refusal {
         Refusal::Invalid { violations } => {
@@ -275,7 +273,7 @@ fn detailed(failure: Failure, refusal: Refusal) -> Failure {
     }
 }
 
-/// Adds what refusals of requests, waiters and the group carry.
+/// Adds the metadata of refusals that concern requests, waiters, accounts or the cluster.
 fn of_request(failure: Failure, refusal: Refusal) -> Failure {
     match refusal {
         Refusal::WaiterDropped { request }

@@ -1,16 +1,17 @@
-//! The stall guard and the disk guard: they keep a broken replica from blocking the cluster.
+//! A watchdog for stalls and low disk space, which keeps a broken replica from blocking the cluster.
 //!
-//! A replica whose log writer or apply makes no progress while work is queued may still answer heartbeats, and would
-//! block the cluster as its leader. It hands over and aborts its process, so that another one can lead. Where none could,
-//! since the storage of all stands still, it waits: storage comes back sooner than a cluster of which all have ended. It
-//! comes back for one a little later than for another, so the time of a stall counts anew once the others go on. Below the disk
-//! reserve the replica only sets a flag: the services then refuse what makes the state grow.
+//! A replica whose log writer or state machine is stalled may still respond to heartbeats, and would block the cluster
+//! if it is the leader. It therefore transfers leadership and aborts. If too many other replicas are stalled as well,
+//! as during a shared storage outage, it waits instead, because storage recovers faster than a cluster whose replicas
+//! have all exited. Storage does not recover everywhere at once, so the stall timer restarts once the others make
+//! progress.
 //!
-//! Both run on a thread of their own, since the runtime's threads may be stalled too. Only time that passes while this
-//! thread runs counts, so that a process that was stopped and continued does not count as stalled. While a snapshot is
-//! installed nothing is applied; that has a limit of its own.
+//! When free disk space falls below the reserve, the watchdog only sets a flag. The services then refuse calls that
+//! grow the state.
 //!
-//! Never here: refusing calls.
+//! The watchdog runs on its own thread, since the runtime's threads may be stalled too. It counts only time during
+//! which that thread runs, so a process that was suspended and resumed does not look stalled. Installing a snapshot
+//! pauses applying and has a separate time limit.
 
 use std::io;
 use std::path::PathBuf;
@@ -23,30 +24,33 @@ use tokio::runtime::Handle;
 
 use crate::raft::{Node, WeakNode};
 
-/// No progress for this long with work queued is a stall.
+/// How long pending work may make no progress before the replica counts as stalled.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
-/// An installation that takes longer is a stall: its sender waits no longer either.
+/// How long a snapshot installation may take before it counts as a stall. The sender gives up after the same time.
 const INSTALL_STALLED_AFTER: Duration = Duration::from_secs(300);
-/// Of so many voters as are needed none may have stood still for longer, or they could not go on without this replica. Storage that
-/// stops for several stops at about the same time.
+/// How long another voter may be stalled and still count toward a quorum without this replica. It is short because
+/// shared storage stalls all replicas at about the same time.
 const OTHERS_STALLED_AFTER: Duration = Duration::from_secs(1);
-/// For asking them.
+/// The timeout for asking the other replicas whether they are making progress.
 const ASK: Duration = Duration::from_secs(3);
-/// After so long a replica ends even where no other can lead: a new start may help.
+/// How long a stall may last before the replica aborts even though no other can lead, in case a restart helps.
 const HOPELESS_AFTER: Duration = Duration::from_secs(300);
 /// How often progress and disk are checked.
 const CHECK_EVERY: Duration = Duration::from_millis(500);
-/// Time for a stalled leader to hand over.
+/// How long a stalled leader tries to transfer leadership.
 const HAND_OVER: Duration = Duration::from_secs(1);
-/// The reserve must be exceeded by this share of itself before the disk counts as ample again: no flapping.
+/// The low-disk flag clears once free space exceeds the reserve by the reserve divided by this number. The margin
+/// prevents flapping.
 const AMPLE_SHARE: u64 = 8;
-/// Below so many times the reserve no log is kept for followers that are being caught up: calls would soon be refused for it.
+/// When free space is below this multiple of the reserve, no log is retained for lagging followers, because it would
+/// soon cause calls to be refused.
 const FOLLOWERS_TIMES: u64 = 2;
 
-/// Watches `node` until it stops. Call it within the runtime that may hand over.
+/// Starts the watchdog thread, which runs until `node` stops. Call it from the runtime that should perform leadership
+/// transfers.
 ///
 /// # Errors
-/// Where no thread can be started.
+/// Fails if the thread cannot be spawned.
 pub(crate) fn start(node: &Node, data_dir: PathBuf, reserve: u64) -> io::Result<()> {
     let (node, runtime) = (node.downgrade(), Handle::current());
     let body = move || run(&node, &runtime, &data_dir, reserve);
@@ -57,7 +61,7 @@ fn run(node: &WeakNode, runtime: &Handle, data_dir: &std::path::Path, reserve: u
     let mut work = Work::default();
     let mut checked = Instant::now();
     let mut now = checked;
-    // When the others were last seen to stand still as well.
+    // The last time at which the other replicas were also seen to be stalled.
     let mut waited = None;
     while let Some(node) = node.upgrade().filter(|node| !node.is_stopping()) {
         now += checked.elapsed().min(CHECK_EVERY * 2);
@@ -81,19 +85,20 @@ fn run(node: &WeakNode, runtime: &Handle, data_dir: &std::path::Path, reserve: u
     }
 }
 
-/// Whether it would help the cluster if this replica ended. Where the storage of all stands still, all would end at once.
+/// Returns `true` if the other replicas can continue without this one. The check keeps a shared storage outage from
+/// aborting all replicas at once.
 fn others_go_on(node: &Node, runtime: &Handle) -> bool {
     let (answer, answered) = mpsc::channel();
     let node = node.clone();
     runtime.spawn(async move {
-        // The guard may have given up.
+        // The watchdog may have timed out already.
         let _ = answer.send(node.is_dispensable(OTHERS_STALLED_AFTER).await);
     });
-    // A runtime that does not even ask is stalled itself.
+    // No result means that the runtime itself is stalled.
     answered.recv_timeout(ASK).unwrap_or(true)
 }
 
-/// What must get on.
+/// The progress trackers of the components that the watchdog monitors.
 #[derive(Debug, Default)]
 struct Work {
     apply: Progress,
@@ -102,7 +107,7 @@ struct Work {
 }
 
 impl Work {
-    /// For how long some of it has stood still, and what.
+    /// Returns how long a component has been stalled, and the name of that component.
     fn stalled_for(&mut self, node: &Node, now: Instant) -> (Duration, &'static str) {
         let (written, rows) = (node.log().progress(), node.row_writes());
         let log = self.log.stalled_for(written.done, written.submitted, now);
@@ -114,7 +119,7 @@ impl Work {
     }
 }
 
-/// The last progress seen.
+/// A progress counter's last value and the time at which it last advanced or was idle.
 #[derive(Debug, Default)]
 struct Progress {
     done: u64,
@@ -122,7 +127,7 @@ struct Progress {
 }
 
 impl Progress {
-    /// How long `done` has stood still below `wanted`.
+    /// Returns how long `done` has been stuck below `wanted`.
     fn stalled_for(&mut self, done: u64, wanted: u64, now: Instant) -> Duration {
         if done >= wanted || done != self.done || self.since.is_none() {
             *self = Progress { done, since: Some(now) };
@@ -130,7 +135,7 @@ impl Progress {
         self.since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since))
     }
 
-    /// The same, but for the time of an installation: that counts once it has taken too long.
+    /// Like `stalled_for`, but does not count a snapshot installation as a stall until it exceeds its own limit.
     fn applying_for(&mut self, done: u64, wanted: u64, installing: Option<Duration>, now: Instant) -> Duration {
         match installing {
             None => self.stalled_for(done, wanted, now),
@@ -142,7 +147,7 @@ impl Progress {
     }
 }
 
-/// Ends the process, also where the runtime is stalled.
+/// Tries to transfer leadership, then aborts the process. This works even if the runtime is stalled.
 fn abort(node: &Node, runtime: &Handle, part: &'static str) -> ! {
     let (handed_over, waits) = mpsc::channel();
     tracing::error!(
@@ -152,11 +157,11 @@ fn abort(node: &Node, runtime: &Handle, part: &'static str) -> ! {
     );
     let leader = node.clone();
     runtime.spawn(async move {
-        // With a stalled log that may be impossible. The others elect a leader once this process has ended.
+        // The transfer may fail with a stalled log. The others then elect a leader once this process has exited.
         let _ = leader.transfer_leader(None, Instant::now() + HAND_OVER).await;
         drop(handed_over);
     });
-    // Nothing is sent: the sender is dropped, or the time runs out.
+    // Nothing is ever sent. This waits until the sender is dropped or the timeout expires.
     let _: Result<(), _> = waits.recv_timeout(HAND_OVER * 2);
     remuda_daemon::log::abort()
 }

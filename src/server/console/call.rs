@@ -1,9 +1,7 @@
-//! Calls of the console: the JSON of a request for the JSON of its answer.
+//! Translates the console's JSON requests into gRPC calls, and their responses back into JSON.
 //!
-//! Each goes through the gRPC services as if it had come to the client port, so that checks, errors, deadlines and metrics are
-//! the same.
-//!
-//! Never here: who may ask at all, see `origin`.
+//! Each call passes through the same services as a call on the client port, so access checks, errors, deadlines and
+//! metrics are identical. The `origin` module has already checked where the request came from.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -26,28 +24,28 @@ use tower::Service as _;
 use super::{Console, Open, session};
 use crate::failure::Failure;
 
-/// Longest request: an order names one worker, and a pool's settings fit as well.
+/// The maximum size of a request body, which is ample for a pool's settings.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
-/// Time for an answer, as gRPC names it. A person does not wait for longer.
+/// The timeout for a console call, in the format of the `grpc-timeout` header.
 const TIMEOUT: &str = "10S";
-/// Before each message of gRPC: whether it is compressed, and its length.
+/// The size of the gRPC message header, which holds a compression flag and the length.
 const FRAME_BYTES: usize = 5;
-/// Services whose calls operators give orders with. Leases belong to jobs, and sessions to agents.
+/// The services whose write methods the console may call. Leases and sessions are left to jobs and agents.
 const ORDERS: [&str; 4] =
     ["remuda.v1.PoolService", "remuda.v1.WorkerService", "remuda.v1.ClusterService", "remuda.v1.JobService"];
 
-/// An error as the page gets it.
+/// The JSON form of an error that is sent to the browser.
 #[derive(Debug, Default, Serialize)]
 struct Problem {
     code: String,
     message: String,
     reason: String,
-    /// What to do.
+    /// The recommended action.
     remedy: String,
     facts: BTreeMap<String, String>,
 }
 
-/// Answers a call.
+/// Handles `POST /api/{service}/{method}`.
 pub(super) async fn call(
     State(console): State<Arc<Console>>,
     Path((service, method)): Path<(String, String)>,
@@ -65,12 +63,13 @@ pub(super) async fn call(
     }
 }
 
-/// The answer to a request that is not even looked at.
+/// Builds the error response for a request that is rejected before it reaches a service.
 pub(super) fn refusal(status: StatusCode, message: &str) -> Response {
     (status, axum::Json(Problem { message: message.to_owned(), ..Problem::default() })).into_response()
 }
 
-/// Whether the console may make a call. `write`: it may make those that change something, as far as the services let it.
+/// Checks that the console may call a method. If `write` is true, write methods are allowed too, subject to the
+/// services' own access checks.
 fn judge(service: &str, method: &str, write: bool) -> Result<(), &'static Reason> {
     let reads = method.starts_with("Get") || method.starts_with("List");
     let ours = service.starts_with("remuda.v1.");
@@ -90,7 +89,7 @@ async fn answer(
     let refused = |reason: &'static Reason, message: String| open.replica.status(Failure::new(reason, message));
     let known = UnaryCall::find(service, method);
     let known = known.ok_or_else(|| refused(reasons::UNKNOWN_METHOD, format!("no call {service}/{method}")))?;
-    // What an account may do is for the services to say.
+    // The services authorize signed-in users themselves.
     judge(service, method, write || token.is_some()).map_err(|reason| refused(reason, reason.meaning.to_owned()))?;
     let json = to_bytes(request.into_body(), REQUEST_BYTES_MAX).await;
     let json = json.map_err(|error| refused(reasons::MESSAGE_TOO_LARGE, error.to_string()))?;
@@ -99,7 +98,7 @@ async fn answer(
     known.answer(&answered).ok_or_else(|| refused(reasons::INTERNAL, "the answer cannot be read".to_owned()))
 }
 
-/// Has the services answer the bytes of a request.
+/// Sends an encoded request to the gRPC services in-process and returns the encoded response.
 async fn send(open: &Open, path: &str, token: Option<HeaderValue>, message: &[u8]) -> Result<Vec<u8>, Status> {
     let length = u32::try_from(message.len()).map_err(|_| Status::out_of_range("the request is too long"))?;
     let framed = [[0].as_slice(), length.to_be_bytes().as_slice(), message].concat();
@@ -123,7 +122,7 @@ async fn send(open: &Open, path: &str, token: Option<HeaderValue>, message: &[u8
             Err(frame) => trailers = frame.into_trailers().ok(),
         }
     }
-    // An error without a message has its status in the head.
+    // An error without a response message carries its status in the headers rather than the trailers.
     let status = Status::from_header_map(&head.headers).or_else(|| Status::from_header_map(trailers.as_ref()?));
     match status {
         Some(status) if status.code() == Code::Ok && bytes.len() >= FRAME_BYTES => Ok(bytes.split_off(FRAME_BYTES)),
@@ -132,7 +131,7 @@ async fn send(open: &Open, path: &str, token: Option<HeaderValue>, message: &[u8
     }
 }
 
-/// An error for the page.
+/// Converts a gRPC status into a JSON error response.
 pub(super) fn told(status: &Status) -> Response {
     let details = status.get_error_details();
     let info = details.error_info();
@@ -150,7 +149,7 @@ pub(super) fn told(status: &Status) -> Response {
     (http_status(status.code()), axum::Json(problem)).into_response()
 }
 
-/// The status that goes with a code in the Connect protocol.
+/// Maps a gRPC code to the HTTP status that the Connect protocol uses for it.
 fn http_status(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,

@@ -1,8 +1,6 @@
-//! The console's files: all of them in this executable.
+//! Serves the console's static files, which are embedded in the executable.
 //!
-//! Browsers keep them and ask each time whether they are still the same, so that after an upgrade nobody sees an old page.
-//!
-//! Never here: what is in them.
+//! Browsers cache the files but revalidate them on every load, so nobody sees an outdated page after an upgrade.
 
 use std::sync::LazyLock;
 
@@ -10,7 +8,7 @@ use axum::extract::Path;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 
-/// A file with its type and bytes.
+/// An embedded file with its content type.
 struct File {
     path: &'static str,
     kind: &'static str,
@@ -19,7 +17,7 @@ struct File {
 
 macro_rules! files {
     ($($kind:literal: $($path:literal)+;)+) => {
-        /// All files.
+        /// All embedded console files.
         static FILES: &[File] = &[$($(
             File { path: $path, kind: $kind, bytes: include_bytes!(concat!("web/", $path)) }
         ),+),+];
@@ -38,7 +36,7 @@ files! {
         "pages/pool.js" "pages/queue.js" "pages/return.js" "pages/worker.js";
 }
 
-/// A hash of all files: a page that hears of another one than its own loads itself anew.
+/// A hash of all console files. A page reloads itself when the server reports a different hash from its own.
 pub(super) static BUILD: LazyLock<String> = LazyLock::new(|| {
     let mut hash = blake3::Hasher::new();
     for file in FILES {
@@ -47,12 +45,12 @@ pub(super) static BUILD: LazyLock<String> = LazyLock::new(|| {
     hash.finalize().to_hex()[..16].to_owned()
 });
 
-/// The page.
+/// Serves `index.html`.
 pub(super) async fn index(headers: HeaderMap) -> Response {
     answer("index.html", &headers)
 }
 
-/// What the page asks for.
+/// Serves the embedded file at `path`.
 pub(super) async fn file(Path(path): Path<String>, headers: HeaderMap) -> Response {
     answer(&path, &headers)
 }
@@ -76,7 +74,7 @@ mod tests {
 
     use super::*;
 
-    /// The paths that a module imports.
+    /// Returns the paths that a JavaScript module imports.
     fn imports(file: &File) -> Vec<String> {
         let text = std::str::from_utf8(file.bytes).expect("modules are text");
         let folder = file.path.rsplit_once('/').map_or("", |(folder, _)| folder);

@@ -1,17 +1,15 @@
-//! The stream that keeps the console up to date, as server-sent events.
+//! The stream of server-sent events that keeps the console up to date.
 //!
-//! | event | what it has | when |
+//! | event | content | when |
 //! |---|---|---|
-//! | `state` | who serves, who leads, and each pool's numbers | each second in which they change, and every few seconds |
-//! | `workers` | workers of the pools that are shown, as they are now; names of those that are gone | a few times a second |
-//! | `events` | what happened; the routine of leases apart, and only if asked for | with them |
-//! | `stale` | for how long this replica has heard no leader | each second without one |
-//! | `gone` | nothing: some events are missing, and everything must be read anew | after a long absence |
+//! | `state` | the serving replica, the leader and each pool's counts | every second if changed, otherwise every few seconds |
+//! | `workers` | changed workers in the displayed pools, and the names of removed ones | a few times a second |
+//! | `events` | new events; routine lease events are separate and optional | together with `workers` |
+//! | `stale` | how long this replica has been without a leader | every second without a leader |
+//! | `gone` | none; events were missed, so the page must reload its data | after a long disconnection |
 //!
-//! A worker that changed several times between two messages is sent once. A stream that breaks is resumed by the id of its last
-//! message.
-//!
-//! Never here: waiting for a leader; old numbers with their age are better than none.
+//! A worker that changes several times between two messages is sent once. A broken stream resumes from the id of its
+//! last message. The stream never waits for a leader, because stale data with its age is better than none.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
@@ -43,19 +41,19 @@ use crate::watch::resume;
 use crate::watch::routine::is_routine;
 use crate::{ticks, worker_list};
 
-/// Bounds of the stream.
+/// Timing and size limits of the stream.
 mod limits {
     use std::time::Duration;
 
-    /// Changes are gathered for so long: more often nobody can follow them.
+    /// The interval at which changes are batched. People cannot follow faster updates.
     pub(super) const GATHER: Duration = Duration::from_millis(250);
-    /// How often the numbers of pools are looked at.
+    /// The interval at which pool counts are checked for changes.
     pub(super) const STATE: Duration = Duration::from_secs(1);
-    /// They are sent this often, also if they are the same: then the page knows that they are.
+    /// The interval at which unchanged state is sent again, so that the page knows it is still current.
     pub(super) const STATE_AGAIN: Duration = Duration::from_secs(5);
-    /// Revisions taken at once.
+    /// The maximum number of revisions read from the hub at once.
     pub(super) const BATCHES: usize = 1_024;
-    /// Events of either kind in one message. What is more in a quarter of a second is better read from its page.
+    /// The maximum number of routine or other events in one message. Larger bursts are better read on the events page.
     pub(super) const EVENTS: usize = 2_000;
 }
 
@@ -83,24 +81,24 @@ const FIELDS: [&str; 19] = [
 ];
 static MASK: LazyLock<ReadMask> = LazyLock::new(|| ReadMask::new("remuda.v1.Worker", FIELDS));
 
-/// What a browser asks for.
+/// The query parameters of `/api/live`.
 #[derive(Debug, Default, Deserialize)]
 pub(super) struct Asked {
-    /// Pools whose workers are shown, with commas between them; `-` for all.
+    /// A comma-separated list of the pools whose workers are displayed, or `-` for all.
     #[serde(default)]
     pools: String,
-    /// `1` for the routine of leases, too.
+    /// `1` to include routine lease events.
     #[serde(default)]
     routine: String,
     /// The id of the last message of an earlier stream.
     #[serde(default)]
     after: String,
-    /// `1` for a stream that ends once everything up to now is told: some proxies pass nothing on before the end.
+    /// `1` to end the stream once it has caught up. Some proxies forward nothing until a response ends.
     #[serde(default)]
     brief: String,
 }
 
-/// Which workers are shown.
+/// The pools whose workers the page displays.
 #[derive(Debug, PartialEq, Eq)]
 enum Shown {
     All,
@@ -121,7 +119,7 @@ impl Shown {
     }
 }
 
-/// Opens the stream.
+/// Handles `GET /api/live` by opening the event stream.
 pub(super) async fn live(
     State(console): State<Arc<Console>>,
     Query(asked): Query<Asked>,
@@ -135,49 +133,49 @@ pub(super) async fn live(
         Ok(caller) => caller,
         Err(failure) => return call::told(&open.replica.status(failure)),
     };
-    // Browsers that reconnect by themselves name the last message in a header.
+    // A browser that reconnects automatically sends the last message's id in a header.
     let resumed = headers.get("last-event-id").and_then(|id| id.to_str().ok()).unwrap_or(&asked.after);
     let stream = Live::new(open.replica.clone(), caller, &console, (&asked, resumed));
     let messages = stream::unfold(stream, |mut live| async move {
         let message = live.next().await?;
         Some((Ok::<_, Infallible>(message), live))
     });
-    // nginx would gather answers before it passes them on.
+    // Without this header, nginx buffers the response.
     let headers = [(header::CONTENT_TYPE, "text/event-stream"), (HeaderName::from_static("x-accel-buffering"), "no")];
     (headers, Body::from_stream(messages)).into_response()
 }
 
-/// What happened since the last time.
+/// The changes collected since the previous message.
 #[derive(Default)]
 struct News {
-    /// The workers that are shown and have changed.
+    /// The displayed workers that have changed.
     workers: BTreeSet<WorkerId>,
     events: Vec<Value>,
-    /// Apart from the others, since another tab may have asked for it.
+    /// Routine lease events. They are kept separate because tabs share the stream and only some of them want these.
     routine: Vec<Value>,
-    /// There were more events.
+    /// True if events were dropped because of the limit per message.
     more: bool,
 }
 
-/// One stream.
+/// The state of one browser's event stream.
 struct Live {
     replica: Arc<Replica>,
     caller: Arc<Caller>,
-    /// The pools of the caller. What belongs to none is for those who have all.
+    /// The pools that the caller may access. Events without a pool are sent only to callers with access to all pools.
     own: Scope,
-    /// The caller may give orders.
+    /// True if the caller may make changes.
     write: bool,
     encrypted: bool,
-    /// The pools as the browser named them, which it gets back: then it knows that their workers come.
+    /// The `pools` parameter, echoed back so that the page knows which workers the stream covers.
     pools_asked: String,
     shown: Shown,
     routine: bool,
     brief: bool,
-    /// The first revision that was not looked at.
+    /// The next revision to process.
     next: Revision,
     ready: VecDeque<String>,
     ticks: Interval,
-    /// What was last said of the pools, and when.
+    /// The pool state that was last sent. `state_sent_at` holds the time.
     seen: Value,
     told_at: Option<Instant>,
     looked_at: Instant,
@@ -193,7 +191,7 @@ impl Live {
         if after.is_none() && !resumed.is_empty() {
             ready.push_back(message("gone", None, &json!({})));
         }
-        // A new page reads everything once the stream stands, so that nothing is missed in between.
+        // A new page loads its data after the stream is open, so it misses nothing in between.
         let next = Revision(after.unwrap_or(head).0 + 1);
         Self {
             own,
@@ -215,12 +213,13 @@ impl Live {
         }
     }
 
-    /// The next message; `None` at the end of a brief stream, and once the replica closes.
+    /// Returns the next message, or `None` when a brief stream has caught up, access has ended or the replica closes.
     async fn next(&mut self) -> Option<String> {
         loop {
             let begins = self.told_at.is_none();
             if self.told_at.is_none() || self.looked_at.elapsed() >= limits::STATE {
-                // The account may have ended since the stream began. The browser hears why when it comes again.
+                // The account may have been removed since the stream opened. The browser gets the error when it
+                // reconnects.
                 self.caller.ask(&self.replica.node, About::None).ok()?;
                 self.look();
             }
@@ -241,7 +240,7 @@ impl Live {
         }
     }
 
-    /// Tells the numbers of the pools, and whether they are old.
+    /// Queues a `state` message if one is due, and a `stale` message if this replica has no leader.
     fn look(&mut self) {
         self.looked_at = Instant::now();
         let stale = !self.replica.health.has_contact();
@@ -264,12 +263,12 @@ impl Live {
             "account": self.caller.account().map(|_| self.caller.name()),
             "build": *files::BUILD,
         });
-        // What was looked at before is sent before, so that a stream can be resumed here.
+        // All processed changes are already queued, so the stream can be resumed from this message.
         self.ready.push_back(message("state", Some(&self.token()), &state));
         (self.seen, self.told_at) = (seen, Some(Instant::now()));
     }
 
-    /// The pools with their numbers, without their settings.
+    /// Returns the caller's pools with their counts but without their settings.
     fn pools(&self) -> Vec<Value> {
         let few = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
         let pools = self.replica.node.read(|state| {
@@ -289,7 +288,7 @@ impl Live {
         pools.iter().filter_map(|pool| to_json("remuda.v1.Pool", pool)).collect()
     }
 
-    /// Takes what happened since the last time.
+    /// Queues messages for the changes since the previous call.
     fn gather(&mut self) {
         let mut news = News::default();
         loop {
@@ -318,7 +317,7 @@ impl Live {
             let names = changed.iter().map(name::worker_name);
             let gone: Vec<String> = names.filter(|name| !present.contains(name.as_str())).collect();
             let workers: Value = workers.iter().filter_map(|worker| to_json("remuda.v1.Worker", worker)).collect();
-            // Only the last message of a moment has the token: one that breaks off before it is sent again.
+            // Only the last message of a batch carries the resume token, so an interrupted batch is sent again in full.
             let id = (!happened).then_some(token.as_str());
             self.ready.push_back(message("workers", id, &json!({ "workers": workers, "gone": gone })));
         }
@@ -345,19 +344,19 @@ impl Live {
         }
     }
 
-    /// What resumes after all that was looked at.
+    /// Returns the token that resumes the stream after the last processed revision.
     fn token(&self) -> String {
         resume::token(&self.replica.node.cluster_id(), Revision(self.next.0.saturating_sub(1)))
     }
 }
 
-/// The revision up to which the message with this id told everything; `None` where it is no id of this cluster.
+/// Returns the revision that a message id resumes after, or `None` if the id is not valid for this cluster.
 fn revision_of(cluster: &str, id: &str) -> Option<Revision> {
-    // Whoever looks can make up an id. After the last revision of all there is none.
+    // Clients can forge ids, and `u64::MAX` has no next revision.
     resume::read(cluster, id).ok().filter(|revision| revision.0 < u64::MAX)
 }
 
-/// A server-sent event. JSON has no line breaks of its own.
+/// Formats a server-sent event. Compact JSON contains no line breaks, so the data fits on one line.
 fn message(kind: &str, id: Option<&str>, data: &Value) -> String {
     let id = id.map(|id| format!("id: {id}\n")).unwrap_or_default();
     format!("event: {kind}\n{id}data: {data}\n\n")

@@ -1,21 +1,19 @@
-//! The console in the browser: its files, the calls that it makes, and the stream that keeps it up to date.
+//! The web console: its static files, its API and the stream that keeps it up to date.
 //!
 //! ```text
-//!   browser ──GET /console/..────────────> files     in this executable
-//!      ├──POST /api/session─────────> session   signs in: a cookie with an access token, for all that follows
-//!      ├──POST /api/SERVICE/METHOD──> call ──> the gRPC services, with all that is around them
-//!      └──GET /api/live────────────────────> live      server-sent events, one stream for all tabs
-//!   each request passes `origin` first
+//!   browser ──GET /console/..──────────> files     embedded in this executable
+//!      ├──POST /api/session────────────> session   signs in by storing an access token in a cookie
+//!      ├──POST /api/SERVICE/METHOD─────> call      forwards to the gRPC services and their middleware
+//!      └──GET /api/live────────────────> live      server-sent events, one stream for all tabs
+//!   every request passes through `origin` first
 //! ```
 //!
-//! The browser's part is in `web/`: plain modules without a build. Its addresses are behind `#`, so that no route is needed for
-//! them.
+//! The browser code is in `web/`, as plain modules with no build step. It routes by URL fragment, so its pages need no
+//! routes here.
 //!
-//! Invariants
-//! * Nothing is changed unless the settings or the account of the person allow it, whatever the page offers.
-//! * A page of another origin gets no answer, and can have no call made.
-//!
-//! Never here: what a call means.
+//! # Invariants
+//! * A change is made only if the settings or the user's account allow it, regardless of what the page offers.
+//! * A page from another origin can neither read a response nor trigger a call.
 
 mod call;
 mod files;
@@ -37,26 +35,26 @@ use crate::config::ServerConfig;
 use crate::replica::Replica;
 use crate::service::middleware::{CallMiddleware, Party};
 
-/// What the console of a replica serves from.
+/// The shared state of a replica's console handlers.
 pub struct Console {
     admin: Arc<Admin>,
-    /// Whoever has not signed in may give orders.
+    /// True if users may make changes without signing in.
     write: bool,
-    /// This replica has TLS, for clients and for other replicas.
+    /// True if this replica uses TLS for clients and other replicas.
     encrypted: bool,
-    /// Names of this replica, in lower case and without ports.
+    /// The host names under which the console may be opened, in lower case and without ports.
     names: Vec<String>,
     open: OnceLock<Open>,
 }
 
-/// What there is once the replica serves clients.
+/// The parts of the console that exist once the replica serves clients.
 struct Open {
     replica: Arc<Replica>,
     services: CallMiddleware<Routes>,
 }
 
 impl Console {
-    /// The console of a replica that starts.
+    /// Creates the console of a starting replica. It rejects API calls until [`Console::open`] is called.
     pub fn new(config: &ServerConfig, admin: Arc<Admin>) -> Arc<Self> {
         let endpoints = [config.client_endpoint(), config.peer_endpoint(), config.admin_endpoint()];
         let own = endpoints.iter().map(|endpoint| origin::host(endpoint).to_owned());
@@ -65,17 +63,17 @@ impl Console {
         Arc::new(Self { admin, write, encrypted, names: names.collect(), open: OnceLock::new() })
     }
 
-    /// From here on calls are answered by these services.
+    /// Starts serving API calls through the gRPC services in `routes`.
     pub fn open(&self, replica: Arc<Replica>, routes: Routes) {
         let services = CallMiddleware::new(routes, replica.clone(), Party::new(Origin::Pages, None));
-        // A replica begins to serve once.
+        // A replica starts serving only once, so the cell is empty.
         let _ = self.open.set(Open { replica, services });
     }
 }
 
-/// The routes of the console, for the admin port.
+/// Returns the console's routes for the admin port.
 pub fn router(console: Arc<Console>) -> Router {
-    // Below a path of another page a proxy takes that away, so that only the browser knows the whole address.
+    // The redirect is relative because a proxy may strip a path prefix that only the browser knows.
     let to_console = || async { Redirect::temporary("console/") };
     Router::new()
         .route("/", get(to_console))

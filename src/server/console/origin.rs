@@ -1,10 +1,9 @@
-//! Who may ask: only pages of this console, under a name of this replica.
+//! Protects the console against cross-site requests and DNS rebinding.
 //!
-//! Browsers send requests to loopback addresses for any web page. So a page is told apart by what browsers say of it, which
-//! pages cannot change, and by a header that they may send to other origins only after asking, which is not answered. The check
-//! of the name keeps off pages whose own name was made to lead here.
-//!
-//! Never here: what a call may do.
+//! Browsers let any web page send requests to loopback addresses. API requests are therefore checked against headers
+//! that pages cannot forge, and must carry a custom header that other origins may send only after a CORS preflight,
+//! which this server never approves. Checking the `Host` header rejects pages whose own domain was made to resolve to
+//! this replica.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -16,7 +15,8 @@ use axum::response::{IntoResponse, Response};
 
 use super::{Console, call};
 
-/// What each answer says to the browser. Scripts come from here alone, and no text becomes markup.
+/// Security headers added to every response. They allow scripts only from this origin and prevent text from being
+/// parsed as HTML.
 const HEADERS: [(&str, &str); 5] = [
     (
         "content-security-policy",
@@ -29,18 +29,19 @@ const HEADERS: [(&str, &str); 5] = [
     ("cross-origin-resource-policy", "same-origin"),
 ];
 
-/// The header Host names none of this replica's names.
+/// The error for a `Host` header that matches none of this replica's names.
 const OTHER_NAME: &str = "this replica does not have the name in the header Host. If browsers reach it under that name, add it to \
                           console.hosts. If a proxy has changed the header, let it pass on what the browser sent: in nginx, \
                           `proxy_set_header Host $http_host`";
-/// The page comes from another address than the one that is asked for: another's page, or a proxy stands in between.
+/// The error for an `Origin` that differs from `Host`, which indicates a foreign page or a proxy that rewrites the
+/// header.
 const OTHER_HOST: &str = "the page comes from another address than the header Host names. If there is a proxy, let it pass on the \
                           Host that the browser sent: in nginx, `proxy_set_header Host $http_host`";
 
-/// A status and what to tell.
+/// The HTTP status and message of a rejected request.
 type Refusal = (StatusCode, &'static str);
 
-/// Passes on what may be answered.
+/// Middleware that rejects requests with an unknown host or a foreign origin, and adds the security headers.
 pub(super) async fn check(State(console): State<Arc<Console>>, request: Request, next: Next) -> Response {
     let of_api = request.uri().path().starts_with("/api/");
     let judged = judge_name(&console.names, request.headers());
@@ -60,7 +61,7 @@ pub(super) async fn check(State(console): State<Arc<Console>>, request: Request,
     response
 }
 
-/// The host of `host:port`, or of a host alone.
+/// Returns the host part of `host` or `host:port`.
 pub(super) fn host(authority: &str) -> &str {
     match authority.find(']') {
         Some(end) => &authority[..=end],
@@ -72,24 +73,24 @@ fn text(headers: &HeaderMap, name: impl header::AsHeaderName) -> Option<&str> {
     headers.get(name)?.to_str().ok()
 }
 
-/// The name under which the browser reaches this replica.
+/// Returns the host name in the `Host` header, in lower case.
 fn name(headers: &HeaderMap) -> String {
     host(text(headers, header::HOST).unwrap_or_default()).to_ascii_lowercase()
 }
 
-/// Whether the browser is on this machine, or thinks so.
+/// Returns `true` if the `Host` header is `localhost` or a loopback address.
 pub(super) fn is_loopback(headers: &HeaderMap) -> bool {
     let name = name(headers);
     let address = name.trim_matches(['[', ']']).parse::<IpAddr>();
     name == "localhost" || address.is_ok_and(|address| address.is_loopback())
 }
 
-/// Whether a page that calls came by TLS, be it to a proxy.
+/// Returns `true` if the calling page was loaded over HTTPS, possibly through a proxy.
 pub(super) fn is_secure(headers: &HeaderMap) -> bool {
     text(headers, header::ORIGIN).is_some_and(|origin| origin.starts_with("https://"))
 }
 
-/// Refuses requests for another name than this replica's.
+/// Rejects requests whose `Host` is neither loopback nor one of this replica's names.
 fn judge_name(names: &[String], headers: &HeaderMap) -> Result<(), Refusal> {
     if is_loopback(headers) || names.contains(&name(headers)) {
         return Ok(());
@@ -97,7 +98,7 @@ fn judge_name(names: &[String], headers: &HeaderMap) -> Result<(), Refusal> {
     Err((StatusCode::MISDIRECTED_REQUEST, OTHER_NAME))
 }
 
-/// Refuses calls that are not made by a page of the console.
+/// Rejects API requests that do not come from a console page.
 fn judge_page(method: &Method, headers: &HeaderMap) -> Result<(), Refusal> {
     const FOREIGN: Refusal = (StatusCode::FORBIDDEN, "only the console's own pages may call this");
     let site = text(headers, "sec-fetch-site");
@@ -115,7 +116,7 @@ fn judge_page(method: &Method, headers: &HeaderMap) -> Result<(), Refusal> {
     let from = origin.strip_prefix("http://").or_else(|| origin.strip_prefix("https://"));
     let Some(from) = from.filter(|_| text(headers, "remuda-console") == Some("1")) else { return Err(FOREIGN) };
     let asked = text(headers, header::HOST).unwrap_or_default();
-    // Proxies may take the port away. Where the browser itself says that the page comes from here, the name is enough.
+    // Proxies may strip the port. If the browser reports a same-origin request, matching host names are enough.
     let own = from.eq_ignore_ascii_case(asked) || (site.is_some() && host(from).eq_ignore_ascii_case(host(asked)));
     if own { Ok(()) } else { Err((StatusCode::FORBIDDEN, OTHER_HOST)) }
 }
@@ -182,7 +183,7 @@ mod tests {
         ] {
             assert_eq!(judged(Some((name, value))), Err(status), "{name}: {value}");
         }
-        // Nothing but the whole address tells the page of a neighbour on the same machine where browsers say no more.
+        // Without `sec-fetch-site`, only the port distinguishes another page on the same machine.
         let mut plain = headers(&PAGE);
         plain.remove("sec-fetch-site");
         for (name, value) in [("host", "127.0.0.1"), ("origin", "http://127.0.0.1:7403")] {

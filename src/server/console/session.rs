@@ -1,10 +1,8 @@
-//! Signing in: the browser keeps an access token in a cookie that pages cannot read, and sends it with each request.
+//! Console sign-in. The browser stores an access token in an `HttpOnly` cookie and sends it with each request.
 //!
-//! There is no table of sessions. So the cookie holds at every replica of the same name, and ends with the account. Browsers
-//! send it to all ports and paths of that name: the cluster is part of the cookie's name, so that people can be signed in to
-//! several.
-//!
-//! Never here: what an account may do, see `access`.
+//! There is no server-side session table, so the cookie works on every replica under the same host name and stops
+//! working when the account ends. Browsers send it to all ports and paths of that host, so its name includes the
+//! cluster id. This lets a user sign in to several clusters at once.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,25 +18,25 @@ use super::{Console, Open, call, origin};
 use crate::access::{Caller, Origin, Refused};
 use crate::failure::Failure;
 
-/// What the cookie's name begins with. Browsers take one that begins so only over TLS, and send it to no other name.
+/// The cookie name prefix over HTTPS. Browsers accept a `__Host-` cookie only over TLS and send it to no other host.
 const SECURE: &str = "__Host-remuda";
-/// The same without TLS, which is for loopback only.
+/// The cookie name prefix without TLS, which is allowed only on loopback.
 const PLAIN: &str = "remuda";
-/// A person signs in once for a day's work.
+/// The lifetime of the cookie, long enough for one working day.
 const KEPT: Duration = Duration::from_secs(12 * 3_600);
-/// To find out who it is, where this replica does not know it yet.
+/// How long to wait when authenticating a token that this replica does not know yet.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Whoever may make this call may look at the console.
+/// The method whose access rule decides who may view the console.
 const LOOKS: &str = "/remuda.v1.EventService/WatchEvents";
 
-/// What a person signs in with.
+/// The body of a sign-in request.
 #[derive(Deserialize)]
 pub(super) struct Given {
     /// The access token; empty to sign out.
     token: String,
 }
 
-/// Signs a person in or out.
+/// Handles `POST /api/session`, which signs a user in or out.
 pub(super) async fn sign(
     State(console): State<Arc<Console>>,
     headers: HeaderMap,
@@ -52,7 +50,7 @@ pub(super) async fn sign(
         return call::refusal(StatusCode::FORBIDDEN, "others on the way could read the access token: use https");
     }
     let cluster = open.replica.node.cluster_id();
-    // One without a cluster in its name may be another's.
+    // A legacy cookie has no cluster id in its name, so clear it only if its token belongs to this cluster.
     let earlier = match named(&headers, "") {
         Some(token) => is_known(open, token).await,
         None => false,
@@ -69,19 +67,21 @@ pub(super) async fn sign(
     }
 }
 
-/// The access token in a text, unless it is an agent's.
+/// Parses an access token. Returns `None` if it is malformed or belongs to an agent.
 fn personal(text: &str) -> Option<AccessToken> {
     AccessToken::parse(text).ok().filter(|token| token.account().agent().is_none())
 }
 
-/// The token, where it is of use here. Browsers send the cookie of loopback to each of its ports: it may be another cluster's,
-/// and must keep nobody out where no accounts are required.
+/// Returns the token, unless accounts are optional and this cluster does not recognize it.
+///
+/// Browsers send a loopback cookie to every port, so it may belong to another cluster. Such a token must not lock the
+/// user out of an open cluster.
 pub(super) async fn of_here(open: &Open, token: Option<HeaderValue>) -> Option<HeaderValue> {
     let token = token?;
     (open.replica.access.is_required() || is_known(open, token.clone()).await).then_some(token)
 }
 
-/// Whether the token is of an account of this cluster.
+/// Returns `true` if the token belongs to an account of this cluster that may view the console.
 async fn is_known(open: &Open, token: HeaderValue) -> bool {
     let (access, deadline) = (&open.replica.access, Instant::now() + PATIENCE);
     access.identify(&open.replica.node, (LOOKS, Some(token)), Origin::Pages, deadline).await.is_ok()
@@ -93,13 +93,13 @@ fn header_of(token: &AccessToken) -> Option<HeaderValue> {
     Some(header)
 }
 
-/// The name of a cluster's cookie. Earlier releases use that of no cluster.
+/// Returns the name of a cluster's cookie. An empty `cluster` gives the name that earlier releases use.
 fn cookie_name(begin: &str, cluster: &str) -> String {
     if cluster.is_empty() { begin.to_owned() } else { format!("{begin}-{cluster}") }
 }
 
-/// Has the browser keep this text for so long under the one name, and nothing under the other; `earlier`: nor under those of
-/// earlier releases.
+/// Builds a response that sets the cookie to `text` for the duration `time`, and clears its secure or plain
+/// counterpart. If `earlier` is true, it also clears the cookies of earlier releases.
 fn kept((cluster, secure): (&str, bool), (text, time): (&str, Duration), earlier: bool) -> Response {
     let cookie = |begin: &str, cluster: &str, text: &str, time: Duration| {
         let (name, time) = (cookie_name(begin, cluster), time.as_secs());
@@ -115,7 +115,7 @@ fn kept((cluster, secure): (&str, bool), (text, time): (&str, Duration), earlier
     (AppendHeaders(cookies), Json(serde_json::json!({}))).into_response()
 }
 
-/// The access token that came with a request to a cluster, as calls carry it.
+/// Returns the access token from the request's cookies, as an `authorization` header value.
 pub(super) fn token(open: &Open, headers: &HeaderMap) -> Option<HeaderValue> {
     of_cluster(&open.replica.node.cluster_id(), headers)
 }
@@ -124,24 +124,24 @@ fn of_cluster(cluster: &str, headers: &HeaderMap) -> Option<HeaderValue> {
     named(headers, cluster).or_else(|| named(headers, ""))
 }
 
-/// The access token in the cookies of this name.
+/// Returns the access token from the cookie for `cluster`.
 fn named(headers: &HeaderMap, cluster: &str) -> Option<HeaderValue> {
     let find = |begin: &str| {
         let wanted = cookie_name(begin, cluster);
-        // One by one: those of other pages on the same host may have any bytes.
+        // Decode each cookie separately, since other sites on this host may set cookies that are not UTF-8.
         let cookies = headers.get_all(header::COOKIE).iter().flat_map(|all| all.as_bytes().split(|byte| *byte == b';'));
         let mut pairs = cookies.filter_map(|pair| std::str::from_utf8(pair).ok()?.trim().split_once('='));
         pairs.find_map(|(name, text)| personal(text).filter(|_| name == wanted))
     };
-    // Any page on a neighbouring name could set one without TLS.
+    // Trust the plain cookie only on loopback, because a page on a sibling domain could set it.
     let plain = || find(PLAIN).filter(|_| origin::is_loopback(headers));
     header_of(&find(SECURE).or_else(plain)?)
 }
 
-/// Who looks at the console.
+/// Authenticates a console user.
 ///
 /// # Errors
-/// TOKEN_NEEDED and what else an account can be refused for.
+/// Fails with TOKEN_NEEDED or another access error.
 pub(super) async fn identify(open: &Open, token: Option<HeaderValue>) -> Result<Arc<Caller>, Failure> {
     let (access, deadline) = (&open.replica.access, Instant::now() + PATIENCE);
     let caller = access.identify(&open.replica.node, (LOOKS, token), Origin::Pages, deadline).await;

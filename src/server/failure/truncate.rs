@@ -1,31 +1,28 @@
-//! Truncates the texts of errors, so that they fit into HTTP/2 headers.
+//! Truncates error text so that it fits in HTTP/2 headers.
 //!
-//! gRPC clients accept 8 KiB of headers, some a little more. With more the caller sees a protocol error instead of the
-//! reason, and with much more the connection ends with all its other calls. Errors repeat what callers sent, so every
-//! text is bounded.
-//!
-//! Never here: what an error says.
+//! gRPC clients accept about 8 KiB of headers. Beyond that, the caller sees a protocol error instead of the reason, and
+//! far beyond it the whole connection fails. Errors echo caller input, so every text needs a bound.
 
 use tonic_types::FieldViolation;
 
-/// Invalid fields that are listed one by one.
+/// The maximum number of invalid fields that are listed individually.
 pub(super) const FIELDS: usize = 20;
-/// Bytes of the message. It may stand in an error four times.
+/// The maximum size of the message, which can appear up to four times in one status.
 pub(super) const MESSAGE_BYTES: usize = 700;
-/// Bytes of one fact.
+/// The maximum size of one metadata value.
 pub(super) const FACT_BYTES: usize = 500;
-/// Bytes of all descriptions of invalid fields together.
+/// The maximum total size of all field violations.
 const VIOLATIONS_BYTES: usize = 2_000;
-/// Bytes of one description.
+/// The maximum size of one violation's field name or description.
 const VIOLATION_BYTES: usize = 250;
-/// Replaces the rest of a text.
+/// The marker appended to truncated text.
 const CUT: &str = " ..";
 
-/// The beginning of `text`, so that it takes at most `bytes` as a header has it.
+/// Truncates `text` so that its percent-encoded form takes at most `bytes`.
 pub(super) fn text(text: &str, bytes: usize) -> String {
     let mut taken = 0;
     let end = text.char_indices().find(|(_, letter)| {
-        // What is not plain is written as `%XX` for each of its bytes.
+        // Other characters are encoded as `%XX` for each byte.
         taken +=
             if letter.is_ascii_alphanumeric() || "-_.,:;/'()[]=".contains(*letter) { 1 } else { 3 * letter.len_utf8() };
         taken > bytes
@@ -33,14 +30,14 @@ pub(super) fn text(text: &str, bytes: usize) -> String {
     end.map_or_else(|| text.to_owned(), |(end, _)| format!("{}{CUT}", &text[..end]))
 }
 
-/// The first names, and how many more there are.
+/// Joins the first field names and appends the number of omitted ones.
 pub(super) fn names<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
     let more = names.len().saturating_sub(FIELDS);
     let listed = names.take(FIELDS).collect::<Vec<_>>().join(", ");
     if more == 0 { listed } else { format!("{listed} and {more} more") }
 }
 
-/// The first violations, as many as fit; the last says how many more there are.
+/// Keeps as many violations as fit, and appends the number of omitted ones to the last.
 pub(super) fn violations(all: Vec<FieldViolation>) -> Vec<FieldViolation> {
     let (count, mut left) = (all.len(), VIOLATIONS_BYTES);
     let mut kept = Vec::new();

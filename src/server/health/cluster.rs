@@ -1,12 +1,10 @@
-//! The checks of the cluster's health.
+//! The cluster health checks, as pure functions of the facts that `monitor` collects.
 //!
-//! A check fails where something does not work, or where one more failure may stop the cluster. It warns where the cluster
-//! is less safe than it could be. docs/troubleshooting.md has a row for each.
+//! A check fails if something is broken or if one more failure could stop the cluster. It warns if the cluster is less
+//! safe than it could be. docs/troubleshooting.md has a row for each check.
 //!
-//! Invariants
-//! * A check whose facts are not known is left out: it neither passes nor fails.
-//!
-//! Never here: asking for the facts (`monitor`).
+//! # Invariants
+//! * A check whose inputs are unknown is omitted: it neither passes nor fails.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,102 +19,103 @@ mod tests;
 
 pub use kinds::{KINDS, Kind, names};
 
-/// Bounds of the checks.
+/// Thresholds of the health checks.
 mod limits {
     use std::time::Duration;
 
-    /// A voter may be out of step for so long: a restart takes less.
+    /// How long a voter may be out of sync. A normal restart takes less.
     pub(super) const OUT_OF_STEP: Duration = Duration::from_secs(60);
-    /// A learner may get no further for so long, since a large snapshot counts only once it is there.
+    /// How long a learner may make no progress. It is generous because a large snapshot counts as progress only once it
+    /// has fully arrived.
     pub(super) const STUCK: Duration = Duration::from_secs(600);
-    /// A snapshot may be so many times older than the settings ask for: building one takes time under load.
+    /// The allowed snapshot age, as a multiple of `raft.snapshot_entries`. Building a snapshot takes time under load.
     pub(super) const SNAPSHOTS: u64 = 3;
-    /// So many periods may pass without a scheduled backup.
+    /// The number of backup intervals that may pass without a scheduled backup.
     pub(super) const BACKUPS: u32 = 2;
-    /// A certificate that should have been renewed may go on for so long before this is a failure.
+    /// The remaining certificate lifetime below which an overdue renewal is a failure rather than a warning.
     pub(super) const CERTIFICATE: Duration = Duration::from_secs(7 * 86_400);
 }
 
-/// What is known of the cluster. `None` is "not known".
+/// The inputs to the cluster health checks. `None` means unknown.
 #[derive(Debug, Clone, Default)]
 pub struct ClusterFacts {
-    /// The serving replica leads, or hears a leader, and that has a majority.
+    /// True if the serving replica is, or is in contact with, a leader that has a quorum.
     pub has_leader: bool,
-    /// The members.
+    /// The members of the cluster.
     pub members: Vec<MemberFacts>,
-    /// How each member keeps up with the leader. Only the leader knows.
+    /// Each member's replication progress. Only known on the leader.
     pub progress: Option<BTreeMap<ReplicaId, Progress>>,
-    /// `raft.snapshot_entries`.
+    /// The value of the `raft.snapshot_entries` setting.
     pub snapshot_entries: u64,
     /// The revision at which the replicas have different states and no majority agrees.
     pub diverged: Option<Revision>,
-    /// Feature level of the state.
+    /// The cluster's current feature level.
     pub feature_level: u32,
     /// Peer endpoints of the replicas that wait for `remuda cluster add`.
     pub waiting: Option<Vec<String>>,
-    /// Members whose wall clocks are not as those of the others, and how far they are off.
+    /// The members whose wall clocks differ from the others, and the size of the difference.
     pub odd_clocks: Option<(Vec<ReplicaId>, Duration)>,
-    /// Addresses in `cluster` at which a replica of another cluster answers.
+    /// The addresses in the `cluster` setting at which a replica of another cluster responds.
     pub other_clusters: Vec<String>,
 }
 
-/// What is known of a member.
+/// The health check inputs for one member.
 #[derive(Debug, Clone)]
 pub struct MemberFacts {
-    /// Its id.
+    /// The member's replica id.
     pub id: ReplicaId,
-    /// Its peer endpoint, which says on which machine it is.
+    /// The member's peer endpoint, which identifies its machine in messages.
     pub endpoint: String,
-    /// Whether it votes; otherwise it is a learner.
+    /// True for a voter, false for a learner.
     pub votes: bool,
-    /// What it says of itself; `None` if it does not answer.
+    /// The member's self-reported status, or `None` if it did not respond.
     pub status: Option<MemberStatus>,
 }
 
-/// What a member says of itself.
+/// The status that a member reports about itself.
 #[derive(Debug, Clone, Default)]
 pub struct MemberStatus {
-    /// Index of its last log entry.
+    /// The index of the member's last log entry.
     pub last_log: u64,
-    /// Index of the last entry in its newest snapshot.
+    /// The index of the last entry in the member's newest snapshot.
     pub snapshot: u64,
-    /// Its free disk space is below its reserve.
+    /// True if the member's free disk space is below its reserve.
     pub disk_is_low: bool,
-    /// The version of its build.
+    /// The member's build version.
     pub version: String,
-    /// The highest feature level that its build knows.
+    /// The highest feature level that the member's build supports.
     pub feature_level_max: u32,
-    /// Until the first of its certificates expires, if it should have been renewed.
+    /// The time until the member's first certificate expires. Only set if renewal is overdue.
     pub certificate_left: Option<Duration>,
-    /// What else is wrong with its certificates.
+    /// Any other problem with the member's certificates.
     pub certificate_problem: Option<String>,
-    /// Connections in plain text, while it takes them beside TLS.
+    /// The number of open plaintext connections, if the member accepts both plaintext and TLS.
     pub plain_connections: Option<u32>,
-    /// Time since its process started.
+    /// The uptime of the member's process.
     pub runs_for: Option<Duration>,
-    /// Its scheduled backups, if it makes any.
+    /// The status of the member's scheduled backups, if they are enabled.
     pub backups: Option<BackupFacts>,
 }
 
-/// How a member keeps up with the leader.
+/// A member's replication progress, as seen by the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Progress {
-    /// It answers, hears the leader, and lacks few entries.
+    /// True if the member responds, is in contact with the leader and is at most a few entries behind.
     pub in_step: bool,
-    /// Time since it was last in step.
+    /// The time since the member was last in sync.
     pub out_of_step_for: Duration,
-    /// Time since it was last in step or got another entry.
+    /// The time since the member was last in sync or received a new entry.
     pub stuck_for: Duration,
 }
 
-/// Scheduled backups of a member.
+/// The status of a member's scheduled backups.
 #[derive(Debug, Clone)]
 pub struct BackupFacts {
-    /// `backup.every_minutes`.
+    /// The interval between backups, from `backup.every_minutes`.
     pub every: Duration,
-    /// Time since the newest had everything, or since the start if there is none.
+    /// The time since the newest backup was last up to date, or since startup if there is no backup.
     pub age: Duration,
-    /// Why the last try failed; empty if it did not.
+    /// The error of the last attempt, or empty if it succeeded.
     pub problem: String,
 }
 
@@ -126,22 +125,22 @@ impl BackupFacts {
     }
 }
 
-/// A check that was carried out.
+/// The result of one cluster health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Check {
-    /// Its name.
+    /// The check's name, such as `NO_SPARE`.
     pub name: &'static str,
-    /// How it ended.
+    /// Whether the check passed, warned or failed.
     pub result: CheckResult,
-    /// What to do, with the command that helps; empty if it passed.
+    /// The recommended action, including the command to run. Empty if the check passed.
     pub remedy: String,
 }
 
-/// A result and its remedy; `None` where the facts are not known.
+/// A check's result and remedy, or `None` if its inputs are unknown.
 type Finding = Option<(CheckResult, String)>;
 type Judge = fn(&ClusterFacts) -> Finding;
 
-/// Carries out the checks whose facts are known.
+/// Runs every check whose inputs are known.
 pub fn checks(facts: &ClusterFacts) -> Vec<Check> {
     let found = KINDS.iter().filter_map(|kind| {
         let (result, remedy) = (kind.judge)(facts)?;
@@ -162,24 +161,24 @@ fn failed(problem: String, remedy: impl Into<String>) -> Finding {
     Some((CheckResult::Failed(problem), remedy.into()))
 }
 
-/// How many of so many voters are needed.
+/// Returns the quorum size for a cluster with `voters` voters.
 fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// Members in words, such as `replicas 2 (b:7401), 3 (c:7401)`.
+/// Formats a list of members for a message, such as `replicas 2 (b:7401), 3 (c:7401)`.
 fn name(members: &[&MemberFacts]) -> String {
     let named: Vec<_> = members.iter().map(|member| format!("{} ({})", member.id, member.endpoint)).collect();
     format!("{} {}", if named.len() == 1 { "replica" } else { "replicas" }, named.join(", "))
 }
 
 impl ClusterFacts {
-    /// The members that are meant.
+    /// Returns the members that match a predicate.
     fn members_that(&self, are_meant: impl Fn(&MemberFacts) -> bool) -> Vec<&MemberFacts> {
         self.members.iter().filter(|member| are_meant(member)).collect()
     }
 
-    /// The members that answered and said so of themselves.
+    /// Returns the members that responded and whose status matches a predicate.
     fn members_that_say(&self, so: impl Fn(&MemberStatus) -> bool) -> Vec<&MemberFacts> {
         self.members_that(|member| member.status.as_ref().is_some_and(&so))
     }
@@ -402,7 +401,8 @@ fn plain_text(facts: &ClusterFacts) -> Finding {
         return passed();
     }
     let connections = open.iter().filter_map(|member| member.status.as_ref()?.plain_connections).sum::<u32>();
-    // Whoever was connected before a restart comes back at the latest to renew a lease. Until then nobody counts him.
+    // A client that was connected before a restart may not reconnect until its next renewal, so show how long the count
+    // covers.
     let counted = open.iter().filter_map(|member| member.status.as_ref()?.runs_for).min().filter(|_| connections == 0);
     let counted = counted.map_or_else(String::new, |time| match time.as_secs() {
         seconds @ ..120 => format!(", counted for {seconds} s"),

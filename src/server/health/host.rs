@@ -1,7 +1,4 @@
-//! What operators want to know of a replica's machine and process: where its admin port is, how full its disk is, how old it and
-//! its newest backup are, and how much it has used of the processors.
-//!
-//! Never here: judgements (`cluster`, `readiness`).
+//! Reports details of a replica's host and process: its admin endpoint, disk usage, start time, backups and CPU time.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -13,7 +10,7 @@ use crate::backups::Backups;
 use crate::config::ServerConfig;
 use crate::raft::HostProbe;
 
-/// Looks at the machine of this process. It does not keep the replica alive.
+/// Returns a function that reports the current host status. The function does not keep the replica alive.
 pub fn probe(settings: &ServerConfig, backups: Option<&Arc<Backups>>) -> HostProbe {
     let scheme = if settings.protects_admin() { "https" } else { "http" };
     let admin_endpoint = format!("{scheme}://{}", settings.admin_endpoint());

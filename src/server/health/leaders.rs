@@ -1,6 +1,4 @@
-//! Who has led, as this replica has noticed it since its start.
-//!
-//! Never here: elections.
+//! Records the leaders that this replica has observed since it started.
 
 use std::collections::VecDeque;
 use std::time::SystemTime;
@@ -11,33 +9,33 @@ use tokio::sync::watch;
 
 use crate::raft::Leadership;
 
-/// Leaders kept: more within the life of a process are an election each few minutes.
+/// The maximum number of leader terms to remember. Only very frequent elections exceed it.
 const KEPT: usize = 100;
 
-/// A time in which a replica led.
+/// A period during which one replica was the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaderTerm {
-    /// The leader.
+    /// The leader's replica id.
     pub id: ReplicaId,
-    /// Its term.
+    /// The leader's Raft term.
     pub term: u64,
-    /// Since when.
+    /// The time at which the replica was first seen as the leader.
     pub from: SystemTime,
-    /// Until when; `None` while it leads.
+    /// The time at which its leadership ended, or `None` for the current leader.
     pub to: Option<SystemTime>,
 }
 
-/// The leaders, oldest first.
+/// The history of observed leaders, oldest first.
 #[derive(Debug, Default)]
 pub struct Leaders(Mutex<VecDeque<LeaderTerm>>);
 
 impl Leaders {
-    /// All that are kept.
+    /// Returns the recorded leader terms, oldest first.
     pub fn all(&self) -> Vec<LeaderTerm> {
         self.0.lock().iter().copied().collect()
     }
 
-    /// Notes each change for as long as the replica lives.
+    /// Records every change of leader until the replica stops.
     pub async fn follow(&self, mut leadership: watch::Receiver<Leadership>) {
         loop {
             let present = leadership.borrow_and_update().clone();

@@ -1,16 +1,15 @@
-//! Health: whether the cluster works and stands another failure, and whether this replica should be counted on.
+//! Health checks for the cluster and for this replica. The health of workers belongs to the registry.
 //!
 //! ```text
-//!   members' answers, settings, state ──> monitor ──┬─> cluster    ──> GetClusterStatus, remuda_health{check}
-//!   this replica ───────────────────────────────────┴─> readiness  ──> /readyz, grpc.health.v1
+//!   members' status, settings, state ──> monitor ──┬─> cluster    ──> GetClusterStatus, remuda_health{check}
+//!   this replica ──────────────────────────────────┴─> readiness  ──> /readyz, grpc.health.v1
 //! ```
 //!
-//! `leaders` notes who has led, and `host` looks at this replica's machine; both are told, not judged.
+//! `leaders` and `host` only collect information for display. Stopping a broken replica is left to `guard` and
+//! `digest`.
 //!
-//! Invariants
-//! * What is judged is a plain struct of facts, and each judgement is a pure function of it.
-//!
-//! Never here: the health of workers (registry); ending a replica that is broken (`guard`, `digest`).
+//! # Invariants
+//! * Each check is a pure function of a plain struct of facts.
 
 pub mod cluster;
 pub mod host;
@@ -21,10 +20,10 @@ pub mod readiness;
 /// The result of a check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CheckResult {
-    /// Nothing to do.
+    /// The check found no problem.
     Passed,
-    /// Something could be better, but works.
+    /// The check found a problem that does not prevent operation.
     Warning(String),
-    /// Something does not work.
+    /// The check found that something is broken.
     Failed(String),
 }

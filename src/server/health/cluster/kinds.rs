@@ -1,6 +1,4 @@
-//! The kinds of checks: the name of each, who judges it, and what it says to people who ask for the name.
-//!
-//! Never here: judging; what is wrong with this very cluster.
+//! The table of cluster health checks, with each check's name, function and text for `remuda explain`.
 
 use remuda_wire::reasons;
 
@@ -9,14 +7,14 @@ use super::{
     upgrade, voter_count, voters_in_step, waiting,
 };
 
-/// A kind of check.
+/// The definition of one cluster health check.
 #[derive(Debug)]
 pub struct Kind {
-    /// Its name.
+    /// The check's name, such as `NO_SPARE`.
     pub name: &'static str,
-    /// What it means that such a check has not passed.
+    /// An explanation of what it means when the check does not pass.
     pub meaning: &'static str,
-    /// What helps. The check itself names the replicas.
+    /// The general remedy. A check's own result names the affected replicas.
     pub remedy: &'static str,
     pub(super) judge: Judge,
 }
@@ -25,7 +23,7 @@ const fn kind(name: &'static str, judge: Judge, meaning: &'static str, remedy: &
     Kind { name, meaning, remedy, judge }
 }
 
-/// All of them: those that can fail, then those that only warn.
+/// All cluster health checks. Those that can fail come before those that only warn.
 pub static KINDS: [Kind; 15] = [
     kind(
         reasons::NO_LEADER.name,
@@ -121,7 +119,7 @@ pub static KINDS: [Kind; 15] = [
     ),
 ];
 
-/// The names of all checks.
+/// Returns the names of all cluster health checks.
 pub fn names() -> impl Iterator<Item = &'static str> {
     KINDS.iter().map(|kind| kind.name)
 }
