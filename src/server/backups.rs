@@ -138,7 +138,7 @@ impl Backups {
                         self.note_newest(Duration::ZERO, begun);
                         continue;
                     }
-                    tracing::warn!("no leader is reached: the newest backup lacks what the other replicas have since");
+                    tracing::warn!("cannot reach a leader: the newest backup may be missing recent changes");
                     self.catch_up(self.every).await;
                 }
                 Err(error) => {
@@ -294,7 +294,7 @@ impl BackupFolder {
         if free >= self.reserve.saturating_add(bytes) {
             return Ok(());
         }
-        let text = format!("it needs {bytes} bytes beside storage.disk_reserve_bytes, and {free} are free");
+        let text = format!("the backup needs {bytes} bytes plus storage.disk_reserve_bytes, but only {free} are free");
         Err(io::Error::new(io::ErrorKind::StorageFull, text))
     }
 }
@@ -364,7 +364,7 @@ mod tests {
         expected.sort_unstable();
         assert_eq!(names(target.path()), expected);
         let full = BackupFolder { reserve: u64::MAX, ..folder.clone() };
-        assert!(full.write(&snapshot(state.path(), CLUSTER, 901), changed).is_err(), "it takes the replica's reserve");
+        assert!(full.write(&snapshot(state.path(), CLUSTER, 901), changed).is_err(), "the disk reserve must stay free");
         assert_eq!(names(target.path()), expected);
         let newest = folder.written(CLUSTER, FINISHED).unwrap().pop().unwrap();
         assert_eq!(newest.revision, 900);

@@ -29,7 +29,7 @@ const ENDPOINT: Form = Form::Text(|text| {
     }
 });
 const REPLICAS: Form = Form::Text(|text| {
-    let form = "must be a DNS name with a dot that no host has";
+    let form = "must be a DNS name that contains a dot and is not a real host's name";
     is_replica_name(text).then_some(()).ok_or_else(|| format!("{form}, not {text:?}"))
 });
 /// The list of cluster members. Members are separated by spaces, because each may contain a comma.
@@ -39,7 +39,7 @@ const MEMBERS: Form = Form::List { between: &[' '], check: |list| member_list(li
 const HOSTS: Form = Form::List {
     between: &[','],
     check: |list| match list.iter().find(|text| !is_host(text)) {
-        Some(wrong) => Err(with_bracket_hint(format!("must hold names of hosts without a port, not {wrong:?}"), wrong)),
+        Some(wrong) => Err(with_bracket_hint(format!("must contain host names without a port, not {wrong:?}"), wrong)),
         None => Ok(()),
     },
 };
@@ -265,7 +265,7 @@ impl TlsSettings {
             }
         }
         if self.client_cert.is_some() && own.iter().all(|(_, path)| path.is_none()) {
-            found.push(("tls.cert", "must be set as well: replicas show it to each other".to_owned()));
+            found.push(("tls.cert", "must be set as well: replicas use it to authenticate each other".to_owned()));
         }
         found
     }
@@ -342,7 +342,7 @@ impl ServerConfig {
                 found.push(("replica_id", format!("{id} is not among the members of `cluster`")));
             }
             None if self.advertise.peer.is_empty() && self.listen.peer.ip().is_unspecified() => {
-                let problem = "must be set, or `replica_id`: `listen.peer` is every address of this machine";
+                let problem = "must be set when `listen.peer` is a wildcard address, unless `replica_id` is set";
                 found.push(("advertise.peer", problem.to_owned()));
             }
             Some(_) | None => {}
@@ -393,7 +393,7 @@ impl ServerConfig {
 /// Parses one member: `id=host:port`, `id=host:port,host:port` or `id=host:port,port`. The peer endpoint comes first,
 /// then the client endpoint.
 pub(crate) fn member(text: &str) -> Result<(u64, MemberAddress), String> {
-    let form = || format!("must hold members of the form id=host:peerport[,[host:]clientport], not {text:?}");
+    let form = || format!("must contain members of the form id=host:peerport[,[host:]clientport], not {text:?}");
     let (id, rest) = text.split_once('=').ok_or_else(form)?;
     let id: u64 = id.trim().parse().ok().filter(|id| *id > 0).ok_or_else(form)?;
     let (peer, client) = rest.split_once(',').map_or((rest, None), |(peer, client)| (peer, Some(client)));

@@ -64,7 +64,7 @@ fn difference(node: &Node, mark: &Mark) -> Option<String> {
 async fn stop(node: &Node, text: String) {
     tracing::error!(
         %text,
-        "this replica's state differs from the majority's: it stops, so that it serves no wrong answers"
+        "this replica's state differs from the majority's: stopping to avoid serving wrong data"
     );
     // The replica stops whether or not the transfer succeeds.
     let _ = node.transfer_leader(None, Instant::now() + HAND_OVER).await;

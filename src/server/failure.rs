@@ -95,8 +95,8 @@ impl Failure {
 
     /// Logs and reports a bug: the registry returned an outcome that belongs to another kind of command.
     pub fn unexpected(outcome: &Outcome) -> Self {
-        tracing::error!(%outcome, "bug: the registry answered with the outcome of another command");
-        Self::new(reasons::INTERNAL, "the outcome is of another command")
+        tracing::error!(%outcome, "bug: the registry returned the outcome of another command");
+        Self::new(reasons::INTERNAL, "the registry returned the outcome of another command")
             .with("outcome_kind", word(&outcome.to_string()))
     }
 

@@ -75,7 +75,7 @@ fn run(node: &WeakNode, runtime: &Handle, data_dir: &std::path::Path, reserve: u
             abort(&node, runtime, part);
         } else if !others_go_on(&node, runtime) {
             if waited.replace(now).is_none() {
-                tracing::warn!(part, "no progress with work queued, and too few other replicas could go on: waiting");
+                tracing::warn!(part, "no progress with work queued; waiting, because the other replicas lack a quorum");
             }
         } else if waited.is_none_or(|waited| now.duration_since(waited) >= STALLED_AFTER) {
             abort(&node, runtime, part);
@@ -174,7 +174,7 @@ fn check_disk(node: &Node, data_dir: &std::path::Path, reserve: u64) {
     let now_low = if low { free < reserve.saturating_add(reserve / AMPLE_SHARE) } else { free < reserve };
     if now_low != low {
         let words = if now_low {
-            "little disk space is left: this replica refuses to acquire workers and to register new ones"
+            "disk space is low: this replica refuses to lease workers or register new ones"
         } else {
             "there is enough disk space again"
         };
@@ -216,7 +216,7 @@ mod tests {
         for seconds in 1..INSTALL_STALLED_AFTER.as_secs() {
             assert!(!is_stalled(5, 900, Some(Duration::from_secs(seconds)), after(seconds)), "{seconds}");
         }
-        assert!(!is_stalled(5, 900, None, after(302)), "counted anew from its end");
+        assert!(!is_stalled(5, 900, None, after(302)), "the timer restarts after the installation");
         assert!(is_stalled(5, 900, None, after(305)));
         assert!(is_stalled(5, 900, Some(INSTALL_STALLED_AFTER), after(306)));
     }

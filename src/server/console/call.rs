@@ -95,7 +95,7 @@ async fn answer(
     let json = json.map_err(|error| refused(reasons::MESSAGE_TOO_LARGE, error.to_string()))?;
     let message = known.request(&json).map_err(|error| refused(reasons::MALFORMED_MESSAGE, error.to_string()))?;
     let answered = send(open, &format!("/{service}/{method}"), token, &message).await?;
-    known.answer(&answered).ok_or_else(|| refused(reasons::INTERNAL, "the answer cannot be read".to_owned()))
+    known.answer(&answered).ok_or_else(|| refused(reasons::INTERNAL, "cannot decode the response".to_owned()))
 }
 
 /// Sends an encoded request to the gRPC services in-process and returns the encoded response.
@@ -127,7 +127,7 @@ async fn send(open: &Open, path: &str, token: Option<HeaderValue>, message: &[u8
     match status {
         Some(status) if status.code() == Code::Ok && bytes.len() >= FRAME_BYTES => Ok(bytes.split_off(FRAME_BYTES)),
         Some(status) if status.code() != Code::Ok => Err(status),
-        Some(_) | None => Err(Status::unknown("the answer was cut off")),
+        Some(_) | None => Err(Status::unknown("the response was truncated")),
     }
 }
 

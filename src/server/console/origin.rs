@@ -30,12 +30,12 @@ const HEADERS: [(&str, &str); 5] = [
 ];
 
 /// The error for a `Host` header that matches none of this replica's names.
-const OTHER_NAME: &str = "this replica does not have the name in the header Host. If browsers reach it under that name, add it to \
+const OTHER_NAME: &str = "the Host header does not match any name of this replica. If browsers reach it under that name, add it to \
                           console.hosts. If a proxy has changed the header, let it pass on what the browser sent: in nginx, \
                           `proxy_set_header Host $http_host`";
 /// The error for an `Origin` that differs from `Host`, which indicates a foreign page or a proxy that rewrites the
 /// header.
-const OTHER_HOST: &str = "the page comes from another address than the header Host names. If there is a proxy, let it pass on the \
+const OTHER_HOST: &str = "the origin of the page does not match the Host header. If there is a proxy, let it pass on the \
                           Host that the browser sent: in nginx, `proxy_set_header Host $http_host`";
 
 /// The HTTP status and message of a rejected request.
@@ -168,7 +168,7 @@ mod tests {
             judge_page(&Method::POST, &page).map_err(|(status, _)| status.as_u16())
         };
         assert_eq!(judged(None), Ok(()));
-        assert_eq!(judged(Some(("sec-fetch-site", ""))), Ok(()), "browsers send it only where the way is safe");
+        assert_eq!(judged(Some(("sec-fetch-site", ""))), Ok(()), "browsers send it only in secure contexts");
         assert_eq!(judged(Some(("host", "127.0.0.1"))), Ok(()), "proxies may take the port away");
         for (name, value, status) in [
             ("host", "localhost:7402", 403),

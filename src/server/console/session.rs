@@ -47,7 +47,7 @@ pub(super) async fn sign(
     };
     let secure = origin::is_secure(&headers);
     if !secure && !origin::is_loopback(&headers) {
-        return call::refusal(StatusCode::FORBIDDEN, "others on the way could read the access token: use https");
+        return call::refusal(StatusCode::FORBIDDEN, "signing in without encryption would expose the access token: use https");
     }
     let cluster = open.replica.node.cluster_id();
     // A legacy cookie has no cluster id in its name, so clear it only if its token belongs to this cluster.

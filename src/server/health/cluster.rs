@@ -193,14 +193,14 @@ fn leader(facts: &ClusterFacts) -> Finding {
     let (answering, needed) = (voters - silent.len(), majority(voters));
     if answering < needed && !silent.is_empty() {
         let remedy = format!(
-            "Start {}: `sudo systemctl start remuda-server`. Only if their disks are lost for good: `remuda recover`",
+            "Start {}: `sudo systemctl start remuda-server`. Only if their disks are permanently lost, run `remuda recover`",
             name(&silent)
         );
-        return failed(format!("{answering} of {voters} voters answer, {needed} are needed"), remedy);
+        return failed(format!("{answering} of {voters} voters respond, but {needed} are needed"), remedy);
     }
     failed(
-        "the replica that was asked has no contact with a leader".to_owned(),
-        "An election takes a few seconds. If this lasts, the replicas' logs say why: `journalctl -u remuda-server`",
+        "the serving replica has no contact with a leader".to_owned(),
+        "An election takes a few seconds. If this persists, check the replicas' logs: `journalctl -u remuda-server`",
     )
 }
 
@@ -214,7 +214,7 @@ fn spare(facts: &ClusterFacts) -> Finding {
         return passed();
     }
     failed(
-        format!("{in_step} of {voters} voters are in step and {needed} are needed: no other may fail"),
+        format!("{in_step} of {voters} voters are in sync and {needed} are needed: another failure would stop the cluster"),
         format!(
             "Start {}: `sudo systemctl start remuda-server`. If a machine is gone: `remuda cluster add` a new one, then \
              `remuda cluster remove` the old one",
@@ -232,8 +232,8 @@ fn voters_in_step(facts: &ClusterFacts) -> Finding {
         return passed();
     }
     failed(
-        format!("{}: out of step for more than a minute", name(&late)),
-        "Its log says why: `journalctl -u remuda-server`. If the machine is gone: `remuda cluster add` a new one, then \
+        format!("{}: out of sync for more than a minute", name(&late)),
+        "Check the replica's log: `journalctl -u remuda-server`. If the machine is gone: `remuda cluster add` a new one, then \
          `remuda cluster remove` the old one",
     )
 }
@@ -246,8 +246,8 @@ fn learners(facts: &ClusterFacts) -> Finding {
         return passed();
     }
     failed(
-        format!("{}: joining, but without new data for ten minutes", name(&stuck)),
-        "Its log says why: `journalctl -u remuda-server`. `remuda cluster remove` ends the attempt",
+        format!("{}: joining, but has received no new data for ten minutes", name(&stuck)),
+        "Check the replica's log: `journalctl -u remuda-server`. To cancel the join, run `remuda cluster remove`",
     )
 }
 
@@ -258,10 +258,10 @@ fn disks(facts: &ClusterFacts) -> Finding {
     }
     failed(
         format!(
-            "{}: free disk space is below `storage.disk_reserve_bytes`, so no new leases are given there",
+            "{}: free disk space is below `storage.disk_reserve_bytes`, so new leases are refused there",
             name(&low)
         ),
-        "Make room on the disk of `data_dir`: `df -h`",
+        "Free up space on the disk that holds `data_dir`; check it with `df -h`",
     )
 }
 
@@ -273,14 +273,14 @@ fn snapshots(facts: &ClusterFacts) -> Finding {
     }
     failed(
         format!("{}: the newest snapshot is more than {bound} entries old, so the log on disk grows", name(&old)),
-        "A low disk is the usual cause. The log names others: `journalctl -u remuda-server --grep snapshot`",
+        "Low disk space is the usual cause. For other causes, check the log: `journalctl -u remuda-server --grep snapshot`",
     )
 }
 
 fn states(facts: &ClusterFacts) -> Finding {
     let Some(revision) = facts.diverged else { return passed() };
     failed(
-        format!("the replicas have different states at revision {revision}, so nothing is written"),
+        format!("the replicas have different states at revision {revision}, so writes are blocked"),
         "Start every replica: `sudo systemctl start remuda-server`. The one that differs stops once a majority agrees",
     )
 }
@@ -292,7 +292,7 @@ fn backups(facts: &ClusterFacts) -> Finding {
         let problem = first.status.as_ref().and_then(|status| Some(status.backups.as_ref()?.problem.as_str()));
         return failed(
             format!("{} cannot write its scheduled backups: {}", name(&[*first]), problem.unwrap_or_default()),
-            "It tries again each minute. To take one now: `remuda backup save FILE`",
+            "The replica retries every minute. To take a backup now: `remuda backup save FILE`",
         );
     }
     let late = such(BackupFacts::is_late);
@@ -302,7 +302,7 @@ fn backups(facts: &ClusterFacts) -> Finding {
         None => passed(),
         Some(age) => failed(
             format!("{}: the newest scheduled backup is {} minutes old", name(&late), age.as_secs() / 60),
-            "Its log says why: `journalctl -u remuda-server --grep backup`. To take one now: `remuda backup save FILE`",
+            "Check the replica's log: `journalctl -u remuda-server --grep backup`. To take a backup now: `remuda backup save FILE`",
         ),
     }
 }
@@ -313,8 +313,8 @@ fn addresses(facts: &ClusterFacts) -> Finding {
     }
     let others = facts.other_clusters.join(", ");
     failed(
-        format!("replicas of another cluster answer at {others}, which `cluster` names"),
-        "Stop them, or take the addresses out of `cluster`: clients may find the wrong cluster",
+        format!("replicas of another cluster respond at {others}, listed in the `cluster` setting"),
+        "Stop them or remove the addresses from `cluster`, or clients may reach the wrong cluster",
     )
 }
 
@@ -328,14 +328,14 @@ fn certificates(facts: &ClusterFacts) -> Finding {
     });
     let mut problems: Vec<String> = others.collect();
     let remedy = if problems.is_empty() {
-        "Make a new one with `remuda cert replica`; no restart is needed. `remuda cert show FILE..` says which it is. If the CA \
-         ends, too, replace that first"
+        "Create a new certificate with `remuda cert replica`; no restart is needed. `remuda cert show FILE..` shows which one \
+         expires. If the CA is expiring too, replace it first"
     } else {
-        "Copy a certificate that a CA in `tls.ca` has signed and its key, readable for the replica's user, or set its clock. No \
-         restart is needed, and a restart with unusable files would fail"
+        "Install a certificate signed by a CA in `tls.ca` and its key, readable by the replica's user, or correct the replica's \
+         clock. No restart is needed, and a restart with unusable files would fail"
     };
     if !urgent.is_empty() {
-        problems.insert(0, format!("{}: a certificate has expired, or does so within a week", name(&urgent)));
+        problems.insert(0, format!("{}: a certificate has expired, or expires within a week", name(&urgent)));
         return failed(problems.join("; "), remedy);
     }
     if !late.is_empty() {
@@ -349,10 +349,10 @@ fn clocks(facts: &ClusterFacts) -> Finding {
     let odd = facts.members_that(|member| replicas.contains(&member.id));
     let (who, by) = (name(&odd), by.as_secs());
     let problem = match odd.len() {
-        1 => format!("{who}: its clock is {by} s off those of the others"),
+        1 => format!("{who}: its clock differs from the others by {by} s"),
         _ => format!("{who}: their clocks are up to {by} s apart"),
     };
-    warning(problem, "Have a time server set the clock: `timedatectl` on the machine says whether one does")
+    warning(problem, "Synchronize the clock with a time server; check with `timedatectl` on that machine")
 }
 
 fn voter_count(facts: &ClusterFacts) -> Finding {
@@ -362,11 +362,11 @@ fn voter_count(facts: &ClusterFacts) -> Finding {
         0 => None,
         1 | 2 => warning(
             "with fewer than three voters the cluster stops as soon as one fails".to_owned(),
-            "Have three: `remuda cluster add HOST:PORT`",
+            "Run three replicas: `remuda cluster add HOST:PORT`",
         ),
         _ if voters.is_multiple_of(2) => warning(
-            format!("{voters} voters stand no more failures than {}", voters - 1),
-            "Add one more with `remuda cluster add`, or take one out with `remuda cluster remove`",
+            format!("{voters} voters tolerate no more failures than {}", voters - 1),
+            "Add one more with `remuda cluster add`, or remove one with `remuda cluster remove`",
         ),
         _ => passed(),
     }
@@ -390,7 +390,7 @@ fn upgrade(facts: &ClusterFacts) -> Finding {
         return passed();
     }
     warning(
-        format!("the cluster is at feature level {}, and its replicas know {level_max}", facts.feature_level),
+        format!("the cluster is at feature level {}, but its replicas support {level_max}", facts.feature_level),
         "Once all replicas are upgraded: `remuda cluster finish-upgrade`",
     )
 }
@@ -409,9 +409,9 @@ fn plain_text(facts: &ClusterFacts) -> Finding {
         seconds => format!(", counted for {} min", seconds / 60),
     });
     warning(
-        format!("{}: plain text is taken beside TLS; connections that use it: {connections}{counted}", name(&open)),
-        "Once there were none for longer than the longest `ttl` of a lease, take `insecure` out of the settings, and restart \
-         one replica after the other",
+        format!("{}: plaintext is accepted alongside TLS; plaintext connections: {connections}{counted}", name(&open)),
+        "Once there have been no plaintext connections for longer than the longest lease `ttl`, remove `insecure` from the \
+         settings and restart the replicas one at a time",
     )
 }
 
