@@ -57,7 +57,7 @@ pub(super) async fn call(
     };
     let token = session::token(open, request.headers());
     let token = session::of_here(open, token).await;
-    match answer(open, console.write, (&service, &method), (token, request)).await {
+    match dispatch(open, console.write, (&service, &method), (token, request)).await {
         Ok(json) => ([(header::CONTENT_TYPE, "application/json")], json).into_response(),
         Err(status) => told(&status),
     }
@@ -80,7 +80,7 @@ fn judge(service: &str, method: &str, write: bool) -> Result<(), &'static Reason
     }
 }
 
-async fn answer(
+async fn dispatch(
     open: &Open,
     write: bool,
     (service, method): (&str, &str),

@@ -128,10 +128,10 @@ pub(super) async fn live(
     let Some(open) = console.open.get() else {
         return call::refusal(StatusCode::SERVICE_UNAVAILABLE, "this replica is starting");
     };
-    let token = session::of_here(open, session::token(open, &headers)).await;
+    let token = session::usable_token(open, session::token(open, &headers)).await;
     let caller = match session::identify(open, token).await {
         Ok(caller) => caller,
-        Err(failure) => return call::told(&open.replica.status(failure)),
+        Err(failure) => return call::error_response(&open.replica.status(failure)),
     };
     // A browser that reconnects automatically sends the last message's id in a header.
     let resumed = headers.get("last-event-id").and_then(|id| id.to_str().ok()).unwrap_or(&asked.after);

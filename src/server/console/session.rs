@@ -63,7 +63,7 @@ pub(super) async fn sign(
     };
     match identify(open, header_of(&token)).await {
         Ok(_) => kept((&cluster, secure), (&token.text(), KEPT), earlier),
-        Err(failure) => call::told(&open.replica.status(failure)),
+        Err(failure) => call::error_response(&open.replica.status(failure)),
     }
 }
 

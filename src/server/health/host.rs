@@ -27,7 +27,7 @@ pub fn probe(settings: &ServerConfig, backups: Option<&Arc<Backups>>) -> HostPro
             disk_free_bytes,
             disk_total_bytes,
             last_backup_unix_ms: backups.as_ref().and_then(|(_, standing)| standing.newest()).map_or(0, unix_ms),
-            processor_us: processor_us(),
+            processor_us: cpu_time_us(),
             backups: backups.map(|(every, standing)| ScheduledBackups {
                 every_ms: millis(every),
                 age_ms: millis(standing.age()),
@@ -37,7 +37,7 @@ pub fn probe(settings: &ServerConfig, backups: Option<&Arc<Backups>>) -> HostPro
     })
 }
 
-fn processor_us() -> u64 {
+fn cpu_time_us() -> u64 {
     let used = Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default();
     u64::try_from(used.as_micros()).unwrap_or(u64::MAX)
 }
