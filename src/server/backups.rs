@@ -35,28 +35,28 @@ use crate::raft::state::manifest::CHUNK_BYTES;
 use crate::steady::SteadyFile;
 
 /// The delay before retrying a failed backup, for example after a missing mount.
-const RETRY: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// How long to wait for the latest committed entries before a backup. There may be no leader, so the backup then
 /// proceeds with the local state.
-const CATCH_UP: Duration = Duration::from_secs(5);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay between attempts to catch up with the leader.
-const PAUSE: Duration = Duration::from_secs(1);
+const CATCH_UP_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The file name prefix of all scheduled backups.
-const BEGIN: &str = "replica-";
+const NAME_PREFIX: &str = "replica-";
 /// The file name suffix of a complete backup.
-const FINISHED: &str = ".tar";
+const FINISHED_SUFFIX: &str = ".tar";
 /// The file name suffix of a backup that is still being written.
-const PARTIAL: &str = ".partial";
+const PARTIAL_SUFFIX: &str = ".partial";
 /// The number of characters of the cluster id that appear in file names.
-const ID_LETTERS: usize = 8;
+const CLUSTER_ID_CHARS: usize = 8;
 /// The length of a timestamp such as `2026-12-21T043000Z`. Earlier releases name backups `replica-HOST-PORT-TIME.tar`.
-const TIME_LETTERS: usize = 18;
+const TIMESTAMP_CHARS: usize = 18;
 
 /// The scheduled backups of one replica.
 pub struct Backups {
     node: Node,
-    folder: BackupFolder,
+    directory: BackupDirectory,
     every: Duration,
     standing: Mutex<Standing>,
 }
@@ -92,11 +92,11 @@ impl Backups {
         let path = settings.backup.dir.clone()?;
         let (keep, reserve) = (settings.backup.keep, settings.storage.disk_reserve_bytes);
         let writer = settings.peer_endpoint().replace(':', "-");
-        let folder = BackupFolder { path, writer, keep, reserve, data_dir: settings.data_dir.clone() };
+        let directory = BackupDirectory { path, writer, keep, reserve, data_dir: settings.data_dir.clone() };
         let standing = Standing { exists: false, problem: String::new(), age: Duration::ZERO, at: Instant::now() };
         Some(Arc::new(Self {
             node: node.clone(),
-            folder,
+            directory,
             every: Duration::from_secs(settings.backup.every_minutes * 60),
             standing: Mutex::new(standing),
         }))
@@ -115,89 +115,89 @@ impl Backups {
     /// Writes backups on schedule until the replica closes.
     pub async fn run(self: Arc<Self>, closing: CancellationToken) {
         tokio::select! {
-            () = self.write_on_time() => {}
+            () = self.write_on_schedule() => {}
             () = closing.cancelled() => {}
         }
     }
 
-    async fn write_on_time(&self) {
+    async fn write_on_schedule(&self) {
         // If this fails, the first backup is due immediately and will report the error.
         if let Ok(Some(newest)) = self.newest().await {
-            self.note_newest(newest.age(), Instant::now());
+            self.record_success(newest.age(), Instant::now());
         }
         loop {
-            tokio::time::sleep(due(&self.standing(), self.every)).await;
+            tokio::time::sleep(time_until_next_backup(&self.standing(), self.every)).await;
             let begun = Instant::now();
-            let complete = self.catch_up(CATCH_UP).await;
+            let complete = self.catch_up(CATCH_UP_TIMEOUT).await;
             match self.write().await {
                 Ok(written) => {
                     if let Some(path) = written {
                         tracing::info!(path = %path.display(), complete, "wrote a backup");
                     }
                     if complete {
-                        self.note_newest(Duration::ZERO, begun);
+                        self.record_success(Duration::ZERO, begun);
                         continue;
                     }
                     tracing::warn!("cannot reach a leader: the newest backup may be missing recent changes");
                     self.catch_up(self.every).await;
                 }
                 Err(error) => {
-                    self.note_problem(&error);
-                    tokio::time::sleep(RETRY).await;
+                    self.record_failure(&error);
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
         }
     }
 
     /// Waits until this replica has applied everything that was committed before the call. Returns `false` on timeout.
-    async fn catch_up(&self, patience: Duration) -> bool {
+    async fn catch_up(&self, timeout: Duration) -> bool {
         let caught_up = async {
-            while self.node.read_index(Instant::now() + CATCH_UP).await.is_err() {
-                tokio::time::sleep(PAUSE).await;
+            while self.node.read_index(Instant::now() + CATCH_UP_TIMEOUT).await.is_err() {
+                tokio::time::sleep(CATCH_UP_RETRY_DELAY).await;
             }
         };
-        tokio::time::timeout(patience, caught_up).await.is_ok()
+        tokio::time::timeout(timeout, caught_up).await.is_ok()
     }
 
-    fn note_newest(&self, age: Duration, at: Instant) {
+    fn record_success(&self, age: Duration, at: Instant) {
         *self.standing.lock() = Standing { exists: true, problem: String::new(), age, at };
     }
 
-    fn note_problem(&self, error: &io::Error) {
-        let error = hidden::explain(&self.folder.path, error);
+    fn record_failure(&self, error: &io::Error) {
+        let error = hidden::explain(&self.directory.path, error);
         tracing::warn!(%error, "cannot write the scheduled backup");
         self.standing.lock().problem = error.to_string();
     }
 
-    async fn newest(&self) -> io::Result<Option<Written>> {
-        let (folder, cluster) = (self.folder.clone(), self.node.cluster_id());
+    async fn newest(&self) -> io::Result<Option<BackupFile>> {
+        let (directory, cluster) = (self.directory.clone(), self.node.cluster_id());
         let found = tokio::task::spawn_blocking(move || {
             // This records the mount at startup, although the next backup may not be due for a long time.
-            mount::check(&folder.path, &folder.data_dir)?;
-            folder.written(&cluster, FINISHED)
+            mount::check(&directory.path, &directory.data_dir)?;
+            directory.written(&cluster, FINISHED_SUFFIX)
         });
         Ok(found.await.map_err(io::Error::other)??.pop())
     }
 
     /// Writes a backup and returns its path, or `None` if the newest backup is already up to date.
     async fn write(&self) -> io::Result<Option<PathBuf>> {
-        let has = self.node.applied().borrow().revision.0;
-        if self.newest().await?.is_some_and(|newest| newest.revision >= has) {
+        let applied = self.node.applied().borrow().revision.0;
+        if self.newest().await?.is_some_and(|newest| newest.revision >= applied) {
             return Ok(None);
         }
         if self.node.disk_is_low() {
             return Err(io::Error::other("this replica has too little free disk space"));
         }
         let changed = UNIX_EPOCH + Duration::from_millis(self.node.read(|state| state.group().wall_ms));
-        let (snapshot, folder) = (self.node.take_snapshot().await?, self.folder.clone());
-        let written = tokio::task::spawn_blocking(move || folder.write(&snapshot, changed));
+        let (snapshot, directory) = (self.node.take_snapshot().await?, self.directory.clone());
+        let written = tokio::task::spawn_blocking(move || directory.write(&snapshot, changed));
         written.await.map_err(io::Error::other)?.map(Some)
     }
 }
 
 /// Returns the time until the next backup. The interval is shortened by a random amount so that replicas that started
 /// together drift apart.
-fn due(standing: &Standing, every: Duration) -> Duration {
+fn time_until_next_backup(standing: &Standing, every: Duration) -> Duration {
     let every = every.mul_f64(rand::random_range(0.9..1.0));
     if standing.exists { every.saturating_sub(standing.age()) } else { Duration::ZERO }
 }
@@ -205,7 +205,7 @@ fn due(standing: &Standing, every: Duration) -> Duration {
 /// The directory that holds the backups. It may be a mount point, so it is never created: without the mount, backups
 /// would fill another disk.
 #[derive(Debug, Clone)]
-struct BackupFolder {
+struct BackupDirectory {
     path: PathBuf,
     /// This replica's address as it appears in file names. The replica id is not used, because it changes after a disk
     /// loss and the older files would then never be deleted.
@@ -219,45 +219,45 @@ struct BackupFolder {
 
 /// A backup file that this replica wrote. Files are ordered by revision.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Written {
+struct BackupFile {
     revision: u64,
     path: PathBuf,
 }
 
-impl Written {
+impl BackupFile {
     fn age(&self) -> Duration {
         let changed = fs::metadata(&self.path).and_then(|file| file.modified()).ok();
         changed.and_then(|at| at.elapsed().ok()).unwrap_or_default()
     }
 }
 
-impl BackupFolder {
+impl BackupDirectory {
     /// Lists the files with the suffix `end` that this replica wrote for `cluster`, oldest first.
-    fn written(&self, cluster: &str, end: &str) -> io::Result<Vec<Written>> {
+    fn written(&self, cluster: &str, end: &str) -> io::Result<Vec<BackupFile>> {
         access(&self.path, Access::WRITE_OK | Access::EXEC_OK)?;
         let mut found = Vec::new();
         for item in fs::read_dir(&self.path)? {
             let (item, name) = item.map(|item| (item.path(), item.file_name()))?;
             let revision = name.to_str().and_then(|name| {
-                let name = name.strip_prefix(BEGIN)?.strip_suffix(end)?;
-                self.revision_of(cluster, name).or_else(|| self.revision_in(cluster, name, &item))
+                let name = name.strip_prefix(NAME_PREFIX)?.strip_suffix(end)?;
+                self.revision_from_name(cluster, name).or_else(|| self.revision_from_manifest(cluster, name, &item))
             });
-            found.extend(revision.map(|revision| Written { revision, path: item }));
+            found.extend(revision.map(|revision| BackupFile { revision, path: item }));
         }
         found.sort();
         Ok(found)
     }
 
-    fn revision_of(&self, cluster: &str, name: &str) -> Option<u64> {
-        let name = name.strip_prefix(short(cluster))?.strip_prefix('-')?;
+    fn revision_from_name(&self, cluster: &str, name: &str) -> Option<u64> {
+        let name = name.strip_prefix(short_cluster_id(cluster))?.strip_prefix('-')?;
         name.strip_suffix(&self.writer)?.strip_suffix('-')?.parse().ok()
     }
 
     /// Returns the revision of a backup from an earlier release. Its name lacks the cluster id, so the archive's
     /// manifest is read.
-    fn revision_in(&self, cluster: &str, name: &str, path: &Path) -> Option<u64> {
+    fn revision_from_manifest(&self, cluster: &str, name: &str, path: &Path) -> Option<u64> {
         let time = name.strip_prefix(&self.writer)?.strip_prefix('-')?;
-        let archive = File::open(path).ok().filter(|_| time.len() == TIME_LETTERS).map(Archive::open)?.ok()?;
+        let archive = File::open(path).ok().filter(|_| time.len() == TIMESTAMP_CHARS).map(Archive::open)?.ok()?;
         Some(archive.manifest().revision).filter(|_| archive.manifest().cluster == cluster)
     }
 
@@ -266,11 +266,11 @@ impl BackupFolder {
     fn write(&self, snapshot: &SnapshotDir, changed: SystemTime) -> io::Result<PathBuf> {
         let (cluster, revision) = (&snapshot.manifest().cluster, snapshot.manifest().revision);
         // Remove partial files left by a crash.
-        self.written(cluster, PARTIAL)?.iter().try_for_each(|left| fs::remove_file(&left.path))?;
+        self.written(cluster, PARTIAL_SUFFIX)?.iter().try_for_each(|left| fs::remove_file(&left.path))?;
         mount::check(&self.path, &self.data_dir)?;
-        self.check_room(snapshot)?;
-        let name = format!("{BEGIN}{}-{revision:012}-{}", short(cluster), self.writer);
-        let (path, partial) = (self.path.join(format!("{name}{FINISHED}")), self.path.join(format!("{name}{PARTIAL}")));
+        self.check_free_space(snapshot)?;
+        let name = format!("{NAME_PREFIX}{}-{revision:012}-{}", short_cluster_id(cluster), self.writer);
+        let (path, partial) = (self.path.join(format!("{name}{FINISHED_SUFFIX}")), self.path.join(format!("{name}{PARTIAL_SUFFIX}")));
         if let Err(error) = write_synced(snapshot, &partial) {
             // The partial file may have filled the disk. If removing it fails, the next attempt tries again.
             let _ = fs::remove_file(&partial);
@@ -280,17 +280,17 @@ impl BackupFolder {
         let _ = File::open(&partial).and_then(|file| file.set_modified(changed));
         fs::rename(&partial, &path)?;
         File::open(&self.path)?.sync_all()?;
-        let all = self.written(cluster, FINISHED)?;
+        let all = self.written(cluster, FINISHED_SUFFIX)?;
         let too_many = all.len().saturating_sub(self.keep);
         all.iter().take(too_many).try_for_each(|old| fs::remove_file(&old.path))?;
         Ok(path)
     }
 
     /// Fails if writing the snapshot would leave less free space than the reserve.
-    fn check_room(&self, snapshot: &SnapshotDir) -> io::Result<()> {
+    fn check_free_space(&self, snapshot: &SnapshotDir) -> io::Result<()> {
         let bytes: u64 = snapshot.manifest().files.iter().map(|file| file.length).sum();
-        let figures = rustix::fs::statvfs(&self.path)?;
-        let free = figures.f_bavail.saturating_mul(figures.f_frsize);
+        let stats = rustix::fs::statvfs(&self.path)?;
+        let free = stats.f_bavail.saturating_mul(stats.f_frsize);
         if free >= self.reserve.saturating_add(bytes) {
             return Ok(());
         }
@@ -300,8 +300,8 @@ impl BackupFolder {
 }
 
 /// Returns the prefix of a cluster id that is used in file names.
-fn short(cluster: &str) -> &str {
-    cluster.get(..ID_LETTERS).unwrap_or(cluster)
+fn short_cluster_id(cluster: &str) -> &str {
+    cluster.get(..CLUSTER_ID_CHARS).unwrap_or(cluster)
 }
 
 fn write_synced(snapshot: &SnapshotDir, path: &Path) -> io::Result<()> {
@@ -320,8 +320,8 @@ mod tests {
     const CLUSTER: &str = "a70a0d61-bd0a-43c3-b746-f825b8ae7af3";
 
     /// Returns a backup directory for the replica at `r:1`.
-    fn folder(path: &Path) -> BackupFolder {
-        BackupFolder { path: path.to_owned(), writer: "r-1".into(), keep: 2, reserve: 0, data_dir: path.to_owned() }
+    fn directory(path: &Path) -> BackupDirectory {
+        BackupDirectory { path: path.to_owned(), writer: "r-1".into(), keep: 2, reserve: 0, data_dir: path.to_owned() }
     }
 
     /// Creates a snapshot of `cluster` at `revision`.
@@ -330,18 +330,18 @@ mod tests {
         SnapshotDir::new(path.to_owned(), manifest, AppliedRecord::default().meta(), false)
     }
 
-    fn names(folder: &Path) -> Vec<String> {
-        let names = fs::read_dir(folder).unwrap().map(|item| item.unwrap().file_name().into_string().unwrap());
+    fn names(directory: &Path) -> Vec<String> {
+        let names = fs::read_dir(directory).unwrap().map(|item| item.unwrap().file_name().into_string().unwrap());
         let mut names: Vec<_> = names.collect();
         names.sort();
         names
     }
 
     #[test]
-    fn as_many_are_kept_as_the_settings_say_and_nothing_else_is_touched() {
+    fn retention_deletes_only_this_replicas_oldest_backups() {
         let (state, target) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let folder = folder(target.path());
-        assert_eq!(folder.written(CLUSTER, FINISHED).unwrap(), []);
+        let directory = directory(target.path());
+        assert_eq!(directory.written(CLUSTER, FINISHED_SUFFIX).unwrap(), []);
         let others = [
             "notes",
             // Files of another cluster's replica with the same address, and of another replica in this cluster.
@@ -357,25 +357,25 @@ mod tests {
         }
         let changed = UNIX_EPOCH + Duration::from_secs(86_400);
         for revision in [7, 900, 80] {
-            folder.write(&snapshot(state.path(), CLUSTER, revision), changed).unwrap();
+            directory.write(&snapshot(state.path(), CLUSTER, revision), changed).unwrap();
         }
         let own = ["replica-a70a0d61-000000000080-r-1.tar", "replica-a70a0d61-000000000900-r-1.tar"];
         let mut expected = [&others[..], &own[..]].concat();
         expected.sort_unstable();
         assert_eq!(names(target.path()), expected);
-        let full = BackupFolder { reserve: u64::MAX, ..folder.clone() };
+        let full = BackupDirectory { reserve: u64::MAX, ..directory.clone() };
         assert!(full.write(&snapshot(state.path(), CLUSTER, 901), changed).is_err(), "the disk reserve must stay free");
         assert_eq!(names(target.path()), expected);
-        let newest = folder.written(CLUSTER, FINISHED).unwrap().pop().unwrap();
+        let newest = directory.written(CLUSTER, FINISHED_SUFFIX).unwrap().pop().unwrap();
         assert_eq!(newest.revision, 900);
         assert_eq!(fs::metadata(&newest.path).unwrap().modified().unwrap(), changed);
         archive::Archive::open(File::open(newest.path).unwrap()).unwrap().unpack(None).unwrap();
     }
 
     #[test]
-    fn files_of_earlier_releases_go_by_what_is_in_them() {
+    fn legacy_backups_are_identified_by_their_manifest() {
         let (state, target) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let folder = folder(target.path());
+        let directory = directory(target.path());
         let old = |cluster, revision, name: &str| {
             let path = target.path().join(name);
             write_synced(&snapshot(state.path(), cluster, revision), &path).unwrap();
@@ -391,7 +391,7 @@ mod tests {
             (CLUSTER, "replica-r-1-2-2026-12-20T000000Z.tar"),
         ];
         others.iter().for_each(|(cluster, name)| old(cluster, 1, name));
-        folder.write(&snapshot(state.path(), CLUSTER, 10), UNIX_EPOCH).unwrap();
+        directory.write(&snapshot(state.path(), CLUSTER, 10), UNIX_EPOCH).unwrap();
         let kept = ["replica-a70a0d61-000000000010-r-1.tar", "replica-r-1-2026-12-21T010000Z.tar"];
         let mut expected: Vec<_> = others.iter().map(|(_, name)| *name).chain(kept).collect();
         expected.sort_unstable();
@@ -399,22 +399,22 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_is_not_there_is_not_made() {
+    fn missing_directory_is_not_created() {
         let temporary = tempfile::tempdir().unwrap();
-        let folder = folder(&temporary.path().join("mount"));
-        assert!(folder.written(CLUSTER, FINISHED).is_err());
-        assert!(!folder.path.exists());
+        let directory = directory(&temporary.path().join("mount"));
+        assert!(directory.written(CLUSTER, FINISHED_SUFFIX).is_err());
+        assert!(!directory.path.exists());
     }
 
     #[test]
-    fn no_backup_takes_the_place_of_a_missing_mount_even_after_a_restart() {
+    fn missing_mount_is_detected_after_a_restart() {
         let (state, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir_in("/dev/shm").unwrap());
         let (mount, left) = (state.path().join("mount"), state.path().join("left"));
         fs::create_dir(&left).unwrap();
         std::os::unix::fs::symlink(elsewhere.path(), &mount).unwrap();
         let data = tempfile::tempdir().unwrap();
         // Each call simulates a new process.
-        let started = || BackupFolder { data_dir: data.path().to_owned(), ..folder(&mount) };
+        let started = || BackupDirectory { data_dir: data.path().to_owned(), ..directory(&mount) };
         started().write(&snapshot(state.path(), CLUSTER, 1), UNIX_EPOCH).unwrap();
         fs::remove_file(&mount).unwrap();
         std::os::unix::fs::symlink(&left, &mount).unwrap();
@@ -429,17 +429,17 @@ mod tests {
     }
 
     #[test]
-    fn replicas_do_not_write_at_the_same_moments_for_ever() {
+    fn backup_interval_is_jittered() {
         let hour = Duration::from_secs(3_600);
         let none = Standing { exists: false, problem: String::new(), age: Duration::ZERO, at: Instant::now() };
-        assert_eq!(due(&none, hour), Duration::ZERO);
+        assert_eq!(time_until_next_backup(&none, hour), Duration::ZERO);
         let some = Standing { exists: true, ..none };
-        let found: std::collections::BTreeSet<_> = (0..3).map(|_| due(&some, hour)).collect();
-        assert!(found.len() == 3 && found.iter().all(|due| *due > hour.mul_f64(0.89) && *due <= hour), "{found:?}");
+        let found: std::collections::BTreeSet<_> = (0..3).map(|_| time_until_next_backup(&some, hour)).collect();
+        assert!(found.len() == 3 && found.iter().all(|time_until_next_backup| *time_until_next_backup > hour.mul_f64(0.89) && *time_until_next_backup <= hour), "{found:?}");
     }
 
     #[test]
-    fn the_age_of_the_newest_is_counted_on() {
+    fn backup_age_keeps_increasing() {
         let hour = Duration::from_secs(3_600);
         let standing = Standing { exists: true, problem: String::new(), age: hour, at: Instant::now() };
         assert!(standing.age() >= hour && standing.newest().unwrap() <= SystemTime::now() - hour);

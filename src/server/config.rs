@@ -28,7 +28,7 @@ const ENDPOINT: Form = Form::Text(|text| {
         Err(with_bracket_hint(format!("must be an endpoint of the form host:port, not {text:?}"), text))
     }
 });
-const REPLICAS: Form = Form::Text(|text| {
+const PEER_NAME: Form = Form::Text(|text| {
     let form = "must be a DNS name that contains a dot and is not a real host's name";
     is_replica_name(text).then_some(()).ok_or_else(|| format!("{form}, not {text:?}"))
 });
@@ -142,7 +142,7 @@ remuda_daemon::settings! {
         client_key: Option<PathBuf> = Form::Path, Unset::Allowed;
         /// The DNS name that identifies a certificate as a replica's. Every replica's certificate must contain it, and
         /// no other certificate from the same CA may. Clusters that share a CA need different names.
-        peer_name: String = REPLICAS, Unset::Default(REPLICA_NAME);
+        peer_name: String = PEER_NAME, Unset::Default(REPLICA_NAME);
     }
 
     /// Raft timing and snapshot settings.
@@ -330,8 +330,8 @@ impl ServerConfig {
     /// This is two election timeouts, but at least as long as an election normally takes. Otherwise every election
     /// would make all agents and waiting clients switch replicas at once.
     pub fn contact_lost_after(&self) -> Duration {
-        const ELECTED: Duration = Duration::from_millis(1_500);
-        ELECTED.max(Duration::from_millis(2 * self.raft.election_max_ms))
+        const TYPICAL_ELECTION_TIME: Duration = Duration::from_millis(1_500);
+        TYPICAL_ELECTION_TIME.max(Duration::from_millis(2 * self.raft.election_max_ms))
     }
 
     /// Checks the rules that involve several keys. Returns each violation with the key to change.
@@ -418,11 +418,11 @@ pub(crate) fn endpoint(text: &str) -> Option<(&str, u16)> {
 
 /// Returns `true` if `text` is a host name or address without a port.
 pub(crate) fn is_host(text: &str) -> bool {
-    let of_name = |letter: char| letter.is_ascii_alphanumeric() || letter == '-' || letter == '.';
+    let is_name_char = |character: char| character.is_ascii_alphanumeric() || character == '-' || character == '.';
     let address = text.strip_prefix('[').and_then(|text| text.strip_suffix(']'));
     match address {
         Some(address) => address.parse::<std::net::Ipv6Addr>().is_ok(),
-        None => !text.is_empty() && text.len() <= 253 && text.chars().all(of_name),
+        None => !text.is_empty() && text.len() <= 253 && text.chars().all(is_name_char),
     }
 }
 

@@ -25,7 +25,7 @@ mod limits {
     /// The minimum time between two rounds, however many entries are applied.
     pub(super) const TICK: Duration = Duration::from_millis(100);
     /// How long to wait for a batch's result. After a timeout, its commands become due again.
-    pub(super) const PATIENCE: Duration = Duration::from_secs(5);
+    pub(super) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 }
 
 /// Proposes due commands until the replica closes.
@@ -72,11 +72,11 @@ async fn propose_due(node: &Node, renewals: &Renewals, term: u64) -> BatchResult
     let count = due.len();
     let requests: Vec<Request> = due.into_iter().map(Request::unmarked).collect();
     let renewed = renewals.propose().await;
-    let batch = node.propose_in_term(term, requests, Instant::now() + limits::PATIENCE);
-    let ((), answers) = futures_util::join!(renewed, batch);
+    let batch = node.propose_in_term(term, requests, Instant::now() + limits::PROPOSE_TIMEOUT);
+    let ((), results) = futures_util::join!(renewed, batch);
     let mut failed = 0;
-    for answer in &answers {
-        match answer {
+    for result in &results {
+        match result {
             Ok(committed) => {
                 if let Err(refusal) = &committed.result {
                     failed += 1;

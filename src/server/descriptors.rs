@@ -6,7 +6,7 @@
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// File descriptors reserved for the databases, peer connections and the admin port, which need a few hundred at most.
-const KEPT: u64 = 512;
+const RESERVED_DESCRIPTORS: u64 = 512;
 
 /// Raises the soft limit on open files to the hard limit.
 pub(crate) fn raise() {
@@ -22,12 +22,12 @@ pub(crate) fn raise() {
 /// Returns how many client connections may be open at once, at most `wanted`.
 pub(crate) fn connections(wanted: usize) -> usize {
     let current = getrlimit(Resource::Nofile).current;
-    current.map_or(wanted, |current| usize::try_from(left(current)).unwrap_or(wanted).min(wanted))
+    current.map_or(wanted, |current| usize::try_from(available_for_connections(current)).unwrap_or(wanted).min(wanted))
 }
 
 /// Returns how many of `files` descriptors are available for client connections.
-fn left(files: u64) -> u64 {
-    files.saturating_sub(KEPT).max(files / 4).max(1)
+fn available_for_connections(files: u64) -> u64 {
+    files.saturating_sub(RESERVED_DESCRIPTORS).max(files / 4).max(1)
 }
 
 #[cfg(test)]
@@ -36,7 +36,7 @@ mod tests {
 
     #[test]
     fn connections_leave_files_to_the_databases() {
-        assert_eq!([1 << 20, 1_024, 600, 100, 0].map(left), [(1 << 20) - 512, 512, 150, 25, 1]);
+        assert_eq!([1 << 20, 1_024, 600, 100, 0].map(available_for_connections), [(1 << 20) - 512, 512, 150, 25, 1]);
         assert_eq!(connections(1), 1);
     }
 }

@@ -21,16 +21,16 @@ const REPORT_DEADLINE: Duration = Duration::from_secs(5);
 /// The number of attempts before a report is dropped.
 const REPORT_TRIES: u32 = 10;
 /// The interval between report attempts and between digest comparisons.
-const PAUSE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a diverged leader tries to transfer leadership before it stops anyway.
-const HAND_OVER: Duration = Duration::from_secs(5);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Reports and compares the digests from `marks` until the node stops.
 pub(crate) async fn run(node: Node, mut marks: mpsc::UnboundedReceiver<Mark>) {
     let mut own: VecDeque<Mark> = VecDeque::new();
     let stopped = node.stopped();
     tokio::pin!(stopped);
-    let mut ticks = tokio::time::interval(PAUSE);
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
     loop {
         tokio::select! {
             _ = &mut stopped => return,
@@ -67,7 +67,7 @@ async fn stop(node: &Node, text: String) {
         "this replica's state differs from the majority's: stopping to avoid serving wrong data"
     );
     // The replica stops whether or not the transfer succeeds.
-    let _ = node.transfer_leader(None, Instant::now() + HAND_OVER).await;
+    let _ = node.transfer_leader(None, Instant::now() + TRANSFER_TIMEOUT).await;
     node.stop(StopReason::Diverged(text));
 }
 
@@ -83,13 +83,13 @@ async fn try_to_report(node: &Node, mark: Mark) {
     let command = Command::ReportDigest { mark: mark.revision, replica: node.replica_id(), digest: mark.digest };
     for _ in 0..REPORT_TRIES {
         let requests = vec![Request::unmarked(command.clone())];
-        let answers = node.propose(requests, Instant::now() + REPORT_DEADLINE).await;
+        let results = node.propose(requests, Instant::now() + REPORT_DEADLINE).await;
         // Only the first report per replica and mark counts, so retrying after an unknown outcome is safe. A refusal is
         // final.
-        if answers.iter().all(Result::is_ok) {
+        if results.iter().all(Result::is_ok) {
             return;
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     tracing::warn!(
         revision = mark.revision.0,

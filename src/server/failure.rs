@@ -116,7 +116,7 @@ impl Failure {
         };
         let facts = self.metadata.iter();
         let mut metadata: HashMap<String, String> =
-            facts.map(|(key, value)| ((*key).to_owned(), truncate::text(value, truncate::FACT_BYTES))).collect();
+            facts.map(|(key, value)| ((*key).to_owned(), truncate::text(value, truncate::METADATA_VALUE_BYTES))).collect();
         for (key, value) in [
             ("outcome", if self.unknown { "unknown" } else { "absent" }.to_owned()),
             ("cluster_id", header.cluster_id.clone()),
@@ -156,7 +156,7 @@ impl From<Violations> for Failure {
             Self::new(reasons::INVALID_FIELD, format!("invalid fields: {}", truncate::names(fields.clone())));
         let violation = |v: &remuda_wire::convert::FieldViolation| FieldViolation::new(&v.field, &v.description);
         failure.violations = found.0.iter().map(violation).collect();
-        failure.with("fields", fields.take(truncate::FIELDS).collect::<Vec<_>>().join(","))
+        failure.with("fields", fields.take(truncate::MAX_FIELDS).collect::<Vec<_>>().join(","))
     }
 }
 
@@ -193,12 +193,12 @@ impl From<ReadError> for Failure {
 impl From<Refusal> for Failure {
     fn from(refusal: Refusal) -> Self {
         let failure = Self::new(reasons::of_refusal(refusal.code()), refusal.to_string());
-        detailed(failure, refusal)
+        add_refusal_details(failure, refusal)
     }
 }
 
 /// Adds a refusal's fields to the failure as resource information and metadata.
-fn detailed(failure: Failure, refusal: Refusal) -> Failure {
+fn add_refusal_details(failure: Failure, refusal: Refusal) -> Failure {
     match refusal {
         Refusal::Invalid { violations } => {
             let mut failure = failure;
@@ -235,32 +235,32 @@ fn detailed(failure: Failure, refusal: Refusal) -> Failure {
         Refusal::EtagMismatch { presented, current } => {
             failure.with("presented_etag", presented).with("current_etag", current)
         }
-        Refusal::WorkerNotFound { worker } | Refusal::WorkerRetired { worker } => of_worker(failure, &worker),
-        Refusal::WrongState { worker, state } => of_worker(failure, &worker).with("state", word(&state.to_string())),
+        Refusal::WorkerNotFound { worker } | Refusal::WorkerRetired { worker } => with_worker(failure, &worker),
+        Refusal::WrongState { worker, state } => with_worker(failure, &worker).with("state", word(&state.to_string())),
         Refusal::StaleToken { worker, presented, current, state }
         | Refusal::StaleRun { worker, presented, current, state } => {
-            let failure = of_worker(failure, &worker).with("state", word(&state.to_string()));
+            let failure = with_worker(failure, &worker).with("state", word(&state.to_string()));
             failure.with("presented_token", presented).with("current_token", current)
         }
         Refusal::StaleLease { worker, presented, current, state, job } => {
-            let failure = of_worker(failure, &worker).with("state", word(&state.to_string()));
+            let failure = with_worker(failure, &worker).with("state", word(&state.to_string()));
             let failure = failure.with("presented_token", presented).with("current_token", current);
             failure.with("job_id", job.map(|job| job.to_string()).unwrap_or_default())
         }
         Refusal::LeaseEnded { worker, epoch, end } => {
-            let failure = of_worker(failure, &worker).with("epoch", epoch);
+            let failure = with_worker(failure, &worker).with("epoch", epoch);
             let Some(end) = end else { return failure };
             let named = name::return_name(&worker, end.return_id);
             failure.with("job_id", end.job).with("cause", word(&end.cause.to_string())).with("return", named)
         }
         Refusal::Interrupted { worker, epoch, deadline } => {
-            of_worker(failure, &worker).with("epoch", epoch).with("deadline_ms", deadline.0)
+            with_worker(failure, &worker).with("epoch", epoch).with("deadline_ms", deadline.0)
         }
-        Refusal::ReceiptConflict { worker, run } => of_worker(failure, &worker).with("run", run),
+        Refusal::ReceiptConflict { worker, run } => with_worker(failure, &worker).with("run", run),
         Refusal::RunBacksOff { worker, run, not_before } => {
-            of_worker(failure, &worker).with("run", run).with("not_before_ms", not_before.0)
+            with_worker(failure, &worker).with("run", run).with("not_before_ms", not_before.0)
         }
-        Refusal::AlreadyRegistered { worker, owner } => of_worker(failure, &worker).with("owner", owner),
+        Refusal::AlreadyRegistered { worker, owner } => with_worker(failure, &worker).with("owner", owner),
         Refusal::AgentKeyMismatch { agent } | Refusal::AgentDuplicated { agent } => failure.with("agent", agent),
         Refusal::StaleIncarnation { agent, presented, last } => {
             failure.with("agent", agent).with("presented", presented).with("last_incarnation", last)
@@ -269,12 +269,12 @@ fn detailed(failure: Failure, refusal: Refusal) -> Failure {
             let current = current.map(|current| current.to_string()).unwrap_or_default();
             failure.with("session", session).with("current_session", current)
         }
-        other => of_request(failure, other),
+        other => add_request_details(failure, other),
     }
 }
 
 /// Adds the metadata of refusals that concern requests, waiters, accounts or the cluster.
-fn of_request(failure: Failure, refusal: Refusal) -> Failure {
+fn add_request_details(failure: Failure, refusal: Refusal) -> Failure {
     match refusal {
         Refusal::WaiterDropped { request }
         | Refusal::WaiterExpired { request }
@@ -300,7 +300,7 @@ fn id(request: &remuda_registry::RequestId) -> String {
     remuda_wire::convert::request::id_out(request)
 }
 
-fn of_worker(failure: Failure, worker: &remuda_registry::WorkerId) -> Failure {
+fn with_worker(failure: Failure, worker: &remuda_registry::WorkerId) -> Failure {
     failure.about("remuda.v1.Worker", name::worker_name(worker))
 }
 

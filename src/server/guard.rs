@@ -32,19 +32,19 @@ const INSTALL_STALLED_AFTER: Duration = Duration::from_secs(300);
 /// shared storage stalls all replicas at about the same time.
 const OTHERS_STALLED_AFTER: Duration = Duration::from_secs(1);
 /// The timeout for asking the other replicas whether they are making progress.
-const ASK: Duration = Duration::from_secs(3);
+const PEER_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a stall may last before the replica aborts even though no other can lead, in case a restart helps.
-const HOPELESS_AFTER: Duration = Duration::from_secs(300);
+const FORCED_ABORT_AFTER: Duration = Duration::from_secs(300);
 /// How often progress and disk are checked.
-const CHECK_EVERY: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a stalled leader tries to transfer leadership.
-const HAND_OVER: Duration = Duration::from_secs(1);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The low-disk flag clears once free space exceeds the reserve by the reserve divided by this number. The margin
 /// prevents flapping.
-const AMPLE_SHARE: u64 = 8;
+const RECOVERY_MARGIN_DIVISOR: u64 = 8;
 /// When free space is below this multiple of the reserve, no log is retained for lagging followers, because it would
 /// soon cause calls to be refused.
-const FOLLOWERS_TIMES: u64 = 2;
+const FOLLOWER_LOG_RESERVE_FACTOR: u64 = 2;
 
 /// Starts the watchdog thread, which runs until `node` stops. Call it from the runtime that should perform leadership
 /// transfers.
@@ -58,22 +58,22 @@ pub(crate) fn start(node: &Node, data_dir: PathBuf, reserve: u64) -> io::Result<
 }
 
 fn run(node: &WeakNode, runtime: &Handle, data_dir: &std::path::Path, reserve: u64) {
-    let mut work = Work::default();
+    let mut work = StallDetector::default();
     let mut checked = Instant::now();
     let mut now = checked;
     // The last time at which the other replicas were also seen to be stalled.
     let mut waited = None;
     while let Some(node) = node.upgrade().filter(|node| !node.is_stopping()) {
-        now += checked.elapsed().min(CHECK_EVERY * 2);
+        now += checked.elapsed().min(CHECK_INTERVAL * 2);
         checked = Instant::now();
         check_disk(&node, data_dir, reserve);
-        let (lasts, part) = work.stalled_for(&node, now);
-        node.note_stall(lasts);
-        if lasts < STALLED_AFTER {
+        let (stalled_for, part) = work.stalled_for(&node, now);
+        node.note_stall(stalled_for);
+        if stalled_for < STALLED_AFTER {
             waited = None;
-        } else if lasts >= HOPELESS_AFTER {
+        } else if stalled_for >= FORCED_ABORT_AFTER {
             abort(&node, runtime, part);
-        } else if !others_go_on(&node, runtime) {
+        } else if !others_can_continue(&node, runtime) {
             if waited.replace(now).is_none() {
                 tracing::warn!(part, "no progress with work queued; waiting, because the other replicas lack a quorum");
             }
@@ -81,32 +81,32 @@ fn run(node: &WeakNode, runtime: &Handle, data_dir: &std::path::Path, reserve: u
             abort(&node, runtime, part);
         }
         drop(node);
-        thread::sleep(CHECK_EVERY);
+        thread::sleep(CHECK_INTERVAL);
     }
 }
 
 /// Returns `true` if the other replicas can continue without this one. The check keeps a shared storage outage from
 /// aborting all replicas at once.
-fn others_go_on(node: &Node, runtime: &Handle) -> bool {
-    let (answer, answered) = mpsc::channel();
+fn others_can_continue(node: &Node, runtime: &Handle) -> bool {
+    let (sender, receiver) = mpsc::channel();
     let node = node.clone();
     runtime.spawn(async move {
         // The watchdog may have timed out already.
-        let _ = answer.send(node.is_dispensable(OTHERS_STALLED_AFTER).await);
+        let _ = sender.send(node.is_dispensable(OTHERS_STALLED_AFTER).await);
     });
     // No result means that the runtime itself is stalled.
-    answered.recv_timeout(ASK).unwrap_or(true)
+    receiver.recv_timeout(PEER_QUERY_TIMEOUT).unwrap_or(true)
 }
 
 /// The progress trackers of the components that the watchdog monitors.
 #[derive(Debug, Default)]
-struct Work {
+struct StallDetector {
     apply: Progress,
     rows: Progress,
     log: Progress,
 }
 
-impl Work {
+impl StallDetector {
     /// Returns how long a component has been stalled, and the name of that component.
     fn stalled_for(&mut self, node: &Node, now: Instant) -> (Duration, &'static str) {
         let (written, rows) = (node.log().progress(), node.row_writes());
@@ -158,30 +158,30 @@ fn abort(node: &Node, runtime: &Handle, part: &'static str) -> ! {
     let leader = node.clone();
     runtime.spawn(async move {
         // The transfer may fail with a stalled log. The others then elect a leader once this process has exited.
-        let _ = leader.transfer_leader(None, Instant::now() + HAND_OVER).await;
+        let _ = leader.transfer_leader(None, Instant::now() + TRANSFER_TIMEOUT).await;
         drop(handed_over);
     });
     // Nothing is ever sent. This waits until the sender is dropped or the timeout expires.
-    let _: Result<(), _> = waits.recv_timeout(HAND_OVER * 2);
+    let _: Result<(), _> = waits.recv_timeout(TRANSFER_TIMEOUT * 2);
     remuda_daemon::log::abort()
 }
 
 fn check_disk(node: &Node, data_dir: &std::path::Path, reserve: u64) {
-    let Ok(figures) = rustix::fs::statvfs(data_dir) else { return };
-    let free = figures.f_bavail.saturating_mul(figures.f_frsize);
+    let Ok(stats) = rustix::fs::statvfs(data_dir) else { return };
+    let free = stats.f_bavail.saturating_mul(stats.f_frsize);
     let flag = &node.disk_flag();
     let low = flag.load(Ordering::Relaxed);
-    let now_low = if low { free < reserve.saturating_add(reserve / AMPLE_SHARE) } else { free < reserve };
+    let now_low = if low { free < reserve.saturating_add(reserve / RECOVERY_MARGIN_DIVISOR) } else { free < reserve };
     if now_low != low {
-        let words = if now_low {
+        let message = if now_low {
             "disk space is low: this replica refuses to lease workers or register new ones"
         } else {
             "there is enough disk space again"
         };
-        tracing::warn!(free, reserve, low = now_low, "{words}");
+        tracing::warn!(free, reserve, low = now_low, "{message}");
         flag.store(now_low, Ordering::Relaxed);
     }
-    if free < reserve.saturating_mul(FOLLOWERS_TIMES) {
+    if free < reserve.saturating_mul(FOLLOWER_LOG_RESERVE_FACTOR) {
         node.keep_no_log_for_followers();
     }
     if !now_low {
@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_standing_still_with_work_queued_is_a_stall() {
+    fn stall_requires_pending_work_and_no_progress() {
         let start = Instant::now();
         let after = |seconds| start + Duration::from_secs(seconds);
         let mut progress = Progress::default();
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn an_installation_may_take_its_time_but_not_for_ever() {
+    fn snapshot_installation_has_its_own_time_limit() {
         let start = Instant::now();
         let after = |seconds| start + Duration::from_secs(seconds);
         let mut progress = Progress::default();

@@ -21,7 +21,7 @@ use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 use tower::Service as _;
 
-use super::{Console, Open, session};
+use super::{Console, Backend, session};
 use crate::failure::Failure;
 
 /// The maximum size of a request body, which is ample for a pool's settings.
@@ -31,7 +31,7 @@ const TIMEOUT: &str = "10S";
 /// The size of the gRPC message header, which holds a compression flag and the length.
 const FRAME_BYTES: usize = 5;
 /// The services whose write methods the console may call. Leases and sessions are left to jobs and agents.
-const ORDERS: [&str; 4] =
+const WRITABLE_SERVICES: [&str; 4] =
     ["remuda.v1.PoolService", "remuda.v1.WorkerService", "remuda.v1.ClusterService", "remuda.v1.JobService"];
 
 /// The JSON form of an error that is sent to the browser.
@@ -52,14 +52,14 @@ pub(super) async fn call(
     request: Request,
 ) -> Response {
     let Some(open) = console.open.get() else {
-        let waits = console.admin.progress.borrow().clone();
-        return told(&Status::unavailable(format!("this replica is starting: {waits}")));
+        let progress = console.admin.progress.borrow().clone();
+        return error_response(&Status::unavailable(format!("this replica is starting: {progress}")));
     };
     let token = session::token(open, request.headers());
     let token = session::of_here(open, token).await;
     match dispatch(open, console.write, (&service, &method), (token, request)).await {
         Ok(json) => ([(header::CONTENT_TYPE, "application/json")], json).into_response(),
-        Err(status) => told(&status),
+        Err(status) => error_response(&status),
     }
 }
 
@@ -70,10 +70,10 @@ pub(super) fn refusal(status: StatusCode, message: &str) -> Response {
 
 /// Checks that the console may call a method. If `write` is true, write methods are allowed too, subject to the
 /// services' own access checks.
-fn judge(service: &str, method: &str, write: bool) -> Result<(), &'static Reason> {
+fn check_method(service: &str, method: &str, write: bool) -> Result<(), &'static Reason> {
     let reads = method.starts_with("Get") || method.starts_with("List");
     let ours = service.starts_with("remuda.v1.");
-    match (ours && (reads || ORDERS.contains(&service)), reads || write) {
+    match (ours && (reads || WRITABLE_SERVICES.contains(&service)), reads || write) {
         (true, true) => Ok(()),
         (true, false) => Err(reasons::READ_ONLY),
         (false, _) => Err(reasons::UNKNOWN_METHOD),
@@ -81,7 +81,7 @@ fn judge(service: &str, method: &str, write: bool) -> Result<(), &'static Reason
 }
 
 async fn dispatch(
-    open: &Open,
+    open: &Backend,
     write: bool,
     (service, method): (&str, &str),
     (token, request): (Option<HeaderValue>, Request),
@@ -90,7 +90,7 @@ async fn dispatch(
     let known = UnaryCall::find(service, method);
     let known = known.ok_or_else(|| refused(reasons::UNKNOWN_METHOD, format!("no call {service}/{method}")))?;
     // The services authorize signed-in users themselves.
-    judge(service, method, write || token.is_some()).map_err(|reason| refused(reason, reason.meaning.to_owned()))?;
+    check_method(service, method, write || token.is_some()).map_err(|reason| refused(reason, reason.meaning.to_owned()))?;
     let json = to_bytes(request.into_body(), REQUEST_BYTES_MAX).await;
     let json = json.map_err(|error| refused(reasons::MESSAGE_TOO_LARGE, error.to_string()))?;
     let message = known.request(&json).map_err(|error| refused(reasons::MALFORMED_MESSAGE, error.to_string()))?;
@@ -99,7 +99,7 @@ async fn dispatch(
 }
 
 /// Sends an encoded request to the gRPC services in-process and returns the encoded response.
-async fn send(open: &Open, path: &str, token: Option<HeaderValue>, message: &[u8]) -> Result<Vec<u8>, Status> {
+async fn send(open: &Backend, path: &str, token: Option<HeaderValue>, message: &[u8]) -> Result<Vec<u8>, Status> {
     let length = u32::try_from(message.len()).map_err(|_| Status::out_of_range("the request is too long"))?;
     let framed = [[0].as_slice(), length.to_be_bytes().as_slice(), message].concat();
     let mut request = Request::new(Body::from(framed));
@@ -132,7 +132,7 @@ async fn send(open: &Open, path: &str, token: Option<HeaderValue>, message: &[u8
 }
 
 /// Converts a gRPC status into a JSON error response.
-pub(super) fn told(status: &Status) -> Response {
+pub(super) fn error_response(status: &Status) -> Response {
     let details = status.get_error_details();
     let info = details.error_info();
     let remedy = details.help().and_then(|help| help.links.first()).map(|link| link.description.clone());
@@ -171,15 +171,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_the_setting_it_only_reads_and_leases_stay_with_their_jobs() {
-        let judged = |service: &str, method: &str, write| {
-            judge(&format!("remuda.v1.{service}"), method, write).map_err(|reason| reason.name)
+    fn writes_need_the_setting_and_never_include_lease_calls() {
+        let check = |service: &str, method: &str, write| {
+            check_method(&format!("remuda.v1.{service}"), method, write).map_err(|reason| reason.name)
         };
         for write in [false, true] {
-            assert_eq!(judged("WorkerService", "ListWorkers", write), Ok(()));
-            assert_eq!(judged("LeaseService", "GetReturn", write), Ok(()));
-            assert_eq!(judged("LeaseService", "AcquireWorker", write), Err("UNKNOWN_METHOD"));
-            assert_eq!(judged("AgentService", "OpenSession", write), Err("UNKNOWN_METHOD"));
+            assert_eq!(check("WorkerService", "ListWorkers", write), Ok(()));
+            assert_eq!(check("LeaseService", "GetReturn", write), Ok(()));
+            assert_eq!(check("LeaseService", "AcquireWorker", write), Err("UNKNOWN_METHOD"));
+            assert_eq!(check("AgentService", "OpenSession", write), Err("UNKNOWN_METHOD"));
         }
         for (service, method) in [
             ("WorkerService", "DrainWorker"),
@@ -187,16 +187,16 @@ mod tests {
             ("PoolService", "DeletePool"),
             ("ClusterService", "TransferLeader"),
         ] {
-            assert_eq!(judged(service, method, false), Err("READ_ONLY"), "{method}");
-            assert_eq!(judged(service, method, true), Ok(()), "{method}");
+            assert_eq!(check(service, method, false), Err("READ_ONLY"), "{method}");
+            assert_eq!(check(service, method, true), Ok(()), "{method}");
         }
-        assert_eq!(judge("remuda.agent.v1.ExecutionService", "GetExecution", true), Err(reasons::UNKNOWN_METHOD));
+        assert_eq!(check_method("remuda.agent.v1.ExecutionService", "GetExecution", true), Err(reasons::UNKNOWN_METHOD));
     }
 
     #[tokio::test]
     async fn an_error_says_what_to_do() {
         let failure = Failure::new(reasons::STALE_LEASE, "another job holds it").with("job_id", "j2");
-        let response = told(&failure.status(&remuda_wire::v1::ResponseHeader::default()));
+        let response = error_response(&failure.status(&remuda_wire::v1::ResponseHeader::default()));
         assert_eq!(response.status(), StatusCode::BAD_REQUEST);
         let body = to_bytes(response.into_body(), 1 << 16).await.unwrap();
         let problem: serde_json::Value = serde_json::from_slice(&body).unwrap();

@@ -47,25 +47,25 @@ pub(super) static BUILD: LazyLock<String> = LazyLock::new(|| {
 
 /// Serves `index.html`.
 pub(super) async fn index(headers: HeaderMap) -> Response {
-    answer("index.html", &headers)
+    serve_file("index.html", &headers)
 }
 
 /// Serves the embedded file at `path`.
 pub(super) async fn file(Path(path): Path<String>, headers: HeaderMap) -> Response {
-    answer(&path, &headers)
+    serve_file(&path, &headers)
 }
 
-fn answer(path: &str, headers: &HeaderMap) -> Response {
+fn serve_file(path: &str, headers: &HeaderMap) -> Response {
     let Some(file) = FILES.iter().find(|file| file.path == path) else {
         return (StatusCode::NOT_FOUND, "the console has no such file\n").into_response();
     };
     let tag = format!("\"{}\"", *BUILD);
     let known = headers.get(header::IF_NONE_MATCH).is_some_and(|known| known.as_bytes() == tag.as_bytes());
-    let about = [(header::ETAG, tag), (header::CACHE_CONTROL, "no-cache".to_owned())];
+    let cache_headers = [(header::ETAG, tag), (header::CACHE_CONTROL, "no-cache".to_owned())];
     if known {
-        return (StatusCode::NOT_MODIFIED, about).into_response();
+        return (StatusCode::NOT_MODIFIED, cache_headers).into_response();
     }
-    (about, [(header::CONTENT_TYPE, file.kind)], file.bytes).into_response()
+    (cache_headers, [(header::CONTENT_TYPE, file.kind)], file.bytes).into_response()
 }
 
 #[cfg(test)]
@@ -77,13 +77,13 @@ mod tests {
     /// Returns the paths that a JavaScript module imports.
     fn imports(file: &File) -> Vec<String> {
         let text = std::str::from_utf8(file.bytes).expect("modules are text");
-        let folder = file.path.rsplit_once('/').map_or("", |(folder, _)| folder);
+        let directory = file.path.rsplit_once('/').map_or("", |(directory, _)| directory);
         let named = text.split(" from \"").skip(1).map(|rest| rest.split('"').next().expect("a name ends"));
         named
             .map(|name| match (name.strip_prefix("../"), name.strip_prefix("./")) {
                 (Some(above), _) => above.to_owned(),
-                (_, Some(beside)) if folder.is_empty() => beside.to_owned(),
-                (_, Some(beside)) => format!("{folder}/{beside}"),
+                (_, Some(sibling)) if directory.is_empty() => sibling.to_owned(),
+                (_, Some(sibling)) => format!("{directory}/{sibling}"),
                 (None, None) => panic!("{} imports {name} from elsewhere", file.path),
             })
             .collect()
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_becomes_markup() {
+    fn scripts_never_insert_raw_html() {
         for file in FILES.iter().filter(|file| file.path.ends_with(".js")) {
             let text = std::str::from_utf8(file.bytes).expect("modules are text");
             for way in ["innerHTML", "outerHTML", "insertAdjacentHTML", "document.write", "eval(", "DOMParser"] {
@@ -109,12 +109,12 @@ mod tests {
     }
 
     #[test]
-    fn a_browser_that_has_it_gets_nothing_again() {
-        let first = answer("style.css", &HeaderMap::new());
+    fn matching_etag_returns_not_modified() {
+        let first = serve_file("style.css", &HeaderMap::new());
         assert_eq!(first.status(), StatusCode::OK);
         assert_eq!(first.headers()["content-type"], "text/css; charset=utf-8");
         let known = [(header::IF_NONE_MATCH, first.headers()["etag"].clone())].into_iter().collect();
-        assert_eq!(answer("style.css", &known).status(), StatusCode::NOT_MODIFIED);
-        assert_eq!(answer("nothing.css", &known).status(), StatusCode::NOT_FOUND);
+        assert_eq!(serve_file("style.css", &known).status(), StatusCode::NOT_MODIFIED);
+        assert_eq!(serve_file("nothing.css", &known).status(), StatusCode::NOT_FOUND);
     }
 }

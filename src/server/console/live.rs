@@ -46,15 +46,15 @@ mod limits {
     use std::time::Duration;
 
     /// The interval at which changes are batched. People cannot follow faster updates.
-    pub(super) const GATHER: Duration = Duration::from_millis(250);
+    pub(super) const BATCH_INTERVAL: Duration = Duration::from_millis(250);
     /// The interval at which pool counts are checked for changes.
-    pub(super) const STATE: Duration = Duration::from_secs(1);
+    pub(super) const STATE_POLL_INTERVAL: Duration = Duration::from_secs(1);
     /// The interval at which unchanged state is sent again, so that the page knows it is still current.
-    pub(super) const STATE_AGAIN: Duration = Duration::from_secs(5);
+    pub(super) const STATE_RESEND_INTERVAL: Duration = Duration::from_secs(5);
     /// The maximum number of revisions read from the hub at once.
-    pub(super) const BATCHES: usize = 1_024;
+    pub(super) const MAX_BATCHES: usize = 1_024;
     /// The maximum number of routine or other events in one message. Larger bursts are better read on the events page.
-    pub(super) const EVENTS: usize = 2_000;
+    pub(super) const MAX_EVENTS: usize = 2_000;
 }
 
 /// The fields of workers that the console shows in lists; `web/api.js` asks for the same.
@@ -83,7 +83,7 @@ static MASK: LazyLock<ReadMask> = LazyLock::new(|| ReadMask::new("remuda.v1.Work
 
 /// The query parameters of `/api/live`.
 #[derive(Debug, Default, Deserialize)]
-pub(super) struct Asked {
+pub(super) struct LiveQuery {
     /// A comma-separated list of the pools whose workers are displayed, or `-` for all.
     #[serde(default)]
     pools: String,
@@ -100,12 +100,12 @@ pub(super) struct Asked {
 
 /// The pools whose workers the page displays.
 #[derive(Debug, PartialEq, Eq)]
-enum Shown {
+enum DisplayedPools {
     All,
     Of(BTreeSet<PoolId>),
 }
 
-impl Shown {
+impl DisplayedPools {
     fn new(pools: &str) -> Self {
         let named = pools.split(',').filter(|pool| name::is_id(pool)).map(PoolId::from);
         if pools == "-" { Self::All } else { Self::Of(named.collect()) }
@@ -122,7 +122,7 @@ impl Shown {
 /// Handles `GET /api/live` by opening the event stream.
 pub(super) async fn live(
     State(console): State<Arc<Console>>,
-    Query(asked): Query<Asked>,
+    Query(query): Query<LiveQuery>,
     headers: HeaderMap,
 ) -> Response {
     let Some(open) = console.open.get() else {
@@ -134,8 +134,8 @@ pub(super) async fn live(
         Err(failure) => return call::error_response(&open.replica.status(failure)),
     };
     // A browser that reconnects automatically sends the last message's id in a header.
-    let resumed = headers.get("last-event-id").and_then(|id| id.to_str().ok()).unwrap_or(&asked.after);
-    let stream = Live::new(open.replica.clone(), caller, &console, (&asked, resumed));
+    let resumed = headers.get("last-event-id").and_then(|id| id.to_str().ok()).unwrap_or(&query.after);
+    let stream = LiveStream::new(open.replica.clone(), caller, &console, (&query, resumed));
     let messages = stream::unfold(stream, |mut live| async move {
         let message = live.next().await?;
         Some((Ok::<_, Infallible>(message), live))
@@ -147,7 +147,7 @@ pub(super) async fn live(
 
 /// The changes collected since the previous message.
 #[derive(Default)]
-struct News {
+struct Changes {
     /// The displayed workers that have changed.
     workers: BTreeSet<WorkerId>,
     events: Vec<Value>,
@@ -158,7 +158,7 @@ struct News {
 }
 
 /// The state of one browser's event stream.
-struct Live {
+struct LiveStream {
     replica: Arc<Replica>,
     caller: Arc<Caller>,
     /// The pools that the caller may access. Events without a pool are sent only to callers with access to all pools.
@@ -167,8 +167,8 @@ struct Live {
     write: bool,
     encrypted: bool,
     /// The `pools` parameter, echoed back so that the page knows which workers the stream covers.
-    pools_asked: String,
-    shown: Shown,
+    requested_pools: String,
+    shown: DisplayedPools,
     routine: bool,
     brief: bool,
     /// The next revision to process.
@@ -176,14 +176,14 @@ struct Live {
     ready: VecDeque<String>,
     ticks: Interval,
     /// The pool state that was last sent. `state_sent_at` holds the time.
-    seen: Value,
-    told_at: Option<Instant>,
-    looked_at: Instant,
+    last_state: Value,
+    state_sent_at: Option<Instant>,
+    state_polled_at: Instant,
     _watching: OpenWatch,
 }
 
-impl Live {
-    fn new(replica: Arc<Replica>, caller: Arc<Caller>, console: &Console, (asked, resumed): (&Asked, &str)) -> Self {
+impl LiveStream {
+    fn new(replica: Arc<Replica>, caller: Arc<Caller>, console: &Console, (query, resumed): (&LiveQuery, &str)) -> Self {
         let (own, role) = replica.node.read(|state| (caller.scope(state), caller.role(state)));
         let head = replica.hub.head();
         let mut ready = VecDeque::new();
@@ -198,16 +198,16 @@ impl Live {
             encrypted: console.encrypted,
             write: role.map_or(console.write, |role| (Role::Operator..=Role::Admin).contains(&role)),
             caller,
-            pools_asked: asked.pools.clone(),
-            shown: Shown::new(&asked.pools),
-            routine: asked.routine == "1",
-            brief: asked.brief == "1",
+            requested_pools: query.pools.clone(),
+            shown: DisplayedPools::new(&query.pools),
+            routine: query.routine == "1",
+            brief: query.brief == "1",
             next,
             ready,
-            ticks: ticks::every(limits::GATHER),
-            seen: Value::Null,
-            told_at: None,
-            looked_at: Instant::now(),
+            ticks: ticks::every(limits::BATCH_INTERVAL),
+            last_state: Value::Null,
+            state_sent_at: None,
+            state_polled_at: Instant::now(),
             _watching: replica.metrics.open_watch("console"),
             replica,
         }
@@ -216,15 +216,15 @@ impl Live {
     /// Returns the next message, or `None` when a brief stream has caught up, access has ended or the replica closes.
     async fn next(&mut self) -> Option<String> {
         loop {
-            let begins = self.told_at.is_none();
-            if self.told_at.is_none() || self.looked_at.elapsed() >= limits::STATE {
+            let begins = self.state_sent_at.is_none();
+            if self.state_sent_at.is_none() || self.state_polled_at.elapsed() >= limits::STATE_POLL_INTERVAL {
                 // The account may have been removed since the stream opened. The browser gets the error when it
                 // reconnects.
                 self.caller.ask(&self.replica.node, About::None).ok()?;
-                self.look();
+                self.poll_state();
             }
             if begins && self.brief {
-                self.gather();
+                self.collect_changes();
             }
             if let Some(message) = self.ready.pop_front() {
                 return Some(message);
@@ -236,28 +236,28 @@ impl Live {
                 _ = self.ticks.tick() => {}
                 () = self.replica.closing.cancelled() => return None,
             }
-            self.gather();
+            self.collect_changes();
         }
     }
 
     /// Queues a `state` message if one is due, and a `stale` message if this replica has no leader.
-    fn look(&mut self) {
-        self.looked_at = Instant::now();
+    fn poll_state(&mut self) {
+        self.state_polled_at = Instant::now();
         let stale = !self.replica.health.has_contact();
         if stale {
             let age = self.replica.node.clock().contact_age().map_or(0, |age| age.as_millis());
             self.ready.push_back(message("stale", None, &json!({ "ageMs": u64::try_from(age).unwrap_or(u64::MAX) })));
         }
-        let seen = json!({ "pools": self.pools(), "stale": stale });
-        let lately = self.told_at.is_some_and(|at| at.elapsed() < limits::STATE_AGAIN);
-        if lately && seen == self.seen {
+        let last_state = json!({ "pools": self.pools(), "stale": stale });
+        let sent_recently = self.state_sent_at.is_some_and(|at| at.elapsed() < limits::STATE_RESEND_INTERVAL);
+        if sent_recently && last_state == self.last_state {
             return;
         }
         let header = self.replica.header(self.replica.node.applied().borrow().revision, stale);
         let state = json!({
             "header": to_json("remuda.v1.ResponseHeader", &header),
-            "pools": seen["pools"],
-            "shown": self.pools_asked,
+            "pools": last_state["pools"],
+            "shown": self.requested_pools,
             "write": self.write,
             "encrypted": self.encrypted,
             "account": self.caller.account().map(|_| self.caller.name()),
@@ -265,12 +265,12 @@ impl Live {
         });
         // All processed changes are already queued, so the stream can be resumed from this message.
         self.ready.push_back(message("state", Some(&self.token()), &state));
-        (self.seen, self.told_at) = (seen, Some(Instant::now()));
+        (self.last_state, self.state_sent_at) = (last_state, Some(Instant::now()));
     }
 
     /// Returns the caller's pools with their counts but without their settings.
     fn pools(&self) -> Vec<Value> {
-        let few = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
+        let to_u32 = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
         let pools = self.replica.node.read(|state| {
             let shown = state.pools().filter(|pool| pool.closed.is_none() && self.own.covers(&pool.id));
             let pools = shown.map(|pool| {
@@ -278,8 +278,8 @@ impl Live {
                 v1::Pool {
                     name: name::pool_name(&pool.id),
                     etag: pool.generation.to_string(),
-                    workers: Some(counts_out(counts.by_state.map(few))),
-                    waiting: few(counts.waiting),
+                    workers: Some(counts_out(counts.by_state.map(to_u32))),
+                    waiting: to_u32(counts.waiting),
                     ..Default::default()
                 }
             });
@@ -289,26 +289,26 @@ impl Live {
     }
 
     /// Queues messages for the changes since the previous call.
-    fn gather(&mut self) {
-        let mut news = News::default();
+    fn collect_changes(&mut self) {
+        let mut changes = Changes::default();
         loop {
-            match self.replica.hub.since(self.next, limits::BATCHES) {
+            match self.replica.hub.since(self.next, limits::MAX_BATCHES) {
                 RecentEvents::Earlier => {
                     self.next = Revision(self.replica.hub.head().0 + 1);
                     self.ready.push_back(message("gone", Some(&self.token()), &json!({})));
                     return;
                 }
                 RecentEvents::Batches { batches, through } => {
-                    batches.iter().for_each(|batch| self.take(batch, &mut news));
+                    batches.iter().for_each(|batch| self.take(batch, &mut changes));
                     self.next = self.next.max(Revision(through.0 + 1));
-                    if batches.len() < limits::BATCHES {
+                    if batches.len() < limits::MAX_BATCHES {
                         break;
                     }
                 }
             }
         }
         let token = self.token();
-        let News { workers, events, routine, more } = news;
+        let Changes { workers, events, routine, more } = changes;
         let happened = !events.is_empty() || !routine.is_empty();
         if !workers.is_empty() {
             let changed: Vec<WorkerId> = workers.into_iter().collect();
@@ -327,19 +327,19 @@ impl Live {
         }
     }
 
-    fn take(&self, batch: &Batch, news: &mut News) {
+    fn take(&self, batch: &Batch, changes: &mut Changes) {
         let is_own = |event: &Event| pool_of(&event.fact).map_or(self.own.is_all(), |pool| self.own.covers(pool));
         for (ordinal, event) in (0_u32..).zip(batch.events.iter()).filter(|(_, event)| is_own(event)) {
-            news.workers.extend(event.fact.worker().filter(|worker| self.shown.has(worker)).cloned());
+            changes.workers.extend(event.fact.worker().filter(|worker| self.shown.has(worker)).cloned());
             let routine = is_routine(&event.fact);
-            let told = if routine { &mut news.routine } else { &mut news.events };
+            let list = if routine { &mut changes.routine } else { &mut changes.events };
             if routine && !self.routine {
                 continue;
             }
-            if told.len() < limits::EVENTS {
-                told.extend(to_json("remuda.v1.Event", &event_out(batch.revision, ordinal, event)));
+            if list.len() < limits::MAX_EVENTS {
+                list.extend(to_json("remuda.v1.Event", &event_out(batch.revision, ordinal, event)));
             } else {
-                news.more = true;
+                changes.more = true;
             }
         }
     }
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn a_made_up_id_is_none() {
+    fn rejects_forged_message_ids() {
         let of = |cluster, revision| revision_of("a", &resume::token(cluster, Revision(revision)));
         assert_eq!(of("a", 7), Some(Revision(7)));
         assert_eq!([of("b", 7), of("a", u64::MAX), revision_of("a", "x")], [None; 3]);
@@ -384,10 +384,10 @@ mod tests {
     #[test]
     fn a_page_names_the_pools_that_it_shows() {
         let of = |pool: &str| WorkerId::new(pool, "w");
-        assert!(Shown::new("-").has(&of("ci")));
-        let some = Shown::new("ci,gpu,Not an id");
+        assert!(DisplayedPools::new("-").has(&of("ci")));
+        let some = DisplayedPools::new("ci,gpu,Not an id");
         assert!(some.has(&of("ci")) && some.has(&of("gpu")) && !some.has(&of("mac")));
-        assert_eq!(Shown::new(""), Shown::Of(BTreeSet::new()));
+        assert_eq!(DisplayedPools::new(""), DisplayedPools::Of(BTreeSet::new()));
     }
 
     #[test]

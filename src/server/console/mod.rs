@@ -44,11 +44,11 @@ pub struct Console {
     encrypted: bool,
     /// The host names under which the console may be opened, in lower case and without ports.
     names: Vec<String>,
-    open: OnceLock<Open>,
+    open: OnceLock<Backend>,
 }
 
 /// The parts of the console that exist once the replica serves clients.
-struct Open {
+struct Backend {
     replica: Arc<Replica>,
     services: CallMiddleware<Routes>,
 }
@@ -67,7 +67,7 @@ impl Console {
     pub fn open(&self, replica: Arc<Replica>, routes: Routes) {
         let services = CallMiddleware::new(routes, replica.clone(), Party::new(Origin::Pages, None));
         // A replica starts serving only once, so the cell is empty.
-        let _ = self.open.set(Open { replica, services });
+        let _ = self.open.set(Backend { replica, services });
     }
 }
 
@@ -81,7 +81,7 @@ pub fn router(console: Arc<Console>) -> Router {
         .route("/console/", get(files::index))
         .route("/console/{*path}", get(files::file))
         .route("/api/live", get(live::live))
-        .route("/api/session", post(session::sign))
+        .route("/api/session", post(session::sign_in_or_out))
         .route("/api/{service}/{method}", post(call::call))
         .route_layer(from_fn_with_state(console.clone(), origin::check))
         .with_state(console)

@@ -17,7 +17,7 @@ use super::{Console, call};
 
 /// Security headers added to every response. They allow scripts only from this origin and prevent text from being
 /// parsed as HTML.
-const HEADERS: [(&str, &str); 5] = [
+const SECURITY_HEADERS: [(&str, &str); 5] = [
     (
         "content-security-policy",
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; \
@@ -30,12 +30,12 @@ const HEADERS: [(&str, &str); 5] = [
 ];
 
 /// The error for a `Host` header that matches none of this replica's names.
-const OTHER_NAME: &str = "the Host header does not match any name of this replica. If browsers reach it under that name, add it to \
+const UNKNOWN_HOST_MESSAGE: &str = "the Host header does not match any name of this replica. If browsers reach it under that name, add it to \
                           console.hosts. If a proxy has changed the header, let it pass on what the browser sent: in nginx, \
                           `proxy_set_header Host $http_host`";
 /// The error for an `Origin` that differs from `Host`, which indicates a foreign page or a proxy that rewrites the
 /// header.
-const OTHER_HOST: &str = "the origin of the page does not match the Host header. If there is a proxy, let it pass on the \
+const ORIGIN_MISMATCH_MESSAGE: &str = "the origin of the page does not match the Host header. If there is a proxy, let it pass on the \
                           Host that the browser sent: in nginx, `proxy_set_header Host $http_host`";
 
 /// The HTTP status and message of a rejected request.
@@ -43,19 +43,19 @@ type Refusal = (StatusCode, &'static str);
 
 /// Middleware that rejects requests with an unknown host or a foreign origin, and adds the security headers.
 pub(super) async fn check(State(console): State<Arc<Console>>, request: Request, next: Next) -> Response {
-    let of_api = request.uri().path().starts_with("/api/");
-    let judged = judge_name(&console.names, request.headers());
-    let judged = judged.and_then(|()| if of_api { judge_page(request.method(), request.headers()) } else { Ok(()) });
-    let mut response = match judged {
+    let is_api = request.uri().path().starts_with("/api/");
+    let checked = check_host(&console.names, request.headers());
+    let checked = checked.and_then(|()| if is_api { check_origin(request.method(), request.headers()) } else { Ok(()) });
+    let mut response = match checked {
         Ok(()) => next.run(request).await,
-        Err((status, message)) if of_api => call::refusal(status, message),
+        Err((status, message)) if is_api => call::refusal(status, message),
         Err((status, message)) => (status, format!("{message}\n")).into_response(),
     };
     let headers = response.headers_mut();
-    for (name, value) in HEADERS {
+    for (name, value) in SECURITY_HEADERS {
         headers.insert(name, HeaderValue::from_static(value));
     }
-    if of_api {
+    if is_api {
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     }
     response
@@ -91,15 +91,15 @@ pub(super) fn is_secure(headers: &HeaderMap) -> bool {
 }
 
 /// Rejects requests whose `Host` is neither loopback nor one of this replica's names.
-fn judge_name(names: &[String], headers: &HeaderMap) -> Result<(), Refusal> {
+fn check_host(names: &[String], headers: &HeaderMap) -> Result<(), Refusal> {
     if is_loopback(headers) || names.contains(&name(headers)) {
         return Ok(());
     }
-    Err((StatusCode::MISDIRECTED_REQUEST, OTHER_NAME))
+    Err((StatusCode::MISDIRECTED_REQUEST, UNKNOWN_HOST_MESSAGE))
 }
 
 /// Rejects API requests that do not come from a console page.
-fn judge_page(method: &Method, headers: &HeaderMap) -> Result<(), Refusal> {
+fn check_origin(method: &Method, headers: &HeaderMap) -> Result<(), Refusal> {
     const FOREIGN: Refusal = (StatusCode::FORBIDDEN, "only the console's own pages may call this");
     let site = text(headers, "sec-fetch-site");
     if site.is_some_and(|site| site != "same-origin") {
@@ -115,10 +115,10 @@ fn judge_page(method: &Method, headers: &HeaderMap) -> Result<(), Refusal> {
     let origin = text(headers, header::ORIGIN).unwrap_or_default();
     let from = origin.strip_prefix("http://").or_else(|| origin.strip_prefix("https://"));
     let Some(from) = from.filter(|_| text(headers, "remuda-console") == Some("1")) else { return Err(FOREIGN) };
-    let asked = text(headers, header::HOST).unwrap_or_default();
+    let requested_host = text(headers, header::HOST).unwrap_or_default();
     // Proxies may strip the port. If the browser reports a same-origin request, matching host names are enough.
-    let own = from.eq_ignore_ascii_case(asked) || (site.is_some() && host(from).eq_ignore_ascii_case(host(asked)));
-    if own { Ok(()) } else { Err((StatusCode::FORBIDDEN, OTHER_HOST)) }
+    let own = from.eq_ignore_ascii_case(requested_host) || (site.is_some() && host(from).eq_ignore_ascii_case(host(requested_host)));
+    if own { Ok(()) } else { Err((StatusCode::FORBIDDEN, ORIGIN_MISMATCH_MESSAGE)) }
 }
 
 #[cfg(test)]
@@ -133,19 +133,19 @@ mod tests {
     }
 
     #[test]
-    fn only_names_of_this_replica_are_answered() {
+    fn rejects_unknown_host_names() {
         let names = ["r-1.example".to_owned(), "10.0.0.1".to_owned(), "proxy".to_owned()];
-        let judged = |host| judge_name(&names, &headers(&[("host", host)])).map_err(|(status, _)| status);
+        let checked = |host| check_host(&names, &headers(&[("host", host)])).map_err(|(status, _)| status);
         let good =
             ["127.0.0.1:7402", "127.9.9.9", "[::1]:7402", "localhost:1", "LOCALHOST", "R-1.example:80", "10.0.0.1"];
         for host in good {
-            assert_eq!(judged(host), Ok(()), "{host}");
+            assert_eq!(checked(host), Ok(()), "{host}");
         }
         for host in ["", "evil.example", "localhost.evil.example", "127.0.0.1.evil.example", "10.0.0.2", "[::2]", "r-1"]
         {
-            assert_eq!(judged(host), Err(StatusCode::MISDIRECTED_REQUEST), "{host}");
+            assert_eq!(checked(host), Err(StatusCode::MISDIRECTED_REQUEST), "{host}");
         }
-        assert!(judge_name(&names, &HeaderMap::new()).is_err());
+        assert!(check_host(&names, &HeaderMap::new()).is_err());
     }
 
     #[test]
@@ -157,7 +157,7 @@ mod tests {
             ("remuda-console", "1"),
             ("sec-fetch-site", "same-origin"),
         ];
-        let judged = |change: Option<(&'static str, &'static str)>| {
+        let checked = |change: Option<(&'static str, &'static str)>| {
             let mut page = headers(&PAGE);
             if let Some((name, value)) = change {
                 page.remove(name);
@@ -165,11 +165,11 @@ mod tests {
                     page.insert(name, HeaderValue::from_static(value));
                 }
             }
-            judge_page(&Method::POST, &page).map_err(|(status, _)| status.as_u16())
+            check_origin(&Method::POST, &page).map_err(|(status, _)| status.as_u16())
         };
-        assert_eq!(judged(None), Ok(()));
-        assert_eq!(judged(Some(("sec-fetch-site", ""))), Ok(()), "browsers send it only in secure contexts");
-        assert_eq!(judged(Some(("host", "127.0.0.1"))), Ok(()), "proxies may take the port away");
+        assert_eq!(checked(None), Ok(()));
+        assert_eq!(checked(Some(("sec-fetch-site", ""))), Ok(()), "browsers send it only in secure contexts");
+        assert_eq!(checked(Some(("host", "127.0.0.1"))), Ok(()), "proxies may take the port away");
         for (name, value, status) in [
             ("host", "localhost:7402", 403),
             ("origin", "", 403),
@@ -181,7 +181,7 @@ mod tests {
             ("content-type", "", 415),
             ("content-type", "text/plain", 415),
         ] {
-            assert_eq!(judged(Some((name, value))), Err(status), "{name}: {value}");
+            assert_eq!(checked(Some((name, value))), Err(status), "{name}: {value}");
         }
         // Without `sec-fetch-site`, only the port distinguishes another page on the same machine.
         let mut plain = headers(&PAGE);
@@ -189,9 +189,9 @@ mod tests {
         for (name, value) in [("host", "127.0.0.1"), ("origin", "http://127.0.0.1:7403")] {
             let mut other = plain.clone();
             other.insert(name, HeaderValue::from_static(value));
-            assert_eq!(judge_page(&Method::POST, &other), Err((StatusCode::FORBIDDEN, OTHER_HOST)), "{name}");
+            assert_eq!(check_origin(&Method::POST, &other), Err((StatusCode::FORBIDDEN, ORIGIN_MISMATCH_MESSAGE)), "{name}");
         }
-        let stream = |site| judge_page(&Method::GET, &headers(&[("sec-fetch-site", site)]));
+        let stream = |site| check_origin(&Method::GET, &headers(&[("sec-fetch-site", site)]));
         assert!(stream("same-origin").is_ok() && stream("cross-site").is_err());
     }
 }

@@ -14,33 +14,33 @@ use axum::response::{AppendHeaders, IntoResponse, Response};
 use remuda_wire::token::AccessToken;
 use serde::Deserialize;
 
-use super::{Console, Open, call, origin};
+use super::{Console, Backend, call, origin};
 use crate::access::{Caller, Origin, Refused};
 use crate::failure::Failure;
 
 /// The cookie name prefix over HTTPS. Browsers accept a `__Host-` cookie only over TLS and send it to no other host.
-const SECURE: &str = "__Host-remuda";
+const SECURE_COOKIE_PREFIX: &str = "__Host-remuda";
 /// The cookie name prefix without TLS, which is allowed only on loopback.
-const PLAIN: &str = "remuda";
+const PLAIN_COOKIE_PREFIX: &str = "remuda";
 /// The lifetime of the cookie, long enough for one working day.
-const KEPT: Duration = Duration::from_secs(12 * 3_600);
+const COOKIE_LIFETIME: Duration = Duration::from_secs(12 * 3_600);
 /// How long to wait when authenticating a token that this replica does not know yet.
-const PATIENCE: Duration = Duration::from_secs(5);
+const AUTH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The method whose access rule decides who may view the console.
-const LOOKS: &str = "/remuda.v1.EventService/WatchEvents";
+const VIEW_METHOD: &str = "/remuda.v1.EventService/WatchEvents";
 
 /// The body of a sign-in request.
 #[derive(Deserialize)]
-pub(super) struct Given {
+pub(super) struct SignInRequest {
     /// The access token; empty to sign out.
     token: String,
 }
 
 /// Handles `POST /api/session`, which signs a user in or out.
-pub(super) async fn sign(
+pub(super) async fn sign_in_or_out(
     State(console): State<Arc<Console>>,
     headers: HeaderMap,
-    Json(Given { token }): Json<Given>,
+    Json(SignInRequest { token }): Json<SignInRequest>,
 ) -> Response {
     let Some(open) = console.open.get() else {
         return call::refusal(StatusCode::SERVICE_UNAVAILABLE, "this replica is starting");
@@ -51,24 +51,24 @@ pub(super) async fn sign(
     }
     let cluster = open.replica.node.cluster_id();
     // A legacy cookie has no cluster id in its name, so clear it only if its token belongs to this cluster.
-    let earlier = match named(&headers, "") {
+    let earlier = match token_from_cookie(&headers, "") {
         Some(token) => is_known(open, token).await,
         None => false,
     };
     if token.is_empty() {
-        return kept((&cluster, secure), ("", Duration::ZERO), earlier);
+        return set_cookie_response((&cluster, secure), ("", Duration::ZERO), earlier);
     }
-    let Some(token) = personal(&token) else {
+    let Some(token) = parse_user_token(&token) else {
         return call::refusal(StatusCode::BAD_REQUEST, "this is not the access token of a person or a program");
     };
     match identify(open, header_of(&token)).await {
-        Ok(_) => kept((&cluster, secure), (&token.text(), KEPT), earlier),
+        Ok(_) => set_cookie_response((&cluster, secure), (&token.text(), COOKIE_LIFETIME), earlier),
         Err(failure) => call::error_response(&open.replica.status(failure)),
     }
 }
 
 /// Parses an access token. Returns `None` if it is malformed or belongs to an agent.
-fn personal(text: &str) -> Option<AccessToken> {
+fn parse_user_token(text: &str) -> Option<AccessToken> {
     AccessToken::parse(text).ok().filter(|token| token.account().agent().is_none())
 }
 
@@ -76,15 +76,15 @@ fn personal(text: &str) -> Option<AccessToken> {
 ///
 /// Browsers send a loopback cookie to every port, so it may belong to another cluster. Such a token must not lock the
 /// user out of an open cluster.
-pub(super) async fn of_here(open: &Open, token: Option<HeaderValue>) -> Option<HeaderValue> {
+pub(super) async fn usable_token(open: &Backend, token: Option<HeaderValue>) -> Option<HeaderValue> {
     let token = token?;
     (open.replica.access.is_required() || is_known(open, token.clone()).await).then_some(token)
 }
 
 /// Returns `true` if the token belongs to an account of this cluster that may view the console.
-async fn is_known(open: &Open, token: HeaderValue) -> bool {
-    let (access, deadline) = (&open.replica.access, Instant::now() + PATIENCE);
-    access.identify(&open.replica.node, (LOOKS, Some(token)), Origin::Pages, deadline).await.is_ok()
+async fn is_known(open: &Backend, token: HeaderValue) -> bool {
+    let (access, deadline) = (&open.replica.access, Instant::now() + AUTH_TIMEOUT);
+    access.identify(&open.replica.node, (VIEW_METHOD, Some(token)), Origin::Pages, deadline).await.is_ok()
 }
 
 fn header_of(token: &AccessToken) -> Option<HeaderValue> {
@@ -94,59 +94,59 @@ fn header_of(token: &AccessToken) -> Option<HeaderValue> {
 }
 
 /// Returns the name of a cluster's cookie. An empty `cluster` gives the name that earlier releases use.
-fn cookie_name(begin: &str, cluster: &str) -> String {
-    if cluster.is_empty() { begin.to_owned() } else { format!("{begin}-{cluster}") }
+fn cookie_name(prefix: &str, cluster: &str) -> String {
+    if cluster.is_empty() { prefix.to_owned() } else { format!("{prefix}-{cluster}") }
 }
 
 /// Builds a response that sets the cookie to `text` for the duration `time`, and clears its secure or plain
 /// counterpart. If `earlier` is true, it also clears the cookies of earlier releases.
-fn kept((cluster, secure): (&str, bool), (text, time): (&str, Duration), earlier: bool) -> Response {
-    let cookie = |begin: &str, cluster: &str, text: &str, time: Duration| {
-        let (name, time) = (cookie_name(begin, cluster), time.as_secs());
-        let over_tls = if begin == SECURE { "; Secure" } else { "" };
+fn set_cookie_response((cluster, secure): (&str, bool), (text, time): (&str, Duration), earlier: bool) -> Response {
+    let cookie = |prefix: &str, cluster: &str, text: &str, time: Duration| {
+        let (name, time) = (cookie_name(prefix, cluster), time.as_secs());
+        let over_tls = if prefix == SECURE_COOKIE_PREFIX { "; Secure" } else { "" };
         let cookie = format!("{name}={text}; Path=/; Max-Age={time}; HttpOnly; SameSite=Strict{over_tls}");
         (header::SET_COOKIE, cookie)
     };
-    let (begin, other) = if secure { (SECURE, PLAIN) } else { (PLAIN, SECURE) };
-    let mut cookies = vec![cookie(begin, cluster, text, time), cookie(other, cluster, "", Duration::ZERO)];
+    let (prefix, other) = if secure { (SECURE_COOKIE_PREFIX, PLAIN_COOKIE_PREFIX) } else { (PLAIN_COOKIE_PREFIX, SECURE_COOKIE_PREFIX) };
+    let mut cookies = vec![cookie(prefix, cluster, text, time), cookie(other, cluster, "", Duration::ZERO)];
     if earlier {
-        cookies.extend([SECURE, PLAIN].map(|begin| cookie(begin, "", "", Duration::ZERO)));
+        cookies.extend([SECURE_COOKIE_PREFIX, PLAIN_COOKIE_PREFIX].map(|prefix| cookie(prefix, "", "", Duration::ZERO)));
     }
     (AppendHeaders(cookies), Json(serde_json::json!({}))).into_response()
 }
 
 /// Returns the access token from the request's cookies, as an `authorization` header value.
-pub(super) fn token(open: &Open, headers: &HeaderMap) -> Option<HeaderValue> {
-    of_cluster(&open.replica.node.cluster_id(), headers)
+pub(super) fn token(open: &Backend, headers: &HeaderMap) -> Option<HeaderValue> {
+    token_for_cluster(&open.replica.node.cluster_id(), headers)
 }
 
-fn of_cluster(cluster: &str, headers: &HeaderMap) -> Option<HeaderValue> {
-    named(headers, cluster).or_else(|| named(headers, ""))
+fn token_for_cluster(cluster: &str, headers: &HeaderMap) -> Option<HeaderValue> {
+    token_from_cookie(headers, cluster).or_else(|| token_from_cookie(headers, ""))
 }
 
 /// Returns the access token from the cookie for `cluster`.
-fn named(headers: &HeaderMap, cluster: &str) -> Option<HeaderValue> {
-    let find = |begin: &str| {
-        let wanted = cookie_name(begin, cluster);
+fn token_from_cookie(headers: &HeaderMap, cluster: &str) -> Option<HeaderValue> {
+    let find = |prefix: &str| {
+        let wanted = cookie_name(prefix, cluster);
         // Decode each cookie separately, since other sites on this host may set cookies that are not UTF-8.
         let cookies = headers.get_all(header::COOKIE).iter().flat_map(|all| all.as_bytes().split(|byte| *byte == b';'));
         let mut pairs = cookies.filter_map(|pair| std::str::from_utf8(pair).ok()?.trim().split_once('='));
-        pairs.find_map(|(name, text)| personal(text).filter(|_| name == wanted))
+        pairs.find_map(|(name, text)| parse_user_token(text).filter(|_| name == wanted))
     };
     // Trust the plain cookie only on loopback, because a page on a sibling domain could set it.
-    let plain = || find(PLAIN).filter(|_| origin::is_loopback(headers));
-    header_of(&find(SECURE).or_else(plain)?)
+    let plain = || find(PLAIN_COOKIE_PREFIX).filter(|_| origin::is_loopback(headers));
+    header_of(&find(SECURE_COOKIE_PREFIX).or_else(plain)?)
 }
 
 /// Authenticates a console user.
 ///
 /// # Errors
 /// Fails with TOKEN_NEEDED or another access error.
-pub(super) async fn identify(open: &Open, token: Option<HeaderValue>) -> Result<Arc<Caller>, Failure> {
-    let (access, deadline) = (&open.replica.access, Instant::now() + PATIENCE);
-    let caller = access.identify(&open.replica.node, (LOOKS, token), Origin::Pages, deadline).await;
+pub(super) async fn identify(open: &Backend, token: Option<HeaderValue>) -> Result<Arc<Caller>, Failure> {
+    let (access, deadline) = (&open.replica.access, Instant::now() + AUTH_TIMEOUT);
+    let caller = access.identify(&open.replica.node, (VIEW_METHOD, token), Origin::Pages, deadline).await;
     caller.map_err(|Refused { failure, caller }| {
-        access.record(caller.as_deref(), LOOKS, Origin::Pages, failure.reason.code);
+        access.record(caller.as_deref(), VIEW_METHOD, Origin::Pages, failure.reason.code);
         failure
     })
 }
@@ -155,15 +155,15 @@ pub(super) async fn identify(open: &Open, token: Option<HeaderValue>) -> Result<
 mod tests {
     use super::*;
 
-    const HERE: &str = "a70a";
+    const CLUSTER_ID: &str = "a70a";
 
-    fn with(host: &'static str, cookies: &[&str]) -> Option<String> {
+    fn token_sent(host: &'static str, cookies: &[&str]) -> Option<String> {
         let mut headers = HeaderMap::new();
         headers.insert(header::HOST, HeaderValue::from_static(host));
         for cookie in cookies {
             headers.append(header::COOKIE, HeaderValue::from_str(cookie).unwrap());
         }
-        of_cluster(HERE, &headers).map(|token| token.to_str().unwrap().to_owned())
+        token_for_cluster(CLUSTER_ID, &headers).map(|token| token.to_str().unwrap().to_owned())
     }
 
     #[test]
@@ -172,40 +172,40 @@ mod tests {
         let [alice, bob, agent] = ["alice", "bob", "agents/agent-01"].map(|account| token(account).text());
         let (secure, plain) = (format!("a=b; __Host-remuda-a70a={alice}"), format!("remuda-a70a={bob}; c=d"));
         let [alice, bob] = ["alice", "bob"].map(|account| Some(token(account).header()));
-        assert_eq!(with("r1.example", &[&secure]), alice);
-        assert_eq!(with("r1.example", &[&plain]), None);
-        assert_eq!(with("127.0.0.1:7402", &[&plain]), bob);
-        assert_eq!(with("127.0.0.1:7402", &[&plain, &secure]), alice);
-        assert_eq!(with("127.0.0.1:7402", &[&format!("remuda-a70a={agent}"), "remuda-a70a=x", "remuda-a70a"]), None);
+        assert_eq!(token_sent("r1.example", &[&secure]), alice);
+        assert_eq!(token_sent("r1.example", &[&plain]), None);
+        assert_eq!(token_sent("127.0.0.1:7402", &[&plain]), bob);
+        assert_eq!(token_sent("127.0.0.1:7402", &[&plain, &secure]), alice);
+        assert_eq!(token_sent("127.0.0.1:7402", &[&format!("remuda-a70a={agent}"), "remuda-a70a=x", "remuda-a70a"]), None);
     }
 
     #[test]
-    fn cookies_of_other_clusters_are_theirs_and_those_of_earlier_releases_still_count() {
+    fn ignores_other_clusters_cookies_and_accepts_legacy_ones() {
         let token = |account: &str| AccessToken::new(account.into(), [7; 32]);
         let [alice, bob, carol] = ["alice", "bob", "carol"].map(|account| token(account).text());
         let (ours, other) = (format!("remuda-a70a={alice}"), format!("remuda-b81b={bob}"));
         let earlier = format!("remuda={carol}");
-        assert_eq!(with("127.0.0.1:7402", &[&other, &earlier, &ours]), Some(token("alice").header()));
-        assert_eq!(with("127.0.0.1:7402", &[&other, &earlier]), Some(token("carol").header()));
-        assert_eq!(with("127.0.0.1:7402", &[&other]), None);
+        assert_eq!(token_sent("127.0.0.1:7402", &[&other, &earlier, &ours]), Some(token("alice").header()));
+        assert_eq!(token_sent("127.0.0.1:7402", &[&other, &earlier]), Some(token("carol").header()));
+        assert_eq!(token_sent("127.0.0.1:7402", &[&other]), None);
     }
 
     #[test]
     fn a_browser_keeps_one_cookie_that_no_page_can_read() {
-        for (secure, name, other) in [(true, SECURE, PLAIN), (false, PLAIN, SECURE)] {
-            let answer = kept((HERE, secure), ("text", KEPT), true);
-            let cookies: Vec<_> = answer.headers().get_all(header::SET_COOKIE).iter().collect();
+        for (secure, name, other) in [(true, SECURE_COOKIE_PREFIX, PLAIN_COOKIE_PREFIX), (false, PLAIN_COOKIE_PREFIX, SECURE_COOKIE_PREFIX)] {
+            let response = set_cookie_response((CLUSTER_ID, secure), ("text", COOKIE_LIFETIME), true);
+            let cookies: Vec<_> = response.headers().get_all(header::SET_COOKIE).iter().collect();
             let cookies: Vec<_> = cookies.iter().map(|cookie| cookie.to_str().unwrap()).collect();
             let ours = format!("{name}-a70a=text; Path=/; Max-Age=43200; HttpOnly; SameSite=Strict");
             assert!(cookies[0].starts_with(&ours), "{cookies:?}");
             assert_eq!(cookies[0].ends_with("; Secure"), secure);
-            let ended = [format!("{other}-a70a"), SECURE.to_owned(), PLAIN.to_owned()];
+            let ended = [format!("{other}-a70a"), SECURE_COOKIE_PREFIX.to_owned(), PLAIN_COOKIE_PREFIX.to_owned()];
             for (cookie, name) in cookies[1..].iter().zip(&ended) {
                 assert!(cookie.starts_with(&format!("{name}=; Path=/; Max-Age=0;")), "{cookies:?}");
             }
             assert_eq!(cookies.len(), 4);
             assert_eq!(
-                kept((HERE, secure), ("text", KEPT), false).headers().get_all(header::SET_COOKIE).iter().count(),
+                set_cookie_response((CLUSTER_ID, secure), ("text", COOKIE_LIFETIME), false).headers().get_all(header::SET_COOKIE).iter().count(),
                 2
             );
         }

@@ -6,34 +6,34 @@
 use tonic_types::FieldViolation;
 
 /// The maximum number of invalid fields that are listed individually.
-pub(super) const FIELDS: usize = 20;
+pub(super) const MAX_FIELDS: usize = 20;
 /// The maximum size of the message, which can appear up to four times in one status.
 pub(super) const MESSAGE_BYTES: usize = 700;
 /// The maximum size of one metadata value.
-pub(super) const FACT_BYTES: usize = 500;
+pub(super) const METADATA_VALUE_BYTES: usize = 500;
 /// The maximum total size of all field violations.
 const VIOLATIONS_BYTES: usize = 2_000;
 /// The maximum size of one violation's field name or description.
 const VIOLATION_BYTES: usize = 250;
 /// The marker appended to truncated text.
-const CUT: &str = " ..";
+const TRUNCATION_MARKER: &str = " ..";
 
 /// Truncates `text` so that its percent-encoded form takes at most `bytes`.
 pub(super) fn text(text: &str, bytes: usize) -> String {
     let mut taken = 0;
-    let end = text.char_indices().find(|(_, letter)| {
+    let end = text.char_indices().find(|(_, character)| {
         // Other characters are encoded as `%XX` for each byte.
         taken +=
-            if letter.is_ascii_alphanumeric() || "-_.,:;/'()[]=".contains(*letter) { 1 } else { 3 * letter.len_utf8() };
+            if character.is_ascii_alphanumeric() || "-_.,:;/'()[]=".contains(*character) { 1 } else { 3 * character.len_utf8() };
         taken > bytes
     });
-    end.map_or_else(|| text.to_owned(), |(end, _)| format!("{}{CUT}", &text[..end]))
+    end.map_or_else(|| text.to_owned(), |(end, _)| format!("{}{TRUNCATION_MARKER}", &text[..end]))
 }
 
 /// Joins the first field names and appends the number of omitted ones.
 pub(super) fn names<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
-    let more = names.len().saturating_sub(FIELDS);
-    let listed = names.take(FIELDS).collect::<Vec<_>>().join(", ");
+    let more = names.len().saturating_sub(MAX_FIELDS);
+    let listed = names.take(MAX_FIELDS).collect::<Vec<_>>().join(", ");
     if more == 0 { listed } else { format!("{listed} and {more} more") }
 }
 
@@ -41,7 +41,7 @@ pub(super) fn names<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String
 pub(super) fn violations(all: Vec<FieldViolation>) -> Vec<FieldViolation> {
     let (count, mut left) = (all.len(), VIOLATIONS_BYTES);
     let mut kept = Vec::new();
-    for violation in all.into_iter().take(FIELDS) {
+    for violation in all.into_iter().take(MAX_FIELDS) {
         let field = text(&violation.field, VIOLATION_BYTES);
         let description = text(&violation.description, VIOLATION_BYTES);
         let bytes = field.len() + description.len();

@@ -24,16 +24,16 @@ mod limits {
     use std::time::Duration;
 
     /// How long a voter may be out of sync. A normal restart takes less.
-    pub(super) const OUT_OF_STEP: Duration = Duration::from_secs(60);
+    pub(super) const MAX_OUT_OF_SYNC: Duration = Duration::from_secs(60);
     /// How long a learner may make no progress. It is generous because a large snapshot counts as progress only once it
     /// has fully arrived.
-    pub(super) const STUCK: Duration = Duration::from_secs(600);
+    pub(super) const MAX_LEARNER_STALL: Duration = Duration::from_secs(600);
     /// The allowed snapshot age, as a multiple of `raft.snapshot_entries`. Building a snapshot takes time under load.
-    pub(super) const SNAPSHOTS: u64 = 3;
+    pub(super) const SNAPSHOT_AGE_FACTOR: u64 = 3;
     /// The number of backup intervals that may pass without a scheduled backup.
-    pub(super) const BACKUPS: u32 = 2;
+    pub(super) const BACKUP_AGE_FACTOR: u32 = 2;
     /// The remaining certificate lifetime below which an overdue renewal is a failure rather than a warning.
-    pub(super) const CERTIFICATE: Duration = Duration::from_secs(7 * 86_400);
+    pub(super) const CERTIFICATE_URGENT_WITHIN: Duration = Duration::from_secs(7 * 86_400);
 }
 
 /// The inputs to the cluster health checks. `None` means unknown.
@@ -121,7 +121,7 @@ pub struct BackupFacts {
 
 impl BackupFacts {
     fn is_late(&self) -> bool {
-        self.age > self.every.saturating_mul(limits::BACKUPS)
+        self.age > self.every.saturating_mul(limits::BACKUP_AGE_FACTOR)
     }
 }
 
@@ -138,12 +138,12 @@ pub struct Check {
 
 /// A check's result and remedy, or `None` if its inputs are unknown.
 type Finding = Option<(CheckResult, String)>;
-type Judge = fn(&ClusterFacts) -> Finding;
+type CheckFn = fn(&ClusterFacts) -> Finding;
 
 /// Runs every check whose inputs are known.
 pub fn checks(facts: &ClusterFacts) -> Vec<Check> {
     let found = KINDS.iter().filter_map(|kind| {
-        let (result, remedy) = (kind.judge)(facts)?;
+        let (result, remedy) = (kind.evaluate)(facts)?;
         Some(Check { name: kind.name, result, remedy })
     });
     found.collect()
@@ -174,13 +174,13 @@ fn name(members: &[&MemberFacts]) -> String {
 
 impl ClusterFacts {
     /// Returns the members that match a predicate.
-    fn members_that(&self, are_meant: impl Fn(&MemberFacts) -> bool) -> Vec<&MemberFacts> {
-        self.members.iter().filter(|member| are_meant(member)).collect()
+    fn members_where(&self, predicate: impl Fn(&MemberFacts) -> bool) -> Vec<&MemberFacts> {
+        self.members.iter().filter(|member| predicate(member)).collect()
     }
 
     /// Returns the members that responded and whose status matches a predicate.
-    fn members_that_say(&self, so: impl Fn(&MemberStatus) -> bool) -> Vec<&MemberFacts> {
-        self.members_that(|member| member.status.as_ref().is_some_and(&so))
+    fn members_reporting(&self, predicate: impl Fn(&MemberStatus) -> bool) -> Vec<&MemberFacts> {
+        self.members_where(|member| member.status.as_ref().is_some_and(&predicate))
     }
 }
 
@@ -188,15 +188,15 @@ fn leader(facts: &ClusterFacts) -> Finding {
     if facts.has_leader {
         return passed();
     }
-    let voters = facts.members_that(|member| member.votes).len();
-    let silent = facts.members_that(|member| member.votes && member.status.is_none());
-    let (answering, needed) = (voters - silent.len(), majority(voters));
-    if answering < needed && !silent.is_empty() {
+    let voters = facts.members_where(|member| member.votes).len();
+    let silent = facts.members_where(|member| member.votes && member.status.is_none());
+    let (responding, needed) = (voters - silent.len(), majority(voters));
+    if responding < needed && !silent.is_empty() {
         let remedy = format!(
             "Start {}: `sudo systemctl start remuda-server`. Only if their disks are permanently lost, run `remuda recover`",
             name(&silent)
         );
-        return failed(format!("{answering} of {voters} voters respond, but {needed} are needed"), remedy);
+        return failed(format!("{responding} of {voters} voters respond, but {needed} are needed"), remedy);
     }
     failed(
         "the serving replica has no contact with a leader".to_owned(),
@@ -206,9 +206,9 @@ fn leader(facts: &ClusterFacts) -> Finding {
 
 fn spare(facts: &ClusterFacts) -> Finding {
     let progress = facts.progress.as_ref()?;
-    let voters = facts.members_that(|member| member.votes).len();
+    let voters = facts.members_where(|member| member.votes).len();
     let is_missing = |id: ReplicaId| progress.get(&id).is_none_or(|progress| !progress.in_step);
-    let missing = facts.members_that(|member| member.votes && is_missing(member.id));
+    let missing = facts.members_where(|member| member.votes && is_missing(member.id));
     let (in_step, needed) = (voters - missing.len(), majority(voters));
     if voters < 3 || in_step > needed {
         return passed();
@@ -226,8 +226,8 @@ fn spare(facts: &ClusterFacts) -> Finding {
 fn voters_in_step(facts: &ClusterFacts) -> Finding {
     let progress = facts.progress.as_ref()?;
     let is_late =
-        |id: ReplicaId| progress.get(&id).is_some_and(|progress| progress.out_of_step_for >= limits::OUT_OF_STEP);
-    let late = facts.members_that(|member| member.votes && is_late(member.id));
+        |id: ReplicaId| progress.get(&id).is_some_and(|progress| progress.out_of_step_for >= limits::MAX_OUT_OF_SYNC);
+    let late = facts.members_where(|member| member.votes && is_late(member.id));
     if late.is_empty() {
         return passed();
     }
@@ -240,8 +240,8 @@ fn voters_in_step(facts: &ClusterFacts) -> Finding {
 
 fn learners(facts: &ClusterFacts) -> Finding {
     let progress = facts.progress.as_ref()?;
-    let is_stuck = |id: ReplicaId| progress.get(&id).is_some_and(|progress| progress.stuck_for >= limits::STUCK);
-    let stuck = facts.members_that(|member| !member.votes && is_stuck(member.id));
+    let is_stuck = |id: ReplicaId| progress.get(&id).is_some_and(|progress| progress.stuck_for >= limits::MAX_LEARNER_STALL);
+    let stuck = facts.members_where(|member| !member.votes && is_stuck(member.id));
     if stuck.is_empty() {
         return passed();
     }
@@ -252,7 +252,7 @@ fn learners(facts: &ClusterFacts) -> Finding {
 }
 
 fn disks(facts: &ClusterFacts) -> Finding {
-    let low = facts.members_that_say(|status| status.disk_is_low);
+    let low = facts.members_reporting(|status| status.disk_is_low);
     if low.is_empty() {
         return passed();
     }
@@ -266,8 +266,8 @@ fn disks(facts: &ClusterFacts) -> Finding {
 }
 
 fn snapshots(facts: &ClusterFacts) -> Finding {
-    let bound = facts.snapshot_entries.saturating_mul(limits::SNAPSHOTS);
-    let old = facts.members_that_say(|status| status.last_log.saturating_sub(status.snapshot) > bound);
+    let bound = facts.snapshot_entries.saturating_mul(limits::SNAPSHOT_AGE_FACTOR);
+    let old = facts.members_reporting(|status| status.last_log.saturating_sub(status.snapshot) > bound);
     if old.is_empty() {
         return passed();
     }
@@ -286,19 +286,19 @@ fn states(facts: &ClusterFacts) -> Finding {
 }
 
 fn backups(facts: &ClusterFacts) -> Finding {
-    let make_some = facts.members_that_say(|status| status.backups.is_some());
-    let such = |so: fn(&BackupFacts) -> bool| facts.members_that_say(|status| status.backups.as_ref().is_some_and(so));
-    if let [first, ..] = such(|backups| !backups.problem.is_empty()).as_slice() {
+    let enabled = facts.members_reporting(|status| status.backups.is_some());
+    let with_backups = |predicate: fn(&BackupFacts) -> bool| facts.members_reporting(|status| status.backups.as_ref().is_some_and(predicate));
+    if let [first, ..] = with_backups(|backups| !backups.problem.is_empty()).as_slice() {
         let problem = first.status.as_ref().and_then(|status| Some(status.backups.as_ref()?.problem.as_str()));
         return failed(
             format!("{} cannot write its scheduled backups: {}", name(&[*first]), problem.unwrap_or_default()),
             "The replica retries every minute. To take a backup now: `remuda backup save FILE`",
         );
     }
-    let late = such(BackupFacts::is_late);
+    let late = with_backups(BackupFacts::is_late);
     let ages = late.iter().filter_map(|member| Some(member.status.as_ref()?.backups.as_ref()?.age));
     match ages.max() {
-        None if make_some.is_empty() => None,
+        None if enabled.is_empty() => None,
         None => passed(),
         Some(age) => failed(
             format!("{}: the newest scheduled backup is {} minutes old", name(&late), age.as_secs() / 60),
@@ -319,9 +319,9 @@ fn addresses(facts: &ClusterFacts) -> Finding {
 }
 
 fn certificates(facts: &ClusterFacts) -> Finding {
-    let late = facts.members_that_say(|status| status.certificate_left.is_some());
-    let is_urgent = |left: Duration| left < limits::CERTIFICATE;
-    let urgent = facts.members_that_say(|status| status.certificate_left.is_some_and(is_urgent));
+    let late = facts.members_reporting(|status| status.certificate_left.is_some());
+    let is_urgent = |left: Duration| left < limits::CERTIFICATE_URGENT_WITHIN;
+    let urgent = facts.members_reporting(|status| status.certificate_left.is_some_and(is_urgent));
     let others = facts.members.iter().filter_map(|member| {
         let why = member.status.as_ref()?.certificate_problem.as_ref()?;
         Some(format!("{}: {why}", name(&[member])))
@@ -346,7 +346,7 @@ fn certificates(facts: &ClusterFacts) -> Finding {
 
 fn clocks(facts: &ClusterFacts) -> Finding {
     let Some((replicas, by)) = &facts.odd_clocks else { return passed() };
-    let odd = facts.members_that(|member| replicas.contains(&member.id));
+    let odd = facts.members_where(|member| replicas.contains(&member.id));
     let (who, by) = (name(&odd), by.as_secs());
     let problem = match odd.len() {
         1 => format!("{who}: its clock differs from the others by {by} s"),
@@ -356,7 +356,7 @@ fn clocks(facts: &ClusterFacts) -> Finding {
 }
 
 fn voter_count(facts: &ClusterFacts) -> Finding {
-    let voters = facts.members_that(|member| member.votes).len();
+    let voters = facts.members_where(|member| member.votes).len();
     match voters {
         // The membership is not known yet.
         0 => None,
@@ -396,7 +396,7 @@ fn upgrade(facts: &ClusterFacts) -> Finding {
 }
 
 fn plain_text(facts: &ClusterFacts) -> Finding {
-    let open = facts.members_that_say(|status| status.plain_connections.is_some());
+    let open = facts.members_reporting(|status| status.plain_connections.is_some());
     if open.is_empty() {
         return passed();
     }

@@ -26,12 +26,12 @@ pub fn probe(settings: &ServerConfig, backups: Option<&Arc<Backups>>) -> HostPro
             started_unix_ms,
             disk_free_bytes,
             disk_total_bytes,
-            last_backup_unix_ms: backups.as_ref().and_then(|(_, standing)| standing.newest()).map_or(0, unix_ms),
+            last_backup_unix_ms: backups.as_ref().and_then(|(_, status)| status.newest()).map_or(0, unix_ms),
             processor_us: cpu_time_us(),
-            backups: backups.map(|(every, standing)| ScheduledBackups {
+            backups: backups.map(|(every, status)| ScheduledBackups {
                 every_ms: millis(every),
-                age_ms: millis(standing.age()),
-                problem: standing.problem,
+                age_ms: millis(status.age()),
+                problem: status.problem,
             }),
         }
     })

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use crate::raft::Leadership;
 
 /// The maximum number of leader terms to remember. Only very frequent elections exceed it.
-const KEPT: usize = 100;
+const MAX_TERMS: usize = 100;
 
 /// A period during which one replica was the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,16 +38,16 @@ impl Leaders {
     /// Records every change of leader until the replica stops.
     pub async fn follow(&self, mut leadership: watch::Receiver<Leadership>) {
         loop {
-            let present = leadership.borrow_and_update().clone();
-            self.note(&present, SystemTime::now());
+            let current = leadership.borrow_and_update().clone();
+            self.record(&current, SystemTime::now());
             if leadership.changed().await.is_err() {
                 return;
             }
         }
     }
 
-    fn note(&self, present: &Leadership, now: SystemTime) {
-        let leader = present.leader.as_ref().map(|leader| (leader.id, leader.term));
+    fn record(&self, current: &Leadership, now: SystemTime) {
+        let leader = current.leader.as_ref().map(|leader| (leader.id, leader.term));
         let mut leaders = self.0.lock();
         if let Some(last) = leaders.back_mut().filter(|last| last.to.is_none()) {
             if leader == Some((last.id, last.term)) {
@@ -58,7 +58,7 @@ impl Leaders {
         if let Some((id, term)) = leader {
             leaders.push_back(LeaderTerm { id, term, from: now, to: None });
         }
-        while leaders.len() > KEPT {
+        while leaders.len() > MAX_TERMS {
             leaders.pop_front();
         }
     }
@@ -72,13 +72,13 @@ mod tests {
     use crate::raft::propose::LeaderHint;
 
     #[test]
-    fn a_leader_is_noted_once_and_ends_with_the_next_election() {
+    fn records_each_leader_once_until_the_next_election() {
         let leaders = Leaders::default();
         let at = |seconds| UNIX_EPOCH + Duration::from_secs(seconds);
         let hear = |seconds, id: u64, term| {
             let hint = LeaderHint { id: ReplicaId(id), client: String::new(), term };
             let leadership = Leadership { term, leader: (id > 0).then_some(hint), leads: false };
-            leaders.note(&leadership, at(seconds));
+            leaders.record(&leadership, at(seconds));
         };
         hear(1, 0, 1);
         hear(2, 3, 1);

@@ -3,7 +3,7 @@
 use remuda_wire::reasons;
 
 use super::{
-    Judge, addresses, backups, certificates, clocks, disks, leader, learners, plain_text, snapshots, spare, states,
+    CheckFn, addresses, backups, certificates, clocks, disks, leader, learners, plain_text, snapshots, spare, states,
     upgrade, voter_count, voters_in_step, waiting,
 };
 
@@ -16,11 +16,11 @@ pub struct Kind {
     pub meaning: &'static str,
     /// The general remedy. A check's own result names the affected replicas.
     pub remedy: &'static str,
-    pub(super) judge: Judge,
+    pub(super) evaluate: CheckFn,
 }
 
-const fn kind(name: &'static str, judge: Judge, meaning: &'static str, remedy: &'static str) -> Kind {
-    Kind { name, meaning, remedy, judge }
+const fn kind(name: &'static str, evaluate: CheckFn, meaning: &'static str, remedy: &'static str) -> Kind {
+    Kind { name, meaning, remedy, evaluate }
 }
 
 /// All cluster health checks. Those that can fail come before those that only warn.
