@@ -270,7 +270,8 @@ impl BackupDirectory {
         mount::check(&self.path, &self.data_dir)?;
         self.check_free_space(snapshot)?;
         let name = format!("{NAME_PREFIX}{}-{revision:012}-{}", short_cluster_id(cluster), self.writer);
-        let (path, partial) = (self.path.join(format!("{name}{FINISHED_SUFFIX}")), self.path.join(format!("{name}{PARTIAL_SUFFIX}")));
+        let (path, partial) =
+            (self.path.join(format!("{name}{FINISHED_SUFFIX}")), self.path.join(format!("{name}{PARTIAL_SUFFIX}")));
         if let Err(error) = write_synced(snapshot, &partial) {
             // The partial file may have filled the disk. If removing it fails, the next attempt tries again.
             let _ = fs::remove_file(&partial);
@@ -435,7 +436,12 @@ mod tests {
         assert_eq!(time_until_next_backup(&none, hour), Duration::ZERO);
         let some = Standing { exists: true, ..none };
         let found: std::collections::BTreeSet<_> = (0..3).map(|_| time_until_next_backup(&some, hour)).collect();
-        assert!(found.len() == 3 && found.iter().all(|time_until_next_backup| *time_until_next_backup > hour.mul_f64(0.89) && *time_until_next_backup <= hour), "{found:?}");
+        assert!(
+            found.len() == 3
+                && found.iter().all(|time_until_next_backup| *time_until_next_backup > hour.mul_f64(0.89)
+                    && *time_until_next_backup <= hour),
+            "{found:?}"
+        );
     }
 
     #[test]

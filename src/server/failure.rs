@@ -115,8 +115,9 @@ impl Failure {
             Some(_) | None => (header.leader_endpoint.as_str(), header.leader_term),
         };
         let facts = self.metadata.iter();
-        let mut metadata: HashMap<String, String> =
-            facts.map(|(key, value)| ((*key).to_owned(), truncate::text(value, truncate::METADATA_VALUE_BYTES))).collect();
+        let mut metadata: HashMap<String, String> = facts
+            .map(|(key, value)| ((*key).to_owned(), truncate::text(value, truncate::METADATA_VALUE_BYTES)))
+            .collect();
         for (key, value) in [
             ("outcome", if self.unknown { "unknown" } else { "absent" }.to_owned()),
             ("cluster_id", header.cluster_id.clone()),

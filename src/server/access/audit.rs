@@ -72,8 +72,12 @@ mod tests {
     #[test]
     fn a_repeated_refusal_is_counted_and_logged_once_a_minute() {
         let (refusals, start) = (Refusals::default(), Instant::now());
-        let count_denial = |actor, after| refusals.count_denial(actor, Code::Unauthenticated, start + Duration::from_secs(after));
-        assert_eq!([count_denial("a", 0), count_denial("a", 1), count_denial("b", 1), count_denial("a", 59)], [Some(0), None, Some(0), None]);
+        let count_denial =
+            |actor, after| refusals.count_denial(actor, Code::Unauthenticated, start + Duration::from_secs(after));
+        assert_eq!(
+            [count_denial("a", 0), count_denial("a", 1), count_denial("b", 1), count_denial("a", 59)],
+            [Some(0), None, Some(0), None]
+        );
         assert_eq!([count_denial("a", 60), count_denial("a", 61)], [Some(2), None]);
     }
 }

@@ -128,7 +128,8 @@ pub fn check_team(node: &Node, pool: &PoolId, team: Option<&str>) -> Result<(), 
             return Ok(());
         }
         let owner = team.map_or_else(|| "no team".to_owned(), |team| format!("team {team}"));
-        let message = format!("the job belongs to {owner}, but account {account} is in team {own}; this needs role operator");
+        let message =
+            format!("the job belongs to {owner}, but account {account} is in team {own}; this needs role operator");
         let failure = Failure::new(reasons::ROLE_MISSING, message).with("account", account).with("role", Role::Client);
         Err(failure.with("needed_role", Role::Operator).with("pool", format!("pool {pool}")))
     })
@@ -148,7 +149,9 @@ pub async fn check_holder(node: &Node, renewals: &[Renewal], deadline: Instant) 
     }
     let held = |state: &State| {
         let now = node.log_time(state);
-        renewals.iter().try_for_each(|lease| caller.authorize_holder(state, now, (&lease.worker, lease.epoch), &lease.secret))
+        renewals
+            .iter()
+            .try_for_each(|lease| caller.authorize_holder(state, now, (&lease.worker, lease.epoch), &lease.secret))
     };
     caller.unless_trusted(|| node.read(held))
 }
@@ -193,7 +196,8 @@ impl Caller {
     }
 
     /// Runs the access check `authorize`, unless the caller has full access.
-    fn unless_trusted(&self, authorize: impl FnOnce() -> Result<(), Failure>) -> Result<(), Failure> { if matches!(self.who, Identity::Trusted(_)) { Ok(()) } else { authorize() }
+    fn unless_trusted(&self, authorize: impl FnOnce() -> Result<(), Failure>) -> Result<(), Failure> {
+        if matches!(self.who, Identity::Trusted(_)) { Ok(()) } else { authorize() }
     }
 
     /// Checks this caller's access to a resource, using the replica's current state.
@@ -244,7 +248,9 @@ impl Caller {
         let Proposer { account, secret } = match &self.who {
             Identity::Trusted(_) => return Ok(()),
             Identity::Anonymous if rule == Rule::Anybody => return Ok(()),
-            Identity::Anonymous => return Err(Failure::new(reasons::TOKEN_NEEDED, "this cluster requires an access token")),
+            Identity::Anonymous => {
+                return Err(Failure::new(reasons::TOKEN_NEEDED, "this cluster requires an access token"));
+            }
             Identity::Account(proposer) => proposer,
         };
         let (role, expired) = state.role_of(account, secret, now).ok_or_else(|| unknown(account))?;

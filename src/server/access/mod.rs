@@ -189,7 +189,9 @@ impl Access {
     /// the leader.
     async fn catch_up(&self, node: &Node, deadline: Instant) -> Result<(), Failure> {
         let waits = self.unrecognized_callers.try_acquire();
-        let _waits = waits.map_err(|_| Failure::new(reasons::TOO_MANY_CALLS, "too many unrecognized callers are waiting on this replica"))?;
+        let _waits = waits.map_err(|_| {
+            Failure::new(reasons::TOO_MANY_CALLS, "too many unrecognized callers are waiting on this replica")
+        })?;
         node.read_index(deadline.min(Instant::now() + limits::CATCH_UP_TIMEOUT)).await?;
         Ok(())
     }
@@ -276,7 +278,9 @@ impl Drop for Share {
 
 /// Converts a failed reservation into a TOO_MANY_CALLS error.
 fn taken(share: Option<Share>) -> Result<Share, Failure> {
-    share.ok_or_else(|| Failure::new(reasons::TOO_MANY_CALLS, "this account has too many calls in flight on this replica"))
+    share.ok_or_else(|| {
+        Failure::new(reasons::TOO_MANY_CALLS, "this account has too many calls in flight on this replica")
+    })
 }
 
 fn unknown(account: &AccountId) -> Failure {

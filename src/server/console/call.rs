@@ -21,7 +21,7 @@ use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 use tower::Service as _;
 
-use super::{Console, Backend, session};
+use super::{Backend, Console, session};
 use crate::failure::Failure;
 
 /// The maximum size of a request body, which is ample for a pool's settings.
@@ -56,7 +56,7 @@ pub(super) async fn call(
         return error_response(&Status::unavailable(format!("this replica is starting: {progress}")));
     };
     let token = session::token(open, request.headers());
-    let token = session::of_here(open, token).await;
+    let token = session::usable_token(open, token).await;
     match dispatch(open, console.write, (&service, &method), (token, request)).await {
         Ok(json) => ([(header::CONTENT_TYPE, "application/json")], json).into_response(),
         Err(status) => error_response(&status),
@@ -90,7 +90,8 @@ async fn dispatch(
     let known = UnaryCall::find(service, method);
     let known = known.ok_or_else(|| refused(reasons::UNKNOWN_METHOD, format!("no call {service}/{method}")))?;
     // The services authorize signed-in users themselves.
-    check_method(service, method, write || token.is_some()).map_err(|reason| refused(reason, reason.meaning.to_owned()))?;
+    check_method(service, method, write || token.is_some())
+        .map_err(|reason| refused(reason, reason.meaning.to_owned()))?;
     let json = to_bytes(request.into_body(), REQUEST_BYTES_MAX).await;
     let json = json.map_err(|error| refused(reasons::MESSAGE_TOO_LARGE, error.to_string()))?;
     let message = known.request(&json).map_err(|error| refused(reasons::MALFORMED_MESSAGE, error.to_string()))?;
@@ -190,7 +191,10 @@ mod tests {
             assert_eq!(check(service, method, false), Err("READ_ONLY"), "{method}");
             assert_eq!(check(service, method, true), Ok(()), "{method}");
         }
-        assert_eq!(check_method("remuda.agent.v1.ExecutionService", "GetExecution", true), Err(reasons::UNKNOWN_METHOD));
+        assert_eq!(
+            check_method("remuda.agent.v1.ExecutionService", "GetExecution", true),
+            Err(reasons::UNKNOWN_METHOD)
+        );
     }
 
     #[tokio::test]

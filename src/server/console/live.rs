@@ -183,7 +183,12 @@ struct LiveStream {
 }
 
 impl LiveStream {
-    fn new(replica: Arc<Replica>, caller: Arc<Caller>, console: &Console, (query, resumed): (&LiveQuery, &str)) -> Self {
+    fn new(
+        replica: Arc<Replica>,
+        caller: Arc<Caller>,
+        console: &Console,
+        (query, resumed): (&LiveQuery, &str),
+    ) -> Self {
         let (own, role) = replica.node.read(|state| (caller.scope(state), caller.role(state)));
         let head = replica.hub.head();
         let mut ready = VecDeque::new();

@@ -45,7 +45,8 @@ type Refusal = (StatusCode, &'static str);
 pub(super) async fn check(State(console): State<Arc<Console>>, request: Request, next: Next) -> Response {
     let is_api = request.uri().path().starts_with("/api/");
     let checked = check_host(&console.names, request.headers());
-    let checked = checked.and_then(|()| if is_api { check_origin(request.method(), request.headers()) } else { Ok(()) });
+    let checked =
+        checked.and_then(|()| if is_api { check_origin(request.method(), request.headers()) } else { Ok(()) });
     let mut response = match checked {
         Ok(()) => next.run(request).await,
         Err((status, message)) if is_api => call::refusal(status, message),
@@ -117,7 +118,8 @@ fn check_origin(method: &Method, headers: &HeaderMap) -> Result<(), Refusal> {
     let Some(from) = from.filter(|_| text(headers, "remuda-console") == Some("1")) else { return Err(FOREIGN) };
     let requested_host = text(headers, header::HOST).unwrap_or_default();
     // Proxies may strip the port. If the browser reports a same-origin request, matching host names are enough.
-    let own = from.eq_ignore_ascii_case(requested_host) || (site.is_some() && host(from).eq_ignore_ascii_case(host(requested_host)));
+    let own = from.eq_ignore_ascii_case(requested_host)
+        || (site.is_some() && host(from).eq_ignore_ascii_case(host(requested_host)));
     if own { Ok(()) } else { Err((StatusCode::FORBIDDEN, ORIGIN_MISMATCH_MESSAGE)) }
 }
 
@@ -189,7 +191,11 @@ mod tests {
         for (name, value) in [("host", "127.0.0.1"), ("origin", "http://127.0.0.1:7403")] {
             let mut other = plain.clone();
             other.insert(name, HeaderValue::from_static(value));
-            assert_eq!(check_origin(&Method::POST, &other), Err((StatusCode::FORBIDDEN, ORIGIN_MISMATCH_MESSAGE)), "{name}");
+            assert_eq!(
+                check_origin(&Method::POST, &other),
+                Err((StatusCode::FORBIDDEN, ORIGIN_MISMATCH_MESSAGE)),
+                "{name}"
+            );
         }
         let stream = |site| check_origin(&Method::GET, &headers(&[("sec-fetch-site", site)]));
         assert!(stream("same-origin").is_ok() && stream("cross-site").is_err());

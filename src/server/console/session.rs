@@ -14,7 +14,7 @@ use axum::response::{AppendHeaders, IntoResponse, Response};
 use remuda_wire::token::AccessToken;
 use serde::Deserialize;
 
-use super::{Console, Backend, call, origin};
+use super::{Backend, Console, call, origin};
 use crate::access::{Caller, Origin, Refused};
 use crate::failure::Failure;
 
@@ -47,7 +47,10 @@ pub(super) async fn sign_in_or_out(
     };
     let secure = origin::is_secure(&headers);
     if !secure && !origin::is_loopback(&headers) {
-        return call::refusal(StatusCode::FORBIDDEN, "signing in without encryption would expose the access token: use https");
+        return call::refusal(
+            StatusCode::FORBIDDEN,
+            "signing in without encryption would expose the access token: use https",
+        );
     }
     let cluster = open.replica.node.cluster_id();
     // A legacy cookie has no cluster id in its name, so clear it only if its token belongs to this cluster.
@@ -107,10 +110,12 @@ fn set_cookie_response((cluster, secure): (&str, bool), (text, time): (&str, Dur
         let cookie = format!("{name}={text}; Path=/; Max-Age={time}; HttpOnly; SameSite=Strict{over_tls}");
         (header::SET_COOKIE, cookie)
     };
-    let (prefix, other) = if secure { (SECURE_COOKIE_PREFIX, PLAIN_COOKIE_PREFIX) } else { (PLAIN_COOKIE_PREFIX, SECURE_COOKIE_PREFIX) };
+    let (prefix, other) =
+        if secure { (SECURE_COOKIE_PREFIX, PLAIN_COOKIE_PREFIX) } else { (PLAIN_COOKIE_PREFIX, SECURE_COOKIE_PREFIX) };
     let mut cookies = vec![cookie(prefix, cluster, text, time), cookie(other, cluster, "", Duration::ZERO)];
     if earlier {
-        cookies.extend([SECURE_COOKIE_PREFIX, PLAIN_COOKIE_PREFIX].map(|prefix| cookie(prefix, "", "", Duration::ZERO)));
+        cookies
+            .extend([SECURE_COOKIE_PREFIX, PLAIN_COOKIE_PREFIX].map(|prefix| cookie(prefix, "", "", Duration::ZERO)));
     }
     (AppendHeaders(cookies), Json(serde_json::json!({}))).into_response()
 }
@@ -176,7 +181,10 @@ mod tests {
         assert_eq!(token_sent("r1.example", &[&plain]), None);
         assert_eq!(token_sent("127.0.0.1:7402", &[&plain]), bob);
         assert_eq!(token_sent("127.0.0.1:7402", &[&plain, &secure]), alice);
-        assert_eq!(token_sent("127.0.0.1:7402", &[&format!("remuda-a70a={agent}"), "remuda-a70a=x", "remuda-a70a"]), None);
+        assert_eq!(
+            token_sent("127.0.0.1:7402", &[&format!("remuda-a70a={agent}"), "remuda-a70a=x", "remuda-a70a"]),
+            None
+        );
     }
 
     #[test]
@@ -192,7 +200,9 @@ mod tests {
 
     #[test]
     fn a_browser_keeps_one_cookie_that_no_page_can_read() {
-        for (secure, name, other) in [(true, SECURE_COOKIE_PREFIX, PLAIN_COOKIE_PREFIX), (false, PLAIN_COOKIE_PREFIX, SECURE_COOKIE_PREFIX)] {
+        for (secure, name, other) in
+            [(true, SECURE_COOKIE_PREFIX, PLAIN_COOKIE_PREFIX), (false, PLAIN_COOKIE_PREFIX, SECURE_COOKIE_PREFIX)]
+        {
             let response = set_cookie_response((CLUSTER_ID, secure), ("text", COOKIE_LIFETIME), true);
             let cookies: Vec<_> = response.headers().get_all(header::SET_COOKIE).iter().collect();
             let cookies: Vec<_> = cookies.iter().map(|cookie| cookie.to_str().unwrap()).collect();
@@ -205,7 +215,11 @@ mod tests {
             }
             assert_eq!(cookies.len(), 4);
             assert_eq!(
-                set_cookie_response((CLUSTER_ID, secure), ("text", COOKIE_LIFETIME), false).headers().get_all(header::SET_COOKIE).iter().count(),
+                set_cookie_response((CLUSTER_ID, secure), ("text", COOKIE_LIFETIME), false)
+                    .headers()
+                    .get_all(header::SET_COOKIE)
+                    .iter()
+                    .count(),
                 2
             );
         }

@@ -23,8 +23,11 @@ pub(super) fn text(text: &str, bytes: usize) -> String {
     let mut taken = 0;
     let end = text.char_indices().find(|(_, character)| {
         // Other characters are encoded as `%XX` for each byte.
-        taken +=
-            if character.is_ascii_alphanumeric() || "-_.,:;/'()[]=".contains(*character) { 1 } else { 3 * character.len_utf8() };
+        taken += if character.is_ascii_alphanumeric() || "-_.,:;/'()[]=".contains(*character) {
+            1
+        } else {
+            3 * character.len_utf8()
+        };
         taken > bytes
     });
     end.map_or_else(|| text.to_owned(), |(end, _)| format!("{}{TRUNCATION_MARKER}", &text[..end]))

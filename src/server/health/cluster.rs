@@ -214,7 +214,9 @@ fn spare(facts: &ClusterFacts) -> Finding {
         return passed();
     }
     failed(
-        format!("{in_step} of {voters} voters are in sync and {needed} are needed: another failure would stop the cluster"),
+        format!(
+            "{in_step} of {voters} voters are in sync and {needed} are needed: another failure would stop the cluster"
+        ),
         format!(
             "Start {}: `sudo systemctl start remuda-server`. If a machine is gone: `remuda cluster add` a new one, then \
              `remuda cluster remove` the old one",
@@ -240,7 +242,8 @@ fn voters_in_step(facts: &ClusterFacts) -> Finding {
 
 fn learners(facts: &ClusterFacts) -> Finding {
     let progress = facts.progress.as_ref()?;
-    let is_stuck = |id: ReplicaId| progress.get(&id).is_some_and(|progress| progress.stuck_for >= limits::MAX_LEARNER_STALL);
+    let is_stuck =
+        |id: ReplicaId| progress.get(&id).is_some_and(|progress| progress.stuck_for >= limits::MAX_LEARNER_STALL);
     let stuck = facts.members_where(|member| !member.votes && is_stuck(member.id));
     if stuck.is_empty() {
         return passed();
@@ -287,7 +290,9 @@ fn states(facts: &ClusterFacts) -> Finding {
 
 fn backups(facts: &ClusterFacts) -> Finding {
     let enabled = facts.members_reporting(|status| status.backups.is_some());
-    let with_backups = |predicate: fn(&BackupFacts) -> bool| facts.members_reporting(|status| status.backups.as_ref().is_some_and(predicate));
+    let with_backups = |predicate: fn(&BackupFacts) -> bool| {
+        facts.members_reporting(|status| status.backups.as_ref().is_some_and(predicate))
+    };
     if let [first, ..] = with_backups(|backups| !backups.problem.is_empty()).as_slice() {
         let problem = first.status.as_ref().and_then(|status| Some(status.backups.as_ref()?.problem.as_str()));
         return failed(
