@@ -166,7 +166,7 @@ fn what_is_wrong_comes_with_what_helps() {
     facts.members[1].status = None;
     facts.members[2].status = None;
     let check = checks(&facts).remove(0);
-    assert_eq!(check.result, CheckResult::Failed("1 of 3 voters answer, 2 are needed".to_owned()));
+    assert_eq!(check.result, CheckResult::Failed("1 of 3 voters respond, but 2 are needed".to_owned()));
     assert!(check.remedy.starts_with("Start replicas 2 (r2:7401), 3 (r3:7401): "), "{}", check.remedy);
     facts.waiting = Some(vec!["r4:7401".to_owned(), "r5:7401".to_owned()]);
     let last = checks(&facts).pop().unwrap();
