@@ -82,47 +82,47 @@ use replica::Replica;
 use transport::Transport;
 use watch::publisher::Publisher;
 
-/// Connections of clients that may wait until they are accepted, as Tokio's listeners have it.
+/// The listen backlog of the client port, which matches Tokio's default.
 const BACKLOG: u32 = 1_024;
 
-/// Why a replica ended otherwise than asked.
+/// The reason why a replica failed to start or stopped without being asked to.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     /// A port cannot be used.
     #[error("cannot listen on {address} (listen.{which}): {source}")]
     Listen {
-        /// Which port.
+        /// The name of the listener in the `listen` settings.
         which: &'static str,
-        /// Where.
+        /// The address that could not be bound.
         address: SocketAddr,
-        /// Why.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
     /// The certificates cannot be used.
     #[error("cannot set up TLS: {0}")]
     Tls(#[from] TlsError),
-    /// The system has no threads for it.
+    /// The Raft runtime's threads could not be spawned.
     #[error("cannot start threads for Raft: {0}")]
     Threads(std::io::Error),
-    /// The node does not start.
+    /// The Raft node failed to start.
     #[error(transparent)]
     Start(#[from] StartError),
     /// The reflection service cannot be made.
     #[error("cannot set up gRPC reflection: {0}")]
     Reflection(#[from] tonic_reflection::server::Error),
-    /// Raft, log or state failed while it ran.
+    /// Raft, the log or the state failed while the replica was running.
     #[error("this replica had to stop: {0}")]
     Failed(String),
 }
 
-/// Runs one replica until `shutdown` is cancelled, then ends it in good order within the configured deadline.
+/// Runs one replica until `shutdown` is cancelled, then stops it gracefully within the configured deadline.
 ///
 /// # Errors
-/// [`ServeError`]: it could not start, or had to stop by itself.
+/// Returns a [`ServeError`] if the replica could not start or had to stop.
 pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<(), ServeError> {
     let raft = RaftRuntime::start().map_err(ServeError::Threads)?;
     let ended = run_on(&raft, config, shutdown).await;
-    // Also after an error: a process that ends while threads still use RocksDB is aborted by it.
+    // Wait for the threads even after an error, because RocksDB aborts a process that exits while they still use it.
     raft.end().await;
     ended
 }
@@ -136,7 +136,7 @@ async fn run_on(raft: &RaftRuntime, mut config: ServerConfig, shutdown: Cancella
     config.listen.admin = operators.local_addr().unwrap_or(config.listen.admin);
     let transport = Transport::open(&config)?;
     let parts = Parts::new(&config);
-    // An error ends all tasks too.
+    // This guard also stops all tasks on an early return.
     let _closed = parts.closing.clone().drop_guard();
     let (door, console) = (transport.operators.clone(), console::router(parts.console.clone()));
     let admin = tokio::spawn(admin::serve(operators, door, parts.admin.clone(), console));
@@ -152,7 +152,7 @@ async fn run_on(raft: &RaftRuntime, mut config: ServerConfig, shutdown: Cancella
     let patience = Duration::from_millis(config.shutdown.deadline_ms);
     let replica = parts.replica(&node, config);
     let address = replica.settings.listen.client;
-    // So that the next start may use the port whatever connections are left.
+    // Let the next start reuse the port even if old connections linger.
     let clients = clients.set_reuseaddr(true).and_then(|()| clients.listen(BACKLOG));
     let clients = clients.map_err(|source| ServeError::Listen { which: "client", address, source })?;
     let (client_port, health) = start_serving(&replica, clients, &parts.console)?;
@@ -192,8 +192,8 @@ async fn start_node(settings: NodeSettings, hooks: Hooks) -> Result<Node, StartE
     Node::start(settings, hooks, marks, start_guards).await
 }
 
-/// Starts everything that a replica with a node does. It ends when the replica closes. Returns the client port, and the
-/// health that it reports.
+/// Starts the client port and the background tasks, which run until the replica closes. Returns the client port's task
+/// and its health reporter.
 fn start_serving(
     replica: &Arc<Replica>,
     clients: TcpListener,
@@ -218,7 +218,8 @@ fn start_serving(
     Ok((tokio::spawn(serve::serve(clients, routes, replica.clone())), health))
 }
 
-/// Stops in the order in which clients notice least. With `hand_over` another replica leads before calls end here.
+/// Shuts down in the order that disturbs clients least. If `hand_over` is true, leadership is transferred before open
+/// calls end.
 async fn stop_serving(replica: &Replica, client_port: JoinHandle<()>, health: &HealthReporter, hand_over: bool) {
     replica.health.set_stopping();
     serve::set_health(health, false).await;
@@ -298,13 +299,13 @@ impl Parts {
     }
 }
 
-/// Takes a port without listening: connections are refused at once. A replica may wait for its cluster for long, and
-/// clients that it kept waiting could be served by another.
+/// Binds a port without listening, so that connections are refused immediately. A replica may wait a long time for its
+/// cluster, and clients should try another replica meanwhile.
 fn reserve(which: &'static str, address: SocketAddr) -> Result<TcpSocket, ServeError> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
     let bound = socket.and_then(|socket| {
-        // With this option another process could take the port before this one listens. Without it a port is not free while
-        // connections of a moment ago are left.
+        // Try without `SO_REUSEADDR` first, since it would let another process take the port before we listen. Fall
+        // back to it if old connections still occupy the port.
         if socket.bind(address).is_err() {
             socket.set_reuseaddr(true)?;
             socket.bind(address)?;
@@ -318,10 +319,10 @@ async fn bind(which: &'static str, address: SocketAddr) -> Result<TcpListener, S
     TcpListener::bind(address).await.map_err(|source| ServeError::Listen { which, address, source })
 }
 
-/// The replica of these settings as the first of a new cluster.
+/// Describes the configured replica as the first member of a new cluster.
 ///
 /// # Errors
-/// The certificates cannot be used.
+/// Fails if the certificates cannot be used.
 pub fn first_replica(config: &ServerConfig) -> Result<FirstReplica, TlsError> {
     let peer = config.peer_endpoint();
     let listed = config.cluster.iter().find(|(_, member)| member.peer == peer).map(|(id, _)| *id);

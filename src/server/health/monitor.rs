@@ -1,9 +1,7 @@
-//! Gathers the facts of health, and keeps those that only show over time.
+//! Collects the inputs of the health checks, including those that must be tracked over time.
 //!
-//! While a replica leads, it looks at all members every few seconds: for its metrics, and to know for how long one has been
-//! out of step. A new leader begins to count anew.
-//!
-//! Never here: judgements (`cluster`, `readiness`).
+//! The leader polls all members every few seconds, to update its metrics and to measure how long each member has been
+//! out of sync. A new leader starts these timers from zero.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,40 +25,41 @@ use crate::raft::members::{IN_STEP_ENTRIES, LogEnds, behind};
 use crate::raft::types::Member;
 use crate::ticks;
 
-/// Bounds of looking.
+/// Timing limits of the health monitor.
 mod limits {
     use std::time::Duration;
 
-    /// Between two looks at the members.
+    /// The interval at which the leader polls the members.
     pub(super) const LOOK: Duration = Duration::from_secs(5);
-    /// A follower looks only each so many times.
+    /// A follower polls the members only once in this many intervals.
     pub(super) const FOLLOWER: u64 = 12;
-    /// Time to apply what was committed at a moment. A replica that needs longer asks again, and is nearer then.
+    /// The timeout for one attempt to catch up with the leader at startup. A slower replica retries from where it got
+    /// to.
     pub(super) const CATCH_UP: Duration = Duration::from_secs(10);
-    /// Between two such questions.
+    /// The delay between attempts to catch up.
     pub(super) const PAUSE: Duration = Duration::from_millis(100);
 }
 
-/// What a member says of itself, or why it does not answer.
+/// A member and its self-reported status, or the reason why it did not respond.
 pub type MemberAnswer = (ReplicaId, Member, Result<peer::StatusResponse, String>);
 
-/// Knows how a replica and its cluster are.
+/// Tracks the health of this replica and of its cluster.
 pub struct HealthMonitor {
     node: Node,
     metrics: Arc<Metrics>,
     snapshot_entries: u64,
     contact_lost_after: Duration,
     requires_accounts: bool,
-    /// Of each member; empty where this replica does not lead.
+    /// The last observed progress of each member. Empty unless this replica is the leader.
     last_seen: Mutex<BTreeMap<ReplicaId, LastSeen>>,
-    /// Who has led.
+    /// The history of observed leaders.
     pub leaders: Leaders,
     caught_up: AtomicBool,
     stopping: AtomicBool,
 }
 
 impl HealthMonitor {
-    /// The monitor of a replica that has just started.
+    /// Creates the monitor for a replica that has just started.
     pub fn new(node: Node, metrics: Arc<Metrics>, settings: &ServerConfig) -> Arc<Self> {
         Arc::new(Self {
             node,
@@ -75,7 +74,7 @@ impl HealthMonitor {
         })
     }
 
-    /// Watches until the replica closes.
+    /// Monitors health until the replica closes.
     pub async fn run(self: Arc<Self>, closing: CancellationToken) {
         tokio::select! {
             () = self.watch() => {}
@@ -100,7 +99,7 @@ impl HealthMonitor {
                 cluster::checks(&self.facts(&members))
             } else {
                 self.last_seen.lock().clear();
-                // Whoever is elected next knows from this what the others' clocks show.
+                // Followers poll too, so that the next leader already knows the other replicas' clock offsets.
                 if look.is_multiple_of(limits::FOLLOWER) {
                     self.node.cluster().await;
                 }
@@ -117,12 +116,12 @@ impl HealthMonitor {
         }
     }
 
-    /// Whether this replica leads or hears a leader, and that has a majority.
+    /// Returns `true` if this replica is, or is in contact with, a leader that has a quorum.
     pub fn has_contact(&self) -> bool {
         self.node.clock().contact_age().is_some_and(|age| age <= self.contact_lost_after)
     }
 
-    /// The checks of this replica's readiness.
+    /// Runs this replica's readiness checks.
     pub fn readiness(&self) -> Vec<(&'static str, CheckResult)> {
         readiness::checks(ReadinessFacts {
             votes: self.node.votes(),
@@ -134,12 +133,12 @@ impl HealthMonitor {
         })
     }
 
-    /// From here on the replica is not ready.
+    /// Marks the replica as stopping, which makes it unready.
     pub fn set_stopping(&self) {
         self.stopping.store(true, Ordering::Relaxed);
     }
 
-    /// What is known of the cluster, with the members' answers.
+    /// Builds the inputs of the cluster checks from the members' responses and this replica's state.
     pub fn facts(&self, members: &[MemberAnswer]) -> ClusterFacts {
         let voters = self.node.voters();
         let leads = self.node.leadership().borrow().leads;
@@ -155,7 +154,7 @@ impl HealthMonitor {
                 snapshot: status.snapshot,
                 disk_is_low: status.disk_is_low,
                 version: status.version.clone(),
-                // Release 0.1.0 leaves it out.
+                // Release 0.1.0 does not send this field.
                 feature_level_max: status.feature_level_max.max(FEATURE_LEVEL_FIRST),
                 certificate_left: Some(status.certificate_expires_ms)
                     .filter(|expires| *expires > 0)
@@ -186,7 +185,7 @@ impl HealthMonitor {
         }
     }
 
-    /// How the members keep up with this replica, which leads.
+    /// Computes each member's replication progress. Call it only on the leader.
     fn progress(&self, members: &[MemberAnswer], now: Instant) -> BTreeMap<ReplicaId, Progress> {
         let (log, acknowledged) = self.node.acknowledged();
         let newest =
@@ -208,24 +207,25 @@ impl HealthMonitor {
     }
 }
 
-/// Time since a member was in contact with a leader: as this leader has heard, or as the member says. After an election one of
-/// them may still be old.
+/// Returns the time since a member's last contact with a leader. It takes the newer of the leader's and the member's
+/// views, because either may be outdated after an election.
 fn contact_age(heard_ago: Option<Duration>, status: &peer::StatusResponse) -> Option<Duration> {
     let says = status.contact_age_ms.map(Duration::from_millis);
     heard_ago.into_iter().chain(says).min()
 }
 
-/// How many entries a member lacks: it has what this leader has heard of, or what it says itself, since a new leader has not heard
-/// from all. What was heard does not count where the member says that it has nothing: its disk was lost.
+/// Returns how many entries a member is missing. The member's own report counts too, since a new leader has not heard
+/// from everyone. Earlier acknowledgements are ignored if the member reports an empty log, which means that it lost its
+/// disk.
 fn lag(heard: Option<u64>, log: LogEnds, status: &peer::StatusResponse) -> u64 {
     behind(log, (status.last_log > 0).then(|| heard.unwrap_or(0).max(status.last_log)))
 }
 
-/// What the leader remembers of a member.
+/// The leader's last observations of one member.
 struct LastSeen {
-    /// When it was last in step.
+    /// The last time at which the member was in sync.
     in_step: Instant,
-    /// When it was last in step or had another entry than before.
+    /// The last time at which the member was in sync or its log changed.
     further: Instant,
     last_log: u64,
 }

@@ -1,33 +1,31 @@
-//! Whether a replica is ready: whether clients, load balancers and rolling restarts may count on it.
+//! Decides whether a replica is ready, for clients, load balancers and rolling restarts.
 //!
-//! A disruption budget or a rolling restart goes on to the next replica once this one is ready. So it must be more than a
-//! process that answers: it votes, and has caught up with what was committed while it was away.
-//!
-//! Never here: whether the cluster is well. A replica that cannot help that stays ready.
+//! A rolling restart moves on to the next replica once this one is ready, so responding is not enough: the replica must
+//! be a voter and have caught up. Cluster-wide problems that this replica cannot fix do not make it unready.
 
 use super::CheckResult;
 
-/// What readiness depends on.
+/// The inputs to the readiness checks.
 #[derive(Debug, Clone, Copy)]
 pub struct ReadinessFacts {
-    /// It is a voting member.
+    /// True if the replica is a voter.
     pub votes: bool,
-    /// It leads, or hears a leader, and that has a majority.
+    /// True if the replica is, or is in contact with, a leader that has a quorum.
     pub hears_leader: bool,
-    /// Since its start it has once applied all that was committed.
+    /// True once the replica has caught up with the committed log after starting.
     pub caught_up: bool,
-    /// Its free disk space is below its reserve.
+    /// True if the replica's free disk space is below its reserve.
     pub disk_is_low: bool,
-    /// It requires accounts, and there are none.
+    /// True if accounts are required but none exist yet.
     pub shut: bool,
-    /// It hands over and ends.
+    /// True if the replica is shutting down.
     pub stopping: bool,
 }
 
-/// The checks of readiness.
+/// Runs the readiness checks.
 ///
-/// A low disk is only a warning: all replicas have the same data and get there together, and a load balancer must not
-/// keep renewals, returns and reports away, which still work.
+/// Low disk space is only a warning. All replicas store the same data and run low together, and a load balancer must
+/// keep forwarding renewals, returns and reports, which still work.
 pub fn checks(facts: ReadinessFacts) -> Vec<(&'static str, CheckResult)> {
     let holds = |fact: bool, otherwise: &str| match fact {
         true => CheckResult::Passed,
@@ -48,7 +46,7 @@ pub fn checks(facts: ReadinessFacts) -> Vec<(&'static str, CheckResult)> {
     ]
 }
 
-/// Whether a replica with these checks is ready. A warning does not count.
+/// Returns `true` if no check failed. Warnings do not make a replica unready.
 pub fn is_ready(checks: &[(&str, CheckResult)]) -> bool {
     !checks.iter().any(|(_, result)| matches!(result, CheckResult::Failed(_)))
 }
