@@ -1,18 +1,17 @@
-//! Scheduled backups: each replica writes its own into a folder, also while there is no leader.
+//! Scheduled backups. Each replica writes its own backups to a directory, even while there is no leader.
 //!
 //! ```text
 //!   replica-CLUSTER-REVISION-HOST-PORT.partial ──synced, renamed──> replica-CLUSTER-REVISION-HOST-PORT.tar
 //! ```
 //!
-//! A backup is worth what is in it, whenever it was written. So its name has the last revision in it, and its time is that of
-//! the last change. A replica that is cut off has nothing new to write, and its files stay behind those of the others.
+//! Backups are ranked by their content rather than by when they were written. The file name contains the last revision,
+//! and the modification time is that of the last state change. A partitioned replica has nothing new to write, so its
+//! files never look newer than those of the other replicas. The archive format is in `raft/state/archive.rs`.
 //!
-//! Invariants
+//! # Invariants
 //! * A file that ends in `.tar` is complete.
-//! * Only files are removed that this replica has written for this cluster. Another one may use the same folder and have a
+//! * A replica deletes only files that it wrote for its own cluster. Another cluster may share the directory and have a
 //!   replica with the same address.
-//!
-//! Never here: copying them elsewhere; the format (`raft/state/archive.rs`).
 
 mod mount;
 
@@ -35,269 +34,275 @@ use crate::raft::state::archive::{self, Archive};
 use crate::raft::state::manifest::CHUNK_BYTES;
 use crate::steady::SteadyFile;
 
-/// After a failure, such as a mount that is away.
-const RETRY: Duration = Duration::from_secs(60);
-/// For getting what was committed before a backup. After that it is made of what the replica has: there may be no leader.
-const CATCH_UP: Duration = Duration::from_secs(5);
-/// Between two such tries.
-const PAUSE: Duration = Duration::from_secs(1);
+/// The delay before retrying a failed backup, for example after a missing mount.
+const RETRY_DELAY: Duration = Duration::from_secs(60);
+/// How long to wait for the latest committed entries before a backup. There may be no leader, so the backup then
+/// proceeds with the local state.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+/// The delay between attempts to catch up with the leader.
+const CATCH_UP_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// How the names of all scheduled backups begin.
-const BEGIN: &str = "replica-";
-/// How the name of a finished one ends.
-const FINISHED: &str = ".tar";
-/// And that of an unfinished one.
-const PARTIAL: &str = ".partial";
-/// Letters of the cluster's id that names have.
-const ID_LETTERS: usize = 8;
-/// Letters of `2026-12-21T043000Z`: earlier releases have `replica-HOST-PORT-TIME.tar`.
-const TIME_LETTERS: usize = 18;
+/// The file name prefix of all scheduled backups.
+const NAME_PREFIX: &str = "replica-";
+/// The file name suffix of a complete backup.
+const FINISHED_SUFFIX: &str = ".tar";
+/// The file name suffix of a backup that is still being written.
+const PARTIAL_SUFFIX: &str = ".partial";
+/// The number of characters of the cluster id that appear in file names.
+const CLUSTER_ID_CHARS: usize = 8;
+/// The length of a timestamp such as `2026-12-21T043000Z`. Earlier releases name backups `replica-HOST-PORT-TIME.tar`.
+const TIMESTAMP_CHARS: usize = 18;
 
 /// The scheduled backups of one replica.
 pub struct Backups {
     node: Node,
-    folder: BackupFolder,
+    directory: BackupDirectory,
     every: Duration,
     standing: Mutex<Standing>,
 }
 
-/// How the scheduled backups go.
+/// The status of a replica's scheduled backups.
 #[derive(Debug, Clone)]
 pub struct Standing {
-    /// Whether there is one.
+    /// True if at least one backup exists.
     pub exists: bool,
-    /// Why the last try failed; empty if it did not.
+    /// The error of the last attempt, or empty if it succeeded.
     pub problem: String,
-    /// How old the newest was at a moment, or zero if there was none: wall clocks may be set.
+    /// The age of the newest backup at the instant `at`, or zero if there was none. It is tracked this way because the
+    /// wall clock can jump.
     age: Duration,
     at: Instant,
 }
 
 impl Standing {
-    /// Time since the newest had everything, or since the start if there is none.
+    /// Returns the time since the newest backup was last up to date, or since startup if there is no backup.
     pub fn age(&self) -> Duration {
         self.age.saturating_add(self.at.elapsed())
     }
 
-    /// When the newest had everything.
+    /// Returns the time at which the newest backup was last up to date, or `None` if there is no backup.
     pub fn newest(&self) -> Option<SystemTime> {
         SystemTime::now().checked_sub(self.age()).filter(|_| self.exists)
     }
 }
 
 impl Backups {
-    /// Those that the settings ask for.
+    /// Creates the backup task from the settings. Returns `None` if `backup.dir` is not set.
     pub fn new(node: &Node, settings: &ServerConfig) -> Option<Arc<Self>> {
         let path = settings.backup.dir.clone()?;
         let (keep, reserve) = (settings.backup.keep, settings.storage.disk_reserve_bytes);
         let writer = settings.peer_endpoint().replace(':', "-");
-        let folder = BackupFolder { path, writer, keep, reserve, data_dir: settings.data_dir.clone() };
+        let directory = BackupDirectory { path, writer, keep, reserve, data_dir: settings.data_dir.clone() };
         let standing = Standing { exists: false, problem: String::new(), age: Duration::ZERO, at: Instant::now() };
         Some(Arc::new(Self {
             node: node.clone(),
-            folder,
+            directory,
             every: Duration::from_secs(settings.backup.every_minutes * 60),
             standing: Mutex::new(standing),
         }))
     }
 
-    /// The time between two.
+    /// Returns the interval between backups.
     pub fn every(&self) -> Duration {
         self.every
     }
 
-    /// How they go.
+    /// Returns the current backup status.
     pub fn standing(&self) -> Standing {
         self.standing.lock().clone()
     }
 
-    /// Writes them until the replica closes.
+    /// Writes backups on schedule until the replica closes.
     pub async fn run(self: Arc<Self>, closing: CancellationToken) {
         tokio::select! {
-            () = self.write_on_time() => {}
+            () = self.write_on_schedule() => {}
             () = closing.cancelled() => {}
         }
     }
 
-    async fn write_on_time(&self) {
-        // Where that fails the first backup is due at once, and says why.
+    async fn write_on_schedule(&self) {
+        // If this fails, the first backup is due immediately and will report the error.
         if let Ok(Some(newest)) = self.newest().await {
-            self.note_newest(newest.age(), Instant::now());
+            self.record_success(newest.age(), Instant::now());
         }
         loop {
-            tokio::time::sleep(due(&self.standing(), self.every)).await;
+            tokio::time::sleep(time_until_next_backup(&self.standing(), self.every)).await;
             let begun = Instant::now();
-            let complete = self.catch_up(CATCH_UP).await;
+            let complete = self.catch_up(CATCH_UP_TIMEOUT).await;
             match self.write().await {
                 Ok(written) => {
                     if let Some(path) = written {
                         tracing::info!(path = %path.display(), complete, "wrote a backup");
                     }
                     if complete {
-                        self.note_newest(Duration::ZERO, begun);
+                        self.record_success(Duration::ZERO, begun);
                         continue;
                     }
-                    tracing::warn!("no leader is reached: the newest backup lacks what the other replicas have since");
+                    tracing::warn!("cannot reach a leader: the newest backup may be missing recent changes");
                     self.catch_up(self.every).await;
                 }
                 Err(error) => {
-                    self.note_problem(&error);
-                    tokio::time::sleep(RETRY).await;
+                    self.record_failure(&error);
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
         }
     }
 
-    /// Waits until this replica has everything that was committed before the call. False if that takes too long.
-    async fn catch_up(&self, patience: Duration) -> bool {
+    /// Waits until this replica has applied everything that was committed before the call. Returns `false` on timeout.
+    async fn catch_up(&self, timeout: Duration) -> bool {
         let caught_up = async {
-            while self.node.read_index(Instant::now() + CATCH_UP).await.is_err() {
-                tokio::time::sleep(PAUSE).await;
+            while self.node.read_index(Instant::now() + CATCH_UP_TIMEOUT).await.is_err() {
+                tokio::time::sleep(CATCH_UP_RETRY_DELAY).await;
             }
         };
-        tokio::time::timeout(patience, caught_up).await.is_ok()
+        tokio::time::timeout(timeout, caught_up).await.is_ok()
     }
 
-    fn note_newest(&self, age: Duration, at: Instant) {
+    fn record_success(&self, age: Duration, at: Instant) {
         *self.standing.lock() = Standing { exists: true, problem: String::new(), age, at };
     }
 
-    fn note_problem(&self, error: &io::Error) {
-        let error = hidden::explain(&self.folder.path, error);
+    fn record_failure(&self, error: &io::Error) {
+        let error = hidden::explain(&self.directory.path, error);
         tracing::warn!(%error, "cannot write the scheduled backup");
         self.standing.lock().problem = error.to_string();
     }
 
-    async fn newest(&self) -> io::Result<Option<Written>> {
-        let (folder, cluster) = (self.folder.clone(), self.node.cluster_id());
+    async fn newest(&self) -> io::Result<Option<BackupFile>> {
+        let (directory, cluster) = (self.directory.clone(), self.node.cluster_id());
         let found = tokio::task::spawn_blocking(move || {
             // This records the mount at startup, although the next backup may not be due for a long time.
-            mount::check(&folder.path, &folder.data_dir)?;
-            folder.written(&cluster, FINISHED)
+            mount::check(&directory.path, &directory.data_dir)?;
+            directory.written(&cluster, FINISHED_SUFFIX)
         });
         Ok(found.await.map_err(io::Error::other)??.pop())
     }
 
-    /// Writes one, unless the newest has all that this replica has.
+    /// Writes a backup and returns its path, or `None` if the newest backup is already up to date.
     async fn write(&self) -> io::Result<Option<PathBuf>> {
-        let has = self.node.applied().borrow().revision.0;
-        if self.newest().await?.is_some_and(|newest| newest.revision >= has) {
+        let applied = self.node.applied().borrow().revision.0;
+        if self.newest().await?.is_some_and(|newest| newest.revision >= applied) {
             return Ok(None);
         }
         if self.node.disk_is_low() {
             return Err(io::Error::other("this replica has too little free disk space"));
         }
         let changed = UNIX_EPOCH + Duration::from_millis(self.node.read(|state| state.group().wall_ms));
-        let (snapshot, folder) = (self.node.take_snapshot().await?, self.folder.clone());
-        let written = tokio::task::spawn_blocking(move || folder.write(&snapshot, changed));
+        let (snapshot, directory) = (self.node.take_snapshot().await?, self.directory.clone());
+        let written = tokio::task::spawn_blocking(move || directory.write(&snapshot, changed));
         written.await.map_err(io::Error::other)?.map(Some)
     }
 }
 
-/// Time until the next. It comes a little early, by another share each time: replicas that were started together would otherwise
-/// write theirs at the same moments for ever.
-fn due(standing: &Standing, every: Duration) -> Duration {
+/// Returns the time until the next backup. The interval is shortened by a random amount so that replicas that started
+/// together drift apart.
+fn time_until_next_backup(standing: &Standing, every: Duration) -> Duration {
     let every = every.mul_f64(rand::random_range(0.9..1.0));
     if standing.exists { every.saturating_sub(standing.age()) } else { Duration::ZERO }
 }
 
-/// Where they lie. It may be a mount, so it is never made: without the mount the backups would fill another disk.
+/// The directory that holds the backups. It may be a mount point, so it is never created: without the mount, backups
+/// would fill another disk.
 #[derive(Debug, Clone)]
-struct BackupFolder {
+struct BackupDirectory {
     path: PathBuf,
-    /// This replica's address, as names have it. A replica that has lost its disk gets another number, and its older files would
-    /// stay for ever.
+    /// This replica's address as it appears in file names. The replica id is not used, because it changes after a disk
+    /// loss and the older files would then never be deleted.
     writer: String,
     keep: usize,
-    /// Free bytes that must be left: the folder may be on the disk of the replica's data.
+    /// The number of bytes that must remain free, since the directory may be on the replica's data disk.
     reserve: u64,
     /// The replica's data directory, which records the mount that the backups belong on.
     data_dir: PathBuf,
 }
 
-/// A file that this replica has written. Those with the later state are greater.
+/// A backup file that this replica wrote. Files are ordered by revision.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Written {
+struct BackupFile {
     revision: u64,
     path: PathBuf,
 }
 
-impl Written {
+impl BackupFile {
     fn age(&self) -> Duration {
         let changed = fs::metadata(&self.path).and_then(|file| file.modified()).ok();
         changed.and_then(|at| at.elapsed().ok()).unwrap_or_default()
     }
 }
 
-impl BackupFolder {
-    /// The files that this replica has written for its cluster and that end in this way, the newest last.
-    fn written(&self, cluster: &str, end: &str) -> io::Result<Vec<Written>> {
+impl BackupDirectory {
+    /// Lists the files with the suffix `end` that this replica wrote for `cluster`, oldest first.
+    fn written(&self, cluster: &str, end: &str) -> io::Result<Vec<BackupFile>> {
         access(&self.path, Access::WRITE_OK | Access::EXEC_OK)?;
         let mut found = Vec::new();
         for item in fs::read_dir(&self.path)? {
             let (item, name) = item.map(|item| (item.path(), item.file_name()))?;
             let revision = name.to_str().and_then(|name| {
-                let name = name.strip_prefix(BEGIN)?.strip_suffix(end)?;
-                self.revision_of(cluster, name).or_else(|| self.revision_in(cluster, name, &item))
+                let name = name.strip_prefix(NAME_PREFIX)?.strip_suffix(end)?;
+                self.revision_from_name(cluster, name).or_else(|| self.revision_from_manifest(cluster, name, &item))
             });
-            found.extend(revision.map(|revision| Written { revision, path: item }));
+            found.extend(revision.map(|revision| BackupFile { revision, path: item }));
         }
         found.sort();
         Ok(found)
     }
 
-    fn revision_of(&self, cluster: &str, name: &str) -> Option<u64> {
-        let name = name.strip_prefix(short(cluster))?.strip_prefix('-')?;
+    fn revision_from_name(&self, cluster: &str, name: &str) -> Option<u64> {
+        let name = name.strip_prefix(short_cluster_id(cluster))?.strip_prefix('-')?;
         name.strip_suffix(&self.writer)?.strip_suffix('-')?.parse().ok()
     }
 
-    /// The same of an earlier release's file. Of which cluster it is stands only in it.
-    fn revision_in(&self, cluster: &str, name: &str, path: &Path) -> Option<u64> {
+    /// Returns the revision of a backup from an earlier release. Its name lacks the cluster id, so the archive's
+    /// manifest is read.
+    fn revision_from_manifest(&self, cluster: &str, name: &str, path: &Path) -> Option<u64> {
         let time = name.strip_prefix(&self.writer)?.strip_prefix('-')?;
-        let archive = File::open(path).ok().filter(|_| time.len() == TIME_LETTERS).map(Archive::open)?.ok()?;
+        let archive = File::open(path).ok().filter(|_| time.len() == TIMESTAMP_CHARS).map(Archive::open)?.ok()?;
         Some(archive.manifest().revision).filter(|_| archive.manifest().cluster == cluster)
     }
 
-    /// Writes one, and removes those that are too many then. `changed` is when its last change was made.
+    /// Writes a backup, then deletes the oldest ones beyond `keep`. `changed` is the time of the snapshot's last state
+    /// change.
     fn write(&self, snapshot: &SnapshotDir, changed: SystemTime) -> io::Result<PathBuf> {
         let (cluster, revision) = (&snapshot.manifest().cluster, snapshot.manifest().revision);
-        // A crash may have left one.
-        self.written(cluster, PARTIAL)?.iter().try_for_each(|left| fs::remove_file(&left.path))?;
+        // Remove partial files left by a crash.
+        self.written(cluster, PARTIAL_SUFFIX)?.iter().try_for_each(|left| fs::remove_file(&left.path))?;
         mount::check(&self.path, &self.data_dir)?;
-        self.check_room(snapshot)?;
-        let name = format!("{BEGIN}{}-{revision:012}-{}", short(cluster), self.writer);
-        let (path, partial) = (self.path.join(format!("{name}{FINISHED}")), self.path.join(format!("{name}{PARTIAL}")));
+        self.check_free_space(snapshot)?;
+        let name = format!("{NAME_PREFIX}{}-{revision:012}-{}", short_cluster_id(cluster), self.writer);
+        let (path, partial) =
+            (self.path.join(format!("{name}{FINISHED_SUFFIX}")), self.path.join(format!("{name}{PARTIAL_SUFFIX}")));
         if let Err(error) = write_synced(snapshot, &partial) {
-            // The disk may be full of it. If it stays, the next try removes it.
+            // The partial file may have filled the disk. If removing it fails, the next attempt tries again.
             let _ = fs::remove_file(&partial);
             return Err(error);
         }
-        // Some mounts keep no times.
+        // Some file systems do not support setting times.
         let _ = File::open(&partial).and_then(|file| file.set_modified(changed));
         fs::rename(&partial, &path)?;
         File::open(&self.path)?.sync_all()?;
-        let all = self.written(cluster, FINISHED)?;
+        let all = self.written(cluster, FINISHED_SUFFIX)?;
         let too_many = all.len().saturating_sub(self.keep);
         all.iter().take(too_many).try_for_each(|old| fs::remove_file(&old.path))?;
         Ok(path)
     }
 
-    /// Fails where less than the reserve would be left.
-    fn check_room(&self, snapshot: &SnapshotDir) -> io::Result<()> {
+    /// Fails if writing the snapshot would leave less free space than the reserve.
+    fn check_free_space(&self, snapshot: &SnapshotDir) -> io::Result<()> {
         let bytes: u64 = snapshot.manifest().files.iter().map(|file| file.length).sum();
-        let figures = rustix::fs::statvfs(&self.path)?;
-        let free = figures.f_bavail.saturating_mul(figures.f_frsize);
+        let stats = rustix::fs::statvfs(&self.path)?;
+        let free = stats.f_bavail.saturating_mul(stats.f_frsize);
         if free >= self.reserve.saturating_add(bytes) {
             return Ok(());
         }
-        let text = format!("it needs {bytes} bytes beside storage.disk_reserve_bytes, and {free} are free");
+        let text = format!("the backup needs {bytes} bytes plus storage.disk_reserve_bytes, but only {free} are free");
         Err(io::Error::new(io::ErrorKind::StorageFull, text))
     }
 }
 
-/// What names have of a cluster's id.
-fn short(cluster: &str) -> &str {
-    cluster.get(..ID_LETTERS).unwrap_or(cluster)
+/// Returns the prefix of a cluster id that is used in file names.
+fn short_cluster_id(cluster: &str) -> &str {
+    cluster.get(..CLUSTER_ID_CHARS).unwrap_or(cluster)
 }
 
 fn write_synced(snapshot: &SnapshotDir, path: &Path) -> io::Result<()> {
@@ -315,36 +320,36 @@ mod tests {
 
     const CLUSTER: &str = "a70a0d61-bd0a-43c3-b746-f825b8ae7af3";
 
-    /// A folder for the backups of the replica at `r:1`.
-    fn folder(path: &Path) -> BackupFolder {
-        BackupFolder { path: path.to_owned(), writer: "r-1".into(), keep: 2, reserve: 0, data_dir: path.to_owned() }
+    /// Returns a backup directory for the replica at `r:1`.
+    fn directory(path: &Path) -> BackupDirectory {
+        BackupDirectory { path: path.to_owned(), writer: "r-1".into(), keep: 2, reserve: 0, data_dir: path.to_owned() }
     }
 
-    /// The state of a cluster at a revision.
+    /// Creates a snapshot of `cluster` at `revision`.
     fn snapshot(path: &Path, cluster: &str, revision: u64) -> SnapshotDir {
         let manifest = Manifest::describe(path, cluster.into(), revision, 1).unwrap();
         SnapshotDir::new(path.to_owned(), manifest, AppliedRecord::default().meta(), false)
     }
 
-    fn names(folder: &Path) -> Vec<String> {
-        let names = fs::read_dir(folder).unwrap().map(|item| item.unwrap().file_name().into_string().unwrap());
+    fn names(directory: &Path) -> Vec<String> {
+        let names = fs::read_dir(directory).unwrap().map(|item| item.unwrap().file_name().into_string().unwrap());
         let mut names: Vec<_> = names.collect();
         names.sort();
         names
     }
 
     #[test]
-    fn as_many_are_kept_as_the_settings_say_and_nothing_else_is_touched() {
+    fn retention_deletes_only_this_replicas_oldest_backups() {
         let (state, target) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let folder = folder(target.path());
-        assert_eq!(folder.written(CLUSTER, FINISHED).unwrap(), []);
+        let directory = directory(target.path());
+        assert_eq!(directory.written(CLUSTER, FINISHED_SUFFIX).unwrap(), []);
         let others = [
             "notes",
-            // Another cluster's replica with the same address, what it is writing, and another replica of this one.
+            // Files of another cluster's replica with the same address, and of another replica in this cluster.
             "replica-5c3a11f0-000000000003-r-1.partial",
             "replica-5c3a11f0-000000000002-r-1.tar",
             "replica-a70a0d61-000000000001-r-11.tar",
-            // Such files of earlier releases say inside of which cluster they are, and these do not.
+            // Backups from earlier releases identify their cluster in the manifest, which these empty files lack.
             "replica-r-1-2026-12-21T000000Z.partial",
             "replica-r-1-2026-12-21T000000Z.tar",
         ];
@@ -353,30 +358,30 @@ mod tests {
         }
         let changed = UNIX_EPOCH + Duration::from_secs(86_400);
         for revision in [7, 900, 80] {
-            folder.write(&snapshot(state.path(), CLUSTER, revision), changed).unwrap();
+            directory.write(&snapshot(state.path(), CLUSTER, revision), changed).unwrap();
         }
         let own = ["replica-a70a0d61-000000000080-r-1.tar", "replica-a70a0d61-000000000900-r-1.tar"];
         let mut expected = [&others[..], &own[..]].concat();
         expected.sort_unstable();
         assert_eq!(names(target.path()), expected);
-        let full = BackupFolder { reserve: u64::MAX, ..folder.clone() };
-        assert!(full.write(&snapshot(state.path(), CLUSTER, 901), changed).is_err(), "it takes the replica's reserve");
+        let full = BackupDirectory { reserve: u64::MAX, ..directory.clone() };
+        assert!(full.write(&snapshot(state.path(), CLUSTER, 901), changed).is_err(), "the disk reserve must stay free");
         assert_eq!(names(target.path()), expected);
-        let newest = folder.written(CLUSTER, FINISHED).unwrap().pop().unwrap();
+        let newest = directory.written(CLUSTER, FINISHED_SUFFIX).unwrap().pop().unwrap();
         assert_eq!(newest.revision, 900);
         assert_eq!(fs::metadata(&newest.path).unwrap().modified().unwrap(), changed);
         archive::Archive::open(File::open(newest.path).unwrap()).unwrap().unpack(None).unwrap();
     }
 
     #[test]
-    fn files_of_earlier_releases_go_by_what_is_in_them() {
+    fn legacy_backups_are_identified_by_their_manifest() {
         let (state, target) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let folder = folder(target.path());
+        let directory = directory(target.path());
         let old = |cluster, revision, name: &str| {
             let path = target.path().join(name);
             write_synced(&snapshot(state.path(), cluster, revision), &path).unwrap();
         };
-        // The clock was ahead.
+        // This file was written while the clock was ahead.
         old(CLUSTER, 7, "replica-r-1-2030-12-21T000000Z.tar");
         old(CLUSTER, 9, "replica-r-1-2026-12-21T010000Z.tar");
         old(CLUSTER, 8, "replica-r-1-2026-12-21T030000Z.partial");
@@ -387,7 +392,7 @@ mod tests {
             (CLUSTER, "replica-r-1-2-2026-12-20T000000Z.tar"),
         ];
         others.iter().for_each(|(cluster, name)| old(cluster, 1, name));
-        folder.write(&snapshot(state.path(), CLUSTER, 10), UNIX_EPOCH).unwrap();
+        directory.write(&snapshot(state.path(), CLUSTER, 10), UNIX_EPOCH).unwrap();
         let kept = ["replica-a70a0d61-000000000010-r-1.tar", "replica-r-1-2026-12-21T010000Z.tar"];
         let mut expected: Vec<_> = others.iter().map(|(_, name)| *name).chain(kept).collect();
         expected.sort_unstable();
@@ -395,22 +400,22 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_is_not_there_is_not_made() {
+    fn missing_directory_is_not_created() {
         let temporary = tempfile::tempdir().unwrap();
-        let folder = folder(&temporary.path().join("mount"));
-        assert!(folder.written(CLUSTER, FINISHED).is_err());
-        assert!(!folder.path.exists());
+        let directory = directory(&temporary.path().join("mount"));
+        assert!(directory.written(CLUSTER, FINISHED_SUFFIX).is_err());
+        assert!(!directory.path.exists());
     }
 
     #[test]
-    fn no_backup_takes_the_place_of_a_missing_mount_even_after_a_restart() {
+    fn missing_mount_is_detected_after_a_restart() {
         let (state, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir_in("/dev/shm").unwrap());
         let (mount, left) = (state.path().join("mount"), state.path().join("left"));
         fs::create_dir(&left).unwrap();
         std::os::unix::fs::symlink(elsewhere.path(), &mount).unwrap();
         let data = tempfile::tempdir().unwrap();
-        // Each call stands for a new process.
-        let started = || BackupFolder { data_dir: data.path().to_owned(), ..folder(&mount) };
+        // Each call simulates a new process.
+        let started = || BackupDirectory { data_dir: data.path().to_owned(), ..directory(&mount) };
         started().write(&snapshot(state.path(), CLUSTER, 1), UNIX_EPOCH).unwrap();
         fs::remove_file(&mount).unwrap();
         std::os::unix::fs::symlink(&left, &mount).unwrap();
@@ -425,17 +430,22 @@ mod tests {
     }
 
     #[test]
-    fn replicas_do_not_write_at_the_same_moments_for_ever() {
+    fn backup_interval_is_jittered() {
         let hour = Duration::from_secs(3_600);
         let none = Standing { exists: false, problem: String::new(), age: Duration::ZERO, at: Instant::now() };
-        assert_eq!(due(&none, hour), Duration::ZERO);
+        assert_eq!(time_until_next_backup(&none, hour), Duration::ZERO);
         let some = Standing { exists: true, ..none };
-        let found: std::collections::BTreeSet<_> = (0..3).map(|_| due(&some, hour)).collect();
-        assert!(found.len() == 3 && found.iter().all(|due| *due > hour.mul_f64(0.89) && *due <= hour), "{found:?}");
+        let found: std::collections::BTreeSet<_> = (0..3).map(|_| time_until_next_backup(&some, hour)).collect();
+        assert!(
+            found.len() == 3
+                && found.iter().all(|time_until_next_backup| *time_until_next_backup > hour.mul_f64(0.89)
+                    && *time_until_next_backup <= hour),
+            "{found:?}"
+        );
     }
 
     #[test]
-    fn the_age_of_the_newest_is_counted_on() {
+    fn backup_age_keeps_increasing() {
         let hour = Duration::from_secs(3_600);
         let standing = Standing { exists: true, problem: String::new(), age: hour, at: Instant::now() };
         assert!(standing.age() >= hour && standing.newest().unwrap() <= SystemTime::now() - hour);

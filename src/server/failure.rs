@@ -1,10 +1,8 @@
-//! Errors as gRPC has them: the only file that picks codes and details.
+//! Converts errors to gRPC statuses. This is the only module that chooses status codes and details.
 //!
-//! A [`Failure`] has a reason from the table in `wire::reasons`; [`Failure::status`] makes the gRPC status of it, with
-//! all details that a caller may act on. Every error says where and when it was made, who leads, and whether the effect
-//! is absent or unknown.
-//!
-//! Never here: deciding that something failed.
+//! A [`Failure`] carries a reason from `wire::reasons`, and [`Failure::status`] turns it into a status with all the
+//! details that a caller can act on. Every status names the serving replica, its revision and the leader, and says
+//! whether the call's outcome is absent or unknown.
 
 mod truncate;
 
@@ -23,16 +21,16 @@ use tonic_types::{ErrorDetails, FieldViolation, PreconditionViolation, StatusExt
 use crate::raft::ReadError;
 use crate::raft::propose::{LeaderHint, ProposeError};
 
-/// Why a call failed.
+/// The error of a failed call, before it is converted to a gRPC status.
 #[derive(Debug, Clone)]
 pub struct Failure {
-    /// The row of the table.
+    /// The machine-readable reason, from the table in `wire::reasons`.
     pub reason: &'static Reason,
-    /// For people; its dynamic parts are in `metadata` too.
+    /// The human-readable message. Its variable parts are also in `metadata`.
     pub message: String,
-    /// Whether the effect can have happened.
+    /// True if the call may have taken effect.
     pub unknown: bool,
-    /// The revision in which the registry refused it; `None` for all other failures.
+    /// The revision at which the registry refused the call, or `None` for any other failure.
     pub revision: Option<Revision>,
     metadata: Vec<(&'static str, String)>,
     violations: Vec<FieldViolation>,
@@ -41,7 +39,7 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// A failure for `reason`.
+    /// Creates a failure with the given reason and message.
     pub fn new(reason: &'static Reason, message: impl Into<String>) -> Self {
         Self {
             reason,
@@ -55,60 +53,60 @@ impl Failure {
         }
     }
 
-    /// With a dynamic part.
+    /// Adds a key and value to the error's metadata.
     #[must_use]
     pub fn with(mut self, key: &'static str, value: impl ToString) -> Self {
         self.metadata.push((key, value.to_string()));
         self
     }
 
-    /// About this resource.
+    /// Sets the type and name of the resource that the error concerns.
     #[must_use]
     pub fn about(mut self, kind: &'static str, name: String) -> Self {
         self.resource = Some((kind, name));
         self
     }
 
-    /// Refused by the registry at `revision`.
+    /// Records that the registry refused the call at `revision`.
     #[must_use]
     pub fn decided_at(mut self, revision: Revision) -> Self {
         self.revision = Some(revision);
         self
     }
 
-    /// The effect may have happened.
+    /// Marks the call as one that may have taken effect.
     #[must_use]
     pub fn outcome_unknown(mut self) -> Self {
         self.unknown = true;
         self
     }
 
-    /// The deadline passed; `unknown` where a command had been handed over.
+    /// Creates a DEADLINE_PASSED failure. Pass `unknown` as true if a command was already submitted.
     pub fn deadline(unknown: bool) -> Self {
         let mut failure = Self::new(reasons::DEADLINE_PASSED, "the call's deadline passed");
         failure.unknown = unknown;
         failure
     }
 
-    /// This replica is stopping.
+    /// Creates the failure for a call that arrives while this replica is shutting down.
     pub fn stopping() -> Self {
         Self::new(reasons::SHUTTING_DOWN, "this replica is stopping")
     }
 
-    /// The registry answered with the outcome of another command, which is a bug.
+    /// Logs and reports a bug: the registry returned an outcome that belongs to another kind of command.
     pub fn unexpected(outcome: &Outcome) -> Self {
-        tracing::error!(%outcome, "bug: the registry answered with the outcome of another command");
-        Self::new(reasons::INTERNAL, "the outcome is of another command")
+        tracing::error!(%outcome, "bug: the registry returned the outcome of another command");
+        Self::new(reasons::INTERNAL, "the registry returned the outcome of another command")
             .with("outcome_kind", word(&outcome.to_string()))
     }
 
-    /// A row of the state database cannot be read.
+    /// Logs and reports a failure to read a row of the state database.
     pub fn unreadable(error: impl std::fmt::Display) -> Self {
         tracing::error!(%error, "cannot read a row of the state database");
         Self::new(reasons::INTERNAL, format!("cannot read a row of the state database: {error}"))
     }
 
-    /// The status, as made at the place that `header` describes.
+    /// Converts the failure to a gRPC status, taking the replica, revision and leader from `header`.
     pub fn status(self, header: &ResponseHeader) -> Status {
         let reason = self.reason;
         let message = truncate::text(&self.message, truncate::MESSAGE_BYTES);
@@ -117,8 +115,9 @@ impl Failure {
             Some(_) | None => (header.leader_endpoint.as_str(), header.leader_term),
         };
         let facts = self.metadata.iter();
-        let mut metadata: HashMap<String, String> =
-            facts.map(|(key, value)| ((*key).to_owned(), truncate::text(value, truncate::FACT_BYTES))).collect();
+        let mut metadata: HashMap<String, String> = facts
+            .map(|(key, value)| ((*key).to_owned(), truncate::text(value, truncate::METADATA_VALUE_BYTES)))
+            .collect();
         for (key, value) in [
             ("outcome", if self.unknown { "unknown" } else { "absent" }.to_owned()),
             ("cluster_id", header.cluster_id.clone()),
@@ -158,7 +157,7 @@ impl From<Violations> for Failure {
             Self::new(reasons::INVALID_FIELD, format!("invalid fields: {}", truncate::names(fields.clone())));
         let violation = |v: &remuda_wire::convert::FieldViolation| FieldViolation::new(&v.field, &v.description);
         failure.violations = found.0.iter().map(violation).collect();
-        failure.with("fields", fields.take(truncate::FIELDS).collect::<Vec<_>>().join(","))
+        failure.with("fields", fields.take(truncate::MAX_FIELDS).collect::<Vec<_>>().join(","))
     }
 }
 
@@ -195,12 +194,12 @@ impl From<ReadError> for Failure {
 impl From<Refusal> for Failure {
     fn from(refusal: Refusal) -> Self {
         let failure = Self::new(reasons::of_refusal(refusal.code()), refusal.to_string());
-        detailed(failure, refusal)
+        add_refusal_details(failure, refusal)
     }
 }
 
-/// Adds what the refusal carries.
-fn detailed(failure: Failure, refusal: Refusal) -> Failure {
+/// Adds a refusal's fields to the failure as resource information and metadata.
+fn add_refusal_details(failure: Failure, refusal: Refusal) -> Failure {
     match refusal {
         Refusal::Invalid { violations } => {
             let mut failure = failure;
@@ -237,32 +236,32 @@ fn detailed(failure: Failure, refusal: Refusal) -> Failure {
         Refusal::EtagMismatch { presented, current } => {
             failure.with("presented_etag", presented).with("current_etag", current)
         }
-        Refusal::WorkerNotFound { worker } | Refusal::WorkerRetired { worker } => of_worker(failure, &worker),
-        Refusal::WrongState { worker, state } => of_worker(failure, &worker).with("state", word(&state.to_string())),
+        Refusal::WorkerNotFound { worker } | Refusal::WorkerRetired { worker } => with_worker(failure, &worker),
+        Refusal::WrongState { worker, state } => with_worker(failure, &worker).with("state", word(&state.to_string())),
         Refusal::StaleToken { worker, presented, current, state }
         | Refusal::StaleRun { worker, presented, current, state } => {
-            let failure = of_worker(failure, &worker).with("state", word(&state.to_string()));
+            let failure = with_worker(failure, &worker).with("state", word(&state.to_string()));
             failure.with("presented_token", presented).with("current_token", current)
         }
         Refusal::StaleLease { worker, presented, current, state, job } => {
-            let failure = of_worker(failure, &worker).with("state", word(&state.to_string()));
+            let failure = with_worker(failure, &worker).with("state", word(&state.to_string()));
             let failure = failure.with("presented_token", presented).with("current_token", current);
             failure.with("job_id", job.map(|job| job.to_string()).unwrap_or_default())
         }
         Refusal::LeaseEnded { worker, epoch, end } => {
-            let failure = of_worker(failure, &worker).with("epoch", epoch);
+            let failure = with_worker(failure, &worker).with("epoch", epoch);
             let Some(end) = end else { return failure };
             let named = name::return_name(&worker, end.return_id);
             failure.with("job_id", end.job).with("cause", word(&end.cause.to_string())).with("return", named)
         }
         Refusal::Interrupted { worker, epoch, deadline } => {
-            of_worker(failure, &worker).with("epoch", epoch).with("deadline_ms", deadline.0)
+            with_worker(failure, &worker).with("epoch", epoch).with("deadline_ms", deadline.0)
         }
-        Refusal::ReceiptConflict { worker, run } => of_worker(failure, &worker).with("run", run),
+        Refusal::ReceiptConflict { worker, run } => with_worker(failure, &worker).with("run", run),
         Refusal::RunBacksOff { worker, run, not_before } => {
-            of_worker(failure, &worker).with("run", run).with("not_before_ms", not_before.0)
+            with_worker(failure, &worker).with("run", run).with("not_before_ms", not_before.0)
         }
-        Refusal::AlreadyRegistered { worker, owner } => of_worker(failure, &worker).with("owner", owner),
+        Refusal::AlreadyRegistered { worker, owner } => with_worker(failure, &worker).with("owner", owner),
         Refusal::AgentKeyMismatch { agent } | Refusal::AgentDuplicated { agent } => failure.with("agent", agent),
         Refusal::StaleIncarnation { agent, presented, last } => {
             failure.with("agent", agent).with("presented", presented).with("last_incarnation", last)
@@ -271,12 +270,12 @@ fn detailed(failure: Failure, refusal: Refusal) -> Failure {
             let current = current.map(|current| current.to_string()).unwrap_or_default();
             failure.with("session", session).with("current_session", current)
         }
-        other => of_request(failure, other),
+        other => add_request_details(failure, other),
     }
 }
 
-/// Adds what refusals of requests, waiters and the group carry.
-fn of_request(failure: Failure, refusal: Refusal) -> Failure {
+/// Adds the metadata of refusals that concern requests, waiters, accounts or the cluster.
+fn add_request_details(failure: Failure, refusal: Refusal) -> Failure {
     match refusal {
         Refusal::WaiterDropped { request }
         | Refusal::WaiterExpired { request }
@@ -302,7 +301,7 @@ fn id(request: &remuda_registry::RequestId) -> String {
     remuda_wire::convert::request::id_out(request)
 }
 
-fn of_worker(failure: Failure, worker: &remuda_registry::WorkerId) -> Failure {
+fn with_worker(failure: Failure, worker: &remuda_registry::WorkerId) -> Failure {
     failure.about("remuda.v1.Worker", name::worker_name(worker))
 }
 

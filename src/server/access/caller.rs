@@ -1,6 +1,4 @@
-//! Who makes a call, and whether it may do what the call is about.
-//!
-//! Never here: reading tokens; how much one account may take up.
+//! Identifies the caller of the current task and authorizes its access to pools, workers and jobs.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
@@ -24,14 +22,14 @@ use crate::raft::Node;
 use crate::raft::propose::Proposer;
 
 tokio::task_local! {
-    /// Whose call the task serves.
+    /// The caller whose call the current task is serving.
     static CALLER: Arc<Caller>;
 }
 
-/// What a call is about.
+/// The resource that a call accesses.
 #[derive(Debug, Clone, Copy)]
 pub enum About<'a> {
-    /// No pool, or several of which it shows only those of the caller.
+    /// No particular pool. If the call lists several pools, it shows only those that the caller may access.
     None,
     /// A pool.
     Pool(&'a PoolId),
@@ -41,27 +39,27 @@ pub enum About<'a> {
     All,
 }
 
-/// Who makes a call.
+/// The authenticated caller of one call, together with the access rule of the called method.
 pub struct Caller {
-    who: Who,
+    who: Identity,
     pub(super) rule: Rule,
-    /// For the log.
+    /// The name of the accessed resource, for the audit log.
     pub(super) about: OnceLock<String>,
     _share: Option<Share>,
 }
 
 #[derive(Debug, Clone)]
-pub(super) enum Who {
-    /// Whoever calls may do everything; without a name where that is so because accounts are not required.
+pub(super) enum Identity {
+    /// A caller with full access. It has no name if it is trusted only because accounts are not required.
     Trusted(Option<String>),
-    /// Somebody without an account, where one is required.
-    Stranger,
-    /// The holder of an account's token.
+    /// An unauthenticated caller in a cluster that requires accounts.
+    Anonymous,
+    /// A caller that presented an account's token.
     Account(Proposer),
 }
 
 impl<'a> About<'a> {
-    /// The pool that it lies in.
+    /// Returns the pool that contains the resource, if there is one.
     fn pool(self) -> Option<&'a PoolId> {
         match self {
             Self::Pool(pool) => Some(pool),
@@ -81,43 +79,45 @@ impl<'a> From<&'a Parent> for About<'a> {
     }
 }
 
-/// Whose call the present task serves.
+/// Returns the caller that the current task is serving. Outside a call, it returns an anonymous caller with no
+/// permissions.
 pub fn caller() -> Arc<Caller> {
-    let nobody = || Caller::new(Who::Stranger, Rule::Join, None);
+    let nobody = || Caller::new(Identity::Anonymous, Rule::Join, None);
     CALLER.try_with(Arc::clone).unwrap_or_else(|_| Arc::new(nobody()))
 }
 
-/// Runs what serves a call of `caller`.
+/// Runs `work` with `caller` as the task's current caller.
 pub fn serving<F: Future>(caller: Arc<Caller>, work: F) -> impl Future<Output = F::Output> {
     CALLER.scope(caller, work)
 }
 
-/// The same for work that does not wait.
+/// Runs the synchronous function `work` with `caller` as the current caller.
 pub fn serving_now<T>(caller: &Arc<Caller>, work: impl FnOnce() -> T) -> T {
     CALLER.sync_scope(Arc::clone(caller), work)
 }
 
-/// Judges what the present call is about, by this replica's state.
+/// Checks the caller's access to a resource, using this replica's state.
 ///
 /// # Errors
-/// As [`Access::identify`](super::Access::identify).
+/// Returns the same errors as [`Access::identify`](super::Access::identify).
 pub fn check(node: &Node, about: About<'_>) -> Result<(), Failure> {
     caller().ask(node, about)
 }
 
-/// Judges that the present call speaks for an agent.
+/// Checks that the caller may act as `agent`.
 ///
 /// # Errors
-/// As [`Access::identify`](super::Access::identify).
+/// Returns the same errors as [`Access::identify`](super::Access::identify).
 pub fn check_agent(node: &Node, agent: &AgentId) -> Result<(), Failure> {
     let caller = caller();
-    caller.by_account(|| node.read(|state| caller.speaks_for(state, node.log_time(state), agent)))
+    caller.unless_trusted(|| node.read(|state| caller.authorize_agent(state, node.log_time(state), agent)))
 }
 
-/// Judges that the present call may stop or visit a job of this pool and team: a client's own team's, or an operator anybody's.
+/// Checks that the caller may stop or visit a job of the given pool and team. A client may do so for its own team, and
+/// an operator for any team.
 ///
 /// # Errors
-/// As [`Access::identify`](super::Access::identify).
+/// Returns the same errors as [`Access::identify`](super::Access::identify).
 pub fn check_team(node: &Node, pool: &PoolId, team: Option<&str>) -> Result<(), Failure> {
     let caller = caller();
     caller.ask(node, About::Pool(pool))?;
@@ -127,19 +127,21 @@ pub fn check_team(node: &Node, pool: &PoolId, team: Option<&str>) -> Result<(), 
         if team == Some(own) || caller.role(state).is_some_and(|role| Rule::Role(Role::Operator).allows(role)) {
             return Ok(());
         }
-        let whose = team.map_or_else(|| "no team".to_owned(), |team| format!("team {team}"));
-        let message = format!("the job is of {whose}, and account {account} of team {own}; this needs role operator");
+        let owner = team.map_or_else(|| "no team".to_owned(), |team| format!("team {team}"));
+        let message =
+            format!("the job belongs to {owner}, but account {account} is in team {own}; this needs role operator");
         let failure = Failure::new(reasons::ROLE_MISSING, message).with("account", account).with("role", Role::Client);
         Err(failure.with("needed_role", Role::Operator).with("pool", format!("pool {pool}")))
     })
 }
 
-/// Judges that the present call presents the secret of each lease, unless it is a client's. The renewals of all callers are
-/// proposed together, so that the leader cannot judge whose they are: an account is judged here, by all that was written before
-/// the call.
+/// Checks that the caller presents each lease's secret or has the client role.
+///
+/// Renewals from all callers are proposed in one batch, so the leader cannot authorize them per account. The account is
+/// therefore checked here, after a read barrier that covers every earlier write.
 ///
 /// # Errors
-/// As [`Access::identify`](super::Access::identify).
+/// Returns the same errors as [`Access::identify`](super::Access::identify).
 pub async fn check_holder(node: &Node, renewals: &[Renewal], deadline: Instant) -> Result<(), Failure> {
     let caller = caller();
     if caller.account().is_some() {
@@ -147,101 +149,109 @@ pub async fn check_holder(node: &Node, renewals: &[Renewal], deadline: Instant) 
     }
     let held = |state: &State| {
         let now = node.log_time(state);
-        renewals.iter().try_for_each(|lease| caller.holds(state, now, (&lease.worker, lease.epoch), &lease.secret))
+        renewals
+            .iter()
+            .try_for_each(|lease| caller.authorize_holder(state, now, (&lease.worker, lease.epoch), &lease.secret))
     };
-    caller.by_account(|| node.read(held))
+    caller.unless_trusted(|| node.read(held))
 }
 
 impl Caller {
-    /// Who makes a call with this rule, which takes up `share` of what its account may have under way.
-    pub(super) fn new(who: Who, rule: Rule, share: Option<Share>) -> Self {
+    /// Creates the caller of a method with the access rule `rule`. `share` is the call's part of the account's
+    /// in-flight quota.
+    pub(super) fn new(who: Identity, rule: Rule, share: Option<Share>) -> Self {
         Self { who, rule, about: OnceLock::new(), _share: share }
     }
 
-    /// The account, where there is one.
+    /// Returns the caller's account, if it has one.
     pub fn account(&self) -> Option<&Proposer> {
-        if let Who::Account(proposer) = &self.who { Some(proposer) } else { None }
+        if let Identity::Account(proposer) = &self.who { Some(proposer) } else { None }
     }
 
-    /// Whether the caller is known, and not just anybody.
+    /// Returns `true` unless the caller is anonymous.
     pub fn has_name(&self) -> bool {
-        matches!(self.who, Who::Account(_) | Who::Trusted(Some(_)))
+        matches!(self.who, Identity::Account(_) | Identity::Trusted(Some(_)))
     }
 
-    /// Whether its connection may stay where only accounts have access. Calls that are for everybody, such as that for health,
-    /// do not count. Whoever has no account may show the secret of a lease, which was accepted if the call has `succeeded`.
+    /// Returns `true` if this call authenticates its connection, so that it may stay open when accounts are required.
+    ///
+    /// Public calls such as health checks do not count. A caller without an account qualifies by presenting a valid
+    /// lease secret, which is the case if the call `succeeded`.
     pub fn may_stay(&self, succeeded: bool) -> bool {
         match self.who {
-            Who::Trusted(_) | Who::Account(_) => true,
-            Who::Stranger => succeeded && self.rule == Rule::Holder,
+            Identity::Trusted(_) | Identity::Account(_) => true,
+            Identity::Anonymous => succeeded && self.rule == Rule::Holder,
         }
     }
 
-    /// Who it is, for logs and events; empty for just anybody.
+    /// Returns the caller's name for logs and events. It is empty for an anonymous caller when accounts are not
+    /// required.
     pub fn name(&self) -> String {
         match &self.who {
-            Who::Trusted(name) => name.clone().unwrap_or_default(),
-            Who::Stranger => "nobody".to_owned(),
-            Who::Account(proposer) if proposer.account.agent().is_some() => proposer.account.to_string(),
-            Who::Account(proposer) => format!("accounts/{}", proposer.account),
+            Identity::Trusted(name) => name.clone().unwrap_or_default(),
+            Identity::Anonymous => "nobody".to_owned(),
+            Identity::Account(proposer) if proposer.account.agent().is_some() => proposer.account.to_string(),
+            Identity::Account(proposer) => format!("accounts/{}", proposer.account),
         }
     }
 
-    /// `judge`, unless the caller may do everything.
-    fn by_account(&self, judge: impl FnOnce() -> Result<(), Failure>) -> Result<(), Failure> {
-        if matches!(self.who, Who::Trusted(_)) { Ok(()) } else { judge() }
+    /// Runs the access check `authorize`, unless the caller has full access.
+    fn unless_trusted(&self, authorize: impl FnOnce() -> Result<(), Failure>) -> Result<(), Failure> {
+        if matches!(self.who, Identity::Trusted(_)) { Ok(()) } else { authorize() }
     }
 
-    /// Judges what the call is about, by a replica's present state.
+    /// Checks this caller's access to a resource, using the replica's current state.
     ///
     /// # Errors
-    /// As [`Access::identify`](super::Access::identify).
+    /// Returns the same errors as [`Access::identify`](super::Access::identify).
     pub fn ask(&self, node: &Node, about: About<'_>) -> Result<(), Failure> {
-        self.notes(about);
-        self.by_account(|| node.read(|state| self.judge(state, node.log_time(state), self.rule, about)))
+        self.record_resource(about);
+        self.unless_trusted(|| node.read(|state| self.authorize(state, node.log_time(state), self.rule, about)))
     }
 
-    /// Whether a pool is among the caller's.
+    /// Returns `true` if the caller may access `pool`.
     pub fn covers(&self, state: &State, pool: &PoolId) -> bool {
         match &self.who {
-            Who::Trusted(_) => true,
-            Who::Stranger => false,
-            Who::Account(proposer) => state.covers(&proposer.account, pool),
+            Identity::Trusted(_) => true,
+            Identity::Anonymous => false,
+            Identity::Account(proposer) => state.covers(&proposer.account, pool),
         }
     }
 
-    /// Its pools.
+    /// Returns the pools that the caller may access.
     pub fn scope(&self, state: &State) -> Scope {
         match &self.who {
-            Who::Trusted(_) => Scope::all(),
-            Who::Stranger => Scope::default(),
-            Who::Account(proposer) => {
+            Identity::Trusted(_) => Scope::all(),
+            Identity::Anonymous => Scope::default(),
+            Identity::Account(proposer) => {
                 state.account(&proposer.account).map_or_else(Scope::default, |account| account.pools.clone())
             }
         }
     }
 
-    /// The role of its account, where it has one.
+    /// Returns the role of the caller's account, if it has one.
     pub fn role(&self, state: &State) -> Option<Role> {
         Some(state.account(&self.account()?.account)?.role)
     }
 
-    fn notes(&self, about: About<'_>) {
+    fn record_resource(&self, about: About<'_>) {
         let text = match about {
             About::None | About::All => return,
             About::Pool(pool) => name::pool_name(pool),
             About::Worker(worker) => name::worker_name(worker),
         };
-        // The first is enough for the log.
+        // The audit log only needs the first resource.
         let _ = self.about.set(text);
     }
 
-    fn judge(&self, state: &State, now: LogTime, rule: Rule, about: About<'_>) -> Result<(), Failure> {
+    fn authorize(&self, state: &State, now: LogTime, rule: Rule, about: About<'_>) -> Result<(), Failure> {
         let Proposer { account, secret } = match &self.who {
-            Who::Trusted(_) => return Ok(()),
-            Who::Stranger if rule == Rule::Anybody => return Ok(()),
-            Who::Stranger => return Err(Failure::new(reasons::TOKEN_NEEDED, "this cluster requires an access token")),
-            Who::Account(proposer) => proposer,
+            Identity::Trusted(_) => return Ok(()),
+            Identity::Anonymous if rule == Rule::Anybody => return Ok(()),
+            Identity::Anonymous => {
+                return Err(Failure::new(reasons::TOKEN_NEEDED, "this cluster requires an access token"));
+            }
+            Identity::Account(proposer) => proposer,
         };
         let (role, expired) = state.role_of(account, secret, now).ok_or_else(|| unknown(account))?;
         if expired {
@@ -263,7 +273,7 @@ impl Caller {
         let pools = match about.pool() {
             Some(pool) => format!("pool {pool}"),
             None if matches!(about, About::None) && !matches!(rule, Rule::Cluster(_)) => "its pools".to_owned(),
-            None => "all pools; name one of yours if the call can be about one".to_owned(),
+            None => "all pools; specify one of your pools if the call accepts one".to_owned(),
         };
         let needed = rule.needs();
         let message = format!("account {account} is a {role}; this needs role {needed} for {pools}");
@@ -271,52 +281,54 @@ impl Caller {
         Err(failure.with("needed_role", needed).with("pool", pools))
     }
 
-    /// Judges that it is this agent, or an admin: an admin can make the account of any agent.
-    fn speaks_for(&self, state: &State, now: LogTime, agent: &AgentId) -> Result<(), Failure> {
-        self.judge(state, now, Rule::Agent, About::None)?;
+    /// Checks that the caller is `agent` or a cluster admin. An admin is allowed because it could create any agent's
+    /// account anyway.
+    fn authorize_agent(&self, state: &State, now: LogTime, agent: &AgentId) -> Result<(), Failure> {
+        self.authorize(state, now, Rule::Agent, About::None)?;
         match self.account().and_then(|proposer| proposer.account.agent()) {
             Some(own) if own == *agent => Ok(()),
             Some(own) => {
-                let message = format!("agent {own} cannot speak for agent {agent}");
+                let message = format!("agent {own} cannot act as agent {agent}");
                 Err(Failure::new(reasons::ROLE_MISSING, message).with("agent", own))
             }
-            None => self.judge(state, now, Rule::Cluster(Role::Admin), About::None),
+            None => self.authorize(state, now, Rule::Cluster(Role::Admin), About::None),
         }
     }
 
-    /// Judges that it presents the secret of a lease, or is a client: then the registry judges the secret. An account that has
-    /// ended renews nothing, also on a stream that it has opened before.
-    fn holds(
+    /// Checks that the caller presents the lease's secret or has the client role. For a client, the registry checks the
+    /// secret later. A removed or expired account is rejected, even on a stream that it opened earlier.
+    fn authorize_holder(
         &self,
         state: &State,
         now: LogTime,
         (worker, epoch): (&WorkerId, Token),
         secret: &SecretHash,
     ) -> Result<(), Failure> {
-        self.judge(state, now, Rule::Anybody, About::None)?;
-        let holds = state.worker(worker).is_some_and(|row| {
+        self.authorize(state, now, Rule::Anybody, About::None)?;
+        let has_secret = state.worker(worker).is_some_and(|row| {
             let live = row.lease().is_some_and(|lease| lease.epoch == epoch && lease.secret == *secret);
             let ended = row.last_lease.as_ref();
             live || ended.is_some_and(|lease| lease.epoch == epoch && lease.secret == *secret)
         });
-        if holds { Ok(()) } else { self.judge(state, now, Rule::Role(Role::Client), About::Worker(worker)) }
+        if has_secret { Ok(()) } else { self.authorize(state, now, Rule::Role(Role::Client), About::Worker(worker)) }
     }
 
-    /// Judges requests of the call: those that it may propose, signed by it, and the judgment of each.
+    /// Authorizes a batch of requests. Returns the allowed requests, with the caller recorded as their actor, and one
+    /// result for each original request.
     pub fn admit_all(&self, node: &Node, mut requests: Vec<Request>) -> (Vec<Request>, Vec<Result<(), Failure>>) {
-        if matches!(self.who, Who::Trusted(None)) {
-            let judged = vec![Ok(()); requests.len()];
-            return (requests, judged);
+        if matches!(self.who, Identity::Trusted(None)) {
+            let results = vec![Ok(()); requests.len()];
+            return (requests, results);
         }
-        let judged: Vec<_> = node.read(|state| {
+        let results: Vec<_> = node.read(|state| {
             let now = node.log_time(state);
             requests.iter_mut().map(|request| self.admit(state, now, &mut request.command)).collect()
         });
-        let admitted = requests.into_iter().zip(&judged).filter(|(_, judgment)| judgment.is_ok());
-        (admitted.map(|(request, _)| request).collect(), judged)
+        let admitted = requests.into_iter().zip(&results).filter(|(_, result)| result.is_ok());
+        (admitted.map(|(request, _)| request).collect(), results)
     }
 
-    /// Judges a command by what it is about, and signs it.
+    /// Authorizes a command against the resource that it affects, and records the caller as its actor.
     fn admit(&self, state: &State, now: LogTime, command: &mut Command) -> Result<(), Failure> {
         let client = Rule::Role(Role::Client);
         match command {
@@ -325,76 +337,78 @@ impl Caller {
             | Command::DeletePool { pool, actor, .. }
             | Command::UnfenceJobKey { pool, actor, .. }
             | Command::ResumeProbe { pool, actor, .. } => {
-                self.notes(About::Pool(pool));
+                self.record_resource(About::Pool(pool));
                 *actor = self.signed(actor);
-                self.judge(state, now, self.rule, About::Pool(pool))
+                self.authorize(state, now, self.rule, About::Pool(pool))
             }
             Command::Operate { worker, actor, .. } => {
-                self.notes(About::Worker(worker));
+                self.record_resource(About::Worker(worker));
                 *actor = self.signed(actor);
-                self.judge(state, now, self.rule, About::Worker(worker))
+                self.authorize(state, now, self.rule, About::Worker(worker))
             }
-            // Their service has judged whose job it is.
+            // The job service has already checked the job's team.
             Command::StopJob { actor, .. } => {
                 *actor = self.signed(actor);
-                self.judge(state, now, Rule::Team, About::None)
+                self.authorize(state, now, Rule::Team, About::None)
             }
             Command::VisitJob { worker, visitor, .. } => {
                 visitor.actor = self.signed(&visitor.actor);
-                self.judge(state, now, Rule::Team, About::Worker(worker))
+                self.authorize(state, now, Rule::Team, About::Worker(worker))
             }
             Command::AcquireWorker(acquire) | Command::AcquireWorkers { acquire, .. } => {
                 acquire.holder = self.signed(&acquire.holder);
                 self.set_team(state, &mut acquire.job_labels);
-                self.judge(state, now, client, About::Pool(&acquire.pool))
+                self.authorize(state, now, client, About::Pool(&acquire.pool))
             }
             Command::CancelAcquire { request, .. } => {
                 let pool = pool_of(state, request);
-                self.judge(state, now, client, pool.as_ref().map_or(About::None, About::Pool))
+                self.authorize(state, now, client, pool.as_ref().map_or(About::None, About::Pool))
             }
             Command::BeginReturn { worker, epoch, secret, .. } | Command::DescribeJob { worker, epoch, secret, .. } => {
-                self.holds(state, now, (worker, *epoch), secret)
+                self.authorize_holder(state, now, (worker, *epoch), secret)
             }
-            Command::OpenSession(open) => self.speaks_for(state, now, &open.agent),
+            Command::OpenSession(open) => self.authorize_agent(state, now, &open.agent),
             Command::CompleteCleaning { session, .. } => match state.session(*session) {
-                Some(agent) => self.speaks_for(state, now, agent),
-                // The registry refuses it.
-                None => self.judge(state, now, Rule::Agent, About::None),
+                Some(agent) => self.authorize_agent(state, now, agent),
+                // The session is unknown, so the registry will refuse the command.
+                None => self.authorize(state, now, Rule::Agent, About::None),
             },
             Command::CreateAccount(_)
             | Command::CreateTeamAccount { .. }
             | Command::RemoveAccount { .. }
-            | Command::RaiseFeatureLevel { .. } => self.judge(state, now, self.rule, About::None),
+            | Command::RaiseFeatureLevel { .. } => self.authorize(state, now, self.rule, About::None),
             other => {
-                tracing::error!(command = other.name(), "bug: a call proposes a command that is no caller's");
-                Err(Failure::new(reasons::INTERNAL, "no call may propose this"))
+                tracing::error!(command = other.name(), "bug: a call tried to propose an internal command");
+                Err(Failure::new(reasons::INTERNAL, "this command cannot be proposed by a client"))
             }
         }
     }
 
-    /// Gives a job the team of its account, whatever it says itself: caches go by it.
+    /// Sets the job's `team` label to the account's team, overriding any value from the client, because caches are
+    /// keyed by it.
     pub fn set_team(&self, state: &State, job_labels: &mut Labels) {
         if let Some(proposer) = self.account().filter(|_| state.feature_level() >= CACHES_LEVEL) {
             job_labels.insert(TEAM_LABEL.into(), state.team(&proposer.account).into());
         }
     }
 
-    /// Who acts, and in brackets who it says it is, as far as there is room.
+    /// Returns the actor name to record: the authenticated name, followed by the self-reported `actor` in parentheses,
+    /// truncated to fit.
     pub fn signed(&self, actor: &Arc<str>) -> Arc<str> {
         let name = self.name();
         if name.is_empty() {
             return Arc::clone(actor);
         }
         let room = ID_BYTES_MAX.saturating_sub(name.len() + " ()".len());
-        let said = &actor[..actor.floor_char_boundary(room)];
-        if said.is_empty() || name.rsplit('/').next() == Some(said) {
+        let claimed = &actor[..actor.floor_char_boundary(room)];
+        if claimed.is_empty() || name.rsplit('/').next() == Some(claimed) {
             return name.into();
         }
-        format!("{name} ({said})").into()
+        format!("{name} ({claimed})").into()
     }
 }
 
-/// The pool of what is known of a request.
+/// Returns the pool that a recorded request concerned, if known.
 pub fn pool_of(state: &State, request: &RequestId) -> Option<PoolId> {
     match &state.outcome(request)?.record {
         Record::Waiting { waiter } => state.waiter(*waiter).map(|waiter| waiter.pool.clone()),
@@ -429,10 +443,10 @@ mod tests {
             [false, true].map(|succeeded| caller.may_stay(succeeded))
         };
         let account = Proposer { account: "ci".into(), secret: SecretHash::default() };
-        assert_eq!(stays(Who::Account(account), "/remuda.v1.EventService/WatchEvents"), [true, true]);
-        assert_eq!(stays(Who::Stranger, "/remuda.v1.LeaseService/RenewLeases"), [false, true]);
+        assert_eq!(stays(Identity::Account(account), "/remuda.v1.EventService/WatchEvents"), [true, true]);
+        assert_eq!(stays(Identity::Anonymous, "/remuda.v1.LeaseService/RenewLeases"), [false, true]);
         for open in ["/grpc.health.v1.Health/Check", "/remuda.v1.ClusterService/GetTime"] {
-            assert_eq!(stays(Who::Stranger, open), [false, false], "{open}");
+            assert_eq!(stays(Identity::Anonymous, open), [false, false], "{open}");
         }
     }
 }

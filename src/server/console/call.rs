@@ -1,9 +1,7 @@
-//! Calls of the console: the JSON of a request for the JSON of its answer.
+//! Translates the console's JSON requests into gRPC calls, and their responses back into JSON.
 //!
-//! Each goes through the gRPC services as if it had come to the client port, so that checks, errors, deadlines and metrics are
-//! the same.
-//!
-//! Never here: who may ask at all, see `origin`.
+//! Each call passes through the same services as a call on the client port, so access checks, errors, deadlines and
+//! metrics are identical. The `origin` module has already checked where the request came from.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -23,66 +21,67 @@ use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 use tower::Service as _;
 
-use super::{Console, Open, session};
+use super::{Backend, Console, session};
 use crate::failure::Failure;
 
-/// Longest request: an order names one worker, and a pool's settings fit as well.
+/// The maximum size of a request body, which is ample for a pool's settings.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
-/// Time for an answer, as gRPC names it. A person does not wait for longer.
+/// The timeout for a console call, in the format of the `grpc-timeout` header.
 const TIMEOUT: &str = "10S";
-/// Before each message of gRPC: whether it is compressed, and its length.
+/// The size of the gRPC message header, which holds a compression flag and the length.
 const FRAME_BYTES: usize = 5;
-/// Services whose calls operators give orders with. Leases belong to jobs, and sessions to agents.
-const ORDERS: [&str; 4] =
+/// The services whose write methods the console may call. Leases and sessions are left to jobs and agents.
+const WRITABLE_SERVICES: [&str; 4] =
     ["remuda.v1.PoolService", "remuda.v1.WorkerService", "remuda.v1.ClusterService", "remuda.v1.JobService"];
 
-/// An error as the page gets it.
+/// The JSON form of an error that is sent to the browser.
 #[derive(Debug, Default, Serialize)]
 struct Problem {
     code: String,
     message: String,
     reason: String,
-    /// What to do.
+    /// The recommended action.
     remedy: String,
     facts: BTreeMap<String, String>,
 }
 
-/// Answers a call.
+/// Handles `POST /api/{service}/{method}`.
 pub(super) async fn call(
     State(console): State<Arc<Console>>,
     Path((service, method)): Path<(String, String)>,
     request: Request,
 ) -> Response {
     let Some(open) = console.open.get() else {
-        let waits = console.admin.progress.borrow().clone();
-        return told(&Status::unavailable(format!("this replica is starting: {waits}")));
+        let progress = console.admin.progress.borrow().clone();
+        return error_response(&Status::unavailable(format!("this replica is starting: {progress}")));
     };
     let token = session::token(open, request.headers());
-    let token = session::of_here(open, token).await;
-    match answer(open, console.write, (&service, &method), (token, request)).await {
+    let token = session::usable_token(open, token).await;
+    match dispatch(open, console.write, (&service, &method), (token, request)).await {
         Ok(json) => ([(header::CONTENT_TYPE, "application/json")], json).into_response(),
-        Err(status) => told(&status),
+        Err(status) => error_response(&status),
     }
 }
 
-/// The answer to a request that is not even looked at.
+/// Builds the error response for a request that is rejected before it reaches a service.
 pub(super) fn refusal(status: StatusCode, message: &str) -> Response {
     (status, axum::Json(Problem { message: message.to_owned(), ..Problem::default() })).into_response()
 }
 
-/// Whether the console may make a call. `write`: it may make those that change something, as far as the services let it.
-fn judge(service: &str, method: &str, write: bool) -> Result<(), &'static Reason> {
+/// Checks that the console may call a method. If `write` is true, write methods are allowed too, subject to the
+/// services' own access checks.
+fn check_method(service: &str, method: &str, write: bool) -> Result<(), &'static Reason> {
     let reads = method.starts_with("Get") || method.starts_with("List");
     let ours = service.starts_with("remuda.v1.");
-    match (ours && (reads || ORDERS.contains(&service)), reads || write) {
+    match (ours && (reads || WRITABLE_SERVICES.contains(&service)), reads || write) {
         (true, true) => Ok(()),
         (true, false) => Err(reasons::READ_ONLY),
         (false, _) => Err(reasons::UNKNOWN_METHOD),
     }
 }
 
-async fn answer(
-    open: &Open,
+async fn dispatch(
+    open: &Backend,
     write: bool,
     (service, method): (&str, &str),
     (token, request): (Option<HeaderValue>, Request),
@@ -90,17 +89,18 @@ async fn answer(
     let refused = |reason: &'static Reason, message: String| open.replica.status(Failure::new(reason, message));
     let known = UnaryCall::find(service, method);
     let known = known.ok_or_else(|| refused(reasons::UNKNOWN_METHOD, format!("no call {service}/{method}")))?;
-    // What an account may do is for the services to say.
-    judge(service, method, write || token.is_some()).map_err(|reason| refused(reason, reason.meaning.to_owned()))?;
+    // The services authorize signed-in users themselves.
+    check_method(service, method, write || token.is_some())
+        .map_err(|reason| refused(reason, reason.meaning.to_owned()))?;
     let json = to_bytes(request.into_body(), REQUEST_BYTES_MAX).await;
     let json = json.map_err(|error| refused(reasons::MESSAGE_TOO_LARGE, error.to_string()))?;
     let message = known.request(&json).map_err(|error| refused(reasons::MALFORMED_MESSAGE, error.to_string()))?;
     let answered = send(open, &format!("/{service}/{method}"), token, &message).await?;
-    known.answer(&answered).ok_or_else(|| refused(reasons::INTERNAL, "the answer cannot be read".to_owned()))
+    known.answer(&answered).ok_or_else(|| refused(reasons::INTERNAL, "cannot decode the response".to_owned()))
 }
 
-/// Has the services answer the bytes of a request.
-async fn send(open: &Open, path: &str, token: Option<HeaderValue>, message: &[u8]) -> Result<Vec<u8>, Status> {
+/// Sends an encoded request to the gRPC services in-process and returns the encoded response.
+async fn send(open: &Backend, path: &str, token: Option<HeaderValue>, message: &[u8]) -> Result<Vec<u8>, Status> {
     let length = u32::try_from(message.len()).map_err(|_| Status::out_of_range("the request is too long"))?;
     let framed = [[0].as_slice(), length.to_be_bytes().as_slice(), message].concat();
     let mut request = Request::new(Body::from(framed));
@@ -123,17 +123,17 @@ async fn send(open: &Open, path: &str, token: Option<HeaderValue>, message: &[u8
             Err(frame) => trailers = frame.into_trailers().ok(),
         }
     }
-    // An error without a message has its status in the head.
+    // An error without a response message carries its status in the headers rather than the trailers.
     let status = Status::from_header_map(&head.headers).or_else(|| Status::from_header_map(trailers.as_ref()?));
     match status {
         Some(status) if status.code() == Code::Ok && bytes.len() >= FRAME_BYTES => Ok(bytes.split_off(FRAME_BYTES)),
         Some(status) if status.code() != Code::Ok => Err(status),
-        Some(_) | None => Err(Status::unknown("the answer was cut off")),
+        Some(_) | None => Err(Status::unknown("the response was truncated")),
     }
 }
 
-/// An error for the page.
-pub(super) fn told(status: &Status) -> Response {
+/// Converts a gRPC status into a JSON error response.
+pub(super) fn error_response(status: &Status) -> Response {
     let details = status.get_error_details();
     let info = details.error_info();
     let remedy = details.help().and_then(|help| help.links.first()).map(|link| link.description.clone());
@@ -150,7 +150,7 @@ pub(super) fn told(status: &Status) -> Response {
     (http_status(status.code()), axum::Json(problem)).into_response()
 }
 
-/// The status that goes with a code in the Connect protocol.
+/// Maps a gRPC code to the HTTP status that the Connect protocol uses for it.
 fn http_status(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,
@@ -172,15 +172,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_the_setting_it_only_reads_and_leases_stay_with_their_jobs() {
-        let judged = |service: &str, method: &str, write| {
-            judge(&format!("remuda.v1.{service}"), method, write).map_err(|reason| reason.name)
+    fn writes_need_the_setting_and_never_include_lease_calls() {
+        let check = |service: &str, method: &str, write| {
+            check_method(&format!("remuda.v1.{service}"), method, write).map_err(|reason| reason.name)
         };
         for write in [false, true] {
-            assert_eq!(judged("WorkerService", "ListWorkers", write), Ok(()));
-            assert_eq!(judged("LeaseService", "GetReturn", write), Ok(()));
-            assert_eq!(judged("LeaseService", "AcquireWorker", write), Err("UNKNOWN_METHOD"));
-            assert_eq!(judged("AgentService", "OpenSession", write), Err("UNKNOWN_METHOD"));
+            assert_eq!(check("WorkerService", "ListWorkers", write), Ok(()));
+            assert_eq!(check("LeaseService", "GetReturn", write), Ok(()));
+            assert_eq!(check("LeaseService", "AcquireWorker", write), Err("UNKNOWN_METHOD"));
+            assert_eq!(check("AgentService", "OpenSession", write), Err("UNKNOWN_METHOD"));
         }
         for (service, method) in [
             ("WorkerService", "DrainWorker"),
@@ -188,16 +188,19 @@ mod tests {
             ("PoolService", "DeletePool"),
             ("ClusterService", "TransferLeader"),
         ] {
-            assert_eq!(judged(service, method, false), Err("READ_ONLY"), "{method}");
-            assert_eq!(judged(service, method, true), Ok(()), "{method}");
+            assert_eq!(check(service, method, false), Err("READ_ONLY"), "{method}");
+            assert_eq!(check(service, method, true), Ok(()), "{method}");
         }
-        assert_eq!(judge("remuda.agent.v1.ExecutionService", "GetExecution", true), Err(reasons::UNKNOWN_METHOD));
+        assert_eq!(
+            check_method("remuda.agent.v1.ExecutionService", "GetExecution", true),
+            Err(reasons::UNKNOWN_METHOD)
+        );
     }
 
     #[tokio::test]
     async fn an_error_says_what_to_do() {
         let failure = Failure::new(reasons::STALE_LEASE, "another job holds it").with("job_id", "j2");
-        let response = told(&failure.status(&remuda_wire::v1::ResponseHeader::default()));
+        let response = error_response(&failure.status(&remuda_wire::v1::ResponseHeader::default()));
         assert_eq!(response.status(), StatusCode::BAD_REQUEST);
         let body = to_bytes(response.into_body(), 1 << 16).await.unwrap();
         let problem: serde_json::Value = serde_json::from_slice(&body).unwrap();

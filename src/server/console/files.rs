@@ -1,8 +1,6 @@
-//! The console's files: all of them in this executable.
+//! Serves the console's static files, which are embedded in the executable.
 //!
-//! Browsers keep them and ask each time whether they are still the same, so that after an upgrade nobody sees an old page.
-//!
-//! Never here: what is in them.
+//! Browsers cache the files but revalidate them on every load, so nobody sees an outdated page after an upgrade.
 
 use std::sync::LazyLock;
 
@@ -10,7 +8,7 @@ use axum::extract::Path;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 
-/// A file with its type and bytes.
+/// An embedded file with its content type.
 struct File {
     path: &'static str,
     kind: &'static str,
@@ -19,7 +17,7 @@ struct File {
 
 macro_rules! files {
     ($($kind:literal: $($path:literal)+;)+) => {
-        /// All files.
+        /// All embedded console files.
         static FILES: &[File] = &[$($(
             File { path: $path, kind: $kind, bytes: include_bytes!(concat!("web/", $path)) }
         ),+),+];
@@ -38,7 +36,7 @@ files! {
         "pages/pool.js" "pages/queue.js" "pages/return.js" "pages/worker.js";
 }
 
-/// A hash of all files: a page that hears of another one than its own loads itself anew.
+/// A hash of all console files. A page reloads itself when the server reports a different hash from its own.
 pub(super) static BUILD: LazyLock<String> = LazyLock::new(|| {
     let mut hash = blake3::Hasher::new();
     for file in FILES {
@@ -47,27 +45,27 @@ pub(super) static BUILD: LazyLock<String> = LazyLock::new(|| {
     hash.finalize().to_hex()[..16].to_owned()
 });
 
-/// The page.
+/// Serves `index.html`.
 pub(super) async fn index(headers: HeaderMap) -> Response {
-    answer("index.html", &headers)
+    serve_file("index.html", &headers)
 }
 
-/// What the page asks for.
+/// Serves the embedded file at `path`.
 pub(super) async fn file(Path(path): Path<String>, headers: HeaderMap) -> Response {
-    answer(&path, &headers)
+    serve_file(&path, &headers)
 }
 
-fn answer(path: &str, headers: &HeaderMap) -> Response {
+fn serve_file(path: &str, headers: &HeaderMap) -> Response {
     let Some(file) = FILES.iter().find(|file| file.path == path) else {
         return (StatusCode::NOT_FOUND, "the console has no such file\n").into_response();
     };
     let tag = format!("\"{}\"", *BUILD);
     let known = headers.get(header::IF_NONE_MATCH).is_some_and(|known| known.as_bytes() == tag.as_bytes());
-    let about = [(header::ETAG, tag), (header::CACHE_CONTROL, "no-cache".to_owned())];
+    let cache_headers = [(header::ETAG, tag), (header::CACHE_CONTROL, "no-cache".to_owned())];
     if known {
-        return (StatusCode::NOT_MODIFIED, about).into_response();
+        return (StatusCode::NOT_MODIFIED, cache_headers).into_response();
     }
-    (about, [(header::CONTENT_TYPE, file.kind)], file.bytes).into_response()
+    (cache_headers, [(header::CONTENT_TYPE, file.kind)], file.bytes).into_response()
 }
 
 #[cfg(test)]
@@ -76,16 +74,16 @@ mod tests {
 
     use super::*;
 
-    /// The paths that a module imports.
+    /// Returns the paths that a JavaScript module imports.
     fn imports(file: &File) -> Vec<String> {
         let text = std::str::from_utf8(file.bytes).expect("modules are text");
-        let folder = file.path.rsplit_once('/').map_or("", |(folder, _)| folder);
+        let directory = file.path.rsplit_once('/').map_or("", |(directory, _)| directory);
         let named = text.split(" from \"").skip(1).map(|rest| rest.split('"').next().expect("a name ends"));
         named
             .map(|name| match (name.strip_prefix("../"), name.strip_prefix("./")) {
                 (Some(above), _) => above.to_owned(),
-                (_, Some(beside)) if folder.is_empty() => beside.to_owned(),
-                (_, Some(beside)) => format!("{folder}/{beside}"),
+                (_, Some(sibling)) if directory.is_empty() => sibling.to_owned(),
+                (_, Some(sibling)) => format!("{directory}/{sibling}"),
                 (None, None) => panic!("{} imports {name} from elsewhere", file.path),
             })
             .collect()
@@ -101,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_becomes_markup() {
+    fn scripts_never_insert_raw_html() {
         for file in FILES.iter().filter(|file| file.path.ends_with(".js")) {
             let text = std::str::from_utf8(file.bytes).expect("modules are text");
             for way in ["innerHTML", "outerHTML", "insertAdjacentHTML", "document.write", "eval(", "DOMParser"] {
@@ -111,12 +109,12 @@ mod tests {
     }
 
     #[test]
-    fn a_browser_that_has_it_gets_nothing_again() {
-        let first = answer("style.css", &HeaderMap::new());
+    fn matching_etag_returns_not_modified() {
+        let first = serve_file("style.css", &HeaderMap::new());
         assert_eq!(first.status(), StatusCode::OK);
         assert_eq!(first.headers()["content-type"], "text/css; charset=utf-8");
         let known = [(header::IF_NONE_MATCH, first.headers()["etag"].clone())].into_iter().collect();
-        assert_eq!(answer("style.css", &known).status(), StatusCode::NOT_MODIFIED);
-        assert_eq!(answer("nothing.css", &known).status(), StatusCode::NOT_FOUND);
+        assert_eq!(serve_file("style.css", &known).status(), StatusCode::NOT_MODIFIED);
+        assert_eq!(serve_file("nothing.css", &known).status(), StatusCode::NOT_FOUND);
     }
 }

@@ -1,12 +1,10 @@
-//! The checks of the cluster's health.
+//! The cluster health checks, as pure functions of the facts that `monitor` collects.
 //!
-//! A check fails where something does not work, or where one more failure may stop the cluster. It warns where the cluster
-//! is less safe than it could be. docs/troubleshooting.md has a row for each.
+//! A check fails if something is broken or if one more failure could stop the cluster. It warns if the cluster is less
+//! safe than it could be. docs/troubleshooting.md has a row for each check.
 //!
-//! Invariants
-//! * A check whose facts are not known is left out: it neither passes nor fails.
-//!
-//! Never here: asking for the facts (`monitor`).
+//! # Invariants
+//! * A check whose inputs are unknown is omitted: it neither passes nor fails.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,130 +19,131 @@ mod tests;
 
 pub use kinds::{KINDS, Kind, names};
 
-/// Bounds of the checks.
+/// Thresholds of the health checks.
 mod limits {
     use std::time::Duration;
 
-    /// A voter may be out of step for so long: a restart takes less.
-    pub(super) const OUT_OF_STEP: Duration = Duration::from_secs(60);
-    /// A learner may get no further for so long, since a large snapshot counts only once it is there.
-    pub(super) const STUCK: Duration = Duration::from_secs(600);
-    /// A snapshot may be so many times older than the settings ask for: building one takes time under load.
-    pub(super) const SNAPSHOTS: u64 = 3;
-    /// So many periods may pass without a scheduled backup.
-    pub(super) const BACKUPS: u32 = 2;
-    /// A certificate that should have been renewed may go on for so long before this is a failure.
-    pub(super) const CERTIFICATE: Duration = Duration::from_secs(7 * 86_400);
+    /// How long a voter may be out of sync. A normal restart takes less.
+    pub(super) const MAX_OUT_OF_SYNC: Duration = Duration::from_secs(60);
+    /// How long a learner may make no progress. It is generous because a large snapshot counts as progress only once it
+    /// has fully arrived.
+    pub(super) const MAX_LEARNER_STALL: Duration = Duration::from_secs(600);
+    /// The allowed snapshot age, as a multiple of `raft.snapshot_entries`. Building a snapshot takes time under load.
+    pub(super) const SNAPSHOT_AGE_FACTOR: u64 = 3;
+    /// The number of backup intervals that may pass without a scheduled backup.
+    pub(super) const BACKUP_AGE_FACTOR: u32 = 2;
+    /// The remaining certificate lifetime below which an overdue renewal is a failure rather than a warning.
+    pub(super) const CERTIFICATE_URGENT_WITHIN: Duration = Duration::from_secs(7 * 86_400);
 }
 
-/// What is known of the cluster. `None` is "not known".
+/// The inputs to the cluster health checks. `None` means unknown.
 #[derive(Debug, Clone, Default)]
 pub struct ClusterFacts {
-    /// The serving replica leads, or hears a leader, and that has a majority.
+    /// True if the serving replica is, or is in contact with, a leader that has a quorum.
     pub has_leader: bool,
-    /// The members.
+    /// The members of the cluster.
     pub members: Vec<MemberFacts>,
-    /// How each member keeps up with the leader. Only the leader knows.
+    /// Each member's replication progress. Only known on the leader.
     pub progress: Option<BTreeMap<ReplicaId, Progress>>,
-    /// `raft.snapshot_entries`.
+    /// The value of the `raft.snapshot_entries` setting.
     pub snapshot_entries: u64,
     /// The revision at which the replicas have different states and no majority agrees.
     pub diverged: Option<Revision>,
-    /// Feature level of the state.
+    /// The cluster's current feature level.
     pub feature_level: u32,
     /// Peer endpoints of the replicas that wait for `remuda cluster add`.
     pub waiting: Option<Vec<String>>,
-    /// Members whose wall clocks are not as those of the others, and how far they are off.
+    /// The members whose wall clocks differ from the others, and the size of the difference.
     pub odd_clocks: Option<(Vec<ReplicaId>, Duration)>,
-    /// Addresses in `cluster` at which a replica of another cluster answers.
+    /// The addresses in the `cluster` setting at which a replica of another cluster responds.
     pub other_clusters: Vec<String>,
 }
 
-/// What is known of a member.
+/// The health check inputs for one member.
 #[derive(Debug, Clone)]
 pub struct MemberFacts {
-    /// Its id.
+    /// The member's replica id.
     pub id: ReplicaId,
-    /// Its peer endpoint, which says on which machine it is.
+    /// The member's peer endpoint, which identifies its machine in messages.
     pub endpoint: String,
-    /// Whether it votes; otherwise it is a learner.
+    /// True for a voter, false for a learner.
     pub votes: bool,
-    /// What it says of itself; `None` if it does not answer.
+    /// The member's self-reported status, or `None` if it did not respond.
     pub status: Option<MemberStatus>,
 }
 
-/// What a member says of itself.
+/// The status that a member reports about itself.
 #[derive(Debug, Clone, Default)]
 pub struct MemberStatus {
-    /// Index of its last log entry.
+    /// The index of the member's last log entry.
     pub last_log: u64,
-    /// Index of the last entry in its newest snapshot.
+    /// The index of the last entry in the member's newest snapshot.
     pub snapshot: u64,
-    /// Its free disk space is below its reserve.
+    /// True if the member's free disk space is below its reserve.
     pub disk_is_low: bool,
-    /// The version of its build.
+    /// The member's build version.
     pub version: String,
-    /// The highest feature level that its build knows.
+    /// The highest feature level that the member's build supports.
     pub feature_level_max: u32,
-    /// Until the first of its certificates expires, if it should have been renewed.
+    /// The time until the member's first certificate expires. Only set if renewal is overdue.
     pub certificate_left: Option<Duration>,
-    /// What else is wrong with its certificates.
+    /// Any other problem with the member's certificates.
     pub certificate_problem: Option<String>,
-    /// Connections in plain text, while it takes them beside TLS.
+    /// The number of open plaintext connections, if the member accepts both plaintext and TLS.
     pub plain_connections: Option<u32>,
-    /// Time since its process started.
+    /// The uptime of the member's process.
     pub runs_for: Option<Duration>,
-    /// Its scheduled backups, if it makes any.
+    /// The status of the member's scheduled backups, if they are enabled.
     pub backups: Option<BackupFacts>,
 }
 
-/// How a member keeps up with the leader.
+/// A member's replication progress, as seen by the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Progress {
-    /// It answers, hears the leader, and lacks few entries.
+    /// True if the member responds, is in contact with the leader and is at most a few entries behind.
     pub in_step: bool,
-    /// Time since it was last in step.
+    /// The time since the member was last in sync.
     pub out_of_step_for: Duration,
-    /// Time since it was last in step or got another entry.
+    /// The time since the member was last in sync or received a new entry.
     pub stuck_for: Duration,
 }
 
-/// Scheduled backups of a member.
+/// The status of a member's scheduled backups.
 #[derive(Debug, Clone)]
 pub struct BackupFacts {
-    /// `backup.every_minutes`.
+    /// The interval between backups, from `backup.every_minutes`.
     pub every: Duration,
-    /// Time since the newest had everything, or since the start if there is none.
+    /// The time since the newest backup was last up to date, or since startup if there is no backup.
     pub age: Duration,
-    /// Why the last try failed; empty if it did not.
+    /// The error of the last attempt, or empty if it succeeded.
     pub problem: String,
 }
 
 impl BackupFacts {
     fn is_late(&self) -> bool {
-        self.age > self.every.saturating_mul(limits::BACKUPS)
+        self.age > self.every.saturating_mul(limits::BACKUP_AGE_FACTOR)
     }
 }
 
-/// A check that was carried out.
+/// The result of one cluster health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Check {
-    /// Its name.
+    /// The check's name, such as `NO_SPARE`.
     pub name: &'static str,
-    /// How it ended.
+    /// Whether the check passed, warned or failed.
     pub result: CheckResult,
-    /// What to do, with the command that helps; empty if it passed.
+    /// The recommended action, including the command to run. Empty if the check passed.
     pub remedy: String,
 }
 
-/// A result and its remedy; `None` where the facts are not known.
+/// A check's result and remedy, or `None` if its inputs are unknown.
 type Finding = Option<(CheckResult, String)>;
-type Judge = fn(&ClusterFacts) -> Finding;
+type CheckFn = fn(&ClusterFacts) -> Finding;
 
-/// Carries out the checks whose facts are known.
+/// Runs every check whose inputs are known.
 pub fn checks(facts: &ClusterFacts) -> Vec<Check> {
     let found = KINDS.iter().filter_map(|kind| {
-        let (result, remedy) = (kind.judge)(facts)?;
+        let (result, remedy) = (kind.evaluate)(facts)?;
         Some(Check { name: kind.name, result, remedy })
     });
     found.collect()
@@ -162,26 +161,26 @@ fn failed(problem: String, remedy: impl Into<String>) -> Finding {
     Some((CheckResult::Failed(problem), remedy.into()))
 }
 
-/// How many of so many voters are needed.
+/// Returns the quorum size for a cluster with `voters` voters.
 fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// Members in words, such as `replicas 2 (b:7401), 3 (c:7401)`.
+/// Formats a list of members for a message, such as `replicas 2 (b:7401), 3 (c:7401)`.
 fn name(members: &[&MemberFacts]) -> String {
     let named: Vec<_> = members.iter().map(|member| format!("{} ({})", member.id, member.endpoint)).collect();
     format!("{} {}", if named.len() == 1 { "replica" } else { "replicas" }, named.join(", "))
 }
 
 impl ClusterFacts {
-    /// The members that are meant.
-    fn members_that(&self, are_meant: impl Fn(&MemberFacts) -> bool) -> Vec<&MemberFacts> {
-        self.members.iter().filter(|member| are_meant(member)).collect()
+    /// Returns the members that match a predicate.
+    fn members_where(&self, predicate: impl Fn(&MemberFacts) -> bool) -> Vec<&MemberFacts> {
+        self.members.iter().filter(|member| predicate(member)).collect()
     }
 
-    /// The members that answered and said so of themselves.
-    fn members_that_say(&self, so: impl Fn(&MemberStatus) -> bool) -> Vec<&MemberFacts> {
-        self.members_that(|member| member.status.as_ref().is_some_and(&so))
+    /// Returns the members that responded and whose status matches a predicate.
+    fn members_reporting(&self, predicate: impl Fn(&MemberStatus) -> bool) -> Vec<&MemberFacts> {
+        self.members_where(|member| member.status.as_ref().is_some_and(&predicate))
     }
 }
 
@@ -189,33 +188,35 @@ fn leader(facts: &ClusterFacts) -> Finding {
     if facts.has_leader {
         return passed();
     }
-    let voters = facts.members_that(|member| member.votes).len();
-    let silent = facts.members_that(|member| member.votes && member.status.is_none());
-    let (answering, needed) = (voters - silent.len(), majority(voters));
-    if answering < needed && !silent.is_empty() {
+    let voters = facts.members_where(|member| member.votes).len();
+    let silent = facts.members_where(|member| member.votes && member.status.is_none());
+    let (responding, needed) = (voters - silent.len(), majority(voters));
+    if responding < needed && !silent.is_empty() {
         let remedy = format!(
-            "Start {}: `sudo systemctl start remuda-server`. Only if their disks are lost for good: `remuda recover`",
+            "Start {}: `sudo systemctl start remuda-server`. Only if their disks are permanently lost, run `remuda recover`",
             name(&silent)
         );
-        return failed(format!("{answering} of {voters} voters answer, {needed} are needed"), remedy);
+        return failed(format!("{responding} of {voters} voters respond, but {needed} are needed"), remedy);
     }
     failed(
-        "the replica that was asked has no contact with a leader".to_owned(),
-        "An election takes a few seconds. If this lasts, the replicas' logs say why: `journalctl -u remuda-server`",
+        "the serving replica has no contact with a leader".to_owned(),
+        "An election takes a few seconds. If this persists, check the replicas' logs: `journalctl -u remuda-server`",
     )
 }
 
 fn spare(facts: &ClusterFacts) -> Finding {
     let progress = facts.progress.as_ref()?;
-    let voters = facts.members_that(|member| member.votes).len();
+    let voters = facts.members_where(|member| member.votes).len();
     let is_missing = |id: ReplicaId| progress.get(&id).is_none_or(|progress| !progress.in_step);
-    let missing = facts.members_that(|member| member.votes && is_missing(member.id));
+    let missing = facts.members_where(|member| member.votes && is_missing(member.id));
     let (in_step, needed) = (voters - missing.len(), majority(voters));
     if voters < 3 || in_step > needed {
         return passed();
     }
     failed(
-        format!("{in_step} of {voters} voters are in step and {needed} are needed: no other may fail"),
+        format!(
+            "{in_step} of {voters} voters are in sync and {needed} are needed: another failure would stop the cluster"
+        ),
         format!(
             "Start {}: `sudo systemctl start remuda-server`. If a machine is gone: `remuda cluster add` a new one, then \
              `remuda cluster remove` the old one",
@@ -227,83 +228,86 @@ fn spare(facts: &ClusterFacts) -> Finding {
 fn voters_in_step(facts: &ClusterFacts) -> Finding {
     let progress = facts.progress.as_ref()?;
     let is_late =
-        |id: ReplicaId| progress.get(&id).is_some_and(|progress| progress.out_of_step_for >= limits::OUT_OF_STEP);
-    let late = facts.members_that(|member| member.votes && is_late(member.id));
+        |id: ReplicaId| progress.get(&id).is_some_and(|progress| progress.out_of_step_for >= limits::MAX_OUT_OF_SYNC);
+    let late = facts.members_where(|member| member.votes && is_late(member.id));
     if late.is_empty() {
         return passed();
     }
     failed(
-        format!("{}: out of step for more than a minute", name(&late)),
-        "Its log says why: `journalctl -u remuda-server`. If the machine is gone: `remuda cluster add` a new one, then \
+        format!("{}: out of sync for more than a minute", name(&late)),
+        "Check the replica's log: `journalctl -u remuda-server`. If the machine is gone: `remuda cluster add` a new one, then \
          `remuda cluster remove` the old one",
     )
 }
 
 fn learners(facts: &ClusterFacts) -> Finding {
     let progress = facts.progress.as_ref()?;
-    let is_stuck = |id: ReplicaId| progress.get(&id).is_some_and(|progress| progress.stuck_for >= limits::STUCK);
-    let stuck = facts.members_that(|member| !member.votes && is_stuck(member.id));
+    let is_stuck =
+        |id: ReplicaId| progress.get(&id).is_some_and(|progress| progress.stuck_for >= limits::MAX_LEARNER_STALL);
+    let stuck = facts.members_where(|member| !member.votes && is_stuck(member.id));
     if stuck.is_empty() {
         return passed();
     }
     failed(
-        format!("{}: joining, but without new data for ten minutes", name(&stuck)),
-        "Its log says why: `journalctl -u remuda-server`. `remuda cluster remove` ends the attempt",
+        format!("{}: joining, but has received no new data for ten minutes", name(&stuck)),
+        "Check the replica's log: `journalctl -u remuda-server`. To cancel the join, run `remuda cluster remove`",
     )
 }
 
 fn disks(facts: &ClusterFacts) -> Finding {
-    let low = facts.members_that_say(|status| status.disk_is_low);
+    let low = facts.members_reporting(|status| status.disk_is_low);
     if low.is_empty() {
         return passed();
     }
     failed(
         format!(
-            "{}: free disk space is below `storage.disk_reserve_bytes`, so no new leases are given there",
+            "{}: free disk space is below `storage.disk_reserve_bytes`, so new leases are refused there",
             name(&low)
         ),
-        "Make room on the disk of `data_dir`: `df -h`",
+        "Free up space on the disk that holds `data_dir`; check it with `df -h`",
     )
 }
 
 fn snapshots(facts: &ClusterFacts) -> Finding {
-    let bound = facts.snapshot_entries.saturating_mul(limits::SNAPSHOTS);
-    let old = facts.members_that_say(|status| status.last_log.saturating_sub(status.snapshot) > bound);
+    let bound = facts.snapshot_entries.saturating_mul(limits::SNAPSHOT_AGE_FACTOR);
+    let old = facts.members_reporting(|status| status.last_log.saturating_sub(status.snapshot) > bound);
     if old.is_empty() {
         return passed();
     }
     failed(
         format!("{}: the newest snapshot is more than {bound} entries old, so the log on disk grows", name(&old)),
-        "A low disk is the usual cause. The log names others: `journalctl -u remuda-server --grep snapshot`",
+        "Low disk space is the usual cause. For other causes, check the log: `journalctl -u remuda-server --grep snapshot`",
     )
 }
 
 fn states(facts: &ClusterFacts) -> Finding {
     let Some(revision) = facts.diverged else { return passed() };
     failed(
-        format!("the replicas have different states at revision {revision}, so nothing is written"),
+        format!("the replicas have different states at revision {revision}, so writes are blocked"),
         "Start every replica: `sudo systemctl start remuda-server`. The one that differs stops once a majority agrees",
     )
 }
 
 fn backups(facts: &ClusterFacts) -> Finding {
-    let make_some = facts.members_that_say(|status| status.backups.is_some());
-    let such = |so: fn(&BackupFacts) -> bool| facts.members_that_say(|status| status.backups.as_ref().is_some_and(so));
-    if let [first, ..] = such(|backups| !backups.problem.is_empty()).as_slice() {
+    let enabled = facts.members_reporting(|status| status.backups.is_some());
+    let with_backups = |predicate: fn(&BackupFacts) -> bool| {
+        facts.members_reporting(|status| status.backups.as_ref().is_some_and(predicate))
+    };
+    if let [first, ..] = with_backups(|backups| !backups.problem.is_empty()).as_slice() {
         let problem = first.status.as_ref().and_then(|status| Some(status.backups.as_ref()?.problem.as_str()));
         return failed(
             format!("{} cannot write its scheduled backups: {}", name(&[*first]), problem.unwrap_or_default()),
-            "It tries again each minute. To take one now: `remuda backup save FILE`",
+            "The replica retries every minute. To take a backup now: `remuda backup save FILE`",
         );
     }
-    let late = such(BackupFacts::is_late);
+    let late = with_backups(BackupFacts::is_late);
     let ages = late.iter().filter_map(|member| Some(member.status.as_ref()?.backups.as_ref()?.age));
     match ages.max() {
-        None if make_some.is_empty() => None,
+        None if enabled.is_empty() => None,
         None => passed(),
         Some(age) => failed(
             format!("{}: the newest scheduled backup is {} minutes old", name(&late), age.as_secs() / 60),
-            "Its log says why: `journalctl -u remuda-server --grep backup`. To take one now: `remuda backup save FILE`",
+            "Check the replica's log: `journalctl -u remuda-server --grep backup`. To take a backup now: `remuda backup save FILE`",
         ),
     }
 }
@@ -314,29 +318,29 @@ fn addresses(facts: &ClusterFacts) -> Finding {
     }
     let others = facts.other_clusters.join(", ");
     failed(
-        format!("replicas of another cluster answer at {others}, which `cluster` names"),
-        "Stop them, or take the addresses out of `cluster`: clients may find the wrong cluster",
+        format!("replicas of another cluster respond at {others}, listed in the `cluster` setting"),
+        "Stop them or remove the addresses from `cluster`, or clients may reach the wrong cluster",
     )
 }
 
 fn certificates(facts: &ClusterFacts) -> Finding {
-    let late = facts.members_that_say(|status| status.certificate_left.is_some());
-    let is_urgent = |left: Duration| left < limits::CERTIFICATE;
-    let urgent = facts.members_that_say(|status| status.certificate_left.is_some_and(is_urgent));
+    let late = facts.members_reporting(|status| status.certificate_left.is_some());
+    let is_urgent = |left: Duration| left < limits::CERTIFICATE_URGENT_WITHIN;
+    let urgent = facts.members_reporting(|status| status.certificate_left.is_some_and(is_urgent));
     let others = facts.members.iter().filter_map(|member| {
         let why = member.status.as_ref()?.certificate_problem.as_ref()?;
         Some(format!("{}: {why}", name(&[member])))
     });
     let mut problems: Vec<String> = others.collect();
     let remedy = if problems.is_empty() {
-        "Make a new one with `remuda cert replica`; no restart is needed. `remuda cert show FILE..` says which it is. If the CA \
-         ends, too, replace that first"
+        "Create a new certificate with `remuda cert replica`; no restart is needed. `remuda cert show FILE..` shows which one \
+         expires. If the CA is expiring too, replace it first"
     } else {
-        "Copy a certificate that a CA in `tls.ca` has signed and its key, readable for the replica's user, or set its clock. No \
-         restart is needed, and a restart with unusable files would fail"
+        "Install a certificate signed by a CA in `tls.ca` and its key, readable by the replica's user, or correct the replica's \
+         clock. No restart is needed, and a restart with unusable files would fail"
     };
     if !urgent.is_empty() {
-        problems.insert(0, format!("{}: a certificate has expired, or does so within a week", name(&urgent)));
+        problems.insert(0, format!("{}: a certificate has expired, or expires within a week", name(&urgent)));
         return failed(problems.join("; "), remedy);
     }
     if !late.is_empty() {
@@ -347,27 +351,27 @@ fn certificates(facts: &ClusterFacts) -> Finding {
 
 fn clocks(facts: &ClusterFacts) -> Finding {
     let Some((replicas, by)) = &facts.odd_clocks else { return passed() };
-    let odd = facts.members_that(|member| replicas.contains(&member.id));
+    let odd = facts.members_where(|member| replicas.contains(&member.id));
     let (who, by) = (name(&odd), by.as_secs());
     let problem = match odd.len() {
-        1 => format!("{who}: its clock is {by} s off those of the others"),
+        1 => format!("{who}: its clock differs from the others by {by} s"),
         _ => format!("{who}: their clocks are up to {by} s apart"),
     };
-    warning(problem, "Have a time server set the clock: `timedatectl` on the machine says whether one does")
+    warning(problem, "Synchronize the clock with a time server; check with `timedatectl` on that machine")
 }
 
 fn voter_count(facts: &ClusterFacts) -> Finding {
-    let voters = facts.members_that(|member| member.votes).len();
+    let voters = facts.members_where(|member| member.votes).len();
     match voters {
         // The membership is not known yet.
         0 => None,
         1 | 2 => warning(
             "with fewer than three voters the cluster stops as soon as one fails".to_owned(),
-            "Have three: `remuda cluster add HOST:PORT`",
+            "Run three replicas: `remuda cluster add HOST:PORT`",
         ),
         _ if voters.is_multiple_of(2) => warning(
-            format!("{voters} voters stand no more failures than {}", voters - 1),
-            "Add one more with `remuda cluster add`, or take one out with `remuda cluster remove`",
+            format!("{voters} voters tolerate no more failures than {}", voters - 1),
+            "Add one more with `remuda cluster add`, or remove one with `remuda cluster remove`",
         ),
         _ => passed(),
     }
@@ -391,27 +395,28 @@ fn upgrade(facts: &ClusterFacts) -> Finding {
         return passed();
     }
     warning(
-        format!("the cluster is at feature level {}, and its replicas know {level_max}", facts.feature_level),
+        format!("the cluster is at feature level {}, but its replicas support {level_max}", facts.feature_level),
         "Once all replicas are upgraded: `remuda cluster finish-upgrade`",
     )
 }
 
 fn plain_text(facts: &ClusterFacts) -> Finding {
-    let open = facts.members_that_say(|status| status.plain_connections.is_some());
+    let open = facts.members_reporting(|status| status.plain_connections.is_some());
     if open.is_empty() {
         return passed();
     }
     let connections = open.iter().filter_map(|member| member.status.as_ref()?.plain_connections).sum::<u32>();
-    // Whoever was connected before a restart comes back at the latest to renew a lease. Until then nobody counts him.
+    // A client that was connected before a restart may not reconnect until its next renewal, so show how long the count
+    // covers.
     let counted = open.iter().filter_map(|member| member.status.as_ref()?.runs_for).min().filter(|_| connections == 0);
     let counted = counted.map_or_else(String::new, |time| match time.as_secs() {
         seconds @ ..120 => format!(", counted for {seconds} s"),
         seconds => format!(", counted for {} min", seconds / 60),
     });
     warning(
-        format!("{}: plain text is taken beside TLS; connections that use it: {connections}{counted}", name(&open)),
-        "Once there were none for longer than the longest `ttl` of a lease, take `insecure` out of the settings, and restart \
-         one replica after the other",
+        format!("{}: plaintext is accepted alongside TLS; plaintext connections: {connections}{counted}", name(&open)),
+        "Once there have been no plaintext connections for longer than the longest lease `ttl`, remove `insecure` from the \
+         settings and restart the replicas one at a time",
     )
 }
 

@@ -1,7 +1,4 @@
-//! What operators want to know of a replica's machine and process: where its admin port is, how full its disk is, how old it and
-//! its newest backup are, and how much it has used of the processors.
-//!
-//! Never here: judgements (`cluster`, `readiness`).
+//! Reports details of a replica's host and process: its admin endpoint, disk usage, start time, backups and CPU time.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -13,7 +10,7 @@ use crate::backups::Backups;
 use crate::config::ServerConfig;
 use crate::raft::HostProbe;
 
-/// Looks at the machine of this process. It does not keep the replica alive.
+/// Returns a function that reports the current host status. The function does not keep the replica alive.
 pub fn probe(settings: &ServerConfig, backups: Option<&Arc<Backups>>) -> HostProbe {
     let scheme = if settings.protects_admin() { "https" } else { "http" };
     let admin_endpoint = format!("{scheme}://{}", settings.admin_endpoint());
@@ -29,18 +26,18 @@ pub fn probe(settings: &ServerConfig, backups: Option<&Arc<Backups>>) -> HostPro
             started_unix_ms,
             disk_free_bytes,
             disk_total_bytes,
-            last_backup_unix_ms: backups.as_ref().and_then(|(_, standing)| standing.newest()).map_or(0, unix_ms),
-            processor_us: processor_us(),
-            backups: backups.map(|(every, standing)| ScheduledBackups {
+            last_backup_unix_ms: backups.as_ref().and_then(|(_, status)| status.newest()).map_or(0, unix_ms),
+            processor_us: cpu_time_us(),
+            backups: backups.map(|(every, status)| ScheduledBackups {
                 every_ms: millis(every),
-                age_ms: millis(standing.age()),
-                problem: standing.problem,
+                age_ms: millis(status.age()),
+                problem: status.problem,
             }),
         }
     })
 }
 
-fn processor_us() -> u64 {
+fn cpu_time_us() -> u64 {
     let used = Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default();
     u64::try_from(used.as_micros()).unwrap_or(u64::MAX)
 }

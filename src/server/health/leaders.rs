@@ -1,6 +1,4 @@
-//! Who has led, as this replica has noticed it since its start.
-//!
-//! Never here: elections.
+//! Records the leaders that this replica has observed since it started.
 
 use std::collections::VecDeque;
 use std::time::SystemTime;
@@ -11,45 +9,45 @@ use tokio::sync::watch;
 
 use crate::raft::Leadership;
 
-/// Leaders kept: more within the life of a process are an election each few minutes.
-const KEPT: usize = 100;
+/// The maximum number of leader terms to remember. Only very frequent elections exceed it.
+const MAX_TERMS: usize = 100;
 
-/// A time in which a replica led.
+/// A period during which one replica was the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaderTerm {
-    /// The leader.
+    /// The leader's replica id.
     pub id: ReplicaId,
-    /// Its term.
+    /// The leader's Raft term.
     pub term: u64,
-    /// Since when.
+    /// The time at which the replica was first seen as the leader.
     pub from: SystemTime,
-    /// Until when; `None` while it leads.
+    /// The time at which its leadership ended, or `None` for the current leader.
     pub to: Option<SystemTime>,
 }
 
-/// The leaders, oldest first.
+/// The history of observed leaders, oldest first.
 #[derive(Debug, Default)]
 pub struct Leaders(Mutex<VecDeque<LeaderTerm>>);
 
 impl Leaders {
-    /// All that are kept.
+    /// Returns the recorded leader terms, oldest first.
     pub fn all(&self) -> Vec<LeaderTerm> {
         self.0.lock().iter().copied().collect()
     }
 
-    /// Notes each change for as long as the replica lives.
+    /// Records every change of leader until the replica stops.
     pub async fn follow(&self, mut leadership: watch::Receiver<Leadership>) {
         loop {
-            let present = leadership.borrow_and_update().clone();
-            self.note(&present, SystemTime::now());
+            let current = leadership.borrow_and_update().clone();
+            self.record(&current, SystemTime::now());
             if leadership.changed().await.is_err() {
                 return;
             }
         }
     }
 
-    fn note(&self, present: &Leadership, now: SystemTime) {
-        let leader = present.leader.as_ref().map(|leader| (leader.id, leader.term));
+    fn record(&self, current: &Leadership, now: SystemTime) {
+        let leader = current.leader.as_ref().map(|leader| (leader.id, leader.term));
         let mut leaders = self.0.lock();
         if let Some(last) = leaders.back_mut().filter(|last| last.to.is_none()) {
             if leader == Some((last.id, last.term)) {
@@ -60,7 +58,7 @@ impl Leaders {
         if let Some((id, term)) = leader {
             leaders.push_back(LeaderTerm { id, term, from: now, to: None });
         }
-        while leaders.len() > KEPT {
+        while leaders.len() > MAX_TERMS {
             leaders.pop_front();
         }
     }
@@ -74,13 +72,13 @@ mod tests {
     use crate::raft::propose::LeaderHint;
 
     #[test]
-    fn a_leader_is_noted_once_and_ends_with_the_next_election() {
+    fn records_each_leader_once_until_the_next_election() {
         let leaders = Leaders::default();
         let at = |seconds| UNIX_EPOCH + Duration::from_secs(seconds);
         let hear = |seconds, id: u64, term| {
             let hint = LeaderHint { id: ReplicaId(id), client: String::new(), term };
             let leadership = Leadership { term, leader: (id > 0).then_some(hint), leads: false };
-            leaders.note(&leadership, at(seconds));
+            leaders.record(&leadership, at(seconds));
         };
         hear(1, 0, 1);
         hear(2, 3, 1);

@@ -1,117 +1,115 @@
-//! The kinds of checks: the name of each, who judges it, and what it says to people who ask for the name.
-//!
-//! Never here: judging; what is wrong with this very cluster.
+//! The table of cluster health checks, with each check's name, function and text for `remuda explain`.
 
 use remuda_wire::reasons;
 
 use super::{
-    Judge, addresses, backups, certificates, clocks, disks, leader, learners, plain_text, snapshots, spare, states,
+    CheckFn, addresses, backups, certificates, clocks, disks, leader, learners, plain_text, snapshots, spare, states,
     upgrade, voter_count, voters_in_step, waiting,
 };
 
-/// A kind of check.
+/// The definition of one cluster health check.
 #[derive(Debug)]
 pub struct Kind {
-    /// Its name.
+    /// The check's name, such as `NO_SPARE`.
     pub name: &'static str,
-    /// What it means that such a check has not passed.
+    /// An explanation of what it means when the check does not pass.
     pub meaning: &'static str,
-    /// What helps. The check itself names the replicas.
+    /// The general remedy. A check's own result names the affected replicas.
     pub remedy: &'static str,
-    pub(super) judge: Judge,
+    pub(super) evaluate: CheckFn,
 }
 
-const fn kind(name: &'static str, judge: Judge, meaning: &'static str, remedy: &'static str) -> Kind {
-    Kind { name, meaning, remedy, judge }
+const fn kind(name: &'static str, evaluate: CheckFn, meaning: &'static str, remedy: &'static str) -> Kind {
+    Kind { name, meaning, remedy, evaluate }
 }
 
-/// All of them: those that can fail, then those that only warn.
+/// All cluster health checks. Those that can fail come before those that only warn.
 pub static KINDS: [Kind; 15] = [
     kind(
         reasons::NO_LEADER.name,
         leader,
-        "Nothing can be leased, renewed or returned. Jobs run on, and leases do not expire meanwhile.",
-        "Start the replicas that do not answer. If the disks of a majority are lost for good: `remuda recover`.",
+        "Nothing can be leased, renewed or returned. Jobs keep running, and leases do not expire in the meantime.",
+        "Start the replicas that do not respond. If a majority of the disks are permanently lost, run `remuda recover`.",
     ),
     kind(
         "NO_SPARE",
         spare,
-        "Everything works, but not if another replica fails. This is normal for a moment while one restarts.",
+        "The cluster works, but would stop if another replica failed. This is normal while a replica restarts.",
         "Start the missing replica. If its machine is gone: `remuda cluster add` a new one, then `remuda cluster remove` the \
          old one.",
     ),
     kind(
         "OUT_OF_STEP",
         voters_in_step,
-        "A replica has been away, or behind the leader, for more than a minute.",
-        "Its log says why: `journalctl -u remuda-server`. If its machine is gone, replace it.",
+        "A replica has been unreachable or behind the leader for more than a minute.",
+        "Check the replica's log: `journalctl -u remuda-server`. If its machine is gone, replace it.",
     ),
     kind(
         "LEARNER_STUCK",
         learners,
         "A joining replica has received no data for ten minutes.",
-        "Its log says why: `journalctl -u remuda-server`. `remuda cluster remove` ends the attempt.",
+        "Check the replica's log: `journalctl -u remuda-server`. To cancel the join, run `remuda cluster remove`.",
     ),
     kind(
         reasons::DISK_LOW.name,
         disks,
-        "A replica has less free disk space than `storage.disk_reserve_bytes`, and gives no new leases.",
-        "Make room on the disk of `data_dir`. It goes on by itself.",
+        "A replica has less free disk space than `storage.disk_reserve_bytes`, and refuses new leases.",
+        "Free up space on the disk that holds `data_dir`. The replica recovers automatically.",
     ),
     kind(
         "SNAPSHOT_OLD",
         snapshots,
-        "A replica builds no snapshots, so the log on its disk grows.",
-        "Make room on its disk, or see what `journalctl -u remuda-server --grep snapshot` names.",
+        "A replica is not building snapshots, so the log on its disk grows.",
+        "Free up space on its disk, or check its log: `journalctl -u remuda-server --grep snapshot`.",
     ),
     kind(
         reasons::DIVERGED.name,
         states,
         "The replicas have computed different states. Nothing is written until a majority agrees.",
-        "Start all replicas. The one that differs stops by itself. Keep its data folder and log, and report it.",
+        "Start all replicas. The one that differs stops by itself. Keep its data directory and log, and report the bug.",
     ),
     kind(
         "BACKUP_LATE",
         backups,
-        "A replica cannot write its scheduled backups, or its newest is older than twice the time between two.",
-        "Its log says why: `journalctl -u remuda-server --grep backup`. To take one now: `remuda backup save FILE`.",
+        "A replica cannot write its scheduled backups, or its newest backup is older than twice the backup interval.",
+        "Check the replica's log: `journalctl -u remuda-server --grep backup`. To take a backup now: `remuda backup save FILE`.",
     ),
     kind(
         "OTHER_CLUSTER",
         addresses,
         "An address in the setting `cluster` belongs to replicas of another cluster, such as the one from before a restore.",
-        "Stop those, or take the address out of the settings: clients may find the wrong cluster.",
+        "Stop those replicas or remove the address from the settings, or clients may reach the wrong cluster.",
     ),
     kind(
         "CERTIFICATE_EXPIRES",
         certificates,
-        "A certificate that a replica uses expires soon, or has expired; or a new one cannot be used.",
-        "Make a new one with `remuda cert replica`, and copy it to the replica with its key. It needs no restart.",
+        "A replica's certificate has expired or will expire soon, or its replacement cannot be used.",
+        "Create a certificate with `remuda cert replica`, and copy it and its key to the replica. No restart is needed.",
     ),
     kind(
         "CLOCK_ODD",
         clocks,
-        "The clock of a replica's machine is more than a second off those of most others. Leases do not depend on it, and neither do \
-         checks of workers. Times that are shown and certificates do.",
-        "Have a time server set it: `timedatectl` on the machine says whether one does.",
+        "A replica's clock differs from most others by more than a second. This affects displayed times and certificate \
+         validation, but not leases or worker health checks.",
+        "Synchronize the clock with a time server; check with `timedatectl` on that machine.",
     ),
     kind(
         "VOTER_COUNT",
         voter_count,
-        "There are one, two or an even number of voters, which stand no more failures than one fewer would.",
+        "The cluster has a single voter or an even number of voters, so it tolerates no more failures than with one fewer.",
         "Use `remuda cluster add` or `remuda cluster remove`.",
     ),
     kind(
         "UPGRADE_UNFINISHED",
         upgrade,
-        "The replicas run different versions, or the cluster does not use yet what they know.",
+        "The replicas run different versions, or they support a higher feature level than the cluster uses.",
         "Upgrade the other replicas, then run `remuda cluster finish-upgrade`.",
     ),
     kind(
         "PLAIN_TEXT",
         plain_text,
-        "Replicas take plain text beside TLS, as `insecure` in their settings says.",
-        "Once nobody uses it any more, take `insecure` out, and restart one replica after the other.",
+        "Replicas accept plaintext connections alongside TLS, because `insecure` is set.",
+        "Once no client uses plaintext, remove `insecure` and restart the replicas one at a time.",
     ),
     kind(
         "REPLICA_WAITING",
@@ -121,7 +119,7 @@ pub static KINDS: [Kind; 15] = [
     ),
 ];
 
-/// The names of all checks.
+/// Returns the names of all cluster health checks.
 pub fn names() -> impl Iterator<Item = &'static str> {
     KINDS.iter().map(|kind| kind.name)
 }
