@@ -300,14 +300,10 @@ impl World {
         Self { trace: Some(0xcbf2_9ce4_8422_2325), ..self }
     }
 
-    fn note(&mut self, item: &Item) {
+    fn update_trace(&mut self, item: &Item) {
         let Some(trace) = &mut self.trace else { return };
         for byte in format!("{} {item:?}", self.now).bytes() {
             *trace = (*trace ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
-    fn update_trace(&mut self, item: &Item) {
-        let text = format!("{} {item:?}", self.now);
-        for byte in text.bytes() {
-            self.trace = (self.trace ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
         }
     }
 
