@@ -107,7 +107,7 @@ async fn open_loop(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     let seconds = report["legs"][0]["figures"][0]["seconds"].as_f64().context("seconds")?;
     ensure!(seconds >= 0.58, "30 calls at 50 per second are due within 580 ms, not {seconds}");
     let table = terminal.ok(&["bench", "get", "--count", "5", "--workers", "2", "--clients", "1"]).await?;
-    ensure!(table.contains("every promise held") && table.contains("get"), "{table}");
+    ensure!(table.contains("every guarantee held") && table.contains("get"), "{table}");
     terminal.fails(2, "agents", &["bench", "--workers", "5", "--agents", "6"]).await?;
     terminal.fails(2, "--rate", &["bench", "--rate", "0"]).await?;
     let pools = cluster.client.list(v1::ListPoolsRequest::default()).await?.pools;

@@ -107,7 +107,7 @@ fn a_leader_whose_disk_does_not_come_back_with_the_others_ends() {
         cluster.replicas[leader].open_gate_of("log.append.after_write")?;
         let key = cluster.acquire().await?;
         cluster.replicas[leader].aborted(limits::WAIT).await?;
-        ensure!(cluster.replicas[leader].log().contains("too few other replicas could go on"), "it has not waited");
+        ensure!(cluster.replicas[leader].log().contains("the other replicas lack a quorum"), "it has not waited");
         cluster.replicas[leader].start("")?;
         give_back(cluster, &key).await
     });

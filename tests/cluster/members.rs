@@ -184,7 +184,7 @@ fn a_change_that_is_not_safe_is_refused_with_what_helps() {
         let error = terminal.fails(4, "REPLICA_UNREACHABLE", &["cluster", "add", "--no-wait", &absent]).await?;
         ensure!(error.contains(&absent), "{error}");
         terminal.fails(2, "peer_endpoints[0]", &["cluster", "add", "nowhere"]).await?;
-        terminal.fails(3, "no replica of the cluster is at", &["cluster", "remove", &absent]).await?;
+        terminal.fails(3, "no replica has the peer endpoint", &["cluster", "remove", &absent]).await?;
 
         let lonely = Client::fixed([cluster.ports.client(u16::try_from(alone)? + 1)])?;
         let add = v1::AddReplicaRequest { peer_endpoints: vec![absent.clone()] };
@@ -261,7 +261,7 @@ fn a_disk_that_was_put_back_to_an_earlier_state_does_not_count() {
         copy(&image, &folder)?;
         let before = cluster.replicas[put_back].log().len();
         cluster.replicas[put_back].start("")?;
-        said(&cluster.replicas[put_back], before, "put back to an earlier state").await?;
+        said(&cluster.replicas[put_back], before, "rolled back to an earlier state").await?;
         until("another number to vote", limits::WAIT, async || {
             let members = all_vote(&cluster.client, 3).await?;
             Ok(members.iter().any(|member| member.id > ASSIGNED).then_some(()))

@@ -83,7 +83,7 @@ async fn refuse(cluster: &Cluster, terminal: &Terminal, backup: &str) -> Result<
     terminal.fails(4, "CLUSTER_ALIVE", &[&restore[..], &["--set", &elsewhere]].concat()).await?;
     terminal.fails(4, "in use by another process", &restore).await?;
     terminal.fails(4, "in use by another process", &["recover", "--config", &config, "--inspect"]).await?;
-    terminal.fails(2, "no ordinary file", &["backup", "save", &path(cluster, "")]).await?;
+    terminal.fails(2, "not a regular file", &["backup", "save", &path(cluster, "")]).await?;
     let mut unread = terminal.begin(&["backup", "save", "-"])?;
     drop(unread.stdout.take());
     let said = terminal.end(unread).await?;
@@ -93,7 +93,7 @@ async fn refuse(cluster: &Cluster, terminal: &Terminal, backup: &str) -> Result<
     damaged[middle] ^= 1;
     let foreign = fs::read(&config)?;
     for (bytes, words) in
-        [(&good[..middle], "bytes, not"), (&damaged[..], "damaged"), (&foreign[..], "no backup of Remuda")]
+        [(&good[..middle], "bytes, not"), (&damaged[..], "damaged"), (&foreign[..], "not a Remuda backup")]
     {
         fs::write(&bad, bytes)?;
         terminal.fails(2, words, &["backup", "check", &bad]).await?;

@@ -35,11 +35,11 @@ fn jobs_and_outages_do_not_take_a_pool_out_of_service() -> Result<()> {
                     --set "health.probes=[{{name = 'db', failure_threshold = 1, exec = {{command = ['test', '-e', '$PWD/up']}}}}]" \
                     > /dev/null
                 rm up; for i in 1 2 3; do remuda run -- true; done
-                when "[ \$(remuda events --since 1 | grep -c WORKER_RETRIED) -ge 9 ]"
+                when "[ \$(remuda events --since 1 2> /dev/null | grep -c WORKER_RETRIED) -ge 9 ]"
                 remuda run --wait 1s -- true 2> /dev/null; echo $?
                 remuda needs 2> /dev/null | awk '/default/ {{print $2, $3, $(NF-1), $NF}}'
                 touch up; all_are available
-                remuda events --since 1 | grep -oE 'POOL_OUTAGE_[A-Z]*|PROBE_SUSPENDED'
+                remuda events --since 1 2> /dev/null | grep -oE 'POOL_OUTAGE_[A-Z]*|PROBE_SUSPENDED'
                 remuda pool update default --set 'health.probes=[]' > /dev/null"#
             ),
             "125\nPOOL_OUTAGE 3 PROBE_FAILED db\nPOOL_OUTAGE_BEGAN\nPOOL_OUTAGE_ENDED\n",
@@ -51,7 +51,7 @@ fn jobs_and_outages_do_not_take_a_pool_out_of_service() -> Result<()> {
                 for word in broken do_not_reuse broken broken; do
                     remuda run --wait-clean --job-label job-key=k -- sh -c \"echo $word > \\$REMUDA_OUTCOME\"; echo $?
                 done
-                all_are available; remuda events --since 1 | grep -c WORKER_DECLARED
+                all_are available; remuda events --since 1 2> /dev/null | grep -c WORKER_DECLARED
                 remuda pool update default --set faults.advisory_declarations=false > /dev/null"
             ),
             "0\n0\n0\n0\n4\n",

@@ -93,7 +93,7 @@ impl Cluster {
     /// Puts load on it, all of which must be served.
     pub(crate) fn serves(&self) -> Result<()> {
         let output = self.types("remuda bench cycle --clients 16 --workers 100 --duration 1s 2>&1")?;
-        ensure!(output.contains("every promise held"), "{output}");
+        ensure!(output.contains("every guarantee held"), "{output}");
         Ok(())
     }
 

@@ -30,27 +30,36 @@ const FORMS: [(&str, &str); 27] = [
         "openssl ecparam -name prime256v1 -genkey -out x.key; openssl req -x509 -key x.key -subj /CN=r -days 9 -out x.pem",
         "",
     ),
-    ("openssl pkcs8 -topk8 -in c/r.key -passout pass:x -out x.key", "x.key: its key has a passphrase"),
-    ("openssl ec -in c/r.key -aes128 -passout pass:x -out x.key", "x.key: its key has a passphrase"),
-    ("openssl pkey -in c/r.key -outform der -out x.key", "`openssl pkey -inform der -in x.key -out NEW` makes PEM"),
-    ("openssl x509 -in c/r.pem -outform der -out x.pem", "`openssl x509 -inform der -in x.pem -out NEW` makes PEM"),
-    ("openssl pkcs12 -export -in c/r.pem -inkey c/r.key -passout pass: -out x.pem", "in the form of PKCS#12"),
+    ("openssl pkcs8 -topk8 -in c/r.key -passout pass:x -out x.key", "x.key: the key has a passphrase"),
+    ("openssl ec -in c/r.key -aes128 -passout pass:x -out x.key", "x.key: the key has a passphrase"),
+    (
+        "openssl pkey -in c/r.key -outform der -out x.key",
+        "`openssl pkey -inform der -in x.key -out NEW` converts it to PEM",
+    ),
+    (
+        "openssl x509 -in c/r.pem -outform der -out x.pem",
+        "`openssl x509 -inform der -in x.pem -out NEW` converts it to PEM",
+    ),
+    ("openssl pkcs12 -export -in c/r.pem -inkey c/r.key -passout pass: -out x.pem", "in PKCS#12 format"),
     ("openssl crl2pkcs7 -nocrl -certfile c/r.pem -out x.pem", "`openssl pkcs7 -print_certs -in x.pem"),
     ("openssl x509 -in c/r.pem -trustout -out x.pem", "`openssl x509 -in x.pem"),
     (
         "openssl req -new -key c/r.key -subj /CN=r -out x.pem",
-        "a request for a certificate, which its CA has yet to sign",
+        "a certificate signing request, which a CA must sign first",
     ),
-    ("openssl genrsa -out x.key 1024", "of a kind that is not supported"),
-    ("ssh-keygen -q -t ed25519 -N '' -f k; mv k x.key", "in a form of SSH"),
+    ("openssl genrsa -out x.key 1024", "key type is not supported"),
+    ("ssh-keygen -q -t ed25519 -N '' -f k; mv k x.key", "in OpenSSH format"),
     ("cp c/r.pem x.key", "x.key: it has no private key, but a certificate"),
     ("cp c/r.key x.pem", "x.pem: it has no certificate, but a private key"),
     ("cp new/ca.key x.key", "x.key: it is not the key of the certificate in x.pem"),
     ("base64 -w0 c/r.pem > x.pem", "`base64 -d x.pem` prints the PEM"),
     ("> x.pem", "x.pem: it is empty"),
-    ("sed -i 5d x.pem", "x.pem: line 1: what begins here is damaged"),
-    ("cat c/ca.pem >> x.pem; sed -i '$d' x.pem", "what begins here has no end"),
-    ("cat c/ca.pem >> x.pem; sed -i '0,/^-----END/{/^-----END/d}' x.pem", "x.pem: line 1: what begins here has no end"),
+    ("sed -i 5d x.pem", "x.pem: line 1: the PEM section that begins here is damaged"),
+    ("cat c/ca.pem >> x.pem; sed -i '$d' x.pem", "this BEGIN line has no matching END line"),
+    (
+        "cat c/ca.pem >> x.pem; sed -i '0,/^-----END/{/^-----END/d}' x.pem",
+        "x.pem: line 1: this BEGIN line has no matching END line",
+    ),
 ];
 
 #[test]
@@ -76,7 +85,7 @@ fn certificates_and_keys_of_other_programs_work_or_hear_what_makes_them_work() -
     let said = machine.types(own)?;
     let (_, command) = said.err.split_once('`').with_context(|| format!("{said:?}"))?;
     let command = command.split('`').next().unwrap_or_default();
-    let again = "mv NEW ca.key && remuda cert replica r --dir . 2> said && grep -q 'ends with its CA' said";
+    let again = "mv NEW ca.key && remuda cert replica r --dir . 2> said && grep -q 'expires together with its CA' said";
     machine.ok(&format!("cd own; {command} && {again} && remuda cert show r.pem"))?;
     Ok(())
 }

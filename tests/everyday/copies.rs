@@ -105,7 +105,7 @@ const KINDS: &[(&str, &str, &str)] = &[
         "remuda cp a.xml b.xml :; touch 'b*'; remuda cp 'b*' :; remuda cp ':b*' one; remuda cp ':?.xml' ':b*' got; ls got one; remuda cp ':*.xml' new; \
          rm -r got one 'b*'; on 'rm *'",
         "one\n\ngot:\na.xml\nb*\nb.xml\n",
-        "new is no folder, and there are several files",
+        "cannot copy several files to new, which is not a directory",
     ),
     // Names with a colon, `~`, and others than UTF-8.
     (
@@ -150,7 +150,7 @@ const KINDS: &[(&str, &str, &str)] = &[
     (
         "mkdir 1 2; echo 1 > 1/x; echo 2 > 2/x; remuda cp 1/x 2/x :; on 'cat x; rm x'; rm -r 1 2",
         "1\n",
-        "x: there are two of this name",
+        "x: another file in this copy has the same name",
     ),
     // Files of the kernel, whose size says nothing.
     (

@@ -96,7 +96,7 @@ fn a_variable_that_is_set_to_nothing_is_unset() -> Result<()> {
     ensure!(output.contains("STALE_LEASE"), "{output}");
     // There is no lease here, which is another thing than a lease without a file name.
     let said = machine.types(&format!("{words} renew --worker w-1"))?;
-    ensure!(said.err.contains("no lease file of w-1"), "{said:?}");
+    ensure!(said.err.contains("no lease file for w-1"), "{said:?}");
     // An agent's settings: the one that is missed is another.
     let said = machine.types("REMUDA_AGENT__LISTEN= REMUDA_AGENT__ENDPOINTS=127.0.0.1:1 remuda agent")?;
     ensure!(said.err.contains("state_dir: must be set") && !said.err.contains("listen"), "{said:?}");

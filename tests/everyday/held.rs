@@ -32,7 +32,7 @@ fn a_job_that_hangs_is_looked_into(machine: &Machine) -> Result<()> {
     machine.ok("remuda exec w-1 -- touch go")?;
     ensure!(end(&mut job, "remuda run")?.success(), "it ends well");
     let said = machine.types("remuda exec w-1 -- true")?;
-    ensure!(said.status.code() == Some(125) && said.err.contains("no lease file of w-1"), "{said:?}");
+    ensure!(said.status.code() == Some(125) && said.err.contains("no lease file for w-1"), "{said:?}");
     Ok(())
 }
 

@@ -44,7 +44,7 @@ fn a_detached_job_and_its_reader_outlast_their_agent() -> Result<()> {
             "up; remuda run --job gone --ttl 2s -- sh -c 'echo one; sleep 600' > /dev/null 2>&1 & holder=$!; when 'remuda logs gone | grep one'
             remuda logs -f gone > said 2>&1 & reader=$!; when 'grep one said'; down; when 'remuda jobs gone | grep \"does not answer\"'
             kill -9 $holder; wait $holder 2> /dev/null; wait $reader; echo $?; cat said; remuda logs gone 2>&1 | head -n 1; up; when 'remuda logs gone'",
-            "125\none\nremuda: vm-2 has the output, and does not answer; gone was lost after {}\nerror: vm-2 has the output, and does not answer; gone was lost{}\n",
+            "125\none\nremuda: vm-2 has the output but does not answer; gone was lost after {}\nerror: vm-2 has the output but does not answer; gone was lost{}\n",
         ),
     ])
 }
@@ -87,7 +87,7 @@ fn kept_output_is_bounded_and_a_reader_holds_up_no_job() -> Result<()> {
             "a host that is to keep nothing",
             "up 'keep_output_seconds = 0'; remuda run -d --job quiet -- echo hello; when 'remuda jobs quiet | grep \"was clean\"'
             remuda logs quiet 2>&1 | head -n 1; when '[ -z \"$(ls ~/agent/jobs)\" ]'",
-            "warning: the host of {} keeps neither output nor files of ended jobs; only the status will be known\nquiet\n\
+            "warning: the host of {} does not keep the output or files of finished jobs; only the exit status will be available\nquiet\n\
              error: this host keeps no output of ended jobs{}\n",
         ),
         (

@@ -41,7 +41,7 @@ fn a_client_reaches_the_jobs_of_its_team_and_an_operator_all() -> Result<()> {
             "the same of a job that has ended; lists",
             "by mate remuda logs of-viewer; by operator remuda logs of-viewer; by stranger remuda logs of-viewer 2>&1 | head -n 1
             for list in 'mate remuda jobs' 'stranger remuda jobs' 'stranger remuda jobs --all' 'elsewhere remuda jobs'; do by $list | grep -c of-; done",
-            "private\nprivate\nerror: the job is of team web, and account stranger of team stranger; this needs role operator{}\n5\n0\n5\n0\n",
+            "private\nprivate\nerror: the job belongs to team web, but account stranger is in team stranger; this needs role operator{}\n5\n0\n5\n0\n",
         ),
         (
             "a job that says it is of another team is not",
@@ -93,7 +93,7 @@ fn rights_end_with_the_account() -> Result<()> {
             "a detached job is named, or stopped",
             "account night --role client; by night remuda run -d --job nightly -- sleep 600
             remuda account remove bot > /dev/null; remuda account remove night --stop > /dev/null; remuda jobs nightly | head -n 1",
-            "nightly\nwarning: its jobs may go on: long; `remuda stop` ends them\nremuda: stopped nightly\nnightly was stopped after {}: its account was removed.\n",
+            "nightly\nwarning: the account's jobs may keep running: long; use `remuda stop` to stop them\nremuda: stopped nightly\nnightly was stopped after {}: its account was removed.\n",
         ),
     ])
 }

@@ -52,7 +52,7 @@ fn a_job_that_has_ended_is_found_with_its_status_and_output() -> Result<()> {
             "several commands under one lease",
             "remuda acquire -- sh -c 'remuda exec --id a -- echo kept; remuda exec -- echo shown; remuda cp README :; exit 4' > /dev/null
             remuda logs -f; echo $?",
-            "$ echo kept\nkept\n$ echo shown\nremuda: its output went only to its caller\n4\n",
+            "$ echo kept\nkept\n$ echo shown\nremuda: this command's output was not kept; it went only to its caller\n4\n",
         ),
         (
             "a lease that nobody renews",
@@ -63,7 +63,7 @@ fn a_job_that_has_ended_is_found_with_its_status_and_output() -> Result<()> {
             "a name that nobody knows",
             "for command in jobs logs stop fetch; do remuda $command nosuch; echo $?; done | sort -u; remuda exec nosuch -- true",
             "error: there is no job nosuch{}\nerror: there is no job nosuch{}\nerror: there is no job nosuch{}\nerror: there is no job nosuch{}\n3\n\
-             error: no lease file of nosuch{}\n",
+             error: no lease file for nosuch{}\n",
         ),
         (
             "a password stays on the host, and one in a variable not even there",
@@ -89,7 +89,7 @@ fn a_job_is_entered_and_stopped_by_its_name() -> Result<()> {
             remuda stop hangs --reason 'it hangs'; wait $!; echo $?; grep error said; remuda stop hangs; remuda exec hangs -- true",
             "begun\nhere\nhere\nhangs is stopped; default/w-1 is cleaned and offered again.\n125\n\
              error: hangs was stopped after {}: it hangs\nhangs was stopped after {}: it hangs.\n\
-             error: hangs was stopped after {}, and its worker is cleaned; `remuda logs` has its output\n",
+             error: hangs was stopped after {}, and its worker is cleaned; use `remuda logs` to see its output\n",
         ),
         (
             "its last words, to who follows it (containerd/nerdctl#1207, ExaWorks/psij-python#470)",
@@ -138,7 +138,7 @@ fn a_detached_job_needs_nobody() -> Result<()> {
             "echo 'sleep 3; mkdir out; echo 7 > out/report; echo done; exit 3' > soak.sh; mkdir below
             typed 'remuda run . --detach --job soak --ttl 2s --fetch out -- sh soak.sh'; when 'remuda jobs soak | grep failed'
             remuda logs -f soak; echo $?; cd below; remuda fetch; cat ../out/report; remuda jobs soak | grep results",
-            "default/w-1: soak, {}\ndefault/w-1: `remuda logs -f soak` shows it, `remuda fetch` its files\nsoak\ndone\n3\nout/report\n7\n  results  remuda fetch soak\n",
+            "default/w-1: soak, {}\ndefault/w-1: follow it with `remuda logs -f soak`, and get its files with `remuda fetch`\nsoak\ndone\n3\nout/report\n7\n  results  remuda fetch soak\n",
         ),
         (
             "followed from its start to its end (docker/for-linux#575, moby/moby#36626)",

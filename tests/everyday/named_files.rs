@@ -20,12 +20,12 @@ const WRITTEN: &[(&str, &str, &str)] = &[
     (
         "a backup to an open file",
         "ln -s /proc/self/fd/1 stdout; remuda backup save stdout 2>&1 > saved | hidden; [ -L stdout ] && echo stays",
-        "error: stdout is no ordinary file; `-` is standard output\nstays\n",
+        "error: stdout is not a regular file; use `-` for standard output\nstays\n",
     ),
     (
         "a backup to a folder",
         "mkdir d; remuda backup save d 2>&1 | hidden",
-        "error: d is no ordinary file, but a folder: name a file in it\n",
+        "error: d is not a regular file but a directory: give the path of a file in it\n",
     ),
     ("a backup with the longest name", "remuda backup save $(printf 'b%.0s' {1..255}) | grep -c ^size", "1\n"),
     (
@@ -37,7 +37,7 @@ const WRITTEN: &[(&str, &str, &str)] = &[
     (
         "a lease to a pipe",
         "mkfifo pipe; remuda acquire --job j --lease-file pipe 2>&1 | hidden; [ -p pipe ] && echo stays",
-        "error: pipe is no ordinary file; `-` is standard output\nstays\n",
+        "error: pipe is not a regular file; use `-` for standard output\nstays\n",
     ),
     (
         "a lease from an open file",
@@ -49,7 +49,7 @@ const WRITTEN: &[(&str, &str, &str)] = &[
         "a token behind a link, and to a pipe",
         "ln -s real token; remuda account create ann --role viewer --out token > /dev/null; [ -L token ] && grep -c remuda_ann real; \
          timeout -s KILL 30 remuda account create bob --role viewer --out /proc/self/fd/1 2>&1 | hidden",
-        "1\nerror: /proc/self/fd/1 is no ordinary file; `-` is standard output\n",
+        "1\nerror: /proc/self/fd/1 is not a regular file; use `-` for standard output\n",
     ),
 ];
 
@@ -70,7 +70,7 @@ const READ: &[(&str, &str, &str)] = &[
     (
         "a token for its file",
         "REMUDA_TOKEN_FILE=$token remuda pool list 2>&1 | hidden",
-        "error: an access token stands where the name of its file belongs\n",
+        "error: expected the path of a token file, but got an access token\n",
     ),
     (
         "the local socket with a missing or broken CA and token",
@@ -91,14 +91,14 @@ const READ: &[(&str, &str, &str)] = &[
         r#"cd ~/dev/certs; for key in "$(cat replica.key)" "$(base64 -w0 replica.key)"; do REMUDA_SERVER__TLS__KEY=$key remuda server \
         --set data_dir=$OLDPWD/data --set cluster=1=127.0.0.1:7401,7400 --set=listen.{client,admin}=127.0.0.1:0 \
         --set tls.cert=replica.pem --set tls.ca=ca.pem 2>&1 | grep -v ' INFO ' | hidden; done"#,
-        "error: {}a certificate or key stands where the name of its file belongs\n\
-         error: {}a certificate or key stands where the name of its file belongs\n",
+        "error: {}expected a file name, but got the content of a certificate or key\n\
+         error: {}expected a file name, but got the content of a certificate or key\n",
     ),
     (
         "a lease for its file",
         r#"lease=$(remuda acquire --pool default --job j --wait 30s --lease-file -); REMUDA_LEASE=$lease remuda renew 2>&1 | hidden
         remuda return --lease-file - <<< $lease > /dev/null"#,
-        "error: a lease stands where the name of its file belongs; `--lease-file -` reads it from standard input\n",
+        "error: expected a file name but got the contents of a lease; use `--lease-file -` to read a lease from standard input\n",
     ),
 ];
 

@@ -53,7 +53,7 @@ fn the_worker_gets_what_git_sees() -> Result<()> {
         (
             "a pipe (tilt-dev/tilt#3107)",
             "touch pipe; commit; rm pipe; mkfifo pipe; remuda run . -- ls",
-            "warning: pipe: is no file, link or folder, and is left out\nREADME\n",
+            "warning: pipe: skipped because it is not a regular file, symlink or directory\nREADME\n",
         ),
         (
             "a member of a workspace (sgeisler/cargo-remote#14)",

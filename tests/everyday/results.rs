@@ -35,7 +35,7 @@ fn results_come_back_to_their_paths() -> Result<()> {
         (
             "the report of the run before (openclaw/crabbox#1492)",
             "echo report > .gitignore; remuda run . -- sh -c 'echo PASS > report; sleep 0.02'; remuda run . --fetch report -- false",
-            "warning: on the worker: report: was there before this job, which has not written it\n",
+            "warning: on the worker: report: is left over from an earlier job; this job did not write it\n",
         ),
         (
             "a link on the way (actions/upload-artifact#134)",
@@ -53,7 +53,7 @@ fn results_come_back_to_their_paths() -> Result<()> {
             "(when '[ -s ../up ]'; echo mine > README; echo) |
                 remuda run . --job fmt --fetch . -- sh -c 'echo up; read x; echo formatted > README' > ../up
             cat README README.*",
-            "warning: README: was changed here meanwhile, and stays: the job's is README.{}\nmine\nformatted\n",
+            "warning: README: was modified locally during the job and was kept; the job's version is in README.{}\nmine\nformatted\n",
         ),
         (
             "a job's repository and its links to this machine",

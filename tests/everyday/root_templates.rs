@@ -57,7 +57,7 @@ fn a_template_comes_from_a_folder_an_archive_or_an_image() -> Result<()> {
             "mkdir ~/saved; touch ~/saved/manifest.json; tar -C ~/saved -cf ~/saved.tar .; echo text > ~/text
             for from in saved.tar saved/.. text missing; do set_root root.from=$(realpath -m ~/$from); fact root | sed 's/.*has failed: root/root/' | cut -c 1-200; done; job 'echo works'
             remuda pool update default --set root.from=debian:12 2>&1 | grep -o 'fetch. gets an image'; set_root root.from=$HOME/system",
-            "root.from: {}saved.tar has layers, as `docker save` writes them: use `docker export`\nroot.from: {} holds the agent's state_dir{}\n\
+            "root.from: {}saved.tar has layers, as `docker save` writes them: use `docker export`\nroot.from: {} overlaps the agent's state_dir{}\n\
              {}unpacking root.from has failed{}\nroot.from: {}missing: No such file{}\nworks\nfetch` gets an image\n",
         ),
         (
@@ -86,8 +86,8 @@ fn jobs_keep_their_root_until_a_new_one_works() -> Result<()> {
             free; hosts; job 'ls /new /home' 2> /dev/null | xargs; touch ~/gate/open; when 'hosts | grep "up to date"'; job 'ls /new'
             set_root 'root.prepare=["sh", "-c", "echo Unable to locate package; exit 100"]'; hosts; job 'ls /new'; cat ~/dev/agent-1/workers/*/kept/prepare.log
             set_root 'root.prepare=["sleep", "99"]' root.timeout=1s; fact root | grep -o 'longer than root.timeout'; set_root 'root.prepare=[]' 'root.show=[]' root.timeout=1m"#,
-            "# root on 1 host (..): an earlier one; the new one is being made\n/home: db\n/new\n\
-             # root on 1 host (..): an earlier one; the new one has failed: root.prepare has failed with 100: Unable to locate package\n\
+            "# root on 1 host (..): outdated; the new root is being built\n/home: db\n/new\n\
+             # root on 1 host (..): outdated; building the new root failed: root.prepare has failed with 100: Unable to locate package\n\
              /new\nUnable to locate package\nlonger than root.timeout\n",
         ),
         (
@@ -113,12 +113,12 @@ fn a_host_that_cannot_says_what_it_lacks() -> Result<()> {
     let lines = r#"said() { dev --root ~/system "$@"; grep -o 'no fresh root.*' ~/dev.log; }
         (export REMUDA_AGENT__CONTAINMENT=off; said); (export REMUDA_AGENT__CGROUP=off; said)
         ip link add lan type veth peer name far; ip address add 10.9.0.1/24 dev lan; ip link set lan up
-        mount --bind /dev/null $(realpath $(command -v pasta)); dev --root ~/system; grep -o 'For Docker.*' ~/dev.log
+        mount --bind /dev/null $(realpath $(command -v pasta)); dev --root ~/system; grep -o 'To use Docker.*' ~/dev.log
         set_root root.network=own; fact root | grep -o 'package passt.*'; kill $DEV; wait
         mkdir -p ~/o/{up,work,merged}; mount -t overlay -o lowerdir=$HOME/system,upperdir=$HOME/o/up,workdir=$HOME/o/work x ~/o/merged
         remuda dev --data-dir ~/o/merged/dev --base-port 0 --replicas 1 --workers 1 --root ~/system 2>&1 | grep -o 'no fresh root.*'"#;
     let expected = "no fresh root: a fresh root needs containment = \"strongest\"{}\nno fresh root: a fresh root needs cgroup v2{}\n\
-        For Docker it needs the package passt.\npackage passt is missing: install it, or set root.network = \"host\"\n\
+        To use Docker in jobs, install the passt package.\npackage passt is missing: install it, or set root.network = \"host\"\n\
         no fresh root: the file system of state_dir {}: put it on ext4, xfs or btrfs\n";
     host.shows_apart(lines, expected)
 }

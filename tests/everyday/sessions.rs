@@ -64,7 +64,7 @@ fn a_job_runs_overnight_and_is_looked_after() -> Result<()> {
             &session("typed", "shell"),
             &format!(
                 "default/w-1: soak, 2 files sent ({{}})\ndefault/w-1: `remuda logs -f soak` shows it{{}}\nsoak\n{listed}\
-                 $ sh soak.sh\nbegun\ndone\n$ touch go\nremuda: its output went only to its caller\n\
+                 $ sh soak.sh\nbegun\ndone\n$ touch go\nremuda: this command's output was not kept; it went only to its caller\n\
                  remuda: soak failed with status 3 after {{}}\n3\n"
             ),
         ),

@@ -34,7 +34,7 @@ fn the_port_of_another_program(machine: &Machine, base: u16) -> Result<()> {
     let port = base + 30;
     let _listener = TcpListener::bind(("127.0.0.1", port + 1))?;
     let said = machine.types(&format!("remuda dev --base-port {port} --replicas 1 --workers 0"))?;
-    let whose = format!("(pid {}); --base-port 0 finds free ports", std::process::id());
+    let whose = format!("(pid {}); use --base-port 0 to pick free ports", std::process::id());
     let told = said.err.contains(&format!("port {} is taken by ", port + 1)) && said.err.contains(&whose);
     ensure!(said.status.code() == Some(1) && told, "{said:?}");
     Ok(())

@@ -36,7 +36,7 @@ pub(super) fn methods() -> Vec<Method> {
         // A new cluster has the newest feature level.
         method("remuda.v1.ClusterService/FinishUpgrade", json!({})).answers(
             "/featureLevel",
-            3.into(),
+            remuda_registry::limits::FEATURE_LEVEL.into(),
             &[("without", json!(["9"]))],
         ),
         method("remuda.v1.ClusterService/SaveBackup", json!({})).any("", nothing),

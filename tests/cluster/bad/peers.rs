@@ -110,12 +110,12 @@ impl Method {
         let path = |field: &str| format!("{at}.{field}");
         let wrong = Code::FailedPrecondition;
         let store = "0123456789abcdef0123456789abcdef";
-        self.barred(Code::InvalidArgument, "who calls", &[(at, Value::Null)])
+        self.barred(Code::InvalidArgument, "identify its caller", &[(at, Value::Null)])
             .barred(wrong, "this is cluster", &[(&path("cluster_id"), "another".into())])
             .barred(wrong, "was admitted with store", &[(&path("store_id"), store.into())])
             .barred(wrong, "was admitted with store", &[(&path("store_id"), "".into())])
             .barred(wrong, "this is replica", &[(&path("callee_id"), 9.into())])
-            .barred(wrong, "this is store", &[(&path("callee_store_id"), store.into())])
+            .barred(wrong, "this replica has store id", &[(&path("callee_store_id"), store.into())])
     }
 
     /// Bytes that are nothing of Raft's.

@@ -95,5 +95,5 @@ async fn agent_is_verified_by_the_fingerprint_in_its_endpoint() {
     };
     ask(&own).await.unwrap();
     let refused = ask(&other).await.unwrap_err();
-    assert!(refused.message().contains("another certificate than the one that it announced"), "{refused}");
+    assert!(refused.message().contains("does not have the fingerprint that it announced"), "{refused}");
 }
