@@ -28,8 +28,8 @@ const READY_WITHIN: Duration = Duration::from_secs(60);
 
 /// What the agent may take.
 mod limits {
-    /// Bytes in memory.
-    pub(super) const RESIDENT: u64 = 20_000_000;
+    /// The limit for private memory, in bytes. The kernel reclaims the executable's pages when it needs them.
+    pub(super) const PRIVATE_MEMORY: u64 = 10_000_000;
     /// Of a core, in millionths.
     pub(super) const BUSY: u128 = 2_000;
 }
@@ -80,7 +80,7 @@ pub(crate) struct IdleUsage {
 impl IdleUsage {
     /// Whether the agent takes as little as it must.
     pub(crate) fn is_little(&self) -> bool {
-        self.agent.resident <= limits::RESIDENT && self.agent.busy() <= limits::BUSY
+        self.agent.own <= limits::PRIVATE_MEMORY && self.agent.busy() <= limits::BUSY
     }
 }
 

@@ -37,7 +37,7 @@ use crate::host::capability::Switches;
 use crate::host::{Host, LeasePaths};
 use crate::metrics;
 use crate::metrics::Metrics;
-use crate::os::{code_pages, orphans};
+use crate::os::orphans;
 use crate::processes::stop_lease;
 use crate::sandbox::{HIDDEN, JobDefaults, Launcher};
 use crate::worker::execution::{Executions, job_lost};
@@ -193,13 +193,8 @@ impl Agent {
             }
             std::future::pending().await
         };
-        let release_code_pages = async {
-            code_pages::release_always().await;
-            std::future::pending().await
-        };
         let ended = tokio::select! {
             never = reap_orphans => never,
-            never = release_code_pages => never,
             kept = self.sessions.keep(&self.stop) => {
                 kept.context("the agent cannot continue without its state directory")
             }

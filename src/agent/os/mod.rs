@@ -3,7 +3,6 @@
 //! This layer knows nothing about workers or leases, which belong in `host`.
 
 pub mod cgroup;
-pub(crate) mod code_pages;
 pub(crate) mod endings;
 pub(crate) mod file_lock;
 pub(crate) mod inherited;
