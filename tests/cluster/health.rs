@@ -39,7 +39,10 @@ fn checked(health: v1::HealthSettings) -> v1::PoolSpec {
 /// A pool with a plugin that takes its time and finds a file, or not.
 fn with_a_plugin(folder: &Path) -> v1::PoolSpec {
     std::fs::write(well(folder), "").expect("a file can be made");
-    let script = format!("sleep 0.5; [ -e {} ] || {{ echo the file is gone; exit 1; }}", well(folder).display());
+    let script = format!(
+        "case $REMUDA_WORKER in *w-2) exit 0; esac; sleep 0.5; [ -e {} ] || {{ echo the file is gone; exit 1; }}",
+        well(folder).display()
+    );
     let command = ["sh", "-c", &script].map(str::to_owned).to_vec();
     let probe = v1::Probe {
         name: "file".into(),
@@ -60,7 +63,7 @@ fn with_a_clock(_: &Path) -> v1::PoolSpec {
 async fn next(cluster: &Cluster, kind: &str, after: u64) -> Result<v1::Event> {
     until(kind, limits::WAIT, async || {
         let mut events = cluster.events().await?.into_iter();
-        Ok(events.find(|event| event.kind == kind && event.revision > after))
+        Ok(events.find(|event| event.kind == kind && event.revision > after && !event.worker.ends_with("w-2")))
     })
     .await
 }
@@ -93,7 +96,8 @@ async fn end_checks(cluster: &Cluster) -> Result<()> {
 
 #[test]
 fn an_idle_check_takes_a_worker_out_of_use_for_as_long_as_it_takes() {
-    tried(Shape { agents: &[1], pool: with_a_plugin, ..Shape::default() }, async |cluster| {
+    // The probe always passes on w-2. Without that neighbor, the failure of w-1 would be a pool outage and cost no probation.
+    tried(Shape { agents: &[2], pool: with_a_plugin, ..Shape::default() }, async |cluster| {
         let began = next(cluster, "WORKER_RECHECKED", 0).await?;
         ensure!(began.cause == "IDLE_CHECK", "{began:?}");
         let (cleaned, admitted) = (
@@ -114,12 +118,14 @@ fn an_idle_check_takes_a_worker_out_of_use_for_as_long_as_it_takes() {
         std::fs::write(well(cluster.folder()), "")?;
         let back = cluster.all_available().await?;
         ensure!(back[0].probation > 0 && !back[0].falls.is_empty(), "{back:?}");
-        let key = cluster.acquire().await?;
-        let lease = cluster.client.lease(&key.worker).await?;
-        ensure!(lease.probation, "its holder does not learn that it fell ill: {lease:?}");
-        let answer = cluster.begin_return(&key).await?;
-        cluster.accepted(&answer.return_name).await?;
-        end_checks(cluster).await
+        end_checks(cluster).await?;
+        for key in [cluster.acquire().await?, cluster.acquire().await?] {
+            let lease = cluster.client.lease(&key.worker).await?;
+            ensure!(lease.probation == key.worker.to_string().ends_with("w-1"), "only w-1 is on probation: {lease:?}");
+            let answer = cluster.begin_return(&key).await?;
+            cluster.accepted(&answer.return_name).await?;
+        }
+        Ok(())
     });
 }
 
