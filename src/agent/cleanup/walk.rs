@@ -154,7 +154,7 @@ impl<'a> Walker<'a> {
                             self.removed += 1;
                         }
                         EntryOutcome::Stuck(_) if self.is_kept(directory.as_fd(), &name) => {
-                            drop(level.kept.insert(name))
+                            level.kept.insert(name);
                         }
                         EntryOutcome::Stuck(reason) => level.stuck(name, reason),
                         EntryOutcome::Enter if self.is_kept(directory.as_fd(), &name) => drop(level.kept.insert(name)),
