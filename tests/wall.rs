@@ -1,7 +1,7 @@
 //! A replica's wall clock, moved while it runs: libfaketime between the process and its C library.
 //!
 //! Only what people read as the time of day is moved; the monotonic clock, which timers and log time are made of, stays
-//! the system's. `.ci/deps check` installs the library; what is done without it is up to the caller.
+//! the system's. `.ci/deps integration` installs the library; what is done without it is up to the caller.
 //!
 //! Never here: believing that it works; a test and the nemesis look at what the replica says the time is.
 

@@ -258,7 +258,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn curl_command_from_the_manual_works_over_tls() {
         if Command::new("curl").arg("--version").output().is_err() {
-            assert!(std::env::var_os("CI").is_none(), "there is no curl; `.ci/deps check` installs it");
+            assert!(std::env::var_os("CI").is_none(), "there is no curl; `.ci/deps integration` installs it");
             eprintln!("skipped: there is no curl on this machine; `make test` installs it");
             return;
         }

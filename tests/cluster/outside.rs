@@ -91,8 +91,8 @@ fn number(value: &Value) -> Result<u64> {
 #[test]
 fn buf_curl_leases_and_returns_a_worker_by_reflection() {
     if buf().is_none() {
-        assert!(std::env::var_os("CI").is_none(), "there is no buf; `.ci/deps check` installs it");
-        eprintln!("skipped: there is no buf on this machine; `make check` installs it");
+        assert!(std::env::var_os("CI").is_none(), "there is no buf; `.ci/deps integration` installs it");
+        eprintln!("skipped: there is no buf on this machine; `make test-integration` installs it");
         return;
     }
     tried(Shape { agents: &[1], ..Shape::default() }, async |cluster| {

@@ -347,8 +347,8 @@ async fn jump(cluster: &Cluster, seconds: i64) -> Result<bool> {
 fn a_renewed_lease_outlives_a_leader_whose_wall_clock_jumps_by_hours() {
     const HOUR: i64 = 3_600;
     if wall::library().is_none() {
-        assert!(std::env::var_os("CI").is_none(), "there is no libfaketime; `.ci/deps check` installs it");
-        eprintln!("skipped: there is no libfaketime on this machine; `make check` installs it");
+        assert!(std::env::var_os("CI").is_none(), "there is no libfaketime; `.ci/deps integration` installs it");
+        eprintln!("skipped: there is no libfaketime on this machine; `make test-integration` installs it");
         return;
     }
     a_renewed_lease_outlives(Shape { clocked: true, ..Shape::electing() }, async |cluster| {

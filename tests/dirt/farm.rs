@@ -329,7 +329,7 @@ impl TestCluster {
 /// Returns none if libfaketime is missing, in which case the job reports that it lacks it.
 fn fake_clock_env(setup: AgentSetup) -> Result<Vec<(&'static str, OsString)>> {
     let Some(library) = wall::library() else {
-        ensure!(std::env::var_os("CI").is_none(), "there is no libfaketime; `.ci/deps check` installs it");
+        ensure!(std::env::var_os("CI").is_none(), "there is no libfaketime; `.ci/deps integration` installs it");
         return Ok(Vec::new());
     };
     Ok(WallClock::new(&clocks(), setup.name())?.environment(&library))

@@ -126,7 +126,7 @@ fn a_certificate_of_another_ca_is_not_served(machine: &Machine) -> Result<()> {
 
 fn whoever_speaks_http_to_a_port_with_tls_hears_so(machine: &Machine) -> Result<()> {
     if !machine.types("command -v curl")?.status.success() {
-        ensure!(std::env::var_os("CI").is_none(), "there is no curl; `.ci/deps check` installs it");
+        ensure!(std::env::var_os("CI").is_none(), "there is no curl; `.ci/deps integration` installs it");
         eprintln!("skipped: there is no curl");
         return Ok(());
     }

@@ -149,7 +149,7 @@ impl Drop for Screen<'_> {
 fn an_editor_outlives_another_window_and_ten_seconds_without_a_way_to_the_worker() -> Result<()> {
     let machine = Machine::with_dev(&["--workers", "1"])?;
     if !machine.types("command -v tmux && command -v vi")?.status.success() {
-        ensure!(std::env::var_os("CI").is_none(), "there is no tmux or no vi; `.ci/deps check` installs both");
+        ensure!(std::env::var_os("CI").is_none(), "there is no tmux or no vi; `.ci/deps integration` installs both");
         eprintln!("skipped: there is no tmux or no vi");
         return Ok(());
     }
