@@ -191,7 +191,7 @@ mod tests {
         ] {
             assert_eq!(resolve_links(directory).unwrap(), root.join(expected), "{directory}");
         }
-        assert!(resolve_links("srv/round").unwrap_err().to_string().contains("too many links"));
+        assert!(resolve_links("srv/round").unwrap_err().to_string().contains("too many symlinks"));
     }
 
     #[test]
