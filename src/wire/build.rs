@@ -1,4 +1,4 @@
-//! Generates the protocol from `proto/` with protox, so that a build needs no protoc.
+//! Generates Rust code from the files in `proto/`. It uses protox, so building does not require `protoc`.
 
 use prost::Message as _;
 
@@ -26,7 +26,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let peers = ["remuda/raft/v1/raft.proto"];
     println!("cargo:rerun-if-changed={}", root.display());
 
-    // Peers' messages have a descriptor set of their own, so that they stay out of reflection.
+    // Messages between replicas get a separate descriptor set, so that gRPC reflection does not expose them.
     let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
     let descriptors = protox::compile(public, [root])?;
     std::fs::write(out.join("remuda.bin"), descriptors.encode_to_vec())?;

@@ -1,6 +1,5 @@
-//! Accounts.
-//!
-//! Never here: tokens; a message has only the SHA-256 of one.
+//! Converts accounts and account requests to and from protobuf. These messages carry only the SHA-256 hash of an access
+//! token, never the token itself.
 
 use remuda_registry::account::{Account, Role, Scope};
 use remuda_registry::command::NewAccount;
@@ -11,10 +10,10 @@ use super::agent::agent_in;
 use super::{Violations, timestamp};
 use crate::{name, v1};
 
-/// The account that CreateAccount asks for, made by `actor`.
+/// Validates a `CreateAccount` request and returns the new account, recording `actor` as its creator.
 ///
 /// # Errors
-/// All violations.
+/// Returns a violation for every invalid field.
 pub fn create_in(request: &v1::CreateAccountRequest, actor: &str) -> Result<NewAccount, Violations> {
     let mut found = Violations::default();
     let account = found.take("name", name::account(&request.name));
@@ -51,10 +50,11 @@ pub fn create_in(request: &v1::CreateAccountRequest, actor: &str) -> Result<NewA
     found.finish(made)
 }
 
-/// The account that EnrolAgent asks for. Its pools and its maker are those of the account by which the agent joins.
+/// Validates an `EnrolAgent` request and returns the agent's new account. The pools and creator are left empty, because
+/// they are inherited from the account that the agent joins with.
 ///
 /// # Errors
-/// All violations.
+/// Returns a violation for every invalid field.
 pub fn enrol_in(request: &v1::EnrolAgentRequest) -> Result<NewAccount, Violations> {
     let mut found = Violations::default();
     let agent = found.take("agent_id", agent_in(&request.agent_id));
@@ -73,16 +73,18 @@ pub fn enrol_in(request: &v1::EnrolAgentRequest) -> Result<NewAccount, Violation
     found.finish(made)
 }
 
-/// What the hash of a token must be.
+/// The validation message for an invalid token hash.
 const HASH: &str = "must have 32 bytes, not all of them zero";
 
-/// The hash of a token. Zeros are none: they mark an account that was removed.
+/// Parses a 32-byte token hash. Returns `None` if the length is wrong or if all bytes are zero, which is how a removed
+/// account is marked.
 fn hash_in(bytes: &[u8]) -> Option<[u8; 32]> {
     let hash: [u8; 32] = bytes.try_into().ok()?;
     (hash != [0; 32]).then_some(hash)
 }
 
-/// The role of an account that people make.
+/// Converts the role of a user-created account. Returns `None` if the role is unspecified or is the agent role, which
+/// users cannot assign.
 fn role_in(role: v1::Role) -> Option<Role> {
     match role {
         v1::Role::Viewer => Some(Role::Viewer),
@@ -105,9 +107,10 @@ fn role_out(role: Role) -> v1::Role {
     }
 }
 
-/// An account with its team, as it is at log time `now`, when the wall clock shows `wall_ms`.
+/// Converts an account and its team to protobuf. `wall_ms` is the wall-clock time that corresponds to log time `now`,
+/// and is used to convert the expiry time.
 pub fn account_out(id: &AccountId, (account, team): (&Account, &str), now: LogTime, wall_ms: u64) -> v1::Account {
-    // Expired ones are listed too.
+    // Expired accounts are listed too, so `at` may be earlier than `now`.
     let wall = |at: LogTime| (wall_ms + at.since(now).0).saturating_sub(now.since(at).0);
     v1::Account {
         name: id.to_string(),
@@ -121,7 +124,7 @@ pub fn account_out(id: &AccountId, (account, team): (&Account, &str), now: LogTi
     }
 }
 
-/// An account as a command has it.
+/// Converts the account in a create command to its protobuf form.
 pub(super) fn new_out(new: &NewAccount) -> v1::Account {
     v1::Account {
         name: new.account.to_string(),

@@ -1,4 +1,4 @@
-//! What agents say and hear.
+//! Converts the messages that agents exchange with replicas: sessions, heartbeats, cleaning reports and assignments.
 
 use std::sync::Arc;
 
@@ -15,20 +15,20 @@ use crate::execution_endpoint::ExecutionEndpoint;
 use crate::name::limits::{AGENT_BYTES_MAX, AGENT_BYTES_MIN};
 use crate::{name, reasons, v1};
 
-/// The agent of a text.
+/// Parses an agent ID.
 ///
 /// # Errors
-/// Where it has not the form `[a-z0-9-]{8,64}`.
+/// Fails if `text` does not match `[a-z0-9-]{8,64}`.
 pub fn agent_in(text: &str) -> Result<AgentId, String> {
     let length = (AGENT_BYTES_MIN..=AGENT_BYTES_MAX).contains(&text.len());
     let letters = text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-');
     if length && letters { Ok(AgentId::from(text)) } else { Err("must have the form [a-z0-9-]{8,64}".to_owned()) }
 }
 
-/// The command of OpenSession.
+/// Validates an `OpenSession` request and converts it to a registry command.
 ///
 /// # Errors
-/// All violations.
+/// Returns a violation for every invalid field.
 pub fn open_session_in(request: &v1::OpenSessionRequest) -> Result<OpenSession, Violations> {
     let mut found = Violations::default();
     let agent = found.take("agent_id", agent_in(&request.agent_id));
@@ -85,7 +85,7 @@ fn presence_in(found: &mut Violations, field: &str, worker: &v1::SessionWorker) 
     id.map(|worker| WorkerPresence { worker, labels, annotations, epoch, job })
 }
 
-/// What became of one worker of a session.
+/// Converts the result of registering one worker in a session to its protobuf form.
 pub fn registration_out(registration: &Registration) -> v1::SessionWorkerResult {
     let refused = registration.result.as_ref().err();
     v1::SessionWorkerResult {
@@ -95,25 +95,25 @@ pub fn registration_out(registration: &Registration) -> v1::SessionWorkerResult 
     }
 }
 
-/// What a heartbeat says.
+/// A validated heartbeat from an agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Heartbeat {
-    /// The agent.
+    /// The agent that sent the heartbeat.
     pub agent: AgentId,
-    /// Its session.
+    /// The agent's current session.
     pub session: SessionId,
-    /// Runs that it has taken on.
+    /// The cleaning runs that the agent has queued or started.
     pub progress: Vec<RunProgress>,
-    /// Retired workers that it has taken note of.
+    /// The workers whose retirement the agent acknowledges.
     pub retired: Vec<WorkerId>,
-    /// Workers that it wants to be checked again.
+    /// The workers that the agent asks to have checked again.
     pub recheck: Vec<WorkerId>,
 }
 
-/// A heartbeat.
+/// Validates a `Heartbeat` request.
 ///
 /// # Errors
-/// All violations.
+/// Returns a violation for every invalid field.
 pub fn heartbeat_in(request: &v1::HeartbeatRequest) -> Result<Heartbeat, Violations> {
     let mut found = Violations::default();
     let agent = found.take("agent_id", agent_in(&request.agent_id));
@@ -145,10 +145,10 @@ pub fn heartbeat_in(request: &v1::HeartbeatRequest) -> Result<Heartbeat, Violati
     found.finish(agent.map(|agent| Heartbeat { agent, session, progress, retired, recheck }))
 }
 
-/// The command of ReportCleaning.
+/// Validates a `ReportCleaning` request and converts it to a registry command.
 ///
 /// # Errors
-/// All violations.
+/// Returns a violation for every invalid field.
 pub fn report_in(request: &v1::ReportCleaningRequest) -> Result<Command, Violations> {
     let mut found = Violations::default();
     found.take("agent_id", agent_in(&request.agent_id));
@@ -161,7 +161,8 @@ pub fn report_in(request: &v1::ReportCleaningRequest) -> Result<Command, Violati
     found.finish(worker.map(|worker| Command::CompleteCleaning { worker, run, session, receipt }))
 }
 
-/// What a state shows an agent of a worker: with the plan of its open run, or of its pool while it is Busy.
+/// Builds the assignment that tells an agent what to do with worker `id`. A Cleaning worker uses the pool settings that
+/// were frozen for its cleaning run, and a Busy worker uses the pool's current settings.
 pub fn assignment_of(state: &State, id: &WorkerId, now: LogTime) -> v1::Assignment {
     let Some(worker) = state.worker(id) else { return gone_out(id) };
     let generation = match &worker.state {
@@ -221,12 +222,13 @@ fn assignment_out(worker: &Worker, frozen: Option<FrozenPlan<'_>>, now: LogTime)
     made
 }
 
-/// A worker that has no row any more: its agent need not think of it.
+/// Builds the empty assignment for a worker that has been removed from the registry, which tells the agent to forget
+/// it.
 fn gone_out(worker: &WorkerId) -> v1::Assignment {
     v1::Assignment { worker: name::worker_name(worker), ..Default::default() }
 }
 
-/// A name as the registry keeps it.
+/// Converts a string to the shared `Arc<str>` form that the registry stores.
 pub fn text(text: &str) -> Arc<str> {
     Arc::from(text)
 }

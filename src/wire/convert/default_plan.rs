@@ -1,16 +1,15 @@
-//! Settings that stand in for steps: hooks, a reset and rules of comparison have places of their own in the default plan.
+//! Builds the default cleaning plan from a pool's hook, reset and baseline settings.
 //!
-//! A pool's owner who wants one hook names it, and does not restate the plan. The registry keeps only the steps that come of
-//! it; on the way out the settings are found in them again, which is sure because it is tried.
+//! These settings let a pool's owner add a hook without listing every step. Each one has a fixed position in the
+//! default plan, shown below. The registry stores only the resulting steps. To display the settings, this module
+//! recovers them from the steps and checks that they rebuild the same plan.
 //!
 //! ```text
 //!   stop, strays, [pre-clean], mounts, {files, temp | reset}, ipc, sockets, [clean], baseline, [post-clean]
 //! ```
 //!
-//! Invariants
-//! * What is shown as these settings makes the very steps that are shown beside it.
-//!
-//! Never here: how a step is carried out.
+//! # Invariants
+//! * The settings shown for a pool produce exactly the steps that are shown with them.
 
 use remuda_registry::Millis;
 use remuda_registry::plan::{CleaningPlan, PlanStep, StepKind};
@@ -20,7 +19,8 @@ use super::{Violations, duration, plan, root, step_parameters};
 use crate::v1;
 use crate::v1::step::Kind;
 
-/// The steps of the default plan with what these settings say; its own timeouts shrink where `timeout` is below a minute.
+/// Builds the steps of the default plan, with the hooks, reset and baseline rules from `given`. If `timeout` is under a
+/// minute, the timeouts of the built-in steps shrink in proportion.
 pub(super) fn steps_in(
     found: &mut Violations,
     given: &v1::CleaningSettings,
@@ -76,12 +76,14 @@ pub(super) fn steps_in(
     steps
 }
 
-/// The time for a run where none is named: what the steps may take and 15 s, of which the check gets ten.
+/// Returns the default timeout of a cleaning run: the steps' total time budget plus 15 seconds, and at least one
+/// minute. Ten of the extra seconds are for the health check.
 pub(super) fn timeout(plan: &CleaningPlan) -> Millis {
     Millis(plan.budget().0.saturating_add(Millis::secs(15).0)).max(Millis::mins(1))
 }
 
-/// The settings by which the default plan has become this pool's: `None` where its steps are its own.
+/// Recovers the hook, reset and baseline settings that produce this pool's steps from the default plan. Returns `None`
+/// if the pool has a custom list of steps.
 pub(super) fn settings_out(spec: &PoolSpec) -> Option<v1::CleaningSettings> {
     let steps = plan::steps_out(&spec.plan.steps);
     let named = |name: &str, kind: Kind| steps.iter().find(|step| step.name == name && step.kind() == kind).cloned();
@@ -109,8 +111,8 @@ pub(super) fn settings_out(spec: &PoolSpec) -> Option<v1::CleaningSettings> {
     (made == spec.plan.steps).then_some(settings)
 }
 
-/// Takes what follows from other settings out of a pool's, so that it follows from them anew once some of these have
-/// changed. `steps`: the steps are among what is about to change.
+/// Clears the settings in `shown` that were derived from other settings, so that they are derived again after an
+/// update. `steps` is `true` if the update replaces the list of steps.
 pub(super) fn unwrite(spec: &PoolSpec, shown: &mut v1::PoolSpec, steps: bool) {
     let (Some(cleaning), Some(health)) = (&mut shown.cleaning, &mut shown.health) else { return };
     let follows = settings_out(spec).is_some();

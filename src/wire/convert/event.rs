@@ -1,4 +1,4 @@
-//! Events: past facts as messages.
+//! Converts registry events to their protobuf form.
 
 use remuda_registry::event::Note;
 use remuda_registry::worker::{StateKind, Verdict};
@@ -8,7 +8,7 @@ use super::worker::{reason_out, retired_out, state_out};
 use super::{duration, timestamp, word};
 use crate::{name, state_reasons, v1};
 
-/// The pool that a fact is about, if it is about one.
+/// Returns the pool that `fact` concerns, or `None` if it is not specific to a pool.
 pub fn pool_of(fact: &Fact) -> Option<&PoolId> {
     match fact {
         Fact::PoolCreated { pool, .. } | Fact::PoolUpdated { pool, .. } | Fact::PoolDeleted { pool, .. } => Some(pool),
@@ -28,7 +28,7 @@ pub fn pool_of(fact: &Fact) -> Option<&PoolId> {
     }
 }
 
-/// An event as a message has it.
+/// Converts an event to its protobuf form. `ordinal` is the event's position within its revision.
 pub fn event_out(revision: Revision, ordinal: u32, event: &Event) -> v1::Event {
     let fact = &event.fact;
     let mut made = v1::Event {
@@ -133,7 +133,8 @@ fn worker_moved(made: &mut v1::Event, moved: &remuda_registry::event::WorkerMove
     made.return_name = named.map(|token| name::return_name(&moved.worker, token)).unwrap_or_default();
 }
 
-/// How a run was judged, as a word and its reason.
+/// Formats the verdict of a cleaning run as a reason code, followed by the name of the failed step or probe if there is
+/// one.
 pub fn verdict_out(verdict: &Verdict) -> String {
     match verdict {
         Verdict::Unclean(reason) | Verdict::Unhealthy(reason) => {

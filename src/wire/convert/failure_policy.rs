@@ -1,4 +1,5 @@
-//! The failure policy: its rules, what jobs declare of workers, job keys and suspended probes.
+//! Converts failure policy types to and from protobuf: fault rules, jobs' declarations about workers, job keys and
+//! suspended probes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,12 +12,12 @@ use remuda_registry::{Command, LogTime};
 use super::{Violations, duration, limits};
 use crate::{name, selector, v1};
 
-/// Exit codes of a pool: there are no more.
+/// The maximum number of exit code rules in a pool, one for each nonzero exit code.
 const EXIT_CODES_MAX: usize = 255;
-/// Bytes of a job key, the value of a label, and of a probe's name.
+/// The maximum length in bytes of a job key (which is a label value) or a probe name.
 const KEY_BYTES_MAX: usize = 63;
 
-/// What is declared, if anything is.
+/// Converts a protobuf declaration about a worker. Returns `None` if it is unspecified or invalid.
 pub(super) fn declared_in(found: &mut Violations, field: &str, declared: i32) -> Option<Declaration> {
     match v1::Declaration::try_from(declared) {
         Ok(v1::Declaration::Unspecified) => None,
@@ -29,7 +30,7 @@ pub(super) fn declared_in(found: &mut Violations, field: &str, declared: i32) ->
     }
 }
 
-/// A declaration as a message has it.
+/// Converts a declaration about a worker to its protobuf form.
 pub const fn declared_out(declared: Option<Declaration>) -> v1::Declaration {
     match declared {
         None => v1::Declaration::Unspecified,
@@ -38,12 +39,12 @@ pub const fn declared_out(declared: Option<Declaration>) -> v1::Declaration {
     }
 }
 
-/// What was counted, oldest first.
+/// Returns the cause of each recorded failure, oldest first.
 pub(super) fn strikes_out(strikes: &Strikes) -> Vec<String> {
     strikes.iter().map(|strike| strike.cause.to_string()).collect()
 }
 
-/// The rules of a pool's settings.
+/// Validates a pool's fault settings and converts them to rules, using defaults for unset fields.
 pub(super) fn faults_in(found: &mut Violations, given: Option<&v1::FaultSettings>) -> FaultRules {
     let mut rules = FaultRules::default();
     let Some(given) = given else { return rules };
@@ -72,7 +73,8 @@ pub(super) fn faults_in(found: &mut Violations, given: Option<&v1::FaultSettings
     rules
 }
 
-/// Reads the failure options. Giving `breaker` opts in to suspending probes, unless it says otherwise.
+/// Reads a pool's failure options. Setting `breaker` opts in to suspending probes, unless its `suspend_probes` field is
+/// `false`.
 pub(super) fn options_in(spec: &v1::PoolSpec) -> FailureOptions {
     FailureOptions {
         never_suspend_probes: !spec.breaker.is_some_and(|breaker| breaker.suspend_probes.unwrap_or(true)),
@@ -80,7 +82,7 @@ pub(super) fn options_in(spec: &v1::PoolSpec) -> FailureOptions {
     }
 }
 
-/// The rules as a message has them, with every default written out.
+/// Converts a pool's fault rules to protobuf, with all defaults filled in.
 pub(super) fn faults_out(rules: &FaultRules, options: FailureOptions) -> v1::FaultSettings {
     let exit_code = |(code, declared): (&u8, &Declaration)| v1::ExitCode {
         code: u32::from(*code),
@@ -96,7 +98,7 @@ pub(super) fn faults_out(rules: &FaultRules, options: FailureOptions) -> v1::Fau
     }
 }
 
-/// A job key as a message has it.
+/// Converts a job key and its failure record to protobuf.
 pub fn job_key_out((pool, key): &JobKeyId, row: &JobKey) -> v1::JobKey {
     let (team, key) = split_job_key(key);
     v1::JobKey {
@@ -110,16 +112,16 @@ pub fn job_key_out((pool, key): &JobKeyId, row: &JobKey) -> v1::JobKey {
     }
 }
 
-/// The probes of a pool that are suspended.
+/// Returns a pool's suspended probes in protobuf form.
 pub(super) fn suspended_out(pool: &Pool) -> Vec<v1::SuspendedProbe> {
     let out = |(name, since): (&Arc<str>, LogTime)| v1::SuspendedProbe { name: name.to_string(), since_ms: since.0 };
     pool.suspended_probes().map(out).collect()
 }
 
-/// The command of ResumeProbe.
+/// Validates a `ResumeProbe` request and converts it to a registry command.
 ///
 /// # Errors
-/// All violations.
+/// Returns a violation for every invalid field.
 pub fn resume_probe_in(request: &v1::ResumeProbeRequest) -> Result<Command, Violations> {
     let mut found = Violations::default();
     let pool = found.take("pool", name::pool(&request.pool));
@@ -129,10 +131,10 @@ pub fn resume_probe_in(request: &v1::ResumeProbeRequest) -> Result<Command, Viol
     found.finish(pool.map(|pool| Command::ResumeProbe { pool, probe, actor, reason }))
 }
 
-/// The command of UnfenceJobKey.
+/// Validates an `UnfenceJobKey` request and converts it to a registry command.
 ///
 /// # Errors
-/// All violations.
+/// Returns a violation for every invalid field.
 pub fn unfence_in(request: &v1::UnfenceJobKeyRequest) -> Result<Command, Violations> {
     let mut found = Violations::default();
     let pool = found.take("pool", name::pool(&request.pool));

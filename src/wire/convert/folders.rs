@@ -1,27 +1,25 @@
-//! A pool's further folders, and the system's folders that none of them may be.
+//! Validates a pool's extra directories (`cleaning.folders`) against a list of protected system directories.
 //!
-//! Jobs may write to a further folder, and cleaning empties it. What the system runs from, keeps its settings in, or keeps
-//! for all its users must never be one, nor what Remuda itself keeps: the data of replicas and agents. A replica knows
-//! folders by their names only; each agent compares the same list with the folders that the names lead to on its host,
-//! and its own.
-//!
-//! Never here: looking at a folder.
+//! Jobs may write to an extra directory, and cleaning empties it. It must therefore never be a directory that holds the
+//! system's programs, its configuration, data shared by all users, or the data of Remuda's replicas and agents. A
+//! replica can compare only path names. Each agent repeats the check with the paths as they resolve on its host, and
+//! also protects its own directories.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
 use super::{Violations, limits};
 
-/// How much of a system folder no pool may have.
+/// How much of a system directory is off limits to pools.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Protection {
-    /// The folder with all that is in it.
+    /// The directory and everything in it are protected.
     Whole,
-    /// The folder itself. Folders in it may be a pool's.
+    /// Only the directory itself is protected. A pool may use its subdirectories.
     Itself,
 }
 
-/// Folders of the usual distributions; of two that hold a folder the inner one counts.
+/// The system directories of common Linux distributions. If several entries contain a path, the innermost one applies.
 pub const SYSTEM: [(&str, Protection); 64] = [
     ("/bin", Protection::Whole),
     ("/boot", Protection::Whole),
@@ -89,7 +87,8 @@ pub const SYSTEM: [(&str, Protection); 64] = [
     ("/var/tmp", Protection::Itself),
 ];
 
-/// The system folder that this one is, holds or lies in, if a pool may not have it for that.
+/// Returns the protected system directory that `folder` equals, contains or is inside of. Returns `None` if a pool may
+/// use `folder`.
 pub fn conflict<'a>(folder: &Path, system: impl IntoIterator<Item = (&'a Path, Protection)>) -> Option<&'a Path> {
     let mut around: Option<(&Path, Protection)> = None;
     for (listed, kept) in system {
@@ -104,7 +103,8 @@ pub fn conflict<'a>(folder: &Path, system: impl IntoIterator<Item = (&'a Path, P
     around.filter(|(_, kept)| *kept == Protection::Whole).map(|(listed, _)| listed)
 }
 
-/// Further folders: absolute, without `..`, and none of the system's own.
+/// Validates a pool's extra directories. Each must be a unique, normalized absolute path that does not conflict with a
+/// system directory.
 pub(super) fn folders_in(found: &mut Violations, field: &str, folders: &[String]) -> Vec<String> {
     found.require(folders.len() <= limits::FOLDERS_MAX, field, "must have at most 64 entries");
     let mut seen = BTreeSet::new();
@@ -139,7 +139,7 @@ mod tests {
         !found.0.is_empty()
     }
 
-    // Only the decision: no such folder is ever named to a step.
+    // This test only validates path names. It never passes these directories to a cleaning step.
     #[test]
     fn what_the_system_runs_from_is_nobodys_to_empty() {
         let wrong = [

@@ -1,4 +1,4 @@
-//! Health: thresholds, measures, and how probes ended.
+//! Converts health thresholds, host measurements and probe outcomes to and from protobuf.
 
 use remuda_registry::plan::{CheckOutcome, Measures, Thresholds};
 use remuda_registry::pool::PoolSpec;
@@ -6,7 +6,8 @@ use remuda_registry::pool::PoolSpec;
 use super::{Violations, duration, plan};
 use crate::v1;
 
-/// The health part of a pool's settings. After the steps: what they leave of the time is the check's.
+/// Validates a pool's health settings and stores them in `made`. Call this after setting the cleaning steps, because
+/// the default check timeout is the time that the steps leave over.
 pub(super) fn health_in(found: &mut Violations, health: &v1::HealthSettings, made: &mut PoolSpec) {
     for (field, value) in [
         ("health.disk_free_permille", health.disk_free_permille),
@@ -50,7 +51,7 @@ fn thresholds_in(health: &v1::HealthSettings) -> Thresholds {
     }
 }
 
-/// The health part of a pool's settings as a message has it.
+/// Converts a pool's health settings to their protobuf form.
 pub(super) fn health_out(spec: &PoolSpec) -> v1::HealthSettings {
     let t = &spec.thresholds;
     v1::HealthSettings {
@@ -74,7 +75,7 @@ pub(super) fn health_out(spec: &PoolSpec) -> v1::HealthSettings {
     }
 }
 
-/// Measures of a receipt.
+/// Converts the host measurements in a cleaning receipt from protobuf.
 pub(super) fn measures_in(measures: &v1::Measures) -> Measures {
     Measures {
         disk_free_bytes: Some(measures.disk_free_bytes),
@@ -96,7 +97,7 @@ pub(super) fn measures_in(measures: &v1::Measures) -> Measures {
     }
 }
 
-/// Measures as a message has them.
+/// Converts host measurements to their protobuf form.
 pub(super) fn measures_out(measures: &Measures) -> v1::Measures {
     v1::Measures {
         disk_free_bytes: measures.disk_free_bytes.unwrap_or(0),
@@ -122,7 +123,7 @@ fn small(value: Option<u64>) -> Option<u32> {
     value.map(|value| u32::try_from(value).unwrap_or(u32::MAX))
 }
 
-/// How a probe ended. Of two words that contradict each other the worse one counts.
+/// Reads the outcome of a probe. If the `outcome` and `passed` fields disagree, the worse result wins.
 pub(super) fn outcome_in(probe: &v1::ProbeResult) -> CheckOutcome {
     use v1::probe_result::Outcome;
     match (Outcome::try_from(probe.outcome), probe.passed) {
@@ -134,7 +135,7 @@ pub(super) fn outcome_in(probe: &v1::ProbeResult) -> CheckOutcome {
     }
 }
 
-/// How a probe ended, as a message has it.
+/// Converts a probe outcome to its protobuf form.
 pub(super) fn outcome_out(outcome: CheckOutcome) -> v1::probe_result::Outcome {
     match outcome {
         CheckOutcome::Passed => v1::probe_result::Outcome::Passed,

@@ -1,9 +1,7 @@
-//! The states that a worker went through, from its returns.
+//! Reconstructs a worker's state history from its returns.
 //!
-//! Each cleaning begins with an event that says in which state the worker was before, and for how long. What came between that
-//! and the return before follows from how that one ended.
-//!
-//! Never here: looking for the returns and events.
+//! Each cleaning starts with an event that records the worker's previous state and how long it was in that state. Any
+//! gap between that state and the previous return is filled in from the result of that return.
 
 use remuda_registry::event::ReturnResult;
 use remuda_registry::row::ReturnRow;
@@ -14,30 +12,31 @@ use super::timestamp;
 use super::worker::state_out;
 use crate::{name, v1};
 
-/// A return, and what its first event says where that is kept.
+/// A past return, with details from its first event if that event is still retained.
 #[derive(Debug, Clone)]
 pub struct PastReturn {
-    /// Its row.
+    /// The stored record of the return.
     pub row: ReturnRow,
-    /// The state before, and how long the worker was in it.
+    /// The worker's state before the return, and how long it was in that state. `None` if the event is no longer
+    /// retained.
     pub before: Option<(StateKind, Millis)>,
 }
 
-/// The state that a worker is in.
+/// A worker's current state.
 #[derive(Debug, Clone)]
 pub struct PresentState {
-    /// The state.
+    /// The state that the worker is in.
     pub state: StateKind,
-    /// Since when, by the leader's wall clock.
+    /// The time at which the worker entered the state, in milliseconds on the leader's wall clock.
     pub since_ms: u64,
-    /// The job, while Busy.
+    /// The job that holds the worker, if it is Busy.
     pub job: Option<JobId>,
 }
 
-/// The states up to now; `returns` are in their order.
+/// Builds the sequence of states that a worker has been in, up to the present. `returns` must be ordered oldest first.
 pub fn history_out(present: &PresentState, returns: &[PastReturn]) -> Vec<v1::HistoryPart> {
     let mut parts = Vec::new();
-    // The state that the return before led to, and since when.
+    // The state that the previous return left the worker in, and the time at which that return ended.
     let mut left: Option<(StateKind, u64)> = None;
     let part = |state, at: u64, until: u64| v1::HistoryPart {
         state: state_out(state).into(),
@@ -48,7 +47,7 @@ pub fn history_out(present: &PresentState, returns: &[PastReturn]) -> Vec<v1::Hi
     for PastReturn { row, before } in returns {
         let began = row.began.wall_ms;
         let before = before.map(|(state, lasted)| (state, began.saturating_sub(lasted.0)));
-        // Without the event only its lease is known.
+        // If the event is no longer retained, we can infer the previous state only for a return that followed a lease.
         let before = before.or_else(|| left.filter(|_| row.epoch.is_some()).map(|(_, since)| (StateKind::Busy, since)));
         let (state, since) = before.unwrap_or((StateKind::Cleaning, began));
         if let Some((after, ended)) = left.filter(|(_, ended)| *ended < since) {
@@ -65,7 +64,7 @@ pub fn history_out(present: &PresentState, returns: &[PastReturn]) -> Vec<v1::Hi
         let return_name = name::return_name(&row.worker, row.return_id);
         let ended = row.end.as_ref().map(|end| end.ended.wall_ms.max(began));
         left = row.end.as_ref().zip(ended).map(|(end, ended)| (state_after(&end.result), ended));
-        // Of an open return the end is not known.
+        // A return that is still in progress has no end time.
         let until = ended.and_then(timestamp);
         parts.push(v1::HistoryPart { return_name, until, ..part(StateKind::Cleaning, began, 0) });
     }
@@ -74,7 +73,7 @@ pub fn history_out(present: &PresentState, returns: &[PastReturn]) -> Vec<v1::Hi
         return parts;
     }
     if let Some(last) = parts.last_mut().filter(|last| last.until.is_none()) {
-        // It has ended since its row was read.
+        // The return ended after its record was read.
         last.until = timestamp(since);
     }
     if let Some((after, ended)) = left.filter(|(_, ended)| *ended < since) {
@@ -85,7 +84,7 @@ pub fn history_out(present: &PresentState, returns: &[PastReturn]) -> Vec<v1::Hi
     parts
 }
 
-/// The state in which a worker stays after a return.
+/// Returns the state that a worker is left in by a return with this result.
 fn state_after(result: &ReturnResult) -> StateKind {
     match result {
         ReturnResult::Clean => StateKind::Available,
@@ -123,7 +122,7 @@ mod tests {
         PastReturn { row, before: before.map(|(state, lasted)| (state, Millis(lasted))) }
     }
 
-    /// Each part as state, begin and end; 0 where it lasts.
+    /// Returns the history as (state, start, end) tuples. The end is 0 for the current state.
     fn told(present: (StateKind, u64), returns: &[PastReturn]) -> Vec<(StateKind, u64, u64)> {
         let present = PresentState { state: present.0, since_ms: present.1, job: None };
         let millis = |time: Option<prost_types::Timestamp>| {

@@ -1,4 +1,4 @@
-//! Jobs that run or have ended, and their visits.
+//! Converts job requests, running and ended jobs, and visits to jobs to and from protobuf.
 
 use remuda_registry::job::{EndedJob, HOST_LABEL, JobEnd, LiveJob, Visit};
 use remuda_registry::{AgentId, LogTime, State, Token, WaiterId, WorkerId};
@@ -7,16 +7,17 @@ use super::{Violations, duration, limits, map_of, timestamp};
 use crate::name;
 use crate::v1::{self, job};
 
-/// The worker and the lease that a request names.
+/// Validates the worker name and epoch that identify a lease in a request. Returns `None` if the worker name is
+/// invalid.
 pub fn lease_in(found: &mut Violations, worker: &str, epoch: u64) -> Option<(WorkerId, Token)> {
     found.require(epoch > 0, "epoch", "must be set");
     Some((found.take("worker", name::worker(worker))?, Token(epoch)))
 }
 
-/// The command of DescribeJob.
+/// Validates a `DescribeJob` request and converts it to a registry command.
 ///
 /// # Errors
-/// All violations.
+/// Returns a violation for every invalid field.
 pub fn describe_in(request: &v1::DescribeJobRequest) -> Result<remuda_registry::Command, Violations> {
     let mut found = Violations::default();
     let lease = lease_in(&mut found, &request.worker, request.epoch);
@@ -32,10 +33,10 @@ pub fn describe_in(request: &v1::DescribeJobRequest) -> Result<remuda_registry::
     }))
 }
 
-/// The job that is to be stopped, and the command for it.
+/// Validates a `StopJob` request, and returns the job to stop and the command that stops it.
 ///
 /// # Errors
-/// All violations.
+/// Returns a violation for every invalid field.
 pub fn stop_in(request: &v1::StopJobRequest) -> Result<(LiveJob, remuda_registry::Command), Violations> {
     let mut found = Violations::default();
     let job = if request.waiter == 0 {
@@ -49,7 +50,7 @@ pub fn stop_in(request: &v1::StopJobRequest) -> Result<(LiveJob, remuda_registry
     found.finish(job.map(|job| (job.clone(), remuda_registry::Command::StopJob { job, actor, reason })))
 }
 
-/// The job that holds a worker under this epoch, if one does.
+/// Returns the job that holds worker `id` under `epoch`, in protobuf form. Returns `None` if that lease is not current.
 pub fn running_out(state: &State, (id, epoch): (&WorkerId, Token), now: LogTime) -> Option<v1::Job> {
     let worker = state.worker(id)?;
     let lease = worker.lease().filter(|lease| lease.epoch == epoch)?;
@@ -68,7 +69,7 @@ pub fn running_out(state: &State, (id, epoch): (&WorkerId, Token), now: LogTime)
     })
 }
 
-/// A job that has ended, with the return that followed it.
+/// Converts an ended job to its protobuf form. `return_id` identifies the return that followed the job.
 pub fn ended_out(state: &State, return_id: Token, ended: &EndedJob) -> v1::Job {
     let (how, stopped_by, stop_reason) = match &ended.end {
         JobEnd::Succeeded => (job::State::Succeeded, "", ""),
@@ -96,7 +97,7 @@ pub fn ended_out(state: &State, return_id: Token, ended: &EndedJob) -> v1::Job {
     }
 }
 
-/// A visit, without its secret.
+/// Converts a visit (an account's temporary access to a job) to its protobuf form, omitting the secret.
 pub fn visit_out(Visit { visitor, began }: &Visit) -> v1::Visit {
     v1::Visit { actor: visitor.actor.to_string(), enters: visitor.enters, began_at: timestamp(began.wall_ms) }
 }

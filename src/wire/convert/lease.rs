@@ -1,4 +1,4 @@
-//! Leases: acquire, renew, return.
+//! Converts the requests and responses for acquiring, renewing and returning leases.
 
 use std::fmt::Display;
 
@@ -14,15 +14,16 @@ use super::{Violations, duration, limits, map_of, timestamp};
 use crate::name::limits::JOB_BYTES_MAX;
 use crate::{name, reasons, selector, v1};
 
-/// What a renewal may grant at most; a pool may be stricter.
+/// The longest TTL that a request may ask for. A pool may set a lower limit.
 const TTL_MAX: Millis = Millis::hours(24);
-/// Fractions of a TTL: renew at a third.
+/// Clients are told to renew after the TTL divided by this number, that is, after a third of it.
 const RENEW_AT: u64 = 3;
 
-/// The acquire of a request, but for the number of workers.
+/// Validates an `AcquireWorker` request and converts it to a registry command. The worker count is validated, but is
+/// not part of the result.
 ///
 /// # Errors
-/// All violations, also of that number.
+/// Returns a violation for every invalid field.
 pub fn acquire_in(request: &v1::AcquireWorkerRequest) -> Result<AcquireWorker, Violations> {
     let mut found = Violations::default();
     let from = found.take("pool", name::pool_or_worker(&request.pool));
@@ -66,10 +67,10 @@ fn ttl_in(found: &mut Violations, field: impl Display + Copy, ttl: Option<&prost
     Some(ttl)
 }
 
-/// The renewals of a request.
+/// Validates a `RenewLeases` request and returns its renewals.
 ///
 /// # Errors
-/// All violations.
+/// Returns a violation for every invalid field.
 pub fn renewals_in(request: &v1::RenewLeasesRequest) -> Result<Vec<Renewal>, Violations> {
     let mut found = Violations::default();
     let count = request.renewals.len();
@@ -91,10 +92,10 @@ fn epoch_in(found: &mut Violations, field: impl Display, epoch: u64) -> Token {
     Token(epoch)
 }
 
-/// The command of a return.
+/// Validates a `ReturnWorker` request and converts it to a registry command.
 ///
 /// # Errors
-/// All violations.
+/// Returns a violation for every invalid field.
 pub fn return_in(request: &v1::ReturnWorkerRequest) -> Result<Command, Violations> {
     let mut found = Violations::default();
     let worker = found.take("worker", name::worker(&request.worker));
@@ -120,10 +121,10 @@ pub fn return_in(request: &v1::ReturnWorkerRequest) -> Result<Command, Violation
     found.finish(worker.map(|worker| Command::BeginReturn { worker, job, epoch, secret, outcome, exit_code }))
 }
 
-/// The command of a cancel.
+/// Validates a `CancelAcquire` request and converts it to a registry command.
 ///
 /// # Errors
-/// All violations.
+/// Returns a violation for every invalid field.
 pub fn cancel_in(request: &v1::CancelAcquireRequest) -> Result<Command, Violations> {
     let mut found = Violations::default();
     let id = found.take("acquire_request_id", super::request::id_in(&request.acquire_request_id));
@@ -132,7 +133,7 @@ pub fn cancel_in(request: &v1::CancelAcquireRequest) -> Result<Command, Violatio
     found.finish(id.map(|request| Command::CancelAcquire { request, not_after }))
 }
 
-/// An outcome as a message has it.
+/// Converts a job outcome to its protobuf form.
 pub const fn outcome_out(outcome: JobOutcome) -> v1::JobOutcome {
     match outcome {
         JobOutcome::Success => v1::JobOutcome::Success,
@@ -143,7 +144,7 @@ pub const fn outcome_out(outcome: JobOutcome) -> v1::JobOutcome {
     }
 }
 
-/// What a cancel met, as a word.
+/// Returns the API code for the state that an acquire was in when it was cancelled.
 pub const fn met_out(was: &PriorState) -> &'static str {
     match was {
         PriorState::Unseen => "ABSENT",
@@ -154,7 +155,7 @@ pub const fn met_out(was: &PriorState) -> &'static str {
     }
 }
 
-/// The lease that a worker is under, as a message has it.
+/// Returns the worker's current lease in protobuf form, or `None` if the worker is not leased.
 pub fn lease_out(worker: &Worker, endpoint: &str, now: LogTime) -> Option<v1::Lease> {
     let (lease, grant) = worker.lease().zip(Grant::of(worker, endpoint.into()))?;
     Some(v1::Lease {
@@ -165,7 +166,8 @@ pub fn lease_out(worker: &Worker, endpoint: &str, now: LogTime) -> Option<v1::Le
     })
 }
 
-/// The lease of a grant. `renew_in` says when to renew, by the time that remains; an unclaimed one is to be renewed at once.
+/// Converts a grant to a protobuf lease. `renew_in` maps the remaining time to the delay before the next renewal. An
+/// unclaimed lease must be renewed immediately, so its delay is zero.
 pub fn grant_out(
     grant: &Grant,
     job_labels: &Labels,
@@ -192,17 +194,18 @@ pub fn grant_out(
     }
 }
 
-/// The same lease with what its holder wants to know of the worker.
+/// Adds the worker's labels and annotations to `lease`.
 pub fn with_worker(lease: v1::Lease, labels: &Labels, worker: &Worker) -> v1::Lease {
     v1::Lease { worker_labels: map_of(labels), worker_annotations: map_of(&worker.annotations), ..lease }
 }
 
-/// When to renew what was granted, were the total rate no matter.
+/// Returns how long a client should wait before renewing a lease that was granted for this long, ignoring the cluster's
+/// total renewal rate.
 pub fn renew_after(granted: Millis) -> Millis {
     Millis(granted.0 / RENEW_AT)
 }
 
-/// A renewal that was granted, with the drain that will end the lease.
+/// Converts a granted renewal to its protobuf form. `draining` is included only if a drain will end the lease.
 pub fn renewed_out(renewed: &GrantedRenewal, renew_after: Millis, draining: Option<v1::Cordon>) -> v1::RenewalResult {
     v1::RenewalResult {
         worker: name::worker_name(&renewed.worker),
@@ -215,7 +218,8 @@ pub fn renewed_out(renewed: &GrantedRenewal, renew_after: Millis, draining: Opti
     }
 }
 
-/// A renewal of a lease that stands, and can be renewed only once its worker's agent is back.
+/// Builds the renewal result for a lease that is still valid, but cannot be extended until the worker's agent
+/// reconnects.
 pub fn unconfirmed_out(renewal: &Renewal) -> v1::RenewalResult {
     v1::RenewalResult {
         worker: name::worker_name(&renewal.worker),
@@ -227,7 +231,7 @@ pub fn unconfirmed_out(renewal: &Renewal) -> v1::RenewalResult {
     }
 }
 
-/// A renewal that was refused.
+/// Builds the result for a renewal that was refused.
 pub fn unrenewed_out(renewal: &Renewal, code: RefusalCode, detail: String) -> v1::RenewalResult {
     v1::RenewalResult {
         worker: name::worker_name(&renewal.worker),
