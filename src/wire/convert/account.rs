@@ -153,7 +153,7 @@ mod tests {
             uses: Some(1),
             team: String::new(),
         };
-        let found = create_in(&wrong, "admin").expect_err("nothing of it is right").0;
+        let found = create_in(&wrong, "admin").expect_err("the request is invalid").0;
         let fields: Vec<_> = found.iter().map(|violation| violation.field.as_str()).collect();
         assert_eq!(fields, ["name", "role", "pools[1]", "secret_sha256", "lifetime", "uses"]);
         let right = v1::CreateAccountRequest {
@@ -163,10 +163,10 @@ mod tests {
             secret_sha256: vec![1; 32],
             ..Default::default()
         };
-        let made = create_in(&right, "admin").expect("all of it is right");
+        let made = create_in(&right, "admin").expect("the request is valid");
         assert_eq!((made.role, &*made.actor, made.lifetime), (Role::Client, "admin", None));
         let zeros = v1::CreateAccountRequest { secret_sha256: vec![0; 32], ..right };
-        let found = create_in(&zeros, "admin").expect_err("nobody could remove it").0;
+        let found = create_in(&zeros, "admin").expect_err("an all-zero hash marks a removed account").0;
         assert_eq!(found[0].field, "secret_sha256");
         let zeros = v1::EnrolAgentRequest { agent_id: "agent-01".into(), key_sha256: vec![0; 32] };
         assert_eq!(enrol_in(&zeros).expect_err("it would count as removed").0[0].field, "key_sha256");

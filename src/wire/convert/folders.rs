@@ -212,7 +212,7 @@ mod tests {
         let conflict = |folder| conflict(Path::new(folder), system.map(|(listed, kept)| (Path::new(listed), kept)));
         assert_eq!(conflict("/a/x"), Some(Path::new("/a")));
         assert_eq!(conflict("/a/b/x"), None);
-        assert_eq!(conflict("/a/b/c/x"), Some(Path::new("/a/b/c")), "of two for one folder the stricter");
+        assert_eq!(conflict("/a/b/c/x"), Some(Path::new("/a/b/c")), "the stricter of two entries for one directory applies");
         assert!(conflict("/a/b").is_some() && conflict("/").is_some() && conflict("/ab").is_none());
     }
 }

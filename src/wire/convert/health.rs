@@ -158,7 +158,7 @@ mod tests {
         assert_eq!(came(true, Outcome::Passed.into()), CheckOutcome::Passed);
         assert_eq!(came(false, Outcome::Unspecified.into()), CheckOutcome::Failed);
         assert_eq!(came(false, Outcome::Passed.into()), CheckOutcome::Failed);
-        assert_eq!(came(true, 99), CheckOutcome::Failed, "a word of a newer version");
+        assert_eq!(came(true, 99), CheckOutcome::Failed, "an unknown outcome from a newer version counts as a failure");
         for outcome in [Outcome::Failed, Outcome::Unknown, Outcome::TimedOut, Outcome::Skipped] {
             for passed in [true, false] {
                 let made = came(passed, outcome.into());
