@@ -17,8 +17,8 @@ use crate::{name, v1};
 pub fn create_in(request: &v1::CreateAccountRequest, actor: &str) -> Result<NewAccount, Violations> {
     let mut found = Violations::default();
     let account = found.take("name", name::account(&request.name));
-    let own = account.as_ref().is_none_or(|account| account.agent().is_none());
-    found.require(own, "name", "must not be that of an agent, which joins by itself");
+    let is_user_account = account.as_ref().is_none_or(|account| account.agent().is_none());
+    found.require(is_user_account, "name", "must not be that of an agent, which joins by itself");
     let role = role_in(request.role());
     found.require(role.is_some(), "role", "must be VIEWER, CLIENT, OPERATOR, ADMIN or JOIN");
     found.require(!request.pools.is_empty(), "pools", "must not be empty; `*` stands for all");
@@ -29,11 +29,11 @@ pub fn create_in(request: &v1::CreateAccountRequest, actor: &str) -> Result<NewA
         found.add(format!("pools[{at}]"), format!("{form}, not {pattern:?}"));
     }
     let secret = hash_in(&request.secret_sha256);
-    found.require(secret.is_some(), "secret_sha256", HASH);
+    found.require(secret.is_some(), "secret_sha256", INVALID_HASH_MESSAGE);
     let lifetime = found.duration("lifetime", request.lifetime.as_ref());
     found.require(lifetime != Some(Millis(0)), "lifetime", "must be above zero");
-    let joins = role == Some(Role::Join) && request.uses != Some(0);
-    found.require(request.uses.is_none() || joins, "uses", "must be above zero, and is allowed only with role JOIN");
+    let uses_allowed = role == Some(Role::Join) && request.uses != Some(0);
+    found.require(request.uses.is_none() || uses_allowed, "uses", "must be above zero, and is allowed only with role JOIN");
     if !request.team.is_empty() {
         found.take("team", name::pool_id(&request.team));
     }
@@ -59,7 +59,7 @@ pub fn enrol_in(request: &v1::EnrolAgentRequest) -> Result<NewAccount, Violation
     let mut found = Violations::default();
     let agent = found.take("agent_id", agent_in(&request.agent_id));
     let key = hash_in(&request.key_sha256);
-    found.require(key.is_some(), "key_sha256", HASH);
+    found.require(key.is_some(), "key_sha256", INVALID_HASH_MESSAGE);
     let made = agent.zip(key).map(|(agent, key)| NewAccount {
         account: AccountId::of_agent(&agent),
         secret: SecretHash(key),
@@ -74,7 +74,7 @@ pub fn enrol_in(request: &v1::EnrolAgentRequest) -> Result<NewAccount, Violation
 }
 
 /// The validation message for an invalid token hash.
-const HASH: &str = "must have 32 bytes, not all of them zero";
+const INVALID_HASH_MESSAGE: &str = "must have 32 bytes, not all of them zero";
 
 /// Parses a 32-byte token hash. Returns `None` if the length is wrong or if all bytes are zero, which is how a removed
 /// account is marked.
@@ -125,7 +125,7 @@ pub fn account_out(id: &AccountId, (account, team): (&Account, &str), now: LogTi
 }
 
 /// Converts the account in a create command to its protobuf form.
-pub(super) fn new_out(new: &NewAccount) -> v1::Account {
+pub(super) fn new_account_out(new: &NewAccount) -> v1::Account {
     v1::Account {
         name: new.account.to_string(),
         role: role_out(new.role).into(),
@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_wrong_field_of_an_account_is_named() {
+    fn reports_every_invalid_account_field() {
         let wrong = v1::CreateAccountRequest {
             name: "agents/agent-01".into(),
             role: v1::Role::Agent.into(),
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expiry_is_shown_by_the_wall_clock() {
+    fn converts_expiry_to_wall_clock_time() {
         let mut account = Account {
             secret: SecretHash::default(),
             role: Role::Client,

@@ -20,9 +20,9 @@ use crate::{name, reasons, v1};
 /// # Errors
 /// Fails if `text` does not match `[a-z0-9-]{8,64}`.
 pub fn agent_in(text: &str) -> Result<AgentId, String> {
-    let length = (AGENT_BYTES_MIN..=AGENT_BYTES_MAX).contains(&text.len());
-    let letters = text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-');
-    if length && letters { Ok(AgentId::from(text)) } else { Err("must have the form [a-z0-9-]{8,64}".to_owned()) }
+    let valid_length = (AGENT_BYTES_MIN..=AGENT_BYTES_MAX).contains(&text.len());
+    let valid_characters = text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-');
+    if valid_length && valid_characters { Ok(AgentId::from(text)) } else { Err("must have the form [a-z0-9-]{8,64}".to_owned()) }
 }
 
 /// Validates an `OpenSession` request and converts it to a registry command.
@@ -164,7 +164,7 @@ pub fn report_in(request: &v1::ReportCleaningRequest) -> Result<Command, Violati
 /// Builds the assignment that tells an agent what to do with worker `id`. A Cleaning worker uses the pool settings that
 /// were frozen for its cleaning run, and a Busy worker uses the pool's current settings.
 pub fn assignment_of(state: &State, id: &WorkerId, now: LogTime) -> v1::Assignment {
-    let Some(worker) = state.worker(id) else { return gone_out(id) };
+    let Some(worker) = state.worker(id) else { return removed_worker_out(id) };
     let generation = match &worker.state {
         WorkerState::Cleaning(cleaning) => Some(cleaning.generation),
         WorkerState::Busy(_) => state.pool(&id.pool).map(|pool| pool.generation),
@@ -201,7 +201,7 @@ fn assignment_out(worker: &Worker, frozen: Option<FrozenPlan<'_>>, now: LogTime)
             });
         }
         WorkerState::Busy(lease) => {
-            let keeps = frozen.filter(|frozen| frozen.spec.placement.cache_bytes.is_some());
+            let settings_with_cache = frozen.filter(|frozen| frozen.spec.placement.cache_bytes.is_some());
             made.lease = Some(v1::LeaseAssignment {
                 epoch: lease.epoch.0,
                 job_id: lease.job.to_string(),
@@ -210,7 +210,7 @@ fn assignment_out(worker: &Worker, frozen: Option<FrozenPlan<'_>>, now: LogTime)
                 folders: frozen.map(|frozen| frozen.spec.plan.folders.clone()).unwrap_or_default(),
                 interrupted: lease.interrupted,
                 root: frozen.and_then(|frozen| super::root::settings_out(&frozen.spec.plan)),
-                cache: keeps.and_then(|frozen| cache_name(frozen.spec, &lease.job_labels)).unwrap_or_default(),
+                cache: settings_with_cache.and_then(|frozen| cache_name(frozen.spec, &lease.job_labels)).unwrap_or_default(),
             });
         }
         WorkerState::Retired { reason, .. } => made.retired_reason = retired_out(*reason),
@@ -224,7 +224,7 @@ fn assignment_out(worker: &Worker, frozen: Option<FrozenPlan<'_>>, now: LogTime)
 
 /// Builds the empty assignment for a worker that has been removed from the registry, which tells the agent to forget
 /// it.
-fn gone_out(worker: &WorkerId) -> v1::Assignment {
+fn removed_worker_out(worker: &WorkerId) -> v1::Assignment {
     v1::Assignment { worker: name::worker_name(worker), ..Default::default() }
 }
 

@@ -32,7 +32,7 @@ pub(super) fn steps_in(
     for step in &mut steps {
         step.timeout = Millis((step.timeout.0 * timeout.0.min(minute) / minute).max(1));
     }
-    let place = |steps: &[PlanStep], kind: &StepKind| steps.iter().position(|step| step.kind == *kind);
+    let position_of = |steps: &[PlanStep], kind: &StepKind| steps.iter().position(|step| step.kind == *kind);
     if let Some(reset) = &given.reset {
         let step = v1::Step {
             name: "reset".into(),
@@ -43,11 +43,11 @@ pub(super) fn steps_in(
             webhook: reset.webhook.clone(),
             ..Default::default()
         };
-        let at = place(&steps, &StepKind::Files).unwrap_or(steps.len());
+        let at = position_of(&steps, &StepKind::Files).unwrap_or(steps.len());
         steps.retain(|step| !matches!(step.kind, StepKind::Files | StepKind::Temp));
         steps.splice(at..at, plan::step_in(found, "cleaning.reset", &step));
     }
-    if let (Some(rules), Some(at)) = (&given.baseline, place(&steps, &StepKind::Baseline)) {
+    if let (Some(rules), Some(at)) = (&given.baseline, position_of(&steps, &StepKind::Baseline)) {
         let step = v1::Step { baseline: Some(rules.clone()), ..Default::default() };
         let condition = steps[at].post_condition.clone();
         let (_, parameters) = step_parameters::parameters_in(found, "cleaning", &step, &StepKind::Baseline, condition);
@@ -56,7 +56,7 @@ pub(super) fn steps_in(
     if let Some(root) = root {
         let timeout = Some(duration(Millis(root::timeout(root).0 + Millis::secs(5).0)));
         let step = v1::Step { name: "root".into(), kind: Kind::Root.into(), timeout, ..Default::default() };
-        let at = place(&steps, &StepKind::Baseline).unwrap_or(steps.len());
+        let at = position_of(&steps, &StepKind::Baseline).unwrap_or(steps.len());
         steps.splice(at..at, plan::step_in(found, "root", &step));
     }
     let hooks = given.hooks.clone().unwrap_or_default();
@@ -70,7 +70,7 @@ pub(super) fn steps_in(
         let (name, kind) = (field.replace('_', "-"), Kind::Hook.into());
         let v1::CleaningHook { command, timeout, retries } = hook;
         let step = v1::Step { name, kind, timeout, retries, command, ..Default::default() };
-        let at = before.and_then(|kind| place(&steps, &kind)).unwrap_or(steps.len());
+        let at = before.and_then(|kind| position_of(&steps, &kind)).unwrap_or(steps.len());
         steps.splice(at..at, plan::step_in(found, &format!("cleaning.hooks.{field}"), &step));
     }
     steps
@@ -86,14 +86,14 @@ pub(super) fn timeout(plan: &CleaningPlan) -> Millis {
 /// if the pool has a custom list of steps.
 pub(super) fn settings_out(spec: &PoolSpec) -> Option<v1::CleaningSettings> {
     let steps = plan::steps_out(&spec.plan.steps);
-    let named = |name: &str, kind: Kind| steps.iter().find(|step| step.name == name && step.kind() == kind).cloned();
+    let find_step = |name: &str, kind: Kind| steps.iter().find(|step| step.name == name && step.kind() == kind).cloned();
     let hook = |name: &str| {
-        let step = named(name, Kind::Hook)?;
+        let step = find_step(name, Kind::Hook)?;
         Some(v1::CleaningHook { command: step.command, timeout: step.timeout, retries: step.retries })
     };
     let hooks =
         v1::CleaningHooks { pre_clean: hook("pre-clean"), clean: hook("clean"), post_clean: hook("post-clean") };
-    let reset = named("reset", Kind::Reset).map(|step| v1::CleaningReset {
+    let reset = find_step("reset", Kind::Reset).map(|step| v1::CleaningReset {
         command: step.command,
         webhook: step.webhook,
         timeout: step.timeout,
@@ -102,7 +102,7 @@ pub(super) fn settings_out(spec: &PoolSpec) -> Option<v1::CleaningSettings> {
     let settings = v1::CleaningSettings {
         hooks: Some(hooks).filter(|hooks| *hooks != v1::CleaningHooks::default()),
         reset,
-        baseline: named("baseline", Kind::Baseline).and_then(|step| step.baseline),
+        baseline: find_step("baseline", Kind::Baseline).and_then(|step| step.baseline),
         ..Default::default()
     };
     let root = root::settings_out(&spec.plan);
@@ -113,15 +113,15 @@ pub(super) fn settings_out(spec: &PoolSpec) -> Option<v1::CleaningSettings> {
 
 /// Clears the settings in `shown` that were derived from other settings, so that they are derived again after an
 /// update. `steps` is `true` if the update replaces the list of steps.
-pub(super) fn unwrite(spec: &PoolSpec, shown: &mut v1::PoolSpec, steps: bool) {
+pub(super) fn clear_derived_settings(spec: &PoolSpec, shown: &mut v1::PoolSpec, steps: bool) {
     let (Some(cleaning), Some(health)) = (&mut shown.cleaning, &mut shown.health) else { return };
-    let follows = settings_out(spec).is_some();
-    if follows && spec.cleaning.timeout == timeout(&spec.plan) {
+    let uses_default_plan = settings_out(spec).is_some();
+    if uses_default_plan && spec.cleaning.timeout == timeout(&spec.plan) {
         cleaning.timeout = None;
     }
     if steps {
         (cleaning.hooks, cleaning.reset, cleaning.baseline) = (None, None, None);
-    } else if follows {
+    } else if uses_default_plan {
         cleaning.steps.clear();
     }
     if spec.plan.check_timeout == spec.plan.default_check_timeout(spec.cleaning.timeout) {

@@ -43,7 +43,7 @@ pub fn event_out(revision: Revision, ordinal: u32, event: &Event) -> v1::Event {
         ..Default::default()
     };
     match fact {
-        Fact::Worker(moved) => worker_moved(&mut made, moved),
+        Fact::Worker(moved) => fill_worker_transition(&mut made, moved),
         Fact::WorkerNoted { worker, state, note } => {
             made.from = state_out(*state).into();
             made.to = made.from;
@@ -114,7 +114,7 @@ fn state(kind: Option<StateKind>) -> i32 {
     kind.map_or(v1::worker::State::Unspecified, state_out).into()
 }
 
-fn worker_moved(made: &mut v1::Event, moved: &remuda_registry::event::WorkerMoved) {
+fn fill_worker_transition(made: &mut v1::Event, moved: &remuda_registry::event::WorkerMoved) {
     made.from = state(moved.from);
     made.to = state(moved.to);
     let reason = moved.reason.as_ref().map(|reason| reason_out(reason).0);
@@ -126,8 +126,8 @@ fn worker_moved(made: &mut v1::Event, moved: &remuda_registry::event::WorkerMove
     made.job_id = moved.job.as_ref().map(ToString::to_string).unwrap_or_default();
     made.actor = moved.actor.as_ref().map(ToString::to_string).unwrap_or_default();
     let verdict = moved.verdict.as_ref().map(verdict_out);
-    let words = [verdict, moved.because.as_ref().map(ToString::to_string)];
-    made.detail = words.into_iter().flatten().collect::<Vec<_>>().join("; ");
+    let details = [verdict, moved.because.as_ref().map(ToString::to_string)];
+    made.detail = details.into_iter().flatten().collect::<Vec<_>>().join("; ");
     made.elapsed = Some(duration(moved.elapsed));
     let named = moved.return_id.filter(|token| *token != Token(0));
     made.return_name = named.map(|token| name::return_name(&moved.worker, token)).unwrap_or_default();
@@ -151,7 +151,7 @@ pub fn verdict_out(verdict: &Verdict) -> String {
 }
 
 fn note_out(made: &mut v1::Event, worker: &WorkerId, note: &Note) {
-    let mut ordered = |actor: &str, because: &str| {
+    let mut set_actor_and_reason = |actor: &str, because: &str| {
         made.actor = actor.to_owned();
         made.detail = because.to_owned();
     };
@@ -164,10 +164,10 @@ fn note_out(made: &mut v1::Event, worker: &WorkerId, note: &Note) {
         }
         Note::JobInterrupted { epoch, .. } => made.epoch = epoch.0,
         Note::Cordoned { actor, because } | Note::Uncordoned { actor, because } | Note::Released { actor, because } => {
-            ordered(actor, because)
+            set_actor_and_reason(actor, because)
         }
         Note::Draining { then, actor, because, .. } | Note::NextOrdered { then, actor, because } => {
-            ordered(actor, because);
+            set_actor_and_reason(actor, because);
             made.cause = state_reasons::then(then).to_owned();
         }
         Note::Declared { declared, job } => {
@@ -180,7 +180,7 @@ fn note_out(made: &mut v1::Event, worker: &WorkerId, note: &Note) {
             made.detail = format!("{} may share what was found", name::worker_name(by));
         }
         Note::JobVisited { epoch, job, actor, enters } => {
-            ordered(actor, if *enters { "to run commands" } else { "to read" });
+            set_actor_and_reason(actor, if *enters { "to run commands" } else { "to read" });
             (made.epoch, made.job_id) = (epoch.0, job.to_string());
         }
         Note::JobDescribed { epoch, job, labels } => {

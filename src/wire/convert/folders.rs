@@ -90,17 +90,17 @@ pub const SYSTEM: [(&str, Protection); 64] = [
 /// Returns the protected system directory that `folder` equals, contains or is inside of. Returns `None` if a pool may
 /// use `folder`.
 pub fn conflict<'a>(folder: &Path, system: impl IntoIterator<Item = (&'a Path, Protection)>) -> Option<&'a Path> {
-    let mut around: Option<(&Path, Protection)> = None;
-    for (listed, kept) in system {
+    let mut enclosing: Option<(&Path, Protection)> = None;
+    for (listed, protection) in system {
         if listed.starts_with(folder) {
             return Some(listed);
         }
-        let depth = |(listed, kept): (&Path, Protection)| (listed.components().count(), kept == Protection::Whole);
-        if folder.starts_with(listed) && around.is_none_or(|inner| depth(inner) < depth((listed, kept))) {
-            around = Some((listed, kept));
+        let depth = |(listed, protection): (&Path, Protection)| (listed.components().count(), protection == Protection::Whole);
+        if folder.starts_with(listed) && enclosing.is_none_or(|inner| depth(inner) < depth((listed, protection))) {
+            enclosing = Some((listed, protection));
         }
     }
-    around.filter(|(_, kept)| *kept == Protection::Whole).map(|(listed, _)| listed)
+    enclosing.filter(|(_, protection)| *protection == Protection::Whole).map(|(listed, _)| listed)
 }
 
 /// Validates a pool's extra directories. Each must be a unique, normalized absolute path that does not conflict with a
@@ -109,12 +109,12 @@ pub(super) fn folders_in(found: &mut Violations, field: &str, folders: &[String]
     found.require(folders.len() <= limits::FOLDERS_MAX, field, "must have at most 64 entries");
     let mut seen = BTreeSet::new();
     for folder in folders {
-        let plain = folder.starts_with('/')
+        let is_normalized = folder.starts_with('/')
             && folder.len() <= 4_096
             && !folder.contains('\0')
             && folder.split('/').skip(1).all(|part| !matches!(part, "" | "." | ".."));
-        let system = SYSTEM.iter().map(|(listed, kept)| (Path::new(listed), *kept));
-        if !plain && folder != "/" {
+        let system = SYSTEM.iter().map(|(listed, protection)| (Path::new(listed), *protection));
+        if !is_normalized && folder != "/" {
             found.add(field, format!("{folder:?} must be an absolute path without empty parts, `.` or `..`"));
         } else if let Some(listed) = conflict(Path::new(folder), system) {
             let why = match listed.starts_with(folder) {
@@ -133,7 +133,7 @@ pub(super) fn folders_in(found: &mut Violations, field: &str, folders: &[String]
 mod tests {
     use super::*;
 
-    fn refused(folder: &str) -> bool {
+    fn is_rejected(folder: &str) -> bool {
         let mut found = Violations::default();
         folders_in(&mut found, "folders", &[folder.to_owned()]);
         !found.0.is_empty()
@@ -141,7 +141,7 @@ mod tests {
 
     // This test only validates path names. It never passes these directories to a cleaning step.
     #[test]
-    fn what_the_system_runs_from_is_nobodys_to_empty() {
+    fn rejects_system_directories() {
         let wrong = [
             "/",
             "/bin",
@@ -174,7 +174,7 @@ mod tests {
             "/var/tmp",
         ];
         for folder in wrong {
-            assert!(refused(folder), "{folder}");
+            assert!(is_rejected(folder), "{folder}");
         }
         let right = [
             "/data",
@@ -197,19 +197,19 @@ mod tests {
             "/var/log/ci",
         ];
         for folder in right {
-            assert!(!refused(folder), "{folder}");
+            assert!(!is_rejected(folder), "{folder}");
         }
     }
 
     #[test]
-    fn the_innermost_of_the_folders_around_decides() {
+    fn innermost_enclosing_directory_decides_protection() {
         let system = [
             ("/a", Protection::Whole),
             ("/a/b", Protection::Itself),
             ("/a/b/c", Protection::Whole),
             ("/a/b/c", Protection::Itself),
         ];
-        let conflict = |folder| conflict(Path::new(folder), system.map(|(listed, kept)| (Path::new(listed), kept)));
+        let conflict = |folder| conflict(Path::new(folder), system.map(|(listed, protection)| (Path::new(listed), protection)));
         assert_eq!(conflict("/a/x"), Some(Path::new("/a")));
         assert_eq!(conflict("/a/b/x"), None);
         assert_eq!(conflict("/a/b/c/x"), Some(Path::new("/a/b/c")), "the stricter of two entries for one directory applies");

@@ -31,17 +31,17 @@ pub(super) fn health_in(found: &mut Violations, health: &v1::HealthSettings, mad
 
 fn thresholds_in(health: &v1::HealthSettings) -> Thresholds {
     let default = Thresholds::default();
-    let wide = |value: Option<u32>| value.map(u64::from);
+    let to_u64 = |value: Option<u32>| value.map(u64::from);
     Thresholds {
         disk_free_bytes_min: health.disk_free_bytes.or(default.disk_free_bytes_min),
-        disk_free_permille_min: wide(health.disk_free_permille).or(default.disk_free_permille_min),
-        inodes_free_permille_min: wide(health.inodes_free_permille).or(default.inodes_free_permille_min),
+        disk_free_permille_min: to_u64(health.disk_free_permille).or(default.disk_free_permille_min),
+        inodes_free_permille_min: to_u64(health.inodes_free_permille).or(default.inodes_free_permille_min),
         memory_available_bytes_min: health.memory_available_bytes.or(default.memory_available_bytes_min),
-        runnable_per_cpu_permille_max: wide(health.runnable_per_cpu_permille),
-        cpu_pressure_centipercent_max: wide(health.cpu_pressure_centipercent),
-        memory_pressure_centipercent_max: wide(health.memory_pressure_centipercent),
-        io_pressure_centipercent_max: wide(health.io_pressure_centipercent),
-        swap_used_permille_max: wide(health.swap_used_permille),
+        runnable_per_cpu_permille_max: to_u64(health.runnable_per_cpu_permille),
+        cpu_pressure_centipercent_max: to_u64(health.cpu_pressure_centipercent),
+        memory_pressure_centipercent_max: to_u64(health.memory_pressure_centipercent),
+        io_pressure_centipercent_max: to_u64(health.io_pressure_centipercent),
+        swap_used_permille_max: to_u64(health.swap_used_permille),
         read_only_max: health.read_only.map(u64::from).or(default.read_only_max),
         oom_kills_host_max: health.oom_kills_host,
         oom_kills_worker_max: health.oom_kills_worker,
@@ -56,15 +56,15 @@ pub(super) fn health_out(spec: &PoolSpec) -> v1::HealthSettings {
     let t = &spec.thresholds;
     v1::HealthSettings {
         disk_free_bytes: t.disk_free_bytes_min,
-        disk_free_permille: small(t.disk_free_permille_min),
-        inodes_free_permille: small(t.inodes_free_permille_min),
+        disk_free_permille: saturating_u32(t.disk_free_permille_min),
+        inodes_free_permille: saturating_u32(t.inodes_free_permille_min),
         memory_available_bytes: t.memory_available_bytes_min,
-        runnable_per_cpu_permille: small(t.runnable_per_cpu_permille_max),
+        runnable_per_cpu_permille: saturating_u32(t.runnable_per_cpu_permille_max),
         probes: plan::probes_out(&spec.plan.probes),
-        swap_used_permille: small(t.swap_used_permille_max),
-        cpu_pressure_centipercent: small(t.cpu_pressure_centipercent_max),
-        memory_pressure_centipercent: small(t.memory_pressure_centipercent_max),
-        io_pressure_centipercent: small(t.io_pressure_centipercent_max),
+        swap_used_permille: saturating_u32(t.swap_used_permille_max),
+        cpu_pressure_centipercent: saturating_u32(t.cpu_pressure_centipercent_max),
+        memory_pressure_centipercent: saturating_u32(t.memory_pressure_centipercent_max),
+        io_pressure_centipercent: saturating_u32(t.io_pressure_centipercent_max),
         read_only: t.read_only_max.map(|most| most > 0),
         oom_kills_host: t.oom_kills_host_max,
         oom_kills_worker: t.oom_kills_worker_max,
@@ -101,15 +101,15 @@ pub(super) fn measures_in(measures: &v1::Measures) -> Measures {
 pub(super) fn measures_out(measures: &Measures) -> v1::Measures {
     v1::Measures {
         disk_free_bytes: measures.disk_free_bytes.unwrap_or(0),
-        disk_free_permille: small(measures.disk_free_permille).unwrap_or(0),
-        inodes_free_permille: small(measures.inodes_free_permille).unwrap_or(0),
+        disk_free_permille: saturating_u32(measures.disk_free_permille).unwrap_or(0),
+        inodes_free_permille: saturating_u32(measures.inodes_free_permille).unwrap_or(0),
         memory_available_bytes: measures.memory_available_bytes.unwrap_or(0),
-        runnable_per_cpu_permille: small(measures.runnable_per_cpu_permille).unwrap_or(0),
-        cpu_pressure_centipercent: small(measures.cpu_pressure_centipercent),
-        memory_pressure_centipercent: small(measures.memory_pressure_centipercent),
-        io_pressure_centipercent: small(measures.io_pressure_centipercent),
-        load1_permille: small(measures.load1_permille).unwrap_or(0),
-        swap_used_permille: small(measures.swap_used_permille),
+        runnable_per_cpu_permille: saturating_u32(measures.runnable_per_cpu_permille).unwrap_or(0),
+        cpu_pressure_centipercent: saturating_u32(measures.cpu_pressure_centipercent),
+        memory_pressure_centipercent: saturating_u32(measures.memory_pressure_centipercent),
+        io_pressure_centipercent: saturating_u32(measures.io_pressure_centipercent),
+        load1_permille: saturating_u32(measures.load1_permille).unwrap_or(0),
+        swap_used_permille: saturating_u32(measures.swap_used_permille),
         read_only: measures.read_only.map(|read_only| read_only > 0),
         oom_kills_host: measures.oom_kills_host,
         oom_kills_worker: measures.oom_kills_worker,
@@ -119,7 +119,7 @@ pub(super) fn measures_out(measures: &Measures) -> v1::Measures {
     }
 }
 
-fn small(value: Option<u64>) -> Option<u32> {
+fn saturating_u32(value: Option<u64>) -> Option<u32> {
     value.map(|value| u32::try_from(value).unwrap_or(u32::MAX))
 }
 
@@ -151,24 +151,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_word_makes_a_probe_pass_that_did_not() {
+    fn probe_passes_only_if_both_result_fields_agree() {
         use v1::probe_result::Outcome;
-        let came = |passed, outcome: i32| outcome_in(&v1::ProbeResult { passed, outcome, ..Default::default() });
-        assert_eq!(came(true, Outcome::Unspecified.into()), CheckOutcome::Passed);
-        assert_eq!(came(true, Outcome::Passed.into()), CheckOutcome::Passed);
-        assert_eq!(came(false, Outcome::Unspecified.into()), CheckOutcome::Failed);
-        assert_eq!(came(false, Outcome::Passed.into()), CheckOutcome::Failed);
-        assert_eq!(came(true, 99), CheckOutcome::Failed, "an unknown outcome from a newer version counts as a failure");
+        let outcome_of = |passed, outcome: i32| outcome_in(&v1::ProbeResult { passed, outcome, ..Default::default() });
+        assert_eq!(outcome_of(true, Outcome::Unspecified.into()), CheckOutcome::Passed);
+        assert_eq!(outcome_of(true, Outcome::Passed.into()), CheckOutcome::Passed);
+        assert_eq!(outcome_of(false, Outcome::Unspecified.into()), CheckOutcome::Failed);
+        assert_eq!(outcome_of(false, Outcome::Passed.into()), CheckOutcome::Failed);
+        assert_eq!(outcome_of(true, 99), CheckOutcome::Failed, "an unknown outcome from a newer version counts as a failure");
         for outcome in [Outcome::Failed, Outcome::Unknown, Outcome::TimedOut, Outcome::Skipped] {
             for passed in [true, false] {
-                let made = came(passed, outcome.into());
+                let made = outcome_of(passed, outcome.into());
                 assert!(made != CheckOutcome::Passed && outcome_out(made) == outcome);
             }
         }
     }
 
     #[test]
-    fn every_threshold_and_measure_survives_the_way_in_and_out() {
+    fn thresholds_and_measurements_round_trip() {
         let health = v1::HealthSettings {
             disk_free_bytes: Some(1),
             disk_free_permille: Some(2),

@@ -37,7 +37,7 @@ pub struct PresentState {
 pub fn history_out(present: &PresentState, returns: &[PastReturn]) -> Vec<v1::HistoryPart> {
     let mut parts = Vec::new();
     // The state that the previous return left the worker in, and the time at which that return ended.
-    let mut left: Option<(StateKind, u64)> = None;
+    let mut previous_end: Option<(StateKind, u64)> = None;
     let part = |state, at: u64, until: u64| v1::HistoryPart {
         state: state_out(state).into(),
         at: timestamp(at),
@@ -48,12 +48,12 @@ pub fn history_out(present: &PresentState, returns: &[PastReturn]) -> Vec<v1::Hi
         let began = row.began.wall_ms;
         let before = before.map(|(state, lasted)| (state, began.saturating_sub(lasted.0)));
         // If the event is no longer retained, we can infer the previous state only for a return that followed a lease.
-        let before = before.or_else(|| left.filter(|_| row.epoch.is_some()).map(|(_, since)| (StateKind::Busy, since)));
+        let before = before.or_else(|| previous_end.filter(|_| row.epoch.is_some()).map(|(_, since)| (StateKind::Busy, since)));
         let (state, since) = before.unwrap_or((StateKind::Cleaning, began));
-        if let Some((after, ended)) = left.filter(|(_, ended)| *ended < since) {
+        if let Some((after, ended)) = previous_end.filter(|(_, ended)| *ended < since) {
             parts.push(part(after, ended, since));
         }
-        let since = left.map_or(since, |(_, ended)| since.max(ended));
+        let since = previous_end.map_or(since, |(_, ended)| since.max(ended));
         if state != StateKind::Cleaning && since < began {
             let job_id = row.job.as_ref().filter(|_| state == StateKind::Busy);
             parts.push(v1::HistoryPart {
@@ -63,7 +63,7 @@ pub fn history_out(present: &PresentState, returns: &[PastReturn]) -> Vec<v1::Hi
         }
         let return_name = name::return_name(&row.worker, row.return_id);
         let ended = row.end.as_ref().map(|end| end.ended.wall_ms.max(began));
-        left = row.end.as_ref().zip(ended).map(|(end, ended)| (state_after(&end.result), ended));
+        previous_end = row.end.as_ref().zip(ended).map(|(end, ended)| (state_after(&end.result), ended));
         // A return that is still in progress has no end time.
         let until = ended.and_then(timestamp);
         parts.push(v1::HistoryPart { return_name, until, ..part(StateKind::Cleaning, began, 0) });
@@ -76,7 +76,7 @@ pub fn history_out(present: &PresentState, returns: &[PastReturn]) -> Vec<v1::Hi
         // The return ended after its record was read.
         last.until = timestamp(since);
     }
-    if let Some((after, ended)) = left.filter(|(_, ended)| *ended < since) {
+    if let Some((after, ended)) = previous_end.filter(|(_, ended)| *ended < since) {
         parts.push(part(after, ended, since));
     }
     let job_id = present.job.as_ref().map(ToString::to_string).unwrap_or_default();
@@ -108,7 +108,7 @@ mod tests {
         Moment { wall_ms, ..Moment::default() }
     }
 
-    fn returned(began: u64, end: Option<(u64, ReturnResult)>, before: Option<(StateKind, u64)>) -> PastReturn {
+    fn past_return(began: u64, end: Option<(u64, ReturnResult)>, before: Option<(StateKind, u64)>) -> PastReturn {
         let row = ReturnRow {
             worker: WorkerId::new("ci", "w"),
             return_id: Token(began),
@@ -123,7 +123,7 @@ mod tests {
     }
 
     /// Returns the history as (state, start, end) tuples. The end is 0 for the current state.
-    fn told(present: (StateKind, u64), returns: &[PastReturn]) -> Vec<(StateKind, u64, u64)> {
+    fn history_intervals(present: (StateKind, u64), returns: &[PastReturn]) -> Vec<(StateKind, u64, u64)> {
         let present = PresentState { state: present.0, since_ms: present.1, job: None };
         let millis = |time: Option<prost_types::Timestamp>| {
             time.map_or(0, |time| {
@@ -136,12 +136,12 @@ mod tests {
     }
 
     #[test]
-    fn the_parts_have_no_gaps() {
+    fn history_has_no_gaps() {
         use StateKind::{Available, Busy, Cleaning, Maintenance};
         let returns = [
-            returned(100, Some((110, ReturnResult::Clean)), Some((Busy, 60))),
-            returned(200, Some((230, ReturnResult::Failed(MaintenanceReason::DiskLow))), Some((Busy, 50))),
-            returned(500, Some((510, ReturnResult::Clean)), Some((Maintenance, 270))),
+            past_return(100, Some((110, ReturnResult::Clean)), Some((Busy, 60))),
+            past_return(200, Some((230, ReturnResult::Failed(MaintenanceReason::DiskLow))), Some((Busy, 50))),
+            past_return(500, Some((510, ReturnResult::Clean)), Some((Maintenance, 270))),
         ];
         let parts = [
             (Busy, 40, 100),
@@ -153,19 +153,19 @@ mod tests {
             (Cleaning, 500, 510),
             (Available, 510, 0),
         ];
-        assert_eq!(told((Available, 510), &returns), parts);
-        let now = told((Busy, 600), &returns);
+        assert_eq!(history_intervals((Available, 510), &returns), parts);
+        let now = history_intervals((Busy, 600), &returns);
         assert_eq!(now[7..], [(Available, 510, 600), (Busy, 600, 0)]);
     }
 
     #[test]
-    fn what_is_not_known_is_left_out_and_what_goes_on_has_no_end() {
+    fn history_omits_unknown_states_and_leaves_current_state_open() {
         use StateKind::{Available, Busy, Cleaning};
-        let returns = [returned(100, Some((110, ReturnResult::Clean)), None), returned(200, None, None)];
+        let returns = [past_return(100, Some((110, ReturnResult::Clean)), None), past_return(200, None, None)];
         let parts = [(Cleaning, 100, 110), (Busy, 110, 200), (Cleaning, 200, 0)];
-        assert_eq!(told((Cleaning, 200), &returns), parts);
-        let ended = told((Available, 230), &returns);
+        assert_eq!(history_intervals((Cleaning, 200), &returns), parts);
+        let ended = history_intervals((Available, 230), &returns);
         assert_eq!(ended[2..], [(Cleaning, 200, 230), (Available, 230, 0)], "its end was not read yet");
-        assert_eq!(told((Available, 5), &[]), [(Available, 5, 0)]);
+        assert_eq!(history_intervals((Available, 5), &[]), [(Available, 5, 0)]);
     }
 }

@@ -103,6 +103,6 @@ pub fn visit_out(Visit { visitor, began }: &Visit) -> v1::Visit {
 }
 
 fn endpoint(state: &State, agent: &AgentId) -> String {
-    let answering = state.agent(agent).filter(|agent| agent.session.is_some());
-    answering.map(|agent| agent.endpoint.to_string()).unwrap_or_default()
+    let connected_agent = state.agent(agent).filter(|agent| agent.session.is_some());
+    connected_agent.map(|agent| agent.endpoint.to_string()).unwrap_or_default()
 }

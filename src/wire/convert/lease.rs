@@ -17,7 +17,7 @@ use crate::{name, reasons, selector, v1};
 /// The longest TTL that a request may ask for. A pool may set a lower limit.
 const TTL_MAX: Millis = Millis::hours(24);
 /// Clients are told to renew after the TTL divided by this number, that is, after a third of it.
-const RENEW_AT: u64 = 3;
+const RENEWAL_TTL_DIVISOR: u64 = 3;
 
 /// Validates an `AcquireWorker` request and converts it to a registry command. The worker count is validated, but is
 /// not part of the result.
@@ -33,14 +33,14 @@ pub fn acquire_in(request: &v1::AcquireWorkerRequest) -> Result<AcquireWorker, V
     let ttl = ttl_in(&mut found, "ttl", request.ttl.as_ref());
     let wait = found.duration("wait", request.wait.as_ref()).unwrap_or(Millis(0));
     found.require(wait <= WAIT_MAX, "wait", "must be at most 24 hours");
-    let named = request.request.as_ref().is_some_and(|options| !options.request_id.is_empty());
-    found.require(wait == Millis(0) || named, "request.request_id", "must be set if wait is set");
+    let has_request_id = request.request.as_ref().is_some_and(|options| !options.request_id.is_empty());
+    found.require(wait == Millis(0) || has_request_id, "request.request_id", "must be set if wait is set");
     let job = job_in(&mut found, "job_id", &request.job_id);
     let job_labels: Labels = found.labels("job_labels", &request.job_labels);
     let holder = found.text("holder", &request.holder, limits::ACTOR_MAX);
     found.require(request.count <= COUNT_MAX, "count", format_args!("must be at most {COUNT_MAX}"));
-    let one = from.as_ref().is_some_and(|(_, name)| name.is_some());
-    found.require(!one || request.count <= 1, "count", "must be at most 1 where `pool` names a worker");
+    let names_a_worker = from.as_ref().is_some_and(|(_, name)| name.is_some());
+    found.require(!names_a_worker || request.count <= 1, "count", "must be at most 1 where `pool` names a worker");
     let made = from.zip(selector).zip(secret).map(|(((pool, name), selector), secret)| AcquireWorker {
         pool,
         selector,
@@ -202,7 +202,7 @@ pub fn with_worker(lease: v1::Lease, labels: &Labels, worker: &Worker) -> v1::Le
 /// Returns how long a client should wait before renewing a lease that was granted for this long, ignoring the cluster's
 /// total renewal rate.
 pub fn renew_after(granted: Millis) -> Millis {
-    Millis(granted.0 / RENEW_AT)
+    Millis(granted.0 / RENEWAL_TTL_DIVISOR)
 }
 
 /// Converts a granted renewal to its protobuf form. `draining` is included only if a drain will end the lease.

@@ -9,7 +9,7 @@ use remuda_registry::outcome::{Grant, PriorState, Registration};
 use remuda_registry::worker::StateKind;
 use remuda_registry::{Command, Outcome, PoolId, Refusal, RequestMark, Revision, Token, WorkerId};
 
-use super::account::new_out;
+use super::account::new_account_out;
 use super::event::verdict_out;
 use super::lease::{met_out, outcome_out};
 use super::request::id_out;
@@ -130,9 +130,9 @@ fn asked_out(command: &Command) -> v1::LogCommand {
         }
         Command::Tick => none(),
         Command::RaiseFeatureLevel { level } => v1::LogCommand { level: *level, ..none() },
-        Command::CreateAccount(new) => v1::LogCommand { account: Some(new_out(new)), ..none() },
+        Command::CreateAccount(new) => v1::LogCommand { account: Some(new_account_out(new)), ..none() },
         Command::CreateTeamAccount { account, team } => {
-            v1::LogCommand { account: Some(v1::Account { team: team.to_string(), ..new_out(account) }), ..none() }
+            v1::LogCommand { account: Some(v1::Account { team: team.to_string(), ..new_account_out(account) }), ..none() }
         }
         Command::RemoveAccount { account } => {
             let account = v1::Account { name: account.to_string(), ..Default::default() };

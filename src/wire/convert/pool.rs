@@ -96,7 +96,7 @@ pub fn merged(request: &v1::UpdatePoolRequest, now: &PoolSpec) -> Result<PoolSpe
         given
     } else {
         let mut shown = spec_out(now);
-        default_plan::unwrite(now, &mut shown, mask.contains("cleaning.steps"));
+        default_plan::clear_derived_settings(now, &mut shown, mask.contains("cleaning.steps"));
         let usual = if now.placement.cache_bytes.is_some() { Policy::Warm } else { Policy::default() };
         if now.placement.policy == usual {
             // It goes on following `cache_bytes`.
