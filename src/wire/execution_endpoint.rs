@@ -1,28 +1,27 @@
-//! Where an agent runs commands: the text that goes from the agent through the registry into each lease.
+//! Parses and formats the endpoint at which an agent runs commands. The agent reports it to the registry, which
+//! includes it in each lease.
 //!
-//! | text | the agent speaks |
+//! | format | transport |
 //! |---|---|
-//! | `http://host:port` | plain text |
-//! | `https://host:port#sha256:` and 64 hexadecimal digits | TLS, with the certificate that has this SHA-256 |
+//! | `http://host:port` | plaintext |
+//! | `https://host:port#sha256:` and 64 hexadecimal digits | TLS, using the certificate with this SHA-256 fingerprint |
 //!
-//! A lease's holder accepts no other certificate. So neither a CA nor a host name has to be trusted, and no other agent can
-//! answer in the place of this one.
-//!
-//! Never here: connecting.
+//! The lease holder accepts only that certificate. It therefore does not need to trust a CA or a host name, and no
+//! other agent can impersonate this one.
 
 use std::fmt;
 
-/// The endpoint of an agent.
+/// The address and optional certificate fingerprint that a client uses to connect to an agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExecutionEndpoint {
-    /// `host:port`.
+    /// The agent's address, as `host:port`.
     pub address: String,
-    /// The SHA-256 of the certificate that the agent shows; none where it speaks plain text.
+    /// The SHA-256 fingerprint of the agent's TLS certificate, or `None` if the agent uses plaintext.
     pub certificate: Option<[u8; 32]>,
 }
 
 impl ExecutionEndpoint {
-    /// The endpoint of a text; none where it has another form.
+    /// Parses an endpoint. Returns `None` if `text` is malformed.
     pub fn parse(text: &str) -> Option<Self> {
         let (address, certificate) = match text.strip_prefix("https://") {
             Some(rest) => {

@@ -1,4 +1,4 @@
-//! Messages as canonical protobuf JSON.
+//! Converts protobuf messages to and from canonical protobuf JSON.
 
 use std::sync::LazyLock;
 
@@ -10,33 +10,35 @@ static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(crate::FILE_DESCRIPTOR_SET).expect("the build wrote a descriptor set that decodes")
 });
 
-/// The descriptors of all public messages and services.
+/// Returns the descriptors of all public messages and services.
 pub fn descriptors() -> &'static DescriptorPool {
     &POOL
 }
 
-/// `message`, whose full name is `name` (`remuda.v1.Event`), as canonical JSON; `None` where there is no such message.
+/// Converts `message` to canonical JSON. `name` is its fully qualified type name, such as `remuda.v1.Event`. Returns
+/// `None` if there is no such type.
 pub fn to_json<M: Message>(name: &str, message: &M) -> Option<serde_json::Value> {
     let descriptor = POOL.get_message_by_name(name)?;
     let dynamic = DynamicMessage::decode(descriptor, message.encode_to_vec().as_slice()).ok()?;
     serde_json::to_value(dynamic).ok()
 }
 
-/// A call with one request and one answer, for those who speak JSON.
+/// A unary gRPC method, with conversions for callers that send and receive JSON.
 pub struct UnaryCall(MethodDescriptor);
 
 impl UnaryCall {
-    /// The call of this name, `remuda.v1.PoolService` and `ListPools`; `None` where there is none, or it has a stream.
+    /// Looks up a method by service and method name, such as `remuda.v1.PoolService` and `ListPools`. Returns `None` if
+    /// the method does not exist or uses streaming.
     pub fn find(service: &str, method: &str) -> Option<Self> {
         let service = POOL.get_service_by_name(service)?;
         let found = service.methods().find(|found| found.name() == method);
         found.filter(|found| !found.is_client_streaming() && !found.is_server_streaming()).map(Self)
     }
 
-    /// The bytes of a request.
+    /// Converts a JSON request for this method to encoded protobuf.
     ///
     /// # Errors
-    /// Where the text is not the JSON of one.
+    /// Fails if `json` is not a valid request for this method.
     pub fn request(&self, json: &[u8]) -> Result<Vec<u8>, serde_json::Error> {
         let mut input = serde_json::Deserializer::from_slice(json);
         let request = DynamicMessage::deserialize(self.0.input(), &mut input)?;
@@ -44,7 +46,8 @@ impl UnaryCall {
         Ok(request.encode_to_vec())
     }
 
-    /// The JSON of an answer's bytes; `None` where they are not one.
+    /// Converts an encoded protobuf response to JSON. Returns `None` if `bytes` is not a valid response for this
+    /// method.
     pub fn answer(&self, bytes: &[u8]) -> Option<String> {
         let answer = DynamicMessage::decode(self.0.output(), bytes).ok()?;
         serde_json::to_string(&answer).ok()

@@ -1,12 +1,11 @@
-//! The public protocol: generated code, and the conversions between it and the registry.
+//! Remuda's public protocol: the generated protobuf code, and conversions to and from the registry's types.
 //!
-//! This is the only crate that knows both shapes. Selectors and resource names are parsed here, so that the registry
-//! sees syntax trees and ids, and every other crate sees either messages or the registry's own types.
+//! This is the only crate that converts between the two representations. It also parses selectors and resource names,
+//! so the registry deals only with syntax trees and IDs. It makes no policy decisions, performs no I/O and reads no
+//! clocks.
 //!
-//! Messages gain fields and enums gain variants from one release to the next. Build a message with `..Default::default()`, and
-//! give every `match` on an enum a wildcard arm, so that your program keeps compiling.
-//!
-//! Never here: decisions, IO, clocks.
+//! Messages gain fields and enums gain variants from one release to the next. Build a message with
+//! `..Default::default()`, and give every `match` on an enum a wildcard arm, so that your program keeps compiling.
 
 // Replicas use this module. Its signatures follow the registry's types, so it is not meant for client programs.
 #[doc(hidden)]
@@ -26,18 +25,18 @@ pub mod v1 {
     tonic::include_proto!("remuda.v1");
 }
 
-/// What agents serve.
+/// The gRPC services that agents provide.
 pub mod agent {
-    /// Executions, `remuda.agent.v1`.
+    /// The agent API for running commands on a worker, `remuda.agent.v1`.
     #[allow(missing_docs, clippy::all, unreachable_pub)]
     pub mod v1 {
         tonic::include_proto!("remuda.agent.v1");
     }
 }
 
-/// What replicas say to each other.
+/// The protocol that replicas use to communicate with each other.
 pub mod raft {
-    /// Peers only, `remuda.raft.v1`.
+    /// The internal Raft API between replicas, `remuda.raft.v1`.
     #[allow(missing_docs, clippy::all, unreachable_pub)]
     pub mod v1 {
         tonic::include_proto!("remuda.raft.v1");
@@ -46,11 +45,13 @@ pub mod raft {
 
 pub use remuda_registry::sharing::MAKE_WAY_ACTOR;
 
-/// The descriptors of `remuda.v1` and `remuda.agent.v1` with their imports, for reflection and for JSON.
+/// The encoded descriptors of `remuda.v1`, `remuda.agent.v1` and their imports, used for gRPC reflection and JSON
+/// conversion.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/remuda.bin"));
 
-/// The descriptors of `remuda.raft.v1`. Never in reflection.
+/// The encoded descriptors of `remuda.raft.v1`. They are not exposed through gRPC reflection.
 pub const PEER_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/peers.bin"));
 
-/// What the secret of a visit begins with. So an agent knows that it is to ask the cluster, and a client that it holds no lease.
+/// The prefix of the secret for a visit, which gives an account access to a job without its lease. The prefix tells the
+/// agent to verify the secret with the cluster, and tells the client that it does not hold a lease.
 pub const VISIT_PREFIX: &[u8] = b"visit:";

@@ -1,11 +1,9 @@
-//! Field masks: paths through singular messages, and copying what they name.
+//! Validates and applies protobuf field masks.
 //!
-//! A mask of an update copies single fields, one of a read leaves the others out. The second is for lists of many thousands, so
-//! it cuts the encoded bytes.
+//! An update mask copies individual fields from one message to another. A read mask drops the fields that it does not
+//! name. Read masks are applied to lists of many thousands of messages, so they filter the encoded bytes directly.
 //!
-//! The descriptors say which paths there are, so that a field added to the protocol can be masked at once.
-//!
-//! Never here: what a field means.
+//! Valid paths come from the protobuf descriptors, so a new field can be masked without any change here.
 
 use std::collections::BTreeMap;
 
@@ -14,17 +12,18 @@ use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, Va
 
 use crate::json::descriptors;
 
-/// Whether `path` names a field of the message whose full name is `name`, or of a message within it.
+/// Returns `true` if `path` names a field, possibly a nested one, of the message type whose fully qualified name is
+/// `name`.
 pub fn is_path(name: &str, path: &str) -> bool {
     let message = descriptors().get_message_by_name(name);
     message.is_some_and(|message| fields(&message, path).is_some())
 }
 
-/// `onto` with the fields of `from` that the paths name; a named field that `from` lacks is cleared. Paths that name
-/// nothing are passed over. `name` is the message's full name.
+/// Returns a copy of `onto` in which the fields named by `paths` are taken from `from`. A named field that is unset in
+/// `from` is cleared, and unknown paths are ignored. `name` is the fully qualified name of the message type.
 ///
 /// # Panics
-/// Where `name` is not the name of `M`.
+/// Panics if `name` is not the name of `M`.
 pub fn copied<'a, M>(name: &str, from: &M, onto: &M, paths: impl Iterator<Item = &'a String>) -> M
 where
     M: Message + Default,
@@ -41,12 +40,12 @@ where
     made.transcode_to().expect("a message of the descriptor is the message")
 }
 
-/// The fields along a path; `None` where it leads nowhere.
+/// Resolves each segment of a dotted path to its field descriptor. Returns `None` if the path is invalid.
 fn fields(message: &MessageDescriptor, path: &str) -> Option<Vec<FieldDescriptor>> {
     let (mut message, mut found) = (Some(message.clone()), Vec::new());
     for name in path.split('.') {
         let field = message.take()?.get_field_by_name(name)?;
-        // A repeated field and a message of another package, such as a duration, are replaced whole.
+        // A path cannot descend into a repeated field, or into a message from another package such as a duration.
         message = match field.kind() {
             Kind::Message(inner) if !field.is_list() && !field.is_map() && inner.package_name() == "remuda.v1" => {
                 Some(inner)
@@ -73,12 +72,12 @@ fn copy(from: &DynamicMessage, onto: &mut DynamicMessage, fields: &[FieldDescrip
     }
 }
 
-/// The fields that a reader wants, by number; all of them where none is named.
+/// A tree of the field numbers to keep in a response. An empty mask keeps every field.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReadMask(BTreeMap<u32, ReadMask>);
 
 impl ReadMask {
-    /// The mask of these paths in the message whose full name is `name`. Paths that name nothing are passed over.
+    /// Builds a mask from `paths` for the message type whose fully qualified name is `name`. Unknown paths are ignored.
     pub fn new<'a>(name: &str, paths: impl IntoIterator<Item = &'a str>) -> Self {
         let message = descriptors().get_message_by_name(name);
         let mut mask = Self::default();
@@ -88,7 +87,7 @@ impl ReadMask {
 
     fn add(&mut self, path: &[FieldDescriptor]) {
         let [field, rest @ ..] = path else {
-            // The whole message is wanted, whatever was named within it.
+            // The path selects this whole message, which overrides any earlier paths to its individual fields.
             self.0.clear();
             return;
         };
@@ -103,10 +102,10 @@ impl ReadMask {
         }
     }
 
-    /// The message with nothing but the wanted fields.
+    /// Returns `message` with only the fields that the mask selects.
     ///
     /// # Panics
-    /// Where the mask was made for another message.
+    /// Panics if the mask was built for a different message type.
     pub fn keep<M: Message + Default>(&self, message: M) -> M {
         if self.0.is_empty() {
             return message;
@@ -134,17 +133,17 @@ impl ReadMask {
     }
 }
 
-/// A field in the bytes of a message.
+/// One field of an encoded protobuf message.
 struct Encoded<'a> {
     number: u32,
     whole: &'a [u8],
     tag: &'a [u8],
-    /// What a message, text or list holds.
+    /// The payload of a length-delimited field (a message, string or packed list). `None` for other wire types.
     body: Option<&'a [u8]>,
 }
 
 impl<'a> Encoded<'a> {
-    /// Takes the next field off; `None` at the end.
+    /// Reads the next field and advances `bytes` past it. Returns `None` at the end of the input or if it is malformed.
     fn next(bytes: &mut &'a [u8]) -> Option<Self> {
         let start = *bytes;
         let key = varint(bytes)?;

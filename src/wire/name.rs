@@ -1,49 +1,49 @@
-//! Resource names and ids: their text forms and nothing else.
+//! Parses and formats resource names and IDs. It does not check whether a resource exists.
 //!
-//! A name is a path of collections and ids, `pools/{pool}/workers/{worker}/returns/{return}`. The registry holds the ids
-//! alone, so every name that crosses the API is taken apart or put together here.
+//! A name is a path of collections and IDs, such as `pools/{pool}/workers/{worker}/returns/{return}`. The registry
+//! stores only the IDs, so every name that crosses the API is parsed or formatted here.
 //!
-//! Invariants
-//! * What [`worker`] and its sisters accept, [`worker_name`] and its sisters print again, byte for byte.
-//!
-//! Never here: whether the thing exists.
+//! # Invariants
+//! * Any name accepted by a parser such as [`worker`] is reproduced byte for byte by the matching formatter, such as
+//!   [`worker_name`].
 
 use std::sync::Arc;
 
 use remuda_registry::{AccountId, PoolId, Token, WorkerId};
 
-/// Bounds of names.
+/// Length limits for names and IDs.
 pub mod limits {
-    /// Longest pool or worker id: a DNS label, so that ids can become host names.
+    /// The maximum length of a pool or worker ID. It is the length of a DNS label, so that IDs can be used as host
+    /// names.
     pub const ID_BYTES_MAX: usize = 63;
-    /// Longest job id: room for a URL-like id of a CI system.
+    /// The maximum length of a job ID. It leaves room for the URL-like IDs of CI systems.
     pub const JOB_BYTES_MAX: usize = 128;
-    /// Longest agent id.
+    /// The maximum length of an agent ID.
     pub const AGENT_BYTES_MAX: usize = 64;
-    /// Shortest agent id: shorter ones would collide by accident.
+    /// The minimum length of an agent ID. Shorter IDs could collide by accident.
     pub const AGENT_BYTES_MIN: usize = 8;
-    /// Longest request id: a UUID, or a client id and a sequence number.
+    /// The maximum length of a request ID, which fits a UUID, or a client ID with a sequence number.
     pub const REQUEST_BYTES_MAX: usize = 36;
 }
 
-/// A text that is not the name it should be.
+/// The error returned when a resource name or ID is malformed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{found:?} is not {expected}")]
 pub struct NameError {
-    /// What was given, cut to a readable length.
+    /// The invalid input, truncated to a readable length.
     pub found: String,
-    /// The form that was expected.
+    /// A description of the expected format.
     pub expected: &'static str,
 }
 
-/// What a list or a watch is confined to.
+/// The scope of a list or watch request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Parent {
-    /// Everything.
+    /// All pools and workers.
     All,
-    /// One pool.
+    /// A single pool.
     Pool(PoolId),
-    /// One worker.
+    /// A single worker.
     Worker(WorkerId),
 }
 
@@ -61,7 +61,7 @@ fn error(text: &str, expected: &'static str) -> NameError {
     NameError { found: text[..text.floor_char_boundary(SHOWN)].to_owned(), expected }
 }
 
-/// Whether `text` is an id: `[a-z]([a-z0-9-]{0,61}[a-z0-9])?`.
+/// Returns `true` if `text` is a valid pool or worker ID: `[a-z]([a-z0-9-]{0,61}[a-z0-9])?`.
 pub fn is_id(text: &str) -> bool {
     let bytes = text.as_bytes();
     let word = |b: &u8| b.is_ascii_lowercase() || b.is_ascii_digit();
@@ -71,43 +71,43 @@ pub fn is_id(text: &str) -> bool {
         && bytes.iter().all(|b| word(b) || *b == b'-')
 }
 
-/// A pool's id as it stands alone, for example in CreatePool.
+/// Parses a pool ID that has no `pools/` prefix, as used in `CreatePool`.
 ///
 /// # Errors
-/// Where it has not the form of an id.
+/// Fails if `text` is not a valid ID.
 pub fn pool_id(text: &str) -> Result<PoolId, NameError> {
     if is_id(text) { Ok(PoolId::from(text)) } else { Err(error(text, ID)) }
 }
 
-/// An account's name: an id, or `agents/{agent}`.
+/// Parses an account name, which is either an ID or `agents/{agent}`.
 ///
 /// # Errors
-/// Where it is anything else.
+/// Fails if `text` has neither form.
 pub fn account(text: &str) -> Result<AccountId, NameError> {
     let agent = text.strip_prefix("agents/").is_some_and(|agent| crate::convert::agent::agent_in(agent).is_ok());
     if agent || is_id(text) { Ok(AccountId::from(text)) } else { Err(error(text, ACCOUNT)) }
 }
 
-/// Whether `text` is a pool's id, or the beginning of one and `*`.
+/// Returns `true` if `text` is a pool ID, or a prefix of one followed by `*`.
 pub fn is_pool_pattern(text: &str) -> bool {
     let word = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
     let begins = |start: &str| start.len() < limits::ID_BYTES_MAX && start.bytes().all(word);
     is_id(text) || text.strip_suffix('*').is_some_and(begins)
 }
 
-/// The pool of `pools/{pool}`.
+/// Parses a pool name of the form `pools/{pool}`.
 ///
 /// # Errors
-/// Where it is anything else.
+/// Fails if `text` does not have that form.
 pub fn pool(text: &str) -> Result<PoolId, NameError> {
     let id = text.strip_prefix("pools/").filter(|id| is_id(id));
     id.map(PoolId::from).ok_or_else(|| error(text, POOL))
 }
 
-/// The worker of `pools/{pool}/workers/{worker}`.
+/// Parses a worker name of the form `pools/{pool}/workers/{worker}`.
 ///
 /// # Errors
-/// Where it is anything else.
+/// Fails if `text` does not have that form.
 pub fn worker(text: &str) -> Result<WorkerId, NameError> {
     match text.strip_prefix("pools/").and_then(|ids| ids.split_once("/workers/")) {
         Some((pool, worker)) if is_id(pool) && is_id(worker) => Ok(WorkerId::new(pool, worker)),
@@ -115,19 +115,20 @@ pub fn worker(text: &str) -> Result<WorkerId, NameError> {
     }
 }
 
-/// The pool of `pools/{pool}` or `pools/{pool}/workers/{worker}`, and the id of the worker.
+/// Parses `pools/{pool}` or `pools/{pool}/workers/{worker}`, and returns the pool ID and the worker ID, if there is
+/// one.
 ///
 /// # Errors
-/// Where it is anything else.
+/// Fails if `text` has neither form.
 pub fn pool_or_worker(text: &str) -> Result<(PoolId, Option<Arc<str>>), NameError> {
     let worker = |_| worker(text).map(|worker| (worker.pool, Some(worker.name)));
     pool(text).map(|pool| (pool, None)).or_else(worker).map_err(|_| error(text, POOL_OR_WORKER))
 }
 
-/// The worker and return of `pools/{pool}/workers/{worker}/returns/{return}`.
+/// Parses `pools/{pool}/workers/{worker}/returns/{return}`, and returns the worker ID and the return ID.
 ///
 /// # Errors
-/// Where it is anything else; the number has no leading zero and no sign.
+/// Fails if `text` does not have that form, or if the number has a sign or a leading zero.
 pub fn return_(text: &str) -> Result<(WorkerId, Token), NameError> {
     let refused = || error(text, RETURN);
     let (of, number) = text.rsplit_once("/returns/").ok_or_else(refused)?;
@@ -136,10 +137,10 @@ pub fn return_(text: &str) -> Result<(WorkerId, Token), NameError> {
     Ok((worker, Token(token)))
 }
 
-/// What a list or watch is confined to.
+/// Parses the `parent` field that sets the scope of a list or watch request.
 ///
 /// # Errors
-/// Where it is neither empty nor `pools/-` nor the name of a pool or a worker.
+/// Fails unless `text` is empty, `pools/-`, a pool name or a worker name.
 pub fn parent(text: &str) -> Result<Parent, NameError> {
     if text.is_empty() || text == "pools/-" {
         return Ok(Parent::All);
@@ -147,17 +148,17 @@ pub fn parent(text: &str) -> Result<Parent, NameError> {
     pool(text).map(Parent::Pool).or_else(|_| worker(text).map(Parent::Worker)).map_err(|_| error(text, PARENT))
 }
 
-/// `pools/{pool}`.
+/// Formats a pool's resource name, `pools/{pool}`.
 pub fn pool_name(pool: &PoolId) -> String {
     format!("pools/{pool}")
 }
 
-/// `pools/{pool}/workers/{worker}`.
+/// Formats a worker's resource name, `pools/{pool}/workers/{worker}`.
 pub fn worker_name(worker: &WorkerId) -> String {
     ["pools/", worker.pool.as_str(), "/workers/", &worker.name].concat()
 }
 
-/// `pools/{pool}/workers/{worker}/returns/{return}`.
+/// Formats a return's resource name, `pools/{pool}/workers/{worker}/returns/{return}`.
 pub fn return_name(worker: &WorkerId, token: Token) -> String {
     format!("{}/returns/{token}", worker_name(worker))
 }

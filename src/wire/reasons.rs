@@ -1,11 +1,11 @@
-//! Every reason that an error can give, as data: code, outcome, meaning and remedy.
+//! The table of API error reasons, with the gRPC code, effect, meaning and remedy of each.
 //!
-//! The server picks its gRPC codes from this table and nowhere else, and the command line prints the same rows, so that
-//! `remuda explain REASON` and an error's help say the same without a server.
+//! The server takes all of its gRPC codes from this table. The command line uses the same table, so `remuda explain
+//! REASON` works without a server and agrees with the help text in errors.
 //!
-//! Invariants
-//! * Names are UPPER_SNAKE, at most 63 bytes, and distinct.
-//! * Every [`RefusalCode`] has a row ([`of_refusal`]).
+//! # Invariants
+//! * Names are unique, in UPPER_SNAKE_CASE, and at most 63 bytes long.
+//! * Every [`RefusalCode`] has an entry (see [`of_refusal`]).
 
 use remuda_registry::RefusalCode;
 use tonic::Code;
@@ -13,40 +13,41 @@ use tonic::Code;
 /// The domain of `google.rpc.ErrorInfo` in every error.
 pub const DOMAIN: &str = "remuda";
 
-/// Whether the effect of a call that failed can have happened.
+/// Whether a failed call may still have taken effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
-    /// It has not happened and will not.
+    /// The call did not take effect and never will.
     Absent,
-    /// It may have happened, or may still happen.
+    /// The call may have taken effect, or may do so later.
     Unknown,
-    /// It depends on the call; each error says which.
+    /// The effect depends on the call, and each error reports whether it is absent or unknown.
     PerCall,
 }
 
-/// One reason.
+/// A reason that an API call can fail, with guidance for the caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Reason {
-    /// Its name, as in `ErrorInfo.reason`.
+    /// The reason's name, as sent in `ErrorInfo.reason`.
     pub name: &'static str,
-    /// The gRPC code that goes with it.
+    /// The gRPC status code of errors with this reason.
     pub code: Code,
-    /// Whether the effect can have happened.
+    /// Whether the failed call may have taken effect.
     pub effect: Effect,
-    /// Retry the call as it is after this many milliseconds; zero: not as it is.
+    /// The number of milliseconds to wait before retrying the call unchanged. Zero means that it should not be retried
+    /// unchanged.
     pub retry_after_ms: u64,
-    /// What it means.
+    /// An explanation of the error for users.
     pub meaning: &'static str,
-    /// What to do.
+    /// Advice on how to resolve the error.
     pub remedy: &'static str,
 }
 
-/// The reason of this name.
+/// Looks up a reason by name. Returns `None` if the name is unknown.
 pub fn find(name: &str) -> Option<&'static Reason> {
     ALL.iter().copied().find(|reason| reason.name == name)
 }
 
-/// What the command line prints about a reason.
+/// Formats the explanation of a reason that the command line prints.
 pub fn explain(reason: &Reason) -> String {
     let effect = match reason.effect {
         Effect::Absent => "absent: the call changed nothing and will not",
@@ -57,7 +58,8 @@ pub fn explain(reason: &Reason) -> String {
     format!("{name} (gRPC {code:?})\n\n{meaning}\n\nWhat to do: {remedy}\n\nEffect of the call: {effect}.\n")
 }
 
-/// Each row: name, in brackets the registry's refusal that it stands for, gRPC code, effect, pause before a retry, meaning, remedy.
+/// Defines the table of reasons. Each entry has a name, the matching registry refusal in parentheses (if any), the gRPC
+/// code, the effect, the retry delay in milliseconds, the meaning and the remedy.
 macro_rules! reasons {
     ($($name:ident $(($refusal:ident))? $code:ident $effect:ident $retry:literal $meaning:literal $remedy:literal)+) => {
         $(
@@ -72,10 +74,10 @@ macro_rules! reasons {
             };
         )+
 
-        /// All reasons.
+        /// All API error reasons.
         pub const ALL: &[&Reason] = &[$($name),+];
 
-        /// The row of a refusal.
+        /// Returns the API error reason that corresponds to a registry refusal.
         pub const fn of_refusal(code: RefusalCode) -> &'static Reason {
             match code {
                 $($(RefusalCode::$refusal => $name,)?)+
@@ -384,7 +386,7 @@ mod tests {
         assert_eq!(names.len(), count);
     }
 
-    /// A retry without thought is only offered where it can change the answer.
+    /// Only transient errors, where the same call could succeed later, may suggest an automatic retry.
     #[test]
     fn codes_agree_with_retries() {
         for reason in ALL {

@@ -1,4 +1,5 @@
-//! Label selectors as text: the Kubernetes grammar, parsed to the registry's syntax tree.
+//! Parses label selectors in the Kubernetes syntax into the registry's syntax tree. Matching is implemented in
+//! `registry::selector`.
 //!
 //! ```text
 //!   selector    = [ requirement *( "," requirement ) ]
@@ -6,14 +7,12 @@
 //!   key         = [ dns-subdomain "/" ] word        value = [ word ]        word = 1*63 alnum, '-', '_', '.'
 //! ```
 //!
-//! As in Kubernetes an empty selector takes everything, a value may be empty, and the words `in` and `notin` are
-//! operators wherever an operator or a key may stand and plain values inside parentheses. Other than there `in ()` is
-//! read as the one empty value, which is how the registry prints it.
+//! As in Kubernetes, an empty selector matches everything and a value may be empty. The words `in` and `notin` are
+//! operators wherever an operator or a key could appear, and are ordinary values inside parentheses. Unlike in
+//! Kubernetes, `in ()` means a list with one empty value, because that is how the registry prints such a list.
 //!
-//! Invariants
-//! * What the registry prints of a parsed selector parses to the same selector.
-//!
-//! Never here: what a selector means; that is `registry::selector`.
+//! # Invariants
+//! * Printing a parsed selector and parsing it again gives the same selector.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,37 +25,37 @@ use winnow::combinator::{alt, cut_err, delimited, eof, opt, preceded, separated,
 use winnow::error::{ContextError, ErrMode, StrContext, StrContextValue};
 use winnow::token::take_while;
 
-/// Bounds of selectors and labels.
+/// Size limits for selectors and labels.
 pub mod limits {
-    /// Longest selector text: it is stored with each waiter.
+    /// The maximum length of a selector in bytes. It is limited because each waiting acquire stores its selector.
     pub const TEXT_BYTES_MAX: usize = 4_096;
-    /// Values in one `in (...)`: each is compared with each class once.
+    /// The maximum number of values in one `in (...)` list. Each value is compared once with each class of workers.
     pub const VALUES_MAX: usize = 64;
-    /// Longest name part of a label key, and longest label value, as in Kubernetes.
+    /// The maximum length of a label value, or of the name part of a label key, as in Kubernetes.
     pub const WORD_BYTES_MAX: usize = 63;
-    /// Longest prefix of a label key: a DNS subdomain.
+    /// The maximum length of a label key's prefix, which is a DNS subdomain.
     pub const PREFIX_BYTES_MAX: usize = 253;
 }
 
-/// Why a selector is refused.
+/// The error returned when a selector cannot be parsed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SelectorError {
-    /// It does not follow the grammar.
+    /// The selector has a syntax error.
     #[error("at byte {at}: {problem}")]
     Malformed {
-        /// Where, in bytes from the start.
+        /// The byte offset of the syntax error.
         at: usize,
-        /// What was expected or is wrong.
+        /// A description of what the parser expected and what it found.
         problem: String,
     },
-    /// It follows the grammar and is too big.
+    /// The selector exceeds a size limit.
     #[error("{what}: {found}, at most {max}")]
     TooBig {
-        /// What there is too much of.
+        /// The quantity that exceeds its limit, such as `bytes` or `requirements`.
         what: &'static str,
-        /// How much there is.
+        /// The actual count.
         found: usize,
-        /// How much there may be.
+        /// The maximum allowed count.
         max: usize,
     },
 }
@@ -68,10 +67,10 @@ pub fn shown(selector: &Selector) -> String {
 
 type Parsed<T> = Result<T, ErrMode<ContextError>>;
 
-/// Parses a selector.
+/// Parses a label selector.
 ///
 /// # Errors
-/// Where the text is malformed or too big; the error names the place.
+/// Fails if `text` is malformed or exceeds a size limit. A syntax error includes its byte offset.
 pub fn parse(text: &str) -> Result<Selector, SelectorError> {
     if text.len() > limits::TEXT_BYTES_MAX {
         let (found, max) = (text.len(), limits::TEXT_BYTES_MAX);
@@ -96,13 +95,13 @@ pub fn parse(text: &str) -> Result<Selector, SelectorError> {
     Ok(Selector::new(requirements))
 }
 
-/// Whether `key` may be a label's key.
+/// Returns `true` if `key` is a valid label key.
 pub fn is_key(key: &str) -> bool {
     let (prefix, name) = key.split_once('/').map_or((None, key), |(prefix, name)| (Some(prefix), name));
     is_word(name) && prefix.is_none_or(is_subdomain)
 }
 
-/// Whether `value` may be a label's value; it may be empty.
+/// Returns `true` if `value` is a valid label value. The empty string is valid.
 pub fn is_value(value: &str) -> bool {
     value.is_empty() || is_word(value)
 }
@@ -304,7 +303,8 @@ mod tests {
         assert!(matches!(refused, Err(SelectorError::TooBig { what: "bytes", .. })));
     }
 
-    /// No text makes the parser panic, and what it accepts it also prints readably.
+    /// Checks that random input never makes the parser panic, and that every accepted selector can be printed and
+    /// parsed again.
     #[test]
     fn random_texts_never_panic() {
         const PIECES: [&str; 16] =

@@ -1,10 +1,8 @@
-//! Reasons of states, as data: each word that a worker, a return or an event gives for it, with its meaning and
-//! what an operator does about it.
+//! The table of reason codes that appear on workers, returns and events, with the meaning and remedy of each. The
+//! reasons for failed API calls are in `reasons.rs`.
 //!
-//! The words are the registry's types in UPPER_SNAKE. Each type is matched in full here, so that none of its values can
-//! lack a row, and `remuda explain WORD` knows whatever is printed.
-//!
-//! Never here: why a call failed, see `reasons.rs`.
+//! Each code is the name of a registry enum variant in UPPER_SNAKE_CASE. The enums are matched exhaustively, so every
+//! variant has an entry and `remuda explain WORD` can explain every code that is printed.
 
 use remuda_registry::event::WaiterEnd;
 use remuda_registry::failure_policy::NoRetryReason;
@@ -12,25 +10,25 @@ use remuda_registry::lease::Declaration;
 use remuda_registry::needs::NeedKind;
 use remuda_registry::worker::{Cause, MaintenanceReason, RetiredReason, Then, Verdict};
 
-/// A word and what it says.
+/// A reason code for the state of a worker, return or event, with its explanation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StateReason {
-    /// The word.
+    /// The reason code, such as `DISK_LOW`.
     pub name: &'static str,
-    /// What it is said of.
+    /// A phrase that says where the code is used, such as "of a retired worker".
     pub of: &'static str,
-    /// What it means.
+    /// An explanation of the code for users.
     pub meaning: &'static str,
-    /// What to do; empty where nothing is to be done.
+    /// Advice for the operator, or an empty string if no action is needed.
     pub remedy: &'static str,
 }
 
-/// All rows of this name: a word can be said of several things.
+/// Returns all entries for the code `name`. There can be several, because some codes are used in more than one context.
 pub fn find(name: &str) -> impl Iterator<Item = &'static StateReason> {
     all().filter(move |reason| reason.name == name)
 }
 
-/// A reason with what more is known of it, `DISK_LOW: 3 MB free`; alone where that is nothing.
+/// Formats a reason with its detail, as in `DISK_LOW: 3 MB free`. Returns just the reason if `detail` is empty.
 pub fn with(reason: &str, detail: &str) -> String {
     if detail.is_empty() { reason.to_owned() } else { format!("{reason}: {detail}") }
 }
@@ -47,7 +45,7 @@ macro_rules! state_reasons {
             }
         )+
 
-        /// All rows.
+        /// Returns all entries in the table.
         pub fn all() -> impl Iterator<Item = &'static StateReason> {
             [$($rows),+].into_iter().flatten()
         }

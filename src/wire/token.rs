@@ -1,12 +1,12 @@
-//! Access tokens: the text by which an account proves itself.
+//! Parses and formats the access tokens that accounts authenticate with. It does not check whether a token belongs to a
+//! valid account.
 //!
-//! `remuda_{account}_{secret}`, with 32 random bytes in hexadecimal. The name lets people and scanners see whose token they
-//! found. The bytes are random, so that one SHA-256 is enough to keep them by. An agent's token is made of its lasting key.
+//! A token has the form `remuda_{account}_{secret}`, where the secret is 32 random bytes in hexadecimal. The account
+//! name lets people and secret scanners identify a leaked token. Because the secret is random, a single SHA-256 hash is
+//! enough to store it safely. An agent's token uses the agent's persistent key as its secret.
 //!
-//! Invariants
-//! * No token is shown by `Debug`.
-//!
-//! Never here: whether a token is good.
+//! # Invariants
+//! * `Debug` output never includes the secret.
 
 use std::fmt;
 
@@ -15,41 +15,41 @@ use sha2::{Digest as _, Sha256};
 
 use crate::name;
 
-/// The metadata of a call that carries the token.
+/// The name of the gRPC metadata header that carries the token.
 pub const HEADER: &str = "authorization";
-/// What its value begins with.
+/// The authentication scheme that precedes the token in the header value.
 const SCHEME: &str = "Bearer ";
-/// What every token begins with.
+/// The prefix of every access token.
 const PREFIX: &str = "remuda_";
 
-/// An access token.
+/// An access token, consisting of an account name and a secret.
 #[derive(Clone, PartialEq, Eq)]
 pub struct AccessToken {
     account: AccountId,
     secret: [u8; 32],
 }
 
-/// A text that is no access token. It does not repeat the text.
+/// The error returned when a string is not an access token. It omits the string, which might contain a secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("it is not an access token: one has the form remuda_NAME_ and 64 hexadecimal digits")]
 pub struct MalformedToken;
 
 impl AccessToken {
-    /// The token of an account with this secret.
+    /// Creates the token for an account from its secret.
     pub fn new(account: AccountId, secret: [u8; 32]) -> Self {
         Self { account, secret }
     }
 
-    /// The token of an agent with this key.
+    /// Creates the token for an agent from its key.
     pub fn of_agent(agent: &str, key: [u8; 32]) -> Self {
         Self::new(AccountId::of_agent(&AgentId::from(agent)), key)
     }
 
-    /// The token in a text. What is around it does not count: white space, a byte order mark, and quotes, which are part of a
-    /// variable where `docker run --env-file` sets it.
+    /// Parses a token, ignoring surrounding whitespace, quotes and a byte order mark. Quotes are ignored because
+    /// `docker run --env-file` leaves them in a variable's value.
     ///
     /// # Errors
-    /// Where there is none.
+    /// Fails if `text` is not a well-formed token.
     pub fn parse(text: &str) -> Result<Self, MalformedToken> {
         let text =
             text.trim_matches(|letter: char| letter.is_whitespace() || matches!(letter, '\u{feff}' | '"' | '\''));
@@ -59,13 +59,13 @@ impl AccessToken {
         Ok(Self { account, secret: bytes_of(digits).ok_or(MalformedToken)? })
     }
 
-    /// The token in the metadata of a call; `None` where something else than a token of ours stands there.
+    /// Parses the value of an `authorization` header. Returns `None` if it holds something other than a Remuda token.
     ///
     /// # Errors
-    /// Where it begins like one of ours, and is none.
+    /// Fails if the value starts like a Remuda token but is malformed.
     pub fn from_header(value: &[u8]) -> Result<Option<Self>, MalformedToken> {
         let parts = std::str::from_utf8(value).ok().and_then(|value| value.split_at_checked(SCHEME.len()));
-        // HTTP lets a scheme be written in any case.
+        // HTTP authentication schemes are case-insensitive.
         let token = parts.filter(|(scheme, _)| scheme.eq_ignore_ascii_case(SCHEME)).map(|(_, token)| token);
         match token.filter(|token| token.starts_with(PREFIX)) {
             Some(token) => Self::parse(token).map(Some),
@@ -73,7 +73,7 @@ impl AccessToken {
         }
     }
 
-    /// The text, for the one who is to have it.
+    /// Returns the full token, including its secret. Show it only to the token's owner.
     pub fn text(&self) -> String {
         use fmt::Write as _;
         let mut text = format!("{PREFIX}{}_", self.account);
@@ -81,17 +81,17 @@ impl AccessToken {
         text
     }
 
-    /// The value of [`HEADER`].
+    /// Returns the value to send in the [`HEADER`] metadata header.
     pub fn header(&self) -> String {
         format!("{SCHEME}{}", self.text())
     }
 
-    /// Whose it is.
+    /// Returns the account that the token belongs to.
     pub fn account(&self) -> &AccountId {
         &self.account
     }
 
-    /// What the cluster keeps of it.
+    /// Returns the SHA-256 hash of the secret, which the cluster stores instead of the token.
     pub fn hash(&self) -> SecretHash {
         SecretHash(Sha256::digest(self.secret).into())
     }
@@ -103,7 +103,7 @@ impl fmt::Debug for AccessToken {
     }
 }
 
-/// The bytes of 64 hexadecimal digits.
+/// Decodes 64 hexadecimal digits into 32 bytes. Returns `None` for any other input.
 fn bytes_of(digits: &str) -> Option<[u8; 32]> {
     if digits.len() != 64 || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
         return None;

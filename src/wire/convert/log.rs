@@ -1,6 +1,5 @@
-//! The log as it commits: commands and their results as messages.
-//!
-//! Never here: secrets; the registry's commands have only their SHA-256.
+//! Converts committed log commands and their results to protobuf, for clients that read the log. No secrets are
+//! exposed, because commands hold only their SHA-256 hashes.
 
 use remuda_registry::command::{AcquireWorker, OpenSession, Operation, RunProgress};
 use remuda_registry::job::LiveJob;
@@ -16,7 +15,8 @@ use super::request::id_out;
 use super::{duration, map_of, plan, pool, word};
 use crate::{name, reasons, v1};
 
-/// A command with its mark and result; `first` where it was answered from the record.
+/// Converts a command, its retry metadata and its result to protobuf. If the command was a retry that got a recorded
+/// result, `first` is the revision of the original attempt.
 pub fn command_out(
     mark: Option<&RequestMark>,
     command: &Command,
@@ -43,7 +43,7 @@ fn mark_out(mark: &RequestMark) -> v1::LogRequest {
     }
 }
 
-/// What a command asks for.
+/// Converts a command's arguments to protobuf, leaving the kind, request and result fields unset.
 fn asked_out(command: &Command) -> v1::LogCommand {
     let none = v1::LogCommand::default;
     match command {
@@ -263,7 +263,7 @@ fn operation_out(operation: &Operation) -> v1::LogCommand {
     }
 }
 
-/// A result as a message has it.
+/// Converts the result of a command to its protobuf form.
 pub fn result_out(result: &Result<Outcome, Refusal>) -> v1::LogResult {
     match result {
         Ok(outcome) => done_out(outcome),
@@ -277,7 +277,8 @@ fn refused_out(refusal: &Refusal) -> v1::LogResult {
     v1::LogResult { refused, detail: refusal.to_string(), superseded_by, ..Default::default() }
 }
 
-/// What a stale command was superseded by.
+/// Returns the token, session or other value that superseded the one in a stale command. Returns `None` if the refusal
+/// does not name one.
 fn superseded_by(refusal: &Refusal) -> Option<u64> {
     match refusal {
         Refusal::StaleLease { current, .. } | Refusal::StaleRun { current, .. } => Some(current.0),

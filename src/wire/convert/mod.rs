@@ -1,10 +1,12 @@
-//! Conversions between messages and the registry's types, one file per area.
+//! Conversions between protobuf messages and the registry's types, with one module per area.
 //!
-//! Inwards every field is checked and every violation kept, so that a caller hears all of them at once; outwards nothing
-//! can fail. Enumerations that stay open for newer versions (causes, reasons, event kinds) are words in UPPER_SNAKE.
+//! Functions named `*_in` validate a message and collect every violation, so that the caller sees all problems at once.
+//! Functions named `*_out` build a message and cannot fail. Enumerations that newer versions may extend (causes,
+//! reasons and event kinds) are sent as UPPER_SNAKE_CASE strings.
 //!
-//! Invariants
-//! * What comes inwards has passed every rule that needs no state; what needs state is a refusal of `apply`.
+//! # Invariants
+//! * A converted request has passed every check that does not depend on registry state. The registry's `apply` makes
+//!   the remaining checks.
 
 pub mod account;
 pub mod agent;
@@ -39,86 +41,88 @@ use sha2::{Digest as _, Sha256};
 
 use crate::selector;
 
-/// The name of [`failure_policy`] in release 0.1.0.
+/// An alias for [`failure_policy`], kept for compatibility with release 0.1.0.
 pub mod fault {
     pub use super::failure_policy::*;
 }
 
-/// Bounds of what a message may hold.
+/// Size limits for the fields of a request.
 pub mod limits {
-    /// Who asks, in characters.
+    /// The maximum length of an actor name (the person or program making a request), in characters.
     pub const ACTOR_MAX: usize = 64;
-    /// Why, in characters.
+    /// The maximum length of the reason given for an operation, in characters.
     pub const REASON_MAX: usize = 256;
-    /// A pool's description, in characters.
+    /// The maximum length of a pool's description, in characters.
     pub const DESCRIPTION_MAX: usize = 256;
-    /// Labels of a worker or job, and annotations: they travel in every answer.
+    /// The maximum number of labels, or of annotations, on a worker or job. It is low because responses include them
+    /// all.
     pub const LABELS_MAX: usize = 64;
-    /// An annotation's value, in bytes.
+    /// The maximum length of an annotation value, in bytes.
     pub const ANNOTATION_BYTES_MAX: usize = 1_024;
-    /// Bytes of a secret or key that is presented: ours have 32.
+    /// The maximum length of a secret or key in a request, in bytes. Remuda's own secrets are 32 bytes long.
     pub const SECRET_BYTES_MAX: usize = 256;
-    /// Machine id, boot id, version, endpoint and capability names, in bytes.
+    /// The maximum length of a machine ID, boot ID, version, endpoint or capability name, in bytes.
     pub const TEXT_BYTES_MAX: usize = 256;
-    /// Capabilities of a host.
+    /// The maximum number of capabilities that a host may report.
     pub const CAPABILITIES_MAX: usize = 64;
-    /// Renewals in one call: one library's leases.
+    /// The maximum number of renewals in one call. The client library batches the renewals of its leases.
     pub const RENEWALS_MAX: usize = 1_000;
-    /// Workers of one session.
+    /// The maximum number of workers in one agent session.
     pub const SESSION_WORKERS_MAX: usize = 1_000;
-    /// Further folders of a pool.
+    /// The maximum number of extra directories in a pool's settings.
     pub const FOLDERS_MAX: usize = 64;
-    /// Arguments of a command, and bytes of each.
+    /// The maximum number of arguments in a command.
     pub const ARGUMENTS_MAX: usize = 64;
-    /// Pages: at most this many rows, whatever is asked.
+    /// The maximum number of rows in a page, regardless of the requested size.
     pub const PAGE_MAX: i32 = 1_000;
-    /// Rows of a page that names no size.
+    /// The number of rows in a page if the request does not specify a size.
     pub const PAGE_DEFAULT: i32 = 100;
-    /// Longest duration in a message: a day more than any setting permits would be a slip.
+    /// The upper bound on any duration in a message, in days. It is one day more than any setting allows, so a longer
+    /// value must be a mistake.
     pub const DURATION_DAYS_MAX: i64 = 3_651;
 }
 
-/// One field with a value that is not allowed.
+/// A request field that has an invalid value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FieldViolation {
     /// The field's path in the request.
     pub field: String,
-    /// What is wrong with it.
+    /// A description of why the value is invalid.
     pub description: String,
 }
 
-/// Violations found so far.
+/// A collection of the invalid fields found while validating a request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Violations(pub Vec<FieldViolation>);
 
 impl Violations {
-    /// Notes a violation.
+    /// Records that `field` is invalid.
     pub fn add(&mut self, field: impl Into<String>, description: impl Into<String>) {
         self.0.push(FieldViolation { field: field.into(), description: description.into() });
     }
 
-    /// Notes a violation where `holds` is false. Field and description are written only then, so callers that make them up of
-    /// parts give `format_args!`.
+    /// Records a violation if `holds` is `false`. The field and description are formatted only in that case, so pass
+    /// `format_args!` instead of building a string.
     pub fn require(&mut self, holds: bool, field: impl Display, description: impl Display) {
         if !holds {
             self.add(field.to_string(), description.to_string());
         }
     }
 
-    /// The value, or `None` and a violation.
+    /// Returns the value in `result`. If it is an error, records it as a violation of `field` and returns `None`.
     pub fn take<T, E: Display>(&mut self, field: impl Display, result: Result<T, E>) -> Option<T> {
         result.map_err(|error| self.add(field.to_string(), error.to_string())).ok()
     }
 
-    /// Adds those of a part, below `field`.
+    /// Adds the violations of a nested message, prefixing their paths with `field`.
     pub fn below(&mut self, field: &str, part: Violations) {
         self.0.extend(part.0.into_iter().map(|v| FieldViolation { field: format!("{field}.{}", v.field), ..v }));
     }
 
-    /// `value` where nothing was violated.
+    /// Finishes validation, returning `value` if no violations were recorded.
     ///
     /// # Errors
-    /// All violations, where there is one.
+    /// Returns all recorded violations, if there are any.
     pub fn finish<T>(self, value: Option<T>) -> Result<T, Violations> {
         match value {
             Some(value) if self.0.is_empty() => Ok(value),
@@ -129,20 +133,20 @@ impl Violations {
         }
     }
 
-    /// A text of at most `max` characters without control characters.
+    /// Checks that `text` has at most `max` characters and no control characters, and returns it.
     pub fn text(&mut self, field: &str, text: &str, max: usize) -> Arc<str> {
         self.require(text.chars().count() <= max, field, format_args!("must have at most {max} characters"));
         self.require(!text.chars().any(char::is_control), field, "must not contain control characters");
         Arc::from(text)
     }
 
-    /// A text of at least one character.
+    /// Validates a required string like [`Self::text`], and also checks that it is not empty.
     pub fn needed_text(&mut self, field: &str, text: &str, max: usize) -> Arc<str> {
         self.require(!text.is_empty(), field, "must be set");
         self.text(field, text, max)
     }
 
-    /// A duration in milliseconds, rounded up; `None` where it is unset.
+    /// Validates a duration and converts it to milliseconds, rounding up. Returns `None` if it is unset or invalid.
     pub fn duration(&mut self, field: impl Display, duration: Option<&Duration>) -> Option<Millis> {
         let duration = duration?;
         let days = limits::DURATION_DAYS_MAX;
@@ -155,7 +159,7 @@ impl Violations {
         Some(Millis(seconds * 1_000 + nanos.div_ceil(1_000_000)))
     }
 
-    /// Labels: keys and values of the Kubernetes form.
+    /// Validates and converts labels, whose keys and values must follow the Kubernetes syntax.
     pub fn labels(&mut self, field: &str, labels: &HashMap<String, String>) -> Labels {
         self.require(labels.len() <= limits::LABELS_MAX, field, "must have at most 64 entries");
         for (key, value) in labels {
@@ -166,7 +170,8 @@ impl Violations {
         labels.iter().map(|(key, value)| (Arc::from(key.as_str()), Arc::from(value.as_str()))).collect()
     }
 
-    /// Annotations: keys as labels have them, values of any text.
+    /// Validates and converts annotations. Keys follow the label syntax, while values may be any text up to the size
+    /// limit.
     pub fn annotations(&mut self, field: &str, map: &HashMap<String, String>) -> Labels {
         self.require(map.len() <= limits::LABELS_MAX, field, "must have at most 64 entries");
         for (key, value) in map {
@@ -177,21 +182,21 @@ impl Violations {
         map.iter().map(|(key, value)| (Arc::from(key.as_str()), Arc::from(value.as_str()))).collect()
     }
 
-    /// The hash of a secret that is presented.
+    /// Checks the length of a secret and returns its SHA-256 hash.
     pub fn secret(&mut self, field: impl Display, secret: &[u8]) -> SecretHash {
         let fits = (1..=limits::SECRET_BYTES_MAX).contains(&secret.len());
         self.require(fits, field, "must have 1 to 256 bytes");
         SecretHash(Sha256::digest(secret).into())
     }
 
-    /// The size of a page.
+    /// Validates a requested page size. Zero selects the default, and larger values are capped at the maximum.
     pub fn page_size(&mut self, field: &str, size: i32) -> usize {
         self.require(size >= 0, field, "must not be negative");
         let size = if size == 0 { limits::PAGE_DEFAULT } else { size.clamp(0, limits::PAGE_MAX) };
         usize::try_from(size).unwrap_or(0)
     }
 
-    /// An etag; `None` where it is empty.
+    /// Parses an etag. Returns `None` if it is empty or invalid.
     pub fn etag(&mut self, field: &str, etag: &str) -> Option<u64> {
         if etag.is_empty() {
             return None;
@@ -200,20 +205,21 @@ impl Violations {
     }
 }
 
-/// A duration as a message has it.
+/// Converts milliseconds to a protobuf duration.
 pub fn duration(millis: Millis) -> Duration {
     let nanos = i32::try_from(millis.0 % 1_000 * 1_000_000).unwrap_or(0);
     Duration { seconds: i64::try_from(millis.0 / 1_000).unwrap_or(i64::MAX), nanos }
 }
 
-/// A point of wall time as a message has it; `None` where it is not known.
+/// Converts a wall-clock time in milliseconds to a protobuf timestamp. Returns `None` for zero, which means that the
+/// time is unknown.
 pub fn timestamp(wall_ms: u64) -> Option<Timestamp> {
     let nanos = i32::try_from(wall_ms % 1_000 * 1_000_000).unwrap_or(0);
     let seconds = i64::try_from(wall_ms / 1_000).unwrap_or(i64::MAX);
     (wall_ms > 0).then_some(Timestamp { seconds, nanos })
 }
 
-/// The word of a name in CamelCase: `LeaseExpired` is `LEASE_EXPIRED`.
+/// Converts a CamelCase name to UPPER_SNAKE_CASE, for example `LeaseExpired` to `LEASE_EXPIRED`.
 pub fn word(name: &str) -> String {
     let mut word = String::with_capacity(name.len() + 4);
     for (position, letter) in name.chars().enumerate() {
@@ -225,7 +231,7 @@ pub fn word(name: &str) -> String {
     word
 }
 
-/// Labels as a message has them.
+/// Converts labels to a protobuf string map.
 pub fn map_of(labels: &Labels) -> HashMap<String, String> {
     labels.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect()
 }

@@ -1,4 +1,4 @@
-//! What needs a person, as messages.
+//! Converts problems that need an operator's attention to their protobuf form.
 
 use remuda_registry::State;
 use remuda_registry::needs::{Detail, Need};
@@ -8,14 +8,16 @@ use super::timestamp;
 use super::worker::reason_out;
 use crate::{name, state_reasons, v1};
 
-/// What a job waits for, such as `w-1`, `gpu=h100` or `os=linux, 3 at once`; nothing where any worker will do.
+/// Describes the workers that a job is waiting for, such as `w-1`, `gpu=h100` or `os=linux, 3 at once`. Returns an
+/// empty string if any single worker will do.
 fn wanted((name, selector): &WaitKey, count: u64) -> String {
     let several = (count > 1).then(|| format!("{count} at once"));
     let parts = [name.as_deref().map(str::to_owned), Some(selector.typed()), several];
     parts.into_iter().flatten().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", ")
 }
 
-/// A need as a message has it; the state tells the time.
+/// Converts a problem that needs an operator's attention to protobuf. `state` is used to convert log time to wall-clock
+/// time.
 pub fn need_out(state: &State, need: &Need) -> v1::Need {
     let harm = u32::try_from(need.harm()).unwrap_or(u32::MAX);
     let detail = match &need.detail {

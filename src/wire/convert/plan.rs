@@ -1,4 +1,4 @@
-//! Plans, probes and receipts.
+//! Converts cleaning plans, health probes and cleaning receipts to and from protobuf.
 
 use std::sync::Arc;
 
@@ -13,30 +13,31 @@ use super::step_parameters::{self, command_in};
 use super::{Violations, duration, failure_policy, health, limits, root};
 use crate::v1;
 
-/// A step that names no timeout.
+/// The default timeout of a cleaning step.
 const STEP_TIMEOUT: Millis = Millis::secs(10);
-/// A probe that names no timeout, as Kubernetes has it.
+/// The default timeout of a probe, which matches the Kubernetes default.
 const PROBE_TIMEOUT: Millis = Millis::secs(1);
-/// The same of a plugin, as node-problem-detector has it.
+/// The default timeout of a plugin probe, which matches the default in node-problem-detector.
 const PLUGIN_TIMEOUT: Millis = Millis::secs(5);
-/// Bytes of evidence that are taken from one step or probe of a receipt.
+/// The maximum number of bytes of evidence kept for each step or probe in a receipt.
 const STEP_EVIDENCE_BYTES: usize = 1_024;
 
-/// The settings that a run has frozen, or that a lease goes by.
+/// The version of a pool's settings that applies to a cleaning run or a lease.
 #[derive(Debug, Clone, Copy)]
 pub struct FrozenPlan<'a> {
     /// The pool's settings.
     pub spec: &'a remuda_registry::pool::PoolSpec,
-    /// Their generation.
+    /// The generation (version number) of the settings.
     pub generation: u64,
 }
 
-/// Steps of a pool's settings.
+/// Validates and converts the cleaning steps in a pool's settings.
 pub(super) fn steps_in(found: &mut Violations, field: &str, steps: &[v1::Step]) -> Vec<PlanStep> {
     steps.iter().enumerate().filter_map(|(at, step)| step_in(found, &format!("{field}[{at}]"), step)).collect()
 }
 
-/// One step, whose field is `field`.
+/// Validates and converts one cleaning step, reporting violations under `field`. Returns `None` if the kind of step is
+/// unknown.
 pub(super) fn step_in(found: &mut Violations, field: &str, step: &v1::Step) -> Option<PlanStep> {
     found.require(is_name(&step.name), format_args!("{field}.name"), "must have the form [a-z][a-z0-9-]{0,30}");
     found.require(step.retries <= 10, format_args!("{field}.retries"), "must be at most 10");
@@ -67,7 +68,7 @@ pub(super) fn step_in(found: &mut Violations, field: &str, step: &v1::Step) -> O
     Some(PlanStep { name, kind, timeout, retries, from_attempt, post_condition, parameters })
 }
 
-/// Steps, probes and hooks have names of one form.
+/// Returns `true` if `name` is a valid name for a step, probe or hook: `[a-z][a-z0-9-]{0,30}`.
 fn is_name(name: &str) -> bool {
     let bytes = name.as_bytes();
     (1..=31).contains(&bytes.len())
@@ -75,7 +76,7 @@ fn is_name(name: &str) -> bool {
         && bytes.iter().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || *b == b'-')
 }
 
-/// Steps as a message has them.
+/// Converts cleaning steps to their protobuf form.
 pub(super) fn steps_out(steps: &[PlanStep]) -> Vec<v1::Step> {
     let out = |step: &PlanStep| {
         let (command, webhook, baseline) = step_parameters::parameters_out(step);
@@ -99,12 +100,12 @@ fn kind_out(kind: &StepKind) -> v1::step::Kind {
         StepKind::Reset => v1::step::Kind::Reset,
         StepKind::Baseline => v1::step::Kind::Baseline,
         StepKind::Root => v1::step::Kind::Root,
-        // No release makes these yet; an agent reports a step that it does not know as failed.
+        // No release creates this kind of step yet. An agent reports any step that it does not recognize as failed.
         StepKind::Other(_) => v1::step::Kind::Unspecified,
     }
 }
 
-/// Probes of a pool's settings.
+/// Validates and converts the health probes in a pool's settings.
 pub(super) fn probes_in(found: &mut Violations, field: &str, probes: &[v1::Probe]) -> Vec<Probe> {
     probes.iter().enumerate().filter_map(|(at, probe)| probe_in(found, &format!("{field}[{at}]"), probe)).collect()
 }
@@ -173,7 +174,7 @@ fn action_in(found: &mut Violations, field: &str, action: &v1::probe::Action) ->
     }
 }
 
-/// Probes as a message has them.
+/// Converts health probes to their protobuf form.
 pub(super) fn probes_out(probes: &[Probe]) -> Vec<v1::Probe> {
     let out = |probe: &Probe| v1::Probe {
         name: probe.name.to_string(),
@@ -213,7 +214,8 @@ fn action_out(action: &ProbeAction) -> v1::probe::Action {
     }
 }
 
-/// A frozen plan as the agent gets it that has this run: its attempt's steps, or those of them that only stop.
+/// Builds the cleaning plan that is sent to the agent for `run`. It contains the steps for the run's attempt, or only
+/// the steps that stop the job if the run is stop-only.
 pub fn plan_out(frozen: FrozenPlan<'_>, run: &Cleaning) -> v1::CleaningPlan {
     let (spec, least) = (frozen.spec, &frozen.spec.thresholds);
     let plan = spec.plan.for_attempt(run.attempt, run.cause);
@@ -235,7 +237,7 @@ pub fn plan_out(frozen: FrozenPlan<'_>, run: &Cleaning) -> v1::CleaningPlan {
     }
 }
 
-/// A receipt that an agent reports.
+/// Validates and converts a cleaning receipt reported by an agent.
 pub(super) fn receipt_in(found: &mut Violations, field: &str, receipt: &v1::CleaningReceipt) -> Receipt {
     found.require(receipt.version == 1, format_args!("{field}.version"), "must be 1");
     let most = remuda_registry::limits::PLAN_STEPS_MAX;
@@ -310,7 +312,7 @@ fn outcome_out(outcome: &StepOutcome) -> v1::step_result::Outcome {
     }
 }
 
-/// A receipt as a message has it.
+/// Converts a cleaning receipt to its protobuf form.
 pub fn receipt_out(receipt: &Receipt) -> v1::CleaningReceipt {
     let step = |step: &StepReceipt| v1::StepResult {
         name: step.name.to_string(),
@@ -333,7 +335,7 @@ pub fn receipt_out(receipt: &Receipt) -> v1::CleaningReceipt {
         version: 1,
         generation: receipt.generation,
         steps: receipt.steps.iter().map(step).collect(),
-        // None at all were measured; zeroes would say something.
+        // Omit the measurements if none were taken, because zeros would look like real values.
         measures: (receipt.measures != Measures::default()).then(|| health::measures_out(&receipt.measures)),
         probes: receipt.checks.iter().map(probe).collect(),
         took: Some(duration(receipt.took)),

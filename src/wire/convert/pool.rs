@@ -1,4 +1,4 @@
-//! Pools: settings, counts, figures.
+//! Converts pool requests, pool settings and worker counts to and from protobuf.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,13 +15,13 @@ use super::{
 };
 use crate::{mask, name, v1};
 
-/// The full name of the settings' message.
+/// The fully qualified protobuf name of the pool settings message.
 const SPEC: &str = "remuda.v1.PoolSpec";
 
-/// What a pool is made of, from CreatePool: its id, its settings, and who asks.
+/// Validates a `CreatePool` request, and returns the pool's ID, its settings and the actor who made the request.
 ///
 /// # Errors
-/// All violations.
+/// Returns a violation for every invalid field.
 pub fn create_in(request: &v1::CreatePoolRequest) -> Result<(PoolId, PoolSpec, Arc<str>), Violations> {
     let mut found = Violations::default();
     let pool = found.take("pool_id", name::pool_id(&request.pool_id));
@@ -30,10 +30,10 @@ pub fn create_in(request: &v1::CreatePoolRequest) -> Result<(PoolId, PoolSpec, A
     found.finish(pool.map(|pool| (pool, spec, actor)))
 }
 
-/// The command of DeletePool.
+/// Validates a `DeletePool` request and converts it to a registry command.
 ///
 /// # Errors
-/// All violations.
+/// Returns a violation for every invalid field.
 pub fn delete_in(request: &v1::DeletePoolRequest) -> Result<Command, Violations> {
     let mut found = Violations::default();
     let pool = found.take("name", name::pool(&request.name));
@@ -42,25 +42,27 @@ pub fn delete_in(request: &v1::DeletePoolRequest) -> Result<Command, Violations>
     found.finish(pool.map(|pool| Command::DeletePool { pool, etag, actor }))
 }
 
-/// An UpdatePool as it was sent: what makes a retry the same request, whatever the pool was meanwhile.
+/// An `UpdatePool` request before it is merged with the pool's settings. Retries are identified by this value, so they
+/// still match if the pool has changed in the meantime.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Update {
-    /// The pool.
+    /// The pool to update.
     pub pool: PoolId,
-    /// The etag that it presents.
+    /// The etag that the pool must have, if the request gave one.
     pub etag: Option<u64>,
-    /// Who asks.
+    /// The person or program that made the request.
     pub actor: Arc<str>,
-    /// Paths of the fields to take; none: all.
+    /// The paths of the fields to update. An empty set means all fields.
     pub mask: BTreeSet<String>,
-    /// The fields that it names, the others at their defaults: an encoded message.
+    /// An encoded `PoolSpec` that holds the masked fields, with all other fields at their defaults.
     fields: Vec<u8>,
 }
 
-/// The update that a request asks for.
+/// Validates an `UpdatePool` request.
 ///
 /// # Errors
-/// All violations; those of the settings only where no mask leaves the rest to the pool.
+/// Returns a violation for every invalid field. If the request has a mask and is otherwise valid, its settings are not
+/// checked until [`merged`] is called.
 pub fn update_in(request: &v1::UpdatePoolRequest) -> Result<Update, Violations> {
     let mut found = Violations::default();
     let given = request.pool.clone().unwrap_or_default();
@@ -74,7 +76,8 @@ pub fn update_in(request: &v1::UpdatePoolRequest) -> Result<Update, Violations> 
     }
     let spec = given.spec.unwrap_or_default();
     if mask.is_empty() || !found.0.is_empty() {
-        // With a mask they are judged where they are merged; but a request that fails anyway gets all at once.
+        // Masked settings are normally validated after merging. If the request is already invalid, check them now so
+        // that all problems are reported together.
         spec_in(&mut found, "pool.spec", &spec);
     }
     let fields = if mask.is_empty() {
@@ -85,10 +88,10 @@ pub fn update_in(request: &v1::UpdatePoolRequest) -> Result<Update, Violations> 
     found.finish(pool.map(|pool| Update { pool, etag, actor, mask, fields }))
 }
 
-/// The settings after UpdatePool: those of `now` with the masked fields of the request.
+/// Applies the masked fields of an `UpdatePool` request to the current settings `now`, and returns the result.
 ///
 /// # Errors
-/// All violations of the merged settings.
+/// Returns a violation for every invalid field of the merged settings.
 pub fn merged(request: &v1::UpdatePoolRequest, now: &PoolSpec) -> Result<PoolSpec, Violations> {
     let given = request.pool.clone().unwrap_or_default().spec.unwrap_or_default();
     let mask = mask_of(request);
@@ -99,15 +102,16 @@ pub fn merged(request: &v1::UpdatePoolRequest, now: &PoolSpec) -> Result<PoolSpe
         default_plan::clear_derived_settings(now, &mut shown, mask.contains("cleaning.steps"));
         let usual = if now.placement.cache_bytes.is_some() { Policy::Warm } else { Policy::default() };
         if now.placement.policy == usual {
-            // It goes on following `cache_bytes`.
+            // Leave `choice` unset, so that its default is derived from the updated `cache_bytes`.
             shown.choice = v1::Choice::Unspecified.into();
         }
         if mask.contains("root.from") && given.root.as_ref().is_none_or(|root| root.from.is_empty()) {
-            // The root's other settings go with it.
+            // Clearing `root.from` also clears the other root settings.
             shown.root = None;
         }
         if now.failure_options.never_suspend_probes && now.breaker == BreakerRules::default() {
-            // The pool has left `breaker` out. Setting one of its fields opts in to suspending probes, as in CreatePool.
+            // The pool was configured without `breaker`. Setting one of its fields opts in to suspending probes, as in
+            // `CreatePool`.
             let opts_in = |path: &String| path.starts_with("breaker.") && given.breaker.is_some();
             if mask.iter().any(opts_in) {
                 shown.breaker = None;
@@ -120,7 +124,7 @@ pub fn merged(request: &v1::UpdatePoolRequest, now: &PoolSpec) -> Result<PoolSpe
     found.finish(Some(spec))
 }
 
-/// The paths of a request's mask; none where it takes all.
+/// Returns the paths in a request's update mask. An empty set means that all fields are updated.
 fn mask_of(request: &v1::UpdatePoolRequest) -> BTreeSet<String> {
     let paths: BTreeSet<String> = request.update_mask.iter().flat_map(|mask| mask.paths.iter().cloned()).collect();
     if paths.contains("*") { BTreeSet::new() } else { paths }
@@ -189,7 +193,7 @@ fn spec_in(found: &mut Violations, field: &str, spec: &v1::PoolSpec) -> PoolSpec
     made
 }
 
-/// Where the message has what the registry calls `field`.
+/// Maps the registry's path for a setting to its path in the protobuf message.
 fn public_path(field: &str) -> &str {
     match field {
         "cleaning.stop_grace" => "lease.stop_grace",
@@ -260,7 +264,7 @@ fn maintenance_in(found: &mut Violations, given: &v1::MaintenanceSettings, rules
     set(found, "maintenance.flap_window", given.flap_window.as_ref(), &mut rules.flap_window);
 }
 
-/// Settings as a message has them, with every default written out.
+/// Converts a pool's settings to protobuf, with all defaults filled in.
 pub fn spec_out(spec: &PoolSpec) -> v1::PoolSpec {
     let choice = match spec.placement.policy {
         Policy::LeastRecentlyUsed => v1::Choice::LeastRecentlyUsed,
@@ -325,13 +329,14 @@ pub fn spec_out(spec: &PoolSpec) -> v1::PoolSpec {
     }
 }
 
-/// Counts by state, in the order of [`StateKind::ALL`](remuda_registry::worker::StateKind::ALL).
+/// Converts worker counts to protobuf. `by_state` is in the order of
+/// [`StateKind::ALL`](remuda_registry::worker::StateKind::ALL).
 pub fn counts_out(by_state: [u32; 7]) -> v1::WorkerCounts {
     let [cleaning, ready, available, busy, maintenance, lost, retired] = by_state;
     v1::WorkerCounts { cleaning, ready, available, busy, maintenance, lost, retired }
 }
 
-/// A pool as a message has it.
+/// Converts a pool to protobuf, along with its worker counts and the number of waiting acquires.
 pub fn pool_out(pool: &Pool, by_state: [u32; 7], waiting: u32) -> v1::Pool {
     v1::Pool {
         name: name::pool_name(&pool.id),

@@ -1,4 +1,4 @@
-//! Waiting acquires as messages.
+//! Converts waiting acquires to their protobuf form.
 
 use remuda_registry::queue::{Fitting, Standing};
 use remuda_registry::waiter::Waiter;
@@ -9,7 +9,8 @@ use super::sharing::{few, limit_out, why_it_waits};
 use super::{duration, map_of, timestamp};
 use crate::{name, v1};
 
-/// An acquire that waits for `count` workers, as a message has it; the state tells the time.
+/// Converts an acquire that is waiting for `count` workers to protobuf. `state` is used to convert log time to
+/// wall-clock time.
 pub fn waiter_out(
     state: &State,
     (waiter, count): (&Waiter, u32),
@@ -30,7 +31,8 @@ pub fn waiter_out(
         expires_at: timestamp(state.wall_ms(waiter.expires_at)),
         fits: fitting.map(|fitting| counts_out(fitting.workers.map(few))),
         ahead: few(standing.ahead),
-        // Nobody waits for such workers any more: it has been served meanwhile.
+        // `fitting` is `None` if no acquire is waiting for such workers any more, which means that this one has since
+        // been served.
         stuck: fitting.is_some_and(|fitting| fitting.is_stuck(count)),
         worker: named.as_ref().map(name::worker_name).unwrap_or_default(),
         count,

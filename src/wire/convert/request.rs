@@ -1,4 +1,5 @@
-//! What makes a write safe to send again: ids, windows, identity.
+//! Converts the request options that make a write safe to retry: the request ID, the retry deadline and the hash that
+//! identifies the request.
 
 use remuda_registry::{ClientId, Command, Identity, LogTime, Request, RequestId, RequestMark};
 use serde::Serialize;
@@ -7,13 +8,14 @@ use super::Violations;
 use crate::name::limits;
 use crate::v1;
 
-/// Bytes that most requests have as JSON.
+/// The initial buffer size for serializing a request as JSON. Most requests fit in it.
 const JSON_BYTES: usize = 512;
 
-/// The id of a text: `<client>/<seq>` from a library, else as it stands.
+/// Parses a request ID. IDs of the form `<client>/<seq>`, which client libraries generate, become numbered IDs. Any
+/// other ID is kept as a string.
 ///
 /// # Errors
-/// Where it is empty, too long, or not printable ASCII.
+/// Fails if `text` is empty, too long, or not printable ASCII.
 pub fn id_in(text: &str) -> Result<RequestId, String> {
     let length = limits::REQUEST_BYTES_MAX;
     if !(1..=length).contains(&text.len()) || !text.bytes().all(|b| b.is_ascii_graphic()) {
@@ -26,7 +28,7 @@ pub fn id_in(text: &str) -> Result<RequestId, String> {
     Ok(numbered.unwrap_or_else(|| RequestId::Named(text.into())))
 }
 
-/// The text of an id.
+/// Formats a request ID as a string.
 pub fn id_out(id: &RequestId) -> String {
     match id {
         RequestId::Numbered { client, seq } => format!("{client}/{seq}"),
@@ -34,10 +36,10 @@ pub fn id_out(id: &RequestId) -> String {
     }
 }
 
-/// The request of a command with its mark.
+/// Combines a command with its retry metadata to form a registry request.
 ///
 /// # Errors
-/// All violations of the command and of the request's options.
+/// Returns all violations in the command and in the request options.
 pub fn marked(
     method: &'static str,
     options: Option<&v1::RequestOptions>,
@@ -47,10 +49,11 @@ pub fn marked(
     Ok(Request { mark, command })
 }
 
-/// What a request asks for, and its mark, by which a retry is recognized.
+/// Returns the validated `effect` of a request together with its mark, the metadata that identifies retries of the
+/// request.
 ///
 /// # Errors
-/// Violations of both.
+/// Returns all violations in `effect` and in the request options.
 pub fn mark_of<T: Serialize>(
     method: &'static str,
     options: Option<&v1::RequestOptions>,
@@ -64,8 +67,11 @@ pub fn mark_of<T: Serialize>(
     found.finish(effect.map(|effect| (effect, mark)))
 }
 
-/// The mark of a request, or `None` for one that is not safe to retry. `effect` is what was asked: everything that
-/// decides the effect, as it was sent. Without it the options are only checked.
+/// Validates the request options and builds the mark that identifies retries. Returns `None` if the request has no
+/// valid ID, and so cannot be retried safely.
+///
+/// `effect` must contain everything that determines the request's effect, as the client sent it. If it is `None`, this
+/// only validates the options.
 pub fn mark_in(
     found: &mut Violations,
     field: &str,
@@ -102,7 +108,8 @@ pub fn mark_in(
     })
 }
 
-/// Hash of the method, `not_after` and what was asked.
+/// Hashes the method, retry deadline and contents of a request, so that a retry can be told apart from a reused request
+/// ID.
 fn identity(method: &str, not_after_ms: u64, effect: &impl Serialize) -> Identity {
     let mut hash = blake3::Hasher::new();
     hash.update(method.as_bytes());

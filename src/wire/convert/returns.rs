@@ -1,4 +1,4 @@
-//! Returns: their rows and runs as one message.
+//! Combines the stored record of a return and its cleaning runs into one protobuf message.
 
 use remuda_registry::event::ReturnResult;
 use remuda_registry::row::{ReturnRow, RunRow};
@@ -11,25 +11,26 @@ use super::worker::reason_out;
 use super::{duration, plan, timestamp, word};
 use crate::{name, state_reasons, v1};
 
-/// A return in all its parts.
+/// The data needed to build the protobuf message for a return.
 #[derive(Debug, Clone, Copy)]
 pub struct ReturnParts<'a> {
-    /// Its row.
+    /// The stored record of the return.
     pub row: &'a ReturnRow,
-    /// Its closed runs, oldest first.
+    /// The return's finished cleaning runs, oldest first.
     pub runs: &'a [RunRow],
-    /// The open run, while it is in progress.
+    /// The cleaning run that is in progress, if any.
     pub open: Option<&'a Cleaning>,
-    /// When the worker became Available in the entry that ended the return, if it did.
+    /// The revision and term at which the worker became Available, if that happened in the log entry that ended the
+    /// return.
     pub admitted: Option<(Revision, u64)>,
-    /// Log time now.
+    /// The current log time.
     pub now: LogTime,
 }
 
-/// The name of [`ReturnParts`] in release 0.1.0.
+/// An alias for [`ReturnParts`], kept for compatibility with release 0.1.0.
 pub type Parts<'a> = ReturnParts<'a>;
 
-/// A return as a message has it.
+/// Converts a return to its protobuf form.
 pub fn return_out(parts: ReturnParts<'_>) -> v1::Return {
     let ReturnParts { row, runs, .. } = parts;
     let end = row.end.as_ref();
@@ -72,7 +73,7 @@ fn result_out(result: &ReturnResult) -> (v1::r#return::Result, String) {
     }
 }
 
-/// What the last reported run has to say where it was not accepted.
+/// Collects the evidence for the failed steps and probes of the last cleaning run that was reported.
 fn evidence_of(runs: &[RunRow]) -> String {
     let receipt = runs.iter().rev().find_map(|run| run.report.as_ref()).map(|report| &report.receipt);
     let bad = receipt.iter().flat_map(|receipt| receipt.steps.iter().filter(|step| !step.observed));
@@ -125,7 +126,7 @@ fn steps(parts: ReturnParts<'_>) -> Vec<v1::ReturnStep> {
     steps
 }
 
-/// The step that closed a run, and a word more.
+/// Returns the name and detail of the timeline step that ends a cleaning run with this verdict.
 fn verdict_out(verdict: &Verdict) -> (&'static str, String) {
     match verdict {
         Verdict::Clean => ("REPORTED", "CLEAN".to_owned()),

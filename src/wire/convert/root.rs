@@ -1,10 +1,9 @@
-//! A pool's fresh root: its settings, which the registry keeps as the parameters of the plan's step `root`, and how a host says in
-//! that step's evidence which root it has.
+//! Converts a pool's fresh root settings to and from protobuf. The registry stores them as the parameters of the
+//! cleaning step `root`. This module also defines the markers that a host uses in that step's evidence to report which
+//! root it has.
 //!
-//! Invariants
-//! * What went in comes out again alike, with every default written out.
-//!
-//! Never here: looking at a host.
+//! # Invariants
+//! * Settings survive a round trip unchanged, except that defaults are filled in.
 
 use std::collections::BTreeMap;
 
@@ -16,31 +15,36 @@ use super::{Violations, duration, limits};
 use crate::v1;
 use crate::v1::root_settings::Network;
 
-/// The value of `from` that means the host's own system.
+/// The value of `root.from` that builds the root from the host's own system.
 pub const HOST: &str = "host";
-/// In the evidence, after the root that jobs get: it is not the one that the pool asks for, which is being made.
+/// The marker that follows the current root in a step's evidence when that root is outdated and the requested one is
+/// still being built.
 pub const MAKING: &str = "; a new one is being made";
-/// The same where that has failed. Why follows.
+/// The marker that follows the current root in a step's evidence when building the requested root has failed. The error
+/// comes after it.
 pub const FAILED: &str = "; a new one has failed: ";
 
-/// Making a template where no time is named: a download, and packages for a large build.
+/// The default timeout for building a template. It allows for a download and for installing the packages of a large
+/// build.
 const TIMEOUT: Millis = Millis::mins(30);
-/// Half of the longest cleaning run, which waits for the first template.
+/// The maximum timeout for building a template. It is half of the longest cleaning run, because a run waits for the
+/// first template.
 const TIMEOUT_MAX: Millis = Millis::hours(12);
-/// Less holds no file system: the unit was left out.
+/// The minimum size of a root's disk in bytes. A smaller value cannot hold a file system, and probably lacks a unit.
 const SIZE_MIN: u64 = 16 << 20;
-/// The largest file that ext4 holds.
+/// The maximum size of a root's disk in bytes, limited by the largest file that ext4 supports.
 const SIZE_MAX: u64 = 15 << 40;
-/// What a root has of its own, so that no folder of the host can be shown there.
+/// The directories that a root provides itself, so host directories cannot be mounted in them.
 const OWN: [&str; 4] = ["/dev", "/proc", "/sys", "/work"];
 
-/// The time for making a template.
+/// Returns the timeout for building a template, or the default if it is unset or out of range.
 pub(super) fn timeout(given: &v1::RootSettings) -> Millis {
     let named = Violations::default().duration("", given.timeout.as_ref());
     named.filter(|time| (Millis::secs(1)..=TIMEOUT_MAX).contains(time)).unwrap_or(TIMEOUT)
 }
 
-/// The parameters of step `root`; none where these settings ask for no fresh root.
+/// Validates the root settings and converts them to the parameters of the `root` step. Returns `None` if they do not
+/// ask for a fresh root.
 pub(super) fn parameters_in(found: &mut Violations, given: &v1::RootSettings) -> Option<BTreeMap<String, String>> {
     if given.from.is_empty() {
         found.require(*given == v1::RootSettings::default(), "root.from", "must be `host` or an absolute path");
@@ -81,7 +85,8 @@ pub(super) fn parameters_in(found: &mut Violations, given: &v1::RootSettings) ->
     Some(parameters)
 }
 
-/// Gives the step `root` its parameters. A plan has one such step, in every run, if and only if there are any.
+/// Stores `parameters` in the plan's `root` step. If there are parameters, the plan must have exactly one `root` step,
+/// which runs in every attempt. Otherwise it must have none.
 pub(super) fn place(found: &mut Violations, steps: &mut [PlanStep], parameters: Option<BTreeMap<String, String>>) {
     let mut roots: Vec<_> = steps.iter_mut().filter(|step| step.kind == StepKind::Root).collect();
     match (&mut roots[..], parameters) {
@@ -92,7 +97,7 @@ pub(super) fn place(found: &mut Violations, steps: &mut [PlanStep], parameters: 
     }
 }
 
-/// The settings of a plan's fresh root, as a message has them.
+/// Returns a plan's fresh root settings in protobuf form, or `None` if it does not use a fresh root.
 pub(super) fn settings_out(plan: &CleaningPlan) -> Option<v1::RootSettings> {
     let parameters = plan.root()?;
     let text = |name: &str| parameters.get(name).map_or("", String::as_str);

@@ -1,6 +1,7 @@
-//! Shared pools: their settings, the figures of `pool stats`, and the sentences that say why a job waits or got its worker.
+//! Converts the settings and `pool stats` metrics of shared pools, and explains why a job is waiting or was granted a
+//! worker.
 //!
-//! The sentences are made here so that the command line and the console say the same.
+//! The explanations are built here so that the command line and the console show the same text.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use remuda_registry::{Event, Fact, LogTime, Millis, Token, event::WaiterEnd};
 use super::{Violations, duration};
 use crate::{selector, v1};
 
-/// Teams and hosts in one answer.
+/// The maximum number of teams or hosts listed in one response.
 const LISTED_MAX: usize = 1_000;
 
 pub(super) fn settings_in(found: &mut Violations, spec: &v1::PoolSpec) -> Sharing {
@@ -24,7 +25,7 @@ pub(super) fn settings_in(found: &mut Violations, spec: &v1::PoolSpec) -> Sharin
         each: label_in(found, &format!("limits[{at}].each"), &limit.each),
         workers: limit.workers,
     };
-    // One more than there may be, for the registry to refuse.
+    // Keep one more limit than is allowed, so that the registry's validation rejects the list.
     let limits =
         spec.limits.iter().take(remuda_registry::limits::LIMITS_PER_POOL_MAX + 1).enumerate().map(limit).collect();
     let make_way = found.take("make_way", selector::parse(&spec.make_way)).filter(|jobs| !jobs.requirements.is_empty());
@@ -41,7 +42,8 @@ pub(super) fn limit_out(limit: &Limit) -> v1::Limit {
     v1::Limit { jobs: limit.jobs.typed(), each, workers: limit.workers }
 }
 
-/// The limits of a pool that apply to a job: each as the selector of the jobs that count with it, its workers, and in words.
+/// Returns the pool limits that apply to a job with these labels. Each entry has the selector for the jobs that share
+/// the limit, the maximum number of workers, and a description.
 pub fn limits_of<'a>(
     spec: &v1::PoolSpec,
     job_labels: impl IntoIterator<Item = (&'a String, &'a String)>,
@@ -55,7 +57,7 @@ pub(super) fn few(count: u64) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-/// The teams of a pool, those with the most workers first.
+/// Converts a pool's per-team statistics to protobuf, listing the teams with the most workers first.
 pub fn teams_out(teams: BTreeMap<Team, TeamFigures>, now: LogTime) -> Vec<v1::TeamStats> {
     let mut teams: Vec<_> = teams.into_iter().collect();
     teams.sort_by_key(|(_, team)| std::cmp::Reverse((team.has, team.waiting, team.had.worker_time)));
@@ -72,12 +74,12 @@ pub fn teams_out(teams: BTreeMap<Team, TeamFigures>, now: LogTime) -> Vec<v1::Te
     teams.into_iter().take(LISTED_MAX).map(message).collect()
 }
 
-/// Workers that are missing.
+/// Converts a shortage of workers that match a selector to its protobuf form.
 pub fn shortage_out((selector, workers): (Arc<Selector>, u64)) -> v1::Shortage {
     v1::Shortage { selector: selector.typed(), workers: few(workers) }
 }
 
-/// Hosts that could go.
+/// Converts the list of idle hosts, which could be shut down, to its protobuf form.
 pub fn idle_hosts_out(hosts: Vec<IdleHost>, now: LogTime) -> Vec<v1::IdleHost> {
     let message = |IdleHost { since, host, workers }| v1::IdleHost {
         host: host.to_string(),
@@ -87,7 +89,7 @@ pub fn idle_hosts_out(hosts: Vec<IdleHost>, now: LogTime) -> Vec<v1::IdleHost> {
     hosts.into_iter().take(LISTED_MAX).map(message).collect()
 }
 
-/// What the pool's settings mean for a job that waits.
+/// Explains how the pool's limits, preemption and team sharing affect a waiting job.
 pub(super) fn why_it_waits(standing: &Standing) -> String {
     if let Some(limit) = &standing.held_back_by {
         return format!("held back by a limit: {limit}");
@@ -120,7 +122,7 @@ fn has(team: &str, workers: u64) -> String {
     if workers == 0 { format!("{verb} none") } else { format!("{verb} {workers}") }
 }
 
-/// Why it was a waiter's turn.
+/// Explains why a waiting acquire was the next one to be served.
 fn why_its_turn(grounds: &Grounds) -> String {
     let turn = match &grounds.team {
         _ if grounds.makes_way => "no job that does not make way wanted the worker".to_owned(),
@@ -134,14 +136,15 @@ fn why_its_turn(grounds: &Grounds) -> String {
 
 const FIRST: &str = "it was first in line";
 
-/// How long the job with this lease waited, and why it got the worker, from the events of the entry that granted it.
+/// Returns how long the job with lease `epoch` waited and why it got its worker. `events` are the events of the log
+/// entry that granted the lease. Returns `None` if they do not include that grant.
 pub fn why_granted(events: &[Event], epoch: Token) -> Option<(Millis, String)> {
     let grant = |event: &Event| match &event.fact {
         Fact::Worker(moved) if moved.step == Some(remuda_registry::worker::Step::Acquire) => Some(moved.clone()),
         _ => None,
     };
     let at = events.iter().position(|event| grant(event).is_some_and(|moved| moved.epoch == Some(epoch)))?;
-    // The end of a waiter follows its grants, and names the first of them.
+    // A `WaiterEnded` event comes after the waiter's grants and refers to the first of them.
     let waiter = events[at..].iter().find(|event| grant(event).is_none()).and_then(|event| match &event.fact {
         Fact::WaiterEnded { end, waited, .. } => {
             end.granted().filter(|(_, first)| *first <= epoch).map(|_| (end, *waited))

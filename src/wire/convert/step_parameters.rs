@@ -1,12 +1,10 @@
-//! What a step of one kind has beside name, time and tries: commands, webhooks, rules of a comparison.
+//! Converts the parameters that are specific to one kind of cleaning step: commands, webhooks and baseline rules.
 //!
-//! The registry keeps them as a step's parameters, texts by name, and never looks into them; only agents do.
+//! The registry stores them as a map of strings and does not interpret them. Only agents do.
 //!
-//! Invariants
-//! * What went in comes out again alike.
-//! * A step has the parameters of its kind and no others.
-//!
-//! Never here: carrying a step out.
+//! # Invariants
+//! * Parameters survive a round trip unchanged.
+//! * A step has only the parameters that belong to its kind.
 
 use std::collections::BTreeMap;
 
@@ -20,19 +18,21 @@ use crate::v1;
 const COMMAND: &str = "command";
 /// The parameter that holds a webhook's URL.
 const WEBHOOK: &str = "webhook";
-/// The parameters that hold the rules of a comparison, as JSON lists.
+/// The parameters that hold the baseline step's guarded paths and allowed differences, as JSON lists.
 const GUARDED: &str = "guarded";
 const ALLOWED: &str = "allowed";
-/// The parameters that hold by how much a disk may grow, as numbers.
+/// The parameters that hold the maximum allowed growth in disk usage, as decimal numbers.
 const GROWTH_BYTES: &str = "growth_bytes";
 const GROWTH_INODES: &str = "growth_inodes";
 
-/// Bytes of a webhook's URL: what proxies and servers take without being asked.
+/// The maximum length of a webhook URL in bytes. Proxies and servers accept this length by default.
 const URL_BYTES_MAX: usize = 2_048;
-/// Bytes of one difference that is in order: longer than any that is named.
+/// The maximum length in bytes of one entry in a baseline's list of allowed differences. No reported difference is this
+/// long.
 const ALLOWED_BYTES_MAX: usize = 256;
 
-/// A step's parameters by what it does, and what must be observed after it.
+/// Validates a step's kind-specific fields, and returns its post-condition and parameters. The post-condition is
+/// `by_kind` unless the step calls a webhook.
 pub(super) fn parameters_in(
     found: &mut Violations,
     field: &str,
@@ -74,7 +74,7 @@ pub(super) fn parameters_in(
     (post_condition, parameters)
 }
 
-/// The same as a message has them.
+/// Converts a step's parameters back to their protobuf form: its command, webhook and baseline rules.
 pub(super) fn parameters_out(step: &PlanStep) -> (Vec<String>, Option<v1::Webhook>, Option<v1::BaselineRules>) {
     let list = |name: &str| step.parameters.get(name).and_then(|text| serde_json::from_str(text).ok());
     let webhook = step.parameters.get(WEBHOOK).map(|url| v1::Webhook { url: url.clone() });
@@ -88,7 +88,8 @@ pub(super) fn parameters_out(step: &PlanStep) -> (Vec<String>, Option<v1::Webhoo
     (list(COMMAND).unwrap_or_default(), webhook, rules)
 }
 
-/// A command that can be executed, as far as that can be known here.
+/// Checks that a command names a program and that its arguments are within limits. Only the agent can tell whether the
+/// program exists.
 pub(super) fn command_in(found: &mut Violations, field: &str, command: &[String]) {
     found.require(command.first().is_some_and(|program| !program.is_empty()), field, "must name a program");
     found.require(command.len() <= limits::ARGUMENTS_MAX, field, "must have at most 64 arguments");
@@ -111,7 +112,7 @@ fn url_in(found: &mut Violations, field: &str, url: &str) {
     found.require(well_formed, field, "must have the form http://host[:port][/path][?query]");
 }
 
-/// Whether a path is absolute, and has no empty parts, `.` or `..`.
+/// Returns `true` if `path` is absolute and has no empty, `.` or `..` components.
 pub(super) fn is_plain_path(path: &str) -> bool {
     path.len() <= 4_096
         && !path.contains('\0')
@@ -125,12 +126,12 @@ fn rules_in(found: &mut Violations, field: &str, rules: &v1::BaselineRules) {
     found.require(rules.guarded.iter().all(|path| is_plain_path(path)), &guarded, words);
     let allowed = format!("{field}.allowed");
     found.require(rules.allowed.len() <= limits::FOLDERS_MAX, &allowed, "must have at most 64 entries");
-    // An empty one would allow everything.
+    // An empty entry would allow every difference.
     let fits = |words: &String| !words.trim().is_empty() && words.len() <= ALLOWED_BYTES_MAX;
     found.require(rules.allowed.iter().all(fits), &allowed, "must have entries of 1 to 256 bytes");
 }
 
-/// Whether a step fails where the disk has grown.
+/// Returns `true` if the step limits how much disk usage may grow.
 pub(super) fn bounds_growth(step: &remuda_registry::plan::PlanStep) -> bool {
     [GROWTH_BYTES, GROWTH_INODES].iter().any(|name| step.parameters.contains_key(*name))
 }
@@ -145,7 +146,7 @@ mod tests {
         v1::Step { name: "s".into(), kind: kind.into(), ..Default::default() }
     }
 
-    /// The fields that are wrong, without what stands before them.
+    /// Returns the names of the step's invalid fields, without the `steps[0].` prefix.
     fn wrong(step: &v1::Step) -> Vec<String> {
         let mut found = Violations::default();
         super::super::plan::steps_in(&mut found, "steps", std::slice::from_ref(step));

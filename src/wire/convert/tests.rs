@@ -1,4 +1,4 @@
-//! Conversions: what is accepted, what is refused, and that nothing is lost on the way there and back.
+//! Tests that the conversions accept valid messages, reject invalid ones and lose nothing in a round trip.
 
 use std::collections::HashMap;
 

@@ -1,4 +1,4 @@
-//! Workers, and what operators ask of them.
+//! Converts workers, and operator requests that act on workers, to and from protobuf.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,30 +11,30 @@ use remuda_registry::{Command, LogTime, Millis, Token};
 use super::{Violations, failure_policy, limits, map_of, timestamp, word};
 use crate::{name, state_reasons, v1};
 
-/// What a worker's message needs beside its row.
+/// The data needed to build a worker's protobuf message, in addition to the worker's own record.
 #[derive(Debug, Clone, Default)]
 pub struct WorkerContext {
-    /// Its class's labels.
+    /// The worker's labels, which are stored with its class.
     pub labels: Arc<Labels>,
-    /// What its host can do.
+    /// The capabilities that the worker's host has.
     pub capabilities: Vec<String>,
-    /// What its host cannot do.
+    /// The capabilities that the worker's host lacks.
     pub missing_capabilities: Vec<String>,
-    /// Where executions are served.
+    /// The endpoint at which the worker's agent accepts commands to run.
     pub endpoint: String,
-    /// What was seen when it went to Maintenance.
+    /// The evidence that was recorded when the worker went to Maintenance.
     pub evidence: String,
-    /// Log time now, for what remains of a lease.
+    /// The current log time, used to compute the time remaining on a lease.
     pub now: LogTime,
 }
 
-/// The name of [`WorkerContext`] in release 0.1.0.
+/// An alias for [`WorkerContext`], kept for compatibility with release 0.1.0.
 pub type Beside = WorkerContext;
 
-/// The name of [`OperatorRequest`] in release 0.1.0.
+/// An alias for [`OperatorRequest`], kept for compatibility with release 0.1.0.
 pub type OrderIn<'a> = OperatorRequest<'a>;
 
-/// A state as a message has it.
+/// Converts a worker state to its protobuf form.
 pub const fn state_out(state: StateKind) -> v1::worker::State {
     match state {
         StateKind::Cleaning => v1::worker::State::Cleaning,
@@ -47,7 +47,7 @@ pub const fn state_out(state: StateKind) -> v1::worker::State {
     }
 }
 
-/// The states that a list asks for; none asks for all.
+/// Validates and converts the state filter of a list request. An empty filter matches all states.
 pub fn states_in(found: &mut Violations, field: &str, states: &[i32]) -> Vec<StateKind> {
     let mut wanted = Vec::new();
     for state in states {
@@ -63,7 +63,8 @@ fn kind_of(state: v1::worker::State) -> Option<StateKind> {
     StateKind::ALL.into_iter().find(|kind| state_out(*kind) == state)
 }
 
-/// Reason and subject of a Maintenance as words.
+/// Returns the code for a Maintenance reason and the name of the probe or step that failed. The name is empty if the
+/// reason has none.
 pub fn reason_out(reason: &MaintenanceReason) -> (String, String) {
     let subject = match reason {
         MaintenanceReason::ProbeFailed { name } | MaintenanceReason::ProbeUnknown { name } => name.to_string(),
@@ -73,12 +74,12 @@ pub fn reason_out(reason: &MaintenanceReason) -> (String, String) {
     (state_reasons::maintenance(reason).to_owned(), subject)
 }
 
-/// Why a worker is retired, as a word.
+/// Returns the code for the reason that a worker was retired.
 pub fn retired_out(reason: RetiredReason) -> String {
     state_reasons::retired(&reason).to_owned()
 }
 
-/// A worker as a message has it.
+/// Converts a worker to its protobuf form.
 pub fn worker_out(worker: &Worker, context: WorkerContext) -> v1::Worker {
     let (mut run, mut lease, mut maintenance, mut retired_reason) = (None, None, None, String::new());
     match &worker.state {
@@ -130,7 +131,7 @@ pub fn worker_out(worker: &Worker, context: WorkerContext) -> v1::Worker {
     }
 }
 
-/// How far a run is, as a word.
+/// Returns the API code for the stage that a cleaning run has reached.
 pub fn phase_out(stage: remuda_registry::worker::RunStage) -> String {
     match stage {
         remuda_registry::worker::RunStage::Assigned => "WAITING".to_owned(),
@@ -139,7 +140,8 @@ pub fn phase_out(stage: remuda_registry::worker::RunStage) -> String {
     }
 }
 
-/// Who keeps a worker from being offered.
+/// Describes the drain, cordon or pending operator action that keeps a worker from being leased. Returns `None` if
+/// there is none.
 pub fn cordon_out(worker: &Worker) -> Option<v1::Cordon> {
     let (audit, deadline) = match (&worker.drain, &worker.cordon, &worker.pending_move) {
         (Some(drain), _, _) => (&drain.audit, drain.deadline.0),
@@ -169,23 +171,23 @@ fn maintenance_out(held: &Maintenance, evidence: String) -> v1::Maintenance {
     }
 }
 
-/// What every request for an operation has.
+/// The fields that are common to all operator requests on a worker.
 #[derive(Debug, Clone, Copy)]
 pub struct OperatorRequest<'a> {
-    /// The worker's name.
+    /// The worker's resource name.
     pub name: &'a str,
-    /// Who asks.
+    /// The person or program that made the request.
     pub actor: &'a str,
-    /// Why.
+    /// The reason that the operator gave.
     pub reason: &'a str,
-    /// The etag presented.
+    /// The etag that the worker must have, or an empty string to skip the check.
     pub etag: &'a str,
 }
 
-/// The command of an operation.
+/// Validates an operator request and builds the registry command that performs `operation`.
 ///
 /// # Errors
-/// All violations.
+/// Returns a violation for every invalid field.
 pub fn operate_in(request: OperatorRequest<'_>, operation: Operation) -> Result<Command, Violations> {
     let mut found = Violations::default();
     let worker = found.take("name", name::worker(request.name));
@@ -195,15 +197,15 @@ pub fn operate_in(request: OperatorRequest<'_>, operation: Operation) -> Result<
     found.finish(worker.map(|worker| Command::Operate { worker, operation, actor, reason, etag }))
 }
 
-/// An operation that is meant for the lease with this epoch; for any, where it is zero.
+/// Restricts `operation` to the lease with this epoch. An epoch of zero leaves it unrestricted.
 pub fn of_lease(epoch: u64, operation: Operation) -> Operation {
     if epoch == 0 { operation } else { Operation::OfLease { epoch: Token(epoch), operation: Box::new(operation) } }
 }
 
-/// The command of a drain.
+/// Validates a `DrainWorker` request and converts it to a registry command.
 ///
 /// # Errors
-/// All violations.
+/// Returns a violation for every invalid field.
 pub fn drain_in(request: &v1::DrainWorkerRequest) -> Result<Command, Violations> {
     let mut found = Violations::default();
     let within = found.duration("deadline", request.deadline.as_ref()).unwrap_or(Millis(0));
@@ -228,7 +230,7 @@ pub fn drain_in(request: &v1::DrainWorkerRequest) -> Result<Command, Violations>
     }
 }
 
-/// Capabilities of a host, sorted and without doubles.
+/// Validates a host's capability names, and returns them sorted and deduplicated.
 pub(super) fn capabilities_in(found: &mut Violations, field: &str, names: &[String]) -> Vec<Arc<str>> {
     found.require(names.len() <= limits::CAPABILITIES_MAX, field, "must have at most 64 entries");
     let texts = names.iter().map(|name| (found.text(field, name, limits::TEXT_BYTES_MAX), ()));

@@ -1,4 +1,4 @@
-//! Pools' settings: read, shown, changed by a mask, and turned into plans.
+//! Tests for converting pool settings, updating them with a field mask and building cleaning plans from them.
 
 use super::*;
 
@@ -110,7 +110,7 @@ fn settings_arrive_as_they_were_meant() {
     assert_eq!(probes[0].action, Some(v1::probe::Action::Http(expected)));
 }
 
-/// A probe of each kind, with every value that it can have.
+/// Returns one probe of each kind, with every field set.
 fn probes() -> Vec<v1::Probe> {
     use v1::probe::Action;
     let host = || "h".to_owned();
@@ -132,7 +132,7 @@ fn probes() -> Vec<v1::Probe> {
     (0..).zip(actions).map(probe).collect::<Vec<_>>()
 }
 
-/// None is left out and none is at its default, so that one that is lost on either way shows.
+/// Sets every field to a non-default value, so that the test fails if either conversion drops one.
 #[test]
 fn every_setting_is_shown_as_it_was_given() {
     let hook =
@@ -171,7 +171,7 @@ fn every_setting_is_shown_as_it_was_given() {
         max_uses: 43,
         max_age: seconds(44),
         priority_max: 45,
-        // It excludes bounds of growth, and is tried below.
+        // A cache cannot be combined with disk growth limits, so it is tested separately below.
         cache_bytes: 0,
         root: None,
         share_by: "team".into(),
@@ -202,7 +202,7 @@ fn every_setting_is_shown_as_it_was_given() {
         }),
     };
     let mut shown = pool::spec_out(&create(given.clone()).unwrap());
-    // The steps follow from the other settings of cleaning. Thresholds have a test of their own.
+    // The steps are derived from the other cleaning settings, and thresholds are tested separately.
     assert_eq!(std::mem::take(&mut shown.cleaning.as_mut().unwrap().steps).len(), 10);
     assert_eq!(shown.health.take().unwrap().probes, probes());
     assert_eq!(shown, v1::PoolSpec { health: None, ..given.clone() });
@@ -244,7 +244,7 @@ fn hook(program: &str) -> Option<v1::CleaningHook> {
     Some(v1::CleaningHook { command: vec![program.into()], ..Default::default() })
 }
 
-/// A pool with these cleaning settings, beside the defaults.
+/// Creates pool settings with these cleaning settings and defaults for everything else.
 fn cleaned_by(cleaning: v1::CleaningSettings) -> Result<PoolSpec, Violations> {
     create(v1::PoolSpec { cleaning: Some(cleaning), ..Default::default() })
 }
@@ -414,7 +414,7 @@ fn a_mask_reaches_into_parts_and_keeps_their_rest() {
     let merged = pool::merged(&request, &now).unwrap();
     let mut wanted = now;
     (wanted.lease.ttl, wanted.retention.lost) = (Millis::secs(45), Millis::secs(7));
-    // Named and unset: its default.
+    // A field that is in the mask but unset in the request is reset to its default.
     wanted.maintenance.retries = PoolSpec::default().maintenance.retries;
     assert_eq!(merged, wanted);
 }

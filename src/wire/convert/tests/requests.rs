@@ -1,4 +1,4 @@
-//! Requests and reports: read, told apart, and refused with all their faults.
+//! Tests for validating and converting lease requests, agent reports and request IDs.
 
 use super::*;
 
