@@ -37,7 +37,7 @@ where
     for fields in paths.filter_map(|path| fields(&descriptor, path)) {
         copy(&from, &mut made, &fields);
     }
-    made.transcode_to().expect("a message of the descriptor is the message")
+    made.transcode_to().expect("the descriptor matches the message type")
 }
 
 /// Resolves each segment of a dotted path to its field descriptor. Returns `None` if the path is invalid.
@@ -113,7 +113,7 @@ impl ReadMask {
         let bytes = message.encode_to_vec();
         let mut kept = Vec::with_capacity(bytes.len());
         self.copy(&bytes, &mut kept);
-        M::decode(kept.as_slice()).expect("fields of a message are a message")
+        M::decode(kept.as_slice()).expect("a subset of a message's fields still decodes")
     }
 
     fn copy(&self, mut bytes: &[u8], kept: &mut Vec<u8>) {
@@ -124,7 +124,7 @@ impl ReadMask {
                     let mut part = Vec::with_capacity(body.len());
                     within.copy(body, &mut part);
                     kept.extend_from_slice(field.tag);
-                    prost::encode_length_delimiter(part.len(), kept).expect("a vector has room");
+                    prost::encode_length_delimiter(part.len(), kept).expect("writing to a Vec cannot fail");
                     kept.extend(part);
                 }
                 (Some(_), _) => kept.extend_from_slice(field.whole),

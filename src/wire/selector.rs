@@ -326,6 +326,6 @@ mod tests {
                 assert_eq!(parse(&parsed.to_string()), Ok(parsed), "{text:?}");
             }
         }
-        assert!(accepted > 100, "only {accepted} accepted: the test tries nothing");
+        assert!(accepted > 100, "only {accepted} accepted: too few valid selectors for a meaningful test");
     }
 }

@@ -77,7 +77,7 @@ impl AccessToken {
     pub fn text(&self) -> String {
         use fmt::Write as _;
         let mut text = format!("{PREFIX}{}_", self.account);
-        self.secret.iter().for_each(|byte| write!(text, "{byte:02x}").expect("a string takes all text"));
+        self.secret.iter().for_each(|byte| write!(text, "{byte:02x}").expect("writing to a String cannot fail"));
         text
     }
 

@@ -118,5 +118,5 @@ fn identity(method: &str, not_after_ms: u64, effect: &impl Serialize) -> Identit
     let mut asked = Vec::with_capacity(JSON_BYTES);
     serde_json::to_writer(&mut asked, effect).expect("requests have only fields that JSON can hold");
     hash.update(&asked);
-    Identity(*hash.finalize().as_bytes().first_chunk().expect("sixteen bytes of thirty-two"))
+    Identity(*hash.finalize().as_bytes().first_chunk().expect("a 32-byte hash has a 16-byte prefix"))
 }

@@ -97,7 +97,7 @@ fn settings_arrive_as_they_were_meant() {
     assert_eq!(
         (maintenance.retries, maintenance.probation, maintenance.flaps),
         (0, 0, 0),
-        "zero is a choice, and no default"
+        "an explicit zero must not be replaced by the default"
     );
     assert_eq!((made.breaker.share_permille, made.breaker.workers), (0, 9));
     assert_eq!((maintenance.flap_window, made.breaker.window), (Millis::mins(1), Millis::secs(10)));
