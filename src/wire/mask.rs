@@ -34,14 +34,14 @@ where
             .expect("a message decodes by its own descriptor")
     };
     let (from, mut made) = (dynamic(from), dynamic(onto));
-    for fields in paths.filter_map(|path| fields(&descriptor, path)) {
+    for fields in paths.filter_map(|path| resolve_path(&descriptor, path)) {
         copy(&from, &mut made, &fields);
     }
     made.transcode_to().expect("the descriptor matches the message type")
 }
 
 /// Resolves each segment of a dotted path to its field descriptor. Returns `None` if the path is invalid.
-fn fields(message: &MessageDescriptor, path: &str) -> Option<Vec<FieldDescriptor>> {
+fn resolve_path(message: &MessageDescriptor, path: &str) -> Option<Vec<FieldDescriptor>> {
     let (mut message, mut found) = (Some(message.clone()), Vec::new());
     for name in path.split('.') {
         let field = message.take()?.get_field_by_name(name)?;
@@ -81,7 +81,7 @@ impl ReadMask {
     pub fn new<'a>(name: &str, paths: impl IntoIterator<Item = &'a str>) -> Self {
         let message = descriptors().get_message_by_name(name);
         let mut mask = Self::default();
-        paths.into_iter().filter_map(|path| fields(message.as_ref()?, path)).for_each(|path| mask.add(&path));
+        paths.into_iter().filter_map(|path| resolve_path(message.as_ref()?, path)).for_each(|path| mask.add(&path));
         mask
     }
 

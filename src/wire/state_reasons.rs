@@ -39,7 +39,7 @@ macro_rules! state_reasons {
             const $rows: &[StateReason] =
                 &[$(StateReason { name: stringify!($name), of: $of, meaning: $meaning, remedy: $remedy }),+];
 
-            #[doc = concat!("The word ", $of, ".")]
+            #[doc = concat!("Returns the reason code for a [`", stringify!($type), "`].")]
             pub const fn $row(why: &$type) -> &'static str {
                 match why { $($type::$variant { .. } $(| $type::$same { .. })? => stringify!($name)),+ }
             }
