@@ -26,7 +26,7 @@ impl ExecutionEndpoint {
         let (address, certificate) = match text.strip_prefix("https://") {
             Some(rest) => {
                 let (address, digits) = rest.split_once("#sha256:")?;
-                (address, Some(digest(digits)?))
+                (address, Some(parse_fingerprint(digits)?))
             }
             None => (text.strip_prefix("http://")?, None),
         };
@@ -45,7 +45,7 @@ impl fmt::Display for ExecutionEndpoint {
     }
 }
 
-fn digest(digits: &str) -> Option<[u8; 32]> {
+fn parse_fingerprint(digits: &str) -> Option<[u8; 32]> {
     let value = |digit: u8| match digit {
         b'0'..=b'9' => Some(digit - b'0'),
         b'a'..=b'f' => Some(digit - b'a' + 10),
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read_and_nothing_else() {
+    fn endpoints_round_trip_and_malformed_ones_are_rejected() {
         let plain = ExecutionEndpoint { address: "[::1]:7500".to_owned(), certificate: None };
         assert_eq!(plain.to_string(), "http://[::1]:7500");
         let secure = ExecutionEndpoint { address: "h:1".to_owned(), certificate: Some([0xa5; 32]) };

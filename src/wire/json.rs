@@ -6,19 +6,19 @@ use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor};
 
 /// The descriptors of all public messages.
-static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
+static DESCRIPTOR_POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(crate::FILE_DESCRIPTOR_SET).expect("the build wrote a descriptor set that decodes")
 });
 
 /// Returns the descriptors of all public messages and services.
 pub fn descriptors() -> &'static DescriptorPool {
-    &POOL
+    &DESCRIPTOR_POOL
 }
 
 /// Converts `message` to canonical JSON. `name` is its fully qualified type name, such as `remuda.v1.Event`. Returns
 /// `None` if there is no such type.
 pub fn to_json<M: Message>(name: &str, message: &M) -> Option<serde_json::Value> {
-    let descriptor = POOL.get_message_by_name(name)?;
+    let descriptor = DESCRIPTOR_POOL.get_message_by_name(name)?;
     let dynamic = DynamicMessage::decode(descriptor, message.encode_to_vec().as_slice()).ok()?;
     serde_json::to_value(dynamic).ok()
 }
@@ -30,7 +30,7 @@ impl UnaryCall {
     /// Looks up a method by service and method name, such as `remuda.v1.PoolService` and `ListPools`. Returns `None` if
     /// the method does not exist or uses streaming.
     pub fn find(service: &str, method: &str) -> Option<Self> {
-        let service = POOL.get_service_by_name(service)?;
+        let service = DESCRIPTOR_POOL.get_service_by_name(service)?;
         let found = service.methods().find(|found| found.name() == method);
         found.filter(|found| !found.is_client_streaming() && !found.is_server_streaming()).map(Self)
     }
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_are_made_in_json() {
+    fn unary_call_converts_json_requests_and_responses() {
         let call = UnaryCall::find("remuda.v1.WorkerService", "ListWorkers").expect("there is such a call");
         let bytes =
             call.request(br#"{"parent": "pools/ci", "states": ["STATE_LOST"], "readMask": "name,lease.jobId"}"#);

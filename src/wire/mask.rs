@@ -16,7 +16,7 @@ use crate::json::descriptors;
 /// `name`.
 pub fn is_path(name: &str, path: &str) -> bool {
     let message = descriptors().get_message_by_name(name);
-    message.is_some_and(|message| fields(&message, path).is_some())
+    message.is_some_and(|message| resolve_path(&message, path).is_some())
 }
 
 /// Returns a copy of `onto` in which the fields named by `paths` are taken from `from`. A named field that is unset in
@@ -117,7 +117,7 @@ impl ReadMask {
     }
 
     fn copy(&self, mut bytes: &[u8], kept: &mut Vec<u8>) {
-        while let Some(field) = Encoded::next(&mut bytes) {
+        while let Some(field) = EncodedField::next(&mut bytes) {
             match (self.0.get(&field.number), field.body) {
                 (None, _) => {}
                 (Some(within), Some(body)) if !within.0.is_empty() => {
@@ -134,7 +134,7 @@ impl ReadMask {
 }
 
 /// One field of an encoded protobuf message.
-struct Encoded<'a> {
+struct EncodedField<'a> {
     number: u32,
     whole: &'a [u8],
     tag: &'a [u8],
@@ -142,20 +142,20 @@ struct Encoded<'a> {
     body: Option<&'a [u8]>,
 }
 
-impl<'a> Encoded<'a> {
+impl<'a> EncodedField<'a> {
     /// Reads the next field and advances `bytes` past it. Returns `None` at the end of the input or if it is malformed.
     fn next(bytes: &mut &'a [u8]) -> Option<Self> {
         let start = *bytes;
-        let key = varint(bytes)?;
+        let key = read_varint(bytes)?;
         let tag = &start[..start.len() - bytes.len()];
         let mut body = None;
         match key & 7 {
             0 => {
-                varint(bytes)?;
+                read_varint(bytes)?;
             }
             1 => *bytes = bytes.get(8..)?,
             2 => {
-                let length = usize::try_from(varint(bytes)?).ok()?;
+                let length = usize::try_from(read_varint(bytes)?).ok()?;
                 let (inner, rest) = bytes.split_at_checked(length)?;
                 (body, *bytes) = (Some(inner), rest);
             }
@@ -167,7 +167,7 @@ impl<'a> Encoded<'a> {
     }
 }
 
-fn varint(bytes: &mut &[u8]) -> Option<u64> {
+fn read_varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut value = 0;
     for shift in (0..64).step_by(7) {
         let (byte, rest) = bytes.split_first()?;
@@ -188,7 +188,7 @@ mod tests {
     const NAME: &str = "remuda.v1.PoolSpec";
 
     #[test]
-    fn paths_go_through_messages_of_ours_only() {
+    fn paths_descend_only_into_singular_remuda_messages() {
         for path in ["description", "lease", "lease.ttl", "cleaning.steps", "health.disk_free_bytes"] {
             assert!(is_path(NAME, path), "{path}");
         }
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_named_is_copied_and_what_is_unset_is_cleared() {
+    fn update_mask_copies_named_fields_and_clears_unset_ones() {
         let of = |seconds| Some(prost_types::Duration { seconds, nanos: 0 });
         let lease = |ttl, max| Some(LeaseSettings { ttl, max, stop_grace: None });
         let from = PoolSpec { max_uses: 9, lease: lease(of(1), of(2)), ..Default::default() };
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_gets_what_it_names() {
+    fn read_mask_keeps_only_named_fields() {
         let lease =
             Lease { epoch: 300, job_id: "j".into(), deadline_ms: u64::MAX, probation: true, ..Default::default() };
         let labels = [("a".to_owned(), "b".to_owned())].into();

@@ -47,18 +47,18 @@ pub enum Parent {
     Worker(WorkerId),
 }
 
-const POOL: &str = "`pools/{pool}` with an id of the form [a-z]([a-z0-9-]{0,61}[a-z0-9])?";
-const WORKER: &str = "`pools/{pool}/workers/{worker}` with ids of the form [a-z]([a-z0-9-]{0,61}[a-z0-9])?";
-const POOL_OR_WORKER: &str =
+const POOL_FORMAT: &str = "`pools/{pool}` with an id of the form [a-z]([a-z0-9-]{0,61}[a-z0-9])?";
+const WORKER_FORMAT: &str = "`pools/{pool}/workers/{worker}` with ids of the form [a-z]([a-z0-9-]{0,61}[a-z0-9])?";
+const POOL_OR_WORKER_FORMAT: &str =
     "`pools/{pool}` or `pools/{pool}/workers/{worker}` with ids of the form [a-z]([a-z0-9-]{0,61}[a-z0-9])?";
-const RETURN: &str = "`pools/{pool}/workers/{worker}/returns/{return}` with a decimal number at its end";
-const ACCOUNT: &str = "the name of an account: an id of the form [a-z]([a-z0-9-]{0,61}[a-z0-9])?, or agents/{agent}";
-const PARENT: &str = "empty, `pools/-`, `pools/{pool}` or `pools/{pool}/workers/{worker}`";
-const ID: &str = "an id of the form [a-z]([a-z0-9-]{0,61}[a-z0-9])?";
+const RETURN_FORMAT: &str = "`pools/{pool}/workers/{worker}/returns/{return}` with a decimal number at its end";
+const ACCOUNT_FORMAT: &str = "the name of an account: an id of the form [a-z]([a-z0-9-]{0,61}[a-z0-9])?, or agents/{agent}";
+const PARENT_FORMAT: &str = "empty, `pools/-`, `pools/{pool}` or `pools/{pool}/workers/{worker}`";
+const ID_FORMAT: &str = "an id of the form [a-z]([a-z0-9-]{0,61}[a-z0-9])?";
 
 fn error(text: &str, expected: &'static str) -> NameError {
-    const SHOWN: usize = 80;
-    NameError { found: text[..text.floor_char_boundary(SHOWN)].to_owned(), expected }
+    const MAX_SHOWN_BYTES: usize = 80;
+    NameError { found: text[..text.floor_char_boundary(MAX_SHOWN_BYTES)].to_owned(), expected }
 }
 
 /// Returns `true` if `text` is a valid pool or worker ID: `[a-z]([a-z0-9-]{0,61}[a-z0-9])?`.
@@ -76,7 +76,7 @@ pub fn is_id(text: &str) -> bool {
 /// # Errors
 /// Fails if `text` is not a valid ID.
 pub fn pool_id(text: &str) -> Result<PoolId, NameError> {
-    if is_id(text) { Ok(PoolId::from(text)) } else { Err(error(text, ID)) }
+    if is_id(text) { Ok(PoolId::from(text)) } else { Err(error(text, ID_FORMAT)) }
 }
 
 /// Parses an account name, which is either an ID or `agents/{agent}`.
@@ -85,7 +85,7 @@ pub fn pool_id(text: &str) -> Result<PoolId, NameError> {
 /// Fails if `text` has neither form.
 pub fn account(text: &str) -> Result<AccountId, NameError> {
     let agent = text.strip_prefix("agents/").is_some_and(|agent| crate::convert::agent::agent_in(agent).is_ok());
-    if agent || is_id(text) { Ok(AccountId::from(text)) } else { Err(error(text, ACCOUNT)) }
+    if agent || is_id(text) { Ok(AccountId::from(text)) } else { Err(error(text, ACCOUNT_FORMAT)) }
 }
 
 /// Returns `true` if `text` is a pool ID, or a prefix of one followed by `*`.
@@ -101,7 +101,7 @@ pub fn is_pool_pattern(text: &str) -> bool {
 /// Fails if `text` does not have that form.
 pub fn pool(text: &str) -> Result<PoolId, NameError> {
     let id = text.strip_prefix("pools/").filter(|id| is_id(id));
-    id.map(PoolId::from).ok_or_else(|| error(text, POOL))
+    id.map(PoolId::from).ok_or_else(|| error(text, POOL_FORMAT))
 }
 
 /// Parses a worker name of the form `pools/{pool}/workers/{worker}`.
@@ -111,7 +111,7 @@ pub fn pool(text: &str) -> Result<PoolId, NameError> {
 pub fn worker(text: &str) -> Result<WorkerId, NameError> {
     match text.strip_prefix("pools/").and_then(|ids| ids.split_once("/workers/")) {
         Some((pool, worker)) if is_id(pool) && is_id(worker) => Ok(WorkerId::new(pool, worker)),
-        _ => Err(error(text, WORKER)),
+        _ => Err(error(text, WORKER_FORMAT)),
     }
 }
 
@@ -122,7 +122,7 @@ pub fn worker(text: &str) -> Result<WorkerId, NameError> {
 /// Fails if `text` has neither form.
 pub fn pool_or_worker(text: &str) -> Result<(PoolId, Option<Arc<str>>), NameError> {
     let worker = |_| worker(text).map(|worker| (worker.pool, Some(worker.name)));
-    pool(text).map(|pool| (pool, None)).or_else(worker).map_err(|_| error(text, POOL_OR_WORKER))
+    pool(text).map(|pool| (pool, None)).or_else(worker).map_err(|_| error(text, POOL_OR_WORKER_FORMAT))
 }
 
 /// Parses `pools/{pool}/workers/{worker}/returns/{return}`, and returns the worker ID and the return ID.
@@ -130,7 +130,7 @@ pub fn pool_or_worker(text: &str) -> Result<(PoolId, Option<Arc<str>>), NameErro
 /// # Errors
 /// Fails if `text` does not have that form, or if the number has a sign or a leading zero.
 pub fn return_(text: &str) -> Result<(WorkerId, Token), NameError> {
-    let refused = || error(text, RETURN);
+    let refused = || error(text, RETURN_FORMAT);
     let (of, number) = text.rsplit_once("/returns/").ok_or_else(refused)?;
     let worker = worker(of).map_err(|_| refused())?;
     let token = number.parse::<u64>().ok().filter(|token| token.to_string() == number).ok_or_else(refused)?;
@@ -145,7 +145,7 @@ pub fn parent(text: &str) -> Result<Parent, NameError> {
     if text.is_empty() || text == "pools/-" {
         return Ok(Parent::All);
     }
-    pool(text).map(Parent::Pool).or_else(|_| worker(text).map(Parent::Worker)).map_err(|_| error(text, PARENT))
+    pool(text).map(Parent::Pool).or_else(|_| worker(text).map(Parent::Worker)).map_err(|_| error(text, PARENT_FORMAT))
 }
 
 /// Formats a pool's resource name, `pools/{pool}`.
@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_read_back_what_they_show() {
+    fn names_round_trip() {
         let id = WorkerId::new("ci", "w-1");
         assert_eq!(worker(&worker_name(&id)), Ok(id.clone()));
         assert_eq!(pool(&pool_name(&id.pool)), Ok(id.pool.clone()));
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn accounts_are_ids_or_those_of_agents() {
+    fn account_names_are_ids_or_agent_names() {
         for good in ["a", "ci-bot", "agents/agent-01"] {
             assert_eq!(account(good).map(|id| id.to_string()).as_deref(), Ok(good));
         }
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pattern_is_an_id_or_the_beginning_of_one() {
+    fn pool_pattern_is_an_id_or_a_wildcard_prefix() {
         assert!(["ci", "*", "gpu-*", "g*"].into_iter().all(is_pool_pattern));
         assert!(!["", "**", "*ci", "gpu-", "GPU*", "pools/ci", "a b*"].into_iter().any(is_pool_pattern));
     }
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_shows_a_bounded_piece_of_what_was_found() {
+    fn name_error_truncates_long_input() {
         let refused = pool(&"ä".repeat(1000)).unwrap_err();
         assert!(refused.found.len() <= 80);
     }

@@ -388,7 +388,7 @@ mod tests {
 
     /// Only transient errors, where the same call could succeed later, may suggest an automatic retry.
     #[test]
-    fn codes_agree_with_retries() {
+    fn only_transient_codes_have_a_retry_delay() {
         for reason in ALL {
             let transient = matches!(reason.code, Code::Unavailable | Code::ResourceExhausted);
             assert!(transient || reason.retry_after_ms == 0, "{}", reason.name);
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_explained_names_the_reason_and_the_remedy() {
+    fn explanation_includes_name_and_remedy() {
         for reason in ALL {
             let text = explain(reason);
             assert!(text.starts_with(reason.name) && text.contains(reason.remedy), "{text}");

@@ -84,11 +84,11 @@ pub fn parse(text: &str) -> Result<Selector, SelectorError> {
         let (found, max) = (requirements.len(), SELECTOR_REQUIREMENTS_MAX);
         return Err(SelectorError::TooBig { what: "requirements", found, max });
     }
-    let most = |r: &Requirement| match &r.condition {
+    let value_count = |r: &Requirement| match &r.condition {
         Condition::In(values) | Condition::NotIn(values) => values.len(),
         Condition::Exists | Condition::DoesNotExist => 0,
     };
-    let found = requirements.iter().map(most).max().unwrap_or(0);
+    let found = requirements.iter().map(value_count).max().unwrap_or(0);
     if found > limits::VALUES_MAX {
         return Err(SelectorError::TooBig { what: "values of one key", found, max: limits::VALUES_MAX });
     }
@@ -145,27 +145,27 @@ fn selector(input: &mut &str) -> Parsed<Vec<Requirement>> {
 }
 
 fn requirement(input: &mut &str) -> Parsed<Requirement> {
-    delimited(multispace0, cut_err(alt((absent, present))), multispace0).parse_next(input)
+    delimited(multispace0, cut_err(alt((negated_requirement, keyed_requirement))), multispace0).parse_next(input)
 }
 
-fn absent(input: &mut &str) -> Parsed<Requirement> {
+fn negated_requirement(input: &mut &str) -> Parsed<Requirement> {
     let key = preceded(('!', multispace0), cut_err(key)).parse_next(input)?;
     Ok(Requirement { key, condition: Condition::DoesNotExist })
 }
 
-fn present(input: &mut &str) -> Parsed<Requirement> {
+fn keyed_requirement(input: &mut &str) -> Parsed<Requirement> {
     let key = terminated(key, multispace0).parse_next(input)?;
-    let condition = opt(alt((compared, listed))).parse_next(input)?.unwrap_or(Condition::Exists);
+    let condition = opt(alt((equality_condition, set_condition))).parse_next(input)?.unwrap_or(Condition::Exists);
     Ok(Requirement { key, condition })
 }
 
-fn compared(input: &mut &str) -> Parsed<Condition> {
+fn equality_condition(input: &mut &str) -> Parsed<Condition> {
     let equal = alt(("==".value(true), "!=".value(false), "=".value(true))).parse_next(input)?;
     let value = preceded(multispace0, cut_err(value)).parse_next(input)?;
     Ok(condition(equal, BTreeSet::from([value])))
 }
 
-fn listed(input: &mut &str) -> Parsed<Condition> {
+fn set_condition(input: &mut &str) -> Parsed<Condition> {
     let within = terminated(alt(("notin".value(false), "in".value(true))), multispace0).parse_next(input)?;
     let open = '('.context(expected("`(` and a list of values"));
     let item = delimited(multispace0, value, multispace0);
@@ -200,7 +200,7 @@ fn value(input: &mut &str) -> Parsed<Arc<str>> {
 mod tests {
     use super::*;
 
-    fn round(text: &str) -> String {
+    fn round_trip(text: &str) -> String {
         let parsed = parse(text).unwrap_or_else(|refused| panic!("{text:?}: {refused}"));
         let shown = parsed.to_string();
         assert_eq!(parse(&shown).as_ref(), Ok(&parsed), "{text:?} shows as {shown:?}");
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn the_grammar_is_read() {
+    fn parses_valid_selectors() {
         for (text, shown) in [
             ("", ""),
             ("  ", ""),
@@ -229,12 +229,12 @@ mod tests {
             ("example.com/zone=a.b_c-d", "example.com/zone in (a.b_c-d)"),
             (" b , a=1 , b ", "a in (1),b"),
         ] {
-            assert_eq!(round(text), shown, "{text:?}");
+            assert_eq!(round_trip(text), shown, "{text:?}");
         }
     }
 
     #[test]
-    fn every_malformed_form_is_refused_with_its_place() {
+    fn syntax_errors_report_their_offset() {
         for (text, at) in [
             (",", 0),
             ("a,", 2),
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_big_is_refused() {
+    fn rejects_oversized_selectors() {
         let word = "a".repeat(limits::WORD_BYTES_MAX);
         assert!(parse(&word).is_ok());
         assert!(parse(&format!("{word}a")).is_err());

@@ -183,7 +183,7 @@ state_reasons! {
             "Look at its host. The worker is cleaned again when the agent is back."
         Overtaken OVERTAKEN "An operator's order came meanwhile, and wants another run." ""
     }
-    ORDERS then Then "of where an operator sends a worker" {
+    OPERATOR_TARGETS then Then "of where an operator sends a worker" {
         Ready READY
             "The worker is cleaned and stays cordoned."
             "Run `remuda worker uncordon` to put it back."
@@ -203,7 +203,7 @@ state_reasons! {
             "The worker was reported broken: it goes to Maintenance."
             "Examine the host, then run `remuda worker resume` or `remuda worker retire`."
     }
-    WAITS waiter_end WaiterEnd "of a waiting acquire that ended" {
+    WAITER_ENDS waiter_end WaiterEnd "of a waiting acquire that ended" {
         Granted | Served GRANTED "It got a worker." ""
         Cancelled CANCELLED "Its client stopped waiting." ""
         Dropped DROPPED "No replica confirmed for 10 seconds that its client was still waiting." ""
@@ -252,7 +252,7 @@ mod tests {
     use crate::convert::word;
 
     #[test]
-    fn names_are_the_types_words() {
+    fn codes_match_enum_variant_names() {
         for (variant, name) in VARIANTS {
             assert_eq!(word(variant), *name);
         }
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn what_keeps_a_worker_away_has_a_remedy() {
+    fn every_out_of_service_reason_has_a_remedy() {
         for why in [MAINTENANCE, GIVEN_UP, RETIRED].into_iter().flatten() {
             assert!(!why.remedy.is_empty(), "{}", why.name);
         }

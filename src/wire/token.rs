@@ -56,7 +56,7 @@ impl AccessToken {
         let parts = text.strip_prefix(PREFIX).and_then(|rest| rest.rsplit_once('_'));
         let (account, digits) = parts.ok_or(MalformedToken)?;
         let account = name::account(account).map_err(|_| MalformedToken)?;
-        Ok(Self { account, secret: bytes_of(digits).ok_or(MalformedToken)? })
+        Ok(Self { account, secret: decode_hex_secret(digits).ok_or(MalformedToken)? })
     }
 
     /// Parses the value of an `authorization` header. Returns `None` if it holds something other than a Remuda token.
@@ -104,7 +104,7 @@ impl fmt::Debug for AccessToken {
 }
 
 /// Decodes 64 hexadecimal digits into 32 bytes. Returns `None` for any other input.
-fn bytes_of(digits: &str) -> Option<[u8; 32]> {
+fn decode_hex_secret(digits: &str) -> Option<[u8; 32]> {
     if digits.len() != 64 || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
         return None;
     }
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_reads_back_what_it_shows_and_nothing_else() {
+    fn tokens_round_trip_and_malformed_ones_are_rejected() {
         for token in [
             AccessToken::new("ci-bot".into(), [7; 32]),
             AccessToken::of_agent("agent-0123", std::array::from_fn(|at| u8::try_from(at * 8).expect("below 256"))),
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_put_into_the_metadata_is_left_alone() {
+    fn ignores_foreign_authorization_headers() {
         for other in [&b"Basic dXNlcjpwYXNz"[..], b"Bearer eyJhbGciOi", b"", b"\xff"] {
             assert_eq!(AccessToken::from_header(other), Ok(None));
         }

@@ -29,7 +29,7 @@ pub fn command_out(
         kind: word(command.name()),
         request: mark.map(mark_out),
         result: Some(result),
-        ..asked_out(command)
+        ..arguments_out(command)
     }
 }
 
@@ -44,7 +44,7 @@ fn mark_out(mark: &RequestMark) -> v1::LogRequest {
 }
 
 /// Converts a command's arguments to protobuf, leaving the kind, request and result fields unset.
-fn asked_out(command: &Command) -> v1::LogCommand {
+fn arguments_out(command: &Command) -> v1::LogCommand {
     let none = v1::LogCommand::default;
     match command {
         Command::Bootstrap(group) => v1::LogCommand {
@@ -54,15 +54,15 @@ fn asked_out(command: &Command) -> v1::LogCommand {
             ..none()
         },
         Command::CreatePool { pool: id, spec, actor } => {
-            v1::LogCommand { spec: Some(pool::spec_out(spec)), actor: actor.to_string(), ..of_pool(id, None) }
+            v1::LogCommand { spec: Some(pool::spec_out(spec)), actor: actor.to_string(), ..pool_command(id, None) }
         }
         Command::UpdatePool { pool: id, spec, etag, actor } => {
-            v1::LogCommand { spec: Some(pool::spec_out(spec)), actor: actor.to_string(), ..of_pool(id, *etag) }
+            v1::LogCommand { spec: Some(pool::spec_out(spec)), actor: actor.to_string(), ..pool_command(id, *etag) }
         }
         Command::DeletePool { pool, etag, actor } => {
-            v1::LogCommand { actor: actor.to_string(), ..of_pool(pool, *etag) }
+            v1::LogCommand { actor: actor.to_string(), ..pool_command(pool, *etag) }
         }
-        Command::OpenSession(open) => open_out(open),
+        Command::OpenSession(open) => open_session_out(open),
         Command::EndSession { session } => v1::LogCommand { session: session.0, ..none() },
         Command::AcquireWorker(acquire) => acquire_out(acquire, 1),
         Command::AcquireWorkers { acquire, count } => acquire_out(acquire, *count),
@@ -80,25 +80,25 @@ fn asked_out(command: &Command) -> v1::LogCommand {
             secret_sha256: secret.0.to_vec(),
             outcome: outcome_out(*outcome).into(),
             exit_code: exit_code.map_or(0, u32::from),
-            ..of_worker(worker)
+            ..worker_command(worker)
         },
-        Command::EndLease { worker, epoch } => v1::LogCommand { epoch: epoch.0, ..of_worker(worker) },
+        Command::EndLease { worker, epoch } => v1::LogCommand { epoch: epoch.0, ..worker_command(worker) },
         Command::ReportProgress { runs } => v1::LogCommand { parts: runs.iter().map(run_out).collect(), ..none() },
         Command::CompleteCleaning { worker, run, session, receipt } => v1::LogCommand {
             run: run.0,
             session: session.0,
             receipt: Some(plan::receipt_out(&receipt.decode())),
             receipt_digest: receipt.digest().0.to_vec(),
-            ..of_worker(worker)
+            ..worker_command(worker)
         },
-        Command::EndRun { worker, run } => v1::LogCommand { run: run.0, ..of_worker(worker) },
+        Command::EndRun { worker, run } => v1::LogCommand { run: run.0, ..worker_command(worker) },
         Command::Admit { worker, token }
         | Command::BeginIdleCheck { worker, token }
         | Command::RecheckWorker { worker, token }
         | Command::RetryWorker { worker, token }
         | Command::GiveUpWorker { worker, token }
-        | Command::RemoveWorker { worker, token } => v1::LogCommand { token: token.0, ..of_worker(worker) },
-        Command::AcknowledgeRetired { worker, session } => v1::LogCommand { session: session.0, ..of_worker(worker) },
+        | Command::RemoveWorker { worker, token } => v1::LogCommand { token: token.0, ..worker_command(worker) },
+        Command::AcknowledgeRetired { worker, session } => v1::LogCommand { session: session.0, ..worker_command(worker) },
         Command::Operate { worker, operation, actor, reason, etag } => v1::LogCommand {
             actor: actor.to_string(),
             reason: reason.to_string(),
@@ -110,19 +110,19 @@ fn asked_out(command: &Command) -> v1::LogCommand {
             job_key: key.to_string(),
             actor: actor.to_string(),
             reason: reason.to_string(),
-            ..of_pool(pool, None)
+            ..pool_command(pool, None)
         },
         Command::ResumeProbe { pool, probe, actor, reason } => v1::LogCommand {
             probe: probe.to_string(),
             actor: actor.to_string(),
             reason: reason.to_string(),
-            ..of_pool(pool, None)
+            ..pool_command(pool, None)
         },
         Command::DropWaiter { waiter } | Command::ExpireWaiter { waiter } => {
             v1::LogCommand { waiter: waiter.0, ..none() }
         }
         Command::GrantOwed { pool } | Command::EmptyPool { pool } | Command::AskToMakeWay { pool } => {
-            of_pool(pool, None)
+            pool_command(pool, None)
         }
         Command::Trim { table } => v1::LogCommand { verb: word(&format!("{table:?}")), ..none() },
         Command::ReportDigest { mark, replica, digest } => {
@@ -141,7 +141,7 @@ fn asked_out(command: &Command) -> v1::LogCommand {
         Command::StopJob { job, actor, reason } => {
             let job = match job {
                 LiveJob::Waiting(waiter) => v1::LogCommand { waiter: waiter.0, ..none() },
-                LiveJob::Running(worker, epoch) => v1::LogCommand { epoch: epoch.0, ..of_worker(worker) },
+                LiveJob::Running(worker, epoch) => v1::LogCommand { epoch: epoch.0, ..worker_command(worker) },
             };
             v1::LogCommand { actor: actor.to_string(), reason: reason.to_string(), ..job }
         }
@@ -149,7 +149,7 @@ fn asked_out(command: &Command) -> v1::LogCommand {
             job_id: job.as_ref().map(ToString::to_string).unwrap_or_default(),
             epoch: epoch.0,
             secret_sha256: secret.0.to_vec(),
-            ..of_worker(worker)
+            ..worker_command(worker)
         },
         Command::VisitJob { worker, job, visitor } => v1::LogCommand {
             job_id: job.to_string(),
@@ -158,23 +158,23 @@ fn asked_out(command: &Command) -> v1::LogCommand {
             actor: visitor.actor.to_string(),
             verb: if visitor.enters { "ENTER" } else { "READ" }.to_owned(),
             account: Some(v1::Account { name: visitor.account.to_string(), ..Default::default() }),
-            ..of_worker(worker)
+            ..worker_command(worker)
         },
     }
 }
 
-fn of_pool(pool: &PoolId, etag: Option<u64>) -> v1::LogCommand {
+fn pool_command(pool: &PoolId, etag: Option<u64>) -> v1::LogCommand {
     let etag = etag.map(|etag| etag.to_string()).unwrap_or_default();
     v1::LogCommand { pool: name::pool_name(pool), etag, ..Default::default() }
 }
 
-fn of_worker(worker: &WorkerId) -> v1::LogCommand {
+fn worker_command(worker: &WorkerId) -> v1::LogCommand {
     v1::LogCommand { worker: name::worker_name(worker), ..Default::default() }
 }
 
 fn acquire_out(acquire: &AcquireWorker, count: u32) -> v1::LogCommand {
     let named = acquire.name.as_ref().map(|name| WorkerId { pool: acquire.pool.clone(), name: name.clone() });
-    let asked = v1::AcquireWorkerRequest {
+    let request = v1::AcquireWorkerRequest {
         pool: name::pool_name(&acquire.pool),
         job_id: acquire.job.to_string(),
         job_labels: map_of(&acquire.job_labels),
@@ -188,17 +188,17 @@ fn acquire_out(acquire: &AcquireWorker, count: u32) -> v1::LogCommand {
         holder: acquire.holder.to_string(),
     };
     v1::LogCommand {
-        pool: asked.pool.clone(),
+        pool: request.pool.clone(),
         worker: named.as_ref().map(name::worker_name).unwrap_or_default(),
-        job_id: asked.job_id.clone(),
-        secret_sha256: asked.secret_sha256.clone(),
+        job_id: request.job_id.clone(),
+        secret_sha256: request.secret_sha256.clone(),
         actor: acquire.holder.to_string(),
-        acquire: Some(asked),
+        acquire: Some(request),
         ..Default::default()
     }
 }
 
-fn open_out(open: &OpenSession) -> v1::LogCommand {
+fn open_session_out(open: &OpenSession) -> v1::LogCommand {
     let texts = |texts: &[std::sync::Arc<str>]| texts.iter().map(ToString::to_string).collect();
     let worker = |presence: &remuda_registry::command::WorkerPresence| v1::SessionWorker {
         name: name::worker_name(&presence.worker),
@@ -211,7 +211,7 @@ fn open_out(open: &OpenSession) -> v1::LogCommand {
         }
         .into(),
     };
-    let asked = v1::OpenSessionRequest {
+    let request = v1::OpenSessionRequest {
         agent_id: open.agent.to_string(),
         agent_key: Vec::new(),
         incarnation: open.incarnation,
@@ -223,7 +223,7 @@ fn open_out(open: &OpenSession) -> v1::LogCommand {
         workers: open.workers.iter().map(worker).collect(),
         version: open.version.to_string(),
     };
-    v1::LogCommand { secret_sha256: open.key.0.to_vec(), open: Some(asked), ..Default::default() }
+    v1::LogCommand { secret_sha256: open.key.0.to_vec(), open: Some(request), ..Default::default() }
 }
 
 fn renewal_out(renewal: &Renewal) -> v1::LogPart {
@@ -266,7 +266,7 @@ fn operation_out(operation: &Operation) -> v1::LogCommand {
 /// Converts the result of a command to its protobuf form.
 pub fn result_out(result: &Result<Outcome, Refusal>) -> v1::LogResult {
     match result {
-        Ok(outcome) => done_out(outcome),
+        Ok(outcome) => success_out(outcome),
         Err(refusal) => refused_out(refusal),
     }
 }
@@ -291,80 +291,80 @@ fn superseded_by(refusal: &Refusal) -> Option<u64> {
     }
 }
 
-fn done(kind: &str) -> v1::LogResult {
+fn result_of_kind(kind: &str) -> v1::LogResult {
     v1::LogResult { kind: kind.to_owned(), ..Default::default() }
 }
 
-fn about(kind: &str, worker: &WorkerId, token: Token) -> v1::LogResult {
-    v1::LogResult { worker: name::worker_name(worker), token: token.0, ..done(kind) }
+fn worker_result(kind: &str, worker: &WorkerId, token: Token) -> v1::LogResult {
+    v1::LogResult { worker: name::worker_name(worker), token: token.0, ..result_of_kind(kind) }
 }
 
-fn at(state: StateKind) -> String {
+fn state_name(state: StateKind) -> String {
     word(&state.to_string())
 }
 
-fn done_out(outcome: &Outcome) -> v1::LogResult {
+fn success_out(outcome: &Outcome) -> v1::LogResult {
     let none = Token(0);
     match outcome {
-        Outcome::Bootstrapped => done("BOOTSTRAPPED"),
-        Outcome::PoolSaved { generation, .. } => v1::LogResult { generation: *generation, ..done("POOL_SAVED") },
-        Outcome::PoolDeleted { .. } => done("POOL_DELETED"),
+        Outcome::Bootstrapped => result_of_kind("BOOTSTRAPPED"),
+        Outcome::PoolSaved { generation, .. } => v1::LogResult { generation: *generation, ..result_of_kind("POOL_SAVED") },
+        Outcome::PoolDeleted { .. } => result_of_kind("POOL_DELETED"),
         Outcome::SessionOpened(opened) => v1::LogResult {
             token: opened.session.0,
             parts: opened.workers.iter().map(registration_out).collect(),
-            ..done("SESSION_OPENED")
+            ..result_of_kind("SESSION_OPENED")
         },
-        Outcome::SessionEnded { session } => v1::LogResult { token: session.0, ..done("SESSION_ENDED") },
+        Outcome::SessionEnded { session } => v1::LogResult { token: session.0, ..result_of_kind("SESSION_ENDED") },
         Outcome::Granted(grant) => grant_out(grant),
         Outcome::Queued { waiter, expires_at } => {
-            v1::LogResult { token: waiter.0, deadline_ms: expires_at.0, ..done("QUEUED") }
+            v1::LogResult { token: waiter.0, deadline_ms: expires_at.0, ..result_of_kind("QUEUED") }
         }
         Outcome::AcquireCancelled { was } => cancelled_out(was),
         Outcome::Renewed { results } => {
             let part = |result: &Result<remuda_registry::outcome::GrantedRenewal, Refusal>| match result {
                 Ok(lease) => {
-                    v1::LogResult { deadline_ms: lease.deadline.0, ..about("RENEWED", &lease.worker, lease.epoch) }
+                    v1::LogResult { deadline_ms: lease.deadline.0, ..worker_result("RENEWED", &lease.worker, lease.epoch) }
                 }
                 Err(refusal) => refused_out(refusal),
             };
-            v1::LogResult { parts: results.iter().map(part).collect(), ..done("RENEWED") }
+            v1::LogResult { parts: results.iter().map(part).collect(), ..result_of_kind("RENEWED") }
         }
-        Outcome::ReturnBegun { worker, return_id } => about("RETURN_BEGUN", worker, *return_id),
+        Outcome::ReturnBegun { worker, return_id } => worker_result("RETURN_BEGUN", worker, *return_id),
         Outcome::LeaseEnded { worker, epoch, cause } => {
-            v1::LogResult { cause: word(&cause.to_string()), ..about("LEASE_ENDED", worker, *epoch) }
+            v1::LogResult { cause: word(&cause.to_string()), ..worker_result("LEASE_ENDED", worker, *epoch) }
         }
         Outcome::ProgressNoted { results } => {
             let part = |result: &Result<remuda_registry::outcome::RunStatus, Refusal>| match result {
-                Ok(run) => v1::LogResult { deadline_ms: run.deadline.0, ..about("NOTED", &run.worker, run.run) },
+                Ok(run) => v1::LogResult { deadline_ms: run.deadline.0, ..worker_result("NOTED", &run.worker, run.run) },
                 Err(refusal) => refused_out(refusal),
             };
-            v1::LogResult { parts: results.iter().map(part).collect(), ..done("PROGRESS_NOTED") }
+            v1::LogResult { parts: results.iter().map(part).collect(), ..result_of_kind("PROGRESS_NOTED") }
         }
         Outcome::CleaningCompleted { worker, run, verdict, to } => {
-            v1::LogResult { verdict: verdict_out(verdict), state: at(*to), ..about("CLEANING_COMPLETED", worker, *run) }
+            v1::LogResult { verdict: verdict_out(verdict), state: state_name(*to), ..worker_result("CLEANING_COMPLETED", worker, *run) }
         }
-        Outcome::Moved { worker, to } => v1::LogResult { state: at(*to), ..about("MOVED", worker, none) },
+        Outcome::Moved { worker, to } => v1::LogResult { state: state_name(*to), ..worker_result("MOVED", worker, none) },
         Outcome::Operated { worker, generation, state } => {
-            v1::LogResult { generation: *generation, state: at(*state), ..about("OPERATED", worker, none) }
+            v1::LogResult { generation: *generation, state: state_name(*state), ..worker_result("OPERATED", worker, none) }
         }
-        Outcome::JobKeyUnfenced { .. } => done("JOB_KEY_UNFENCED"),
-        Outcome::ProbeResumed { .. } => done("PROBE_RESUMED"),
-        Outcome::WorkerRemoved { worker } => about("WORKER_REMOVED", worker, none),
-        Outcome::RetiredAcknowledged { worker } => about("RETIRED_ACKNOWLEDGED", worker, none),
-        Outcome::WaiterEnded { waiter } => v1::LogResult { token: waiter.0, ..done("WAITER_ENDED") },
-        Outcome::AskedToMakeWay { waiters } => v1::LogResult { count: *waiters, ..done("ASKED_TO_MAKE_WAY") },
-        Outcome::GrantsMade { granted, more } => v1::LogResult { count: *granted, more: *more, ..done("GRANTS_MADE") },
-        Outcome::Trimmed { rows } => v1::LogResult { count: *rows, ..done("TRIMMED") },
-        Outcome::DigestNoted => done("DIGEST_NOTED"),
-        Outcome::Ticked => done("TICKED"),
-        Outcome::FeatureLevelRaised { level } => v1::LogResult { count: *level, ..done("FEATURE_LEVEL_RAISED") },
+        Outcome::JobKeyUnfenced { .. } => result_of_kind("JOB_KEY_UNFENCED"),
+        Outcome::ProbeResumed { .. } => result_of_kind("PROBE_RESUMED"),
+        Outcome::WorkerRemoved { worker } => worker_result("WORKER_REMOVED", worker, none),
+        Outcome::RetiredAcknowledged { worker } => worker_result("RETIRED_ACKNOWLEDGED", worker, none),
+        Outcome::WaiterEnded { waiter } => v1::LogResult { token: waiter.0, ..result_of_kind("WAITER_ENDED") },
+        Outcome::AskedToMakeWay { waiters } => v1::LogResult { count: *waiters, ..result_of_kind("ASKED_TO_MAKE_WAY") },
+        Outcome::GrantsMade { granted, more } => v1::LogResult { count: *granted, more: *more, ..result_of_kind("GRANTS_MADE") },
+        Outcome::Trimmed { rows } => v1::LogResult { count: *rows, ..result_of_kind("TRIMMED") },
+        Outcome::DigestNoted => result_of_kind("DIGEST_NOTED"),
+        Outcome::Ticked => result_of_kind("TICKED"),
+        Outcome::FeatureLevelRaised { level } => v1::LogResult { count: *level, ..result_of_kind("FEATURE_LEVEL_RAISED") },
         Outcome::GrantedAll(grants) => {
-            v1::LogResult { parts: grants.iter().map(grant_out).collect(), ..done("GRANTED_ALL") }
+            v1::LogResult { parts: grants.iter().map(grant_out).collect(), ..result_of_kind("GRANTED_ALL") }
         }
-        Outcome::AccountMade { .. } => done("ACCOUNT_MADE"),
-        Outcome::AccountRemoved { .. } => done("ACCOUNT_REMOVED"),
-        Outcome::JobVisited { worker, epoch } => about("JOB_VISITED", worker, *epoch),
-        Outcome::JobDescribed { worker, epoch } => about("JOB_DESCRIBED", worker, *epoch),
+        Outcome::AccountMade { .. } => result_of_kind("ACCOUNT_MADE"),
+        Outcome::AccountRemoved { .. } => result_of_kind("ACCOUNT_REMOVED"),
+        Outcome::JobVisited { worker, epoch } => worker_result("JOB_VISITED", worker, *epoch),
+        Outcome::JobDescribed { worker, epoch } => worker_result("JOB_DESCRIBED", worker, *epoch),
     }
 }
 
@@ -372,16 +372,16 @@ fn grant_out(grant: &Grant) -> v1::LogResult {
     v1::LogResult {
         deadline_ms: grant.deadline.0,
         unclaimed: grant.unclaimed,
-        ..about("GRANTED", &grant.worker, grant.epoch)
+        ..worker_result("GRANTED", &grant.worker, grant.epoch)
     }
 }
 
 fn cancelled_out(was: &PriorState) -> v1::LogResult {
     let kind = "ACQUIRE_CANCELLED";
     let result = match was {
-        PriorState::Unseen | PriorState::Waiting | PriorState::Over => done(kind),
-        PriorState::Unclaimed { worker } => about(kind, worker, Token(0)),
-        PriorState::Held { worker, epoch } => about(kind, worker, *epoch),
+        PriorState::Unseen | PriorState::Waiting | PriorState::Over => result_of_kind(kind),
+        PriorState::Unclaimed { worker } => worker_result(kind, worker, Token(0)),
+        PriorState::Held { worker, epoch } => worker_result(kind, worker, *epoch),
     };
     v1::LogResult { cause: met_out(was).to_owned(), ..result }
 }
@@ -389,7 +389,7 @@ fn cancelled_out(was: &PriorState) -> v1::LogResult {
 fn registration_out(registration: &Registration) -> v1::LogResult {
     let worker = name::worker_name(&registration.worker);
     match &registration.result {
-        Ok(state) => v1::LogResult { worker, state: at(*state), ..done("REGISTERED") },
+        Ok(state) => v1::LogResult { worker, state: state_name(*state), ..result_of_kind("REGISTERED") },
         Err(refusal) => v1::LogResult { worker, ..refused_out(refusal) },
     }
 }

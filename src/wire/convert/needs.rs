@@ -10,7 +10,7 @@ use crate::{name, state_reasons, v1};
 
 /// Describes the workers that a job is waiting for, such as `w-1`, `gpu=h100` or `os=linux, 3 at once`. Returns an
 /// empty string if any single worker will do.
-fn wanted((name, selector): &WaitKey, count: u64) -> String {
+fn describe_wanted_workers((name, selector): &WaitKey, count: u64) -> String {
     let several = (count > 1).then(|| format!("{count} at once"));
     let parts = [name.as_deref().map(str::to_owned), Some(selector.typed()), several];
     parts.into_iter().flatten().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", ")
@@ -22,7 +22,7 @@ pub fn need_out(state: &State, need: &Need) -> v1::Need {
     let harm = u32::try_from(need.harm()).unwrap_or(u32::MAX);
     let detail = match &need.detail {
         Detail::Nothing => String::new(),
-        Detail::Wanted(key, count) => wanted(key, *count),
+        Detail::Wanted(key, count) => describe_wanted_workers(key, *count),
         Detail::Reason(reason) => {
             let (reason, subject) = reason_out(reason);
             if subject.is_empty() { reason } else { format!("{reason} {subject}") }
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_need_is_told_whole() {
+    fn converts_every_field_of_a_need() {
         let need = Need {
             kind: NeedKind::WorkersOutOfService,
             pool: PoolId::from("ci"),
@@ -76,12 +76,12 @@ mod tests {
     }
 
     #[test]
-    fn what_a_job_waits_for_is_told_in_a_line() {
+    fn describes_wanted_workers_in_one_line() {
         let key = |name: Option<&str>, selector: &str| {
             (name.map(Arc::from), Arc::new(crate::selector::parse(selector).expect("a selector")))
         };
-        assert_eq!(wanted(&key(None, "os=linux"), 3), "os=linux, 3 at once");
-        assert_eq!(wanted(&key(Some("w-1"), ""), 1), "w-1");
-        assert_eq!(wanted(&key(None, ""), 1), "");
+        assert_eq!(describe_wanted_workers(&key(None, "os=linux"), 3), "os=linux, 3 at once");
+        assert_eq!(describe_wanted_workers(&key(Some("w-1"), ""), 1), "w-1");
+        assert_eq!(describe_wanted_workers(&key(None, ""), 1), "");
     }
 }

@@ -14,11 +14,11 @@ use super::{Violations, duration, failure_policy, health, limits, root};
 use crate::v1;
 
 /// The default timeout of a cleaning step.
-const STEP_TIMEOUT: Millis = Millis::secs(10);
+const DEFAULT_STEP_TIMEOUT: Millis = Millis::secs(10);
 /// The default timeout of a probe, which matches the Kubernetes default.
-const PROBE_TIMEOUT: Millis = Millis::secs(1);
+const DEFAULT_PROBE_TIMEOUT: Millis = Millis::secs(1);
 /// The default timeout of a plugin probe, which matches the default in node-problem-detector.
-const PLUGIN_TIMEOUT: Millis = Millis::secs(5);
+const DEFAULT_PLUGIN_TIMEOUT: Millis = Millis::secs(5);
 /// The maximum number of bytes of evidence kept for each step or probe in a receipt.
 const STEP_EVIDENCE_BYTES: usize = 1_024;
 
@@ -39,11 +39,11 @@ pub(super) fn steps_in(found: &mut Violations, field: &str, steps: &[v1::Step]) 
 /// Validates and converts one cleaning step, reporting violations under `field`. Returns `None` if the kind of step is
 /// unknown.
 pub(super) fn step_in(found: &mut Violations, field: &str, step: &v1::Step) -> Option<PlanStep> {
-    found.require(is_name(&step.name), format_args!("{field}.name"), "must have the form [a-z][a-z0-9-]{0,30}");
+    found.require(is_valid_name(&step.name), format_args!("{field}.name"), "must have the form [a-z][a-z0-9-]{0,30}");
     found.require(step.retries <= 10, format_args!("{field}.retries"), "must be at most 10");
-    let latest = remuda_registry::pool::bounds::CLEANING_ATTEMPTS_MAX;
-    found.require(step.from_attempt <= latest, format_args!("{field}.from_attempt"), "must be at most 100");
-    let timeout = found.duration(format_args!("{field}.timeout"), step.timeout.as_ref()).unwrap_or(STEP_TIMEOUT);
+    let max_attempt = remuda_registry::pool::bounds::CLEANING_ATTEMPTS_MAX;
+    found.require(step.from_attempt <= max_attempt, format_args!("{field}.from_attempt"), "must be at most 100");
+    let timeout = found.duration(format_args!("{field}.timeout"), step.timeout.as_ref()).unwrap_or(DEFAULT_STEP_TIMEOUT);
     found.require(timeout > Millis(0), format_args!("{field}.timeout"), "must be above zero");
     let (kind, post_condition) = match step.kind() {
         v1::step::Kind::Stop => (StepKind::Stop, PostCondition::NoProcesses),
@@ -69,7 +69,7 @@ pub(super) fn step_in(found: &mut Violations, field: &str, step: &v1::Step) -> O
 }
 
 /// Returns `true` if `name` is a valid name for a step, probe or hook: `[a-z][a-z0-9-]{0,30}`.
-fn is_name(name: &str) -> bool {
+fn is_valid_name(name: &str) -> bool {
     let bytes = name.as_bytes();
     (1..=31).contains(&bytes.len())
         && bytes[0].is_ascii_lowercase()
@@ -111,7 +111,7 @@ pub(super) fn probes_in(found: &mut Violations, field: &str, probes: &[v1::Probe
 }
 
 fn probe_in(found: &mut Violations, field: &str, probe: &v1::Probe) -> Option<Probe> {
-    found.require(is_name(&probe.name), format_args!("{field}.name"), "must have the form [a-z][a-z0-9-]{0,30}");
+    found.require(is_valid_name(&probe.name), format_args!("{field}.name"), "must have the form [a-z][a-z0-9-]{0,30}");
     let mut time = |name: &str, value: &Option<prost_types::Duration>, default: Millis| {
         let found_or_default = found.duration(format_args!("{field}.{name}"), value.as_ref()).unwrap_or(default);
         let fits = found_or_default <= Millis::mins(10);
@@ -121,7 +121,7 @@ fn probe_in(found: &mut Violations, field: &str, probe: &v1::Probe) -> Option<Pr
     let initial_delay = time("initial_delay", &probe.initial_delay, Millis(0));
     let period = time("period", &probe.period, Millis::secs(10));
     let is_plugin = matches!(&probe.action, Some(v1::probe::Action::Exec(exec)) if exec.plugin);
-    let timeout = time("timeout", &probe.timeout, if is_plugin { PLUGIN_TIMEOUT } else { PROBE_TIMEOUT });
+    let timeout = time("timeout", &probe.timeout, if is_plugin { DEFAULT_PLUGIN_TIMEOUT } else { DEFAULT_PROBE_TIMEOUT });
     found.require(timeout > Millis(0), format_args!("{field}.timeout"), "must be above zero");
     for (name, threshold) in
         [("success_threshold", probe.success_threshold), ("failure_threshold", probe.failure_threshold)]
@@ -217,7 +217,7 @@ fn action_out(action: &ProbeAction) -> v1::probe::Action {
 /// Builds the cleaning plan that is sent to the agent for `run`. It contains the steps for the run's attempt, or only
 /// the steps that stop the job if the run is stop-only.
 pub fn plan_out(frozen: FrozenPlan<'_>, run: &Cleaning) -> v1::CleaningPlan {
-    let (spec, least) = (frozen.spec, &frozen.spec.thresholds);
+    let (spec, thresholds) = (frozen.spec, &frozen.spec.thresholds);
     let plan = spec.plan.for_attempt(run.attempt, run.cause);
     let plan = if run.stop_only.is_some() { plan.stop_only() } else { plan };
     v1::CleaningPlan {
@@ -231,9 +231,9 @@ pub fn plan_out(frozen: FrozenPlan<'_>, run: &Cleaning) -> v1::CleaningPlan {
         check_timeout: Some(duration(plan.check_timeout)),
         root: root::settings_out(&plan),
         cache_bytes: spec.placement.cache_bytes.unwrap_or(0),
-        disk_free_bytes: least.disk_free_bytes_min.unwrap_or(0),
-        disk_free_permille: least.disk_free_permille_min.unwrap_or(0),
-        inodes_free_permille: least.inodes_free_permille_min.unwrap_or(0),
+        disk_free_bytes: thresholds.disk_free_bytes_min.unwrap_or(0),
+        disk_free_permille: thresholds.disk_free_permille_min.unwrap_or(0),
+        inodes_free_permille: thresholds.inodes_free_permille_min.unwrap_or(0),
     }
 }
 
@@ -251,7 +251,7 @@ pub(super) fn receipt_in(found: &mut Violations, field: &str, receipt: &v1::Clea
     let mut steps = Vec::with_capacity(receipt.steps.len());
     for (at, step) in receipt.steps.iter().enumerate() {
         found.require(
-            is_name(&step.name),
+            is_valid_name(&step.name),
             format_args!("{field}.steps[{at}].name"),
             "must have the form [a-z][a-z0-9-]{0,30}",
         );
@@ -270,7 +270,7 @@ pub(super) fn receipt_in(found: &mut Violations, field: &str, receipt: &v1::Clea
     let mut checks = Vec::with_capacity(receipt.probes.len());
     for (at, probe) in receipt.probes.iter().enumerate() {
         found.require(
-            is_name(&probe.name),
+            is_valid_name(&probe.name),
             format_args!("{field}.probes[{at}].name"),
             "must have the form [a-z][a-z0-9-]{0,30}",
         );

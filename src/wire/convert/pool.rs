@@ -16,7 +16,7 @@ use super::{
 use crate::{mask, name, v1};
 
 /// The fully qualified protobuf name of the pool settings message.
-const SPEC: &str = "remuda.v1.PoolSpec";
+const POOL_SPEC_MESSAGE: &str = "remuda.v1.PoolSpec";
 
 /// Validates a `CreatePool` request, and returns the pool's ID, its settings and the actor who made the request.
 ///
@@ -71,7 +71,7 @@ pub fn update_in(request: &v1::UpdatePoolRequest) -> Result<Update, Violations> 
     let actor = found.text("actor", &request.actor, limits::ACTOR_MAX);
     let mask = mask_of(request);
     for path in &mask {
-        let known = mask::is_path(SPEC, path);
+        let known = mask::is_path(POOL_SPEC_MESSAGE, path);
         found.require(known, "update_mask", format_args!("{path:?} is not a field of `spec` or of a message in it"));
     }
     let spec = given.spec.unwrap_or_default();
@@ -83,7 +83,7 @@ pub fn update_in(request: &v1::UpdatePoolRequest) -> Result<Update, Violations> 
     let fields = if mask.is_empty() {
         spec.encode_to_vec()
     } else {
-        mask::copied(SPEC, &spec, &v1::PoolSpec::default(), mask.iter()).encode_to_vec()
+        mask::copied(POOL_SPEC_MESSAGE, &spec, &v1::PoolSpec::default(), mask.iter()).encode_to_vec()
     };
     found.finish(pool.map(|pool| Update { pool, etag, actor, mask, fields }))
 }
@@ -100,8 +100,8 @@ pub fn merged(request: &v1::UpdatePoolRequest, now: &PoolSpec) -> Result<PoolSpe
     } else {
         let mut shown = spec_out(now);
         default_plan::clear_derived_settings(now, &mut shown, mask.contains("cleaning.steps"));
-        let usual = if now.placement.cache_bytes.is_some() { Policy::Warm } else { Policy::default() };
-        if now.placement.policy == usual {
+        let default_policy = if now.placement.cache_bytes.is_some() { Policy::Warm } else { Policy::default() };
+        if now.placement.policy == default_policy {
             // Leave `choice` unset, so that its default is derived from the updated `cache_bytes`.
             shown.choice = v1::Choice::Unspecified.into();
         }
@@ -117,7 +117,7 @@ pub fn merged(request: &v1::UpdatePoolRequest, now: &PoolSpec) -> Result<PoolSpe
                 shown.breaker = None;
             }
         }
-        mask::copied(SPEC, &given, &shown, mask.iter())
+        mask::copied(POOL_SPEC_MESSAGE, &given, &shown, mask.iter())
     };
     let mut found = Violations::default();
     let spec = spec_in(&mut found, "pool.spec", &merged);
@@ -147,14 +147,14 @@ fn spec_in(found: &mut Violations, field: &str, spec: &v1::PoolSpec) -> PoolSpec
     }
     made.placement.sharing = sharing::settings_in(&mut part, spec);
     made.priority_max = spec.priority_max;
-    set(&mut part, "ready_max_age", spec.ready_max_age.as_ref(), &mut made.ready_max_age);
+    set_duration(&mut part, "ready_max_age", spec.ready_max_age.as_ref(), &mut made.ready_max_age);
     made.idle_check = part.duration("idle_check", spec.idle_check.as_ref());
     made.reuse.max_uses = Some(spec.max_uses).filter(|uses| *uses > 0);
     made.reuse.max_age = part.duration("max_age", spec.max_age.as_ref());
     if let Some(lease) = &spec.lease {
-        set(&mut part, "lease.ttl", lease.ttl.as_ref(), &mut made.lease.ttl);
-        set(&mut part, "lease.max", lease.max.as_ref(), &mut made.lease.max);
-        set(&mut part, "lease.stop_grace", lease.stop_grace.as_ref(), &mut made.cleaning.stop_grace);
+        set_duration(&mut part, "lease.ttl", lease.ttl.as_ref(), &mut made.lease.ttl);
+        set_duration(&mut part, "lease.max", lease.max.as_ref(), &mut made.lease.max);
+        set_duration(&mut part, "lease.stop_grace", lease.stop_grace.as_ref(), &mut made.cleaning.stop_grace);
     }
     let parameters = spec.root.as_ref().and_then(|given| root::parameters_in(&mut part, given));
     let fresh = spec.root.as_ref().filter(|_| parameters.is_some());
@@ -163,7 +163,7 @@ fn spec_in(found: &mut Violations, field: &str, spec: &v1::PoolSpec) -> PoolSpec
     if spec.cache_bytes > 0 && fresh.is_some_and(|root| root.size_bytes > 0) {
         part.add("root.size_bytes", "cannot be combined with `cache_bytes`: caches lie outside of a lease's own disk");
     }
-    if spec.cache_bytes > 0 && made.plan.steps.iter().any(step_parameters::bounds_growth) {
+    if spec.cache_bytes > 0 && made.plan.steps.iter().any(step_parameters::limits_disk_growth) {
         part.add("cache_bytes", "makes the disk grow, so it cannot be combined with `growth_bytes` or `growth_inodes`");
     }
     health::health_in(&mut part, spec.health.as_ref().unwrap_or(&v1::HealthSettings::default()), &mut made);
@@ -171,21 +171,21 @@ fn spec_in(found: &mut Violations, field: &str, spec: &v1::PoolSpec) -> PoolSpec
         maintenance_in(&mut part, given, &mut made.maintenance);
     }
     if let Some(kept) = &spec.retention {
-        set(&mut part, "retention.lost", kept.lost.as_ref(), &mut made.retention.lost);
-        set(&mut part, "retention.retired", kept.retired.as_ref(), &mut made.retention.retired);
-        set(&mut part, "retention.hold_max_age", kept.hold_max_age.as_ref(), &mut made.retention.hold_max_age);
+        set_duration(&mut part, "retention.lost", kept.lost.as_ref(), &mut made.retention.lost);
+        set_duration(&mut part, "retention.retired", kept.retired.as_ref(), &mut made.retention.retired);
+        set_duration(&mut part, "retention.hold_max_age", kept.hold_max_age.as_ref(), &mut made.retention.hold_max_age);
     }
     made.faults = failure_policy::faults_in(&mut part, spec.faults.as_ref());
     made.failure_options = failure_policy::options_in(spec);
     if let Some(breaker) = &spec.breaker {
         made.breaker.share_permille = breaker.share_permille.unwrap_or(made.breaker.share_permille);
         made.breaker.workers = breaker.workers.unwrap_or(made.breaker.workers);
-        set(&mut part, "breaker.window", breaker.window.as_ref(), &mut made.breaker.window);
+        set_duration(&mut part, "breaker.window", breaker.window.as_ref(), &mut made.breaker.window);
     }
-    let named: BTreeSet<String> = part.0.iter().map(|violation| violation.field.clone()).collect();
+    let reported_fields: BTreeSet<String> = part.0.iter().map(|violation| violation.field.clone()).collect();
     for violation in made.violations() {
         let path = public_path(&violation.field);
-        if !named.contains(path) {
+        if !reported_fields.contains(path) {
             part.add(path, violation.why);
         }
     }
@@ -208,9 +208,9 @@ fn public_path(field: &str) -> &str {
     }
 }
 
-fn set(found: &mut Violations, field: &str, given: Option<&prost_types::Duration>, place: &mut Millis) {
+fn set_duration(found: &mut Violations, field: &str, given: Option<&prost_types::Duration>, target: &mut Millis) {
     if let Some(millis) = found.duration(field, given) {
-        *place = millis;
+        *target = millis;
     }
 }
 
@@ -221,20 +221,20 @@ fn cleaning_in(
     made: &mut PoolSpec,
 ) {
     let rules = &mut made.cleaning;
-    set(found, "cleaning.start_within", cleaning.start_within.as_ref(), &mut rules.start_within);
-    set(found, "cleaning.queue_max", cleaning.queue_max.as_ref(), &mut rules.queue_max);
-    set(found, "cleaning.timeout", cleaning.timeout.as_ref(), &mut rules.timeout);
-    set(found, "cleaning.backoff", cleaning.backoff.as_ref(), &mut rules.backoff);
-    set(found, "cleaning.backoff_max", cleaning.backoff_max.as_ref(), &mut rules.backoff_max);
+    set_duration(found, "cleaning.start_within", cleaning.start_within.as_ref(), &mut rules.start_within);
+    set_duration(found, "cleaning.queue_max", cleaning.queue_max.as_ref(), &mut rules.queue_max);
+    set_duration(found, "cleaning.timeout", cleaning.timeout.as_ref(), &mut rules.timeout);
+    set_duration(found, "cleaning.backoff", cleaning.backoff.as_ref(), &mut rules.backoff);
+    set_duration(found, "cleaning.backoff_max", cleaning.backoff_max.as_ref(), &mut rules.backoff_max);
     if cleaning.backoff_max.is_none() {
         rules.backoff_max = rules.backoff_max.max(rules.backoff);
     }
     if cleaning.attempts > 0 {
         rules.attempts = cleaning.attempts;
     }
-    let named = default_plan::steps_in(found, cleaning, root, rules.timeout);
+    let default_steps = default_plan::steps_in(found, cleaning, root, rules.timeout);
     if cleaning.steps.is_empty() {
-        made.plan.steps = named;
+        made.plan.steps = default_steps;
         if cleaning.timeout.is_none() {
             rules.timeout = default_plan::timeout(&made.plan);
         }
@@ -245,7 +245,7 @@ fn cleaning_in(
             ("cleaning.reset", cleaning.reset.is_some()),
             ("cleaning.baseline", cleaning.baseline.is_some()),
         ];
-        for (field, _) in fields.iter().filter(|(_, given)| *given && made.plan.steps != named) {
+        for (field, _) in fields.iter().filter(|(_, given)| *given && made.plan.steps != default_steps) {
             found.add(*field, "changes the default plan, so it cannot be combined with `steps`");
         }
     }
@@ -253,15 +253,15 @@ fn cleaning_in(
 }
 
 fn maintenance_in(found: &mut Violations, given: &v1::MaintenanceSettings, rules: &mut MaintenanceRules) {
-    set(found, "maintenance.retry_after", given.retry_after.as_ref(), &mut rules.retry_after);
-    set(found, "maintenance.retry_after_max", given.retry_after_max.as_ref(), &mut rules.retry_after_max);
+    set_duration(found, "maintenance.retry_after", given.retry_after.as_ref(), &mut rules.retry_after);
+    set_duration(found, "maintenance.retry_after_max", given.retry_after_max.as_ref(), &mut rules.retry_after_max);
     if given.retry_after_max.is_none() {
         rules.retry_after_max = rules.retry_after_max.max(rules.retry_after);
     }
     rules.retries = given.retries.unwrap_or(rules.retries);
     rules.probation = given.probation.unwrap_or(rules.probation);
     rules.flaps = given.flaps.unwrap_or(rules.flaps);
-    set(found, "maintenance.flap_window", given.flap_window.as_ref(), &mut rules.flap_window);
+    set_duration(found, "maintenance.flap_window", given.flap_window.as_ref(), &mut rules.flap_window);
 }
 
 /// Converts a pool's settings to protobuf, with all defaults filled in.
@@ -273,7 +273,7 @@ pub fn spec_out(spec: &PoolSpec) -> v1::PoolSpec {
         Policy::Warm => v1::Choice::Warm,
     };
     let rules = &spec.cleaning;
-    let named = default_plan::settings_out(spec).unwrap_or_default();
+    let plan_settings = default_plan::settings_out(spec).unwrap_or_default();
     v1::PoolSpec {
         description: spec.description.clone(),
         choice: choice.into(),
@@ -291,9 +291,9 @@ pub fn spec_out(spec: &PoolSpec) -> v1::PoolSpec {
             backoff_max: Some(duration(rules.backoff_max)),
             steps: plan::steps_out(&spec.plan.steps),
             folders: spec.plan.folders.clone(),
-            hooks: named.hooks,
-            reset: named.reset,
-            baseline: named.baseline,
+            hooks: plan_settings.hooks,
+            reset: plan_settings.reset,
+            baseline: plan_settings.baseline,
         }),
         health: Some(health::health_out(spec)),
         ready_max_age: Some(duration(spec.ready_max_age)),

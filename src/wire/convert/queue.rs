@@ -5,7 +5,7 @@ use remuda_registry::waiter::Waiter;
 use remuda_registry::{State, WorkerId};
 
 use super::pool::counts_out;
-use super::sharing::{few, limit_out, why_it_waits};
+use super::sharing::{saturating_u32, limit_out, explain_wait};
 use super::{duration, map_of, timestamp};
 use crate::{name, v1};
 
@@ -22,15 +22,15 @@ pub fn waiter_out(
     v1::Waiter {
         pool: name::pool_name(&waiter.pool),
         waiter: waiter.id.0,
-        place: few(standing.place),
+        place: saturating_u32(standing.place),
         job_id: waiter.job.to_string(),
         job_labels: map_of(&waiter.job_labels),
         selector: waiter.key.1.typed(),
         priority: waiter.priority(),
         queued_at: timestamp(state.wall_ms(waiter.queued_at)),
         expires_at: timestamp(state.wall_ms(waiter.expires_at)),
-        fits: fitting.map(|fitting| counts_out(fitting.workers.map(few))),
-        ahead: few(standing.ahead),
+        fits: fitting.map(|fitting| counts_out(fitting.workers.map(saturating_u32))),
+        ahead: saturating_u32(standing.ahead),
         // `fitting` is `None` if no acquire is waiting for such workers any more, which means that this one has since
         // been served.
         stuck: fitting.is_some_and(|fitting| fitting.is_stuck(count)),
@@ -38,13 +38,13 @@ pub fn waiter_out(
         count,
         holder: waiter.holder.to_string(),
         team: team.map(|team| team.team.to_string()).unwrap_or_default(),
-        team_has: team.map_or(0, |team| few(team.has)),
+        team_has: team.map_or(0, |team| saturating_u32(team.has)),
         expected_wait: standing.expected.map(duration),
         held_back_by: standing
             .held_back_by
             .as_ref()
             .map(|it| v1::Limit { jobs: it.jobs().typed(), ..limit_out(&it.limit) }),
         makes_way: standing.makes_way,
-        reason: why_it_waits(standing),
+        reason: explain_wait(standing),
     }
 }

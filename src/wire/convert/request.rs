@@ -9,7 +9,7 @@ use crate::name::limits;
 use crate::v1;
 
 /// The initial buffer size for serializing a request as JSON. Most requests fit in it.
-const JSON_BYTES: usize = 512;
+const JSON_BUFFER_BYTES: usize = 512;
 
 /// Parses a request ID. IDs of the form `<client>/<seq>`, which client libraries generate, become numbered IDs. Any
 /// other ID is kept as a string.
@@ -81,8 +81,8 @@ pub fn mark_in(
 ) -> Option<RequestMark> {
     let options = options?;
     if options.request_id.is_empty() {
-        let bare = options.not_after_ms == 0 && options.answered_below == 0;
-        found.require(bare, format_args!("{field}.request_id"), "must be set if not_after_ms or answered_below is set");
+        let has_no_retry_options = options.not_after_ms == 0 && options.answered_below == 0;
+        found.require(has_no_retry_options, format_args!("{field}.request_id"), "must be set if not_after_ms or answered_below is set");
         return None;
     }
     let id = found.take(format_args!("{field}.request_id"), id_in(&options.request_id));
@@ -96,8 +96,8 @@ pub fn mark_in(
         "is allowed only with a request_id of the form client/sequence",
     );
     if let RequestId::Numbered { seq, .. } = &id {
-        let kept = options.answered_below <= *seq;
-        found.require(kept, format_args!("{field}.answered_below"), "must not be above the sequence of this request");
+        let is_not_yet_confirmed = options.answered_below <= *seq;
+        found.require(is_not_yet_confirmed, format_args!("{field}.answered_below"), "must not be above the sequence of this request");
     }
     Some(RequestMark {
         id,
@@ -115,8 +115,8 @@ fn identity(method: &str, not_after_ms: u64, effect: &impl Serialize) -> Identit
     hash.update(method.as_bytes());
     hash.update(&[0]);
     hash.update(&not_after_ms.to_be_bytes());
-    let mut asked = Vec::with_capacity(JSON_BYTES);
-    serde_json::to_writer(&mut asked, effect).expect("requests have only fields that JSON can hold");
-    hash.update(&asked);
+    let mut json = Vec::with_capacity(JSON_BUFFER_BYTES);
+    serde_json::to_writer(&mut json, effect).expect("requests have only fields that JSON can hold");
+    hash.update(&json);
     Identity(*hash.finalize().as_bytes().first_chunk().expect("a 32-byte hash has a 16-byte prefix"))
 }

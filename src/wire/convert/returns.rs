@@ -38,7 +38,7 @@ pub fn return_out(parts: ReturnParts<'_>) -> v1::Return {
         end.map_or((v1::r#return::Result::Unspecified, String::new()), |end| result_out(&end.result));
     let reported = runs.iter().rev().find_map(|run| run.report.as_ref());
     let until = end.map_or(parts.now, |end| end.ended.at);
-    let evidence = if result == v1::r#return::Result::Maintenance { evidence_of(runs) } else { String::new() };
+    let evidence = if result == v1::r#return::Result::Maintenance { failure_evidence(runs) } else { String::new() };
     v1::Return {
         name: name::return_name(&row.worker, row.return_id),
         worker: name::worker_name(&row.worker),
@@ -74,11 +74,11 @@ fn result_out(result: &ReturnResult) -> (v1::r#return::Result, String) {
 }
 
 /// Collects the evidence for the failed steps and probes of the last cleaning run that was reported.
-fn evidence_of(runs: &[RunRow]) -> String {
+fn failure_evidence(runs: &[RunRow]) -> String {
     let receipt = runs.iter().rev().find_map(|run| run.report.as_ref()).map(|report| &report.receipt);
-    let bad = receipt.iter().flat_map(|receipt| receipt.steps.iter().filter(|step| !step.observed));
+    let failed_steps = receipt.iter().flat_map(|receipt| receipt.steps.iter().filter(|step| !step.observed));
     let checks = receipt.iter().flat_map(|receipt| receipt.checks.iter().filter(|check| !check.passed()));
-    let lines = bad.map(|step| state_reasons::with(&step.name, &step.evidence.0));
+    let lines = failed_steps.map(|step| state_reasons::with(&step.name, &step.evidence.0));
     let lines = lines.chain(checks.map(|check| state_reasons::with(&check.name, &check.evidence.0)));
     remuda_registry::plan::Evidence::new(lines.collect::<Vec<_>>().join("\n")).0
 }

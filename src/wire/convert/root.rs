@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use remuda_registry::Millis;
 use remuda_registry::plan::{CleaningPlan, PlanStep, StepKind};
 
-use super::step_parameters::{command_in, is_plain_path, list_in};
+use super::step_parameters::{command_in, is_normalized_absolute_path, to_json_list};
 use super::{Violations, duration, limits};
 use crate::v1;
 use crate::v1::root_settings::Network;
@@ -26,7 +26,7 @@ pub const FAILED: &str = "; a new one has failed: ";
 
 /// The default timeout for building a template. It allows for a download and for installing the packages of a large
 /// build.
-const TIMEOUT: Millis = Millis::mins(30);
+const DEFAULT_TIMEOUT: Millis = Millis::mins(30);
 /// The maximum timeout for building a template. It is half of the longest cleaning run, because a run waits for the
 /// first template.
 const TIMEOUT_MAX: Millis = Millis::hours(12);
@@ -35,12 +35,12 @@ const SIZE_MIN: u64 = 16 << 20;
 /// The maximum size of a root's disk in bytes, limited by the largest file that ext4 supports.
 const SIZE_MAX: u64 = 15 << 40;
 /// The directories that a root provides itself, so host directories cannot be mounted in them.
-const OWN: [&str; 4] = ["/dev", "/proc", "/sys", "/work"];
+const RESERVED_DIRECTORIES: [&str; 4] = ["/dev", "/proc", "/sys", "/work"];
 
 /// Returns the timeout for building a template, or the default if it is unset or out of range.
 pub(super) fn timeout(given: &v1::RootSettings) -> Millis {
-    let named = Violations::default().duration("", given.timeout.as_ref());
-    named.filter(|time| (Millis::secs(1)..=TIMEOUT_MAX).contains(time)).unwrap_or(TIMEOUT)
+    let requested = Violations::default().duration("", given.timeout.as_ref());
+    requested.filter(|time| (Millis::secs(1)..=TIMEOUT_MAX).contains(time)).unwrap_or(DEFAULT_TIMEOUT)
 }
 
 /// Validates the root settings and converts them to the parameters of the `root` step. Returns `None` if they do not
@@ -51,35 +51,35 @@ pub(super) fn parameters_in(found: &mut Violations, given: &v1::RootSettings) ->
         return None;
     }
     let is_host = given.from == HOST;
-    let words = match given.from.as_str() {
+    let message = match given.from.as_str() {
         "/" => "must not be /, which has the host's secrets: `host` is what every user may read of it",
         _ => {
             "must be `host`, or an absolute path without empty parts, `.` or `..`; `fetch` gets an image from a registry"
         }
     };
-    found.require(is_host || is_plain_path(&given.from), "root.from", words);
+    found.require(is_host || is_normalized_absolute_path(&given.from), "root.from", message);
     found.require(!is_host || given.fetch.is_empty(), "root.fetch", "needs a path in `from`");
     let mut parameters = BTreeMap::from([("from".to_owned(), given.from.clone())]);
     for (name, command) in [("fetch", &given.fetch), ("prepare", &given.prepare), ("start", &given.start)] {
         if !command.is_empty() {
             command_in(found, &format!("root.{name}"), command);
-            parameters.insert(name.to_owned(), list_in(command));
+            parameters.insert(name.to_owned(), to_json_list(command));
         }
     }
     found.require(given.show.len() <= limits::FOLDERS_MAX, "root.show", "must have at most 64 entries");
-    let words = "must have absolute paths without empty parts, `.` or `..`";
-    found.require(given.show.iter().all(|path| is_plain_path(path)), "root.show", words);
-    let is_own = |path: &String| OWN.iter().any(|own| std::path::Path::new(path).starts_with(own));
-    found.require(!given.show.iter().any(is_own), "root.show", "must have nothing in /dev, /proc, /sys or /work");
-    parameters.insert("show".to_owned(), list_in(&given.show));
+    let message = "must have absolute paths without empty parts, `.` or `..`";
+    found.require(given.show.iter().all(|path| is_normalized_absolute_path(path)), "root.show", message);
+    let is_reserved = |path: &String| RESERVED_DIRECTORIES.iter().any(|reserved| std::path::Path::new(path).starts_with(reserved));
+    found.require(!given.show.iter().any(is_reserved), "root.show", "must have nothing in /dev, /proc, /sys or /work");
+    parameters.insert("show".to_owned(), to_json_list(&given.show));
     let network = Network::try_from(given.network);
     found.require(network.is_ok(), "root.network", "must be a network that this version knows");
     parameters.insert("network".to_owned(), if network == Ok(Network::Host) { "host" } else { "own" }.to_owned());
     let fits = given.size_bytes == 0 || (SIZE_MIN..=SIZE_MAX).contains(&given.size_bytes);
     found.require(fits, "root.size_bytes", "must be from 16 MiB to 15 TiB");
     parameters.insert("size_bytes".to_owned(), given.size_bytes.to_string());
-    let named = found.duration("root.timeout", given.timeout.as_ref());
-    found.require(named.is_none_or(|time| time == timeout(given)), "root.timeout", "must be from 1 s to 12 h");
+    let requested = found.duration("root.timeout", given.timeout.as_ref());
+    found.require(requested.is_none_or(|time| time == timeout(given)), "root.timeout", "must be from 1 s to 12 h");
     parameters.insert("timeout_ms".to_owned(), timeout(given).0.to_string());
     parameters.insert("on_demand".to_owned(), given.on_demand.to_string());
     Some(parameters)
@@ -87,7 +87,7 @@ pub(super) fn parameters_in(found: &mut Violations, given: &v1::RootSettings) ->
 
 /// Stores `parameters` in the plan's `root` step. If there are parameters, the plan must have exactly one `root` step,
 /// which runs in every attempt. Otherwise it must have none.
-pub(super) fn place(found: &mut Violations, steps: &mut [PlanStep], parameters: Option<BTreeMap<String, String>>) {
+pub(super) fn set_step_parameters(found: &mut Violations, steps: &mut [PlanStep], parameters: Option<BTreeMap<String, String>>) {
     let mut roots: Vec<_> = steps.iter_mut().filter(|step| step.kind == StepKind::Root).collect();
     match (&mut roots[..], parameters) {
         ([], None) => {}
@@ -110,7 +110,7 @@ pub(super) fn settings_out(plan: &CleaningPlan) -> Option<v1::RootSettings> {
         show: list("show"),
         network: if text("network") == "host" { Network::Host } else { Network::Own }.into(),
         size_bytes: text("size_bytes").parse().unwrap_or(0),
-        timeout: Some(duration(text("timeout_ms").parse().map_or(TIMEOUT, Millis))),
+        timeout: Some(duration(text("timeout_ms").parse().map_or(DEFAULT_TIMEOUT, Millis))),
         on_demand: text("on_demand") == "true",
     })
 }

@@ -53,7 +53,7 @@ pub fn limits_of<'a>(
     limits.iter().map(|it| (it.jobs().typed(), it.limit.workers, it.to_string())).collect()
 }
 
-pub(super) fn few(count: u64) -> u32 {
+pub(super) fn saturating_u32(count: u64) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
@@ -63,9 +63,9 @@ pub fn teams_out(teams: BTreeMap<Team, TeamFigures>, now: LogTime) -> Vec<v1::Te
     teams.sort_by_key(|(_, team)| std::cmp::Reverse((team.has, team.waiting, team.had.worker_time)));
     let message = |(name, team): (Team, TeamFigures)| v1::TeamStats {
         team: name.to_string(),
-        workers: few(team.has),
-        workers_making_way: few(team.yielding),
-        waiting: few(team.waiting),
+        workers: saturating_u32(team.has),
+        workers_making_way: saturating_u32(team.yielding),
+        waiting: saturating_u32(team.waiting),
         longest_wait: team.waits_since.map(|since| duration(now.since(since))),
         leases: team.had.leases,
         worker_time: Some(duration(team.had.worker_time)),
@@ -76,30 +76,30 @@ pub fn teams_out(teams: BTreeMap<Team, TeamFigures>, now: LogTime) -> Vec<v1::Te
 
 /// Converts a shortage of workers that match a selector to its protobuf form.
 pub fn shortage_out((selector, workers): (Arc<Selector>, u64)) -> v1::Shortage {
-    v1::Shortage { selector: selector.typed(), workers: few(workers) }
+    v1::Shortage { selector: selector.typed(), workers: saturating_u32(workers) }
 }
 
 /// Converts the list of idle hosts, which could be shut down, to its protobuf form.
 pub fn idle_hosts_out(hosts: Vec<IdleHost>, now: LogTime) -> Vec<v1::IdleHost> {
     let message = |IdleHost { since, host, workers }| v1::IdleHost {
         host: host.to_string(),
-        workers: few(workers),
+        workers: saturating_u32(workers),
         idle_for: Some(duration(now.since(since))),
     };
     hosts.into_iter().take(LISTED_MAX).map(message).collect()
 }
 
 /// Explains how the pool's limits, preemption and team sharing affect a waiting job.
-pub(super) fn why_it_waits(standing: &Standing) -> String {
+pub(super) fn explain_wait(standing: &Standing) -> String {
     if let Some(limit) = &standing.held_back_by {
         return format!("held back by a limit: {limit}");
     }
     if standing.makes_way {
         return "it makes way, so it gets only a worker that no other job wants".to_owned();
     }
-    let way = standing.gets_way.then(|| "a job that makes way is stopped for it, unless another ends first".to_owned());
+    let preemption_note = standing.gets_way.then(|| "a job that makes way is stopped for it, unless another ends first".to_owned());
     let turn = standing.team.as_ref().map(|team| {
-        let own = format!("{} {}", named(&team.own.team), has(&team.own.team, team.own.has));
+        let own = format!("{} {}", describe_team(&team.own.team), has(&team.own.team, team.own.has));
         let other = |Rival { team, has: workers, jobs }: &Rival| match &**team {
             "" => format!("{jobs} without a team"),
             team => format!("{jobs} of team {team} ({})", has(team, *workers)),
@@ -110,10 +110,10 @@ pub(super) fn why_it_waits(standing: &Standing) -> String {
         first.extend((team.own.jobs > 0).then(|| format!("{} of its own that came earlier", team.own.jobs)));
         if first.is_empty() { format!("{own} and is next") } else { format!("{own}; first go {}", first.join(", ")) }
     });
-    turn.into_iter().chain(way).collect::<Vec<_>>().join("; ")
+    turn.into_iter().chain(preemption_note).collect::<Vec<_>>().join("; ")
 }
 
-fn named(team: &str) -> String {
+fn describe_team(team: &str) -> String {
     if team.is_empty() { "jobs without a team".to_owned() } else { format!("team {team}") }
 }
 
@@ -123,18 +123,18 @@ fn has(team: &str, workers: u64) -> String {
 }
 
 /// Explains why a waiting acquire was the next one to be served.
-fn why_its_turn(grounds: &Grounds) -> String {
+fn explain_grant(grounds: &Grounds) -> String {
     let turn = match &grounds.team {
         _ if grounds.makes_way => "no job that does not make way wanted the worker".to_owned(),
-        Some(team) if grounds.late => format!("{} had got no worker for longer than lease.max", named(team)),
-        Some(team) => format!("{} had {}, and no team that waited had fewer", named(team), grounds.has),
-        None => FIRST.to_owned(),
+        Some(team) if grounds.late => format!("{} had got no worker for longer than lease.max", describe_team(team)),
+        Some(team) => format!("{} had {}, and no team that waited had fewer", describe_team(team), grounds.has),
+        None => FIRST_IN_LINE.to_owned(),
     };
     let limit = grounds.filled.iter().map(|limit| format!("it took the last room in a limit: {limit}"));
     [turn].into_iter().chain(limit).collect::<Vec<_>>().join("; ")
 }
 
-const FIRST: &str = "it was first in line";
+const FIRST_IN_LINE: &str = "it was first in line";
 
 /// Returns how long the job with lease `epoch` waited and why it got its worker. `events` are the events of the log
 /// entry that granted the lease. Returns `None` if they do not include that grant.
@@ -152,8 +152,8 @@ pub fn why_granted(events: &[Event], epoch: Token) -> Option<(Millis, String)> {
         _ => None,
     });
     let (waited, why) = match waiter {
-        Some((WaiterEnd::Served { grounds, .. }, waited)) => (waited, why_its_turn(grounds)),
-        Some((_, waited)) => (waited, FIRST.to_owned()),
+        Some((WaiterEnd::Served { grounds, .. }, waited)) => (waited, explain_grant(grounds)),
+        Some((_, waited)) => (waited, FIRST_IN_LINE.to_owned()),
         None => (Millis(0), "the worker was free".to_owned()),
     };
     let is_warm = grant(&events[at])?.because.as_deref() == Some(WARM);

@@ -41,32 +41,32 @@ pub(super) fn parameters_in(
     by_kind: PostCondition,
 ) -> (PostCondition, BTreeMap<String, String>) {
     let is = |wanted: &[StepKind]| wanted.contains(kind);
-    let (commands, resets, compares) =
+    let (takes_command, is_reset, is_baseline) =
         (is(&[StepKind::Hook, StepKind::Reset]), is(&[StepKind::Reset]), is(&[StepKind::Baseline]));
     let mut parameters = BTreeMap::new();
     let mut post_condition = by_kind;
-    found.require(resets || step.webhook.is_none(), format_args!("{field}.webhook"), "is allowed only with KIND_RESET");
+    found.require(is_reset || step.webhook.is_none(), format_args!("{field}.webhook"), "is allowed only with KIND_RESET");
     found.require(
-        compares || step.baseline.is_none(),
+        is_baseline || step.baseline.is_none(),
         format_args!("{field}.baseline"),
         "is allowed only with KIND_BASELINE",
     );
-    if let (true, Some(webhook)) = (resets, &step.webhook) {
+    if let (true, Some(webhook)) = (is_reset, &step.webhook) {
         url_in(found, &format!("{field}.webhook.url"), &webhook.url);
         found.require(step.command.is_empty(), format_args!("{field}.command"), "must be empty if a webhook is set");
         parameters.insert(WEBHOOK.to_owned(), webhook.url.clone());
         post_condition = PostCondition::Accepted;
-    } else if commands {
+    } else if takes_command {
         command_in(found, &format!("{field}.command"), &step.command);
-        parameters.insert(COMMAND.to_owned(), list_in(&step.command));
+        parameters.insert(COMMAND.to_owned(), to_json_list(&step.command));
     } else {
-        let words = "is allowed only with KIND_HOOK and KIND_RESET";
-        found.require(step.command.is_empty(), format_args!("{field}.command"), words);
+        let message = "is allowed only with KIND_HOOK and KIND_RESET";
+        found.require(step.command.is_empty(), format_args!("{field}.command"), message);
     }
-    if let (true, Some(rules)) = (compares, &step.baseline) {
+    if let (true, Some(rules)) = (is_baseline, &step.baseline) {
         rules_in(found, &format!("{field}.baseline"), rules);
-        parameters.insert(GUARDED.to_owned(), list_in(&rules.guarded));
-        parameters.insert(ALLOWED.to_owned(), list_in(&rules.allowed));
+        parameters.insert(GUARDED.to_owned(), to_json_list(&rules.guarded));
+        parameters.insert(ALLOWED.to_owned(), to_json_list(&rules.allowed));
         for (name, growth) in [(GROWTH_BYTES, rules.growth_bytes), (GROWTH_INODES, rules.growth_inodes)] {
             parameters.extend(growth.map(|growth| (name.to_owned(), growth.to_string())));
         }
@@ -97,7 +97,7 @@ pub(super) fn command_in(found: &mut Violations, field: &str, command: &[String]
     found.require(command.iter().all(fits), field, "must have arguments of at most 4096 bytes without NUL");
 }
 
-pub(super) fn list_in(list: &[String]) -> String {
+pub(super) fn to_json_list(list: &[String]) -> String {
     serde_json::Value::from(list.to_vec()).to_string()
 }
 
@@ -113,7 +113,7 @@ fn url_in(found: &mut Violations, field: &str, url: &str) {
 }
 
 /// Returns `true` if `path` is absolute and has no empty, `.` or `..` components.
-pub(super) fn is_plain_path(path: &str) -> bool {
+pub(super) fn is_normalized_absolute_path(path: &str) -> bool {
     path.len() <= 4_096
         && !path.contains('\0')
         && path.strip_prefix('/').is_some_and(|rest| rest.split('/').all(|part| !matches!(part, "" | "." | "..")))
@@ -123,7 +123,7 @@ fn rules_in(found: &mut Violations, field: &str, rules: &v1::BaselineRules) {
     let guarded = format!("{field}.guarded");
     found.require(rules.guarded.len() <= limits::FOLDERS_MAX, &guarded, "must have at most 64 entries");
     let words = "must have absolute paths without empty parts, `.` or `..`";
-    found.require(rules.guarded.iter().all(|path| is_plain_path(path)), &guarded, words);
+    found.require(rules.guarded.iter().all(|path| is_normalized_absolute_path(path)), &guarded, words);
     let allowed = format!("{field}.allowed");
     found.require(rules.allowed.len() <= limits::FOLDERS_MAX, &allowed, "must have at most 64 entries");
     // An empty entry would allow every difference.
@@ -132,7 +132,7 @@ fn rules_in(found: &mut Violations, field: &str, rules: &v1::BaselineRules) {
 }
 
 /// Returns `true` if the step limits how much disk usage may grow.
-pub(super) fn bounds_growth(step: &remuda_registry::plan::PlanStep) -> bool {
+pub(super) fn limits_disk_growth(step: &remuda_registry::plan::PlanStep) -> bool {
     [GROWTH_BYTES, GROWTH_INODES].iter().any(|name| step.parameters.contains_key(*name))
 }
 
@@ -147,23 +147,23 @@ mod tests {
     }
 
     /// Returns the names of the step's invalid fields, without the `steps[0].` prefix.
-    fn wrong(step: &v1::Step) -> Vec<String> {
+    fn invalid_fields(step: &v1::Step) -> Vec<String> {
         let mut found = Violations::default();
         super::super::plan::steps_in(&mut found, "steps", std::slice::from_ref(step));
         found.0.into_iter().map(|violation| violation.field.replace("steps[0].", "")).collect()
     }
 
-    fn hooked(url: &str) -> v1::Step {
+    fn webhook_step(url: &str) -> v1::Step {
         v1::Step { webhook: Some(v1::Webhook { url: url.into() }), ..step(v1::step::Kind::Reset) }
     }
 
     #[test]
-    fn step_parameters_survive_the_way_in_and_out() {
+    fn step_parameters_round_trip() {
         let (guarded, allowed) = (vec!["/etc/hosts".into()], vec!["sockets".into()]);
         let rules = v1::BaselineRules { guarded, allowed, growth_bytes: Some(0), growth_inodes: None };
         let given = [
             v1::Step { command: vec!["revert".into(), "a b".into()], ..step(v1::step::Kind::Reset) },
-            hooked("http://vm.example:8080/revert?x=1"),
+            webhook_step("http://vm.example:8080/revert?x=1"),
             v1::Step { baseline: Some(rules), ..step(v1::step::Kind::Baseline) },
             step(v1::step::Kind::Baseline),
             step(v1::step::Kind::Ipc),
@@ -189,20 +189,20 @@ mod tests {
     #[test]
     fn a_step_has_the_parameters_of_its_kind_only() {
         use v1::step::Kind;
-        assert_eq!(wrong(&step(Kind::Reset)), ["command"], "neither a command nor a webhook");
-        let both = v1::Step { command: vec!["x".into()], ..hooked("http://h/") };
-        assert_eq!(wrong(&both), ["command"]);
+        assert_eq!(invalid_fields(&step(Kind::Reset)), ["command"], "neither a command nor a webhook");
+        let both = v1::Step { command: vec!["x".into()], ..webhook_step("http://h/") };
+        assert_eq!(invalid_fields(&both), ["command"]);
         for url in ["", "https://h/", "h/", "http:///x", "http://u@h/", "http://h/ x", "ftp://h/"] {
-            assert_eq!(wrong(&hooked(url)), ["webhook.url"], "{url:?}");
+            assert_eq!(invalid_fields(&webhook_step(url)), ["webhook.url"], "{url:?}");
         }
-        assert!(wrong(&hooked("http://[::1]:80/revert?worker=1")).is_empty());
+        assert!(invalid_fields(&webhook_step("http://[::1]:80/revert?worker=1")).is_empty());
         let webhook = Some(v1::Webhook { url: "http://h/".into() });
-        assert_eq!(wrong(&v1::Step { webhook, ..step(Kind::Files) }), ["webhook"]);
-        assert_eq!(wrong(&v1::Step { baseline: Some(Default::default()), ..step(Kind::Ipc) }), ["baseline"]);
-        assert_eq!(wrong(&v1::Step { command: vec!["x".into()], ..step(Kind::Sockets) }), ["command"]);
+        assert_eq!(invalid_fields(&v1::Step { webhook, ..step(Kind::Files) }), ["webhook"]);
+        assert_eq!(invalid_fields(&v1::Step { baseline: Some(Default::default()), ..step(Kind::Ipc) }), ["baseline"]);
+        assert_eq!(invalid_fields(&v1::Step { command: vec!["x".into()], ..step(Kind::Sockets) }), ["command"]);
         let (guarded, allowed) = (vec!["etc".into()], vec![" ".into()]);
         let rules = v1::BaselineRules { guarded, allowed, ..Default::default() };
         let compared = v1::Step { baseline: Some(rules), ..step(Kind::Baseline) };
-        assert_eq!(wrong(&compared), ["baseline.guarded", "baseline.allowed"]);
+        assert_eq!(invalid_fields(&compared), ["baseline.guarded", "baseline.allowed"]);
     }
 }

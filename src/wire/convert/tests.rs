@@ -19,9 +19,9 @@ fn seconds(seconds: i64) -> Option<Duration> {
     Some(Duration { seconds, nanos: 0 })
 }
 
-fn fields<T: std::fmt::Debug>(result: Result<T, Violations>) -> Vec<String> {
-    let mut fields: Vec<_> = result.unwrap_err().0.into_iter().map(|violation| violation.field).collect();
-    fields.sort();
-    fields.dedup();
-    fields
+fn invalid_fields<T: std::fmt::Debug>(result: Result<T, Violations>) -> Vec<String> {
+    let mut invalid_fields: Vec<_> = result.unwrap_err().0.into_iter().map(|violation| violation.field).collect();
+    invalid_fields.sort();
+    invalid_fields.dedup();
+    invalid_fields
 }

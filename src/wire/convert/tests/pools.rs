@@ -78,7 +78,7 @@ fn create(spec: v1::PoolSpec) -> Result<PoolSpec, Violations> {
 }
 
 #[test]
-fn settings_survive_the_way_out_and_in_again() {
+fn pool_settings_round_trip() {
     for given in [spec(), v1::PoolSpec::default()] {
         let made = create(given).unwrap();
         let shown = pool::spec_out(&made);
@@ -87,7 +87,7 @@ fn settings_survive_the_way_out_and_in_again() {
 }
 
 #[test]
-fn settings_arrive_as_they_were_meant() {
+fn converts_pool_settings_to_registry_values() {
     let made = create(spec()).unwrap();
     assert_eq!(made.cleaning.stop_grace, Millis::secs(2));
     assert_eq!(made.cleaning.attempts, 4);
@@ -134,7 +134,7 @@ fn probes() -> Vec<v1::Probe> {
 
 /// Sets every field to a non-default value, so that the test fails if either conversion drops one.
 #[test]
-fn every_setting_is_shown_as_it_was_given() {
+fn round_trip_preserves_every_setting() {
     let hook =
         |program: &str| Some(v1::CleaningHook { command: vec![program.into()], timeout: seconds(3), retries: 1 });
     let rules = v1::BaselineRules {
@@ -214,27 +214,27 @@ fn every_setting_is_shown_as_it_was_given() {
 }
 
 #[test]
-fn an_agent_gets_the_steps_of_its_runs_attempt() {
+fn plan_includes_only_the_steps_for_the_current_attempt() {
     use remuda_registry::worker::Cause;
     let made = create(spec()).unwrap();
     let steps = |attempt, cause| made.plan.for_attempt(attempt, cause).steps.len();
     assert_eq!([steps(1, Cause::Returned), steps(2, Cause::Returned), steps(1, Cause::Retry)], [1, 2, 2]);
     let mut never = spec();
     never.cleaning.as_mut().unwrap().steps[0].from_attempt = 2;
-    assert_eq!(fields(create(never)), ["spec.cleaning.steps"], "every run stops the job");
+    assert_eq!(invalid_fields(create(never)), ["spec.cleaning.steps"], "every run stops the job");
 }
 
 #[test]
-fn a_resumed_probe_is_named() {
+fn resume_probe_requires_pool_and_probe_names() {
     let good = v1::ResumeProbeRequest { pool: "pools/ci".into(), probe: "db".into(), ..Default::default() };
     assert!(
         matches!(failure_policy::resume_probe_in(&good), Ok(Command::ResumeProbe { probe, .. }) if &*probe == "db")
     );
-    assert_eq!(fields(failure_policy::resume_probe_in(&v1::ResumeProbeRequest::default())), ["pool", "probe"]);
+    assert_eq!(invalid_fields(failure_policy::resume_probe_in(&v1::ResumeProbeRequest::default())), ["pool", "probe"]);
 }
 
 #[test]
-fn a_short_timeout_shrinks_the_default_plan_with_it() {
+fn short_cleaning_timeout_scales_down_default_steps() {
     let cleaning = v1::CleaningSettings { timeout: seconds(6), ..Default::default() };
     let made = create(v1::PoolSpec { cleaning: Some(cleaning), ..Default::default() }).unwrap();
     assert!(made.plan.budget() < Millis::secs(6));
@@ -245,7 +245,7 @@ fn hook(program: &str) -> Option<v1::CleaningHook> {
 }
 
 /// Creates pool settings with these cleaning settings and defaults for everything else.
-fn cleaned_by(cleaning: v1::CleaningSettings) -> Result<PoolSpec, Violations> {
+fn create_with_cleaning(cleaning: v1::CleaningSettings) -> Result<PoolSpec, Violations> {
     create(v1::PoolSpec { cleaning: Some(cleaning), ..Default::default() })
 }
 
@@ -254,31 +254,31 @@ fn step_names(made: &PoolSpec) -> Vec<&str> {
 }
 
 #[test]
-fn hooks_and_a_reset_have_places_in_the_default_plan() {
+fn hooks_and_reset_are_inserted_into_the_default_plan() {
     let hooks = v1::CleaningHooks { pre_clean: hook("save"), clean: hook("prune"), post_clean: None };
     let webhook = Some(v1::Webhook { url: "http://vm/revert".into() });
     let baseline = Some(v1::BaselineRules { guarded: vec!["/etc/hosts".into()], ..Default::default() });
     let reset = Some(v1::CleaningReset { webhook, timeout: seconds(5), ..Default::default() });
-    let made = cleaned_by(v1::CleaningSettings { hooks: Some(hooks.clone()), baseline, ..Default::default() }).unwrap();
+    let made = create_with_cleaning(v1::CleaningSettings { hooks: Some(hooks.clone()), baseline, ..Default::default() }).unwrap();
     let expected = ["stop", "strays", "pre-clean", "mounts", "files", "temp", "ipc", "sockets", "clean", "baseline"];
     assert_eq!(step_names(&made), expected);
     let shown = pool::spec_out(&made).cleaning.unwrap();
     assert_eq!(shown.hooks.unwrap().clean.unwrap().command, ["prune"]);
     assert_eq!(shown.steps[9].baseline, shown.baseline);
     let only = v1::CleaningHooks { post_clean: hook("warm"), ..Default::default() };
-    let made = cleaned_by(v1::CleaningSettings { hooks: Some(only), reset, ..Default::default() }).unwrap();
+    let made = create_with_cleaning(v1::CleaningSettings { hooks: Some(only), reset, ..Default::default() }).unwrap();
     assert_eq!(step_names(&made), ["stop", "strays", "mounts", "reset", "ipc", "sockets", "baseline", "post-clean"]);
     assert_eq!(create(pool::spec_out(&made)).unwrap(), made);
     let slow = v1::CleaningHook { timeout: seconds(30), ..hook("prune").unwrap() };
     let hooks = v1::CleaningHooks { clean: Some(slow), ..hooks };
     let cleaning = v1::CleaningSettings { hooks: Some(hooks), ..Default::default() };
-    assert_eq!(cleaned_by(cleaning.clone()).unwrap().cleaning.timeout, Millis::secs(100));
-    let refused = cleaned_by(v1::CleaningSettings { timeout: seconds(60), ..cleaning }).unwrap_err();
+    assert_eq!(create_with_cleaning(cleaning.clone()).unwrap().cleaning.timeout, Millis::secs(100));
+    let refused = create_with_cleaning(v1::CleaningSettings { timeout: seconds(60), ..cleaning }).unwrap_err();
     assert_eq!(refused.0[0].field, "spec.cleaning.steps");
     assert!(refused.0[0].description.contains("add up to 85000ms"), "{refused:?}");
     let empty = v1::CleaningHooks { clean: Some(v1::CleaningHook::default()), ..Default::default() };
-    let refused = cleaned_by(v1::CleaningSettings { hooks: Some(empty), ..Default::default() });
-    assert_eq!(fields(refused), ["spec.cleaning.hooks.clean.command"]);
+    let refused = create_with_cleaning(v1::CleaningSettings { hooks: Some(empty), ..Default::default() });
+    assert_eq!(invalid_fields(refused), ["spec.cleaning.hooks.clean.command"]);
 }
 
 #[test]
@@ -328,12 +328,12 @@ fn one_hook_is_changed_without_restating_the_plan() {
     let own = v1::CleaningSettings { steps: own, ..Default::default() };
     let own = update(&other, own, "cleaning.steps").unwrap();
     assert_eq!(step_names(&own), ["stop"]);
-    assert_eq!(fields(update(&own, hooked("prune"), "cleaning.hooks.clean")), ["pool.spec.cleaning.hooks"]);
+    assert_eq!(invalid_fields(update(&own, hooked("prune"), "cleaning.hooks.clean")), ["pool.spec.cleaning.hooks"]);
     assert_eq!(update(&own, v1::CleaningSettings::default(), "cleaning.steps").unwrap(), now);
 }
 
 #[test]
-fn a_plugin_has_the_time_that_node_problem_detector_gives_it() {
+fn plugin_probe_timeout_defaults_to_five_seconds() {
     let mut given = spec();
     let exec = |plugin| v1::probe::Action::Exec(v1::ExecProbe { command: vec!["fit".into()], plugin });
     let probe = |name: &str, plugin| v1::Probe { name: name.into(), action: Some(exec(plugin)), ..Default::default() };
@@ -345,7 +345,7 @@ fn a_plugin_has_the_time_that_node_problem_detector_gives_it() {
 }
 
 #[test]
-fn all_violations_of_settings_are_told_at_once() {
+fn reports_all_invalid_settings_at_once() {
     let mut bad = spec();
     bad.choice = 99;
     bad.lease = Some(v1::LeaseSettings { ttl: seconds(0), max: seconds(-1), stop_grace: None });
@@ -355,7 +355,7 @@ fn all_violations_of_settings_are_told_at_once() {
     cleaning.steps[0].name = "Stop!".into();
     cleaning.steps[0].kind = 77;
     bad.health.as_mut().unwrap().probes[1].action = None;
-    let found = fields(create(bad));
+    let found = invalid_fields(create(bad));
     for field in [
         "spec.choice",
         "spec.lease.ttl",
@@ -371,7 +371,7 @@ fn all_violations_of_settings_are_told_at_once() {
 }
 
 #[test]
-fn a_mask_takes_only_what_it_names() {
+fn update_mask_changes_only_named_fields() {
     let now = create(spec()).unwrap();
     let given = v1::PoolSpec { description: "other".into(), max_uses: 1, ..Default::default() };
     let pool = Some(v1::Pool { name: "pools/ci".into(), spec: Some(given), ..Default::default() });
@@ -393,16 +393,16 @@ fn a_mask_takes_only_what_it_names() {
     assert_eq!(changed.cleaning.stop_grace, PoolSpec::default().cleaning.stop_grace);
     for path in ["lease.no", "lease.ttl.seconds", "cleaning.steps.name", ""] {
         let request = v1::UpdatePoolRequest { pool: pool.clone(), update_mask: mask(&[path]), ..Default::default() };
-        assert_eq!(fields(pool::update_in(&request)), ["update_mask"], "{path}");
+        assert_eq!(invalid_fields(pool::update_in(&request)), ["update_mask"], "{path}");
     }
     let request = v1::UpdatePoolRequest { pool: pool.clone(), update_mask: mask(&["uses"]), ..Default::default() };
-    assert_eq!(fields(pool::update_in(&request)), ["update_mask"]);
+    assert_eq!(invalid_fields(pool::update_in(&request)), ["update_mask"]);
     let request = v1::UpdatePoolRequest { pool, ..Default::default() };
     assert_eq!(pool::merged(&request, &now).unwrap().description, "other");
 }
 
 #[test]
-fn a_mask_reaches_into_parts_and_keeps_their_rest() {
+fn nested_update_mask_preserves_sibling_fields() {
     let now = create(spec()).unwrap();
     let lease = v1::LeaseSettings { ttl: seconds(45), ..Default::default() };
     let retention = v1::RetentionSettings { lost: seconds(7), ..Default::default() };
@@ -420,7 +420,7 @@ fn a_mask_reaches_into_parts_and_keeps_their_rest() {
 }
 
 #[test]
-fn an_update_is_what_was_sent_and_not_what_it_leads_to() {
+fn update_identity_depends_on_the_request_not_the_merged_settings() {
     let identity = |request: &v1::UpdatePoolRequest| {
         let options = v1::RequestOptions { request_id: "c/1".into(), not_after_ms: 9, attempt: 1, answered_below: 0 };
         let mut found = Violations::default();

@@ -15,7 +15,7 @@ fn acquire() -> v1::AcquireWorkerRequest {
 }
 
 #[test]
-fn an_acquire_is_read_and_all_its_faults_are_told() {
+fn converts_acquire_and_reports_all_invalid_fields() {
     let made = lease::acquire_in(&acquire()).unwrap();
     assert_eq!((made.pool.as_str(), made.job.as_str(), made.ttl), ("ci", "build-1", Some(Millis::secs(30))));
     let bad = v1::AcquireWorkerRequest {
@@ -30,7 +30,7 @@ fn an_acquire_is_read_and_all_its_faults_are_told() {
         holder: "a\nb".into(),
         ..Default::default()
     };
-    let found = fields(lease::acquire_in(&bad));
+    let found = invalid_fields(lease::acquire_in(&bad));
     let expected = [
         "count",
         "holder",
@@ -47,13 +47,13 @@ fn an_acquire_is_read_and_all_its_faults_are_told() {
 }
 
 #[test]
-fn an_acquire_names_a_pool_or_this_very_worker() {
+fn acquire_accepts_a_pool_or_a_specific_worker() {
     let named = v1::AcquireWorkerRequest { pool: "pools/ci/workers/w-1".into(), holder: "bob".into(), ..acquire() };
     let made = lease::acquire_in(&named).unwrap();
     assert_eq!((made.pool.as_str(), made.name.as_deref(), &*made.holder), ("ci", Some("w-1"), "bob"));
     assert_eq!(lease::acquire_in(&acquire()).unwrap().name, None);
     let two = v1::AcquireWorkerRequest { count: 2, ..named };
-    assert_eq!(fields(lease::acquire_in(&two)), ["count"]);
+    assert_eq!(invalid_fields(lease::acquire_in(&two)), ["count"]);
 }
 
 #[test]
@@ -79,19 +79,19 @@ fn a_return_needs_epoch_and_secret() {
         v1::ReturnWorkerRequest { exit_code: Some(0), ..unused.clone() },
         v1::ReturnWorkerRequest { outcome: good.outcome, ..unused },
     ] {
-        assert_eq!(fields(lease::return_in(&contradiction)), ["not_started"]);
+        assert_eq!(invalid_fields(lease::return_in(&contradiction)), ["not_started"]);
     }
     let bad = v1::ReturnWorkerRequest { outcome: 9, exit_code: Some(256), ..Default::default() };
-    assert_eq!(fields(lease::return_in(&bad)), ["epoch", "exit_code", "job_id", "outcome", "secret", "worker"]);
+    assert_eq!(invalid_fields(lease::return_in(&bad)), ["epoch", "exit_code", "job_id", "outcome", "secret", "worker"]);
 }
 
 #[test]
-fn renewals_are_told_apart_by_their_place() {
+fn renewal_violations_include_the_list_index() {
     let good = v1::Renewal { worker: "pools/ci/workers/w".into(), epoch: 1, secret: vec![1], ttl: None };
     let bad = v1::Renewal { epoch: 0, ..good.clone() };
     let request = v1::RenewLeasesRequest { renewals: vec![good, bad] };
-    assert_eq!(fields(lease::renewals_in(&request)), ["renewals[1].epoch"]);
-    assert_eq!(fields(lease::renewals_in(&v1::RenewLeasesRequest::default())), ["renewals"]);
+    assert_eq!(invalid_fields(lease::renewals_in(&request)), ["renewals[1].epoch"]);
+    assert_eq!(invalid_fields(lease::renewals_in(&v1::RenewLeasesRequest::default())), ["renewals"]);
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn request_ids_are_numbered_or_named() {
 }
 
 #[test]
-fn identity_follows_the_effect_and_not_the_attempt() {
+fn request_identity_depends_on_contents_not_attempt_number() {
     let mark = |options: v1::RequestOptions, command: &Command| {
         let mut found = Violations::default();
         let mark = request::mark_in(&mut found, "request", Some(&options), "M", Some(command));
@@ -131,11 +131,11 @@ fn identity_follows_the_effect_and_not_the_attempt() {
 }
 
 #[test]
-fn options_that_make_no_sense_are_refused() {
+fn rejects_inconsistent_request_options() {
     let refused = |options: v1::RequestOptions| {
         let mut found = Violations::default();
         request::mark_in(&mut found, "request", Some(&options), "M", Some(&Command::Tick));
-        fields(found.finish(Some(())))
+        invalid_fields(found.finish(Some(())))
     };
     let options = |id: &str| v1::RequestOptions { request_id: id.into(), not_after_ms: 1, ..Default::default() };
     assert_eq!(refused(options("")), ["request.request_id"]);
@@ -145,7 +145,7 @@ fn options_that_make_no_sense_are_refused() {
 }
 
 #[test]
-fn a_session_names_each_worker_once() {
+fn open_session_rejects_duplicate_workers() {
     let worker = v1::SessionWorker { name: "pools/ci/workers/w".into(), job: 2, epoch: 4, ..Default::default() };
     let good = v1::OpenSessionRequest {
         agent_id: "agent-0001".into(),
@@ -162,8 +162,8 @@ fn a_session_names_each_worker_once() {
     assert_eq!(made.workers[0].job, JobPresence::Lost);
     assert_eq!(made.capabilities.iter().map(AsRef::as_ref).collect::<Vec<&str>>(), ["a", "z"]);
     let twice = v1::OpenSessionRequest { workers: vec![worker.clone(), worker], ..good };
-    assert_eq!(fields(agent::open_session_in(&twice)), ["workers"]);
-    let found = fields(agent::open_session_in(&v1::OpenSessionRequest::default()));
+    assert_eq!(invalid_fields(agent::open_session_in(&twice)), ["workers"]);
+    let found = invalid_fields(agent::open_session_in(&v1::OpenSessionRequest::default()));
     assert_eq!(
         found,
         ["agent_id", "agent_key", "boot_id", "execution_endpoint", "incarnation", "machine_id", "workers"]
@@ -171,7 +171,7 @@ fn a_session_names_each_worker_once() {
 }
 
 #[test]
-fn a_receipt_survives_the_way_in_and_out_again() {
+fn cleaning_receipt_round_trips() {
     let receipt = v1::CleaningReceipt {
         version: 1,
         generation: 3,
@@ -213,7 +213,7 @@ fn a_receipt_survives_the_way_in_and_out_again() {
         }
         other => panic!("{other:?}"),
     }
-    let found = fields(agent::report_in(&v1::ReportCleaningRequest::default()));
+    let found = invalid_fields(agent::report_in(&v1::ReportCleaningRequest::default()));
     assert_eq!(found, ["agent_id", "receipt", "receipt.version", "run", "session", "worker"]);
 }
 
@@ -232,7 +232,7 @@ fn durations_are_rounded_up_and_bounded() {
 }
 
 #[test]
-fn words_are_upper_snake() {
+fn converts_camel_case_to_upper_snake_case() {
     assert_eq!(word("LeaseExpired"), "LEASE_EXPIRED");
     assert_eq!(word("Ready"), "READY");
 }
