@@ -52,7 +52,8 @@ const WORKER_FORMAT: &str = "`pools/{pool}/workers/{worker}` with ids of the for
 const POOL_OR_WORKER_FORMAT: &str =
     "`pools/{pool}` or `pools/{pool}/workers/{worker}` with ids of the form [a-z]([a-z0-9-]{0,61}[a-z0-9])?";
 const RETURN_FORMAT: &str = "`pools/{pool}/workers/{worker}/returns/{return}` with a decimal number at its end";
-const ACCOUNT_FORMAT: &str = "the name of an account: an id of the form [a-z]([a-z0-9-]{0,61}[a-z0-9])?, or agents/{agent}";
+const ACCOUNT_FORMAT: &str =
+    "the name of an account: an id of the form [a-z]([a-z0-9-]{0,61}[a-z0-9])?, or agents/{agent}";
 const PARENT_FORMAT: &str = "empty, `pools/-`, `pools/{pool}` or `pools/{pool}/workers/{worker}`";
 const ID_FORMAT: &str = "an id of the form [a-z]([a-z0-9-]{0,61}[a-z0-9])?";
 

@@ -33,7 +33,11 @@ pub fn create_in(request: &v1::CreateAccountRequest, actor: &str) -> Result<NewA
     let lifetime = found.duration("lifetime", request.lifetime.as_ref());
     found.require(lifetime != Some(Millis(0)), "lifetime", "must be above zero");
     let uses_allowed = role == Some(Role::Join) && request.uses != Some(0);
-    found.require(request.uses.is_none() || uses_allowed, "uses", "must be above zero, and is allowed only with role JOIN");
+    found.require(
+        request.uses.is_none() || uses_allowed,
+        "uses",
+        "must be above zero, and is allowed only with role JOIN",
+    );
     if !request.team.is_empty() {
         found.take("team", name::pool_id(&request.team));
     }

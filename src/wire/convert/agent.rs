@@ -22,7 +22,11 @@ use crate::{name, reasons, v1};
 pub fn agent_in(text: &str) -> Result<AgentId, String> {
     let valid_length = (AGENT_BYTES_MIN..=AGENT_BYTES_MAX).contains(&text.len());
     let valid_characters = text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-');
-    if valid_length && valid_characters { Ok(AgentId::from(text)) } else { Err("must have the form [a-z0-9-]{8,64}".to_owned()) }
+    if valid_length && valid_characters {
+        Ok(AgentId::from(text))
+    } else {
+        Err("must have the form [a-z0-9-]{8,64}".to_owned())
+    }
 }
 
 /// Validates an `OpenSession` request and converts it to a registry command.
@@ -210,7 +214,9 @@ fn assignment_out(worker: &Worker, frozen: Option<FrozenPlan<'_>>, now: LogTime)
                 folders: frozen.map(|frozen| frozen.spec.plan.folders.clone()).unwrap_or_default(),
                 interrupted: lease.interrupted,
                 root: frozen.and_then(|frozen| super::root::settings_out(&frozen.spec.plan)),
-                cache: settings_with_cache.and_then(|frozen| cache_name(frozen.spec, &lease.job_labels)).unwrap_or_default(),
+                cache: settings_with_cache
+                    .and_then(|frozen| cache_name(frozen.spec, &lease.job_labels))
+                    .unwrap_or_default(),
             });
         }
         WorkerState::Retired { reason, .. } => made.retired_reason = retired_out(*reason),

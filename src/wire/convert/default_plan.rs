@@ -86,7 +86,8 @@ pub(super) fn timeout(plan: &CleaningPlan) -> Millis {
 /// if the pool has a custom list of steps.
 pub(super) fn settings_out(spec: &PoolSpec) -> Option<v1::CleaningSettings> {
     let steps = plan::steps_out(&spec.plan.steps);
-    let find_step = |name: &str, kind: Kind| steps.iter().find(|step| step.name == name && step.kind() == kind).cloned();
+    let find_step =
+        |name: &str, kind: Kind| steps.iter().find(|step| step.name == name && step.kind() == kind).cloned();
     let hook = |name: &str| {
         let step = find_step(name, Kind::Hook)?;
         Some(v1::CleaningHook { command: step.command, timeout: step.timeout, retries: step.retries })
@@ -107,7 +108,7 @@ pub(super) fn settings_out(spec: &PoolSpec) -> Option<v1::CleaningSettings> {
     };
     let root = root::settings_out(&spec.plan);
     let mut made = steps_in(&mut Violations::default(), &settings, root.as_ref(), spec.cleaning.timeout);
-    root::place(&mut Violations::default(), &mut made, spec.plan.root().cloned());
+    root::set_step_parameters(&mut Violations::default(), &mut made, spec.plan.root().cloned());
     (made == spec.plan.steps).then_some(settings)
 }
 

@@ -95,7 +95,8 @@ pub fn conflict<'a>(folder: &Path, system: impl IntoIterator<Item = (&'a Path, P
         if listed.starts_with(folder) {
             return Some(listed);
         }
-        let depth = |(listed, protection): (&Path, Protection)| (listed.components().count(), protection == Protection::Whole);
+        let depth =
+            |(listed, protection): (&Path, Protection)| (listed.components().count(), protection == Protection::Whole);
         if folder.starts_with(listed) && enclosing.is_none_or(|inner| depth(inner) < depth((listed, protection))) {
             enclosing = Some((listed, protection));
         }
@@ -209,10 +210,15 @@ mod tests {
             ("/a/b/c", Protection::Whole),
             ("/a/b/c", Protection::Itself),
         ];
-        let conflict = |folder| conflict(Path::new(folder), system.map(|(listed, protection)| (Path::new(listed), protection)));
+        let conflict =
+            |folder| conflict(Path::new(folder), system.map(|(listed, protection)| (Path::new(listed), protection)));
         assert_eq!(conflict("/a/x"), Some(Path::new("/a")));
         assert_eq!(conflict("/a/b/x"), None);
-        assert_eq!(conflict("/a/b/c/x"), Some(Path::new("/a/b/c")), "the stricter of two entries for one directory applies");
+        assert_eq!(
+            conflict("/a/b/c/x"),
+            Some(Path::new("/a/b/c")),
+            "the stricter of two entries for one directory applies"
+        );
         assert!(conflict("/a/b").is_some() && conflict("/").is_some() && conflict("/ab").is_none());
     }
 }

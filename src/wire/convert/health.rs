@@ -158,7 +158,11 @@ mod tests {
         assert_eq!(outcome_of(true, Outcome::Passed.into()), CheckOutcome::Passed);
         assert_eq!(outcome_of(false, Outcome::Unspecified.into()), CheckOutcome::Failed);
         assert_eq!(outcome_of(false, Outcome::Passed.into()), CheckOutcome::Failed);
-        assert_eq!(outcome_of(true, 99), CheckOutcome::Failed, "an unknown outcome from a newer version counts as a failure");
+        assert_eq!(
+            outcome_of(true, 99),
+            CheckOutcome::Failed,
+            "an unknown outcome from a newer version counts as a failure"
+        );
         for outcome in [Outcome::Failed, Outcome::Unknown, Outcome::TimedOut, Outcome::Skipped] {
             for passed in [true, false] {
                 let made = outcome_of(passed, outcome.into());

@@ -48,7 +48,8 @@ pub fn history_out(present: &PresentState, returns: &[PastReturn]) -> Vec<v1::Hi
         let began = row.began.wall_ms;
         let before = before.map(|(state, lasted)| (state, began.saturating_sub(lasted.0)));
         // If the event is no longer retained, we can infer the previous state only for a return that followed a lease.
-        let before = before.or_else(|| previous_end.filter(|_| row.epoch.is_some()).map(|(_, since)| (StateKind::Busy, since)));
+        let before =
+            before.or_else(|| previous_end.filter(|_| row.epoch.is_some()).map(|(_, since)| (StateKind::Busy, since)));
         let (state, since) = before.unwrap_or((StateKind::Cleaning, began));
         if let Some((after, ended)) = previous_end.filter(|(_, ended)| *ended < since) {
             parts.push(part(after, ended, since));

@@ -98,7 +98,9 @@ fn arguments_out(command: &Command) -> v1::LogCommand {
         | Command::RetryWorker { worker, token }
         | Command::GiveUpWorker { worker, token }
         | Command::RemoveWorker { worker, token } => v1::LogCommand { token: token.0, ..worker_command(worker) },
-        Command::AcknowledgeRetired { worker, session } => v1::LogCommand { session: session.0, ..worker_command(worker) },
+        Command::AcknowledgeRetired { worker, session } => {
+            v1::LogCommand { session: session.0, ..worker_command(worker) }
+        }
         Command::Operate { worker, operation, actor, reason, etag } => v1::LogCommand {
             actor: actor.to_string(),
             reason: reason.to_string(),
@@ -131,9 +133,10 @@ fn arguments_out(command: &Command) -> v1::LogCommand {
         Command::Tick => none(),
         Command::RaiseFeatureLevel { level } => v1::LogCommand { level: *level, ..none() },
         Command::CreateAccount(new) => v1::LogCommand { account: Some(new_account_out(new)), ..none() },
-        Command::CreateTeamAccount { account, team } => {
-            v1::LogCommand { account: Some(v1::Account { team: team.to_string(), ..new_account_out(account) }), ..none() }
-        }
+        Command::CreateTeamAccount { account, team } => v1::LogCommand {
+            account: Some(v1::Account { team: team.to_string(), ..new_account_out(account) }),
+            ..none()
+        },
         Command::RemoveAccount { account } => {
             let account = v1::Account { name: account.to_string(), ..Default::default() };
             v1::LogCommand { account: Some(account), ..none() }
@@ -307,7 +310,9 @@ fn success_out(outcome: &Outcome) -> v1::LogResult {
     let none = Token(0);
     match outcome {
         Outcome::Bootstrapped => result_of_kind("BOOTSTRAPPED"),
-        Outcome::PoolSaved { generation, .. } => v1::LogResult { generation: *generation, ..result_of_kind("POOL_SAVED") },
+        Outcome::PoolSaved { generation, .. } => {
+            v1::LogResult { generation: *generation, ..result_of_kind("POOL_SAVED") }
+        }
         Outcome::PoolDeleted { .. } => result_of_kind("POOL_DELETED"),
         Outcome::SessionOpened(opened) => v1::LogResult {
             token: opened.session.0,
@@ -322,9 +327,10 @@ fn success_out(outcome: &Outcome) -> v1::LogResult {
         Outcome::AcquireCancelled { was } => cancelled_out(was),
         Outcome::Renewed { results } => {
             let part = |result: &Result<remuda_registry::outcome::GrantedRenewal, Refusal>| match result {
-                Ok(lease) => {
-                    v1::LogResult { deadline_ms: lease.deadline.0, ..worker_result("RENEWED", &lease.worker, lease.epoch) }
-                }
+                Ok(lease) => v1::LogResult {
+                    deadline_ms: lease.deadline.0,
+                    ..worker_result("RENEWED", &lease.worker, lease.epoch)
+                },
                 Err(refusal) => refused_out(refusal),
             };
             v1::LogResult { parts: results.iter().map(part).collect(), ..result_of_kind("RENEWED") }
@@ -335,29 +341,41 @@ fn success_out(outcome: &Outcome) -> v1::LogResult {
         }
         Outcome::ProgressNoted { results } => {
             let part = |result: &Result<remuda_registry::outcome::RunStatus, Refusal>| match result {
-                Ok(run) => v1::LogResult { deadline_ms: run.deadline.0, ..worker_result("NOTED", &run.worker, run.run) },
+                Ok(run) => {
+                    v1::LogResult { deadline_ms: run.deadline.0, ..worker_result("NOTED", &run.worker, run.run) }
+                }
                 Err(refusal) => refused_out(refusal),
             };
             v1::LogResult { parts: results.iter().map(part).collect(), ..result_of_kind("PROGRESS_NOTED") }
         }
-        Outcome::CleaningCompleted { worker, run, verdict, to } => {
-            v1::LogResult { verdict: verdict_out(verdict), state: state_name(*to), ..worker_result("CLEANING_COMPLETED", worker, *run) }
+        Outcome::CleaningCompleted { worker, run, verdict, to } => v1::LogResult {
+            verdict: verdict_out(verdict),
+            state: state_name(*to),
+            ..worker_result("CLEANING_COMPLETED", worker, *run)
+        },
+        Outcome::Moved { worker, to } => {
+            v1::LogResult { state: state_name(*to), ..worker_result("MOVED", worker, none) }
         }
-        Outcome::Moved { worker, to } => v1::LogResult { state: state_name(*to), ..worker_result("MOVED", worker, none) },
-        Outcome::Operated { worker, generation, state } => {
-            v1::LogResult { generation: *generation, state: state_name(*state), ..worker_result("OPERATED", worker, none) }
-        }
+        Outcome::Operated { worker, generation, state } => v1::LogResult {
+            generation: *generation,
+            state: state_name(*state),
+            ..worker_result("OPERATED", worker, none)
+        },
         Outcome::JobKeyUnfenced { .. } => result_of_kind("JOB_KEY_UNFENCED"),
         Outcome::ProbeResumed { .. } => result_of_kind("PROBE_RESUMED"),
         Outcome::WorkerRemoved { worker } => worker_result("WORKER_REMOVED", worker, none),
         Outcome::RetiredAcknowledged { worker } => worker_result("RETIRED_ACKNOWLEDGED", worker, none),
         Outcome::WaiterEnded { waiter } => v1::LogResult { token: waiter.0, ..result_of_kind("WAITER_ENDED") },
         Outcome::AskedToMakeWay { waiters } => v1::LogResult { count: *waiters, ..result_of_kind("ASKED_TO_MAKE_WAY") },
-        Outcome::GrantsMade { granted, more } => v1::LogResult { count: *granted, more: *more, ..result_of_kind("GRANTS_MADE") },
+        Outcome::GrantsMade { granted, more } => {
+            v1::LogResult { count: *granted, more: *more, ..result_of_kind("GRANTS_MADE") }
+        }
         Outcome::Trimmed { rows } => v1::LogResult { count: *rows, ..result_of_kind("TRIMMED") },
         Outcome::DigestNoted => result_of_kind("DIGEST_NOTED"),
         Outcome::Ticked => result_of_kind("TICKED"),
-        Outcome::FeatureLevelRaised { level } => v1::LogResult { count: *level, ..result_of_kind("FEATURE_LEVEL_RAISED") },
+        Outcome::FeatureLevelRaised { level } => {
+            v1::LogResult { count: *level, ..result_of_kind("FEATURE_LEVEL_RAISED") }
+        }
         Outcome::GrantedAll(grants) => {
             v1::LogResult { parts: grants.iter().map(grant_out).collect(), ..result_of_kind("GRANTED_ALL") }
         }

@@ -43,7 +43,8 @@ pub(super) fn step_in(found: &mut Violations, field: &str, step: &v1::Step) -> O
     found.require(step.retries <= 10, format_args!("{field}.retries"), "must be at most 10");
     let max_attempt = remuda_registry::pool::bounds::CLEANING_ATTEMPTS_MAX;
     found.require(step.from_attempt <= max_attempt, format_args!("{field}.from_attempt"), "must be at most 100");
-    let timeout = found.duration(format_args!("{field}.timeout"), step.timeout.as_ref()).unwrap_or(DEFAULT_STEP_TIMEOUT);
+    let timeout =
+        found.duration(format_args!("{field}.timeout"), step.timeout.as_ref()).unwrap_or(DEFAULT_STEP_TIMEOUT);
     found.require(timeout > Millis(0), format_args!("{field}.timeout"), "must be above zero");
     let (kind, post_condition) = match step.kind() {
         v1::step::Kind::Stop => (StepKind::Stop, PostCondition::NoProcesses),
@@ -121,7 +122,8 @@ fn probe_in(found: &mut Violations, field: &str, probe: &v1::Probe) -> Option<Pr
     let initial_delay = time("initial_delay", &probe.initial_delay, Millis(0));
     let period = time("period", &probe.period, Millis::secs(10));
     let is_plugin = matches!(&probe.action, Some(v1::probe::Action::Exec(exec)) if exec.plugin);
-    let timeout = time("timeout", &probe.timeout, if is_plugin { DEFAULT_PLUGIN_TIMEOUT } else { DEFAULT_PROBE_TIMEOUT });
+    let timeout =
+        time("timeout", &probe.timeout, if is_plugin { DEFAULT_PLUGIN_TIMEOUT } else { DEFAULT_PROBE_TIMEOUT });
     found.require(timeout > Millis(0), format_args!("{field}.timeout"), "must be above zero");
     for (name, threshold) in
         [("success_threshold", probe.success_threshold), ("failure_threshold", probe.failure_threshold)]

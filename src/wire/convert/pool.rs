@@ -159,7 +159,7 @@ fn spec_in(found: &mut Violations, field: &str, spec: &v1::PoolSpec) -> PoolSpec
     let parameters = spec.root.as_ref().and_then(|given| root::parameters_in(&mut part, given));
     let fresh = spec.root.as_ref().filter(|_| parameters.is_some());
     cleaning_in(&mut part, spec.cleaning.as_ref().unwrap_or(&v1::CleaningSettings::default()), fresh, &mut made);
-    root::place(&mut part, &mut made.plan.steps, parameters);
+    root::set_step_parameters(&mut part, &mut made.plan.steps, parameters);
     if spec.cache_bytes > 0 && fresh.is_some_and(|root| root.size_bytes > 0) {
         part.add("root.size_bytes", "cannot be combined with `cache_bytes`: caches lie outside of a lease's own disk");
     }

@@ -5,7 +5,7 @@ use remuda_registry::waiter::Waiter;
 use remuda_registry::{State, WorkerId};
 
 use super::pool::counts_out;
-use super::sharing::{saturating_u32, limit_out, explain_wait};
+use super::sharing::{explain_wait, limit_out, saturating_u32};
 use super::{duration, map_of, timestamp};
 use crate::{name, v1};
 

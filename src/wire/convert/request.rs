@@ -82,7 +82,11 @@ pub fn mark_in(
     let options = options?;
     if options.request_id.is_empty() {
         let has_no_retry_options = options.not_after_ms == 0 && options.answered_below == 0;
-        found.require(has_no_retry_options, format_args!("{field}.request_id"), "must be set if not_after_ms or answered_below is set");
+        found.require(
+            has_no_retry_options,
+            format_args!("{field}.request_id"),
+            "must be set if not_after_ms or answered_below is set",
+        );
         return None;
     }
     let id = found.take(format_args!("{field}.request_id"), id_in(&options.request_id));
@@ -97,7 +101,11 @@ pub fn mark_in(
     );
     if let RequestId::Numbered { seq, .. } = &id {
         let is_not_yet_confirmed = options.answered_below <= *seq;
-        found.require(is_not_yet_confirmed, format_args!("{field}.answered_below"), "must not be above the sequence of this request");
+        found.require(
+            is_not_yet_confirmed,
+            format_args!("{field}.answered_below"),
+            "must not be above the sequence of this request",
+        );
     }
     Some(RequestMark {
         id,

@@ -69,7 +69,8 @@ pub(super) fn parameters_in(found: &mut Violations, given: &v1::RootSettings) ->
     found.require(given.show.len() <= limits::FOLDERS_MAX, "root.show", "must have at most 64 entries");
     let message = "must have absolute paths without empty parts, `.` or `..`";
     found.require(given.show.iter().all(|path| is_normalized_absolute_path(path)), "root.show", message);
-    let is_reserved = |path: &String| RESERVED_DIRECTORIES.iter().any(|reserved| std::path::Path::new(path).starts_with(reserved));
+    let is_reserved =
+        |path: &String| RESERVED_DIRECTORIES.iter().any(|reserved| std::path::Path::new(path).starts_with(reserved));
     found.require(!given.show.iter().any(is_reserved), "root.show", "must have nothing in /dev, /proc, /sys or /work");
     parameters.insert("show".to_owned(), to_json_list(&given.show));
     let network = Network::try_from(given.network);
@@ -87,7 +88,11 @@ pub(super) fn parameters_in(found: &mut Violations, given: &v1::RootSettings) ->
 
 /// Stores `parameters` in the plan's `root` step. If there are parameters, the plan must have exactly one `root` step,
 /// which runs in every attempt. Otherwise it must have none.
-pub(super) fn set_step_parameters(found: &mut Violations, steps: &mut [PlanStep], parameters: Option<BTreeMap<String, String>>) {
+pub(super) fn set_step_parameters(
+    found: &mut Violations,
+    steps: &mut [PlanStep],
+    parameters: Option<BTreeMap<String, String>>,
+) {
     let mut roots: Vec<_> = steps.iter_mut().filter(|step| step.kind == StepKind::Root).collect();
     match (&mut roots[..], parameters) {
         ([], None) => {}

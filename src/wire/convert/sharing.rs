@@ -97,7 +97,8 @@ pub(super) fn explain_wait(standing: &Standing) -> String {
     if standing.makes_way {
         return "it makes way, so it gets only a worker that no other job wants".to_owned();
     }
-    let preemption_note = standing.gets_way.then(|| "a job that makes way is stopped for it, unless another ends first".to_owned());
+    let preemption_note =
+        standing.gets_way.then(|| "a job that makes way is stopped for it, unless another ends first".to_owned());
     let turn = standing.team.as_ref().map(|team| {
         let own = format!("{} {}", describe_team(&team.own.team), has(&team.own.team, team.own.has));
         let other = |Rival { team, has: workers, jobs }: &Rival| match &**team {

@@ -45,7 +45,11 @@ pub(super) fn parameters_in(
         (is(&[StepKind::Hook, StepKind::Reset]), is(&[StepKind::Reset]), is(&[StepKind::Baseline]));
     let mut parameters = BTreeMap::new();
     let mut post_condition = by_kind;
-    found.require(is_reset || step.webhook.is_none(), format_args!("{field}.webhook"), "is allowed only with KIND_RESET");
+    found.require(
+        is_reset || step.webhook.is_none(),
+        format_args!("{field}.webhook"),
+        "is allowed only with KIND_RESET",
+    );
     found.require(
         is_baseline || step.baseline.is_none(),
         format_args!("{field}.baseline"),

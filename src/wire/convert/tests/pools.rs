@@ -259,7 +259,9 @@ fn hooks_and_reset_are_inserted_into_the_default_plan() {
     let webhook = Some(v1::Webhook { url: "http://vm/revert".into() });
     let baseline = Some(v1::BaselineRules { guarded: vec!["/etc/hosts".into()], ..Default::default() });
     let reset = Some(v1::CleaningReset { webhook, timeout: seconds(5), ..Default::default() });
-    let made = create_with_cleaning(v1::CleaningSettings { hooks: Some(hooks.clone()), baseline, ..Default::default() }).unwrap();
+    let made =
+        create_with_cleaning(v1::CleaningSettings { hooks: Some(hooks.clone()), baseline, ..Default::default() })
+            .unwrap();
     let expected = ["stop", "strays", "pre-clean", "mounts", "files", "temp", "ipc", "sockets", "clean", "baseline"];
     assert_eq!(step_names(&made), expected);
     let shown = pool::spec_out(&made).cleaning.unwrap();
