@@ -88,17 +88,17 @@ macro_rules! reasons {
 
 reasons! {
     NO_LEADER Unavailable Absent 200
-        "The cluster has no leader, or the replica that was asked as the leader does not lead."
+        "The cluster has no leader, or the request was sent to a replica that is not the leader."
         "Retry with the same request id, at the leader that the error names, if any. If it persists, check that a majority of the replicas is running."
     NOT_ACCEPTED Unavailable Absent 200
         "The leader did not accept the command, for example because its queue was full or it was stepping down."
         "Retry with the same request id."
     OUTCOME_UNKNOWN Unavailable Unknown 200
-        "The command was handed to the log, but its result did not come back. It may have happened, or may still happen."
+        "The command was submitted to the log, but no result was received. It may have taken effect, or may still do so."
         "Retry with the same request id: the retry gets the result of the first attempt."
     DEADLINE_PASSED DeadlineExceeded PerCall 0
-        "The call's deadline passed before there was an answer."
-        "The error says whether the call can have had an effect. If that is unknown, retry with the same request id."
+        "The call's deadline passed before a response arrived."
+        "The error says whether the call may have taken effect. If that is unknown, retry with the same request id."
     SHUTTING_DOWN Unavailable Absent 100
         "This replica is shutting down."
         "Retry at another replica; the error names the leader."
@@ -106,7 +106,7 @@ reasons! {
         "This replica has not yet applied the revision that the request requires."
         "Retry, or ask another replica."
     NO_QUORUM Unavailable Absent 200
-        "The leader has not heard from a majority of the replicas recently, so it cannot guarantee that its answer is up to date."
+        "The leader has not heard from a majority of the replicas recently, so it cannot guarantee that its response is up to date."
         "Retry, or ask another replica. If it persists, check that a majority of the replicas is running."
     UNATTENDED Unavailable Unknown 200
         "This replica could not confirm to the leader that the client of a waiting acquire is still connected."
@@ -121,7 +121,7 @@ reasons! {
         "The request exceeds the maximum message size."
         "Split it into smaller requests."
     UNKNOWN_METHOD Unimplemented Absent 0
-        "This version of the cluster does not have the call."
+        "The cluster's version does not support this API method."
         "Upgrade the cluster, or use a client that is not newer than it."
     REPLICA_NOT_FOUND NotFound Absent 0
         "No voting replica of the cluster has this id."
@@ -130,8 +130,8 @@ reasons! {
         "Free disk space on the replica is below its reserve, so it accepts no new acquires and registrations, and saves no backups."
         "Free disk space on the replicas. Returns, renewals and reports keep working meanwhile."
     TOO_MANY_BACKUPS Unavailable Absent 500
-        "The replica sends as many backups to clients as it may at a time."
-        "Retry, or ask another replica. If it persists, end the commands that save backups and have stopped reading."
+        "The replica is already sending the maximum number of concurrent backups."
+        "Retry, or ask another replica. If it persists, stop any backup commands that have stalled."
     PAGE_EXPIRED Aborted Absent 0
         "The page token is older than 60 seconds, or was issued by another replica or before this one was restarted."
         "Start the list again from its first page."
@@ -157,61 +157,61 @@ reasons! {
         "Leadership could not be transferred in time."
         "Check `remuda cluster status`, and choose a replica that has caught up."
     QUORUM_AT_RISK FailedPrecondition Absent 0
-        "Without this replica too few of the others would be up to date to elect a leader and to store anything."
-        "Remove the replica first that the error names as out of step, or start it. To replace a replica, add the new one before you remove the old one."
+        "Without this replica, too few replicas would be up to date to elect a leader or commit writes."
+        "First start or remove the lagging replica that the error names. To replace a replica, add the new one before you remove the old one."
     FOUNDS_ALONE FailedPrecondition Absent 0
-        "A replica's setting `cluster` names no other one. If it lost its disk, it would form a second cluster beside this one."
+        "A replica's `cluster` setting lists no other replica. If it lost its disk, it would form a second, separate cluster."
         "Add the line that the error shows to `cluster` in that replica's settings, restart it, and repeat the command."
     REPLICA_NOT_EMPTY FailedPrecondition Absent 0
-        "The replica to be added has data of its own, so it cannot become a member; the error says of which cluster."
-        "Check that it is the right replica. If its data is not needed, stop it, move the folder `replica` in its `data_dir` away, start it again, and repeat the command."
+        "The replica to be added already has data, so it cannot become a member; the error says which cluster the data belongs to."
+        "Check that it is the right replica. If its data is not needed, stop it, move the `replica` directory out of its `data_dir`, start it again, and repeat the command."
     REPLICA_UNREACHABLE FailedPrecondition Absent 0
-        "The leader does not reach the replica to be added, or that one does not reach this cluster."
-        "Start the replica, check that the address is that of its peer port and is open, and that `cluster` in its settings names replicas of this cluster."
+        "The leader cannot reach the new replica, or the new replica cannot reach this cluster."
+        "Start the replica, check that the address points to its peer port and is reachable, and that `cluster` in its settings names replicas of this cluster."
     MEMBER_TOO_OLD FailedPrecondition Absent 0
-        "A replica does not know the feature level that is needed: it runs an earlier release, or does not answer."
-        "Upgrade and start the replicas that the error names. If the machine of one is gone for good, leave it out: `remuda cluster finish-upgrade --without ID`."
+        "A replica does not support the required feature level: it runs an earlier release, or is not responding."
+        "Upgrade and start the replicas that the error names. If a replica's machine is permanently gone, skip it: `remuda cluster finish-upgrade --without ID`."
     UPGRADE_UNFINISHED(LevelTooLow) FailedPrecondition Absent 0
-        "The cluster has not finished its upgrade to the release that brought this call."
-        "Once every replica runs that release, type `remuda cluster finish-upgrade`. Then repeat the call."
+        "The cluster has not finished its upgrade to the release that introduced this call."
+        "Once every replica runs that release, run `remuda cluster finish-upgrade`. Then repeat the call."
     READ_ONLY PermissionDenied Absent 0
-        "The console of this replica only reads."
-        "Give the order with the command that the console shows, or set `console.write = true` in the replica's settings and restart it."
+        "This replica's console is read-only."
+        "Run the command that the console shows, or set `console.write = true` in the replica's settings and restart it."
     WRONG_SECRET PermissionDenied Absent 0
         "The secret presented to the agent does not belong to the lease."
         "Present the secret that was generated for the acquire."
     EXECUTION_EXISTS AlreadyExists Absent 0
         "Another command has already been started under this lease, or with this id."
-        "Attach to that command, or give this one an id of its own."
+        "Attach to that command, or give this one a different id."
     EXECUTION_NOT_FOUND NotFound Absent 0
         "No command was started under this lease, or with this id, or its files have already been cleaned up."
         "Start a command first. If the lease has ended, acquire another worker."
     JOB_NOT_FOUND NotFound Absent 0
-        "There is no such job, or it has ended and the call is for one that waits or runs."
-        "`remuda jobs` lists them. Ended jobs are known for a day, and at most 100,000 of them."
+        "The job does not exist, or it has ended and the call requires a waiting or running job."
+        "`remuda jobs` lists the jobs. Up to 100,000 ended jobs are kept, for one day each."
     OUTPUT_NOT_KEPT NotFound Absent 0
-        "The job's host has nothing of it: it ran no command, or the host keeps no output, or not for so long."
-        "See `keep_output_seconds` and `job_output_bytes` of the host's agent."
+        "The job's host has no output for it: the job ran no command, the host does not keep output, or the output has expired."
+        "Check the `keep_output_seconds` and `job_output_bytes` settings of the host's agent."
     HOST_UNREACHABLE FailedPrecondition Absent 0
-        "The host that has the job's output does not answer, or this replica cannot reach it."
-        "Try `remuda logs`, which goes to the host itself, or wait until the host is back."
+        "The host that has the job's output is not responding, or this replica cannot reach it."
+        "Try `remuda logs`, which connects to the host directly, or wait until the host is back."
     ACCOUNTS_NOT_REQUIRED FailedPrecondition Absent 0
-        "This cluster does not know who calls, so only a job's own lease opens it."
-        "Type the command as the user and on the machine that started the job, or have the cluster require accounts."
+        "This cluster does not authenticate callers, so a job can be accessed only with its own lease."
+        "Run the command as the user and on the machine that started the job, or configure the cluster to require accounts."
     VISIT_ENDED PermissionDenied Absent 0
-        "The visit to this job has ended: after an hour, with its account, or since the cluster did not confirm it."
-        "Type the command again."
+        "Temporary access to this job has ended: an hour has passed, the account is no longer valid, or the cluster did not confirm the access."
+        "Run the command again."
     TOO_MANY_EXECUTIONS ResourceExhausted Absent 0
-        "As many commands as a lease may have were started under this one."
+        "The maximum number of commands has already been started under this lease."
         "Run several commands as one, for example with `sh -c`, or return the worker and acquire another one."
     AGENT_TOO_OLD Unimplemented Absent 0
-        "The worker's agent runs an earlier release, which takes no project, keeps no output, or runs only one command under each lease."
-        "Upgrade the agent. Until then `remuda run` works without a folder and without --fetch, and only its caller gets the output."
+        "The worker's agent runs an earlier release, which does not support project uploads, stored output, or multiple commands per lease."
+        "Upgrade the agent. Until then `remuda run` works without a directory and without --fetch, and only its caller gets the output."
     TOKEN_NEEDED Unauthenticated Absent 0
-        "The cluster requires accounts, and the call had no access token; or it was about a lease whose secret it did not have."
+        "The cluster requires accounts, and the call had no access token; or the call referred to a lease without presenting its secret."
         "Pass the token of an account: `--token-file FILE`, or REMUDA_TOKEN_FILE. An admin makes one with `remuda account create`."
     TOKEN_UNKNOWN Unauthenticated Absent 0
-        "There is no account with this access token: it was removed, or the token was cut."
+        "There is no account with this access token: the account was removed, or the token was truncated."
         "Ask an admin for a new token. `remuda account list` shows the accounts."
     TOKEN_EXPIRED Unauthenticated Absent 0
         "The access token has expired."
@@ -220,11 +220,11 @@ reasons! {
         "The cluster requires accounts, and this agent has none."
         "Make a join token with `remuda account create NAME --role join`, and set `join_file` in the agent's settings to its file."
     ROLE_MISSING PermissionDenied Absent 0
-        "The account may not do this: its role or its pools do not cover it. The error names what it needs."
-        "Use another account, or ask an admin for one. `remuda account whoami` shows the present one."
+        "The account's role or pools do not permit this call. The error names the required permission."
+        "Use another account, or ask an admin for one. `remuda account whoami` shows the current account."
     TOO_MANY_CALLS Unavailable Absent 200
-        "The account has too many calls under way at this replica, or too many callers without an account wait."
-        "Retry. If it persists, make fewer calls at once, or give each program an account of its own."
+        "The account has too many calls in flight on this replica, or too many unauthenticated callers are waiting."
+        "Retry. If it persists, make fewer calls at once, or give each program its own account."
     GRANT_NOT_SEEN Unavailable Absent 200
         "The agent has not been notified of the lease yet."
         "Retry: the notification is on its way."
@@ -269,16 +269,16 @@ reasons! {
         "No action is needed: it is proposed again when it is due."
     ALREADY_REGISTERED(AlreadyRegistered) AlreadyExists Absent 0
         "The worker's name belongs to another agent."
-        "Give the worker another name, or run `remuda worker release` if the other agent is gone for good."
+        "Give the worker another name, or run `remuda worker release` if the other agent is permanently gone."
     WORKER_RETIRED(WorkerRetired) FailedPrecondition Absent 0
         "The worker has been retired, so it cannot be registered again."
         "Register it under a new name."
     AGENT_KEY_MISMATCH(AgentKeyMismatch) PermissionDenied Absent 0
         "The agent's key differs from the one that it first registered with, or the agent was removed."
-        "Restore the agent's state folder, or give the agent a new id. One that was removed needs a new join token in `join_file`."
+        "Restore the agent's state directory, or give the agent a new id. An agent that was removed needs a new join token in `join_file`."
     AGENT_DUPLICATED(AgentDuplicated) FailedPrecondition Absent 0
-        "An agent with this id is running on another machine, or from another state folder."
-        "One state folder is a copy of the other: stop the agent that uses the copy, empty the folder and start it again."
+        "An agent with this id is running on another machine, or from another state directory."
+        "One state directory is a copy of the other: stop the agent that uses the copy, empty that directory and start it again."
     STALE_INCARNATION(StaleIncarnation) FailedPrecondition Absent 0
         "A newer process of the same agent has connected."
         "Stop this process."
@@ -334,22 +334,22 @@ reasons! {
         "The acquire with this request id was cancelled."
         "Use a new request id."
     REQUEST_TOO_OLD(RequestTooOld) FailedPrecondition Absent 0
-        "The request's `not_after_ms` has passed, or the client has confirmed that it received the answer."
+        "The request's `not_after_ms` has passed, or the client has confirmed that it received the response."
         "If an earlier attempt may have taken effect, check the state. Then use a new request id and `not_after_ms`."
     REQUEST_ID_REUSED(RequestIdReused) InvalidArgument Absent 0
         "The request id was already used for a different request."
         "Use a new request id for each request."
     WINDOW_TOO_LONG(WindowTooLong) InvalidArgument PerCall 0
         "The request's `not_after_ms` is more than ten minutes ahead of log time."
-        "Compute it as the log time of a recent answer plus one minute."
+        "Compute it as the log time of a recent response plus one minute."
     TOO_MANY_OUTCOMES(TooManyOutcomes) ResourceExhausted PerCall 1000
         "Too many results are kept for retries, for this client or in total."
-        "Confirm the answers that have arrived with `answered_below`, or retry later."
+        "Acknowledge received responses with `answered_below`, or retry later."
     DIGEST_NOT_WANTED(DigestNotWanted) FailedPrecondition Absent 0
         "The reported state digest is unknown, too old, or was reported before."
         "No action is needed."
     FEATURE_LEVEL(FeatureLevel) FailedPrecondition Absent 0
-        "The feature level is not above the current one, or this version does not know it."
+        "The feature level is not above the current one, or this version does not support it."
         "No action is needed, or upgrade the replica."
     NOTHING_OWED(NothingOwed) FailedPrecondition Absent 0
         "The internal step has nothing to do."
@@ -361,13 +361,13 @@ reasons! {
         "There is no account with this name."
         "Check the name with `remuda account list`. If an earlier attempt may have removed it, no action is needed."
     OWN_ACCOUNT FailedPrecondition Absent 0
-        "An account cannot remove itself. So there is always an admin left."
-        "Use another admin's access token. As root on a replica's machine none is needed: `sudo remuda --endpoints unix:/var/lib/remuda/replica/admin.sock account remove NAME`."
+        "An account cannot remove itself. This ensures that at least one admin remains."
+        "Use another admin's access token. On a replica's machine, root needs no token: `sudo remuda --endpoints unix:/var/lib/remuda/replica/admin.sock account remove NAME`."
     JOIN_SPENT(JoinSpent) FailedPrecondition Absent 0
-        "As many agents have joined with this token as it allows, or the agent was removed after the token was made."
+        "The join token has reached its maximum number of uses, or the agent was removed after the token was created."
         "Make another join token with `remuda account create NAME --role join`."
     TOO_MANY_ACCOUNTS(TooManyAccounts) FailedPrecondition Absent 0
-        "The cluster has as many accounts as it can have."
+        "The cluster has reached the maximum number of accounts."
         "Remove accounts that are not used any more."
 }
 

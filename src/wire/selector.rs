@@ -49,7 +49,7 @@ pub enum SelectorError {
         problem: String,
     },
     /// The selector exceeds a size limit.
-    #[error("{what}: {found}, at most {max}")]
+    #[error("too many {what}: found {found}, at most {max} are allowed")]
     TooBig {
         /// The quantity that exceeds its limit, such as `bytes` or `requirements`.
         what: &'static str,
@@ -192,7 +192,7 @@ fn key(input: &mut &str) -> Parsed<Arc<str>> {
 fn value(input: &mut &str) -> Parsed<Arc<str>> {
     text.verify(is_value)
         .map(Arc::from)
-        .context(expected("a label value: at most 63 letters, digits, `-`, `_`, `.`, ends alphanumeric"))
+        .context(expected("a label value: at most 63 letters, digits, `-`, `_`, `.`, starting and ending with a letter or digit"))
         .parse_next(input)
 }
 

@@ -59,25 +59,25 @@ state_reasons! {
     MAINTENANCE maintenance MaintenanceReason "of a worker in Maintenance" {
         DiskLow DISK_LOW
             "The worker's host has too little free disk space for the pool's settings."
-            "Free disk space on the host; the worker is checked again by itself. `remuda pool get --all` shows health.disk_free_bytes and health.disk_free_permille."
+            "Free disk space on the host; the worker is checked again automatically. `remuda pool get --all` shows health.disk_free_bytes and health.disk_free_permille."
         InodesLow INODES_LOW
-            "The file system of the worker's folder has too few free inodes."
-            "Remove files on the host; the worker is checked again by itself. `remuda pool get --all` shows health.inodes_free_permille."
+            "The file system of the worker's directory has too few free inodes."
+            "Remove files on the host; the worker is checked again automatically. `remuda pool get --all` shows health.inodes_free_permille."
         MemoryLow MEMORY_LOW
             "The worker's host has too little available memory for the pool's settings."
-            "Find out what uses the memory of the host; the worker is checked again by itself. `remuda pool get --all` shows health.memory_available_bytes."
+            "Find out what uses the memory of the host; the worker is checked again automatically. `remuda pool get --all` shows health.memory_available_bytes."
         LoadHigh LOAD_HIGH
             "The worker's host is busier than the pool's settings permit."
-            "Find out what keeps the host busy; the worker is checked again by itself. `remuda returns get` shows what was measured."
+            "Find out what keeps the host busy; the worker is checked again automatically. `remuda returns get` shows what was measured."
         ClockSkew CLOCK_SKEW
             "The clock of the worker's host differs from the leader's by more than the pool permits."
-            "Check time synchronization on the host and on the leader's machine; the worker is checked again by itself."
+            "Check time synchronization on the host and on the leader's machine; the worker is checked again automatically."
         ProbeFailed PROBE_FAILED
             "A health probe of the pool failed on the worker."
-            "`remuda worker get` names the probe and shows what it reported. Fix that; the worker is checked again by itself."
+            "`remuda worker get` names the probe and shows what it reported. Fix that; the worker is checked again automatically."
         LeftoverProcesses LEFTOVER_PROCESSES
             "Processes of an earlier job were still running after cleaning had stopped them."
-            "`remuda returns get` lists them. If they stay after the next attempts, restart the host."
+            "`remuda returns get` lists them. If they survive the next cleaning attempts, restart the host."
         LeftoverFiles LEFTOVER_FILES
             "Files of an earlier job were still there after cleaning had removed them."
             "`remuda returns get` lists them. Remove them by hand if the next attempts fail as well."
@@ -86,10 +86,10 @@ state_reasons! {
             "`remuda returns get` lists them. Unmount them by hand if the next attempts fail as well."
         CleaningTimedOut CLEANING_TIMED_OUT
             "The agent did not report a clean worker in time, in any attempt."
-            "Check that the agent runs, that its disk has room, and what slows its host down. For steps that take longer raise cleaning.timeout of the pool."
+            "Check that the agent is running, that its disk has free space, and whether its host is overloaded. If the steps need more time, raise the pool's cleaning.timeout."
         CleaningFailed CLEANING_FAILED
             "A cleaning step failed in every attempt."
-            "`remuda worker get` names the step, `remuda returns get` shows what it reported. Fix that; the worker is tried again by itself."
+            "`remuda worker get` names the step, `remuda returns get` shows what it reported. Fix that; the worker is retried automatically."
         DeclaredBroken DECLARED_BROKEN
             "The worker was reported broken, by the holder of the lease or by the exit status of the job."
             "Examine the host, then run `remuda worker resume` or `remuda worker retire`."
@@ -97,34 +97,34 @@ state_reasons! {
             "Too many different jobs in a row failed on the worker, while a job succeeded on another one."
             "`remuda worker get` lists the jobs. The worker is retried automatically. If it is quarantined again, examine the host, then run `remuda worker resume`."
         Held HELD
-            "An operator stopped the job and keeps its files for examination."
-            "Run `remuda worker resume` when you have seen them."
+            "An operator stopped the job and kept its files for inspection."
+            "Run `remuda worker resume` when you have finished inspecting the files."
         Operator OPERATOR
             "An operator took the worker out of service."
             "Run `remuda worker resume` to put it back."
         SwapHigh SWAP_HIGH
             "The worker's host uses more swap space than the pool permits."
-            "Find out what uses the memory of the host; the worker is checked again by itself. `remuda pool get --all` shows health.swap_used_permille."
+            "Find out what uses the memory of the host; the worker is checked again automatically. `remuda pool get --all` shows health.swap_used_permille."
         FilesystemReadOnly FILESYSTEM_READ_ONLY
-            "The file system of the worker's folder is read-only."
-            "Look for disk errors in the host's kernel log: the kernel remounts a file system so when its disk fails."
+            "The file system of the worker's directory is read-only."
+            "Look for disk errors in the host's kernel log: the kernel remounts a file system read-only when its disk fails."
         OomKills OOM_KILLS
             "The kernel killed more processes for lack of memory than the pool permits."
             "Find out what used the memory, then run `remuda worker resume`, which resets the count."
         LinkSlow LINK_SLOW
-            "The way from the worker's agent to the replicas takes longer than the pool permits."
-            "Check the network between them; the worker is checked again by itself. `remuda pool get --all` shows health.round_trip_ms."
+            "The round-trip time between the worker's agent and the replicas is longer than the pool permits."
+            "Check the network between them; the worker is checked again automatically. `remuda pool get --all` shows health.round_trip_ms."
         ProbeUnknown PROBE_UNKNOWN
             "A health probe of the pool could not tell whether the worker is healthy."
-            "`remuda worker get` names the probe and shows what it reported. Fix the probe; the worker is checked again by itself."
+            "`remuda worker get` names the probe and shows what it reported. Fix the probe; the worker is checked again automatically."
     }
-    GIVEN_UP given_up NoRetryReason "of a worker in Maintenance that is not tried again" {
+    GIVEN_UP given_up NoRetryReason "of a worker in Maintenance that is no longer retried" {
         RetriesSpent RETRIES_SPENT
             "The worker was cleaned and checked again maintenance.retries times, and failed each time."
             "Find the cause with `remuda worker get`, fix it, then run `remuda worker resume`."
         FellInProbation FELL_IN_PROBATION
-            "The worker recovered by itself and failed again before it had served maintenance.probation leases successfully."
-            "The fault comes and goes: examine the host, then run `remuda worker resume`."
+            "The worker recovered automatically but failed again before it had served maintenance.probation leases successfully."
+            "The fault is intermittent: examine the host, then run `remuda worker resume`."
         Flapping FLAPPING
             "The worker went to Maintenance maintenance.flaps times within maintenance.flap_window, and recovered in between."
             "`remuda worker get` lists each failure with its return; find their common cause, then run `remuda worker resume`."
@@ -135,55 +135,55 @@ state_reasons! {
             "To use its host again, register the worker under a new name."
         Spent SPENT
             "The worker has reached the pool's max_uses or max_age."
-            "Register a new worker under a new name, or raise the limit for those that follow."
+            "Register a new worker under a new name, or raise the limit for future workers."
         Lost LOST
-            "The worker's agent stayed away for longer than the pool's retention.lost."
+            "The worker's agent was unreachable for longer than the pool's retention.lost."
             "If its host is back, register the worker under a new name."
         DoNotReuse DO_NOT_REUSE
-            "The worker was reported as not to be used again, by the holder of the lease or by the exit status of the job."
+            "The worker was reported as not reusable, by the holder of the lease or by the exit status of the job."
             "Register a new worker under a new name."
     }
     CAUSES cause Cause "of a cleaning" {
         Joined JOINED "The worker was registered." ""
         Returned RETURNED "The holder of the lease returned the worker." ""
         LeaseExpired LEASE_EXPIRED
-            "The lease expired: it was not renewed in time, or it had lasted for lease.max of the pool, the most that renewals give."
-            "Check that the program that had leased the worker still ran and reached the cluster. For jobs that take longer than \
+            "The lease expired: it was not renewed in time, or it reached the pool's lease.max, which renewals cannot extend."
+            "Check that the program that leased the worker was still running and could reach the cluster. For jobs that take longer than \
              lease.max, raise that with `remuda pool update`."
         Drained DRAINED "The job was stopped at the deadline of `remuda worker drain`." ""
         Revoked REVOKED "An operator stopped the job at once." ""
         Rebooted REBOOTED "The worker's host was restarted." ""
-        StaleReceipt STALE_RECEIPT "The worker had been checked too long ago to be leased." ""
-        IdleCheck IDLE_CHECK "The worker had been free for as long as the pool's idle_check says." ""
+        StaleReceipt STALE_RECEIPT "The worker's last health check was too old for it to be leased." ""
+        IdleCheck IDLE_CHECK "The worker had been idle for the pool's idle_check interval." ""
         SharedResidue SHARED_RESIDUE
             "Another worker of the same host left something behind that both may share."
             "`remuda returns get` of the other worker shows what it was."
-        Retry RETRY "A worker in Maintenance is tried again by itself." ""
+        Retry RETRY "A worker in Maintenance is being retried automatically." ""
         Resumed RESUMED "An operator resumed the worker." ""
         Reconnected RECONNECTED
-            "The worker's agent is back. If this ended a lease: the cluster was restored from a backup, and the worker has been \
+            "The worker's agent reconnected. If this ended a lease, the cluster was restored from a backup, and the worker has been \
              returned or leased again since."
             ""
     }
     VERDICTS verdict Verdict "of a cleaning run" {
         Clean CLEAN "The worker was found clean and healthy." ""
         Unclean UNCLEAN
-            "The worker is not clean: a cleaning step failed, or what it was to remove was still there."
+            "The worker is not clean: a cleaning step failed, or something that it should have removed was still there."
             "`remuda returns get` shows each step and what it reported."
         Unhealthy UNHEALTHY
-            "The worker was clean, and a measure or a probe was not as the pool wants it."
+            "The worker was clean, but a measurement or a probe failed the pool's health requirements."
             "`remuda returns get` shows what was measured and probed."
         Stopped STOPPED "Only the job was stopped: the worker goes to Maintenance as it is." ""
         TimedOut TIMED_OUT
             "The agent did not report in time. The worker is cleaned again."
-            "If that happens often, check what slows its host down, or raise cleaning.timeout of the pool."
-        Replaced REPLACED "The worker's agent was started again, and the worker is cleaned anew." ""
+            "If that happens often, check what slows its host down, or raise the pool's cleaning.timeout."
+        Replaced REPLACED "The worker's agent restarted, so the worker is cleaned again." ""
         Lost LOST
-            "The worker's agent fell silent while the worker was being cleaned."
-            "Look at its host. The worker is cleaned again when the agent is back."
-        Overtaken OVERTAKEN "An operator's order came meanwhile, and wants another run." ""
+            "The worker's agent stopped responding while the worker was being cleaned."
+            "Check the worker's host. The worker is cleaned again when the agent reconnects."
+        Overtaken OVERTAKEN "An operator held or resumed the worker during the cleaning run, so a new run replaced it." ""
     }
-    OPERATOR_TARGETS then Then "of where an operator sends a worker" {
+    OPERATOR_TARGETS then Then "of an operator action on a worker" {
         Ready READY
             "The worker is cleaned and stays cordoned."
             "Run `remuda worker uncordon` to put it back."
@@ -195,51 +195,51 @@ state_reasons! {
             "To use its host again, register the worker under a new name."
         Held HELD
             "The worker's job is stopped, and its files are kept for examination."
-            "Run `remuda worker resume` when you have seen them."
+            "Run `remuda worker resume` when you have finished inspecting the files."
     }
-    DECLARATIONS declaration Declaration "of what a job or its holder said about the worker" {
+    DECLARATIONS declaration Declaration "of a worker, as reported by a job or lease holder" {
         DoNotReuse DO_NOT_REUSE "The worker is not to be used again: it is retired after cleaning." ""
         Broken BROKEN
             "The worker was reported broken: it goes to Maintenance."
             "Examine the host, then run `remuda worker resume` or `remuda worker retire`."
     }
     WAITER_ENDS waiter_end WaiterEnd "of a waiting acquire that ended" {
-        Granted | Served GRANTED "It got a worker." ""
-        Cancelled CANCELLED "Its client stopped waiting." ""
-        Dropped DROPPED "No replica confirmed for 10 seconds that its client was still waiting." ""
+        Granted | Served GRANTED "The acquire was granted a worker." ""
+        Cancelled CANCELLED "The client stopped waiting." ""
+        Dropped DROPPED "No replica confirmed for 10 seconds that the client was still waiting." ""
         Expired EXPIRED
-            "No worker became free while it waited."
+            "No worker became free while the acquire waited."
             "Wait for longer, or add workers."
-        PoolDeleted POOL_DELETED "Its pool was deleted." "Use another pool."
+        PoolDeleted POOL_DELETED "The pool was deleted." "Use another pool."
         JobKeyFenced JOB_KEY_FENCED
-            "Its job key is blocked because its jobs left too many workers dirty."
+            "The job key is blocked because its jobs left too many workers dirty."
             "Find out what the jobs leave behind with `remuda returns list`, then unblock the key with `remuda pool unfence`."
     }
-    NEEDS need NeedKind "of what needs attention" {
+    NEEDS need NeedKind "of a problem that needs attention" {
         PoolTooSmall POOL_TOO_SMALL
-            "Jobs wait, and the pool has no worker to spare."
+            "Jobs are waiting, and the pool has no free workers."
             "Add workers, or look for leases that last too long with `remuda worker list`."
         WaitsInVain WAITS_IN_VAIN
-            "Jobs can never start: no worker in service has the name or labels that they want, or they want more at once than there are."
+            "Jobs can never start: no worker in service has the name or labels that they want, or they need more workers at once than the pool has."
             "`remuda jobs` lists the jobs, and `remuda jobs NAME` says why one waits. Correct what it asks for, or start an agent whose workers fit."
         AgentSilent AGENT_SILENT
-            "An agent has not been heard from. Its workers are lost until it is back."
-            "Look at its host. If it is gone for good, its workers are retired after the pool's retention.lost."
+            "An agent has stopped responding. Its workers are lost until it reconnects."
+            "Check the agent's host. If it is permanently gone, its workers are retired after the pool's retention.lost."
         ProbeSuspended PROBE_SUSPENDED
-            "A health probe failed on so many workers that it is suspect itself. Workers are judged without it."
+            "A health probe failed on so many workers that the probe itself may be faulty. Its results are ignored until it is resumed."
             "Correct the probe, then run `remuda pool resume-probe`."
         JobKeyFenced JOB_KEY_FENCED
-            "The job key is blocked: its jobs left too many workers dirty, and get no more."
+            "The job key is blocked: its jobs left too many workers dirty, so they get no more workers."
             "Find out what they leave behind with `remuda returns list`, then run `remuda pool unfence`."
         WorkersOutOfService WORKERS_OUT_OF_SERVICE
-            "Workers are in Maintenance and not tried again by themselves."
-            "`remuda worker get` says why. Put their hosts right, then run `remuda worker resume`."
+            "Workers are in Maintenance and will not be retried automatically."
+            "`remuda worker get` says why. Fix their hosts, then run `remuda worker resume`."
         WorkersHeldBack WORKERS_HELD_BACK
             "An operator cordoned workers, or sent them to Maintenance, more than a day ago."
             "If that is no longer needed, run `remuda worker uncordon` or `remuda worker resume`."
         PoolOutage POOL_OUTAGE
             "More than half of the pool's workers are in Maintenance for the same reason, so the cause is probably something that they share."
-            "`remuda worker get` shows what failed on one of them. Fix the cause. The workers are retried every minute and return by themselves."
+            "`remuda worker get` shows what failed on one of them. Fix the cause. The workers are retried every minute and return to service automatically."
         AllJobsFailing ALL_JOBS_FAILING
             "Many jobs in a row have failed, and none has succeeded on any worker of the pool. The workers stay in service."
             "`remuda jobs` lists the jobs, and `remuda logs NAME` shows why one failed. The next successful job clears this."

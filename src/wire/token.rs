@@ -31,7 +31,7 @@ pub struct AccessToken {
 
 /// The error returned when a string is not an access token. It omits the string, which might contain a secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("it is not an access token: one has the form remuda_NAME_ and 64 hexadecimal digits")]
+#[error("it is not an access token: expected remuda_NAME_ followed by 64 hexadecimal digits")]
 pub struct MalformedToken;
 
 impl AccessToken {

@@ -18,14 +18,14 @@ pub fn create_in(request: &v1::CreateAccountRequest, actor: &str) -> Result<NewA
     let mut found = Violations::default();
     let account = found.take("name", name::account(&request.name));
     let is_user_account = account.as_ref().is_none_or(|account| account.agent().is_none());
-    found.require(is_user_account, "name", "must not be that of an agent, which joins by itself");
+    found.require(is_user_account, "name", "must not be an agent's account name; an agent creates its account when it joins");
     let role = role_in(request.role());
     found.require(role.is_some(), "role", "must be VIEWER, CLIENT, OPERATOR, ADMIN or JOIN");
-    found.require(!request.pools.is_empty(), "pools", "must not be empty; `*` stands for all");
+    found.require(!request.pools.is_empty(), "pools", "must not be empty; use `*` for all pools");
     let most = ACCOUNT_POOLS_MAX;
     found.require(request.pools.len() <= most, "pools", format!("must have at most {most} entries"));
     for (at, pattern) in request.pools.iter().enumerate().filter(|(_, pattern)| !name::is_pool_pattern(pattern)) {
-        let form = "must be a pool's id, or the beginning of one followed by `*`";
+        let form = "must be a pool id, or a prefix of one followed by `*`";
         found.add(format!("pools[{at}]"), format!("{form}, not {pattern:?}"));
     }
     let secret = hash_in(&request.secret_sha256);

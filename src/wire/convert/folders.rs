@@ -116,12 +116,12 @@ pub(super) fn folders_in(found: &mut Violations, field: &str, folders: &[String]
             && folder.split('/').skip(1).all(|part| !matches!(part, "" | "." | ".."));
         let system = SYSTEM.iter().map(|(listed, protection)| (Path::new(listed), *protection));
         if !is_normalized && folder != "/" {
-            found.add(field, format!("{folder:?} must be an absolute path without empty parts, `.` or `..`"));
+            found.add(field, format!("{folder:?} must be an absolute path without empty, `.` or `..` components"));
         } else if let Some(listed) = conflict(Path::new(folder), system) {
             let why = match listed.starts_with(folder) {
                 true if listed == Path::new(folder) => "is a system folder, which cannot be emptied".to_owned(),
-                true => format!("holds the system folder {}, which cannot be emptied", listed.display()),
-                false => format!("lies in the system folder {}, which cannot be emptied", listed.display()),
+                true => format!("contains the system folder {}, which cannot be emptied", listed.display()),
+                false => format!("is inside the system folder {}, which cannot be emptied", listed.display()),
             };
             found.add(field, format!("{folder:?} {why}"));
         }

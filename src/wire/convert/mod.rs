@@ -201,7 +201,7 @@ impl Violations {
         if etag.is_empty() {
             return None;
         }
-        self.take(field, etag.parse::<u64>().map_err(|_| "must be an etag from an earlier answer"))
+        self.take(field, etag.parse::<u64>().map_err(|_| "must be an etag from an earlier response"))
     }
 }
 

@@ -59,7 +59,7 @@ pub(super) fn step_in(found: &mut Violations, field: &str, step: &v1::Step) -> O
         v1::step::Kind::Baseline => (StepKind::Baseline, PostCondition::MatchesBaseline),
         v1::step::Kind::Root => (StepKind::Root, PostCondition::RootMade),
         v1::step::Kind::Unspecified => {
-            found.add(format!("{field}.kind"), "must be a kind of step that this version knows");
+            found.add(format!("{field}.kind"), "must be a step kind that this version supports");
             return None;
         }
     };

@@ -143,7 +143,7 @@ fn spec_in(found: &mut Violations, field: &str, spec: &v1::PoolSpec) -> PoolSpec
         Ok(v1::Choice::MostRecentlyUsed) => made.placement.policy = Policy::MostRecentlyUsed,
         Ok(v1::Choice::LeastUsed) => made.placement.policy = Policy::LeastUsed,
         Ok(v1::Choice::Warm) => made.placement.policy = Policy::Warm,
-        Err(_) => part.add("choice", "must be a choice that this version knows"),
+        Err(_) => part.add("choice", "must be a worker selection policy that this version supports"),
     }
     made.placement.sharing = sharing::settings_in(&mut part, spec);
     made.priority_max = spec.priority_max;
@@ -161,10 +161,10 @@ fn spec_in(found: &mut Violations, field: &str, spec: &v1::PoolSpec) -> PoolSpec
     cleaning_in(&mut part, spec.cleaning.as_ref().unwrap_or(&v1::CleaningSettings::default()), fresh, &mut made);
     root::set_step_parameters(&mut part, &mut made.plan.steps, parameters);
     if spec.cache_bytes > 0 && fresh.is_some_and(|root| root.size_bytes > 0) {
-        part.add("root.size_bytes", "cannot be combined with `cache_bytes`: caches lie outside of a lease's own disk");
+        part.add("root.size_bytes", "cannot be combined with `cache_bytes`: caches are stored outside the lease's size-limited disk");
     }
     if spec.cache_bytes > 0 && made.plan.steps.iter().any(step_parameters::limits_disk_growth) {
-        part.add("cache_bytes", "makes the disk grow, so it cannot be combined with `growth_bytes` or `growth_inodes`");
+        part.add("cache_bytes", "increases disk usage between jobs, so it cannot be combined with `growth_bytes` or `growth_inodes`");
     }
     health::health_in(&mut part, spec.health.as_ref().unwrap_or(&v1::HealthSettings::default()), &mut made);
     if let Some(given) = &spec.maintenance {

@@ -104,7 +104,7 @@ pub fn mark_in(
         found.require(
             is_not_yet_confirmed,
             format_args!("{field}.answered_below"),
-            "must not be above the sequence of this request",
+            "must not exceed the sequence number of this request",
         );
     }
     Some(RequestMark {

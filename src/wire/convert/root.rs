@@ -52,13 +52,13 @@ pub(super) fn parameters_in(found: &mut Violations, given: &v1::RootSettings) ->
     }
     let is_host = given.from == HOST;
     let message = match given.from.as_str() {
-        "/" => "must not be /, which has the host's secrets: `host` is what every user may read of it",
+        "/" => "must not be /, which would expose the host's secrets; use `host` for its world-readable files",
         _ => {
-            "must be `host`, or an absolute path without empty parts, `.` or `..`; `fetch` gets an image from a registry"
+            "must be `host`, or an absolute path without empty, `.` or `..` components; use `fetch` to pull an image"
         }
     };
     found.require(is_host || is_normalized_absolute_path(&given.from), "root.from", message);
-    found.require(!is_host || given.fetch.is_empty(), "root.fetch", "needs a path in `from`");
+    found.require(!is_host || given.fetch.is_empty(), "root.fetch", "requires `from` to be a path, not `host`");
     let mut parameters = BTreeMap::from([("from".to_owned(), given.from.clone())]);
     for (name, command) in [("fetch", &given.fetch), ("prepare", &given.prepare), ("start", &given.start)] {
         if !command.is_empty() {
@@ -67,14 +67,14 @@ pub(super) fn parameters_in(found: &mut Violations, given: &v1::RootSettings) ->
         }
     }
     found.require(given.show.len() <= limits::FOLDERS_MAX, "root.show", "must have at most 64 entries");
-    let message = "must have absolute paths without empty parts, `.` or `..`";
+    let message = "must have absolute paths without empty, `.` or `..` components";
     found.require(given.show.iter().all(|path| is_normalized_absolute_path(path)), "root.show", message);
     let is_reserved =
         |path: &String| RESERVED_DIRECTORIES.iter().any(|reserved| std::path::Path::new(path).starts_with(reserved));
-    found.require(!given.show.iter().any(is_reserved), "root.show", "must have nothing in /dev, /proc, /sys or /work");
+    found.require(!given.show.iter().any(is_reserved), "root.show", "must not include paths in /dev, /proc, /sys or /work");
     parameters.insert("show".to_owned(), to_json_list(&given.show));
     let network = Network::try_from(given.network);
-    found.require(network.is_ok(), "root.network", "must be a network that this version knows");
+    found.require(network.is_ok(), "root.network", "must be a network mode that this version supports");
     parameters.insert("network".to_owned(), if network == Ok(Network::Host) { "host" } else { "own" }.to_owned());
     let fits = given.size_bytes == 0 || (SIZE_MIN..=SIZE_MAX).contains(&given.size_bytes);
     found.require(fits, "root.size_bytes", "must be from 16 MiB to 15 TiB");
@@ -97,8 +97,8 @@ pub(super) fn set_step_parameters(
     match (&mut roots[..], parameters) {
         ([], None) => {}
         ([step], Some(parameters)) if step.from_attempt <= 1 => step.parameters = parameters,
-        (_, None) => found.add("cleaning.steps", "may have a step of kind `root` only with `root.from`"),
-        (_, Some(_)) => found.add("cleaning.steps", "must have one step of kind `root` in every run, for `root.from`"),
+        (_, None) => found.add("cleaning.steps", "may have a step of kind `root` only if `root.from` is set"),
+        (_, Some(_)) => found.add("cleaning.steps", "must have one step of kind `root` in every attempt if `root.from` is set"),
     }
 }
 

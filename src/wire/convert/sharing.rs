@@ -126,8 +126,8 @@ fn has(team: &str, workers: u64) -> String {
 /// Explains why a waiting acquire was the next one to be served.
 fn explain_grant(grounds: &Grounds) -> String {
     let turn = match &grounds.team {
-        _ if grounds.makes_way => "no job that does not make way wanted the worker".to_owned(),
-        Some(team) if grounds.late => format!("{} had got no worker for longer than lease.max", describe_team(team)),
+        _ if grounds.makes_way => "only jobs that make way wanted the worker".to_owned(),
+        Some(team) if grounds.late => format!("{} had not received a worker for longer than lease.max", describe_team(team)),
         Some(team) => format!("{} had {}, and no team that waited had fewer", describe_team(team), grounds.has),
         None => FIRST_IN_LINE.to_owned(),
     };
@@ -158,5 +158,5 @@ pub fn why_granted(events: &[Event], epoch: Token) -> Option<(Millis, String)> {
         None => (Millis(0), "the worker was free".to_owned()),
     };
     let is_warm = grant(&events[at])?.because.as_deref() == Some(WARM);
-    Some((waited, if is_warm { format!("{why}; it had had a job with the same key before") } else { why }))
+    Some((waited, if is_warm { format!("{why}; the worker had already run a job with the same key") } else { why }))
 }

@@ -126,7 +126,7 @@ pub(super) fn is_normalized_absolute_path(path: &str) -> bool {
 fn rules_in(found: &mut Violations, field: &str, rules: &v1::BaselineRules) {
     let guarded = format!("{field}.guarded");
     found.require(rules.guarded.len() <= limits::FOLDERS_MAX, &guarded, "must have at most 64 entries");
-    let words = "must have absolute paths without empty parts, `.` or `..`";
+    let words = "must have absolute paths without empty, `.` or `..` components";
     found.require(rules.guarded.iter().all(|path| is_normalized_absolute_path(path)), &guarded, words);
     let allowed = format!("{field}.allowed");
     found.require(rules.allowed.len() <= limits::FOLDERS_MAX, &allowed, "must have at most 64 entries");
