@@ -192,7 +192,9 @@ fn key(input: &mut &str) -> Parsed<Arc<str>> {
 fn value(input: &mut &str) -> Parsed<Arc<str>> {
     text.verify(is_value)
         .map(Arc::from)
-        .context(expected("a label value: at most 63 letters, digits, `-`, `_`, `.`, starting and ending with a letter or digit"))
+        .context(expected(
+            "a label value: at most 63 letters, digits, `-`, `_`, `.`, starting and ending with a letter or digit",
+        ))
         .parse_next(input)
 }
 

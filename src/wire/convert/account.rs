@@ -18,7 +18,11 @@ pub fn create_in(request: &v1::CreateAccountRequest, actor: &str) -> Result<NewA
     let mut found = Violations::default();
     let account = found.take("name", name::account(&request.name));
     let is_user_account = account.as_ref().is_none_or(|account| account.agent().is_none());
-    found.require(is_user_account, "name", "must not be an agent's account name; an agent creates its account when it joins");
+    found.require(
+        is_user_account,
+        "name",
+        "must not be an agent's account name; an agent creates its account when it joins",
+    );
     let role = role_in(request.role());
     found.require(role.is_some(), "role", "must be VIEWER, CLIENT, OPERATOR, ADMIN or JOIN");
     found.require(!request.pools.is_empty(), "pools", "must not be empty; use `*` for all pools");

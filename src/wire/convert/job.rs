@@ -42,7 +42,11 @@ pub fn stop_in(request: &v1::StopJobRequest) -> Result<(LiveJob, remuda_registry
     let job = if request.waiter == 0 {
         lease_in(&mut found, &request.worker, request.epoch).map(|(worker, epoch)| LiveJob::Running(worker, epoch))
     } else {
-        found.require(request.worker.is_empty() && request.epoch == 0, "waiter", "cannot be combined with `worker` or `epoch`");
+        found.require(
+            request.worker.is_empty() && request.epoch == 0,
+            "waiter",
+            "cannot be combined with `worker` or `epoch`",
+        );
         Some(LiveJob::Waiting(WaiterId(request.waiter)))
     };
     let actor = found.text("actor", &request.actor, limits::ACTOR_MAX);

@@ -40,7 +40,11 @@ pub fn acquire_in(request: &v1::AcquireWorkerRequest) -> Result<AcquireWorker, V
     let holder = found.text("holder", &request.holder, limits::ACTOR_MAX);
     found.require(request.count <= COUNT_MAX, "count", format_args!("must be at most {COUNT_MAX}"));
     let names_a_worker = from.as_ref().is_some_and(|(_, name)| name.is_some());
-    found.require(!names_a_worker || request.count <= 1, "count", "must be at most 1 when `pool` names a specific worker");
+    found.require(
+        !names_a_worker || request.count <= 1,
+        "count",
+        "must be at most 1 when `pool` names a specific worker",
+    );
     let made = from.zip(selector).zip(secret).map(|(((pool, name), selector), secret)| AcquireWorker {
         pool,
         selector,

@@ -161,10 +161,16 @@ fn spec_in(found: &mut Violations, field: &str, spec: &v1::PoolSpec) -> PoolSpec
     cleaning_in(&mut part, spec.cleaning.as_ref().unwrap_or(&v1::CleaningSettings::default()), fresh, &mut made);
     root::set_step_parameters(&mut part, &mut made.plan.steps, parameters);
     if spec.cache_bytes > 0 && fresh.is_some_and(|root| root.size_bytes > 0) {
-        part.add("root.size_bytes", "cannot be combined with `cache_bytes`: caches are stored outside the lease's size-limited disk");
+        part.add(
+            "root.size_bytes",
+            "cannot be combined with `cache_bytes`: caches are stored outside the lease's size-limited disk",
+        );
     }
     if spec.cache_bytes > 0 && made.plan.steps.iter().any(step_parameters::limits_disk_growth) {
-        part.add("cache_bytes", "increases disk usage between jobs, so it cannot be combined with `growth_bytes` or `growth_inodes`");
+        part.add(
+            "cache_bytes",
+            "increases disk usage between jobs, so it cannot be combined with `growth_bytes` or `growth_inodes`",
+        );
     }
     health::health_in(&mut part, spec.health.as_ref().unwrap_or(&v1::HealthSettings::default()), &mut made);
     if let Some(given) = &spec.maintenance {

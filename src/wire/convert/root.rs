@@ -53,9 +53,7 @@ pub(super) fn parameters_in(found: &mut Violations, given: &v1::RootSettings) ->
     let is_host = given.from == HOST;
     let message = match given.from.as_str() {
         "/" => "must not be /, which would expose the host's secrets; use `host` for its world-readable files",
-        _ => {
-            "must be `host`, or an absolute path without empty, `.` or `..` components; use `fetch` to pull an image"
-        }
+        _ => "must be `host`, or an absolute path without empty, `.` or `..` components; use `fetch` to pull an image",
     };
     found.require(is_host || is_normalized_absolute_path(&given.from), "root.from", message);
     found.require(!is_host || given.fetch.is_empty(), "root.fetch", "requires `from` to be a path, not `host`");
@@ -71,7 +69,11 @@ pub(super) fn parameters_in(found: &mut Violations, given: &v1::RootSettings) ->
     found.require(given.show.iter().all(|path| is_normalized_absolute_path(path)), "root.show", message);
     let is_reserved =
         |path: &String| RESERVED_DIRECTORIES.iter().any(|reserved| std::path::Path::new(path).starts_with(reserved));
-    found.require(!given.show.iter().any(is_reserved), "root.show", "must not include paths in /dev, /proc, /sys or /work");
+    found.require(
+        !given.show.iter().any(is_reserved),
+        "root.show",
+        "must not include paths in /dev, /proc, /sys or /work",
+    );
     parameters.insert("show".to_owned(), to_json_list(&given.show));
     let network = Network::try_from(given.network);
     found.require(network.is_ok(), "root.network", "must be a network mode that this version supports");
@@ -98,7 +100,9 @@ pub(super) fn set_step_parameters(
         ([], None) => {}
         ([step], Some(parameters)) if step.from_attempt <= 1 => step.parameters = parameters,
         (_, None) => found.add("cleaning.steps", "may have a step of kind `root` only if `root.from` is set"),
-        (_, Some(_)) => found.add("cleaning.steps", "must have one step of kind `root` in every attempt if `root.from` is set"),
+        (_, Some(_)) => {
+            found.add("cleaning.steps", "must have one step of kind `root` in every attempt if `root.from` is set")
+        }
     }
 }
 

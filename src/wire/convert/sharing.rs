@@ -127,7 +127,9 @@ fn has(team: &str, workers: u64) -> String {
 fn explain_grant(grounds: &Grounds) -> String {
     let turn = match &grounds.team {
         _ if grounds.makes_way => "only jobs that make way wanted the worker".to_owned(),
-        Some(team) if grounds.late => format!("{} had not received a worker for longer than lease.max", describe_team(team)),
+        Some(team) if grounds.late => {
+            format!("{} had not received a worker for longer than lease.max", describe_team(team))
+        }
         Some(team) => format!("{} had {}, and no team that waited had fewer", describe_team(team), grounds.has),
         None => FIRST_IN_LINE.to_owned(),
     };
