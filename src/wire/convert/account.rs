@@ -1,6 +1,5 @@
-//! Accounts.
-//!
-//! Never here: tokens; a message has only the SHA-256 of one.
+//! Converts accounts and account requests to and from protobuf. These messages carry only the SHA-256 hash of an access
+//! token, never the token itself.
 
 use remuda_registry::account::{Account, Role, Scope};
 use remuda_registry::command::NewAccount;
@@ -11,30 +10,38 @@ use super::agent::agent_in;
 use super::{Violations, timestamp};
 use crate::{name, v1};
 
-/// The account that CreateAccount asks for, made by `actor`.
+/// Validates a `CreateAccount` request and returns the new account, recording `actor` as its creator.
 ///
 /// # Errors
-/// All violations.
+/// Returns a violation for every invalid field.
 pub fn create_in(request: &v1::CreateAccountRequest, actor: &str) -> Result<NewAccount, Violations> {
     let mut found = Violations::default();
     let account = found.take("name", name::account(&request.name));
-    let own = account.as_ref().is_none_or(|account| account.agent().is_none());
-    found.require(own, "name", "must not be that of an agent, which joins by itself");
+    let is_user_account = account.as_ref().is_none_or(|account| account.agent().is_none());
+    found.require(
+        is_user_account,
+        "name",
+        "must not be an agent's account name; an agent creates its account when it joins",
+    );
     let role = role_in(request.role());
     found.require(role.is_some(), "role", "must be VIEWER, CLIENT, OPERATOR, ADMIN or JOIN");
-    found.require(!request.pools.is_empty(), "pools", "must not be empty; `*` stands for all");
+    found.require(!request.pools.is_empty(), "pools", "must not be empty; use `*` for all pools");
     let most = ACCOUNT_POOLS_MAX;
     found.require(request.pools.len() <= most, "pools", format!("must have at most {most} entries"));
     for (at, pattern) in request.pools.iter().enumerate().filter(|(_, pattern)| !name::is_pool_pattern(pattern)) {
-        let form = "must be a pool's id, or the beginning of one followed by `*`";
+        let form = "must be a pool id, or a prefix of one followed by `*`";
         found.add(format!("pools[{at}]"), format!("{form}, not {pattern:?}"));
     }
     let secret = hash_in(&request.secret_sha256);
-    found.require(secret.is_some(), "secret_sha256", HASH);
+    found.require(secret.is_some(), "secret_sha256", INVALID_HASH_MESSAGE);
     let lifetime = found.duration("lifetime", request.lifetime.as_ref());
     found.require(lifetime != Some(Millis(0)), "lifetime", "must be above zero");
-    let joins = role == Some(Role::Join) && request.uses != Some(0);
-    found.require(request.uses.is_none() || joins, "uses", "must be above zero, and is allowed only with role JOIN");
+    let uses_allowed = role == Some(Role::Join) && request.uses != Some(0);
+    found.require(
+        request.uses.is_none() || uses_allowed,
+        "uses",
+        "must be above zero, and is allowed only with role JOIN",
+    );
     if !request.team.is_empty() {
         found.take("team", name::pool_id(&request.team));
     }
@@ -51,15 +58,16 @@ pub fn create_in(request: &v1::CreateAccountRequest, actor: &str) -> Result<NewA
     found.finish(made)
 }
 
-/// The account that EnrolAgent asks for. Its pools and its maker are those of the account by which the agent joins.
+/// Validates an `EnrolAgent` request and returns the agent's new account. The pools and creator are left empty, because
+/// they are inherited from the account that the agent joins with.
 ///
 /// # Errors
-/// All violations.
+/// Returns a violation for every invalid field.
 pub fn enrol_in(request: &v1::EnrolAgentRequest) -> Result<NewAccount, Violations> {
     let mut found = Violations::default();
     let agent = found.take("agent_id", agent_in(&request.agent_id));
     let key = hash_in(&request.key_sha256);
-    found.require(key.is_some(), "key_sha256", HASH);
+    found.require(key.is_some(), "key_sha256", INVALID_HASH_MESSAGE);
     let made = agent.zip(key).map(|(agent, key)| NewAccount {
         account: AccountId::of_agent(&agent),
         secret: SecretHash(key),
@@ -73,16 +81,18 @@ pub fn enrol_in(request: &v1::EnrolAgentRequest) -> Result<NewAccount, Violation
     found.finish(made)
 }
 
-/// What the hash of a token must be.
-const HASH: &str = "must have 32 bytes, not all of them zero";
+/// The validation message for an invalid token hash.
+const INVALID_HASH_MESSAGE: &str = "must have 32 bytes, not all of them zero";
 
-/// The hash of a token. Zeros are none: they mark an account that was removed.
+/// Parses a 32-byte token hash. Returns `None` if the length is wrong or if all bytes are zero, which is how a removed
+/// account is marked.
 fn hash_in(bytes: &[u8]) -> Option<[u8; 32]> {
     let hash: [u8; 32] = bytes.try_into().ok()?;
     (hash != [0; 32]).then_some(hash)
 }
 
-/// The role of an account that people make.
+/// Converts the role of a user-created account. Returns `None` if the role is unspecified or is the agent role, which
+/// users cannot assign.
 fn role_in(role: v1::Role) -> Option<Role> {
     match role {
         v1::Role::Viewer => Some(Role::Viewer),
@@ -105,9 +115,10 @@ fn role_out(role: Role) -> v1::Role {
     }
 }
 
-/// An account with its team, as it is at log time `now`, when the wall clock shows `wall_ms`.
+/// Converts an account and its team to protobuf. `wall_ms` is the wall-clock time that corresponds to log time `now`,
+/// and is used to convert the expiry time.
 pub fn account_out(id: &AccountId, (account, team): (&Account, &str), now: LogTime, wall_ms: u64) -> v1::Account {
-    // Expired ones are listed too.
+    // Expired accounts are listed too, so `at` may be earlier than `now`.
     let wall = |at: LogTime| (wall_ms + at.since(now).0).saturating_sub(now.since(at).0);
     v1::Account {
         name: id.to_string(),
@@ -121,8 +132,8 @@ pub fn account_out(id: &AccountId, (account, team): (&Account, &str), now: LogTi
     }
 }
 
-/// An account as a command has it.
-pub(super) fn new_out(new: &NewAccount) -> v1::Account {
+/// Converts the account in a create command to its protobuf form.
+pub(super) fn new_account_out(new: &NewAccount) -> v1::Account {
     v1::Account {
         name: new.account.to_string(),
         role: role_out(new.role).into(),
@@ -140,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_wrong_field_of_an_account_is_named() {
+    fn reports_every_invalid_account_field() {
         let wrong = v1::CreateAccountRequest {
             name: "agents/agent-01".into(),
             role: v1::Role::Agent.into(),
@@ -150,7 +161,7 @@ mod tests {
             uses: Some(1),
             team: String::new(),
         };
-        let found = create_in(&wrong, "admin").expect_err("nothing of it is right").0;
+        let found = create_in(&wrong, "admin").expect_err("the request is invalid").0;
         let fields: Vec<_> = found.iter().map(|violation| violation.field.as_str()).collect();
         assert_eq!(fields, ["name", "role", "pools[1]", "secret_sha256", "lifetime", "uses"]);
         let right = v1::CreateAccountRequest {
@@ -160,17 +171,17 @@ mod tests {
             secret_sha256: vec![1; 32],
             ..Default::default()
         };
-        let made = create_in(&right, "admin").expect("all of it is right");
+        let made = create_in(&right, "admin").expect("the request is valid");
         assert_eq!((made.role, &*made.actor, made.lifetime), (Role::Client, "admin", None));
         let zeros = v1::CreateAccountRequest { secret_sha256: vec![0; 32], ..right };
-        let found = create_in(&zeros, "admin").expect_err("nobody could remove it").0;
+        let found = create_in(&zeros, "admin").expect_err("an all-zero hash marks a removed account").0;
         assert_eq!(found[0].field, "secret_sha256");
         let zeros = v1::EnrolAgentRequest { agent_id: "agent-01".into(), key_sha256: vec![0; 32] };
         assert_eq!(enrol_in(&zeros).expect_err("it would count as removed").0[0].field, "key_sha256");
     }
 
     #[test]
-    fn an_expiry_is_shown_by_the_wall_clock() {
+    fn converts_expiry_to_wall_clock_time() {
         let mut account = Account {
             secret: SecretHash::default(),
             role: Role::Client,

@@ -1,16 +1,15 @@
-//! Settings that stand in for steps: hooks, a reset and rules of comparison have places of their own in the default plan.
+//! Builds the default cleaning plan from a pool's hook, reset and baseline settings.
 //!
-//! A pool's owner who wants one hook names it, and does not restate the plan. The registry keeps only the steps that come of
-//! it; on the way out the settings are found in them again, which is sure because it is tried.
+//! These settings let a pool's owner add a hook without listing every step. Each one has a fixed position in the
+//! default plan, shown below. The registry stores only the resulting steps. To display the settings, this module
+//! recovers them from the steps and checks that they rebuild the same plan.
 //!
 //! ```text
 //!   stop, strays, [pre-clean], mounts, {files, temp | reset}, ipc, sockets, [clean], baseline, [post-clean]
 //! ```
 //!
-//! Invariants
-//! * What is shown as these settings makes the very steps that are shown beside it.
-//!
-//! Never here: how a step is carried out.
+//! # Invariants
+//! * The settings shown for a pool produce exactly the steps that are shown with them.
 
 use remuda_registry::Millis;
 use remuda_registry::plan::{CleaningPlan, PlanStep, StepKind};
@@ -20,7 +19,8 @@ use super::{Violations, duration, plan, root, step_parameters};
 use crate::v1;
 use crate::v1::step::Kind;
 
-/// The steps of the default plan with what these settings say; its own timeouts shrink where `timeout` is below a minute.
+/// Builds the steps of the default plan, with the hooks, reset and baseline rules from `given`. If `timeout` is under a
+/// minute, the timeouts of the built-in steps shrink in proportion.
 pub(super) fn steps_in(
     found: &mut Violations,
     given: &v1::CleaningSettings,
@@ -32,7 +32,7 @@ pub(super) fn steps_in(
     for step in &mut steps {
         step.timeout = Millis((step.timeout.0 * timeout.0.min(minute) / minute).max(1));
     }
-    let place = |steps: &[PlanStep], kind: &StepKind| steps.iter().position(|step| step.kind == *kind);
+    let position_of = |steps: &[PlanStep], kind: &StepKind| steps.iter().position(|step| step.kind == *kind);
     if let Some(reset) = &given.reset {
         let step = v1::Step {
             name: "reset".into(),
@@ -43,11 +43,11 @@ pub(super) fn steps_in(
             webhook: reset.webhook.clone(),
             ..Default::default()
         };
-        let at = place(&steps, &StepKind::Files).unwrap_or(steps.len());
+        let at = position_of(&steps, &StepKind::Files).unwrap_or(steps.len());
         steps.retain(|step| !matches!(step.kind, StepKind::Files | StepKind::Temp));
         steps.splice(at..at, plan::step_in(found, "cleaning.reset", &step));
     }
-    if let (Some(rules), Some(at)) = (&given.baseline, place(&steps, &StepKind::Baseline)) {
+    if let (Some(rules), Some(at)) = (&given.baseline, position_of(&steps, &StepKind::Baseline)) {
         let step = v1::Step { baseline: Some(rules.clone()), ..Default::default() };
         let condition = steps[at].post_condition.clone();
         let (_, parameters) = step_parameters::parameters_in(found, "cleaning", &step, &StepKind::Baseline, condition);
@@ -56,7 +56,7 @@ pub(super) fn steps_in(
     if let Some(root) = root {
         let timeout = Some(duration(Millis(root::timeout(root).0 + Millis::secs(5).0)));
         let step = v1::Step { name: "root".into(), kind: Kind::Root.into(), timeout, ..Default::default() };
-        let at = place(&steps, &StepKind::Baseline).unwrap_or(steps.len());
+        let at = position_of(&steps, &StepKind::Baseline).unwrap_or(steps.len());
         steps.splice(at..at, plan::step_in(found, "root", &step));
     }
     let hooks = given.hooks.clone().unwrap_or_default();
@@ -70,28 +70,31 @@ pub(super) fn steps_in(
         let (name, kind) = (field.replace('_', "-"), Kind::Hook.into());
         let v1::CleaningHook { command, timeout, retries } = hook;
         let step = v1::Step { name, kind, timeout, retries, command, ..Default::default() };
-        let at = before.and_then(|kind| place(&steps, &kind)).unwrap_or(steps.len());
+        let at = before.and_then(|kind| position_of(&steps, &kind)).unwrap_or(steps.len());
         steps.splice(at..at, plan::step_in(found, &format!("cleaning.hooks.{field}"), &step));
     }
     steps
 }
 
-/// The time for a run where none is named: what the steps may take and 15 s, of which the check gets ten.
+/// Returns the default timeout of a cleaning run: the steps' total time budget plus 15 seconds, and at least one
+/// minute. Ten of the extra seconds are for the health check.
 pub(super) fn timeout(plan: &CleaningPlan) -> Millis {
     Millis(plan.budget().0.saturating_add(Millis::secs(15).0)).max(Millis::mins(1))
 }
 
-/// The settings by which the default plan has become this pool's: `None` where its steps are its own.
+/// Recovers the hook, reset and baseline settings that produce this pool's steps from the default plan. Returns `None`
+/// if the pool has a custom list of steps.
 pub(super) fn settings_out(spec: &PoolSpec) -> Option<v1::CleaningSettings> {
     let steps = plan::steps_out(&spec.plan.steps);
-    let named = |name: &str, kind: Kind| steps.iter().find(|step| step.name == name && step.kind() == kind).cloned();
+    let find_step =
+        |name: &str, kind: Kind| steps.iter().find(|step| step.name == name && step.kind() == kind).cloned();
     let hook = |name: &str| {
-        let step = named(name, Kind::Hook)?;
+        let step = find_step(name, Kind::Hook)?;
         Some(v1::CleaningHook { command: step.command, timeout: step.timeout, retries: step.retries })
     };
     let hooks =
         v1::CleaningHooks { pre_clean: hook("pre-clean"), clean: hook("clean"), post_clean: hook("post-clean") };
-    let reset = named("reset", Kind::Reset).map(|step| v1::CleaningReset {
+    let reset = find_step("reset", Kind::Reset).map(|step| v1::CleaningReset {
         command: step.command,
         webhook: step.webhook,
         timeout: step.timeout,
@@ -100,26 +103,26 @@ pub(super) fn settings_out(spec: &PoolSpec) -> Option<v1::CleaningSettings> {
     let settings = v1::CleaningSettings {
         hooks: Some(hooks).filter(|hooks| *hooks != v1::CleaningHooks::default()),
         reset,
-        baseline: named("baseline", Kind::Baseline).and_then(|step| step.baseline),
+        baseline: find_step("baseline", Kind::Baseline).and_then(|step| step.baseline),
         ..Default::default()
     };
     let root = root::settings_out(&spec.plan);
     let mut made = steps_in(&mut Violations::default(), &settings, root.as_ref(), spec.cleaning.timeout);
-    root::place(&mut Violations::default(), &mut made, spec.plan.root().cloned());
+    root::set_step_parameters(&mut Violations::default(), &mut made, spec.plan.root().cloned());
     (made == spec.plan.steps).then_some(settings)
 }
 
-/// Takes what follows from other settings out of a pool's, so that it follows from them anew once some of these have
-/// changed. `steps`: the steps are among what is about to change.
-pub(super) fn unwrite(spec: &PoolSpec, shown: &mut v1::PoolSpec, steps: bool) {
+/// Clears the settings in `shown` that were derived from other settings, so that they are derived again after an
+/// update. `steps` is `true` if the update replaces the list of steps.
+pub(super) fn clear_derived_settings(spec: &PoolSpec, shown: &mut v1::PoolSpec, steps: bool) {
     let (Some(cleaning), Some(health)) = (&mut shown.cleaning, &mut shown.health) else { return };
-    let follows = settings_out(spec).is_some();
-    if follows && spec.cleaning.timeout == timeout(&spec.plan) {
+    let uses_default_plan = settings_out(spec).is_some();
+    if uses_default_plan && spec.cleaning.timeout == timeout(&spec.plan) {
         cleaning.timeout = None;
     }
     if steps {
         (cleaning.hooks, cleaning.reset, cleaning.baseline) = (None, None, None);
-    } else if follows {
+    } else if uses_default_plan {
         cleaning.steps.clear();
     }
     if spec.plan.check_timeout == spec.plan.default_check_timeout(spec.cleaning.timeout) {

@@ -1,4 +1,4 @@
-//! Events: past facts as messages.
+//! Converts registry events to their protobuf form.
 
 use remuda_registry::event::Note;
 use remuda_registry::worker::{StateKind, Verdict};
@@ -8,7 +8,7 @@ use super::worker::{reason_out, retired_out, state_out};
 use super::{duration, timestamp, word};
 use crate::{name, state_reasons, v1};
 
-/// The pool that a fact is about, if it is about one.
+/// Returns the pool that `fact` concerns, or `None` if it is not specific to a pool.
 pub fn pool_of(fact: &Fact) -> Option<&PoolId> {
     match fact {
         Fact::PoolCreated { pool, .. } | Fact::PoolUpdated { pool, .. } | Fact::PoolDeleted { pool, .. } => Some(pool),
@@ -28,7 +28,7 @@ pub fn pool_of(fact: &Fact) -> Option<&PoolId> {
     }
 }
 
-/// An event as a message has it.
+/// Converts an event to its protobuf form. `ordinal` is the event's position within its revision.
 pub fn event_out(revision: Revision, ordinal: u32, event: &Event) -> v1::Event {
     let fact = &event.fact;
     let mut made = v1::Event {
@@ -43,7 +43,7 @@ pub fn event_out(revision: Revision, ordinal: u32, event: &Event) -> v1::Event {
         ..Default::default()
     };
     match fact {
-        Fact::Worker(moved) => worker_moved(&mut made, moved),
+        Fact::Worker(moved) => fill_worker_transition(&mut made, moved),
         Fact::WorkerNoted { worker, state, note } => {
             made.from = state_out(*state).into();
             made.to = made.from;
@@ -114,7 +114,7 @@ fn state(kind: Option<StateKind>) -> i32 {
     kind.map_or(v1::worker::State::Unspecified, state_out).into()
 }
 
-fn worker_moved(made: &mut v1::Event, moved: &remuda_registry::event::WorkerMoved) {
+fn fill_worker_transition(made: &mut v1::Event, moved: &remuda_registry::event::WorkerMoved) {
     made.from = state(moved.from);
     made.to = state(moved.to);
     let reason = moved.reason.as_ref().map(|reason| reason_out(reason).0);
@@ -126,14 +126,15 @@ fn worker_moved(made: &mut v1::Event, moved: &remuda_registry::event::WorkerMove
     made.job_id = moved.job.as_ref().map(ToString::to_string).unwrap_or_default();
     made.actor = moved.actor.as_ref().map(ToString::to_string).unwrap_or_default();
     let verdict = moved.verdict.as_ref().map(verdict_out);
-    let words = [verdict, moved.because.as_ref().map(ToString::to_string)];
-    made.detail = words.into_iter().flatten().collect::<Vec<_>>().join("; ");
+    let details = [verdict, moved.because.as_ref().map(ToString::to_string)];
+    made.detail = details.into_iter().flatten().collect::<Vec<_>>().join("; ");
     made.elapsed = Some(duration(moved.elapsed));
     let named = moved.return_id.filter(|token| *token != Token(0));
     made.return_name = named.map(|token| name::return_name(&moved.worker, token)).unwrap_or_default();
 }
 
-/// How a run was judged, as a word and its reason.
+/// Formats the verdict of a cleaning run as a reason code, followed by the name of the failed step or probe if there is
+/// one.
 pub fn verdict_out(verdict: &Verdict) -> String {
     match verdict {
         Verdict::Unclean(reason) | Verdict::Unhealthy(reason) => {
@@ -150,7 +151,7 @@ pub fn verdict_out(verdict: &Verdict) -> String {
 }
 
 fn note_out(made: &mut v1::Event, worker: &WorkerId, note: &Note) {
-    let mut ordered = |actor: &str, because: &str| {
+    let mut set_actor_and_reason = |actor: &str, because: &str| {
         made.actor = actor.to_owned();
         made.detail = because.to_owned();
     };
@@ -163,10 +164,10 @@ fn note_out(made: &mut v1::Event, worker: &WorkerId, note: &Note) {
         }
         Note::JobInterrupted { epoch, .. } => made.epoch = epoch.0,
         Note::Cordoned { actor, because } | Note::Uncordoned { actor, because } | Note::Released { actor, because } => {
-            ordered(actor, because)
+            set_actor_and_reason(actor, because)
         }
         Note::Draining { then, actor, because, .. } | Note::NextOrdered { then, actor, because } => {
-            ordered(actor, because);
+            set_actor_and_reason(actor, because);
             made.cause = state_reasons::then(then).to_owned();
         }
         Note::Declared { declared, job } => {
@@ -179,7 +180,7 @@ fn note_out(made: &mut v1::Event, worker: &WorkerId, note: &Note) {
             made.detail = format!("{} may share what was found", name::worker_name(by));
         }
         Note::JobVisited { epoch, job, actor, enters } => {
-            ordered(actor, if *enters { "to run commands" } else { "to read" });
+            set_actor_and_reason(actor, if *enters { "to run commands" } else { "to read" });
             (made.epoch, made.job_id) = (epoch.0, job.to_string());
         }
         Note::JobDescribed { epoch, job, labels } => {

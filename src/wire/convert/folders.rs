@@ -1,27 +1,25 @@
-//! A pool's further folders, and the system's folders that none of them may be.
+//! Validates a pool's extra directories (`cleaning.folders`) against a list of protected system directories.
 //!
-//! Jobs may write to a further folder, and cleaning empties it. What the system runs from, keeps its settings in, or keeps
-//! for all its users must never be one, nor what Remuda itself keeps: the data of replicas and agents. A replica knows
-//! folders by their names only; each agent compares the same list with the folders that the names lead to on its host,
-//! and its own.
-//!
-//! Never here: looking at a folder.
+//! Jobs may write to an extra directory, and cleaning empties it. It must therefore never be a directory that holds the
+//! system's programs, its configuration, data shared by all users, or the data of Remuda's replicas and agents. A
+//! replica can compare only path names. Each agent repeats the check with the paths as they resolve on its host, and
+//! also protects its own directories.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
 use super::{Violations, limits};
 
-/// How much of a system folder no pool may have.
+/// How much of a system directory is off limits to pools.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Protection {
-    /// The folder with all that is in it.
+    /// The directory and everything in it are protected.
     Whole,
-    /// The folder itself. Folders in it may be a pool's.
+    /// Only the directory itself is protected. A pool may use its subdirectories.
     Itself,
 }
 
-/// Folders of the usual distributions; of two that hold a folder the inner one counts.
+/// The system directories of common Linux distributions. If several entries contain a path, the innermost one applies.
 pub const SYSTEM: [(&str, Protection); 64] = [
     ("/bin", Protection::Whole),
     ("/boot", Protection::Whole),
@@ -89,38 +87,41 @@ pub const SYSTEM: [(&str, Protection); 64] = [
     ("/var/tmp", Protection::Itself),
 ];
 
-/// The system folder that this one is, holds or lies in, if a pool may not have it for that.
+/// Returns the protected system directory that `folder` equals, contains or is inside of. Returns `None` if a pool may
+/// use `folder`.
 pub fn conflict<'a>(folder: &Path, system: impl IntoIterator<Item = (&'a Path, Protection)>) -> Option<&'a Path> {
-    let mut around: Option<(&Path, Protection)> = None;
-    for (listed, kept) in system {
+    let mut enclosing: Option<(&Path, Protection)> = None;
+    for (listed, protection) in system {
         if listed.starts_with(folder) {
             return Some(listed);
         }
-        let depth = |(listed, kept): (&Path, Protection)| (listed.components().count(), kept == Protection::Whole);
-        if folder.starts_with(listed) && around.is_none_or(|inner| depth(inner) < depth((listed, kept))) {
-            around = Some((listed, kept));
+        let depth =
+            |(listed, protection): (&Path, Protection)| (listed.components().count(), protection == Protection::Whole);
+        if folder.starts_with(listed) && enclosing.is_none_or(|inner| depth(inner) < depth((listed, protection))) {
+            enclosing = Some((listed, protection));
         }
     }
-    around.filter(|(_, kept)| *kept == Protection::Whole).map(|(listed, _)| listed)
+    enclosing.filter(|(_, protection)| *protection == Protection::Whole).map(|(listed, _)| listed)
 }
 
-/// Further folders: absolute, without `..`, and none of the system's own.
+/// Validates a pool's extra directories. Each must be a unique, normalized absolute path that does not conflict with a
+/// system directory.
 pub(super) fn folders_in(found: &mut Violations, field: &str, folders: &[String]) -> Vec<String> {
     found.require(folders.len() <= limits::FOLDERS_MAX, field, "must have at most 64 entries");
     let mut seen = BTreeSet::new();
     for folder in folders {
-        let plain = folder.starts_with('/')
+        let is_normalized = folder.starts_with('/')
             && folder.len() <= 4_096
             && !folder.contains('\0')
             && folder.split('/').skip(1).all(|part| !matches!(part, "" | "." | ".."));
-        let system = SYSTEM.iter().map(|(listed, kept)| (Path::new(listed), *kept));
-        if !plain && folder != "/" {
-            found.add(field, format!("{folder:?} must be an absolute path without empty parts, `.` or `..`"));
+        let system = SYSTEM.iter().map(|(listed, protection)| (Path::new(listed), *protection));
+        if !is_normalized && folder != "/" {
+            found.add(field, format!("{folder:?} must be an absolute path without empty, `.` or `..` components"));
         } else if let Some(listed) = conflict(Path::new(folder), system) {
             let why = match listed.starts_with(folder) {
                 true if listed == Path::new(folder) => "is a system folder, which cannot be emptied".to_owned(),
-                true => format!("holds the system folder {}, which cannot be emptied", listed.display()),
-                false => format!("lies in the system folder {}, which cannot be emptied", listed.display()),
+                true => format!("contains the system folder {}, which cannot be emptied", listed.display()),
+                false => format!("is inside the system folder {}, which cannot be emptied", listed.display()),
             };
             found.add(field, format!("{folder:?} {why}"));
         }
@@ -133,15 +134,15 @@ pub(super) fn folders_in(found: &mut Violations, field: &str, folders: &[String]
 mod tests {
     use super::*;
 
-    fn refused(folder: &str) -> bool {
+    fn is_rejected(folder: &str) -> bool {
         let mut found = Violations::default();
         folders_in(&mut found, "folders", &[folder.to_owned()]);
         !found.0.is_empty()
     }
 
-    // Only the decision: no such folder is ever named to a step.
+    // This test only validates path names. It never passes these directories to a cleaning step.
     #[test]
-    fn what_the_system_runs_from_is_nobodys_to_empty() {
+    fn rejects_system_directories() {
         let wrong = [
             "/",
             "/bin",
@@ -174,7 +175,7 @@ mod tests {
             "/var/tmp",
         ];
         for folder in wrong {
-            assert!(refused(folder), "{folder}");
+            assert!(is_rejected(folder), "{folder}");
         }
         let right = [
             "/data",
@@ -197,22 +198,27 @@ mod tests {
             "/var/log/ci",
         ];
         for folder in right {
-            assert!(!refused(folder), "{folder}");
+            assert!(!is_rejected(folder), "{folder}");
         }
     }
 
     #[test]
-    fn the_innermost_of_the_folders_around_decides() {
+    fn innermost_enclosing_directory_decides_protection() {
         let system = [
             ("/a", Protection::Whole),
             ("/a/b", Protection::Itself),
             ("/a/b/c", Protection::Whole),
             ("/a/b/c", Protection::Itself),
         ];
-        let conflict = |folder| conflict(Path::new(folder), system.map(|(listed, kept)| (Path::new(listed), kept)));
+        let conflict =
+            |folder| conflict(Path::new(folder), system.map(|(listed, protection)| (Path::new(listed), protection)));
         assert_eq!(conflict("/a/x"), Some(Path::new("/a")));
         assert_eq!(conflict("/a/b/x"), None);
-        assert_eq!(conflict("/a/b/c/x"), Some(Path::new("/a/b/c")), "of two for one folder the stricter");
+        assert_eq!(
+            conflict("/a/b/c/x"),
+            Some(Path::new("/a/b/c")),
+            "the stricter of two entries for one directory applies"
+        );
         assert!(conflict("/a/b").is_some() && conflict("/").is_some() && conflict("/ab").is_none());
     }
 }

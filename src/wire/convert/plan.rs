@@ -1,4 +1,4 @@
-//! Plans, probes and receipts.
+//! Converts cleaning plans, health probes and cleaning receipts to and from protobuf.
 
 use std::sync::Arc;
 
@@ -13,36 +13,38 @@ use super::step_parameters::{self, command_in};
 use super::{Violations, duration, failure_policy, health, limits, root};
 use crate::v1;
 
-/// A step that names no timeout.
-const STEP_TIMEOUT: Millis = Millis::secs(10);
-/// A probe that names no timeout, as Kubernetes has it.
-const PROBE_TIMEOUT: Millis = Millis::secs(1);
-/// The same of a plugin, as node-problem-detector has it.
-const PLUGIN_TIMEOUT: Millis = Millis::secs(5);
-/// Bytes of evidence that are taken from one step or probe of a receipt.
+/// The default timeout of a cleaning step.
+const DEFAULT_STEP_TIMEOUT: Millis = Millis::secs(10);
+/// The default timeout of a probe, which matches the Kubernetes default.
+const DEFAULT_PROBE_TIMEOUT: Millis = Millis::secs(1);
+/// The default timeout of a plugin probe, which matches the default in node-problem-detector.
+const DEFAULT_PLUGIN_TIMEOUT: Millis = Millis::secs(5);
+/// The maximum number of bytes of evidence kept for each step or probe in a receipt.
 const STEP_EVIDENCE_BYTES: usize = 1_024;
 
-/// The settings that a run has frozen, or that a lease goes by.
+/// The version of a pool's settings that applies to a cleaning run or a lease.
 #[derive(Debug, Clone, Copy)]
 pub struct FrozenPlan<'a> {
     /// The pool's settings.
     pub spec: &'a remuda_registry::pool::PoolSpec,
-    /// Their generation.
+    /// The generation (version number) of the settings.
     pub generation: u64,
 }
 
-/// Steps of a pool's settings.
+/// Validates and converts the cleaning steps in a pool's settings.
 pub(super) fn steps_in(found: &mut Violations, field: &str, steps: &[v1::Step]) -> Vec<PlanStep> {
     steps.iter().enumerate().filter_map(|(at, step)| step_in(found, &format!("{field}[{at}]"), step)).collect()
 }
 
-/// One step, whose field is `field`.
+/// Validates and converts one cleaning step, reporting violations under `field`. Returns `None` if the kind of step is
+/// unknown.
 pub(super) fn step_in(found: &mut Violations, field: &str, step: &v1::Step) -> Option<PlanStep> {
-    found.require(is_name(&step.name), format_args!("{field}.name"), "must have the form [a-z][a-z0-9-]{0,30}");
+    found.require(is_valid_name(&step.name), format_args!("{field}.name"), "must have the form [a-z][a-z0-9-]{0,30}");
     found.require(step.retries <= 10, format_args!("{field}.retries"), "must be at most 10");
-    let latest = remuda_registry::pool::bounds::CLEANING_ATTEMPTS_MAX;
-    found.require(step.from_attempt <= latest, format_args!("{field}.from_attempt"), "must be at most 100");
-    let timeout = found.duration(format_args!("{field}.timeout"), step.timeout.as_ref()).unwrap_or(STEP_TIMEOUT);
+    let max_attempt = remuda_registry::pool::bounds::CLEANING_ATTEMPTS_MAX;
+    found.require(step.from_attempt <= max_attempt, format_args!("{field}.from_attempt"), "must be at most 100");
+    let timeout =
+        found.duration(format_args!("{field}.timeout"), step.timeout.as_ref()).unwrap_or(DEFAULT_STEP_TIMEOUT);
     found.require(timeout > Millis(0), format_args!("{field}.timeout"), "must be above zero");
     let (kind, post_condition) = match step.kind() {
         v1::step::Kind::Stop => (StepKind::Stop, PostCondition::NoProcesses),
@@ -57,7 +59,7 @@ pub(super) fn step_in(found: &mut Violations, field: &str, step: &v1::Step) -> O
         v1::step::Kind::Baseline => (StepKind::Baseline, PostCondition::MatchesBaseline),
         v1::step::Kind::Root => (StepKind::Root, PostCondition::RootMade),
         v1::step::Kind::Unspecified => {
-            found.add(format!("{field}.kind"), "must be a kind of step that this version knows");
+            found.add(format!("{field}.kind"), "must be a step kind that this version supports");
             return None;
         }
     };
@@ -67,15 +69,15 @@ pub(super) fn step_in(found: &mut Violations, field: &str, step: &v1::Step) -> O
     Some(PlanStep { name, kind, timeout, retries, from_attempt, post_condition, parameters })
 }
 
-/// Steps, probes and hooks have names of one form.
-fn is_name(name: &str) -> bool {
+/// Returns `true` if `name` is a valid name for a step, probe or hook: `[a-z][a-z0-9-]{0,30}`.
+fn is_valid_name(name: &str) -> bool {
     let bytes = name.as_bytes();
     (1..=31).contains(&bytes.len())
         && bytes[0].is_ascii_lowercase()
         && bytes.iter().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || *b == b'-')
 }
 
-/// Steps as a message has them.
+/// Converts cleaning steps to their protobuf form.
 pub(super) fn steps_out(steps: &[PlanStep]) -> Vec<v1::Step> {
     let out = |step: &PlanStep| {
         let (command, webhook, baseline) = step_parameters::parameters_out(step);
@@ -99,18 +101,18 @@ fn kind_out(kind: &StepKind) -> v1::step::Kind {
         StepKind::Reset => v1::step::Kind::Reset,
         StepKind::Baseline => v1::step::Kind::Baseline,
         StepKind::Root => v1::step::Kind::Root,
-        // No release makes these yet; an agent reports a step that it does not know as failed.
+        // No release creates this kind of step yet. An agent reports any step that it does not recognize as failed.
         StepKind::Other(_) => v1::step::Kind::Unspecified,
     }
 }
 
-/// Probes of a pool's settings.
+/// Validates and converts the health probes in a pool's settings.
 pub(super) fn probes_in(found: &mut Violations, field: &str, probes: &[v1::Probe]) -> Vec<Probe> {
     probes.iter().enumerate().filter_map(|(at, probe)| probe_in(found, &format!("{field}[{at}]"), probe)).collect()
 }
 
 fn probe_in(found: &mut Violations, field: &str, probe: &v1::Probe) -> Option<Probe> {
-    found.require(is_name(&probe.name), format_args!("{field}.name"), "must have the form [a-z][a-z0-9-]{0,30}");
+    found.require(is_valid_name(&probe.name), format_args!("{field}.name"), "must have the form [a-z][a-z0-9-]{0,30}");
     let mut time = |name: &str, value: &Option<prost_types::Duration>, default: Millis| {
         let found_or_default = found.duration(format_args!("{field}.{name}"), value.as_ref()).unwrap_or(default);
         let fits = found_or_default <= Millis::mins(10);
@@ -120,7 +122,8 @@ fn probe_in(found: &mut Violations, field: &str, probe: &v1::Probe) -> Option<Pr
     let initial_delay = time("initial_delay", &probe.initial_delay, Millis(0));
     let period = time("period", &probe.period, Millis::secs(10));
     let is_plugin = matches!(&probe.action, Some(v1::probe::Action::Exec(exec)) if exec.plugin);
-    let timeout = time("timeout", &probe.timeout, if is_plugin { PLUGIN_TIMEOUT } else { PROBE_TIMEOUT });
+    let timeout =
+        time("timeout", &probe.timeout, if is_plugin { DEFAULT_PLUGIN_TIMEOUT } else { DEFAULT_PROBE_TIMEOUT });
     found.require(timeout > Millis(0), format_args!("{field}.timeout"), "must be above zero");
     for (name, threshold) in
         [("success_threshold", probe.success_threshold), ("failure_threshold", probe.failure_threshold)]
@@ -173,7 +176,7 @@ fn action_in(found: &mut Violations, field: &str, action: &v1::probe::Action) ->
     }
 }
 
-/// Probes as a message has them.
+/// Converts health probes to their protobuf form.
 pub(super) fn probes_out(probes: &[Probe]) -> Vec<v1::Probe> {
     let out = |probe: &Probe| v1::Probe {
         name: probe.name.to_string(),
@@ -213,9 +216,10 @@ fn action_out(action: &ProbeAction) -> v1::probe::Action {
     }
 }
 
-/// A frozen plan as the agent gets it that has this run: its attempt's steps, or those of them that only stop.
+/// Builds the cleaning plan that is sent to the agent for `run`. It contains the steps for the run's attempt, or only
+/// the steps that stop the job if the run is stop-only.
 pub fn plan_out(frozen: FrozenPlan<'_>, run: &Cleaning) -> v1::CleaningPlan {
-    let (spec, least) = (frozen.spec, &frozen.spec.thresholds);
+    let (spec, thresholds) = (frozen.spec, &frozen.spec.thresholds);
     let plan = spec.plan.for_attempt(run.attempt, run.cause);
     let plan = if run.stop_only.is_some() { plan.stop_only() } else { plan };
     v1::CleaningPlan {
@@ -229,13 +233,13 @@ pub fn plan_out(frozen: FrozenPlan<'_>, run: &Cleaning) -> v1::CleaningPlan {
         check_timeout: Some(duration(plan.check_timeout)),
         root: root::settings_out(&plan),
         cache_bytes: spec.placement.cache_bytes.unwrap_or(0),
-        disk_free_bytes: least.disk_free_bytes_min.unwrap_or(0),
-        disk_free_permille: least.disk_free_permille_min.unwrap_or(0),
-        inodes_free_permille: least.inodes_free_permille_min.unwrap_or(0),
+        disk_free_bytes: thresholds.disk_free_bytes_min.unwrap_or(0),
+        disk_free_permille: thresholds.disk_free_permille_min.unwrap_or(0),
+        inodes_free_permille: thresholds.inodes_free_permille_min.unwrap_or(0),
     }
 }
 
-/// A receipt that an agent reports.
+/// Validates and converts a cleaning receipt reported by an agent.
 pub(super) fn receipt_in(found: &mut Violations, field: &str, receipt: &v1::CleaningReceipt) -> Receipt {
     found.require(receipt.version == 1, format_args!("{field}.version"), "must be 1");
     let most = remuda_registry::limits::PLAN_STEPS_MAX;
@@ -249,7 +253,7 @@ pub(super) fn receipt_in(found: &mut Violations, field: &str, receipt: &v1::Clea
     let mut steps = Vec::with_capacity(receipt.steps.len());
     for (at, step) in receipt.steps.iter().enumerate() {
         found.require(
-            is_name(&step.name),
+            is_valid_name(&step.name),
             format_args!("{field}.steps[{at}].name"),
             "must have the form [a-z][a-z0-9-]{0,30}",
         );
@@ -268,7 +272,7 @@ pub(super) fn receipt_in(found: &mut Violations, field: &str, receipt: &v1::Clea
     let mut checks = Vec::with_capacity(receipt.probes.len());
     for (at, probe) in receipt.probes.iter().enumerate() {
         found.require(
-            is_name(&probe.name),
+            is_valid_name(&probe.name),
             format_args!("{field}.probes[{at}].name"),
             "must have the form [a-z][a-z0-9-]{0,30}",
         );
@@ -310,7 +314,7 @@ fn outcome_out(outcome: &StepOutcome) -> v1::step_result::Outcome {
     }
 }
 
-/// A receipt as a message has it.
+/// Converts a cleaning receipt to its protobuf form.
 pub fn receipt_out(receipt: &Receipt) -> v1::CleaningReceipt {
     let step = |step: &StepReceipt| v1::StepResult {
         name: step.name.to_string(),
@@ -333,7 +337,7 @@ pub fn receipt_out(receipt: &Receipt) -> v1::CleaningReceipt {
         version: 1,
         generation: receipt.generation,
         steps: receipt.steps.iter().map(step).collect(),
-        // None at all were measured; zeroes would say something.
+        // Omit the measurements if none were taken, because zeros would look like real values.
         measures: (receipt.measures != Measures::default()).then(|| health::measures_out(&receipt.measures)),
         probes: receipt.checks.iter().map(probe).collect(),
         took: Some(duration(receipt.took)),

@@ -1,4 +1,4 @@
-//! Pools: settings, counts, figures.
+//! Converts pool requests, pool settings and worker counts to and from protobuf.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,13 +15,13 @@ use super::{
 };
 use crate::{mask, name, v1};
 
-/// The full name of the settings' message.
-const SPEC: &str = "remuda.v1.PoolSpec";
+/// The fully qualified protobuf name of the pool settings message.
+const POOL_SPEC_MESSAGE: &str = "remuda.v1.PoolSpec";
 
-/// What a pool is made of, from CreatePool: its id, its settings, and who asks.
+/// Validates a `CreatePool` request, and returns the pool's ID, its settings and the actor who made the request.
 ///
 /// # Errors
-/// All violations.
+/// Returns a violation for every invalid field.
 pub fn create_in(request: &v1::CreatePoolRequest) -> Result<(PoolId, PoolSpec, Arc<str>), Violations> {
     let mut found = Violations::default();
     let pool = found.take("pool_id", name::pool_id(&request.pool_id));
@@ -30,10 +30,10 @@ pub fn create_in(request: &v1::CreatePoolRequest) -> Result<(PoolId, PoolSpec, A
     found.finish(pool.map(|pool| (pool, spec, actor)))
 }
 
-/// The command of DeletePool.
+/// Validates a `DeletePool` request and converts it to a registry command.
 ///
 /// # Errors
-/// All violations.
+/// Returns a violation for every invalid field.
 pub fn delete_in(request: &v1::DeletePoolRequest) -> Result<Command, Violations> {
     let mut found = Violations::default();
     let pool = found.take("name", name::pool(&request.name));
@@ -42,25 +42,27 @@ pub fn delete_in(request: &v1::DeletePoolRequest) -> Result<Command, Violations>
     found.finish(pool.map(|pool| Command::DeletePool { pool, etag, actor }))
 }
 
-/// An UpdatePool as it was sent: what makes a retry the same request, whatever the pool was meanwhile.
+/// An `UpdatePool` request before it is merged with the pool's settings. Retries are identified by this value, so they
+/// still match if the pool has changed in the meantime.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Update {
-    /// The pool.
+    /// The pool to update.
     pub pool: PoolId,
-    /// The etag that it presents.
+    /// The etag that the pool must have, if the request gave one.
     pub etag: Option<u64>,
-    /// Who asks.
+    /// The person or program that made the request.
     pub actor: Arc<str>,
-    /// Paths of the fields to take; none: all.
+    /// The paths of the fields to update. An empty set means all fields.
     pub mask: BTreeSet<String>,
-    /// The fields that it names, the others at their defaults: an encoded message.
+    /// An encoded `PoolSpec` that holds the masked fields, with all other fields at their defaults.
     fields: Vec<u8>,
 }
 
-/// The update that a request asks for.
+/// Validates an `UpdatePool` request.
 ///
 /// # Errors
-/// All violations; those of the settings only where no mask leaves the rest to the pool.
+/// Returns a violation for every invalid field. If the request has a mask and is otherwise valid, its settings are not
+/// checked until [`merged`] is called.
 pub fn update_in(request: &v1::UpdatePoolRequest) -> Result<Update, Violations> {
     let mut found = Violations::default();
     let given = request.pool.clone().unwrap_or_default();
@@ -69,26 +71,27 @@ pub fn update_in(request: &v1::UpdatePoolRequest) -> Result<Update, Violations> 
     let actor = found.text("actor", &request.actor, limits::ACTOR_MAX);
     let mask = mask_of(request);
     for path in &mask {
-        let known = mask::is_path(SPEC, path);
+        let known = mask::is_path(POOL_SPEC_MESSAGE, path);
         found.require(known, "update_mask", format_args!("{path:?} is not a field of `spec` or of a message in it"));
     }
     let spec = given.spec.unwrap_or_default();
     if mask.is_empty() || !found.0.is_empty() {
-        // With a mask they are judged where they are merged; but a request that fails anyway gets all at once.
+        // Masked settings are normally validated after merging. If the request is already invalid, check them now so
+        // that all problems are reported together.
         spec_in(&mut found, "pool.spec", &spec);
     }
     let fields = if mask.is_empty() {
         spec.encode_to_vec()
     } else {
-        mask::copied(SPEC, &spec, &v1::PoolSpec::default(), mask.iter()).encode_to_vec()
+        mask::copied(POOL_SPEC_MESSAGE, &spec, &v1::PoolSpec::default(), mask.iter()).encode_to_vec()
     };
     found.finish(pool.map(|pool| Update { pool, etag, actor, mask, fields }))
 }
 
-/// The settings after UpdatePool: those of `now` with the masked fields of the request.
+/// Applies the masked fields of an `UpdatePool` request to the current settings `now`, and returns the result.
 ///
 /// # Errors
-/// All violations of the merged settings.
+/// Returns a violation for every invalid field of the merged settings.
 pub fn merged(request: &v1::UpdatePoolRequest, now: &PoolSpec) -> Result<PoolSpec, Violations> {
     let given = request.pool.clone().unwrap_or_default().spec.unwrap_or_default();
     let mask = mask_of(request);
@@ -96,31 +99,32 @@ pub fn merged(request: &v1::UpdatePoolRequest, now: &PoolSpec) -> Result<PoolSpe
         given
     } else {
         let mut shown = spec_out(now);
-        default_plan::unwrite(now, &mut shown, mask.contains("cleaning.steps"));
-        let usual = if now.placement.cache_bytes.is_some() { Policy::Warm } else { Policy::default() };
-        if now.placement.policy == usual {
-            // It goes on following `cache_bytes`.
+        default_plan::clear_derived_settings(now, &mut shown, mask.contains("cleaning.steps"));
+        let default_policy = if now.placement.cache_bytes.is_some() { Policy::Warm } else { Policy::default() };
+        if now.placement.policy == default_policy {
+            // Leave `choice` unset, so that its default is derived from the updated `cache_bytes`.
             shown.choice = v1::Choice::Unspecified.into();
         }
         if mask.contains("root.from") && given.root.as_ref().is_none_or(|root| root.from.is_empty()) {
-            // The root's other settings go with it.
+            // Clearing `root.from` also clears the other root settings.
             shown.root = None;
         }
         if now.failure_options.never_suspend_probes && now.breaker == BreakerRules::default() {
-            // The pool has left `breaker` out. Setting one of its fields opts in to suspending probes, as in CreatePool.
+            // The pool was configured without `breaker`. Setting one of its fields opts in to suspending probes, as in
+            // `CreatePool`.
             let opts_in = |path: &String| path.starts_with("breaker.") && given.breaker.is_some();
             if mask.iter().any(opts_in) {
                 shown.breaker = None;
             }
         }
-        mask::copied(SPEC, &given, &shown, mask.iter())
+        mask::copied(POOL_SPEC_MESSAGE, &given, &shown, mask.iter())
     };
     let mut found = Violations::default();
     let spec = spec_in(&mut found, "pool.spec", &merged);
     found.finish(Some(spec))
 }
 
-/// The paths of a request's mask; none where it takes all.
+/// Returns the paths in a request's update mask. An empty set means that all fields are updated.
 fn mask_of(request: &v1::UpdatePoolRequest) -> BTreeSet<String> {
     let paths: BTreeSet<String> = request.update_mask.iter().flat_map(|mask| mask.paths.iter().cloned()).collect();
     if paths.contains("*") { BTreeSet::new() } else { paths }
@@ -139,49 +143,55 @@ fn spec_in(found: &mut Violations, field: &str, spec: &v1::PoolSpec) -> PoolSpec
         Ok(v1::Choice::MostRecentlyUsed) => made.placement.policy = Policy::MostRecentlyUsed,
         Ok(v1::Choice::LeastUsed) => made.placement.policy = Policy::LeastUsed,
         Ok(v1::Choice::Warm) => made.placement.policy = Policy::Warm,
-        Err(_) => part.add("choice", "must be a choice that this version knows"),
+        Err(_) => part.add("choice", "must be a worker selection policy that this version supports"),
     }
     made.placement.sharing = sharing::settings_in(&mut part, spec);
     made.priority_max = spec.priority_max;
-    set(&mut part, "ready_max_age", spec.ready_max_age.as_ref(), &mut made.ready_max_age);
+    set_duration(&mut part, "ready_max_age", spec.ready_max_age.as_ref(), &mut made.ready_max_age);
     made.idle_check = part.duration("idle_check", spec.idle_check.as_ref());
     made.reuse.max_uses = Some(spec.max_uses).filter(|uses| *uses > 0);
     made.reuse.max_age = part.duration("max_age", spec.max_age.as_ref());
     if let Some(lease) = &spec.lease {
-        set(&mut part, "lease.ttl", lease.ttl.as_ref(), &mut made.lease.ttl);
-        set(&mut part, "lease.max", lease.max.as_ref(), &mut made.lease.max);
-        set(&mut part, "lease.stop_grace", lease.stop_grace.as_ref(), &mut made.cleaning.stop_grace);
+        set_duration(&mut part, "lease.ttl", lease.ttl.as_ref(), &mut made.lease.ttl);
+        set_duration(&mut part, "lease.max", lease.max.as_ref(), &mut made.lease.max);
+        set_duration(&mut part, "lease.stop_grace", lease.stop_grace.as_ref(), &mut made.cleaning.stop_grace);
     }
     let parameters = spec.root.as_ref().and_then(|given| root::parameters_in(&mut part, given));
     let fresh = spec.root.as_ref().filter(|_| parameters.is_some());
     cleaning_in(&mut part, spec.cleaning.as_ref().unwrap_or(&v1::CleaningSettings::default()), fresh, &mut made);
-    root::place(&mut part, &mut made.plan.steps, parameters);
+    root::set_step_parameters(&mut part, &mut made.plan.steps, parameters);
     if spec.cache_bytes > 0 && fresh.is_some_and(|root| root.size_bytes > 0) {
-        part.add("root.size_bytes", "cannot be combined with `cache_bytes`: caches lie outside of a lease's own disk");
+        part.add(
+            "root.size_bytes",
+            "cannot be combined with `cache_bytes`: caches are stored outside the lease's size-limited disk",
+        );
     }
-    if spec.cache_bytes > 0 && made.plan.steps.iter().any(step_parameters::bounds_growth) {
-        part.add("cache_bytes", "makes the disk grow, so it cannot be combined with `growth_bytes` or `growth_inodes`");
+    if spec.cache_bytes > 0 && made.plan.steps.iter().any(step_parameters::limits_disk_growth) {
+        part.add(
+            "cache_bytes",
+            "increases disk usage between jobs, so it cannot be combined with `growth_bytes` or `growth_inodes`",
+        );
     }
     health::health_in(&mut part, spec.health.as_ref().unwrap_or(&v1::HealthSettings::default()), &mut made);
     if let Some(given) = &spec.maintenance {
         maintenance_in(&mut part, given, &mut made.maintenance);
     }
     if let Some(kept) = &spec.retention {
-        set(&mut part, "retention.lost", kept.lost.as_ref(), &mut made.retention.lost);
-        set(&mut part, "retention.retired", kept.retired.as_ref(), &mut made.retention.retired);
-        set(&mut part, "retention.hold_max_age", kept.hold_max_age.as_ref(), &mut made.retention.hold_max_age);
+        set_duration(&mut part, "retention.lost", kept.lost.as_ref(), &mut made.retention.lost);
+        set_duration(&mut part, "retention.retired", kept.retired.as_ref(), &mut made.retention.retired);
+        set_duration(&mut part, "retention.hold_max_age", kept.hold_max_age.as_ref(), &mut made.retention.hold_max_age);
     }
     made.faults = failure_policy::faults_in(&mut part, spec.faults.as_ref());
     made.failure_options = failure_policy::options_in(spec);
     if let Some(breaker) = &spec.breaker {
         made.breaker.share_permille = breaker.share_permille.unwrap_or(made.breaker.share_permille);
         made.breaker.workers = breaker.workers.unwrap_or(made.breaker.workers);
-        set(&mut part, "breaker.window", breaker.window.as_ref(), &mut made.breaker.window);
+        set_duration(&mut part, "breaker.window", breaker.window.as_ref(), &mut made.breaker.window);
     }
-    let named: BTreeSet<String> = part.0.iter().map(|violation| violation.field.clone()).collect();
+    let reported_fields: BTreeSet<String> = part.0.iter().map(|violation| violation.field.clone()).collect();
     for violation in made.violations() {
         let path = public_path(&violation.field);
-        if !named.contains(path) {
+        if !reported_fields.contains(path) {
             part.add(path, violation.why);
         }
     }
@@ -189,7 +199,7 @@ fn spec_in(found: &mut Violations, field: &str, spec: &v1::PoolSpec) -> PoolSpec
     made
 }
 
-/// Where the message has what the registry calls `field`.
+/// Maps the registry's path for a setting to its path in the protobuf message.
 fn public_path(field: &str) -> &str {
     match field {
         "cleaning.stop_grace" => "lease.stop_grace",
@@ -204,9 +214,9 @@ fn public_path(field: &str) -> &str {
     }
 }
 
-fn set(found: &mut Violations, field: &str, given: Option<&prost_types::Duration>, place: &mut Millis) {
+fn set_duration(found: &mut Violations, field: &str, given: Option<&prost_types::Duration>, target: &mut Millis) {
     if let Some(millis) = found.duration(field, given) {
-        *place = millis;
+        *target = millis;
     }
 }
 
@@ -217,20 +227,20 @@ fn cleaning_in(
     made: &mut PoolSpec,
 ) {
     let rules = &mut made.cleaning;
-    set(found, "cleaning.start_within", cleaning.start_within.as_ref(), &mut rules.start_within);
-    set(found, "cleaning.queue_max", cleaning.queue_max.as_ref(), &mut rules.queue_max);
-    set(found, "cleaning.timeout", cleaning.timeout.as_ref(), &mut rules.timeout);
-    set(found, "cleaning.backoff", cleaning.backoff.as_ref(), &mut rules.backoff);
-    set(found, "cleaning.backoff_max", cleaning.backoff_max.as_ref(), &mut rules.backoff_max);
+    set_duration(found, "cleaning.start_within", cleaning.start_within.as_ref(), &mut rules.start_within);
+    set_duration(found, "cleaning.queue_max", cleaning.queue_max.as_ref(), &mut rules.queue_max);
+    set_duration(found, "cleaning.timeout", cleaning.timeout.as_ref(), &mut rules.timeout);
+    set_duration(found, "cleaning.backoff", cleaning.backoff.as_ref(), &mut rules.backoff);
+    set_duration(found, "cleaning.backoff_max", cleaning.backoff_max.as_ref(), &mut rules.backoff_max);
     if cleaning.backoff_max.is_none() {
         rules.backoff_max = rules.backoff_max.max(rules.backoff);
     }
     if cleaning.attempts > 0 {
         rules.attempts = cleaning.attempts;
     }
-    let named = default_plan::steps_in(found, cleaning, root, rules.timeout);
+    let default_steps = default_plan::steps_in(found, cleaning, root, rules.timeout);
     if cleaning.steps.is_empty() {
-        made.plan.steps = named;
+        made.plan.steps = default_steps;
         if cleaning.timeout.is_none() {
             rules.timeout = default_plan::timeout(&made.plan);
         }
@@ -241,7 +251,7 @@ fn cleaning_in(
             ("cleaning.reset", cleaning.reset.is_some()),
             ("cleaning.baseline", cleaning.baseline.is_some()),
         ];
-        for (field, _) in fields.iter().filter(|(_, given)| *given && made.plan.steps != named) {
+        for (field, _) in fields.iter().filter(|(_, given)| *given && made.plan.steps != default_steps) {
             found.add(*field, "changes the default plan, so it cannot be combined with `steps`");
         }
     }
@@ -249,18 +259,18 @@ fn cleaning_in(
 }
 
 fn maintenance_in(found: &mut Violations, given: &v1::MaintenanceSettings, rules: &mut MaintenanceRules) {
-    set(found, "maintenance.retry_after", given.retry_after.as_ref(), &mut rules.retry_after);
-    set(found, "maintenance.retry_after_max", given.retry_after_max.as_ref(), &mut rules.retry_after_max);
+    set_duration(found, "maintenance.retry_after", given.retry_after.as_ref(), &mut rules.retry_after);
+    set_duration(found, "maintenance.retry_after_max", given.retry_after_max.as_ref(), &mut rules.retry_after_max);
     if given.retry_after_max.is_none() {
         rules.retry_after_max = rules.retry_after_max.max(rules.retry_after);
     }
     rules.retries = given.retries.unwrap_or(rules.retries);
     rules.probation = given.probation.unwrap_or(rules.probation);
     rules.flaps = given.flaps.unwrap_or(rules.flaps);
-    set(found, "maintenance.flap_window", given.flap_window.as_ref(), &mut rules.flap_window);
+    set_duration(found, "maintenance.flap_window", given.flap_window.as_ref(), &mut rules.flap_window);
 }
 
-/// Settings as a message has them, with every default written out.
+/// Converts a pool's settings to protobuf, with all defaults filled in.
 pub fn spec_out(spec: &PoolSpec) -> v1::PoolSpec {
     let choice = match spec.placement.policy {
         Policy::LeastRecentlyUsed => v1::Choice::LeastRecentlyUsed,
@@ -269,7 +279,7 @@ pub fn spec_out(spec: &PoolSpec) -> v1::PoolSpec {
         Policy::Warm => v1::Choice::Warm,
     };
     let rules = &spec.cleaning;
-    let named = default_plan::settings_out(spec).unwrap_or_default();
+    let plan_settings = default_plan::settings_out(spec).unwrap_or_default();
     v1::PoolSpec {
         description: spec.description.clone(),
         choice: choice.into(),
@@ -287,9 +297,9 @@ pub fn spec_out(spec: &PoolSpec) -> v1::PoolSpec {
             backoff_max: Some(duration(rules.backoff_max)),
             steps: plan::steps_out(&spec.plan.steps),
             folders: spec.plan.folders.clone(),
-            hooks: named.hooks,
-            reset: named.reset,
-            baseline: named.baseline,
+            hooks: plan_settings.hooks,
+            reset: plan_settings.reset,
+            baseline: plan_settings.baseline,
         }),
         health: Some(health::health_out(spec)),
         ready_max_age: Some(duration(spec.ready_max_age)),
@@ -325,13 +335,14 @@ pub fn spec_out(spec: &PoolSpec) -> v1::PoolSpec {
     }
 }
 
-/// Counts by state, in the order of [`StateKind::ALL`](remuda_registry::worker::StateKind::ALL).
+/// Converts worker counts to protobuf. `by_state` is in the order of
+/// [`StateKind::ALL`](remuda_registry::worker::StateKind::ALL).
 pub fn counts_out(by_state: [u32; 7]) -> v1::WorkerCounts {
     let [cleaning, ready, available, busy, maintenance, lost, retired] = by_state;
     v1::WorkerCounts { cleaning, ready, available, busy, maintenance, lost, retired }
 }
 
-/// A pool as a message has it.
+/// Converts a pool to protobuf, along with its worker counts and the number of waiting acquires.
 pub fn pool_out(pool: &Pool, by_state: [u32; 7], waiting: u32) -> v1::Pool {
     v1::Pool {
         name: name::pool_name(&pool.id),

@@ -1,4 +1,4 @@
-//! Returns: their rows and runs as one message.
+//! Combines the stored record of a return and its cleaning runs into one protobuf message.
 
 use remuda_registry::event::ReturnResult;
 use remuda_registry::row::{ReturnRow, RunRow};
@@ -11,25 +11,26 @@ use super::worker::reason_out;
 use super::{duration, plan, timestamp, word};
 use crate::{name, state_reasons, v1};
 
-/// A return in all its parts.
+/// The data needed to build the protobuf message for a return.
 #[derive(Debug, Clone, Copy)]
 pub struct ReturnParts<'a> {
-    /// Its row.
+    /// The stored record of the return.
     pub row: &'a ReturnRow,
-    /// Its closed runs, oldest first.
+    /// The return's finished cleaning runs, oldest first.
     pub runs: &'a [RunRow],
-    /// The open run, while it is in progress.
+    /// The cleaning run that is in progress, if any.
     pub open: Option<&'a Cleaning>,
-    /// When the worker became Available in the entry that ended the return, if it did.
+    /// The revision and term at which the worker became Available, if that happened in the log entry that ended the
+    /// return.
     pub admitted: Option<(Revision, u64)>,
-    /// Log time now.
+    /// The current log time.
     pub now: LogTime,
 }
 
-/// The name of [`ReturnParts`] in release 0.1.0.
+/// An alias for [`ReturnParts`], kept for compatibility with release 0.1.0.
 pub type Parts<'a> = ReturnParts<'a>;
 
-/// A return as a message has it.
+/// Converts a return to its protobuf form.
 pub fn return_out(parts: ReturnParts<'_>) -> v1::Return {
     let ReturnParts { row, runs, .. } = parts;
     let end = row.end.as_ref();
@@ -37,7 +38,7 @@ pub fn return_out(parts: ReturnParts<'_>) -> v1::Return {
         end.map_or((v1::r#return::Result::Unspecified, String::new()), |end| result_out(&end.result));
     let reported = runs.iter().rev().find_map(|run| run.report.as_ref());
     let until = end.map_or(parts.now, |end| end.ended.at);
-    let evidence = if result == v1::r#return::Result::Maintenance { evidence_of(runs) } else { String::new() };
+    let evidence = if result == v1::r#return::Result::Maintenance { failure_evidence(runs) } else { String::new() };
     v1::Return {
         name: name::return_name(&row.worker, row.return_id),
         worker: name::worker_name(&row.worker),
@@ -72,12 +73,12 @@ fn result_out(result: &ReturnResult) -> (v1::r#return::Result, String) {
     }
 }
 
-/// What the last reported run has to say where it was not accepted.
-fn evidence_of(runs: &[RunRow]) -> String {
+/// Collects the evidence for the failed steps and probes of the last cleaning run that was reported.
+fn failure_evidence(runs: &[RunRow]) -> String {
     let receipt = runs.iter().rev().find_map(|run| run.report.as_ref()).map(|report| &report.receipt);
-    let bad = receipt.iter().flat_map(|receipt| receipt.steps.iter().filter(|step| !step.observed));
+    let failed_steps = receipt.iter().flat_map(|receipt| receipt.steps.iter().filter(|step| !step.observed));
     let checks = receipt.iter().flat_map(|receipt| receipt.checks.iter().filter(|check| !check.passed()));
-    let lines = bad.map(|step| state_reasons::with(&step.name, &step.evidence.0));
+    let lines = failed_steps.map(|step| state_reasons::with(&step.name, &step.evidence.0));
     let lines = lines.chain(checks.map(|check| state_reasons::with(&check.name, &check.evidence.0)));
     remuda_registry::plan::Evidence::new(lines.collect::<Vec<_>>().join("\n")).0
 }
@@ -125,7 +126,7 @@ fn steps(parts: ReturnParts<'_>) -> Vec<v1::ReturnStep> {
     steps
 }
 
-/// The step that closed a run, and a word more.
+/// Returns the name and detail of the timeline step that ends a cleaning run with this verdict.
 fn verdict_out(verdict: &Verdict) -> (&'static str, String) {
     match verdict {
         Verdict::Clean => ("REPORTED", "CLEAN".to_owned()),

@@ -1,6 +1,7 @@
-//! Shared pools: their settings, the figures of `pool stats`, and the sentences that say why a job waits or got its worker.
+//! Converts the settings and `pool stats` metrics of shared pools, and explains why a job is waiting or was granted a
+//! worker.
 //!
-//! The sentences are made here so that the command line and the console say the same.
+//! The explanations are built here so that the command line and the console show the same text.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use remuda_registry::{Event, Fact, LogTime, Millis, Token, event::WaiterEnd};
 use super::{Violations, duration};
 use crate::{selector, v1};
 
-/// Teams and hosts in one answer.
+/// The maximum number of teams or hosts listed in one response.
 const LISTED_MAX: usize = 1_000;
 
 pub(super) fn settings_in(found: &mut Violations, spec: &v1::PoolSpec) -> Sharing {
@@ -24,7 +25,7 @@ pub(super) fn settings_in(found: &mut Violations, spec: &v1::PoolSpec) -> Sharin
         each: label_in(found, &format!("limits[{at}].each"), &limit.each),
         workers: limit.workers,
     };
-    // One more than there may be, for the registry to refuse.
+    // Keep one more limit than is allowed, so that the registry's validation rejects the list.
     let limits =
         spec.limits.iter().take(remuda_registry::limits::LIMITS_PER_POOL_MAX + 1).enumerate().map(limit).collect();
     let make_way = found.take("make_way", selector::parse(&spec.make_way)).filter(|jobs| !jobs.requirements.is_empty());
@@ -41,7 +42,8 @@ pub(super) fn limit_out(limit: &Limit) -> v1::Limit {
     v1::Limit { jobs: limit.jobs.typed(), each, workers: limit.workers }
 }
 
-/// The limits of a pool that apply to a job: each as the selector of the jobs that count with it, its workers, and in words.
+/// Returns the pool limits that apply to a job with these labels. Each entry has the selector for the jobs that share
+/// the limit, the maximum number of workers, and a description.
 pub fn limits_of<'a>(
     spec: &v1::PoolSpec,
     job_labels: impl IntoIterator<Item = (&'a String, &'a String)>,
@@ -51,19 +53,19 @@ pub fn limits_of<'a>(
     limits.iter().map(|it| (it.jobs().typed(), it.limit.workers, it.to_string())).collect()
 }
 
-pub(super) fn few(count: u64) -> u32 {
+pub(super) fn saturating_u32(count: u64) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-/// The teams of a pool, those with the most workers first.
+/// Converts a pool's per-team statistics to protobuf, listing the teams with the most workers first.
 pub fn teams_out(teams: BTreeMap<Team, TeamFigures>, now: LogTime) -> Vec<v1::TeamStats> {
     let mut teams: Vec<_> = teams.into_iter().collect();
     teams.sort_by_key(|(_, team)| std::cmp::Reverse((team.has, team.waiting, team.had.worker_time)));
     let message = |(name, team): (Team, TeamFigures)| v1::TeamStats {
         team: name.to_string(),
-        workers: few(team.has),
-        workers_making_way: few(team.yielding),
-        waiting: few(team.waiting),
+        workers: saturating_u32(team.has),
+        workers_making_way: saturating_u32(team.yielding),
+        waiting: saturating_u32(team.waiting),
         longest_wait: team.waits_since.map(|since| duration(now.since(since))),
         leases: team.had.leases,
         worker_time: Some(duration(team.had.worker_time)),
@@ -72,32 +74,33 @@ pub fn teams_out(teams: BTreeMap<Team, TeamFigures>, now: LogTime) -> Vec<v1::Te
     teams.into_iter().take(LISTED_MAX).map(message).collect()
 }
 
-/// Workers that are missing.
+/// Converts a shortage of workers that match a selector to its protobuf form.
 pub fn shortage_out((selector, workers): (Arc<Selector>, u64)) -> v1::Shortage {
-    v1::Shortage { selector: selector.typed(), workers: few(workers) }
+    v1::Shortage { selector: selector.typed(), workers: saturating_u32(workers) }
 }
 
-/// Hosts that could go.
+/// Converts the list of idle hosts, which could be shut down, to its protobuf form.
 pub fn idle_hosts_out(hosts: Vec<IdleHost>, now: LogTime) -> Vec<v1::IdleHost> {
     let message = |IdleHost { since, host, workers }| v1::IdleHost {
         host: host.to_string(),
-        workers: few(workers),
+        workers: saturating_u32(workers),
         idle_for: Some(duration(now.since(since))),
     };
     hosts.into_iter().take(LISTED_MAX).map(message).collect()
 }
 
-/// What the pool's settings mean for a job that waits.
-pub(super) fn why_it_waits(standing: &Standing) -> String {
+/// Explains how the pool's limits, preemption and team sharing affect a waiting job.
+pub(super) fn explain_wait(standing: &Standing) -> String {
     if let Some(limit) = &standing.held_back_by {
         return format!("held back by a limit: {limit}");
     }
     if standing.makes_way {
         return "it makes way, so it gets only a worker that no other job wants".to_owned();
     }
-    let way = standing.gets_way.then(|| "a job that makes way is stopped for it, unless another ends first".to_owned());
+    let preemption_note =
+        standing.gets_way.then(|| "a job that makes way is stopped for it, unless another ends first".to_owned());
     let turn = standing.team.as_ref().map(|team| {
-        let own = format!("{} {}", named(&team.own.team), has(&team.own.team, team.own.has));
+        let own = format!("{} {}", describe_team(&team.own.team), has(&team.own.team, team.own.has));
         let other = |Rival { team, has: workers, jobs }: &Rival| match &**team {
             "" => format!("{jobs} without a team"),
             team => format!("{jobs} of team {team} ({})", has(team, *workers)),
@@ -108,10 +111,10 @@ pub(super) fn why_it_waits(standing: &Standing) -> String {
         first.extend((team.own.jobs > 0).then(|| format!("{} of its own that came earlier", team.own.jobs)));
         if first.is_empty() { format!("{own} and is next") } else { format!("{own}; first go {}", first.join(", ")) }
     });
-    turn.into_iter().chain(way).collect::<Vec<_>>().join("; ")
+    turn.into_iter().chain(preemption_note).collect::<Vec<_>>().join("; ")
 }
 
-fn named(team: &str) -> String {
+fn describe_team(team: &str) -> String {
     if team.is_empty() { "jobs without a team".to_owned() } else { format!("team {team}") }
 }
 
@@ -120,28 +123,31 @@ fn has(team: &str, workers: u64) -> String {
     if workers == 0 { format!("{verb} none") } else { format!("{verb} {workers}") }
 }
 
-/// Why it was a waiter's turn.
-fn why_its_turn(grounds: &Grounds) -> String {
+/// Explains why a waiting acquire was the next one to be served.
+fn explain_grant(grounds: &Grounds) -> String {
     let turn = match &grounds.team {
-        _ if grounds.makes_way => "no job that does not make way wanted the worker".to_owned(),
-        Some(team) if grounds.late => format!("{} had got no worker for longer than lease.max", named(team)),
-        Some(team) => format!("{} had {}, and no team that waited had fewer", named(team), grounds.has),
-        None => FIRST.to_owned(),
+        _ if grounds.makes_way => "only jobs that make way wanted the worker".to_owned(),
+        Some(team) if grounds.late => {
+            format!("{} had not received a worker for longer than lease.max", describe_team(team))
+        }
+        Some(team) => format!("{} had {}, and no team that waited had fewer", describe_team(team), grounds.has),
+        None => FIRST_IN_LINE.to_owned(),
     };
     let limit = grounds.filled.iter().map(|limit| format!("it took the last room in a limit: {limit}"));
     [turn].into_iter().chain(limit).collect::<Vec<_>>().join("; ")
 }
 
-const FIRST: &str = "it was first in line";
+const FIRST_IN_LINE: &str = "it was first in line";
 
-/// How long the job with this lease waited, and why it got the worker, from the events of the entry that granted it.
+/// Returns how long the job with lease `epoch` waited and why it got its worker. `events` are the events of the log
+/// entry that granted the lease. Returns `None` if they do not include that grant.
 pub fn why_granted(events: &[Event], epoch: Token) -> Option<(Millis, String)> {
     let grant = |event: &Event| match &event.fact {
         Fact::Worker(moved) if moved.step == Some(remuda_registry::worker::Step::Acquire) => Some(moved.clone()),
         _ => None,
     };
     let at = events.iter().position(|event| grant(event).is_some_and(|moved| moved.epoch == Some(epoch)))?;
-    // The end of a waiter follows its grants, and names the first of them.
+    // A `WaiterEnded` event comes after the waiter's grants and refers to the first of them.
     let waiter = events[at..].iter().find(|event| grant(event).is_none()).and_then(|event| match &event.fact {
         Fact::WaiterEnded { end, waited, .. } => {
             end.granted().filter(|(_, first)| *first <= epoch).map(|_| (end, *waited))
@@ -149,10 +155,10 @@ pub fn why_granted(events: &[Event], epoch: Token) -> Option<(Millis, String)> {
         _ => None,
     });
     let (waited, why) = match waiter {
-        Some((WaiterEnd::Served { grounds, .. }, waited)) => (waited, why_its_turn(grounds)),
-        Some((_, waited)) => (waited, FIRST.to_owned()),
+        Some((WaiterEnd::Served { grounds, .. }, waited)) => (waited, explain_grant(grounds)),
+        Some((_, waited)) => (waited, FIRST_IN_LINE.to_owned()),
         None => (Millis(0), "the worker was free".to_owned()),
     };
     let is_warm = grant(&events[at])?.because.as_deref() == Some(WARM);
-    Some((waited, if is_warm { format!("{why}; it had had a job with the same key before") } else { why }))
+    Some((waited, if is_warm { format!("{why}; the worker had already run a job with the same key") } else { why }))
 }

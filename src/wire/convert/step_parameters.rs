@@ -1,12 +1,10 @@
-//! What a step of one kind has beside name, time and tries: commands, webhooks, rules of a comparison.
+//! Converts the parameters that are specific to one kind of cleaning step: commands, webhooks and baseline rules.
 //!
-//! The registry keeps them as a step's parameters, texts by name, and never looks into them; only agents do.
+//! The registry stores them as a map of strings and does not interpret them. Only agents do.
 //!
-//! Invariants
-//! * What went in comes out again alike.
-//! * A step has the parameters of its kind and no others.
-//!
-//! Never here: carrying a step out.
+//! # Invariants
+//! * Parameters survive a round trip unchanged.
+//! * A step has only the parameters that belong to its kind.
 
 use std::collections::BTreeMap;
 
@@ -20,19 +18,21 @@ use crate::v1;
 const COMMAND: &str = "command";
 /// The parameter that holds a webhook's URL.
 const WEBHOOK: &str = "webhook";
-/// The parameters that hold the rules of a comparison, as JSON lists.
+/// The parameters that hold the baseline step's guarded paths and allowed differences, as JSON lists.
 const GUARDED: &str = "guarded";
 const ALLOWED: &str = "allowed";
-/// The parameters that hold by how much a disk may grow, as numbers.
+/// The parameters that hold the maximum allowed growth in disk usage, as decimal numbers.
 const GROWTH_BYTES: &str = "growth_bytes";
 const GROWTH_INODES: &str = "growth_inodes";
 
-/// Bytes of a webhook's URL: what proxies and servers take without being asked.
+/// The maximum length of a webhook URL in bytes. Proxies and servers accept this length by default.
 const URL_BYTES_MAX: usize = 2_048;
-/// Bytes of one difference that is in order: longer than any that is named.
+/// The maximum length in bytes of one entry in a baseline's list of allowed differences. No reported difference is this
+/// long.
 const ALLOWED_BYTES_MAX: usize = 256;
 
-/// A step's parameters by what it does, and what must be observed after it.
+/// Validates a step's kind-specific fields, and returns its post-condition and parameters. The post-condition is
+/// `by_kind` unless the step calls a webhook.
 pub(super) fn parameters_in(
     found: &mut Violations,
     field: &str,
@@ -41,32 +41,36 @@ pub(super) fn parameters_in(
     by_kind: PostCondition,
 ) -> (PostCondition, BTreeMap<String, String>) {
     let is = |wanted: &[StepKind]| wanted.contains(kind);
-    let (commands, resets, compares) =
+    let (takes_command, is_reset, is_baseline) =
         (is(&[StepKind::Hook, StepKind::Reset]), is(&[StepKind::Reset]), is(&[StepKind::Baseline]));
     let mut parameters = BTreeMap::new();
     let mut post_condition = by_kind;
-    found.require(resets || step.webhook.is_none(), format_args!("{field}.webhook"), "is allowed only with KIND_RESET");
     found.require(
-        compares || step.baseline.is_none(),
+        is_reset || step.webhook.is_none(),
+        format_args!("{field}.webhook"),
+        "is allowed only with KIND_RESET",
+    );
+    found.require(
+        is_baseline || step.baseline.is_none(),
         format_args!("{field}.baseline"),
         "is allowed only with KIND_BASELINE",
     );
-    if let (true, Some(webhook)) = (resets, &step.webhook) {
+    if let (true, Some(webhook)) = (is_reset, &step.webhook) {
         url_in(found, &format!("{field}.webhook.url"), &webhook.url);
         found.require(step.command.is_empty(), format_args!("{field}.command"), "must be empty if a webhook is set");
         parameters.insert(WEBHOOK.to_owned(), webhook.url.clone());
         post_condition = PostCondition::Accepted;
-    } else if commands {
+    } else if takes_command {
         command_in(found, &format!("{field}.command"), &step.command);
-        parameters.insert(COMMAND.to_owned(), list_in(&step.command));
+        parameters.insert(COMMAND.to_owned(), to_json_list(&step.command));
     } else {
-        let words = "is allowed only with KIND_HOOK and KIND_RESET";
-        found.require(step.command.is_empty(), format_args!("{field}.command"), words);
+        let message = "is allowed only with KIND_HOOK and KIND_RESET";
+        found.require(step.command.is_empty(), format_args!("{field}.command"), message);
     }
-    if let (true, Some(rules)) = (compares, &step.baseline) {
+    if let (true, Some(rules)) = (is_baseline, &step.baseline) {
         rules_in(found, &format!("{field}.baseline"), rules);
-        parameters.insert(GUARDED.to_owned(), list_in(&rules.guarded));
-        parameters.insert(ALLOWED.to_owned(), list_in(&rules.allowed));
+        parameters.insert(GUARDED.to_owned(), to_json_list(&rules.guarded));
+        parameters.insert(ALLOWED.to_owned(), to_json_list(&rules.allowed));
         for (name, growth) in [(GROWTH_BYTES, rules.growth_bytes), (GROWTH_INODES, rules.growth_inodes)] {
             parameters.extend(growth.map(|growth| (name.to_owned(), growth.to_string())));
         }
@@ -74,7 +78,7 @@ pub(super) fn parameters_in(
     (post_condition, parameters)
 }
 
-/// The same as a message has them.
+/// Converts a step's parameters back to their protobuf form: its command, webhook and baseline rules.
 pub(super) fn parameters_out(step: &PlanStep) -> (Vec<String>, Option<v1::Webhook>, Option<v1::BaselineRules>) {
     let list = |name: &str| step.parameters.get(name).and_then(|text| serde_json::from_str(text).ok());
     let webhook = step.parameters.get(WEBHOOK).map(|url| v1::Webhook { url: url.clone() });
@@ -88,7 +92,8 @@ pub(super) fn parameters_out(step: &PlanStep) -> (Vec<String>, Option<v1::Webhoo
     (list(COMMAND).unwrap_or_default(), webhook, rules)
 }
 
-/// A command that can be executed, as far as that can be known here.
+/// Checks that a command names a program and that its arguments are within limits. Only the agent can tell whether the
+/// program exists.
 pub(super) fn command_in(found: &mut Violations, field: &str, command: &[String]) {
     found.require(command.first().is_some_and(|program| !program.is_empty()), field, "must name a program");
     found.require(command.len() <= limits::ARGUMENTS_MAX, field, "must have at most 64 arguments");
@@ -96,7 +101,7 @@ pub(super) fn command_in(found: &mut Violations, field: &str, command: &[String]
     found.require(command.iter().all(fits), field, "must have arguments of at most 4096 bytes without NUL");
 }
 
-pub(super) fn list_in(list: &[String]) -> String {
+pub(super) fn to_json_list(list: &[String]) -> String {
     serde_json::Value::from(list.to_vec()).to_string()
 }
 
@@ -111,8 +116,8 @@ fn url_in(found: &mut Violations, field: &str, url: &str) {
     found.require(well_formed, field, "must have the form http://host[:port][/path][?query]");
 }
 
-/// Whether a path is absolute, and has no empty parts, `.` or `..`.
-pub(super) fn is_plain_path(path: &str) -> bool {
+/// Returns `true` if `path` is absolute and has no empty, `.` or `..` components.
+pub(super) fn is_normalized_absolute_path(path: &str) -> bool {
     path.len() <= 4_096
         && !path.contains('\0')
         && path.strip_prefix('/').is_some_and(|rest| rest.split('/').all(|part| !matches!(part, "" | "." | "..")))
@@ -121,17 +126,17 @@ pub(super) fn is_plain_path(path: &str) -> bool {
 fn rules_in(found: &mut Violations, field: &str, rules: &v1::BaselineRules) {
     let guarded = format!("{field}.guarded");
     found.require(rules.guarded.len() <= limits::FOLDERS_MAX, &guarded, "must have at most 64 entries");
-    let words = "must have absolute paths without empty parts, `.` or `..`";
-    found.require(rules.guarded.iter().all(|path| is_plain_path(path)), &guarded, words);
+    let words = "must have absolute paths without empty, `.` or `..` components";
+    found.require(rules.guarded.iter().all(|path| is_normalized_absolute_path(path)), &guarded, words);
     let allowed = format!("{field}.allowed");
     found.require(rules.allowed.len() <= limits::FOLDERS_MAX, &allowed, "must have at most 64 entries");
-    // An empty one would allow everything.
+    // An empty entry would allow every difference.
     let fits = |words: &String| !words.trim().is_empty() && words.len() <= ALLOWED_BYTES_MAX;
     found.require(rules.allowed.iter().all(fits), &allowed, "must have entries of 1 to 256 bytes");
 }
 
-/// Whether a step fails where the disk has grown.
-pub(super) fn bounds_growth(step: &remuda_registry::plan::PlanStep) -> bool {
+/// Returns `true` if the step limits how much disk usage may grow.
+pub(super) fn limits_disk_growth(step: &remuda_registry::plan::PlanStep) -> bool {
     [GROWTH_BYTES, GROWTH_INODES].iter().any(|name| step.parameters.contains_key(*name))
 }
 
@@ -145,24 +150,24 @@ mod tests {
         v1::Step { name: "s".into(), kind: kind.into(), ..Default::default() }
     }
 
-    /// The fields that are wrong, without what stands before them.
-    fn wrong(step: &v1::Step) -> Vec<String> {
+    /// Returns the names of the step's invalid fields, without the `steps[0].` prefix.
+    fn invalid_fields(step: &v1::Step) -> Vec<String> {
         let mut found = Violations::default();
         super::super::plan::steps_in(&mut found, "steps", std::slice::from_ref(step));
         found.0.into_iter().map(|violation| violation.field.replace("steps[0].", "")).collect()
     }
 
-    fn hooked(url: &str) -> v1::Step {
+    fn webhook_step(url: &str) -> v1::Step {
         v1::Step { webhook: Some(v1::Webhook { url: url.into() }), ..step(v1::step::Kind::Reset) }
     }
 
     #[test]
-    fn step_parameters_survive_the_way_in_and_out() {
+    fn step_parameters_round_trip() {
         let (guarded, allowed) = (vec!["/etc/hosts".into()], vec!["sockets".into()]);
         let rules = v1::BaselineRules { guarded, allowed, growth_bytes: Some(0), growth_inodes: None };
         let given = [
             v1::Step { command: vec!["revert".into(), "a b".into()], ..step(v1::step::Kind::Reset) },
-            hooked("http://vm.example:8080/revert?x=1"),
+            webhook_step("http://vm.example:8080/revert?x=1"),
             v1::Step { baseline: Some(rules), ..step(v1::step::Kind::Baseline) },
             step(v1::step::Kind::Baseline),
             step(v1::step::Kind::Ipc),
@@ -188,20 +193,20 @@ mod tests {
     #[test]
     fn a_step_has_the_parameters_of_its_kind_only() {
         use v1::step::Kind;
-        assert_eq!(wrong(&step(Kind::Reset)), ["command"], "neither a command nor a webhook");
-        let both = v1::Step { command: vec!["x".into()], ..hooked("http://h/") };
-        assert_eq!(wrong(&both), ["command"]);
+        assert_eq!(invalid_fields(&step(Kind::Reset)), ["command"], "neither a command nor a webhook");
+        let both = v1::Step { command: vec!["x".into()], ..webhook_step("http://h/") };
+        assert_eq!(invalid_fields(&both), ["command"]);
         for url in ["", "https://h/", "h/", "http:///x", "http://u@h/", "http://h/ x", "ftp://h/"] {
-            assert_eq!(wrong(&hooked(url)), ["webhook.url"], "{url:?}");
+            assert_eq!(invalid_fields(&webhook_step(url)), ["webhook.url"], "{url:?}");
         }
-        assert!(wrong(&hooked("http://[::1]:80/revert?worker=1")).is_empty());
+        assert!(invalid_fields(&webhook_step("http://[::1]:80/revert?worker=1")).is_empty());
         let webhook = Some(v1::Webhook { url: "http://h/".into() });
-        assert_eq!(wrong(&v1::Step { webhook, ..step(Kind::Files) }), ["webhook"]);
-        assert_eq!(wrong(&v1::Step { baseline: Some(Default::default()), ..step(Kind::Ipc) }), ["baseline"]);
-        assert_eq!(wrong(&v1::Step { command: vec!["x".into()], ..step(Kind::Sockets) }), ["command"]);
+        assert_eq!(invalid_fields(&v1::Step { webhook, ..step(Kind::Files) }), ["webhook"]);
+        assert_eq!(invalid_fields(&v1::Step { baseline: Some(Default::default()), ..step(Kind::Ipc) }), ["baseline"]);
+        assert_eq!(invalid_fields(&v1::Step { command: vec!["x".into()], ..step(Kind::Sockets) }), ["command"]);
         let (guarded, allowed) = (vec!["etc".into()], vec![" ".into()]);
         let rules = v1::BaselineRules { guarded, allowed, ..Default::default() };
         let compared = v1::Step { baseline: Some(rules), ..step(Kind::Baseline) };
-        assert_eq!(wrong(&compared), ["baseline.guarded", "baseline.allowed"]);
+        assert_eq!(invalid_fields(&compared), ["baseline.guarded", "baseline.allowed"]);
     }
 }
