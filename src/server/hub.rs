@@ -1,18 +1,17 @@
-//! The hub: recent events in a ring, and wake-ups by key.
+//! Distributes applied events. The hub keeps recent events in a ring buffer and wakes tasks that subscribe to a key.
 //!
 //! ```text
 //!   apply ──published──> Hub ──ring──> event streams
 //!                         └───keys──> inboxes ──> assignment streams, returns, waiting acquires
 //! ```
 //!
-//! Watchers of events pull from the ring by revision; older events they read from rows. Calls and streams that wait for
-//! one worker, session or waiter have an inbox, are woken only for their keys, and then read the state.
+//! Event streams read from the ring by revision, and read older events from stored rows. A call or stream that waits
+//! for one worker, session or waiter has an inbox. It is woken only for its own keys, and then reads the state.
 //!
-//! Invariants
-//! * The head moves after ring and inboxes have the events of its revision.
+//! # Invariants
+//! * The head advances to a revision only after the ring and the inboxes have received that revision's events.
 //! * All events of a revision are in one batch.
-//!
-//! Never here: filters, messages, waiting in `published`.
+//! * `published` never waits for a subscriber.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
@@ -25,51 +24,51 @@ use tokio::sync::{Notify, watch};
 use crate::raft::{AppliedEntry, Sink};
 use crate::ring::Ring;
 
-/// What an inbox can wait for.
+/// A subject that an inbox can subscribe to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Key {
-    /// Anything about a worker, its returns included.
+    /// Matches every event about the worker, including its returns.
     Worker(WorkerId),
-    /// The end of a session.
+    /// Matches the event that ends or replaces the session.
     Session(SessionId),
-    /// The end of a waiter.
+    /// Matches the event that ends the waiter.
     Waiter(WaiterId),
 }
 
 /// The events of one revision.
 #[derive(Debug, Clone)]
 pub struct Batch {
-    /// The revision.
+    /// The revision at which the events happened.
     pub revision: Revision,
-    /// The term of its entry.
+    /// The Raft term of the log entry that produced the events.
     pub term: u64,
-    /// The events; the ordinal is the position.
+    /// The events in order. An event's index is its ordinal within the revision.
     pub events: Arc<[Event]>,
 }
 
-/// The events in the ring from a revision on.
+/// The result of reading the ring buffer from a given revision.
 #[derive(Debug)]
 pub enum RecentEvents {
-    /// Everything with events from there to `head`, at most as many batches as asked for.
+    /// The batches from the requested revision up to the head, or up to the requested limit.
     Batches {
         /// The batches, in revision order.
         batches: Vec<Batch>,
-        /// Everything up to here is in `batches` or has no events.
+        /// The last revision that this result covers. Covered revisions that are not in `batches` have no events.
         through: Revision,
     },
-    /// The ring begins later. Rows may have the events.
+    /// The requested revision is no longer in the ring buffer. Its events may still be in stored rows.
     Earlier,
 }
 
-/// Passes applied events on to those who wait for them.
+/// Distributes applied events to streams and waiting calls.
 pub struct Hub {
-    /// Batches, and the revision up to which all were added.
+    /// The recent batches, and the last revision that was published to the ring.
     ring: Mutex<(Ring<Batch>, Revision)>,
     inboxes: Mutex<HashMap<Key, Vec<Weak<Inbox>>>>,
     head: watch::Sender<Revision>,
 }
 
-/// Receives the keys that events concern.
+/// A subscription to a set of keys, which collects the keys that have had events.
 pub struct Inbox {
     hub: Weak<Hub>,
     keys: Vec<Key>,
@@ -78,23 +77,23 @@ pub struct Inbox {
 }
 
 impl Hub {
-    /// A hub that keeps at most `capacity` recent events.
+    /// Creates a hub that keeps at most `capacity` recent events.
     pub fn new(capacity: usize) -> Arc<Self> {
         let ring = Mutex::new((Ring::new(usize::MAX, capacity), Revision(0)));
         Arc::new(Self { ring, inboxes: Mutex::default(), head: watch::Sender::new(Revision(0)) })
     }
 
-    /// The last revision that was published.
+    /// Returns the last published revision.
     pub fn head(&self) -> Revision {
         *self.head.borrow()
     }
 
-    /// Follows the head.
+    /// Subscribes to changes of the last published revision.
     pub fn follow(&self) -> watch::Receiver<Revision> {
         self.head.subscribe()
     }
 
-    /// What there is from `next` on, at most `limit` batches.
+    /// Returns up to `limit` batches, starting at revision `next`.
     pub fn since(&self, next: Revision, limit: usize) -> RecentEvents {
         let (ring, head) = &*self.ring.lock();
         if next <= ring.floor() {
@@ -106,13 +105,14 @@ impl Hub {
         RecentEvents::Batches { batches, through }
     }
 
-    /// How many batches lie from `next` on, and whether some have left the ring.
+    /// Returns the number of buffered batches from revision `next` onward, and `true` if `next` has already left the
+    /// ring buffer.
     pub fn behind(&self, next: Revision) -> (usize, bool) {
         let (ring, _) = &*self.ring.lock();
         (ring.since(next).len(), next <= ring.floor())
     }
 
-    /// An inbox for `keys`.
+    /// Creates an inbox that is subscribed to `keys`.
     pub fn inbox(self: &Arc<Self>, keys: Vec<Key>) -> Arc<Inbox> {
         let (hub, dirty, woken) = (Arc::downgrade(self), Mutex::default(), Notify::new());
         let inbox = Arc::new(Inbox { hub, keys, dirty, woken });
@@ -124,12 +124,13 @@ impl Hub {
     }
 
     fn wake(&self, keys: impl Iterator<Item = Key>) {
-        // The last owner of an inbox may let go of it meanwhile: its drop takes the table's lock, so ours must be free.
+        // We may become the last owner of an inbox. Dropping an inbox locks `inboxes`, so keep the references until
+        // that lock is released.
         let mut reached = Vec::new();
         let inboxes = self.inboxes.lock();
         let mut last = None;
         for key in keys {
-            // A command tells what it does to a worker in several events, one after the other.
+            // One command often emits several consecutive events for the same worker.
             if last.as_ref() == Some(&key) {
                 continue;
             }
@@ -140,8 +141,8 @@ impl Hub {
             last = Some(key);
         }
         drop(inboxes);
-        // Whoever has not looked yet at what came before sees all of it at once. Each wake-up of a thread that sleeps may take the
-        // processor from this one.
+        // An inbox that already had keys has a wake-up pending. Skip it, because waking a sleeping thread may preempt
+        // this one.
         for (inbox, _) in reached.iter().filter(|(_, was_empty)| *was_empty) {
             inbox.woken.notify_one();
         }
@@ -182,7 +183,7 @@ impl Sink for Hub {
 }
 
 impl Inbox {
-    /// Waits until something happened to one of the keys, and says to which.
+    /// Waits until at least one subscribed key has had an event, and returns those keys.
     pub async fn next(&self) -> BTreeSet<Key> {
         loop {
             let woken = self.woken.notified();
@@ -194,7 +195,7 @@ impl Inbox {
         }
     }
 
-    /// Puts a key in; whether there was none.
+    /// Marks `key` as changed. Returns `true` if the inbox was empty before.
     fn put(&self, key: Key) -> bool {
         let mut dirty = self.dirty.lock();
         let was_empty = dirty.is_empty();
@@ -202,7 +203,7 @@ impl Inbox {
         was_empty
     }
 
-    /// What happened since the last look, without waiting.
+    /// Removes and returns the keys that have changed since the last read, without waiting.
     pub fn take(&self) -> BTreeSet<Key> {
         std::mem::take(&mut *self.dirty.lock())
     }
@@ -223,7 +224,7 @@ impl Drop for Inbox {
     }
 }
 
-/// The key that an event concerns, if it concerns one.
+/// Returns the key whose subscribers `event` should wake, if there is one.
 fn key_of(event: &Event) -> Option<Key> {
     match &event.fact {
         Fact::SessionOpened { replaced, .. } => replaced.map(Key::Session),

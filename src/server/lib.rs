@@ -1,4 +1,4 @@
-//! One Remuda replica: everything from its listeners to its log.
+//! The Remuda server, which runs one replica, from its network listeners down to its Raft log.
 //!
 //! ```text
 //!   client port ──> middleware ──> services ──> Node ──> raft ──> registry::apply ──> rows
@@ -7,14 +7,16 @@
 //!   coordinator, liveness, renewals: propose by themselves           admin port: metrics, health, committed commands
 //! ```
 //!
-//! [`run`] starts a replica's parts in the order in which they can be of use: the admin port, the node, which may wait
-//! for its peers, and then the client port. It stops them in the reverse order, within a deadline.
+//! [`run`] starts the components in the order in which they become useful: first the admin port, then the Raft node,
+//! which may have to wait for its peers, and finally the client port. It stops them in reverse order, within a
+//! deadline.
 //!
-//! Invariants
-//! * The modules here import each other in one direction: `service` and `serve` import all others, and `raft` imports
-//!   none that imports it.
+//! Rules about workers belong in the registry crate, gRPC status codes in `failure.rs`, and all use of openraft in
+//! `raft/`.
 //!
-//! Never here: rules about workers (registry), gRPC codes (`failure.rs`), openraft (`raft/`).
+//! # Invariants
+//! * Imports between modules go in one direction. `service` and `serve` import all the others, and `raft` imports no
+//!   module that imports it.
 
 pub mod access;
 pub mod admin;
@@ -88,7 +90,7 @@ const BACKLOG: u32 = 1_024;
 /// The reason why a replica failed to start or stopped without being asked to.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    /// A port cannot be used.
+    /// A listener could not be bound to its address.
     #[error("cannot listen on {address} (listen.{which}): {source}")]
     Listen {
         /// The name of the listener in the `listen` settings.
@@ -107,7 +109,7 @@ pub enum ServeError {
     /// The Raft node failed to start.
     #[error(transparent)]
     Start(#[from] StartError),
-    /// The reflection service cannot be made.
+    /// The gRPC reflection service could not be built.
     #[error("cannot set up gRPC reflection: {0}")]
     Reflection(#[from] tonic_reflection::server::Error),
     /// Raft, the log or the state failed while the replica was running.
@@ -130,7 +132,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
 async fn run_on(raft: &RaftRuntime, mut config: ServerConfig, shutdown: CancellationToken) -> Result<(), ServeError> {
     descriptors::raise();
     let clients = reserve("client", config.listen.client)?;
-    // The settings may leave the choice of the port to the system.
+    // The configured port may be 0, in which case the operating system has chosen one.
     config.listen.client = clients.local_addr().unwrap_or(config.listen.client);
     let operators = bind("admin", config.listen.admin).await?;
     config.listen.admin = operators.local_addr().unwrap_or(config.listen.admin);
@@ -233,7 +235,7 @@ async fn stop_serving(replica: &Replica, client_port: JoinHandle<()>, health: &H
     replica.node.shutdown().await;
 }
 
-/// The parts that exist before the node does.
+/// The components of a replica that are created before its Raft node starts.
 struct Parts {
     metrics: Arc<Metrics>,
     minutes: Arc<Minutes>,
@@ -293,7 +295,7 @@ impl Parts {
             settings,
             closing: self.closing.clone(),
         });
-        // Set once, here.
+        // This is the only place that sets the replica, so it cannot fail.
         let _ = self.admin.replica.set(replica.clone());
         replica
     }

@@ -1,13 +1,13 @@
-//! Liveness: heartbeats of agents and open acquire calls, recorded on the leader, relayed to it by the other replicas.
+//! Tracks agent heartbeats and open acquire calls. The leader records them, and followers relay theirs to the leader.
 //!
 //! ```text
 //!   agent ──heartbeat──> replica ──[leads]──────────────> failure detector ──tick──> EndSession, DropWaiter
 //!                           └──[follows]──relay, each tick──┘
 //! ```
 //!
-//! A heartbeat succeeds only at a leader in contact with a majority, so that an agent behind a cut-off replica notices.
-//!
-//! Never here: writing heartbeats to the log; what silence does to a worker (the registry).
+//! A heartbeat succeeds only if it reaches a leader that has a quorum, so an agent notices when its replica is
+//! partitioned. Heartbeats are never written to the log. The registry decides what happens to the workers of a silent
+//! agent.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -33,38 +33,38 @@ mod leader_record;
 use failure_detector::Expired;
 use leader_record::{HeartbeatResult, LeaderRecord};
 
-/// Bounds of relaying.
+/// Intervals and timeouts for relaying heartbeats and expiring sessions.
 mod limits {
     use std::time::Duration;
 
-    /// Followers relay, and the leader looks for silent sessions, this often.
+    /// The interval at which followers relay heartbeats and the leader checks for silent sessions.
     pub(super) const TICK: Duration = Duration::from_millis(100);
-    /// Open acquires are reported this often.
+    /// The interval at which open acquire calls are reported to the leader.
     pub(super) const REPORT: Duration = Duration::from_secs(1);
-    /// An older heartbeat is dropped instead of relayed.
+    /// The maximum age of a heartbeat that is still relayed. Older ones are dropped.
     pub(super) const HEARTBEAT_AGE_MAX: Duration = Duration::from_secs(1);
-    /// A relay that takes longer has failed.
+    /// The timeout for one relay call to the leader.
     pub(super) const RELAY: Duration = Duration::from_secs(1);
-    /// Time for the leader's commands to be committed.
+    /// The timeout for committing the commands that end sessions and drop waiters.
     pub(super) const PROPOSE: Duration = Duration::from_secs(5);
 }
 
-/// The answer to a heartbeat.
+/// The response to an agent's heartbeat.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HeartbeatReply {
     /// The leader's applied revision.
     pub revision: u64,
     /// The leader's term.
     pub term: u64,
-    /// Its log time.
+    /// The leader's log time, in milliseconds.
     pub log_time_ms: u64,
-    /// The time by the replicas' wall clocks, for the agent to compare its own with; no decision depends on it.
+    /// The replicas' wall-clock time, which the agent compares with its own clock. No decision depends on it.
     pub wall_ms: u64,
-    /// Time until the next heartbeat.
+    /// The time that the agent should wait before its next heartbeat.
     pub interval: Millis,
 }
 
-/// A heartbeat that waits to be relayed.
+/// A heartbeat that is waiting to be relayed to the leader.
 struct PendingHeartbeat {
     agent: AgentId,
     session: SessionId,
@@ -72,20 +72,20 @@ struct PendingHeartbeat {
     reply: oneshot::Sender<Result<HeartbeatReply, Failure>>,
 }
 
-/// Sessions and waiters of a replica.
+/// Tracks whether agent sessions and waiting acquires are still alive.
 pub struct Liveness {
     node: OnceLock<Node>,
     acquires: Arc<OpenAcquires>,
     metrics: Arc<Metrics>,
     record: LeaderRecord,
     pending: Mutex<Vec<PendingHeartbeat>>,
-    /// Notified of each pending heartbeat.
+    /// Wakes the relay loop when a heartbeat is added to `pending`.
     arrived: Notify,
     interval: Mutex<Millis>,
 }
 
 impl Liveness {
-    /// Liveness with the bounds of heartbeat intervals.
+    /// Creates the tracker. The heartbeat interval stays between `interval_min` and `interval_max`.
     pub fn new(
         interval_min: Millis,
         interval_max: Millis,
@@ -103,22 +103,25 @@ impl Liveness {
         })
     }
 
-    /// Gives it the node, for what other replicas relay. The node refers to it too, so neither is dropped before the process
-    /// ends. That is meant: the node's shutdown saves the state, and to drop a large one would make each restart longer.
+    /// Attaches the Raft node, which is needed to handle heartbeats that other replicas relay.
+    ///
+    /// The node also refers to this tracker, so neither is dropped before the process exits. The cycle is intentional:
+    /// the node's shutdown saves the state, and dropping a large state would slow down every restart.
     pub fn attach(&self, node: Node) {
-        // Attached once, at start.
+        // This is called only once, at startup.
         let _ = self.node.set(node);
     }
 
-    /// How often agents should send a heartbeat, as far as this replica knows.
+    /// Returns the latest heartbeat interval that this replica knows of.
     pub fn interval(&self) -> Millis {
         *self.interval.lock()
     }
 
-    /// Records a heartbeat, here or at the leader.
+    /// Records a heartbeat, relaying it to the leader if this replica is a follower.
     ///
     /// # Errors
-    /// SESSION_ENDED, NO_LEADER, NO_QUORUM.
+    /// Fails with `SESSION_ENDED` if the session is over, or with `NO_LEADER` or `NO_QUORUM` if no leader with a quorum
+    /// accepted the heartbeat.
     pub async fn heartbeat(
         &self,
         node: &Node,
@@ -155,7 +158,8 @@ impl Liveness {
         }
     }
 
-    /// Expires sessions and waiters, relays and reports, until the replica closes.
+    /// Runs the liveness loop until the replica closes. The leader expires sessions and waiters, and a follower relays
+    /// heartbeats and reports its open acquires.
     pub async fn run(self: Arc<Self>, node: Node, closing: CancellationToken) {
         let mut ticks = ticks::every(limits::TICK);
         let (mut reported, mut leadership) = (Instant::now(), node.leadership());
@@ -184,7 +188,7 @@ impl Liveness {
         }
     }
 
-    /// One tick of the leader; with `report` its own open acquires are recorded too.
+    /// Runs one tick as the leader. If `report` is true, also records this replica's own open acquires.
     fn lead(self: &Arc<Self>, node: &Node, term: u64, report: bool) {
         let Some(expired) = self.record.expire(node, term) else { return };
         *self.interval.lock() = self.record.interval();
@@ -199,20 +203,20 @@ impl Liveness {
         self.propose(node, term, expired);
     }
 
-    /// Answers heartbeats that arrived while this replica still followed.
+    /// Responds to heartbeats that were queued while this replica was still a follower.
     fn answer_pending(self: &Arc<Self>, node: &Node) {
         let pending = std::mem::take(&mut *self.pending.lock());
         for PendingHeartbeat { agent, session, reply, .. } in pending {
             let (liveness, node) = (self.clone(), node.clone());
             tokio::spawn(async move {
                 let answer = liveness.heartbeat(&node, agent, session, Instant::now() + limits::RELAY).await;
-                // The caller may have gone.
+                // The caller may have disconnected.
                 let _ = reply.send(answer);
             });
         }
     }
 
-    /// Proposes the ends of what has expired.
+    /// Proposes commands that end the expired sessions and drop the expired waiters.
     fn propose(&self, node: &Node, term: u64, expired: Expired) {
         if let Some(silent) = expired.mass_silence {
             self.metrics.count_mass_silence();
@@ -233,13 +237,13 @@ impl Liveness {
         tokio::spawn(async move {
             for batch in batches {
                 let requests: Vec<Request> = batch.into_iter().map(Request::unmarked).collect();
-                // What is not committed is found expired again a second later.
+                // If the proposal fails, the failure detector reports the same expirations again a second later.
                 node.propose_in_term(term, requests, Instant::now() + limits::PROPOSE).await;
             }
         });
     }
 
-    /// One tick of a follower: relays heartbeats, and with `report` its open acquires.
+    /// Runs one tick as a follower. Relays pending heartbeats and, if `report` is true, this replica's open acquires.
     fn follow(self: &Arc<Self>, node: &Node, report: bool) {
         // Only the leader knows which agents are silent.
         self.metrics.set_silent_agents(0);
@@ -281,7 +285,7 @@ impl Liveness {
                     interval: Millis(relayed.heartbeat_interval_ms),
                 }),
             };
-            // The caller may have gone.
+            // The caller may have disconnected.
             let _ = heartbeat.reply.send(answer);
         }
     }
@@ -318,7 +322,8 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Commands that end these sessions, in batches: no entry may touch many more workers than one session has.
+/// Builds the commands that end `sessions`, split into batches so that no log entry affects many more workers than one
+/// agent may have.
 fn batches(sessions: &[SessionId], workers: impl Fn(SessionId) -> usize) -> Vec<Vec<Command>> {
     let (mut batches, mut touched) = (Vec::<Vec<Command>>::new(), 0);
     for &session in sessions {

@@ -1,12 +1,10 @@
-//! How a method of a gRPC service is written.
-//!
-//! Never here: what a method does.
+//! Provides the `method!` macro, which defines gRPC service methods that compile quickly.
 
-/// A method of a service, whose work is `|service, request|`, an expression that may wait.
+/// Defines a gRPC service method. The body is written as `|service, request| expression`, and may use `.await`.
 ///
-/// The work has a function of its own, without the bounds on lifetimes that the trait asks of its methods. Under such bounds the
-/// compiler remembers nothing of other types, and proves at each step anew that the whole replica may go to another thread, which
-/// makes `#[async_trait]` the dearest part of this crate.
+/// The body goes into a separate function that lacks the lifetime bounds of the trait method. Under those bounds the
+/// compiler cannot cache trait results, and proves again at every step that the whole replica is `Send`. That would
+/// make `#[async_trait]` the slowest part of compiling this crate.
 macro_rules! method {
     ($service:ty, $method:ident, $request:ty, $response:ty, |$this:ident, $message:ident| $answer:expr) => {
         fn $method<'life, 'call>(

@@ -1,22 +1,20 @@
-//! Metrics for Prometheus, one registry per replica.
+//! Defines the Prometheus metrics. Each replica has one registry.
 //!
-//! Counters are moved where things happen: by calls as they are answered, and by events as they are applied. Gauges are
-//! set when they are asked for. No worker, job or agent is a label: only words of this program and ids of pools.
+//! Counters are incremented when a call completes or an event is applied. Gauges are refreshed when they are scraped.
+//! Label values are fixed strings or pool IDs, and never identify a worker, job or agent.
 //!
-//! ```text
-//!   grpc_server_…      calls            \
-//!   remuda_…           calls, pools      } registered here        remuda_raft_…  replication, and what raft/ and its log
-//!                                       /                                        measure themselves
-//! ```
+//! | Prefix | Subject |
+//! |---|---|
+//! | `grpc_server_` | gRPC calls |
+//! | `remuda_` | calls and pools |
+//! | `remuda_raft_` | replication, including the metrics that `raft/` and its log record themselves |
 //!
-//! Applied events are counted by every replica, answered calls only by the one that answers. The help of each counter
-//! says how to add up the replicas' values.
+//! Every replica counts applied events, but only the replica that handles a call counts that call. The help text of
+//! each counter says how to aggregate it across replicas.
 //!
-//! Invariants
-//! * Names are those of Prometheus: a unit at the end where there is one, `_total` after it for counters (the encoder
-//!   writes both).
-//!
-//! Never here: decisions; the state's own statistics, which are replicated.
+//! # Invariants
+//! * Names follow Prometheus conventions: they end with the unit, if any, followed by `_total` for counters. The
+//!   encoder adds both.
 
 use std::time::Duration;
 
@@ -71,7 +69,7 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    /// Metrics at zero.
+    /// Creates and registers the metrics, with all values at zero.
     pub fn new() -> Self {
         let (calls, pools, replication) = (Calls::default(), Pools::default(), Replication::default());
         let (mut registry, log_lines_lost) = (Registry::default(), Counter::default());
@@ -95,7 +93,8 @@ impl Metrics {
         node.log().metrics().register(raft);
     }
 
-    /// All metrics of a running replica, for the reference: each with one series, whose labels are empty.
+    /// Returns the text of all metrics, for generating the reference manual. Each metric has one series with empty
+    /// labels.
     pub fn catalogue() -> String {
         Self::complete().text()
     }
@@ -108,7 +107,7 @@ impl Metrics {
             RaftMetrics::default().register(raft);
             LogMetrics::default().register(raft);
         }
-        // Families without a series are left out of the text.
+        // The encoder omits families that have no series, so create one for each.
         metrics.calls.begin_series();
         metrics.pools.begin_series();
         metrics.replication.begin_series();
@@ -116,7 +115,7 @@ impl Metrics {
         metrics
     }
 
-    /// All metrics in the OpenMetrics text format.
+    /// Encodes all metrics in the OpenMetrics text format.
     pub fn text(&self) -> String {
         let (mut text, registry) = (String::new(), self.registry.lock());
         self.log_lines_lost.inc_by(remuda_daemon::log::lines_lost().saturating_sub(self.log_lines_lost.get()));
@@ -125,7 +124,7 @@ impl Metrics {
         text
     }
 
-    /// Counts the begin of a call.
+    /// Counts the start of a gRPC call.
     pub fn count_call(&self, path: &str) {
         self.calls.count_call(path);
     }
@@ -135,12 +134,12 @@ impl Metrics {
         self.calls.count_anonymous_call(path);
     }
 
-    /// Counts the end of a call.
+    /// Records the status code and duration of a completed gRPC call.
     pub fn count_answer(&self, path: &str, code: tonic::Code, took: Duration) {
         self.calls.count_answer(path, code, took);
     }
 
-    /// Counts an answered acquire.
+    /// Records the result and duration of a completed acquire.
     pub fn count_acquire(&self, pool: &PoolId, result: &'static str, took: Duration) {
         self.pools.count_acquire(pool, result, took);
     }
@@ -170,7 +169,7 @@ impl Metrics {
         self.calls.set_silent_agents(count);
     }
 
-    /// Counts that too many sessions fell silent at once.
+    /// Counts a mass silence, in which too many agent sessions stopped sending heartbeats at once.
     pub fn count_mass_silence(&self) {
         self.calls.count_mass_silence();
     }
@@ -185,9 +184,10 @@ impl Metrics {
         self.pools.count_event(event);
     }
 
-    /// Sets the severity of each check of the cluster's health; none where this replica does not lead.
+    /// Replaces the reported severities of the cluster health checks. `checks` is empty if this replica is not the
+    /// leader.
     pub fn set_health(&self, checks: impl Iterator<Item = (&'static str, i64)>) {
-        // No scrape falls between the old values and the new.
+        // Hold the lock so that a scrape cannot see a partial update.
         let _registry = self.registry.lock();
         self.health.clear();
         for (check, severity) in checks {
@@ -195,29 +195,29 @@ impl Metrics {
         }
     }
 
-    /// Reads the gauges from the node and the state.
+    /// Updates the gauges from the Raft node and the replicated state.
     pub fn refresh(&self, node: &Node) {
         self.replication.refresh(node);
         self.pools.refresh(node);
     }
 }
 
-/// Buckets from half a millisecond to a minute: what callers wait for.
+/// Creates a histogram for call latencies, with buckets from half a millisecond to a minute.
 fn calls_histogram() -> Histogram {
     Histogram::new(exponential_buckets(0.000_5, 2.0, 18))
 }
 
-/// Buckets from a millisecond to nine minutes: what agents do.
+/// Creates a histogram for work that agents do, with buckets from a millisecond to nine minutes.
 fn long_histogram() -> Histogram {
     Histogram::new(exponential_buckets(0.001, 2.0, 20))
 }
 
-/// The help of a metric that is the same on every replica, since each applies everything.
+/// Builds the help text of a metric that has the same value on every replica, because each one applies every event.
 fn of_all(what: &str) -> String {
     format!("{what}. Every replica reports the whole cluster: aggregate by max, not by sum")
 }
 
-/// The help of a metric of which each replica has its own part.
+/// Builds the help text of a metric for which each replica reports only its own share.
 fn of_own(what: &str) -> String {
     format!("{what}. Each replica reports only its own part: aggregate by sum")
 }

@@ -88,7 +88,7 @@ impl HealthMonitor {
             tokio::time::sleep(limits::PAUSE).await;
         }
         self.caught_up.store(true, Ordering::Relaxed);
-        // The first tick may be seconds away, and agents ask for the time at once.
+        // Poll the members now, because the first tick may be seconds away and agents ask for the time immediately.
         self.node.cluster().await;
         let mut ticks = ticks::every(limits::LOOK);
         for look in 0_u64.. {
@@ -256,13 +256,13 @@ mod tests {
     fn a_new_leader_takes_nobody_for_out_of_step_that_it_has_not_heard_yet() {
         let status = |contact_age_ms, last_log| peer::StatusResponse { contact_age_ms, last_log, ..Default::default() };
         let (recent, old) = (Duration::from_millis(20), Duration::from_secs(9));
-        // It has answered this leader, and its contact with a quorum is still that of the one before.
+        // The member has responded to this leader, but its own contact age still refers to the previous leader.
         assert_eq!(contact_age(Some(recent), &status(Some(9_000), 50_000)), Some(recent));
         assert_eq!(contact_age(None, &status(Some(20), 50_000)), Some(recent));
         assert_eq!(contact_age(None, &status(Some(9_000), 50_000)), Some(old));
         assert_eq!(contact_age(None, &status(None, 50_000)), None);
         let log = |purged, last| LogEnds { purged, last };
-        // Without an acknowledgement it lacks the whole log, as far as this leader has heard.
+        // Without an acknowledgement, the leader relies on the last log index that the member reports.
         assert_eq!(lag(Some(0), log(40_000, 50_000), &status(None, 49_990)), 10);
         assert_eq!(lag(Some(59_997), log(55_000, 60_000), &status(None, 50_000)), 3, "it has got on since it said so");
         assert!(lag(Some(0), log(0, 900), &status(None, 0)) > IN_STEP_ENTRIES, "nothing has reached it yet");

@@ -1,72 +1,73 @@
-//! The failure detector: the leader's record of when each session and waiter was last heard of, on log time that is
-//! handed in.
+//! Detects silent agent sessions and abandoned waiters on the leader. The caller supplies the log time, so this module
+//! reads no clock and does no I/O.
 //!
-//! Each term begins a new record, with a first period that is long enough for every agent to be heard. A single silence
-//! is an agent's failure; many at once are one of the network or of a replica, so their sessions are kept for a while.
+//! Each term starts with an empty detector and a grace period that is long enough for every agent to send a heartbeat.
+//! One silent session suggests that its agent failed. Many at once (a *mass silence*) suggest that the network or a
+//! replica failed, so those sessions are kept for a while.
 //!
-//! Invariants
+//! # Invariants
 //! * No session or waiter is reported as expired before its own deadline.
-//! * During a mass silence no session is reported as expired.
-//!
-//! Never here: clocks, proposing, the network.
+//! * No session is reported as expired during a mass silence.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use remuda_registry::{LogTime, Millis, ReplicaId, SessionId, WaiterId};
 
-/// Bounds of the detector.
+/// Thresholds and timeouts of the failure detector.
 pub mod limits {
     use remuda_registry::Millis;
 
-    /// A session is silent after this long at least.
+    /// The minimum time without a heartbeat before a session counts as silent.
     pub const SILENT_MIN: Millis = Millis::secs(5);
-    /// And after so many intervals.
+    /// The number of heartbeat intervals that a session must miss before it counts as silent.
     pub const SILENT_BEATS: u64 = 3;
-    /// A waiter that no replica reports is dropped after this long.
+    /// The time after which a waiter is dropped if no replica reports its call as open.
     pub const WAITER: Millis = Millis::secs(10);
-    /// Heartbeats that the leader takes per second, of all agents together.
+    /// The target rate of heartbeats at the leader, across all agents.
     pub const BEATS_PER_SECOND: u64 = 2_000;
-    /// Silences within a period that are never too many.
+    /// The number of sessions that may fall silent in one heartbeat interval without exceeding the mass silence
+    /// threshold, however small the cluster.
     pub const MASS_MIN: usize = 3;
-    /// Share of the sessions whose silence within a period is too much: one in so many.
+    /// The divisor of the mass silence threshold. A mass silence begins if more than one in this many sessions fall
+    /// silent in one heartbeat interval.
     pub const MASS_SHARE: usize = 4;
-    /// A mass silence ends once no more sessions have fallen silent for so many periods.
+    /// The number of heartbeat intervals without a newly silent session after which a mass silence ends.
     pub const STABLE_PERIODS: u64 = 3;
-    /// A mass silence lasts for so many periods at most.
+    /// The maximum duration of a mass silence, in heartbeat intervals.
     pub const MASS_PERIODS: u64 = 10;
-    /// Sessions, and waiters, reported as expired at once.
+    /// The maximum number of sessions, and separately of waiters, that one check reports as expired.
     pub const EXPIRED_MAX: usize = 256;
-    /// What is still there after this long is reported as expired again.
+    /// The delay before an expired session or waiter that still exists is reported again.
     pub const AGAIN: Millis = Millis::secs(1);
 }
 
-/// One session.
+/// The detector's state for one agent session.
 #[derive(Debug, Clone)]
 struct SessionRecord {
     silent_at: LogTime,
-    /// The replica that its last heartbeat came through.
+    /// The replica that received the session's last heartbeat.
     replica: ReplicaId,
     silent_since: Option<LogTime>,
-    /// When it was last reported as expired.
+    /// The time at which the session was last reported as expired.
     reported_at: Option<LogTime>,
 }
 
-/// One waiter.
+/// The detector's state for one waiting acquire.
 #[derive(Debug, Clone)]
 struct WaiterRecord {
     drop_at: LogTime,
-    /// When it was last reported as expired.
+    /// The time at which the waiter was last reported as expired.
     reported_at: Option<LogTime>,
 }
 
-/// What the leader should propose.
+/// The expired sessions and waiters that the leader should propose to remove.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Expired {
     /// Sessions to end.
     pub sessions: Vec<SessionId>,
     /// Waiters to drop.
     pub waiters: Vec<WaiterId>,
-    /// A mass silence began: so many sessions fell silent within one period.
+    /// The number of sessions that fell silent within one heartbeat interval, if a mass silence has just begun.
     pub mass_silence: Option<usize>,
 }
 
@@ -76,7 +77,7 @@ struct MassSilence {
     last_change: LogTime,
 }
 
-/// The leader's record of sessions and waiters.
+/// Tracks the deadline by which the leader must next hear from each session and waiter.
 #[derive(Debug)]
 pub struct FailureDetector {
     interval_min: Millis,
@@ -87,28 +88,29 @@ pub struct FailureDetector {
 }
 
 impl FailureDetector {
-    /// An empty record, with the bounds of heartbeat intervals.
+    /// Creates an empty detector. The heartbeat interval stays between `interval_min` and `interval_max`.
     pub fn new(interval_min: Millis, interval_max: Millis) -> Self {
         Self { interval_min, interval_max, sessions: BTreeMap::new(), waiters: BTreeMap::new(), mass_silence: None }
     }
 
-    /// How often agents should send a heartbeat.
+    /// Returns the interval at which agents should send heartbeats, which grows with the number of sessions.
     pub fn interval(&self) -> Millis {
         let wanted = Millis(self.sessions.len() as u64 * 1_000 / limits::BEATS_PER_SECOND);
         wanted.clamp(self.interval_min, self.interval_max)
     }
 
-    /// A session is silent after this long.
+    /// Returns how long a session may go without a heartbeat before it counts as silent.
     pub fn silent_after(&self) -> Millis {
         limits::SILENT_MIN.max(Millis(self.interval().0 * limits::SILENT_BEATS))
     }
 
-    /// Begins a new term: nothing recorded before holds.
+    /// Forgets all sessions and waiters, for the start of a new term.
     pub fn reset(&mut self) {
         *self = Self::new(self.interval_min, self.interval_max);
     }
 
-    /// Adds what the state has and removes what it no longer has. `first` is true for the first call of a term.
+    /// Makes the detector track exactly the given sessions and waiters. `first` must be true for the first call in a
+    /// term, which grants a longer grace period.
     pub fn sync(
         &mut self,
         now: LogTime,
@@ -128,7 +130,8 @@ impl FailureDetector {
         }
     }
 
-    /// Postpones all deadlines as if everything had last been heard of at `heard_at`, which may be in the future.
+    /// Postpones all deadlines as if every session and waiter had been heard from at `heard_at`, which may be in the
+    /// future.
     pub fn assume_heard_at(&mut self, heard_at: LogTime) {
         let silent_at = heard_at + self.silent_after();
         for record in self.sessions.values_mut() {
@@ -139,32 +142,32 @@ impl FailureDetector {
         }
     }
 
-    /// Records a heartbeat. False where the session is not known.
+    /// Records a heartbeat. Returns `false` if the session is unknown.
     pub fn heartbeat(&mut self, now: LogTime, session: SessionId, replica: ReplicaId) -> bool {
         let silent_at = now + self.silent_after();
         let Some(record) = self.sessions.get_mut(&session) else { return false };
-        // The first period of a term is longer than what a heartbeat gives.
+        // A heartbeat must not shorten the grace period at the start of a term.
         *record = SessionRecord::new(silent_at.max(record.silent_at), replica);
         true
     }
 
-    /// Adds a session that is younger than the last [`sync`](Self::sync).
+    /// Adds a session that was opened after the last [`sync`](Self::sync).
     pub fn add(&mut self, now: LogTime, session: SessionId, replica: ReplicaId) {
         let silent_at = now + self.silent_after();
         self.sessions.entry(session).or_insert(SessionRecord::new(silent_at, replica));
     }
 
-    /// Records that a replica holds the waiter's call open.
+    /// Extends a waiter's deadline, because a replica has reported that its call is still open.
     pub fn keep_waiter(&mut self, now: LogTime, waiter: WaiterId) {
         self.waiters.insert(waiter, WaiterRecord { drop_at: now + limits::WAITER, reported_at: None });
     }
 
-    /// How many sessions are silent.
+    /// Returns the number of silent sessions.
     pub fn silent(&self) -> usize {
         self.sessions.values().filter(|record| record.silent_since.is_some()).count()
     }
 
-    /// What has expired by now.
+    /// Returns the sessions and waiters that have expired by `now`, and starts or ends a mass silence if necessary.
     pub fn expire(&mut self, now: LogTime) -> Expired {
         let mut expired = Expired::default();
         let fell = self.mark_silent(now);
@@ -201,7 +204,7 @@ impl FailureDetector {
         expired
     }
 
-    /// Marks those whose deadline has passed, and counts them.
+    /// Marks sessions whose deadline has passed as silent. Returns the number of newly silent sessions.
     fn mark_silent(&mut self, now: LogTime) -> usize {
         let mut fell = 0;
         for record in self.sessions.values_mut() {
@@ -217,7 +220,8 @@ impl FailureDetector {
         self.sessions.values().filter(|record| record.fell_silent_within(period, now)).count()
     }
 
-    /// Whether too many fell silent within one period.
+    /// Returns `true` if too many sessions fell silent within `period`, or if all sessions of a replica with at least
+    /// two did.
     fn is_mass(&self, now: LogTime, period: Millis, recent: usize) -> bool {
         if recent > limits::MASS_MIN.max(self.sessions.len() / limits::MASS_SHARE) {
             return true;
@@ -267,7 +271,8 @@ mod tests {
         detector
     }
 
-    /// A heartbeat of all sessions but `but` each second from `from` to `to`, half of them through each replica.
+    /// Simulates the time from `from` to `to` and returns the expirations. Every session that is not excluded sends a
+    /// heartbeat each second, half of them through each replica.
     fn beats(detector: &mut FailureDetector, sessions: u64, but: &[u64], from: u64, to: u64) -> Vec<(u64, Expired)> {
         let mut expired = Vec::new();
         for ms in (from..=to).step_by(100) {
@@ -344,7 +349,7 @@ mod tests {
     fn the_silence_of_all_sessions_of_one_replica_is_a_mass_silence() {
         let mut detector = detector(20);
         beats(&mut detector, 20, &[], 0, 40_000);
-        // Two sessions come through a third replica, which dies.
+        // Two sessions send their heartbeats through a third replica, which then dies.
         for ms in (41_000..=44_000).step_by(1_000) {
             for session in 1..=18 {
                 detector.heartbeat(LogTime(ms), SessionId(session), A);
@@ -362,7 +367,7 @@ mod tests {
         beats(&mut detector, 40, &[], 0, 40_000);
         let mut ended_at = None;
         for ms in (40_000..=60_000).step_by(100) {
-            // Each second two more are heard for the last time, so that from 45 s on the rest is never stable.
+            // Two more sessions stop each second, so from 45 s onward the set of silent sessions never stabilizes.
             let silent = (ms - 40_000) / 1_000 * 2 + 11;
             for session in silent + 1..=40 {
                 detector.heartbeat(LogTime(ms), SessionId(session), A);

@@ -1,6 +1,4 @@
-//! The leader's record of sessions and waiters: a failure detector for each term, kept in line with the state.
-//!
-//! Never here: relaying, proposing.
+//! Wraps the leader's failure detector, resetting it for each term and keeping it in sync with the replicated state.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -12,19 +10,19 @@ use remuda_wire::convert::request::id_in;
 use super::failure_detector::{Expired, FailureDetector};
 use crate::raft::Node;
 
-/// The state is looked through for new sessions and waiters this often.
+/// The interval at which the state is scanned for new sessions and waiters.
 const SYNC_EVERY: Duration = Duration::from_secs(1);
 
-/// What the leader did with a heartbeat.
+/// The result of recording a heartbeat on the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum HeartbeatResult {
     Recorded,
     SessionEnded,
-    /// A later term has begun.
+    /// The heartbeat was ignored because a later term has begun.
     OtherTerm,
 }
 
-/// See the file.
+/// The leader's failure detector for the current term, behind a lock.
 pub(super) struct LeaderRecord(Mutex<Term>);
 
 struct Term {
@@ -39,17 +37,17 @@ impl LeaderRecord {
         Self(Mutex::new(Term { number: 0, detector, synced: None }))
     }
 
-    /// How often agents should send a heartbeat.
+    /// Returns the interval at which agents should send heartbeats.
     pub(super) fn interval(&self) -> Millis {
         self.0.lock().detector.interval()
     }
 
-    /// How many sessions are silent.
+    /// Returns the number of silent sessions.
     pub(super) fn silent(&self) -> usize {
         self.0.lock().detector.silent()
     }
 
-    /// Records a heartbeat that came through the replica `through`.
+    /// Records a heartbeat that was received by the replica `through`.
     pub(super) fn heartbeat(&self, node: &Node, term: u64, session: SessionId, through: ReplicaId) -> HeartbeatResult {
         let now = node.clock().now();
         let mut record = self.0.lock();
@@ -60,8 +58,8 @@ impl LeaderRecord {
             return HeartbeatResult::Recorded;
         }
         drop(record);
-        // A session younger than the last sync is in the state already. It is added alone: after an outage all agents
-        // open sessions at once, and a sync for each of them would take too long.
+        // A session that was opened after the last sync is already in the state. Add only that session: after an outage
+        // all agents open sessions at once, and a full sync for each would be too slow.
         if !node.read(|state| state.session(session).is_some()) {
             return HeartbeatResult::SessionEnded;
         }
@@ -69,7 +67,7 @@ impl LeaderRecord {
         HeartbeatResult::Recorded
     }
 
-    /// Records that the calls of these requests are open.
+    /// Extends the deadlines of the waiters with these request IDs, whose calls are still open.
     pub(super) fn keep_waiters(&self, node: &Node, requests: &[String]) {
         let now = node.clock().now();
         let waiters: Vec<_> = node.read(|state| {
@@ -82,7 +80,7 @@ impl LeaderRecord {
         }
     }
 
-    /// What has expired by now; `None` where a later term has begun.
+    /// Returns the expired sessions and waiters, or `None` if a later term has begun.
     pub(super) fn expire(&self, node: &Node, term: u64) -> Option<Expired> {
         let mut record = self.0.lock();
         if !record.enter(node, term) {
@@ -96,7 +94,8 @@ impl LeaderRecord {
 }
 
 impl Term {
-    /// Begins the record of a term. False where a later one has begun, which a late message must not end.
+    /// Resets the detector if `term` is new. Returns `false` if a later term has already begun, so that a delayed
+    /// message cannot reset the detector.
     fn enter(&mut self, node: &Node, term: u64) -> bool {
         if self.number < term {
             self.number = term;
