@@ -172,7 +172,7 @@ async fn run_on(raft: &RaftRuntime, mut config: ServerConfig, shutdown: Cancella
     };
     let stopping = stop_serving(&replica, client_port, &health, reason.is_none());
     if tokio::time::timeout(patience, stopping).await.is_err() {
-        tracing::warn!("shutdown.deadline_ms ran out: dropping what is still open");
+        tracing::warn!("shutdown.deadline_ms expired: closing the remaining connections");
     }
     admin.abort();
     match reason {
@@ -215,7 +215,7 @@ fn start_serving(
     tokio::spawn(serve::report_health(health.clone(), replica.clone()));
     match serve::bind_socket(&replica.settings.data_dir) {
         Ok(socket) => drop(tokio::spawn(serve::serve_socket(socket, routes.clone(), replica.clone()))),
-        Err(error) => tracing::warn!(%error, "cannot make the local socket: no account can be made without an admin's"),
+        Err(error) => tracing::warn!(%error, "cannot create the local socket: creating an account will require an admin token"),
     }
     Ok((tokio::spawn(serve::serve(clients, routes, replica.clone())), health))
 }
