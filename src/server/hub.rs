@@ -135,7 +135,7 @@ impl Hub {
                 continue;
             }
             for inbox in inboxes.get(&key).into_iter().flatten().filter_map(Weak::upgrade) {
-                let was_empty = inbox.put(key.clone());
+                let was_empty = inbox.mark_changed(key.clone());
                 reached.push((inbox, was_empty));
             }
             last = Some(key);
@@ -196,7 +196,7 @@ impl Inbox {
     }
 
     /// Marks `key` as changed. Returns `true` if the inbox was empty before.
-    fn put(&self, key: Key) -> bool {
+    fn mark_changed(&self, key: Key) -> bool {
         let mut dirty = self.dirty.lock();
         let was_empty = dirty.is_empty();
         dirty.insert(key);

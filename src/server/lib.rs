@@ -123,10 +123,10 @@ pub enum ServeError {
 /// Returns a [`ServeError`] if the replica could not start or had to stop.
 pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<(), ServeError> {
     let raft = RaftRuntime::start().map_err(ServeError::Threads)?;
-    let ended = run_on(&raft, config, shutdown).await;
+    let result = run_on(&raft, config, shutdown).await;
     // Wait for the threads even after an error, because RocksDB aborts a process that exits while they still use it.
     raft.end().await;
-    ended
+    result
 }
 
 async fn run_on(raft: &RaftRuntime, mut config: ServerConfig, shutdown: CancellationToken) -> Result<(), ServeError> {
@@ -137,11 +137,11 @@ async fn run_on(raft: &RaftRuntime, mut config: ServerConfig, shutdown: Cancella
     let operators = bind("admin", config.listen.admin).await?;
     config.listen.admin = operators.local_addr().unwrap_or(config.listen.admin);
     let transport = Transport::open(&config)?;
-    let parts = Parts::new(&config);
+    let parts = Components::new(&config);
     // This guard also stops all tasks on an early return.
     let _closed = parts.closing.clone().drop_guard();
-    let (door, console) = (transport.operators.clone(), console::router(parts.console.clone()));
-    let admin = tokio::spawn(admin::serve(operators, door, parts.admin.clone(), console));
+    let (acceptor, console) = (transport.operators.clone(), console::router(parts.console.clone()));
+    let admin = tokio::spawn(admin::serve(operators, acceptor, parts.admin.clone(), console));
     tokio::spawn(transport.clone().keep(parts.closing.clone()));
     let starting = raft.run(start_node(node_settings(&config, transport), parts.hooks()));
     let node = tokio::select! {
@@ -151,7 +151,7 @@ async fn run_on(raft: &RaftRuntime, mut config: ServerConfig, shutdown: Cancella
             return Ok(());
         }
     };
-    let patience = Duration::from_millis(config.shutdown.deadline_ms);
+    let shutdown_timeout = Duration::from_millis(config.shutdown.deadline_ms);
     let replica = parts.replica(&node, config);
     let address = replica.settings.listen.client;
     // Let the next start reuse the port even if old connections linger.
@@ -171,7 +171,7 @@ async fn run_on(raft: &RaftRuntime, mut config: ServerConfig, shutdown: Cancella
         reason = node.stopped() => Some(reason),
     };
     let stopping = stop_serving(&replica, client_port, &health, reason.is_none());
-    if tokio::time::timeout(patience, stopping).await.is_err() {
+    if tokio::time::timeout(shutdown_timeout, stopping).await.is_err() {
         tracing::warn!("shutdown.deadline_ms expired: closing the remaining connections");
     }
     admin.abort();
@@ -236,7 +236,7 @@ async fn stop_serving(replica: &Replica, client_port: JoinHandle<()>, health: &H
 }
 
 /// The components of a replica that are created before its Raft node starts.
-struct Parts {
+struct Components {
     metrics: Arc<Metrics>,
     minutes: Arc<Minutes>,
     hub: Arc<Hub>,
@@ -249,7 +249,7 @@ struct Parts {
     closing: CancellationToken,
 }
 
-impl Parts {
+impl Components {
     fn new(config: &ServerConfig) -> Self {
         let metrics = Arc::new(Metrics::new());
         let hub = Hub::new(config.watch.ring_events);

@@ -38,15 +38,15 @@ mod limits {
     use std::time::Duration;
 
     /// The interval at which followers relay heartbeats and the leader checks for silent sessions.
-    pub(super) const TICK: Duration = Duration::from_millis(100);
+    pub(super) const TICK_INTERVAL: Duration = Duration::from_millis(100);
     /// The interval at which open acquire calls are reported to the leader.
-    pub(super) const REPORT: Duration = Duration::from_secs(1);
+    pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(1);
     /// The maximum age of a heartbeat that is still relayed. Older ones are dropped.
     pub(super) const HEARTBEAT_AGE_MAX: Duration = Duration::from_secs(1);
     /// The timeout for one relay call to the leader.
-    pub(super) const RELAY: Duration = Duration::from_secs(1);
+    pub(super) const RELAY_TIMEOUT: Duration = Duration::from_secs(1);
     /// The timeout for committing the commands that end sessions and drop waiters.
-    pub(super) const PROPOSE: Duration = Duration::from_secs(5);
+    pub(super) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 }
 
 /// The response to an agent's heartbeat.
@@ -148,12 +148,12 @@ impl Liveness {
                 interval: self.interval(),
             });
         }
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.pending.lock().push(PendingHeartbeat { agent, session, since: Instant::now(), reply });
         self.arrived.notify_one();
-        let until = deadline.min(Instant::now() + limits::RELAY + limits::HEARTBEAT_AGE_MAX);
-        match tokio::time::timeout_at(until.into(), answer).await {
-            Ok(Ok(answer)) => answer,
+        let until = deadline.min(Instant::now() + limits::RELAY_TIMEOUT + limits::HEARTBEAT_AGE_MAX);
+        match tokio::time::timeout_at(until.into(), response).await {
+            Ok(Ok(response)) => response,
             Ok(Err(_)) | Err(_) => Err(no_leader()),
         }
     }
@@ -161,7 +161,7 @@ impl Liveness {
     /// Runs the liveness loop until the replica closes. The leader expires sessions and waiters, and a follower relays
     /// heartbeats and reports its open acquires.
     pub async fn run(self: Arc<Self>, node: Node, closing: CancellationToken) {
-        let mut ticks = ticks::every(limits::TICK);
+        let mut ticks = ticks::every(limits::TICK_INTERVAL);
         let (mut reported, mut leadership) = (Instant::now(), node.leadership());
         loop {
             if node.clock().leads_in().is_none() {
@@ -169,7 +169,7 @@ impl Liveness {
                 tokio::select! {
                     () = self.arrived.notified() => {}
                     _ = leadership.changed() => {}
-                    () = tokio::time::sleep_until((reported + limits::REPORT).into()) => {}
+                    () = tokio::time::sleep_until((reported + limits::REPORT_INTERVAL).into()) => {}
                     () = closing.cancelled() => return,
                 }
             }
@@ -177,19 +177,19 @@ impl Liveness {
                 _ = ticks.tick() => {}
                 () = closing.cancelled() => return,
             }
-            let report = reported.elapsed() >= limits::REPORT;
+            let report = reported.elapsed() >= limits::REPORT_INTERVAL;
             if report {
                 reported = Instant::now();
             }
             match node.clock().leads_in() {
-                Some(term) => self.lead(&node, term, report),
-                None => self.follow(&node, report),
+                Some(term) => self.leader_tick(&node, term, report),
+                None => self.follower_tick(&node, report),
             }
         }
     }
 
     /// Runs one tick as the leader. If `report` is true, also records this replica's own open acquires.
-    fn lead(self: &Arc<Self>, node: &Node, term: u64, report: bool) {
+    fn leader_tick(self: &Arc<Self>, node: &Node, term: u64, report: bool) {
         let Some(expired) = self.record.expire(node, term) else { return };
         *self.interval.lock() = self.record.interval();
         self.metrics.set_silent_agents(self.record.silent());
@@ -199,19 +199,19 @@ impl Liveness {
                 self.acquires.set_reported();
             }
         }
-        self.answer_pending(node);
+        self.respond_to_pending(node);
         self.propose(node, term, expired);
     }
 
     /// Responds to heartbeats that were queued while this replica was still a follower.
-    fn answer_pending(self: &Arc<Self>, node: &Node) {
+    fn respond_to_pending(self: &Arc<Self>, node: &Node) {
         let pending = std::mem::take(&mut *self.pending.lock());
         for PendingHeartbeat { agent, session, reply, .. } in pending {
             let (liveness, node) = (self.clone(), node.clone());
             tokio::spawn(async move {
-                let answer = liveness.heartbeat(&node, agent, session, Instant::now() + limits::RELAY).await;
+                let response = liveness.heartbeat(&node, agent, session, Instant::now() + limits::RELAY_TIMEOUT).await;
                 // The caller may have disconnected.
-                let _ = reply.send(answer);
+                let _ = reply.send(response);
             });
         }
     }
@@ -238,13 +238,13 @@ impl Liveness {
             for batch in batches {
                 let requests: Vec<Request> = batch.into_iter().map(Request::unmarked).collect();
                 // If the proposal fails, the failure detector reports the same expirations again a second later.
-                node.propose_in_term(term, requests, Instant::now() + limits::PROPOSE).await;
+                node.propose_in_term(term, requests, Instant::now() + limits::PROPOSE_TIMEOUT).await;
             }
         });
     }
 
     /// Runs one tick as a follower. Relays pending heartbeats and, if `report` is true, this replica's open acquires.
-    fn follow(self: &Arc<Self>, node: &Node, report: bool) {
+    fn follower_tick(self: &Arc<Self>, node: &Node, report: bool) {
         // Only the leader knows which agents are silent.
         self.metrics.set_silent_agents(0);
         let mut pending = std::mem::take(&mut *self.pending.lock());
@@ -261,20 +261,20 @@ impl Liveness {
         let waiting = if report { self.acquires.requests() } else { Vec::new() };
         let (liveness, node) = (self.clone(), node.clone());
         tokio::spawn(async move {
-            let answer = node.relay(heartbeats, waiting, Instant::now() + limits::RELAY).await;
-            if answer.is_ok() && report {
+            let response = node.relay(heartbeats, waiting, Instant::now() + limits::RELAY_TIMEOUT).await;
+            if response.is_ok() && report {
                 liveness.acquires.set_reported();
             }
-            liveness.answer_relayed(pending, answer.map_err(|_| no_leader()));
+            liveness.respond_to_relayed(pending, response.map_err(|_| no_leader()));
         });
     }
 
-    fn answer_relayed(&self, pending: Vec<PendingHeartbeat>, relayed: Result<peer::RelayResponse, Failure>) {
+    fn respond_to_relayed(&self, pending: Vec<PendingHeartbeat>, relayed: Result<peer::RelayResponse, Failure>) {
         if let Ok(relayed) = &relayed {
             *self.interval.lock() = Millis(relayed.heartbeat_interval_ms);
         }
         for heartbeat in pending {
-            let answer = match &relayed {
+            let response = match &relayed {
                 Err(failure) => Err(failure.clone()),
                 Ok(relayed) if relayed.ended.contains(&heartbeat.session.0) => Err(session_ended(heartbeat.session)),
                 Ok(relayed) => Ok(HeartbeatReply {
@@ -286,7 +286,7 @@ impl Liveness {
                 }),
             };
             // The caller may have disconnected.
-            let _ = heartbeat.reply.send(answer);
+            let _ = heartbeat.reply.send(response);
         }
     }
 }
@@ -327,15 +327,15 @@ fn millis(duration: Duration) -> u64 {
 fn batches(sessions: &[SessionId], workers: impl Fn(SessionId) -> usize) -> Vec<Vec<Command>> {
     let (mut batches, mut touched) = (Vec::<Vec<Command>>::new(), 0);
     for &session in sessions {
-        let more = workers(session);
+        let worker_count = workers(session);
         let command = Command::EndSession { session };
         match batches.last_mut() {
-            Some(batch) if touched + more <= WORKERS_PER_AGENT_MAX => {
-                touched += more;
+            Some(batch) if touched + worker_count <= WORKERS_PER_AGENT_MAX => {
+                touched += worker_count;
                 batch.push(command);
             }
             Some(_) | None => {
-                touched = more;
+                touched = worker_count;
                 batches.push(vec![command]);
             }
         }
@@ -348,7 +348,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ends_of_large_sessions_do_not_share_an_entry() {
+    fn large_sessions_are_ended_in_separate_entries() {
         let sizes = |workers: &[usize]| {
             let sessions: Vec<_> = (0..workers.len()).map(|number| SessionId(number as u64)).collect();
             let batches = batches(&sessions, |session| workers[usize::try_from(session.0).unwrap()]);

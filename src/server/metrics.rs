@@ -76,7 +76,7 @@ impl Metrics {
         calls.register(&mut registry);
         let ours = registry.sub_registry_with_prefix("remuda");
         pools.register(ours);
-        let lost = of_own("Log lines that were lost because standard error did not take them in time");
+        let lost = per_replica_help("Log lines that were lost because standard error did not take them in time");
         ours.register("log_lines_lost", lost, log_lines_lost.clone());
         let health: Family<CheckName, Gauge> = Family::default();
         let checks = "Checks of the cluster's health: 0 passed, 1 warning, 2 failed. Only the leader reports them: aggregate by max";
@@ -213,13 +213,13 @@ fn long_histogram() -> Histogram {
 }
 
 /// Builds the help text of a metric that has the same value on every replica, because each one applies every event.
-fn of_all(what: &str) -> String {
-    format!("{what}. Every replica reports the whole cluster: aggregate by max, not by sum")
+fn cluster_wide_help(description: &str) -> String {
+    format!("{description}. Every replica reports the whole cluster: aggregate by max, not by sum")
 }
 
 /// Builds the help text of a metric for which each replica reports only its own share.
-fn of_own(what: &str) -> String {
-    format!("{what}. Each replica reports only its own part: aggregate by sum")
+fn per_replica_help(description: &str) -> String {
+    format!("{description}. Each replica reports only its own part: aggregate by sum")
 }
 
 fn signed(value: u64) -> i64 {

@@ -30,14 +30,14 @@ mod limits {
     use std::time::Duration;
 
     /// The interval at which the leader polls the members.
-    pub(super) const LOOK: Duration = Duration::from_secs(5);
+    pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(5);
     /// A follower polls the members only once in this many intervals.
-    pub(super) const FOLLOWER: u64 = 12;
+    pub(super) const FOLLOWER_POLL_DIVISOR: u64 = 12;
     /// The timeout for one attempt to catch up with the leader at startup. A slower replica retries from where it got
     /// to.
-    pub(super) const CATCH_UP: Duration = Duration::from_secs(10);
+    pub(super) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
     /// The delay between attempts to catch up.
-    pub(super) const PAUSE: Duration = Duration::from_millis(100);
+    pub(super) const CATCH_UP_RETRY_DELAY: Duration = Duration::from_millis(100);
 }
 
 /// A member and its self-reported status, or the reason why it did not respond.
@@ -84,14 +84,14 @@ impl HealthMonitor {
     }
 
     async fn watch(&self) {
-        while self.node.read_index(Instant::now() + limits::CATCH_UP).await.is_err() {
-            tokio::time::sleep(limits::PAUSE).await;
+        while self.node.read_index(Instant::now() + limits::CATCH_UP_TIMEOUT).await.is_err() {
+            tokio::time::sleep(limits::CATCH_UP_RETRY_DELAY).await;
         }
         self.caught_up.store(true, Ordering::Relaxed);
         // Poll the members now, because the first tick may be seconds away and agents ask for the time immediately.
         self.node.cluster().await;
-        let mut ticks = ticks::every(limits::LOOK);
-        for look in 0_u64.. {
+        let mut ticks = ticks::every(limits::POLL_INTERVAL);
+        for round in 0_u64.. {
             ticks.tick().await;
             let leads = self.node.leadership().borrow().leads;
             let checks = if leads {
@@ -100,7 +100,7 @@ impl HealthMonitor {
             } else {
                 self.last_seen.lock().clear();
                 // Followers poll too, so that the next leader already knows the other replicas' clock offsets.
-                if look.is_multiple_of(limits::FOLLOWER) {
+                if round.is_multiple_of(limits::FOLLOWER_POLL_DIVISOR) {
                     self.node.cluster().await;
                 }
                 Vec::new()
@@ -200,7 +200,7 @@ impl HealthMonitor {
                 let lag = lag(acknowledged.get(id).copied(), LogEnds { last: newest, ..log }, status);
                 contact.is_some_and(|age| age <= self.contact_lost_after) && lag <= IN_STEP_ENTRIES
             });
-            let seen = last_seen.entry(*id).or_insert_with(|| LastSeen { in_step: now, further: now, last_log: 0 });
+            let seen = last_seen.entry(*id).or_insert_with(|| LastSeen { in_step: now, progressed_at: now, last_log: 0 });
             progress.insert(*id, seen.update(in_step, status.map(|status| status.last_log), now));
         }
         progress
@@ -210,8 +210,8 @@ impl HealthMonitor {
 /// Returns the time since a member's last contact with a leader. It takes the newer of the leader's and the member's
 /// views, because either may be outdated after an election.
 fn contact_age(heard_ago: Option<Duration>, status: &peer::StatusResponse) -> Option<Duration> {
-    let says = status.contact_age_ms.map(Duration::from_millis);
-    heard_ago.into_iter().chain(says).min()
+    let reported = status.contact_age_ms.map(Duration::from_millis);
+    heard_ago.into_iter().chain(reported).min()
 }
 
 /// Returns how many entries a member is missing. The member's own report counts too, since a new leader has not heard
@@ -226,7 +226,7 @@ struct LastSeen {
     /// The last time at which the member was in sync.
     in_step: Instant,
     /// The last time at which the member was in sync or its log changed.
-    further: Instant,
+    progressed_at: Instant,
     last_log: u64,
 }
 
@@ -237,13 +237,13 @@ impl LastSeen {
         }
         let last_log = last_log.unwrap_or(self.last_log);
         if in_step || last_log != self.last_log {
-            self.further = now;
+            self.progressed_at = now;
         }
         self.last_log = last_log;
         Progress {
             in_step,
             out_of_step_for: now.saturating_duration_since(self.in_step),
-            stuck_for: now.saturating_duration_since(self.further),
+            stuck_for: now.saturating_duration_since(self.progressed_at),
         }
     }
 }
@@ -253,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_leader_takes_nobody_for_out_of_step_that_it_has_not_heard_yet() {
+    fn new_leader_trusts_member_reports_until_it_hears_from_them() {
         let status = |contact_age_ms, last_log| peer::StatusResponse { contact_age_ms, last_log, ..Default::default() };
         let (recent, old) = (Duration::from_millis(20), Duration::from_secs(9));
         // The member has responded to this leader, but its own contact age still refers to the previous leader.
@@ -271,18 +271,18 @@ mod tests {
     }
 
     #[test]
-    fn time_out_of_step_counts_from_the_last_look_in_step() {
+    fn out_of_sync_time_counts_from_the_last_in_sync_poll() {
         let start = Instant::now();
         let after = |seconds| start + Duration::from_secs(seconds);
-        let mut seen = LastSeen { in_step: start, further: start, last_log: 0 };
-        let mut look = |seconds, in_step, last_log| {
+        let mut seen = LastSeen { in_step: start, progressed_at: start, last_log: 0 };
+        let mut poll = |seconds, in_step, last_log| {
             let progress = seen.update(in_step, last_log, after(seconds));
             (progress.in_step, progress.out_of_step_for.as_secs(), progress.stuck_for.as_secs())
         };
-        assert_eq!(look(5, true, Some(9)), (true, 0, 0));
-        assert_eq!(look(10, false, None), (false, 5, 5), "it does not answer");
-        assert_eq!(look(20, false, Some(12)), (false, 15, 0), "it is behind, and gets on");
-        assert_eq!(look(30, false, Some(12)), (false, 25, 10));
-        assert_eq!(look(40, true, Some(12)), (true, 0, 0));
+        assert_eq!(poll(5, true, Some(9)), (true, 0, 0));
+        assert_eq!(poll(10, false, None), (false, 5, 5), "it does not answer");
+        assert_eq!(poll(20, false, Some(12)), (false, 15, 0), "it is behind, and gets on");
+        assert_eq!(poll(30, false, Some(12)), (false, 25, 10));
+        assert_eq!(poll(40, true, Some(12)), (true, 0, 0));
     }
 }

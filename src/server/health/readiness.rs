@@ -27,7 +27,7 @@ pub struct ReadinessFacts {
 /// Low disk space is only a warning. All replicas store the same data and run low together, and a load balancer must
 /// keep forwarding renewals, returns and reports, which still work.
 pub fn checks(facts: ReadinessFacts) -> Vec<(&'static str, CheckResult)> {
-    let holds = |fact: bool, otherwise: &str| match fact {
+    let require = |fact: bool, otherwise: &str| match fact {
         true => CheckResult::Passed,
         false => CheckResult::Failed(otherwise.to_owned()),
     };
@@ -37,12 +37,12 @@ pub fn checks(facts: ReadinessFacts) -> Vec<(&'static str, CheckResult)> {
     let disk = if facts.disk_is_low { CheckResult::Warning(low.to_owned()) } else { CheckResult::Passed };
     vec![
         ("start", CheckResult::Passed),
-        ("leader", holds(facts.hears_leader, "no contact with a leader for longer than an election takes")),
-        ("voter", holds(facts.votes, "this replica has no vote: it is being added, or was removed")),
-        ("log", holds(facts.caught_up, "catching up with what was committed before this replica started")),
+        ("leader", require(facts.hears_leader, "no contact with a leader for longer than an election takes")),
+        ("voter", require(facts.votes, "this replica has no vote: it is being added, or was removed")),
+        ("log", require(facts.caught_up, "catching up with what was committed before this replica started")),
         ("disk", disk),
-        ("accounts", holds(!facts.shut, shut)),
-        ("closing", holds(!facts.stopping, "this replica is stopping")),
+        ("accounts", require(!facts.shut, shut)),
+        ("closing", require(!facts.stopping, "this replica is stopping")),
     ]
 }
 
@@ -56,8 +56,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_replica_is_ready_when_all_but_its_disk_is_well() {
-        let well = ReadinessFacts {
+    fn every_check_except_disk_space_affects_readiness() {
+        let healthy = ReadinessFacts {
             votes: true,
             hears_leader: true,
             caught_up: true,
@@ -66,13 +66,13 @@ mod tests {
             stopping: false,
         };
         for (facts, ready) in [
-            (well, true),
-            (ReadinessFacts { disk_is_low: true, ..well }, true),
-            (ReadinessFacts { votes: false, ..well }, false),
-            (ReadinessFacts { hears_leader: false, ..well }, false),
-            (ReadinessFacts { caught_up: false, ..well }, false),
-            (ReadinessFacts { shut: true, ..well }, false),
-            (ReadinessFacts { stopping: true, ..well }, false),
+            (healthy, true),
+            (ReadinessFacts { disk_is_low: true, ..healthy }, true),
+            (ReadinessFacts { votes: false, ..healthy }, false),
+            (ReadinessFacts { hears_leader: false, ..healthy }, false),
+            (ReadinessFacts { caught_up: false, ..healthy }, false),
+            (ReadinessFacts { shut: true, ..healthy }, false),
+            (ReadinessFacts { stopping: true, ..healthy }, false),
         ] {
             assert_eq!(is_ready(&checks(facts)), ready, "{facts:?}");
         }

@@ -170,18 +170,18 @@ impl FailureDetector {
     /// Returns the sessions and waiters that have expired by `now`, and starts or ends a mass silence if necessary.
     pub fn expire(&mut self, now: LogTime) -> Expired {
         let mut expired = Expired::default();
-        let fell = self.mark_silent(now);
+        let newly_silent = self.mark_silent(now);
         let period = self.interval();
         match &mut self.mass_silence {
             None => {
                 let recent = self.recently_silent(now, period);
-                if fell > 0 && self.is_mass(now, period, recent) {
+                if newly_silent > 0 && self.is_mass_silence(now, period, recent) {
                     self.mass_silence = Some(MassSilence { since: now, last_change: now });
                     expired.mass_silence = Some(recent);
                 }
             }
             Some(mass) => {
-                if fell > 0 {
+                if newly_silent > 0 {
                     mass.last_change = now;
                 }
                 let stable = now.since(mass.last_change) >= Millis(limits::STABLE_PERIODS * period.0);
@@ -195,8 +195,8 @@ impl FailureDetector {
             expired.sessions = self.expired_sessions(now);
         }
         for (waiter, record) in &mut self.waiters {
-            let again = record.reported_at.is_none_or(|at| now.since(at) >= limits::AGAIN);
-            if record.drop_at <= now && again && expired.waiters.len() < limits::EXPIRED_MAX {
+            let report_due = record.reported_at.is_none_or(|at| now.since(at) >= limits::AGAIN);
+            if record.drop_at <= now && report_due && expired.waiters.len() < limits::EXPIRED_MAX {
                 record.reported_at = Some(now);
                 expired.waiters.push(*waiter);
             }
@@ -206,14 +206,14 @@ impl FailureDetector {
 
     /// Marks sessions whose deadline has passed as silent. Returns the number of newly silent sessions.
     fn mark_silent(&mut self, now: LogTime) -> usize {
-        let mut fell = 0;
+        let mut newly_silent = 0;
         for record in self.sessions.values_mut() {
             if record.silent_at <= now && record.silent_since.is_none() {
                 record.silent_since = Some(now);
-                fell += 1;
+                newly_silent += 1;
             }
         }
-        fell
+        newly_silent
     }
 
     fn recently_silent(&self, now: LogTime, period: Millis) -> usize {
@@ -222,7 +222,7 @@ impl FailureDetector {
 
     /// Returns `true` if too many sessions fell silent within `period`, or if all sessions of a replica with at least
     /// two did.
-    fn is_mass(&self, now: LogTime, period: Millis, recent: usize) -> bool {
+    fn is_mass_silence(&self, now: LogTime, period: Millis, recent: usize) -> bool {
         if recent > limits::MASS_MIN.max(self.sessions.len() / limits::MASS_SHARE) {
             return true;
         }
@@ -238,8 +238,8 @@ impl FailureDetector {
     fn expired_sessions(&mut self, now: LogTime) -> Vec<SessionId> {
         let mut expired = Vec::new();
         for (session, record) in &mut self.sessions {
-            let again = record.reported_at.is_none_or(|at| now.since(at) >= limits::AGAIN);
-            if record.silent_since.is_some() && again && expired.len() < limits::EXPIRED_MAX {
+            let report_due = record.reported_at.is_none_or(|at| now.since(at) >= limits::AGAIN);
+            if record.silent_since.is_some() && report_due && expired.len() < limits::EXPIRED_MAX {
                 record.reported_at = Some(now);
                 expired.push(*session);
             }
@@ -273,11 +273,11 @@ mod tests {
 
     /// Simulates the time from `from` to `to` and returns the expirations. Every session that is not excluded sends a
     /// heartbeat each second, half of them through each replica.
-    fn beats(detector: &mut FailureDetector, sessions: u64, but: &[u64], from: u64, to: u64) -> Vec<(u64, Expired)> {
+    fn beats(detector: &mut FailureDetector, sessions: u64, excluded: &[u64], from: u64, to: u64) -> Vec<(u64, Expired)> {
         let mut expired = Vec::new();
         for ms in (from..=to).step_by(100) {
             if ms % 1_000 == 0 {
-                for session in (1..=sessions).filter(|session| !but.contains(session)) {
+                for session in (1..=sessions).filter(|session| !excluded.contains(session)) {
                     detector.heartbeat(LogTime(ms), SessionId(session), if session % 2 == 0 { A } else { B });
                 }
             }
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_expires_while_the_former_leader_may_still_hear_of_it() {
+    fn nothing_expires_while_the_old_leader_may_still_accept_heartbeats() {
         let mut detector = FailureDetector::new(Millis::secs(1), Millis::secs(10));
         detector.sync(LogTime(0), A, true, [SessionId(1)].into(), [WaiterId(1)].into());
         detector.assume_heard_at(LogTime(60_000));
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mass_silence_whose_sessions_come_back_ends_none() {
+    fn sessions_that_recover_during_a_mass_silence_do_not_expire() {
         let mut detector = detector(20);
         beats(&mut detector, 20, &[], 0, 40_000);
         let silent: Vec<u64> = (1..=8).collect();
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn the_interval_bounds_the_total_rate() {
+    fn heartbeat_interval_grows_with_the_session_count() {
         assert_eq!(detector(10).interval(), Millis::secs(1));
         assert_eq!(detector(6_000).interval(), Millis::secs(3));
         assert_eq!(detector(100_000).interval(), Millis::secs(10));
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_that_is_heard_before_the_next_sync_is_known_from_then() {
+    fn tracks_a_session_added_between_syncs() {
         let mut detector = detector(8);
         beats(&mut detector, 8, &[], 0, 40_000);
         assert!(!detector.heartbeat(LogTime(40_000), SessionId(9), B), "not synced yet");

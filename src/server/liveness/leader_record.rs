@@ -11,7 +11,7 @@ use super::failure_detector::{Expired, FailureDetector};
 use crate::raft::Node;
 
 /// The interval at which the state is scanned for new sessions and waiters.
-const SYNC_EVERY: Duration = Duration::from_secs(1);
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The result of recording a heartbeat on the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,9 +23,9 @@ pub(super) enum HeartbeatResult {
 }
 
 /// The leader's failure detector for the current term, behind a lock.
-pub(super) struct LeaderRecord(Mutex<Term>);
+pub(super) struct LeaderRecord(Mutex<TermState>);
 
-struct Term {
+struct TermState {
     number: u64,
     detector: FailureDetector,
     synced: Option<Instant>,
@@ -34,7 +34,7 @@ struct Term {
 impl LeaderRecord {
     pub(super) fn new(interval_min: Millis, interval_max: Millis) -> Self {
         let detector = FailureDetector::new(interval_min, interval_max);
-        Self(Mutex::new(Term { number: 0, detector, synced: None }))
+        Self(Mutex::new(TermState { number: 0, detector, synced: None }))
     }
 
     /// Returns the interval at which agents should send heartbeats.
@@ -51,7 +51,7 @@ impl LeaderRecord {
     pub(super) fn heartbeat(&self, node: &Node, term: u64, session: SessionId, through: ReplicaId) -> HeartbeatResult {
         let now = node.clock().now();
         let mut record = self.0.lock();
-        if !record.enter(node, term) {
+        if !record.enter_term(node, term) {
             return HeartbeatResult::OtherTerm;
         }
         if record.detector.heartbeat(now, session, through) {
@@ -83,20 +83,20 @@ impl LeaderRecord {
     /// Returns the expired sessions and waiters, or `None` if a later term has begun.
     pub(super) fn expire(&self, node: &Node, term: u64) -> Option<Expired> {
         let mut record = self.0.lock();
-        if !record.enter(node, term) {
+        if !record.enter_term(node, term) {
             return None;
         }
-        if record.synced.is_none_or(|at| at.elapsed() >= SYNC_EVERY) {
+        if record.synced.is_none_or(|at| at.elapsed() >= SYNC_INTERVAL) {
             record.sync(node, false);
         }
         Some(record.detector.expire(node.clock().now()))
     }
 }
 
-impl Term {
+impl TermState {
     /// Resets the detector if `term` is new. Returns `false` if a later term has already begun, so that a delayed
     /// message cannot reset the detector.
-    fn enter(&mut self, node: &Node, term: u64) -> bool {
+    fn enter_term(&mut self, node: &Node, term: u64) -> bool {
         if self.number < term {
             self.number = term;
             self.detector.reset();

@@ -14,7 +14,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 use remuda_registry::refusal::Refusal;
 
-use super::{methods, of_own};
+use super::{methods, per_replica_help};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct CallLabels {
@@ -101,38 +101,38 @@ impl Calls {
     pub(super) fn register(&self, registry: &mut Registry) {
         registry.register(
             "grpc_server_started",
-            of_own("Begun gRPC calls, by service and method"),
+            per_replica_help("Begun gRPC calls, by service and method"),
             self.started.clone(),
         );
         registry.register(
             "grpc_server_handled",
-            of_own("Finished gRPC calls, by service, method and status code"),
+            per_replica_help("Finished gRPC calls, by service, method and status code"),
             self.handled.clone(),
         );
         let (took, seconds) =
-            (of_own("Duration of gRPC calls; of a stream, how long it was open"), self.handling.clone());
+            (per_replica_help("Duration of gRPC calls; of a stream, how long it was open"), self.handling.clone());
         registry.register_with_unit("grpc_server_handling", took, Unit::Seconds, seconds);
         let ours = registry.sub_registry_with_prefix("remuda");
         ours.register(
             "refusals",
-            of_own("Commands refused by the registry, by command and reason"),
+            per_replica_help("Commands refused by the registry, by command and reason"),
             self.refused.clone(),
         );
         let outdated =
-            of_own("Commands refused because their lease epoch, cleaning run or agent session was out of date");
+            per_replica_help("Commands refused because their lease epoch, cleaning run or agent session was out of date");
         ours.register("fencing_rejections", outdated, self.outdated.clone());
-        ours.register("watchers", of_own("Open watch streams, by kind"), self.watching.clone());
+        ours.register("watchers", per_replica_help("Open watch streams, by kind"), self.watching.clone());
         let anonymous =
             "Calls without an access token, where accounts are not required; while it grows, some clients have none";
-        ours.register("anonymous_calls", of_own(anonymous), self.anonymous.clone());
-        ours.register("renewals", of_own("Lease renewals proposed to the Raft log"), self.renewals.clone());
+        ours.register("anonymous_calls", per_replica_help(anonymous), self.anonymous.clone());
+        ours.register("renewals", per_replica_help("Lease renewals proposed to the Raft log"), self.renewals.clone());
         ours.register(
             "agents_silent",
-            of_own("Agent sessions whose heartbeats have stopped; 0 on followers"),
+            per_replica_help("Agent sessions whose heartbeats have stopped; 0 on followers"),
             self.silent.clone(),
         );
         let alarms = "Times that the leader kept all sessions because too many agents fell silent at once";
-        ours.register("mass_silence_alarms", of_own(alarms), self.alarms.clone());
+        ours.register("mass_silence_alarms", per_replica_help(alarms), self.alarms.clone());
     }
 
     /// Begins a series of each family.

@@ -28,7 +28,7 @@ use remuda_wire::convert::event::verdict_out;
 use remuda_wire::convert::word;
 use remuda_wire::convert::worker::reason_out;
 
-use super::{of_all, of_own, signed};
+use super::{cluster_wide_help, per_replica_help, signed};
 use crate::raft::Node;
 
 /// Teams of a pool that have series: a label with a value for each job must not flood Prometheus.
@@ -156,51 +156,51 @@ impl Default for Pools {
 
 impl Pools {
     pub(super) fn register(&self, ours: &mut Registry) {
-        ours.register("workers", of_all("Workers in each state"), self.workers.clone());
-        let transitions = of_all("State transitions of workers, by transition and new state");
+        ours.register("workers", cluster_wide_help("Workers in each state"), self.workers.clone());
+        let transitions = cluster_wide_help("State transitions of workers, by transition and new state");
         ours.register("transitions", transitions, self.transitions.clone());
-        ours.register("returns", of_all("Finished returns, by result and reason"), self.returns.clone());
+        ours.register("returns", cluster_wide_help("Finished returns, by result and reason"), self.returns.clone());
         let (took, seconds) = (
-            of_all("Time from the end of a lease to the end of the return that follows it"),
+            cluster_wide_help("Time from the end of a lease to the end of the return that follows it"),
             self.return_seconds.clone(),
         );
         ours.register_with_unit("return", took, Unit::Seconds, seconds);
         let (took, seconds) =
-            (of_all("Duration of cleaning steps, as measured by the agents"), self.step_seconds.clone());
+            (cluster_wide_help("Duration of cleaning steps, as measured by the agents"), self.step_seconds.clone());
         ours.register_with_unit("return_step", took, Unit::Seconds, seconds);
-        ours.register("health_checks", of_all("Cleaning receipts, by the verdict on the worker"), self.health.clone());
+        ours.register("health_checks", cluster_wide_help("Cleaning receipts, by the verdict on the worker"), self.health.clone());
         ours.register(
             "acquires",
-            of_own("Answered acquire calls, by result: GRANTED or the reason of the error"),
+            per_replica_help("Answered acquire calls, by result: GRANTED or the reason of the error"),
             self.acquires.clone(),
         );
         let (took, seconds) =
-            (of_own("Time from an acquire call to its answer, waiting included"), self.acquire_seconds.clone());
+            (per_replica_help("Time from an acquire call to its answer, waiting included"), self.acquire_seconds.clone());
         ours.register_with_unit("acquire_wait", took, Unit::Seconds, seconds);
-        ours.register("leases", of_all("Leases granted"), self.leases.clone());
-        let reused = of_all("Leases granted on a worker that had been leased before");
+        ours.register("leases", cluster_wide_help("Leases granted"), self.leases.clone());
+        let reused = cluster_wide_help("Leases granted on a worker that had been leased before");
         ours.register("leases_reused", reused, self.leases_reused.clone());
         ours.register(
             "leases_expired",
-            of_all("Leases that expired because they were neither renewed nor returned in time"),
+            cluster_wide_help("Leases that expired because they were neither renewed nor returned in time"),
             self.leases_expired.clone(),
         );
-        ours.register("queue_length", of_all("Acquires waiting for a worker"), self.waiters.clone());
-        ours.register("waiters_ended", of_all("Acquires that stopped waiting, by result"), self.waiters_ended.clone());
-        ours.register("maintenance", of_all("Workers moved to Maintenance, by reason"), self.maintenance.clone());
-        let suspended = of_all("Suspended health probes: their results do not count until an operator resumes them");
+        ours.register("queue_length", cluster_wide_help("Acquires waiting for a worker"), self.waiters.clone());
+        ours.register("waiters_ended", cluster_wide_help("Acquires that stopped waiting, by result"), self.waiters_ended.clone());
+        ours.register("maintenance", cluster_wide_help("Workers moved to Maintenance, by reason"), self.maintenance.clone());
+        let suspended = cluster_wide_help("Suspended health probes: their results do not count until an operator resumes them");
         ours.register("probes_suspended", suspended, self.suspended.clone());
-        let outage = of_all("1 while more than half of the pool's workers fail their checks for the same reason");
+        let outage = cluster_wide_help("1 while more than half of the pool's workers fail their checks for the same reason");
         ours.register("pool_outage", outage, self.outage.clone());
-        let has = of_all("Workers that a team has, in pools with `share_by`: of the 100 teams that have had the most");
+        let has = cluster_wide_help("Workers that a team has, in pools with `share_by`: of the 100 teams that have had the most");
         ours.register("team_workers", has, self.team_workers.clone());
-        let had = of_all("Lengths of the ended leases of these teams");
+        let had = cluster_wide_help("Lengths of the ended leases of these teams");
         ours.register_with_unit("team_worker", had, Unit::Seconds, self.team_seconds.clone());
-        ours.register("made_way", of_all("Leases that ended to make way for another job"), self.made_way.clone());
-        ours.register("events_kept", of_all("Events stored in the replicated state"), self.events.clone());
+        ours.register("made_way", cluster_wide_help("Leases that ended to make way for another job"), self.made_way.clone());
+        ours.register("events_kept", cluster_wide_help("Events stored in the replicated state"), self.events.clone());
         ours.register(
             "outcomes_kept",
-            of_all("Answers to requests stored in the replicated state, for retries"),
+            cluster_wide_help("Answers to requests stored in the replicated state, for retries"),
             self.outcomes.clone(),
         );
     }
