@@ -1,15 +1,16 @@
-//! The last hour of each pool, minute by minute: free workers, waiting acquires, waits and returns.
+//! Keeps per-minute statistics for the last hour of each pool: free workers, waiting acquires, wait times and return
+//! times.
 //!
-//! It is counted from the events of applied entries, by the leader's wall clock in them, so that every replica tells the same.
-//! Events say only how numbers change; what they are is read from the state, and earlier minutes follow from that. Counting
-//! begins when somebody asks for the first time. What was before is then read from the events that are kept, which go back an
-//! hour, or less where there are too many.
+//! The statistics come from applied events and use the leader's wall-clock time in those events, so every replica
+//! reports the same values. Events record only changes. The current values are read from the state, and earlier values
+//! are computed backward from them.
 //!
-//! Invariants
-//! * No event is counted twice, and none between those read and those counted as they came is missed.
-//! * Of a state that replaces another nothing is told before its past was read.
+//! Counting starts with the first request. Earlier minutes are then backfilled from stored events, which go back an
+//! hour, or less if there are too many. Metrics for monitoring are in `metrics`.
 //!
-//! Never here: figures for monitoring, see `metrics`.
+//! # Invariants
+//! * No event is counted twice, and none is missed between the backfill and live counting.
+//! * After a snapshot replaces the state, nothing is reported until the backfill has run again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,17 +30,17 @@ use crate::failure::Failure;
 use crate::pages::key_after;
 use crate::raft::{Node, wall_ms};
 
-/// Minutes that are told.
+/// The number of minutes of history that are reported.
 const MINUTES: u64 = 60;
 const MINUTE_MS: u64 = 60_000;
-/// Revisions read from rows at once: each may have thousands of events.
+/// The number of revisions read from storage at a time. Each may have thousands of events.
 const REVISIONS: usize = 64;
 
-/// How a number went up and down in a time.
+/// The net change and the low point of a count during a period.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Level {
     change: i64,
-    /// The least that it was, compared with the begin.
+    /// The lowest value of the count, relative to its value at the start of the period.
     least: i64,
 }
 
@@ -49,13 +50,13 @@ impl Level {
         self.least = self.least.min(self.change);
     }
 
-    /// Both times together, of which the other was before.
+    /// Combines this period with the `earlier` period that directly precedes it.
     fn after(self, earlier: Self) -> Self {
         Self { change: earlier.change + self.change, least: earlier.least.min(earlier.change + self.least) }
     }
 }
 
-/// What happened in a pool within a minute.
+/// The activity in one pool during one minute.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Minute {
     free: Level,
@@ -65,7 +66,7 @@ struct Minute {
 }
 
 impl Minute {
-    /// Both parts of the minute together, of which the other was before.
+    /// Merges an earlier part of the same minute into this one.
     fn after(&mut self, earlier: &Self) {
         self.free = self.free.after(earlier.free);
         self.waiting = self.waiting.after(earlier.waiting);
@@ -82,15 +83,15 @@ fn add(to: &mut Durations, more: &Durations) {
     to.max = to.max.max(more.max);
 }
 
-/// Minutes since 1970 in which something happened.
+/// The minutes that had activity, keyed by minutes since the Unix epoch.
 type Hour = BTreeMap<u64, Minute>;
 
-/// What is counted of each pool.
+/// The per-minute activity of every pool.
 #[derive(Debug, Default)]
 struct Counted(BTreeMap<PoolId, Hour>);
 
 impl Counted {
-    /// Counts the events of one entry.
+    /// Counts the events of one log entry.
     fn add(&mut self, events: &[Event]) {
         let waits = waits(events);
         for event in events {
@@ -131,7 +132,7 @@ impl Counted {
         hour.entry(at).or_default()
     }
 
-    /// Adds what was before.
+    /// Merges in activity that happened before everything counted so far.
     fn add_earlier(&mut self, earlier: Self) {
         for (pool, hour) in earlier.0 {
             for (at, minute) in hour {
@@ -141,8 +142,8 @@ impl Counted {
     }
 }
 
-/// How long was waited for the leases of an entry, where they were waited for. That is in an event after them, which names
-/// the first of its waiter's leases.
+/// Returns the wait time of each lease in `events` that was granted to a waiter, keyed by epoch. The wait time is in a
+/// `WaiterEnded` event, which follows the waiter's leases and names the first of them.
 fn waits(events: &[Event]) -> BTreeMap<Token, Millis> {
     let (mut found, mut ended) = (BTreeMap::new(), None);
     for event in events.iter().rev() {
@@ -160,12 +161,12 @@ fn waits(events: &[Event]) -> BTreeMap<Token, Millis> {
     found
 }
 
-/// A pool as it is now.
+/// The current counts of a pool.
 #[derive(Debug, Clone, Copy)]
 struct Present {
     free: u64,
     waiting: u64,
-    /// The minute in which it was made.
+    /// The minute in which the pool was created.
     created: u64,
 }
 
@@ -177,34 +178,34 @@ impl Present {
     }
 }
 
-/// The last hour of each pool.
+/// Per-minute statistics for the last hour of each pool.
 #[derive(Default)]
 pub struct Minutes {
     kept: Mutex<Kept>,
-    /// Held while earlier events are read.
+    /// The lock that is held during a backfill from stored events.
     reading: Arc<tokio::sync::Mutex<()>>,
 }
 
 #[derive(Default)]
 struct Kept {
-    /// The last revision whose events came.
+    /// The last revision whose events were received.
     through: Revision,
-    /// The revision after which counting began; `None` before somebody asks.
+    /// The revision after which live counting began, or `None` before the first request.
     since: Option<Revision>,
     counted: Counted,
-    /// What was before that is in `counted`, too.
+    /// True once the events up to `since` have been backfilled into `counted`.
     whole: bool,
-    /// The first minute whose events were all kept then.
+    /// The first minute whose events were all still stored at the time of the backfill.
     first: u64,
 }
 
 impl Minutes {
-    /// Nothing is counted yet.
+    /// Creates empty statistics. Counting starts with the first request.
     pub fn new() -> Arc<Self> {
         Arc::new(Self::default())
     }
 
-    /// Counts an entry that was applied.
+    /// Counts the events of an applied log entry.
     pub fn add(&self, revision: Revision, events: &[Event]) {
         let mut kept = self.kept.lock();
         kept.through = revision;
@@ -213,15 +214,15 @@ impl Minutes {
         }
     }
 
-    /// The state was replaced: what lies between was not counted.
+    /// Discards the statistics, because a snapshot replaced the state and the skipped events were not counted.
     pub fn jumped(&self, revision: Revision) {
         *self.kept.lock() = Kept { through: revision, ..Kept::default() };
     }
 
-    /// The last hour of a pool, the present minute last.
+    /// Returns the last hour of a pool, ending with the current minute.
     ///
     /// # Errors
-    /// Where earlier events cannot be read, or not in time.
+    /// Fails if stored events cannot be read or the deadline passes.
     pub async fn of(
         self: &Arc<Self>,
         node: &Node,
@@ -235,7 +236,8 @@ impl Minutes {
                 to_its_end(&self.reading, async move { minutes.begin(&same).await }).await?;
             }
             let (present, revision) = node.read(|state| (Present::of(state, pool), state.revision()));
-            // By then its events have been counted. If it is another state than before, that is known, too.
+            // After this wait, the revision's events have been counted, and any snapshot that replaced the state has
+            // been noticed.
             node.wait_applied(revision, deadline).await?;
             if let Some(told) = self.tell(pool, present, wall_ms() / MINUTE_MS) {
                 return Ok(told);
@@ -243,7 +245,8 @@ impl Minutes {
         }
     }
 
-    /// The last hour of a pool up to the minute `now`. `None` where its past was not read: the state has been replaced since.
+    /// Returns the last hour of a pool, up to the minute `now`. Returns `None` if a backfill is needed because the
+    /// state has been replaced.
     fn tell(&self, pool: &PoolId, present: Present, now: u64) -> Option<Vec<v1::PoolMinute>> {
         let kept = self.kept.lock();
         let nothing = Hour::new();
@@ -252,7 +255,7 @@ impl Minutes {
         kept.whole.then(|| told(hour, (first, now), present.free, present.waiting))
     }
 
-    /// Has everything counted, what is kept of the past included.
+    /// Starts live counting and backfills earlier minutes from the stored events.
     async fn begin(&self, node: &Node) -> Result<(), Failure> {
         let since = {
             let mut kept = self.kept.lock();
@@ -278,19 +281,19 @@ impl Minutes {
             next = key_after(Vec::new(), last.clone());
         }
         let mut kept = self.kept.lock();
-        // Else the state was replaced meanwhile, and its past is to be read.
+        // If `since` has changed, a snapshot replaced the state in the meantime and the backfill must run again.
         if kept.since == Some(since) {
             kept.counted.add_earlier(earlier);
             kept.whole = true;
-            // So many are kept only where others had to go, or for an hour. Those of the first minute may have gone in part.
+            // With this many events, older ones may have been evicted, so the first minute may be incomplete.
             kept.first = first.filter(|_| read >= EVENTS_MAX / 2).map_or(0, |first| first + 1);
         }
         Ok(())
     }
 }
 
-/// Does this while nobody else holds `only`, and to its end, even if the call that asks for it is over before. Otherwise a search
-/// that takes longer than calls wait would begin anew with each of them.
+/// Runs `work` while holding the lock, and lets it finish even if the caller is cancelled. Otherwise a backfill that
+/// takes longer than the call timeout would start over with every call.
 async fn to_its_end<W>(only: &Arc<tokio::sync::Mutex<()>>, work: W) -> Result<(), Failure>
 where
     W: Future<Output = Result<(), Failure>> + Send + 'static,
@@ -303,11 +306,11 @@ where
     done.await.unwrap_or_else(|_| Err(Failure::stopping()))
 }
 
-/// Each minute from the first that is known, but no more than an hour, up to `now`: from what there is at present and how that
-/// came about.
+/// Computes the statistics of each minute from `first` to `now`, for at most an hour. Works backward from the current
+/// `free` and `waiting` counts.
 fn told(hour: &Hour, (first, now): (u64, u64), free: u64, waiting: u64) -> Vec<v1::PoolMinute> {
     let signed = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
-    // What was counted may be some entries ahead of the state.
+    // The counted events may be a few entries ahead of the state, so a count can come out negative.
     let few = |count: i64| u32::try_from(count.max(0)).unwrap_or(u32::MAX);
     let (mut free, mut waiting) = (signed(free), signed(waiting));
     let nothing = Minute::default();

@@ -1,8 +1,8 @@
-//! The acquire calls that are open on this replica and wait for a worker.
+//! Tracks the acquire calls on this replica that are waiting for a worker.
 //!
-//! Each second one message reports all of them to the leader, which drops a waiter that is not reported for ten
-//! seconds. If no leader takes the report for three seconds the calls end: their clients then turn to another replica
-//! while their waiters still keep their places in the queue.
+//! The replica reports all of these calls to the leader once per second, and the leader drops a waiter that goes
+//! unreported for ten seconds. If no leader accepts a report for three seconds, the calls fail. Their clients can then
+//! retry at another replica before their waiters lose their places in the queue.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,17 +10,18 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Calls end when no report got through for this long: below the ten seconds after which a waiter is dropped.
+/// The time without a successful report after which waiting calls fail. It must be less than the ten seconds after
+/// which the leader drops a waiter.
 const UNREPORTED_MAX: Duration = Duration::from_secs(3);
 
-/// The open calls of a replica.
+/// The set of acquire calls that are waiting on this replica.
 pub struct OpenAcquires {
-    /// How many calls wait for the same request.
+    /// The number of waiting calls for each request ID.
     calls: Mutex<HashMap<String, usize>>,
     reported_at: Mutex<Instant>,
 }
 
-/// One open call; it ends with its drop.
+/// A guard that registers one waiting acquire call until it is dropped.
 pub struct OpenAcquire {
     all: Arc<OpenAcquires>,
     request: String,
@@ -28,30 +29,30 @@ pub struct OpenAcquire {
 }
 
 impl OpenAcquires {
-    /// No calls.
+    /// Creates an empty set.
     pub fn new() -> Arc<Self> {
         Arc::new(Self { calls: Mutex::default(), reported_at: Mutex::new(Instant::now()) })
     }
 
-    /// A call waits for the acquire with this request id.
+    /// Registers a call that is waiting for the acquire with this request ID.
     pub fn open(self: &Arc<Self>, request: String) -> OpenAcquire {
         *self.calls.lock().entry(request.clone()).or_default() += 1;
         OpenAcquire { all: self.clone(), request, since: Instant::now() }
     }
 
-    /// The request ids of all open calls.
+    /// Returns the request IDs of all open calls.
     pub fn requests(&self) -> Vec<String> {
         self.calls.lock().keys().cloned().collect()
     }
 
-    /// Notes that the leader took a report.
+    /// Records that the leader has accepted a report.
     pub fn set_reported(&self) {
         *self.reported_at.lock() = Instant::now();
     }
 }
 
 impl OpenAcquire {
-    /// Whether the leader took a report lately, or the call is young.
+    /// Returns `true` if the leader accepted a report recently, or if the call has only just started.
     pub fn is_reported(&self) -> bool {
         let reported_at = *self.all.reported_at.lock();
         reported_at.max(self.since).elapsed() <= UNREPORTED_MAX

@@ -1,12 +1,12 @@
-//! Pages of lists: rows of one revision, and the tokens that continue them.
+//! Implements pagination for list calls.
 //!
-//! A list reads one snapshot of the rows, which is kept until a minute after its last page. A token is opaque. It names
-//! the replica and its run, the snapshot, a hash of the query, and the last key. One of another replica or run, or one
-//! whose snapshot is gone, is refused with PAGE_EXPIRED.
+//! A list reads from one snapshot of the rows, which is kept for a minute after each page. The opaque page token
+//! identifies the replica and its process, the snapshot, a hash of the query and the last key. A token from another
+//! replica or process, or one whose snapshot is gone, is rejected with `PAGE_EXPIRED`.
 //!
-//! A page ends at the requested size, at what a message should hold, or where enough rows were read.
+//! A page ends when it reaches the requested size, the message size limit or the limit on rows read.
 //!
-//! Invariants
+//! # Invariants
 //! * All pages of one list show the same revision.
 
 use std::collections::HashMap;
@@ -29,42 +29,43 @@ use crate::portion::Portion;
 use crate::raft::Rows;
 use crate::ticks;
 
-/// Bounds of lists.
+/// Limits on pages and on the snapshots that they read from.
 mod limits {
     use std::time::Duration;
 
-    /// Time for the next page. A kept snapshot occupies disk space that compaction would free.
+    /// How long a snapshot is kept while waiting for the next page request. A snapshot holds disk space that compaction
+    /// would otherwise free.
     pub(super) const KEPT_FOR: Duration = Duration::from_secs(60);
-    /// No snapshot is kept for longer, however many pages its list has.
+    /// The maximum lifetime of a snapshot, however many pages its list has.
     pub(super) const KEPT_FOR_MAX: Duration = Duration::from_secs(600);
-    /// How often expired snapshots are dropped.
+    /// The interval at which expired snapshots are dropped.
     pub(super) const SWEEP_EVERY: Duration = Duration::from_secs(1);
-    /// Snapshots kept at once; the oldest goes first.
+    /// The maximum number of snapshots. The least recently used one is dropped first.
     pub(super) const KEPT_MAX: usize = 256;
-    /// Rows read for one page, so that a selector without matches does not occupy a call for long.
+    /// The maximum number of rows read for one page, so that a selector with few matches cannot make a call slow.
     pub(super) const ROWS_READ_MAX: usize = 20_000;
-    /// Longest token.
+    /// The maximum length of a page token, in bytes.
     pub(super) const TOKEN_BYTES_MAX: usize = 1_024;
 }
 
-/// The snapshots kept for lists under way.
+/// Holds the snapshots of paginated lists that are in progress.
 pub struct Pages {
     issuer: Issuer,
     kept: Mutex<HashMap<u64, KeptSnapshot>>,
 }
 
-/// Which run of which replica issued a token.
+/// Identifies the replica process that issued a page token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Issuer {
     cluster: String,
     replica: u64,
-    /// Random for each start of the process.
+    /// A random number that is chosen each time the process starts.
     run: u64,
 }
 
 struct KeptSnapshot {
     since: Instant,
-    /// When a token for it was last issued.
+    /// The time at which a token for this snapshot was last issued.
     used: Instant,
     rows: Rows,
 }
@@ -75,7 +76,7 @@ impl KeptSnapshot {
     }
 }
 
-/// What a page token says.
+/// The decoded contents of a page token.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PageToken {
     issuer: Issuer,
@@ -84,27 +85,29 @@ pub struct PageToken {
     after: Vec<u8>,
 }
 
-/// A page of a list.
+/// The snapshot and starting position from which one page of a list is read.
 pub struct Page {
-    /// The rows of one revision.
+    /// The snapshot of the rows, all at one revision.
     pub rows: Rows,
-    /// The key after which this page begins; empty for the first page.
+    /// The key after which this page begins. It is empty for the first page.
     pub after: Vec<u8>,
     snapshot: u64,
     query: u64,
 }
 
 impl Page {
-    /// The first page of a list of `rows`.
+    /// Starts a new list over `rows` and returns its first page.
     pub fn first(rows: Rows, query: u64) -> Self {
         Self { rows, after: Vec::new(), snapshot: rand::random(), query }
     }
 
-    /// At most `size` rows of a table as messages, or of the part of it that begins with `prefix`, and the key after
-    /// which the next page begins. Rows without a message are not in the list. Reads `chunk` rows at once.
+    /// Reads up to `size` messages from `table`, restricted to keys that start with `prefix` if one is given. Also
+    /// returns the key after which the next page begins, or `None` on the last page.
+    ///
+    /// `message` converts a row, or returns `None` to skip it. Rows are scanned `chunk` at a time.
     ///
     /// # Errors
-    /// Where a row cannot be read.
+    /// Fails if a row cannot be read.
     pub async fn collect<M: Message>(
         &self,
         table: Table,
@@ -143,17 +146,18 @@ pub struct PageBuilder<M> {
 }
 
 impl<M: Message> PageBuilder<M> {
-    /// The page of at most `size` rows after the key `after`.
+    /// Starts a page of at most `size` rows that begins after the key `after`.
     pub fn new(size: usize, after: Vec<u8>) -> Self {
         Self { messages: Vec::new(), size, portion: Portion::default(), rows_read: 0, last_key: after }
     }
 
-    /// The last key that the page covers; empty at the start of a list.
+    /// Returns the last key that the page covers, which is empty at the start of a list.
     pub fn last_key(&self) -> &[u8] {
         &self.last_key
     }
 
-    /// Adds the row of `key`; `None`: it is not in this list. False where the page ends before it or with it.
+    /// Adds the row at `key`, or skips it if `message` is `None`. Returns `false` if the page is full, in which case
+    /// the row may have been left for the next page.
     pub fn add(&mut self, key: Vec<u8>, message: Option<M>) -> bool {
         if let Some(message) = message {
             if self.messages.len() >= self.size || !self.portion.takes(&message) {
@@ -166,26 +170,27 @@ impl<M: Message> PageBuilder<M> {
         self.rows_read < limits::ROWS_READ_MAX
     }
 
-    /// The rows of the last page.
+    /// Finishes the final page of a list and returns its messages.
     pub fn last(self) -> (Vec<M>, Option<Vec<u8>>) {
         (self.messages, None)
     }
 
-    /// The rows of a page that others may follow, and the key after which the next begins.
+    /// Finishes a page that may not be the last. Returns its messages and the key after which the next page begins.
     pub fn partial(self) -> (Vec<M>, Option<Vec<u8>>) {
         (self.messages, Some(self.last_key))
     }
 }
 
 impl Pages {
-    /// No lists are under way.
+    /// Creates an empty snapshot store for this replica.
     pub fn new(cluster: String, replica: ReplicaId) -> Arc<Self> {
         let issuer = Issuer { cluster, replica: replica.0, run: rand::random() };
         Arc::new(Self { issuer, kept: Mutex::default() })
     }
 
-    /// The token of a request; none for the first page. A token that this run issued for another query is a violation:
-    /// the other fields must stay the same.
+    /// Parses the page token of a request. Returns `None` for the first page or an invalid token.
+    ///
+    /// Records a violation in `found` if the token is invalid, or if this process issued it for a different query.
     pub fn token_in(&self, found: &mut Violations, text: &str, query: u64) -> Option<PageToken> {
         if text.is_empty() {
             return None;
@@ -200,10 +205,10 @@ impl Pages {
         Some(token)
     }
 
-    /// The page that a token names.
+    /// Returns the page that `token` refers to.
     ///
     /// # Errors
-    /// PAGE_EXPIRED where its rows are not kept here.
+    /// Fails with `PAGE_EXPIRED` if this replica does not have the token's snapshot.
     pub fn resume(&self, token: PageToken) -> Result<Page, Failure> {
         let expired = || Failure::new(reasons::PAGE_EXPIRED, "the page token has expired, or is from another replica");
         if token.issuer != self.issuer {
@@ -215,7 +220,8 @@ impl Pages {
         Ok(Page { rows, after: token.after, snapshot: token.snapshot, query: token.query })
     }
 
-    /// The token of the page after `page`, which ended at the key `last`; empty where it was the last.
+    /// Returns the token for the page after `page`, which ended at the key `last`, and keeps the snapshot for it.
+    /// Returns an empty string if `last` is `None`.
     pub fn next_token(&self, page: &Page, last: Option<Vec<u8>>) -> String {
         let Some(after) = last else { return String::new() };
         let mut kept = self.kept.lock();
@@ -247,24 +253,24 @@ impl Pages {
     }
 }
 
-/// A hash of a query, which ties a token to it.
+/// Hashes the fields of a query, so that a page token can be tied to that query.
 pub fn query_hash(parts: &[&str]) -> u64 {
     let hash = blake3::hash(parts.join("\u{0}").as_bytes());
     u64::from_be_bytes(*hash.as_bytes().first_chunk().expect("eight bytes of thirty-two"))
 }
 
-/// The range of keys of a table, or of the part of it that begins with `prefix`.
+/// Returns the start and exclusive end of a table's keys, or of the keys that start with `prefix`.
 pub fn key_range(table: Table, prefix: Option<Vec<u8>>) -> (Vec<u8>, Vec<u8>) {
     let from = prefix.unwrap_or_else(|| vec![table as u8]);
     let mut until = from.clone();
-    // The last byte of a prefix is a zero or a table's tag, so it can be counted up.
+    // The last byte of a prefix is zero or a table tag, so incrementing it cannot overflow.
     if let Some(last) = until.last_mut() {
         *last += 1;
     }
     (from, until)
 }
 
-/// The first key after `after`, or `from` where that is empty.
+/// Returns the first possible key after `after`, or `from` if `after` is empty.
 pub fn key_after(from: Vec<u8>, after: Vec<u8>) -> Vec<u8> {
     if after.is_empty() {
         return from;
@@ -279,7 +285,8 @@ mod tests {
     use super::*;
     use crate::portion::BYTES_MAX;
 
-    /// Pages of a list of `lengths`, which has a row of each length but for those of zero.
+    /// Paginates rows of the given lengths and returns the lengths on each page. A length of zero stands for a skipped
+    /// row.
     fn pages(size: usize, lengths: &[usize]) -> Vec<Vec<usize>> {
         let (mut pages, mut after) = (Vec::new(), Vec::new());
         loop {

@@ -1,19 +1,19 @@
-//! Bounds the size of messages.
+//! Limits the size of response messages.
 //!
-//! gRPC libraries refuse a message of more than 4 MiB by default. So answers with many or large rows are sent in
-//! portions: the pages of lists, and the messages of streams.
+//! By default, gRPC libraries reject messages larger than 4 MiB. Responses with many or large rows are therefore split
+//! into portions, which become the pages of a list or the messages of a stream.
 //!
-//! Invariants
-//! * A portion has at most [`BYTES_MAX`], or a single item.
+//! # Invariants
+//! * A portion holds at most [`BYTES_MAX`] bytes, unless it consists of a single item.
 
 use prost::Message;
 
-/// Bytes of items in one message, well below the limit of the libraries.
+/// The maximum total size of the items in one message, which is well below the limit of gRPC libraries.
 pub(crate) const BYTES_MAX: usize = 1 << 20;
-/// Bytes of an item's tag and length.
+/// The number of bytes reserved for each item's protobuf tag and length.
 const ITEM_HEADER: usize = 6;
 
-/// The room that is left in a message.
+/// Tracks how much space is left in a response message.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Portion {
     left: usize,
@@ -27,12 +27,13 @@ impl Default for Portion {
 }
 
 impl Portion {
-    /// An empty one of so many bytes.
+    /// Creates an empty portion with a capacity of `bytes`.
     pub(crate) fn of(bytes: usize) -> Self {
         Self { left: bytes, empty: true }
     }
 
-    /// Adds `item` if it fits. The first always does: it cannot be split.
+    /// Reserves space for `item` and returns `true` if it fits. The first item is always accepted, because it cannot be
+    /// split.
     pub(crate) fn takes(&mut self, item: &impl Message) -> bool {
         let bytes = item.encoded_len() + ITEM_HEADER;
         if bytes > self.left && !self.empty {

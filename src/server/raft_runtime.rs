@@ -1,13 +1,11 @@
-//! The runtime of Raft: its thread does nothing for clients, and nothing that takes long.
+//! Provides a dedicated Tokio runtime for Raft, whose thread does no client work and nothing slow.
 //!
-//! A replica that is asked more than it can answer is slow; it must not seem dead. On shared threads the heartbeats wait behind
-//! a thousand calls, the next leader is as busy, and each election brings more calls again. The kernel lets a thread that
-//! mostly sleeps run at once, so this one is in time however much the others have to do.
+//! An overloaded replica may be slow, but it must not appear dead. On shared threads, heartbeats would queue behind
+//! thousands of calls. The next leader would be just as busy, and each election would cause more retries. The kernel
+//! schedules a mostly idle thread promptly, so the Raft thread stays on time however busy the others are.
 //!
-//! While a task runs, no other does, and heartbeats wait. So [`run_blocking`] does what may take long, and what may have to wait
-//! for a lock that is held for long, such as that of the state.
-//!
-//! Never here: what runs on it.
+//! A running task blocks all others on this runtime, including heartbeats. Use [`run_blocking`] for slow work, and for
+//! waiting on a lock that may be held for a long time, such as the state lock.
 
 use std::io;
 use std::time::Duration;
@@ -15,35 +13,38 @@ use std::time::Duration;
 use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
 use tokio_util::task::AbortOnDropHandle;
 
-/// With more of them, most that one does wakes another, and that takes longer than the work itself.
+/// The number of Raft worker threads. With more than one, most tasks would wake another thread, which takes longer than
+/// the work itself.
 const THREADS: usize = 1;
 
-/// For its threads to end: they close files, or write a snapshot that is not needed.
+/// How long shutdown waits for the runtime's threads, which may be closing files or writing a snapshot that is no
+/// longer needed.
 const END: Duration = Duration::from_secs(5);
 
-/// Does long work without keeping this runtime's other tasks from the thread.
+/// Runs blocking `work` without stalling the runtime's other tasks.
 pub(crate) fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
-        // There is no other thread.
+        // There is no other thread to move the remaining tasks to.
         _ => work(),
     }
 }
 
-/// The runtime; its tasks end when this is dropped.
+/// The Tokio runtime that runs Raft. Dropping it cancels its tasks.
 pub(crate) struct RaftRuntime(Option<Runtime>);
 
 impl RaftRuntime {
-    /// Starts its threads.
+    /// Starts the runtime and its threads.
     ///
     /// # Errors
-    /// Where the system has none.
+    /// Fails if the operating system cannot create them.
     pub(crate) fn start() -> io::Result<Self> {
         let runtime = Builder::new_multi_thread().worker_threads(THREADS).thread_name("raft").enable_all().build()?;
         Ok(Self(Some(runtime)))
     }
 
-    /// Runs `work` there, and with it whatever it spawns. It ends early with the future that is returned.
+    /// Spawns `work` on the Raft runtime, where any tasks that it spawns also run. Dropping the returned handle aborts
+    /// `work`.
     pub(crate) fn run<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
@@ -52,10 +53,10 @@ impl RaftRuntime {
         AbortOnDropHandle::new(runtime.spawn(work))
     }
 
-    /// Ends its tasks, and waits until its threads have ended.
+    /// Cancels the runtime's tasks and waits for its threads to exit.
     pub(crate) async fn end(mut self) {
         if let Some(runtime) = self.0.take() {
-            // It fails only by a panic, which is logged where it happens.
+            // The task fails only if it panics, and panics are logged where they happen.
             let _ = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(END)).await;
         }
     }
@@ -63,7 +64,7 @@ impl RaftRuntime {
 
 impl Drop for RaftRuntime {
     fn drop(&mut self) {
-        // To wait for its threads here would block one of the runtime that drops it.
+        // Waiting for the threads here would block a thread of the runtime that is dropping this one.
         self.0.take().into_iter().for_each(Runtime::shutdown_background);
     }
 }

@@ -1,17 +1,15 @@
-//! Renewals: all of a tick in one command.
+//! Batches lease renewals, so that all renewals of one tick become one command.
 //!
-//! Each replica batches the renewals of its own clients, so a cluster writes at most one command per replica and tick,
-//! however many leases it has.
+//! Each replica batches the renewals of its own clients. However many leases there are, the cluster normally writes at
+//! most one command per replica and tick.
 //!
-//! The first renewal after a quiet tick is proposed at once; those within the tick after it wait for the next. The
-//! coordinator has them proposed before the commands that are due, so that no lease ends by a deadline that a renewal
-//! here would have moved.
+//! The first renewal after an idle tick is proposed immediately, and later ones wait for the next tick. The coordinator
+//! proposes queued renewals before any commands that are due, so a lease does not expire while its renewal is queued
+//! here.
 //!
-//! After a restore a lease waits for the word of its worker's agent, and until then it is not renewed. Its holder gets the answer
-//! that nothing more was granted, after a moment: refused, it would let go of the lease; answered at once, it would ask again at
-//! once.
-//!
-//! Never here: whether a lease may be renewed.
+//! After a restore, a lease cannot be renewed until its worker's agent confirms it. In the meantime the holder is told,
+//! after a short delay, that no extra time was granted. A refusal would make the holder give up the lease, and an
+//! immediate response would make it retry in a tight loop.
 
 use std::sync::Arc;
 use std::task::Poll;
@@ -34,50 +32,51 @@ use crate::metrics::Metrics;
 use crate::raft::Node;
 use crate::raft::propose::{Committed, ProposeError, Proposed};
 
-/// Bounds of renewing.
+/// Limits on batching and pacing lease renewals.
 mod limits {
     use std::time::Duration;
 
-    /// One command per tick.
+    /// The minimum interval between batches of renewals.
     pub(super) const TICK: Duration = Duration::from_millis(100);
-    /// Renewals in one command: an entry must replicate within a tick.
+    /// The maximum number of renewals in one command, chosen so that the entry can replicate within a tick.
     pub(super) const PER_COMMAND: usize = 1_000;
-    /// A batch has this long; its callers may give up earlier.
+    /// The timeout for committing a batch. Individual callers may give up earlier.
     pub(super) const PATIENCE: Duration = Duration::from_secs(5);
-    /// Renewals per second of all leases together.
+    /// The target rate of renewals across all leases.
     pub(super) const PER_SECOND: u64 = 2_000;
-    /// An answer about a lease that waits for its worker's agent takes this long. An attempt of a client may have only 300 ms.
+    /// The delay before responding about a lease that its agent has not yet confirmed after a restore. It must be
+    /// short, because a client's attempt may time out after only 300 ms.
     pub(super) const UNCONFIRMED: Duration = Duration::from_millis(200);
 }
 
-/// The renewals of one call.
+/// The renewals of one call, and the channel for their results.
 struct RenewalRequest {
     renewals: Vec<Renewal>,
     reply: oneshot::Sender<Proposed>,
 }
 
-/// Renewals that wait for their tick.
+/// Queues lease renewals and proposes them in batches.
 pub struct Renewals {
     node: Node,
     metrics: Arc<Metrics>,
     closing: CancellationToken,
     queue: Mutex<Vec<RenewalRequest>>,
     arrived: Notify,
-    /// Held from emptying `queue` until its requests are in the leader's queue.
+    /// The lock that is held from when `queue` is drained until its requests are in the leader's queue.
     taking: tokio::sync::Mutex<()>,
 }
 
 impl Renewals {
-    /// No renewals.
+    /// Creates an empty renewal queue.
     pub fn new(node: Node, metrics: Arc<Metrics>, closing: CancellationToken) -> Arc<Self> {
         let (queue, arrived, taking) = (Mutex::default(), Notify::new(), tokio::sync::Mutex::default());
         Arc::new(Self { node, metrics, closing, queue, arrived, taking })
     }
 
-    /// Renews with the next batch; one result per renewal.
+    /// Renews leases as part of the next batch, and returns one result per renewal.
     ///
     /// # Errors
-    /// Why there is no answer.
+    /// Fails if the batch as a whole is refused or is not committed before `deadline`.
     pub async fn renew(
         &self,
         renewals: Vec<Renewal>,
@@ -103,7 +102,7 @@ impl Renewals {
         Ok((revision, renewals.iter().zip(unconfirmed).filter_map(answer).collect()))
     }
 
-    /// Has the next batch take these.
+    /// Adds `renewals` to the next batch and waits for their results.
     async fn commit(
         &self,
         renewals: Vec<Renewal>,
@@ -113,7 +112,7 @@ impl Renewals {
         self.queue.lock().push(RenewalRequest { renewals: renewals.clone(), reply });
         self.arrived.notify_one();
         if self.closing.is_cancelled() {
-            // `run` may have ended.
+            // The `run` loop may already have exited, so flush the queue here.
             self.flush().await;
         }
         let answer = match tokio::time::timeout_at(deadline.into(), answer).await {
@@ -138,13 +137,13 @@ impl Renewals {
         Ok((revision, out.collect()))
     }
 
-    /// Proposes all waiting renewals, and answers them.
+    /// Proposes all queued renewals and sends the results to their callers.
     async fn flush(&self) {
         self.propose().await.await;
     }
 
-    /// Puts all waiting renewals into the leader's queue, those included that another call is about to put there. The
-    /// future that it resolves to waits for the results and answers the callers.
+    /// Moves all queued renewals into the leader's queue, first waiting for any concurrent call that is doing the same.
+    /// Returns a future that waits for the results and sends them to the callers.
     pub async fn propose(&self) -> BoxFuture<'static, ()> {
         let _taking = self.taking.lock().await;
         let waiting = std::mem::take(&mut *self.queue.lock());
@@ -154,7 +153,8 @@ impl Renewals {
         let (requests, groups) = commands(waiting);
         self.metrics.count_renewals(groups.iter().flatten().map(|request| request.renewals.len()).sum());
         let mut proposal = self.node.propose(requests, Instant::now() + limits::PATIENCE);
-        // The first poll puts them into the leader's queue. Where there is no leader, nothing is due either.
+        // The first poll puts the requests into the leader's queue. If there is no leader, no lease can expire in the
+        // meantime either.
         let first = futures_util::poll!(&mut proposal);
         async move {
             let answers = match first {
@@ -174,7 +174,7 @@ impl Renewals {
                 () = self.closing.cancelled() => break,
             }
             let renewals = self.clone();
-            // The next batch need not wait for this one's answer.
+            // Spawn the flush so that the next batch does not wait for this one's result.
             tokio::spawn(async move { renewals.flush().await });
             tokio::time::sleep(limits::TICK).await;
         }
@@ -182,14 +182,15 @@ impl Renewals {
     }
 }
 
-/// Whether a renewal is of a lease that waits for its worker's agent.
+/// Returns `true` if `renewal` is for a lease that the worker's agent has not yet confirmed after a restore.
 fn is_unconfirmed(state: &State, renewal: &Renewal) -> bool {
     let Some(worker) = state.worker(&renewal.worker).filter(|worker| state.awaits_agent(worker)) else { return false };
     let held = |lease: &Lease| lease.epoch == renewal.epoch && lease.secret == renewal.secret && !lease.interrupted;
     worker.lease().is_some_and(held)
 }
 
-/// Commands of bounded size, and the requests that each holds; no request is split.
+/// Packs requests into commands of bounded size without splitting any request. Returns the commands and the requests
+/// that each one contains.
 fn commands(waiting: Vec<RenewalRequest>) -> (Vec<Request>, Vec<Vec<RenewalRequest>>) {
     let mut commands: Vec<Vec<Renewal>> = Vec::new();
     let mut groups: Vec<Vec<RenewalRequest>> = Vec::new();
@@ -208,20 +209,20 @@ fn commands(waiting: Vec<RenewalRequest>) -> (Vec<Request>, Vec<Vec<RenewalReque
     (commands.into_iter().map(proposal).collect(), groups)
 }
 
-/// The time between two renewals of a lease at which the rate of all together stays bounded.
+/// Returns the renewal interval per lease that keeps the cluster's total renewal rate within its limit.
 pub fn fair_interval(state: &State) -> Millis {
     let busy = StateKind::ALL.iter().position(|kind| *kind == StateKind::Busy).unwrap_or(0);
     let counts = state.pools().filter_map(|pool| state.pool_counts(&pool.id));
     Millis(counts.map(|counts| counts.by_state[busy]).sum::<u64>() * 1_000 / limits::PER_SECOND)
 }
 
-/// When a lease with this much left should be renewed: after a third of it, later where that would be too many
-/// renewals.
+/// Returns how long a holder should wait before renewing a lease that has `granted` left. This is a third of that time,
+/// or `fair` if that is longer, but never more than half.
 pub fn renew_in(granted: Millis, fair: Millis) -> Millis {
     renew_after(granted).max(fair).min(Millis(granted.0 / 2))
 }
 
-/// Gives each request of a command its part of the answer. The requests are in the order of their renewals.
+/// Sends each request its share of a command's results. `group` must be in the same order as the command's renewals.
 fn reply(group: Vec<RenewalRequest>, answer: Proposed) {
     match answer {
         Ok(Committed { revision, term, ordinal, result: Ok(Outcome::Renewed { results }), first }) => {
@@ -229,11 +230,11 @@ fn reply(group: Vec<RenewalRequest>, answer: Proposed) {
             for request in group {
                 let results = results.by_ref().take(request.renewals.len()).collect();
                 let result = Ok(Outcome::Renewed { results });
-                // The caller may have gone.
+                // The caller may have disconnected.
                 let _ = request.reply.send(Ok(Committed { revision, term, ordinal, result, first }));
             }
         }
-        // As above.
+        // Send the same error to every caller that is still connected.
         other => group.into_iter().for_each(|request| drop(request.reply.send(other.clone()))),
     }
 }

@@ -1,6 +1,4 @@
-//! Metrics of calls: how they ended, refusals, open streams, silent agents.
-//!
-//! Never here: pools.
+//! Metrics for gRPC calls, refused commands, open streams and silent agents.
 
 use std::sync::OnceLock;
 use std::sync::atomic::AtomicI64;
@@ -53,19 +51,20 @@ struct StreamLabel {
     stream: String,
 }
 
-/// The cached counters of a method: finding them by their labels costs several times as much as incrementing them.
+/// The cached counters of one method. Looking up a counter by its labels costs several times as much as incrementing
+/// it.
 #[derive(Default)]
 struct MethodCounters {
     started: OnceLock<Counter>,
     anonymous: OnceLock<Counter>,
-    /// Of successful calls.
+    /// The counter of successful calls. Counters for other status codes are not cached.
     handled: OnceLock<Counter>,
     handling: OnceLock<Histogram>,
 }
 
-/// See the file.
+/// The metric families for calls, refusals, streams and agent sessions.
 pub(super) struct Calls {
-    /// By the method's number.
+    /// The cached counters, indexed by method number.
     cache: Box<[MethodCounters]>,
     started: Family<MethodLabels, Counter>,
     anonymous: Family<MethodLabels, Counter>,
@@ -135,7 +134,7 @@ impl Calls {
         ours.register("mass_silence_alarms", per_replica_help(alarms), self.alarms.clone());
     }
 
-    /// Begins a series of each family.
+    /// Creates one series with empty labels in each family, so that the family appears in the reference.
     pub(super) fn begin_series(&self) {
         self.started.get_or_create_owned(&MethodLabels::default());
         self.anonymous.get_or_create_owned(&MethodLabels::default());
@@ -209,7 +208,7 @@ impl Calls {
     }
 }
 
-/// An open watch, counted until it is dropped.
+/// A guard that counts a watch stream as open until it is dropped.
 pub struct OpenWatch(Gauge<i64, AtomicI64>);
 
 impl Drop for OpenWatch {

@@ -1,6 +1,5 @@
-//! The methods that a replica serves and how calls end, in the words of go-grpc-prometheus, which dashboards and alerts know.
-//!
-//! Never here: counting.
+//! Label values for gRPC methods and status codes. They match those of go-grpc-prometheus, so existing dashboards and
+//! alerts work.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -9,14 +8,14 @@ use prost::Message as _;
 use prost_types::FileDescriptorSet;
 use tonic::Code;
 
-/// A method by its labels.
+/// A gRPC method and the label values that describe it.
 #[derive(Debug)]
 pub(super) struct Method {
-    /// Unique, and below [`count`].
+    /// A unique index that is less than [`count`].
     pub(super) number: usize,
     pub(super) service: String,
     pub(super) name: String,
-    /// Which side sends a stream.
+    /// The `grpc_type` label, which says whether the client, the server, both or neither send a stream.
     pub(super) kind: &'static str,
 }
 
@@ -56,17 +55,18 @@ static UNKNOWN: LazyLock<Method> = LazyLock::new(|| Method {
     kind: "unary",
 });
 
-/// How many methods there are, the unknown one included.
+/// Returns the number of methods, including the placeholder for unknown ones.
 pub(super) fn count() -> usize {
     METHODS.len() + 1
 }
 
-/// The method with this path. An unknown one is the caller's text, which must not become a label.
+/// Looks up the method with this path. Unknown paths share a placeholder, because text from a caller must not become a
+/// label.
 pub(super) fn of(path: &str) -> &'static Method {
     METHODS.get(path).unwrap_or(&UNKNOWN)
 }
 
-/// The name of a status code as gRPC for Go writes it.
+/// Returns the name of a status code, spelled as in gRPC for Go.
 pub(super) fn code(code: Code) -> &'static str {
     match code {
         Code::Ok => "OK",

@@ -1,12 +1,10 @@
-//! Metrics of pools: workers, transitions, returns and their steps, acquires, leases, waiters.
+//! Per-pool metrics for workers, transitions, returns, cleaning steps, acquires, leases and waiters.
 //!
-//! Every replica applies every entry, so every replica counts them all; acquires are counted where they are answered.
-//! What the state itself counts is read from there, so that it continues after a restart.
+//! Every replica applies every entry and therefore counts all events. Acquires are counted only by the replica that
+//! handles the call. Statistics that the replicated state keeps are read from it, so they survive a restart.
 //!
-//! Every command is delayed by counting, so frequent counters are cached: finding one by its labels costs several times
-//! as much as incrementing it.
-//!
-//! Never here: calls.
+//! Counting adds latency to every command, so frequently used counters are cached. Looking up a counter by its labels
+//! costs several times as much as incrementing it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -31,7 +29,8 @@ use remuda_wire::convert::worker::reason_out;
 use super::{cluster_wide_help, per_replica_help, signed};
 use crate::raft::Node;
 
-/// Teams of a pool that have series: a label with a value for each job must not flood Prometheus.
+/// The maximum number of teams per pool that get their own series. This keeps a label that differs for every job from
+/// flooding Prometheus.
 const TEAMS_MAX: usize = 100;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -87,7 +86,7 @@ struct VerdictName {
     verdict: String,
 }
 
-/// See the file.
+/// The metric families that describe pools and their workers.
 pub(super) struct Pools {
     workers: Family<PoolState, Gauge>,
     transitions: Family<Transition, Counter>,
@@ -113,14 +112,14 @@ pub(super) struct Pools {
     cache: Mutex<CounterCache>,
 }
 
-/// Frequent counters.
+/// Cached handles to frequently used counters and histograms.
 #[derive(Default)]
 struct CounterCache {
-    /// By pool, step and state after it.
+    /// The transition counters, keyed by pool, step and new state.
     transitions: HashMap<(PoolId, Option<Step>, Option<StateKind>), Counter>,
-    /// Of returns that ended clean.
+    /// The duration histogram and counter of clean returns, for each pool.
     clean: HashMap<PoolId, (Histogram, Counter)>,
-    /// By pool and result.
+    /// The wait histogram and counter of acquires, keyed by pool and result.
     acquires: HashMap<(PoolId, &'static str), (Histogram, Counter)>,
     steps: HashMap<Arc<str>, Histogram>,
 }
@@ -205,7 +204,7 @@ impl Pools {
         );
     }
 
-    /// Begins a series of each family.
+    /// Creates one series with empty labels in each family, so that the family appears in the reference.
     pub(super) fn begin_series(&self) {
         self.workers.get_or_create_owned(&PoolState::default());
         self.transitions.get_or_create_owned(&Transition::default());
@@ -297,7 +296,7 @@ impl Pools {
         count.inc();
     }
 
-    /// The metrics of a pool's returns with this result.
+    /// Looks up the duration histogram and counter for a pool's returns with this result and reason.
     fn returns_of(&self, pool: &PoolId, result: String, reason: String) -> (Histogram, Counter) {
         let pool = pool.to_string();
         let seconds = self.return_seconds.get_or_create_owned(&Pool { pool: pool.clone() });
@@ -320,7 +319,7 @@ impl Pools {
         }
     }
 
-    /// The counter of a transition.
+    /// Looks up the counter for the transition in `moved`.
     fn transitions_of(&self, moved: &WorkerMoved) -> Counter {
         let pool = moved.worker.pool.to_string();
         let step = moved.step.map_or_else(|| word(moved.name()), |step| word(&step.to_string()));
@@ -329,7 +328,7 @@ impl Pools {
     }
 
     pub(super) fn refresh(&self, node: &Node) {
-        // Deleted pools have no series.
+        // Clear the families so that the series of deleted pools disappear.
         self.workers.clear();
         self.waiters.clear();
         self.leases.clear();
@@ -356,7 +355,8 @@ impl Pools {
                 self.outage.get_or_create_owned(&pool_name).set(state.pool_outage(&pool.id).is_some().into());
                 let counted = state.statistics(&pool.id).map_or((0, 0), |all| (all.leases, all.leases_reused));
                 for (family, count) in [(&self.leases, counted.0), (&self.leases_reused, counted.1)] {
-                    // The state's counter only grows; several may look at once.
+                    // Store the value instead of adding a difference, because scrapes may run concurrently. The state's
+                    // counter never decreases.
                     family.get_or_create_owned(&pool_name).inner().store(count, Ordering::Relaxed);
                 }
                 self.refresh_teams(state, pool, &pool_name);

@@ -1,6 +1,6 @@
-//! Metrics of replication that are read from the node on each scrape.
+//! Replication metrics that are read from the Raft node on each scrape.
 //!
-//! Never here: what replication measures while it works (`raft/metrics.rs`, `raft/log/metrics.rs`).
+//! Metrics that Raft records while it runs are in `raft/metrics.rs` and `raft/log/metrics.rs`.
 
 use std::sync::atomic::AtomicU64;
 
@@ -24,7 +24,7 @@ struct ReasonLabel {
     reason: String,
 }
 
-/// See the file.
+/// The metrics that describe this replica's Raft status.
 #[derive(Default)]
 pub(super) struct Replication {
     has_leader: Gauge,
@@ -64,7 +64,8 @@ impl Replication {
             self.lag.clone(),
         );
         let contact = self.contact_seconds.clone();
-        // While it waits to become a member a replica knows no leader. Zero would hide from alerts that the others have none.
+        // A replica that is waiting to join knows no leader. Reporting zero would hide from alerts that the other
+        // replicas have no leader either.
         contact.set(f64::INFINITY);
         raft.register_with_unit(
             "leader_last_contact",
@@ -84,7 +85,7 @@ impl Replication {
         );
     }
 
-    /// Begins a series of each family.
+    /// Creates one series with empty labels in each family, so that the family appears in the reference.
     pub(super) fn begin_series(&self) {
         self.lag.get_or_create_owned(&PeerLabel::default());
         self.failed.get_or_create_owned(&ReasonLabel::default());
@@ -111,7 +112,7 @@ impl Replication {
         self.snapshot.set(signed(status.own.snapshot));
         self.contact_seconds.set(node.clock().contact_age().map_or(f64::INFINITY, |age| age.as_secs_f64()));
         self.disk_low.set(i64::from(status.disk_is_low));
-        // Former members, and peers of the time when this replica led, have no series.
+        // Drop the series of former members, and those left over from when this replica was the leader.
         self.lag.clear();
         for (peer, lag) in node.lags() {
             self.lag.get_or_create_owned(&PeerLabel { peer: peer.to_string() }).set(signed(lag));
