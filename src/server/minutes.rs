@@ -409,7 +409,7 @@ mod tests {
         counted.add(&[returned(102, 40), returned(102, 70), returned(102, 70)]);
         let hour = &counted.0[&pool];
         let lengths = [0, 60, 101, 103, 104].map(|first| told(hour, (first, 103), 1, 0).len());
-        assert_eq!(lengths, [60, 44, 3, 1, 1], "what was before the pool is not told");
+        assert_eq!(lengths, [60, 44, 3, 1, 1], "minutes before the pool was created are omitted");
         let told = told(hour, (0, 103), 1, 0);
         let of = |minute: u64| &told[usize::try_from(minute).expect("few") + 59 - 103];
         assert_eq!(told.len(), 60);

@@ -200,7 +200,7 @@ impl Pages {
         let token = bytes.and_then(|bytes| postcard::from_bytes::<PageToken>(&bytes).ok());
         let token = found.take("page_token", token.ok_or("is not a valid page token"))?;
         let same = token.issuer != self.issuer || token.query == query;
-        let other = "belongs to a request with other fields, which must stay the same on every page";
+        let other = "was issued for a different request; all other fields must stay the same on every page";
         found.require(same, "page_token", other);
         Some(token)
     }
@@ -310,12 +310,12 @@ mod tests {
     fn pages_end_at_their_size_or_where_a_message_is_full_and_skip_nothing() {
         let large = BYTES_MAX / 2 - 100;
         assert_eq!(pages(2, &[1, 2, 0, 3, 4, 5]), [vec![1, 2], vec![3, 4], vec![5]]);
-        assert_eq!(pages(2, &[1, 2]), [[1, 2]], "no page follows in vain");
+        assert_eq!(pages(2, &[1, 2]), [[1, 2]], "no empty page follows");
         assert_eq!(pages(1_000, &[large, large, 0, large, 1]), [vec![large, large], vec![large, 1]]);
         assert_eq!(
             pages(1_000, &[1, 5 * BYTES_MAX, 1]),
             [vec![1], vec![5 * BYTES_MAX], vec![1]],
-            "a row is never parted"
+            "a row is never split"
         );
     }
 }

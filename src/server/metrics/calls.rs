@@ -100,7 +100,7 @@ impl Calls {
     pub(super) fn register(&self, registry: &mut Registry) {
         registry.register(
             "grpc_server_started",
-            per_replica_help("Begun gRPC calls, by service and method"),
+            per_replica_help("gRPC calls started, by service and method"),
             self.started.clone(),
         );
         registry.register(
@@ -109,7 +109,7 @@ impl Calls {
             self.handled.clone(),
         );
         let (took, seconds) =
-            (per_replica_help("Duration of gRPC calls; of a stream, how long it was open"), self.handling.clone());
+            (per_replica_help("Duration of gRPC calls. For a stream, this is the time that it was open"), self.handling.clone());
         registry.register_with_unit("grpc_server_handling", took, Unit::Seconds, seconds);
         let ours = registry.sub_registry_with_prefix("remuda");
         ours.register(
@@ -130,7 +130,7 @@ impl Calls {
             per_replica_help("Agent sessions whose heartbeats have stopped; 0 on followers"),
             self.silent.clone(),
         );
-        let alarms = "Times that the leader kept all sessions because too many agents fell silent at once";
+        let alarms = "Times that the leader postponed ending sessions because too many agents stopped sending heartbeats at once";
         ours.register("mass_silence_alarms", per_replica_help(alarms), self.alarms.clone());
     }
 

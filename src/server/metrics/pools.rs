@@ -170,7 +170,7 @@ impl Pools {
         ours.register("health_checks", cluster_wide_help("Cleaning receipts, by the verdict on the worker"), self.health.clone());
         ours.register(
             "acquires",
-            per_replica_help("Answered acquire calls, by result: GRANTED or the reason of the error"),
+            per_replica_help("Completed acquire calls, by result: GRANTED or the error's reason code"),
             self.acquires.clone(),
         );
         let (took, seconds) =
@@ -191,15 +191,15 @@ impl Pools {
         ours.register("probes_suspended", suspended, self.suspended.clone());
         let outage = cluster_wide_help("1 while more than half of the pool's workers fail their checks for the same reason");
         ours.register("pool_outage", outage, self.outage.clone());
-        let has = cluster_wide_help("Workers that a team has, in pools with `share_by`: of the 100 teams that have had the most");
+        let has = cluster_wide_help("Workers leased to each team, in pools with `share_by`. Covers the 100 teams with the most worker time");
         ours.register("team_workers", has, self.team_workers.clone());
-        let had = cluster_wide_help("Lengths of the ended leases of these teams");
+        let had = cluster_wide_help("Total duration of each team's finished leases, for the teams in `remuda_team_workers`");
         ours.register_with_unit("team_worker", had, Unit::Seconds, self.team_seconds.clone());
-        ours.register("made_way", cluster_wide_help("Leases that ended to make way for another job"), self.made_way.clone());
+        ours.register("made_way", cluster_wide_help("Leases that were preempted by another job"), self.made_way.clone());
         ours.register("events_kept", cluster_wide_help("Events stored in the replicated state"), self.events.clone());
         ours.register(
             "outcomes_kept",
-            cluster_wide_help("Answers to requests stored in the replicated state, for retries"),
+            cluster_wide_help("Request outcomes stored in the replicated state so that retries get the same response"),
             self.outcomes.clone(),
         );
     }
