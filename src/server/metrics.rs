@@ -108,9 +108,9 @@ impl Metrics {
             LogMetrics::default().register(raft);
         }
         // The encoder omits families that have no series, so create one for each.
-        metrics.calls.begin_series();
-        metrics.pools.begin_series();
-        metrics.replication.begin_series();
+        metrics.calls.create_empty_series();
+        metrics.pools.create_empty_series();
+        metrics.replication.create_empty_series();
         metrics.health.get_or_create_owned(&CheckName::default());
         metrics
     }

@@ -31,20 +31,20 @@ use crate::pages::key_after;
 use crate::raft::{Node, wall_ms};
 
 /// The number of minutes of history that are reported.
-const MINUTES: u64 = 60;
+const HISTORY_MINUTES: u64 = 60;
 const MINUTE_MS: u64 = 60_000;
 /// The number of revisions read from storage at a time. Each may have thousands of events.
-const REVISIONS: usize = 64;
+const REVISIONS_PER_SCAN: usize = 64;
 
 /// The net change and the low point of a count during a period.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct Level {
+struct CountChange {
     change: i64,
     /// The lowest value of the count, relative to its value at the start of the period.
     least: i64,
 }
 
-impl Level {
+impl CountChange {
     fn step(&mut self, by: i64) {
         self.change += by;
         self.least = self.least.min(self.change);
@@ -59,8 +59,8 @@ impl Level {
 /// The activity in one pool during one minute.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Minute {
-    free: Level,
-    waiting: Level,
+    free: CountChange,
+    waiting: CountChange,
     waits: Durations,
     returns: Durations,
 }
@@ -88,9 +88,9 @@ type Hour = BTreeMap<u64, Minute>;
 
 /// The per-minute activity of every pool.
 #[derive(Debug, Default)]
-struct Counted(BTreeMap<PoolId, Hour>);
+struct PoolActivity(BTreeMap<PoolId, Hour>);
 
-impl Counted {
+impl PoolActivity {
     /// Counts the events of one log entry.
     fn add(&mut self, events: &[Event]) {
         let waits = waits(events);
@@ -126,7 +126,7 @@ impl Counted {
             self.0.insert(pool.clone(), Hour::new());
         }
         let hour = self.0.get_mut(pool).expect("it was there a moment ago");
-        while hour.first_key_value().is_some_and(|(first, _)| *first + MINUTES < at) {
+        while hour.first_key_value().is_some_and(|(first, _)| *first + HISTORY_MINUTES < at) {
             hour.pop_first();
         }
         hour.entry(at).or_default()
@@ -163,14 +163,14 @@ fn waits(events: &[Event]) -> BTreeMap<Token, Millis> {
 
 /// The current counts of a pool.
 #[derive(Debug, Clone, Copy)]
-struct Present {
+struct CurrentCounts {
     free: u64,
     waiting: u64,
     /// The minute in which the pool was created.
     created: u64,
 }
 
-impl Present {
+impl CurrentCounts {
     fn of(state: &State, pool: &PoolId) -> Self {
         let counts = state.pool_counts(pool).unwrap_or_default();
         let created = state.pool(pool).map_or(0, |pool| pool.created.wall_ms / MINUTE_MS);
@@ -181,20 +181,20 @@ impl Present {
 /// Per-minute statistics for the last hour of each pool.
 #[derive(Default)]
 pub struct Minutes {
-    kept: Mutex<Kept>,
+    history: Mutex<History>,
     /// The lock that is held during a backfill from stored events.
-    reading: Arc<tokio::sync::Mutex<()>>,
+    backfill_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 #[derive(Default)]
-struct Kept {
+struct History {
     /// The last revision whose events were received.
     through: Revision,
     /// The revision after which live counting began, or `None` before the first request.
     since: Option<Revision>,
-    counted: Counted,
+    counted: PoolActivity,
     /// True once the events up to `since` have been backfilled into `counted`.
-    whole: bool,
+    backfilled: bool,
     /// The first minute whose events were all still stored at the time of the backfill.
     first: u64,
 }
@@ -207,16 +207,16 @@ impl Minutes {
 
     /// Counts the events of an applied log entry.
     pub fn add(&self, revision: Revision, events: &[Event]) {
-        let mut kept = self.kept.lock();
-        kept.through = revision;
-        if kept.since.is_some() {
-            kept.counted.add(events);
+        let mut history = self.history.lock();
+        history.through = revision;
+        if history.since.is_some() {
+            history.counted.add(events);
         }
     }
 
     /// Discards the statistics, because a snapshot replaced the state and the skipped events were not counted.
     pub fn jumped(&self, revision: Revision) {
-        *self.kept.lock() = Kept { through: revision, ..Kept::default() };
+        *self.history.lock() = History { through: revision, ..History::default() };
     }
 
     /// Returns the last hour of a pool, ending with the current minute.
@@ -230,47 +230,47 @@ impl Minutes {
         deadline: Instant,
     ) -> Result<Vec<v1::PoolMinute>, Failure> {
         loop {
-            let whole = self.kept.lock().whole;
-            if !whole {
+            let backfilled = self.history.lock().backfilled;
+            if !backfilled {
                 let (minutes, same) = (Arc::clone(self), node.clone());
-                to_its_end(&self.reading, async move { minutes.begin(&same).await }).await?;
+                run_to_completion(&self.backfill_lock, async move { minutes.backfill(&same).await }).await?;
             }
-            let (present, revision) = node.read(|state| (Present::of(state, pool), state.revision()));
+            let (present, revision) = node.read(|state| (CurrentCounts::of(state, pool), state.revision()));
             // After this wait, the revision's events have been counted, and any snapshot that replaced the state has
             // been noticed.
             node.wait_applied(revision, deadline).await?;
-            if let Some(told) = self.tell(pool, present, wall_ms() / MINUTE_MS) {
-                return Ok(told);
+            if let Some(minute_series) = self.report(pool, present, wall_ms() / MINUTE_MS) {
+                return Ok(minute_series);
             }
         }
     }
 
     /// Returns the last hour of a pool, up to the minute `now`. Returns `None` if a backfill is needed because the
     /// state has been replaced.
-    fn tell(&self, pool: &PoolId, present: Present, now: u64) -> Option<Vec<v1::PoolMinute>> {
-        let kept = self.kept.lock();
-        let nothing = Hour::new();
-        let hour = kept.counted.0.get(pool).unwrap_or(&nothing);
-        let first = present.created.max(kept.first);
-        kept.whole.then(|| told(hour, (first, now), present.free, present.waiting))
+    fn report(&self, pool: &PoolId, present: CurrentCounts, now: u64) -> Option<Vec<v1::PoolMinute>> {
+        let history = self.history.lock();
+        let empty = Hour::new();
+        let hour = history.counted.0.get(pool).unwrap_or(&empty);
+        let first = present.created.max(history.first);
+        history.backfilled.then(|| minute_series(hour, (first, now), present.free, present.waiting))
     }
 
     /// Starts live counting and backfills earlier minutes from the stored events.
-    async fn begin(&self, node: &Node) -> Result<(), Failure> {
+    async fn backfill(&self, node: &Node) -> Result<(), Failure> {
         let since = {
-            let mut kept = self.kept.lock();
-            if kept.whole {
+            let mut history = self.history.lock();
+            if history.backfilled {
                 return Ok(());
             }
-            let through = kept.through;
-            *kept = Kept { through, since: Some(through), ..Kept::default() };
+            let through = history.through;
+            *history = History { through, since: Some(through), ..History::default() };
             through
         };
-        let (mut earlier, mut read, mut first) = (Counted::default(), 0, None);
+        let (mut earlier, mut read, mut first) = (PoolActivity::default(), 0, None);
         let rows = node.rows().await?;
         let (mut next, until) = (row::events_key(Revision(0)), row::events_key(Revision(since.0 + 1)));
         loop {
-            let found = rows.scan(next, until.clone(), REVISIONS).await.map_err(Failure::unreadable)?;
+            let found = rows.scan(next, until.clone(), REVISIONS_PER_SCAN).await.map_err(Failure::unreadable)?;
             for (_, value) in &found {
                 let events = row::decode_events(value).map_err(Failure::unreadable)?;
                 first = first.or_else(|| Some(events.first()?.wall_ms / MINUTE_MS));
@@ -280,13 +280,13 @@ impl Minutes {
             let Some((last, _)) = found.last() else { break };
             next = key_after(Vec::new(), last.clone());
         }
-        let mut kept = self.kept.lock();
+        let mut history = self.history.lock();
         // If `since` has changed, a snapshot replaced the state in the meantime and the backfill must run again.
-        if kept.since == Some(since) {
-            kept.counted.add_earlier(earlier);
-            kept.whole = true;
+        if history.since == Some(since) {
+            history.counted.add_earlier(earlier);
+            history.backfilled = true;
             // With this many events, older ones may have been evicted, so the first minute may be incomplete.
-            kept.first = first.filter(|_| read >= EVENTS_MAX / 2).map_or(0, |first| first + 1);
+            history.first = first.filter(|_| read >= EVENTS_MAX / 2).map_or(0, |first| first + 1);
         }
         Ok(())
     }
@@ -294,13 +294,13 @@ impl Minutes {
 
 /// Runs `work` while holding the lock, and lets it finish even if the caller is cancelled. Otherwise a backfill that
 /// takes longer than the call timeout would start over with every call.
-async fn to_its_end<W>(only: &Arc<tokio::sync::Mutex<()>>, work: W) -> Result<(), Failure>
+async fn run_to_completion<W>(lock: &Arc<tokio::sync::Mutex<()>>, work: W) -> Result<(), Failure>
 where
     W: Future<Output = Result<(), Failure>> + Send + 'static,
 {
-    let only = Arc::clone(only).lock_owned().await;
+    let lock = Arc::clone(lock).lock_owned().await;
     let done = tokio::spawn(async move {
-        let _only = only;
+        let _guard = lock;
         work.await
     });
     done.await.unwrap_or_else(|_| Err(Failure::stopping()))
@@ -308,23 +308,23 @@ where
 
 /// Computes the statistics of each minute from `first` to `now`, for at most an hour. Works backward from the current
 /// `free` and `waiting` counts.
-fn told(hour: &Hour, (first, now): (u64, u64), free: u64, waiting: u64) -> Vec<v1::PoolMinute> {
+fn minute_series(hour: &Hour, (first, now): (u64, u64), free: u64, waiting: u64) -> Vec<v1::PoolMinute> {
     let signed = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
     // The counted events may be a few entries ahead of the state, so a count can come out negative.
-    let few = |count: i64| u32::try_from(count.max(0)).unwrap_or(u32::MAX);
+    let clamp_to_u32 = |count: i64| u32::try_from(count.max(0)).unwrap_or(u32::MAX);
     let (mut free, mut waiting) = (signed(free), signed(waiting));
-    let nothing = Minute::default();
-    let mut told = Vec::new();
+    let empty = Minute::default();
+    let mut minute_series = Vec::new();
     // The leader's clock may be ahead.
-    let first = first.clamp(now.saturating_sub(MINUTES - 1), now);
+    let first = first.clamp(now.saturating_sub(HISTORY_MINUTES - 1), now);
     for at in (first..=now).rev() {
-        let minute = hour.get(&at).unwrap_or(&nothing);
+        let minute = hour.get(&at).unwrap_or(&empty);
         let before = free - minute.free.change;
-        told.push(v1::PoolMinute {
+        minute_series.push(v1::PoolMinute {
             at: timestamp(at * MINUTE_MS),
-            free: few(free),
-            free_least: few(before + minute.free.least),
-            waiting: few(waiting),
+            free: clamp_to_u32(free),
+            free_least: clamp_to_u32(before + minute.free.least),
+            waiting: clamp_to_u32(waiting),
             acquire_wait_p50: minute.waits.permille(500).map(duration),
             acquire_wait_p99: minute.waits.permille(990).map(duration),
             return_p50: minute.returns.permille(500).map(duration),
@@ -333,8 +333,8 @@ fn told(hour: &Hour, (first, now): (u64, u64), free: u64, waiting: u64) -> Vec<v
         free = before;
         waiting -= minute.waiting.change;
     }
-    told.reverse();
-    told
+    minute_series.reverse();
+    minute_series
 }
 
 #[cfg(test)]
@@ -391,10 +391,10 @@ mod tests {
     }
 
     #[test]
-    fn earlier_minutes_follow_from_the_present_numbers() {
+    fn computes_earlier_minutes_from_current_counts() {
         use StateKind::{Available, Busy, Cleaning};
         let pool = PoolId::from("ci");
-        let mut counted = Counted::default();
+        let mut counted = PoolActivity::default();
         let wait = |waited| Fact::WaiterEnded {
             pool: pool.clone(),
             waiter: WaiterId(1),
@@ -408,11 +408,11 @@ mod tests {
         counted.add(&[moved(102, Cleaning, Available), moved(102, Available, Busy), event(102, wait(1_500))]);
         counted.add(&[returned(102, 40), returned(102, 70), returned(102, 70)]);
         let hour = &counted.0[&pool];
-        let lengths = [0, 60, 101, 103, 104].map(|first| told(hour, (first, 103), 1, 0).len());
+        let lengths = [0, 60, 101, 103, 104].map(|first| minute_series(hour, (first, 103), 1, 0).len());
         assert_eq!(lengths, [60, 44, 3, 1, 1], "minutes before the pool was created are omitted");
-        let told = told(hour, (0, 103), 1, 0);
-        let of = |minute: u64| &told[usize::try_from(minute).expect("few") + 59 - 103];
-        assert_eq!(told.len(), 60);
+        let minute_series = minute_series(hour, (0, 103), 1, 0);
+        let of = |minute: u64| &minute_series[usize::try_from(minute).expect("few") + 59 - 103];
+        assert_eq!(minute_series.len(), 60);
         assert_eq!([99, 100, 101, 102, 103].map(|minute| of(minute).free), [3, 1, 1, 1, 1]);
         assert_eq!([99, 100, 102].map(|minute| of(minute).free_least), [3, 1, 1]);
         assert_eq!([100, 101, 102].map(|minute| of(minute).waiting), [0, 1, 0]);
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn the_wait_for_several_workers_is_that_of_each() {
+    fn each_lease_of_a_multi_worker_acquire_gets_its_wait_time() {
         let leased = |epoch| {
             let mut event = moved(1, StateKind::Available, StateKind::Busy);
             if let Fact::Worker(moved) = &mut event.fact {
@@ -441,34 +441,34 @@ mod tests {
     }
 
     #[test]
-    fn what_was_read_and_what_came_make_one_minute() {
+    fn merges_backfilled_and_live_events_of_one_minute() {
         use StateKind::{Available, Busy, Cleaning};
         let all = [moved(5, Available, Busy), moved(5, Available, Busy), moved(5, Cleaning, Available)];
-        let mut whole = Counted::default();
-        whole.add(&all);
+        let mut backfilled = PoolActivity::default();
+        backfilled.add(&all);
         for cut in 0..=all.len() {
-            let (mut earlier, mut later) = (Counted::default(), Counted::default());
+            let (mut earlier, mut later) = (PoolActivity::default(), PoolActivity::default());
             earlier.add(&all[..cut]);
             later.add(&all[cut..]);
             later.add_earlier(earlier);
-            assert_eq!(later.0, whole.0, "{cut}");
+            assert_eq!(later.0, backfilled.0, "{cut}");
         }
     }
 
     #[test]
-    fn nothing_is_told_of_a_state_whose_past_was_not_read() {
+    fn reports_nothing_before_the_backfill() {
         let (minutes, pool) = (Minutes::new(), PoolId::from("ci"));
-        let knows = || minutes.tell(&pool, Present { free: 3, waiting: 0, created: 0 }, 100).is_some();
-        assert!(!knows(), "three workers would have been free for an hour");
-        minutes.kept.lock().whole = true;
-        assert!(knows());
+        let has_report = || minutes.report(&pool, CurrentCounts { free: 3, waiting: 0, created: 0 }, 100).is_some();
+        assert!(!has_report(), "three workers would have been free for an hour");
+        minutes.history.lock().backfilled = true;
+        assert!(has_report());
         minutes.jumped(Revision(9));
-        assert!(!knows(), "a snapshot was installed since");
+        assert!(!has_report(), "a snapshot was installed since");
     }
 
     #[tokio::test]
-    async fn what_was_before_is_read_to_its_end_though_the_call_is_over() {
-        let only = Arc::default();
+    async fn backfill_finishes_after_the_caller_is_cancelled() {
+        let lock = Arc::default();
         let ((begun, is_begun), (end, may_end), (ended, is_ended)) =
             (oneshot::channel(), oneshot::channel::<()>(), oneshot::channel());
         let work = async move {
@@ -478,17 +478,17 @@ mod tests {
             Ok(())
         };
         tokio::select! {
-            _ = to_its_end(&only, work) => panic!("it has ended before it could"),
+            _ = run_to_completion(&lock, work) => panic!("it has ended before it could"),
             begun = is_begun => begun.unwrap(),
         }
         end.send(()).unwrap();
         is_ended.await.unwrap();
-        to_its_end(&only, async { Ok(()) }).await.unwrap();
+        run_to_completion(&lock, async { Ok(()) }).await.unwrap();
     }
 
     #[test]
-    fn an_hour_is_kept() {
-        let mut counted = Counted::default();
+    fn keeps_one_hour_of_history() {
+        let mut counted = PoolActivity::default();
         for minute in 1..200 {
             counted.add(&[moved(minute, StateKind::Available, StateKind::Busy)]);
         }

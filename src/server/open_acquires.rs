@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 /// The time without a successful report after which waiting calls fail. It must be less than the ten seconds after
 /// which the leader drops a waiter.
-const UNREPORTED_MAX: Duration = Duration::from_secs(3);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The set of acquire calls that are waiting on this replica.
 pub struct OpenAcquires {
@@ -55,7 +55,7 @@ impl OpenAcquire {
     /// Returns `true` if the leader accepted a report recently, or if the call has only just started.
     pub fn is_reported(&self) -> bool {
         let reported_at = *self.all.reported_at.lock();
-        reported_at.max(self.since).elapsed() <= UNREPORTED_MAX
+        reported_at.max(self.since).elapsed() <= REPORT_TIMEOUT
     }
 }
 

@@ -35,13 +35,13 @@ mod limits {
 
     /// How long a snapshot is kept while waiting for the next page request. A snapshot holds disk space that compaction
     /// would otherwise free.
-    pub(super) const KEPT_FOR: Duration = Duration::from_secs(60);
+    pub(super) const SNAPSHOT_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
     /// The maximum lifetime of a snapshot, however many pages its list has.
-    pub(super) const KEPT_FOR_MAX: Duration = Duration::from_secs(600);
+    pub(super) const SNAPSHOT_LIFETIME_MAX: Duration = Duration::from_secs(600);
     /// The interval at which expired snapshots are dropped.
-    pub(super) const SWEEP_EVERY: Duration = Duration::from_secs(1);
+    pub(super) const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
     /// The maximum number of snapshots. The least recently used one is dropped first.
-    pub(super) const KEPT_MAX: usize = 256;
+    pub(super) const SNAPSHOTS_MAX: usize = 256;
     /// The maximum number of rows read for one page, so that a selector with few matches cannot make a call slow.
     pub(super) const ROWS_READ_MAX: usize = 20_000;
     /// The maximum length of a page token, in bytes.
@@ -51,7 +51,7 @@ mod limits {
 /// Holds the snapshots of paginated lists that are in progress.
 pub struct Pages {
     issuer: Issuer,
-    kept: Mutex<HashMap<u64, KeptSnapshot>>,
+    snapshots: Mutex<HashMap<u64, KeptSnapshot>>,
 }
 
 /// Identifies the replica process that issued a page token.
@@ -66,13 +66,13 @@ struct Issuer {
 struct KeptSnapshot {
     since: Instant,
     /// The time at which a token for this snapshot was last issued.
-    used: Instant,
+    last_used: Instant,
     rows: Rows,
 }
 
 impl KeptSnapshot {
     fn is_expired(&self) -> bool {
-        self.used.elapsed() >= limits::KEPT_FOR || self.since.elapsed() >= limits::KEPT_FOR_MAX
+        self.last_used.elapsed() >= limits::SNAPSHOT_IDLE_TIMEOUT || self.since.elapsed() >= limits::SNAPSHOT_LIFETIME_MAX
     }
 }
 
@@ -185,23 +185,23 @@ impl Pages {
     /// Creates an empty snapshot store for this replica.
     pub fn new(cluster: String, replica: ReplicaId) -> Arc<Self> {
         let issuer = Issuer { cluster, replica: replica.0, run: rand::random() };
-        Arc::new(Self { issuer, kept: Mutex::default() })
+        Arc::new(Self { issuer, snapshots: Mutex::default() })
     }
 
     /// Parses the page token of a request. Returns `None` for the first page or an invalid token.
     ///
     /// Records a violation in `found` if the token is invalid, or if this process issued it for a different query.
-    pub fn token_in(&self, found: &mut Violations, text: &str, query: u64) -> Option<PageToken> {
+    pub fn token_in(&self, violations: &mut Violations, text: &str, query: u64) -> Option<PageToken> {
         if text.is_empty() {
             return None;
         }
         let bytes = Some(text).filter(|text| text.len() <= limits::TOKEN_BYTES_MAX);
         let bytes = bytes.and_then(|text| URL_SAFE_NO_PAD.decode(text).ok());
         let token = bytes.and_then(|bytes| postcard::from_bytes::<PageToken>(&bytes).ok());
-        let token = found.take("page_token", token.ok_or("is not a valid page token"))?;
+        let token = violations.take("page_token", token.ok_or("is not a valid page token"))?;
         let same = token.issuer != self.issuer || token.query == query;
         let other = "was issued for a different request; all other fields must stay the same on every page";
-        found.require(same, "page_token", other);
+        violations.require(same, "page_token", other);
         Some(token)
     }
 
@@ -214,9 +214,9 @@ impl Pages {
         if token.issuer != self.issuer {
             return Err(expired());
         }
-        let mut kept = self.kept.lock();
-        kept.retain(|_, snapshot| !snapshot.is_expired());
-        let rows = kept.get(&token.snapshot).ok_or_else(expired)?.rows.clone();
+        let mut snapshots = self.snapshots.lock();
+        snapshots.retain(|_, snapshot| !snapshot.is_expired());
+        let rows = snapshots.get(&token.snapshot).ok_or_else(expired)?.rows.clone();
         Ok(Page { rows, after: token.after, snapshot: token.snapshot, query: token.query })
     }
 
@@ -224,17 +224,17 @@ impl Pages {
     /// Returns an empty string if `last` is `None`.
     pub fn next_token(&self, page: &Page, last: Option<Vec<u8>>) -> String {
         let Some(after) = last else { return String::new() };
-        let mut kept = self.kept.lock();
-        kept.retain(|_, snapshot| !snapshot.is_expired());
+        let mut snapshots = self.snapshots.lock();
+        snapshots.retain(|_, snapshot| !snapshot.is_expired());
         let now = Instant::now();
-        if let Some(known) = kept.get_mut(&page.snapshot) {
-            known.used = now;
+        if let Some(known) = snapshots.get_mut(&page.snapshot) {
+            known.last_used = now;
         } else {
-            while kept.len() >= limits::KEPT_MAX {
-                let oldest = kept.iter().min_by_key(|(_, snapshot)| snapshot.used).map(|(number, _)| *number);
-                kept.remove(&oldest.expect("the table is not empty"));
+            while snapshots.len() >= limits::SNAPSHOTS_MAX {
+                let oldest = snapshots.iter().min_by_key(|(_, snapshot)| snapshot.last_used).map(|(number, _)| *number);
+                snapshots.remove(&oldest.expect("the table is not empty"));
             }
-            kept.insert(page.snapshot, KeptSnapshot { since: now, used: now, rows: page.rows.clone() });
+            snapshots.insert(page.snapshot, KeptSnapshot { since: now, last_used: now, rows: page.rows.clone() });
         }
         let token = PageToken { issuer: self.issuer.clone(), snapshot: page.snapshot, query: page.query, after };
         URL_SAFE_NO_PAD.encode(postcard::to_allocvec(&token).expect("a token holds only plain fields"))
@@ -242,9 +242,9 @@ impl Pages {
 
     /// Drops expired snapshots until the replica closes.
     pub async fn sweep(self: Arc<Self>, closing: CancellationToken) {
-        let mut ticks = ticks::every(limits::SWEEP_EVERY);
+        let mut ticks = ticks::every(limits::SWEEP_INTERVAL);
         while !closing.is_cancelled() {
-            self.kept.lock().retain(|_, snapshot| !snapshot.is_expired());
+            self.snapshots.lock().retain(|_, snapshot| !snapshot.is_expired());
             tokio::select! {
                 _ = ticks.tick() => {}
                 () = closing.cancelled() => {}
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_end_at_their_size_or_where_a_message_is_full_and_skip_nothing() {
+    fn pages_respect_count_and_byte_limits_without_skipping_rows() {
         let large = BYTES_MAX / 2 - 100;
         assert_eq!(pages(2, &[1, 2, 0, 3, 4, 5]), [vec![1, 2], vec![3, 4], vec![5]]);
         assert_eq!(pages(2, &[1, 2]), [[1, 2]], "no empty page follows");

@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_portion_is_bounded_but_for_a_single_item() {
+    fn only_the_first_item_may_exceed_the_limit() {
         let item = |bytes: usize| "x".repeat(bytes);
         let mut portion = Portion::of(100);
         assert!(portion.takes(&item(500)), "the first");

@@ -19,7 +19,7 @@ const THREADS: usize = 1;
 
 /// How long shutdown waits for the runtime's threads, which may be closing files or writing a snapshot that is no
 /// longer needed.
-const END: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs blocking `work` without stalling the runtime's other tasks.
 pub(crate) fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
@@ -57,7 +57,7 @@ impl RaftRuntime {
     pub(crate) async fn end(mut self) {
         if let Some(runtime) = self.0.take() {
             // The task fails only if it panics, and panics are logged where they happen.
-            let _ = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(END)).await;
+            let _ = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(SHUTDOWN_TIMEOUT)).await;
         }
     }
 }
@@ -74,44 +74,44 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_goes_on_while_all_threads_for_clients_are_busy() {
+    fn raft_tasks_run_while_all_client_threads_are_busy() {
         let clients = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let raft = RaftRuntime::start().unwrap();
         let (busy, is_busy) = tokio::sync::oneshot::channel();
-        let (beats, hears) = std::sync::mpsc::channel();
-        let heard = clients.block_on(async {
+        let (sender, receiver) = std::sync::mpsc::channel();
+        let received = clients.block_on(async {
             let work = tokio::spawn(async move {
                 busy.send(()).unwrap();
-                hears.recv_timeout(Duration::from_secs(10))
+                receiver.recv_timeout(Duration::from_secs(10))
             });
             is_busy.await.unwrap();
             let beat = raft.run(async move {
                 tokio::time::sleep(Duration::from_millis(1)).await;
-                beats.send(())
+                sender.send(())
             });
-            let heard = work.await.unwrap();
+            let received = work.await.unwrap();
             drop(beat);
-            heard
+            received
         });
-        heard.expect("it waited for the threads that serve clients");
+        received.expect("it waited for the threads that serve clients");
     }
 
     #[test]
-    fn others_go_on_while_one_blocks() {
+    fn other_tasks_run_during_run_blocking() {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-        let (beats, hears) = std::sync::mpsc::channel();
+        let (sender, receiver) = std::sync::mpsc::channel();
         let work = runtime.spawn(async move {
             tokio::spawn(async move {
                 tokio::time::sleep(Duration::from_millis(1)).await;
-                beats.send(()).unwrap();
+                sender.send(()).unwrap();
             });
-            run_blocking(|| hears.recv_timeout(Duration::from_secs(10)))
+            run_blocking(|| receiver.recv_timeout(Duration::from_secs(10)))
         });
         runtime.block_on(work).unwrap().expect("the other task did not run");
     }
 
     #[tokio::test]
-    async fn what_it_runs_ends_with_its_handle() {
+    async fn dropping_the_handle_aborts_the_task() {
         let (alive, ends) = tokio::sync::oneshot::channel::<()>();
         let raft = RaftRuntime::start().unwrap();
         let work = raft.run(async move {

@@ -37,16 +37,16 @@ mod limits {
     use std::time::Duration;
 
     /// The minimum interval between batches of renewals.
-    pub(super) const TICK: Duration = Duration::from_millis(100);
+    pub(super) const BATCH_INTERVAL: Duration = Duration::from_millis(100);
     /// The maximum number of renewals in one command, chosen so that the entry can replicate within a tick.
-    pub(super) const PER_COMMAND: usize = 1_000;
+    pub(super) const RENEWALS_PER_COMMAND_MAX: usize = 1_000;
     /// The timeout for committing a batch. Individual callers may give up earlier.
-    pub(super) const PATIENCE: Duration = Duration::from_secs(5);
+    pub(super) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
     /// The target rate of renewals across all leases.
-    pub(super) const PER_SECOND: u64 = 2_000;
+    pub(super) const RENEWALS_PER_SECOND_MAX: u64 = 2_000;
     /// The delay before responding about a lease that its agent has not yet confirmed after a restore. It must be
     /// short, because a client's attempt may time out after only 300 ms.
-    pub(super) const UNCONFIRMED: Duration = Duration::from_millis(200);
+    pub(super) const UNCONFIRMED_RESPONSE_DELAY: Duration = Duration::from_millis(200);
 }
 
 /// The renewals of one call, and the channel for their results.
@@ -63,14 +63,14 @@ pub struct Renewals {
     queue: Mutex<Vec<RenewalRequest>>,
     arrived: Notify,
     /// The lock that is held from when `queue` is drained until its requests are in the leader's queue.
-    taking: tokio::sync::Mutex<()>,
+    drain_lock: tokio::sync::Mutex<()>,
 }
 
 impl Renewals {
     /// Creates an empty renewal queue.
     pub fn new(node: Node, metrics: Arc<Metrics>, closing: CancellationToken) -> Arc<Self> {
-        let (queue, arrived, taking) = (Mutex::default(), Notify::new(), tokio::sync::Mutex::default());
-        Arc::new(Self { node, metrics, closing, queue, arrived, taking })
+        let (queue, arrived, drain_lock) = (Mutex::default(), Notify::new(), tokio::sync::Mutex::default());
+        Arc::new(Self { node, metrics, closing, queue, arrived, drain_lock })
     }
 
     /// Renews leases as part of the next batch, and returns one result per renewal.
@@ -95,7 +95,7 @@ impl Renewals {
             }
             self.commit(confirmed, deadline).await
         };
-        let (committed, ()) = futures_util::join!(committed, tokio::time::sleep(limits::UNCONFIRMED));
+        let (committed, ()) = futures_util::join!(committed, tokio::time::sleep(limits::UNCONFIRMED_RESPONSE_DELAY));
         let (revision, results) = committed?;
         let mut results = results.into_iter();
         let answer = |(renewal, unconfirmed)| if unconfirmed { Some(unconfirmed_out(renewal)) } else { results.next() };
@@ -145,14 +145,14 @@ impl Renewals {
     /// Moves all queued renewals into the leader's queue, first waiting for any concurrent call that is doing the same.
     /// Returns a future that waits for the results and sends them to the callers.
     pub async fn propose(&self) -> BoxFuture<'static, ()> {
-        let _taking = self.taking.lock().await;
+        let _guard = self.drain_lock.lock().await;
         let waiting = std::mem::take(&mut *self.queue.lock());
         if waiting.is_empty() {
             return std::future::ready(()).boxed();
         }
         let (requests, groups) = commands(waiting);
         self.metrics.count_renewals(groups.iter().flatten().map(|request| request.renewals.len()).sum());
-        let mut proposal = self.node.propose(requests, Instant::now() + limits::PATIENCE);
+        let mut proposal = self.node.propose(requests, Instant::now() + limits::PROPOSE_TIMEOUT);
         // The first poll puts the requests into the leader's queue. If there is no leader, no lease can expire in the
         // meantime either.
         let first = futures_util::poll!(&mut proposal);
@@ -176,7 +176,7 @@ impl Renewals {
             let renewals = self.clone();
             // Spawn the flush so that the next batch does not wait for this one's result.
             tokio::spawn(async move { renewals.flush().await });
-            tokio::time::sleep(limits::TICK).await;
+            tokio::time::sleep(limits::BATCH_INTERVAL).await;
         }
         self.flush().await;
     }
@@ -195,7 +195,7 @@ fn commands(waiting: Vec<RenewalRequest>) -> (Vec<Request>, Vec<Vec<RenewalReque
     let mut commands: Vec<Vec<Renewal>> = Vec::new();
     let mut groups: Vec<Vec<RenewalRequest>> = Vec::new();
     for request in waiting {
-        let fits = commands.last().is_some_and(|last| last.len() + request.renewals.len() <= limits::PER_COMMAND);
+        let fits = commands.last().is_some_and(|last| last.len() + request.renewals.len() <= limits::RENEWALS_PER_COMMAND_MAX);
         if !fits {
             commands.push(Vec::new());
             groups.push(Vec::new());
@@ -213,7 +213,7 @@ fn commands(waiting: Vec<RenewalRequest>) -> (Vec<Request>, Vec<Vec<RenewalReque
 pub fn fair_interval(state: &State) -> Millis {
     let busy = StateKind::ALL.iter().position(|kind| *kind == StateKind::Busy).unwrap_or(0);
     let counts = state.pools().filter_map(|pool| state.pool_counts(&pool.id));
-    Millis(counts.map(|counts| counts.by_state[busy]).sum::<u64>() * 1_000 / limits::PER_SECOND)
+    Millis(counts.map(|counts| counts.by_state[busy]).sum::<u64>() * 1_000 / limits::RENEWALS_PER_SECOND_MAX)
 }
 
 /// Returns how long a holder should wait before renewing a lease that has `granted` left. This is a third of that time,
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn each_request_gets_its_part() {
+    fn each_request_gets_its_own_results() {
         let refused = |mark| remuda_registry::Refusal::Diverged { mark: Revision(mark) };
         let (mut group, mut waits) = (Vec::new(), Vec::new());
         for count in [2, 1, 3] {

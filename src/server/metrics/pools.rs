@@ -154,50 +154,50 @@ impl Default for Pools {
 }
 
 impl Pools {
-    pub(super) fn register(&self, ours: &mut Registry) {
-        ours.register("workers", cluster_wide_help("Workers in each state"), self.workers.clone());
+    pub(super) fn register(&self, registry: &mut Registry) {
+        registry.register("workers", cluster_wide_help("Workers in each state"), self.workers.clone());
         let transitions = cluster_wide_help("State transitions of workers, by transition and new state");
-        ours.register("transitions", transitions, self.transitions.clone());
-        ours.register("returns", cluster_wide_help("Finished returns, by result and reason"), self.returns.clone());
-        let (took, seconds) = (
+        registry.register("transitions", transitions, self.transitions.clone());
+        registry.register("returns", cluster_wide_help("Finished returns, by result and reason"), self.returns.clone());
+        let (help, seconds) = (
             cluster_wide_help("Time from the end of a lease to the end of the return that follows it"),
             self.return_seconds.clone(),
         );
-        ours.register_with_unit("return", took, Unit::Seconds, seconds);
-        let (took, seconds) =
+        registry.register_with_unit("return", help, Unit::Seconds, seconds);
+        let (help, seconds) =
             (cluster_wide_help("Duration of cleaning steps, as measured by the agents"), self.step_seconds.clone());
-        ours.register_with_unit("return_step", took, Unit::Seconds, seconds);
-        ours.register("health_checks", cluster_wide_help("Cleaning receipts, by the verdict on the worker"), self.health.clone());
-        ours.register(
+        registry.register_with_unit("return_step", help, Unit::Seconds, seconds);
+        registry.register("health_checks", cluster_wide_help("Cleaning receipts, by the verdict on the worker"), self.health.clone());
+        registry.register(
             "acquires",
             per_replica_help("Completed acquire calls, by result: GRANTED or the error's reason code"),
             self.acquires.clone(),
         );
-        let (took, seconds) =
+        let (help, seconds) =
             (per_replica_help("Time from an acquire call to its answer, waiting included"), self.acquire_seconds.clone());
-        ours.register_with_unit("acquire_wait", took, Unit::Seconds, seconds);
-        ours.register("leases", cluster_wide_help("Leases granted"), self.leases.clone());
+        registry.register_with_unit("acquire_wait", help, Unit::Seconds, seconds);
+        registry.register("leases", cluster_wide_help("Leases granted"), self.leases.clone());
         let reused = cluster_wide_help("Leases granted on a worker that had been leased before");
-        ours.register("leases_reused", reused, self.leases_reused.clone());
-        ours.register(
+        registry.register("leases_reused", reused, self.leases_reused.clone());
+        registry.register(
             "leases_expired",
             cluster_wide_help("Leases that expired because they were neither renewed nor returned in time"),
             self.leases_expired.clone(),
         );
-        ours.register("queue_length", cluster_wide_help("Acquires waiting for a worker"), self.waiters.clone());
-        ours.register("waiters_ended", cluster_wide_help("Acquires that stopped waiting, by result"), self.waiters_ended.clone());
-        ours.register("maintenance", cluster_wide_help("Workers moved to Maintenance, by reason"), self.maintenance.clone());
+        registry.register("queue_length", cluster_wide_help("Acquires waiting for a worker"), self.waiters.clone());
+        registry.register("waiters_ended", cluster_wide_help("Acquires that stopped waiting, by result"), self.waiters_ended.clone());
+        registry.register("maintenance", cluster_wide_help("Workers moved to Maintenance, by reason"), self.maintenance.clone());
         let suspended = cluster_wide_help("Suspended health probes: their results do not count until an operator resumes them");
-        ours.register("probes_suspended", suspended, self.suspended.clone());
+        registry.register("probes_suspended", suspended, self.suspended.clone());
         let outage = cluster_wide_help("1 while more than half of the pool's workers fail their checks for the same reason");
-        ours.register("pool_outage", outage, self.outage.clone());
-        let has = cluster_wide_help("Workers leased to each team, in pools with `share_by`. Covers the 100 teams with the most worker time");
-        ours.register("team_workers", has, self.team_workers.clone());
-        let had = cluster_wide_help("Total duration of each team's finished leases, for the teams in `remuda_team_workers`");
-        ours.register_with_unit("team_worker", had, Unit::Seconds, self.team_seconds.clone());
-        ours.register("made_way", cluster_wide_help("Leases that were preempted by another job"), self.made_way.clone());
-        ours.register("events_kept", cluster_wide_help("Events stored in the replicated state"), self.events.clone());
-        ours.register(
+        registry.register("pool_outage", outage, self.outage.clone());
+        let team_workers_help = cluster_wide_help("Workers leased to each team, in pools with `share_by`. Covers the 100 teams with the most worker time");
+        registry.register("team_workers", team_workers_help, self.team_workers.clone());
+        let team_seconds_help = cluster_wide_help("Total duration of each team's finished leases, for the teams in `remuda_team_workers`");
+        registry.register_with_unit("team_worker", team_seconds_help, Unit::Seconds, self.team_seconds.clone());
+        registry.register("made_way", cluster_wide_help("Leases that were preempted by another job"), self.made_way.clone());
+        registry.register("events_kept", cluster_wide_help("Events stored in the replicated state"), self.events.clone());
+        registry.register(
             "outcomes_kept",
             cluster_wide_help("Request outcomes stored in the replicated state so that retries get the same response"),
             self.outcomes.clone(),
@@ -205,7 +205,7 @@ impl Pools {
     }
 
     /// Creates one series with empty labels in each family, so that the family appears in the reference.
-    pub(super) fn begin_series(&self) {
+    pub(super) fn create_empty_series(&self) {
         self.workers.get_or_create_owned(&PoolState::default());
         self.transitions.get_or_create_owned(&Transition::default());
         self.returns.get_or_create_owned(&ReturnLabels::default());
@@ -282,7 +282,7 @@ impl Pools {
                 let mut cache = self.cache.lock();
                 let clean = cache.clean.entry(pool.clone());
                 let (seconds, count) =
-                    clean.or_insert_with(|| self.returns_of(pool, "CLEAN".to_owned(), String::new()));
+                    clean.or_insert_with(|| self.return_metrics(pool, "CLEAN".to_owned(), String::new()));
                 seconds.observe(seconds_of(ended.took));
                 count.inc();
                 return;
@@ -291,13 +291,13 @@ impl Pools {
                 (word(&ended.result.to_string()), String::new())
             }
         };
-        let (seconds, count) = self.returns_of(pool, result, reason);
+        let (seconds, count) = self.return_metrics(pool, result, reason);
         seconds.observe(seconds_of(ended.took));
         count.inc();
     }
 
     /// Looks up the duration histogram and counter for a pool's returns with this result and reason.
-    fn returns_of(&self, pool: &PoolId, result: String, reason: String) -> (Histogram, Counter) {
+    fn return_metrics(&self, pool: &PoolId, result: String, reason: String) -> (Histogram, Counter) {
         let pool = pool.to_string();
         let seconds = self.return_seconds.get_or_create_owned(&Pool { pool: pool.clone() });
         (seconds, self.returns.get_or_create_owned(&ReturnLabels { pool, result, reason }))
@@ -308,7 +308,7 @@ impl Pools {
         {
             let mut cache = self.cache.lock();
             let known = cache.transitions.entry((pool.clone(), moved.step, moved.to));
-            known.or_insert_with(|| self.transitions_of(moved)).inc();
+            known.or_insert_with(|| self.transition_counter(moved)).inc();
         }
         if moved.step == Some(Step::EndLease) && moved.cause == Some(Cause::LeaseExpired) {
             self.leases_expired.get_or_create_owned(&Pool { pool: pool.to_string() }).inc();
@@ -320,7 +320,7 @@ impl Pools {
     }
 
     /// Looks up the counter for the transition in `moved`.
-    fn transitions_of(&self, moved: &WorkerMoved) -> Counter {
+    fn transition_counter(&self, moved: &WorkerMoved) -> Counter {
         let pool = moved.worker.pool.to_string();
         let step = moved.step.map_or_else(|| word(moved.name()), |step| word(&step.to_string()));
         let state = moved.to.map(|to| word(&to.to_string())).unwrap_or_default();
@@ -370,10 +370,10 @@ impl Pools {
         self.made_way.get_or_create_owned(name).inner().store(made_way, Ordering::Relaxed);
         teams.retain(|_| pool.spec.placement.sharing.share_by.is_some());
         teams.sort_by_key(|(_, team)| std::cmp::Reverse(team.had.worker_time));
-        for (team, figures) in teams.into_iter().take(TEAMS_MAX) {
+        for (team, usage) in teams.into_iter().take(TEAMS_MAX) {
             let labels = PoolTeam { pool: name.pool.clone(), team: team.to_string() };
-            self.team_workers.get_or_create_owned(&labels).set(signed(figures.has));
-            let seconds = figures.had.worker_time.0 / 1_000;
+            self.team_workers.get_or_create_owned(&labels).set(signed(usage.has));
+            let seconds = usage.had.worker_time.0 / 1_000;
             self.team_seconds.get_or_create_owned(&labels).inner().store(seconds, Ordering::Relaxed);
         }
     }

@@ -86,7 +86,7 @@ impl Replication {
     }
 
     /// Creates one series with empty labels in each family, so that the family appears in the reference.
-    pub(super) fn begin_series(&self) {
+    pub(super) fn create_empty_series(&self) {
         self.lag.get_or_create_owned(&PeerLabel::default());
         self.failed.get_or_create_owned(&ReasonLabel::default());
     }
