@@ -239,8 +239,8 @@ impl Minutes {
             // After this wait, the revision's events have been counted, and any snapshot that replaced the state has
             // been noticed.
             node.wait_applied(revision, deadline).await?;
-            if let Some(minute_series) = self.report(pool, present, wall_ms() / MINUTE_MS) {
-                return Ok(minute_series);
+            if let Some(series) = self.report(pool, present, wall_ms() / MINUTE_MS) {
+                return Ok(series);
             }
         }
     }
@@ -314,13 +314,13 @@ fn minute_series(hour: &Hour, (first, now): (u64, u64), free: u64, waiting: u64)
     let clamp_to_u32 = |count: i64| u32::try_from(count.max(0)).unwrap_or(u32::MAX);
     let (mut free, mut waiting) = (signed(free), signed(waiting));
     let empty = Minute::default();
-    let mut minute_series = Vec::new();
+    let mut series = Vec::new();
     // The leader's clock may be ahead.
     let first = first.clamp(now.saturating_sub(HISTORY_MINUTES - 1), now);
     for at in (first..=now).rev() {
         let minute = hour.get(&at).unwrap_or(&empty);
         let before = free - minute.free.change;
-        minute_series.push(v1::PoolMinute {
+        series.push(v1::PoolMinute {
             at: timestamp(at * MINUTE_MS),
             free: clamp_to_u32(free),
             free_least: clamp_to_u32(before + minute.free.least),
@@ -333,8 +333,8 @@ fn minute_series(hour: &Hour, (first, now): (u64, u64), free: u64, waiting: u64)
         free = before;
         waiting -= minute.waiting.change;
     }
-    minute_series.reverse();
-    minute_series
+    series.reverse();
+    series
 }
 
 #[cfg(test)]
@@ -410,9 +410,9 @@ mod tests {
         let hour = &counted.0[&pool];
         let lengths = [0, 60, 101, 103, 104].map(|first| minute_series(hour, (first, 103), 1, 0).len());
         assert_eq!(lengths, [60, 44, 3, 1, 1], "minutes before the pool was created are omitted");
-        let minute_series = minute_series(hour, (0, 103), 1, 0);
-        let of = |minute: u64| &minute_series[usize::try_from(minute).expect("few") + 59 - 103];
-        assert_eq!(minute_series.len(), 60);
+        let series = minute_series(hour, (0, 103), 1, 0);
+        let of = |minute: u64| &series[usize::try_from(minute).expect("few") + 59 - 103];
+        assert_eq!(series.len(), 60);
         assert_eq!([99, 100, 101, 102, 103].map(|minute| of(minute).free), [3, 1, 1, 1, 1]);
         assert_eq!([99, 100, 102].map(|minute| of(minute).free_least), [3, 1, 1]);
         assert_eq!([100, 101, 102].map(|minute| of(minute).waiting), [0, 1, 0]);

@@ -111,27 +111,27 @@ impl Calls {
         let (help, seconds) =
             (per_replica_help("Duration of gRPC calls. For a stream, this is the time that it was open"), self.handling.clone());
         registry.register_with_unit("grpc_server_handling", help, Unit::Seconds, seconds);
-        let remuda_registry = registry.sub_registry_with_prefix("remuda");
-        remuda_registry.register(
+        let prefixed = registry.sub_registry_with_prefix("remuda");
+        prefixed.register(
             "refusals",
             per_replica_help("Commands refused by the registry, by command and reason"),
             self.refused.clone(),
         );
         let outdated =
             per_replica_help("Commands refused because their lease epoch, cleaning run or agent session was out of date");
-        remuda_registry.register("fencing_rejections", outdated, self.outdated.clone());
-        remuda_registry.register("watchers", per_replica_help("Open watch streams, by kind"), self.watching.clone());
+        prefixed.register("fencing_rejections", outdated, self.outdated.clone());
+        prefixed.register("watchers", per_replica_help("Open watch streams, by kind"), self.watching.clone());
         let anonymous =
             "Calls without an access token, where accounts are not required; while it grows, some clients have none";
-        remuda_registry.register("anonymous_calls", per_replica_help(anonymous), self.anonymous.clone());
-        remuda_registry.register("renewals", per_replica_help("Lease renewals proposed to the Raft log"), self.renewals.clone());
-        remuda_registry.register(
+        prefixed.register("anonymous_calls", per_replica_help(anonymous), self.anonymous.clone());
+        prefixed.register("renewals", per_replica_help("Lease renewals proposed to the Raft log"), self.renewals.clone());
+        prefixed.register(
             "agents_silent",
             per_replica_help("Agent sessions whose heartbeats have stopped; 0 on followers"),
             self.silent.clone(),
         );
         let alarms = "Times that the leader postponed ending sessions because too many agents stopped sending heartbeats at once";
-        remuda_registry.register("mass_silence_alarms", per_replica_help(alarms), self.alarms.clone());
+        prefixed.register("mass_silence_alarms", per_replica_help(alarms), self.alarms.clone());
     }
 
     /// Creates one series with empty labels in each family, so that the family appears in the reference.
