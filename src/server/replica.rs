@@ -1,6 +1,5 @@
-//! A running replica, as its services see it: what they share, how they propose and read, and how they answer.
-//!
-//! Never here: what a call means.
+//! The state that a replica's gRPC services share, with helpers for proposing commands, reading state and building
+//! responses.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -25,45 +24,45 @@ use crate::raft::Node;
 use crate::raft::propose::{Committed, ProposeError, Proposed};
 use crate::renewals::Renewals;
 
-/// One running replica.
+/// The components of a running replica that its services share.
 pub struct Replica {
-    /// Replication, and the state.
+    /// The Raft node, which also gives access to the replicated state.
     pub node: Node,
-    /// Events and wake-ups.
+    /// The hub that distributes applied events to streams and waiting calls.
     pub hub: Arc<Hub>,
-    /// Agents' sessions.
+    /// The tracker for agent heartbeats and waiting acquires.
     pub liveness: Arc<Liveness>,
-    /// Renewals of this tick.
+    /// The queue that batches lease renewals.
     pub renewals: Arc<Renewals>,
-    /// Acquire calls that wait here.
+    /// The acquire calls that are waiting on this replica.
     pub acquires: Arc<OpenAcquires>,
-    /// Lists under way.
+    /// The snapshots of paginated lists that are in progress.
     pub pages: Arc<Pages>,
-    /// Who may do what.
+    /// The authentication and authorization of callers.
     pub access: Arc<Access>,
-    /// All metrics.
+    /// The replica's Prometheus metrics.
     pub metrics: Arc<Metrics>,
-    /// The last hour of each pool.
+    /// Per-minute statistics for the last hour of each pool.
     pub minutes: Arc<Minutes>,
-    /// Scheduled backups, if there are any.
+    /// The backup scheduler, or `None` if scheduled backups are not configured.
     pub backups: Option<Arc<Backups>>,
-    /// How this replica and the cluster are.
+    /// The health monitor for this replica and its cluster.
     pub health: Arc<HealthMonitor>,
-    /// Settings.
+    /// The replica's configuration.
     pub settings: ServerConfig,
-    /// Cancelled once the replica stops accepting calls.
+    /// A token that is cancelled when the replica stops accepting calls.
     pub closing: CancellationToken,
 }
 
 /// The outcome of a committed command.
 pub struct WriteResult {
-    /// Its revision; a retry's is that of the first answer.
+    /// The revision at which the command took effect. For a retry, this is the revision of the original request.
     pub revision: Revision,
-    /// What it did.
+    /// The result of applying the command.
     pub outcome: Outcome,
 }
 
-/// What the answer to a request depends on, beside its outcome.
+/// The properties of a request that are needed, along with its outcome, to build the response.
 #[derive(Clone, Copy)]
 struct RequestKind {
     command: &'static str,
@@ -71,16 +70,16 @@ struct RequestKind {
     is_retry: bool,
 }
 
-/// The revision from which a read may be answered.
+/// The freshness that a read has established before it looks at the state.
 #[derive(Debug, Clone, Copy)]
 pub struct ReadPoint {
     stale: bool,
-    /// What is read is at this revision or later.
+    /// The minimum revision of the data that the read sees.
     least: Revision,
 }
 
 impl Replica {
-    /// The header of an answer that reflects `revision`.
+    /// Builds the header for a response that reflects `revision`.
     pub fn header(&self, revision: Revision, stale: bool) -> v1::ResponseHeader {
         let leadership = self.node.leadership().borrow().clone();
         let leader = leadership.leader.as_ref();
@@ -96,31 +95,31 @@ impl Replica {
         }
     }
 
-    /// The gRPC answer of a call.
+    /// Converts a handler's result to a gRPC response.
     ///
     /// # Errors
-    /// The status of a failure.
+    /// Returns the gRPC status of the failure if the handler failed.
     pub fn respond<T>(&self, answer: Result<T, Failure>) -> Result<Response<T>, Status> {
         answer.map(Response::new).map_err(|failure| self.status(failure))
     }
 
-    /// The status of a failure, as made here and now.
+    /// Converts a failure to a gRPC status that carries this replica's current response header.
     pub fn status(&self, failure: Failure) -> Status {
         let revision = failure.revision.unwrap_or_else(|| self.node.applied().borrow().revision);
         failure.status(&self.header(revision, false))
     }
 
-    /// The same as an answer on a stream.
+    /// Converts a failure to the error message for one call on a multiplexed stream.
     pub fn call_failure(&self, failure: Failure) -> v1::CallFailure {
         let status = self.status(failure);
         let (code, message) = (status.code() as i32, status.message().to_owned());
         v1::CallFailure { code, message, details: status.details().to_vec() }
     }
 
-    /// Fails where this replica has had no contact with a leader for longer than an election takes.
+    /// Checks that this replica is in contact with a leader.
     ///
     /// # Errors
-    /// NO_LEADER.
+    /// Fails with `NO_LEADER` if there has been no contact for longer than an election takes.
     pub fn check_contact(&self) -> Result<(), Failure> {
         if self.health.has_contact() {
             Ok(())
@@ -129,10 +128,10 @@ impl Replica {
         }
     }
 
-    /// Fails where replicas of an earlier release could still have to read the command.
+    /// Checks that the cluster's feature level supports `command`.
     ///
     /// # Errors
-    /// UPGRADE_UNFINISHED.
+    /// Fails with `UPGRADE_UNFINISHED` if replicas of an earlier release might still have to read the command.
     pub fn check_level(&self, command: &Command) -> Result<(), Failure> {
         let needed = command.feature_level();
         if needed > 0 && self.node.read(|state| state.feature_level()) < needed {
@@ -142,10 +141,10 @@ impl Replica {
         Ok(())
     }
 
-    /// Fails where the disk is below its reserve: for what makes the state grow.
+    /// Checks that there is enough disk space for a request that makes the state grow.
     ///
     /// # Errors
-    /// DISK_LOW.
+    /// Fails with `DISK_LOW` if free space is below the configured reserve.
     pub fn check_disk(&self) -> Result<(), Failure> {
         if self.node.disk_is_low() {
             return Err(Failure::new(reasons::DISK_LOW, "this replica has too little free disk space"));
@@ -153,10 +152,11 @@ impl Replica {
         Ok(())
     }
 
-    /// Waits until this replica's state is as fresh as a read asks, and judges by it whether the caller may read.
+    /// Waits until this replica's state is as fresh as `options` require, then authorizes the read against that state.
     ///
     /// # Errors
-    /// NO_LEADER, LOG_BEHIND; ROLE_MISSING and the like.
+    /// Fails with `NO_LEADER` or `LOG_BEHIND` if the replica cannot catch up, or with an access error such as
+    /// `ROLE_MISSING`.
     pub async fn prepare_read(
         &self,
         about: About<'_>,
@@ -173,22 +173,24 @@ impl Replica {
         Ok(ReadPoint { stale, least: self.node.applied().borrow().revision })
     }
 
-    /// The header of a read that showed the state of revision `shown`.
+    /// Builds the response header for a read that saw the state at revision `shown`.
     ///
-    /// The state in memory may be ahead of the applied revision, so only the state itself knows its revision. Entries
-    /// without commands have none there, which is why it may be below that of the read point.
+    /// The in-memory state may be ahead of the applied revision, so `shown` must come from the state itself. Entries
+    /// without commands do not advance the state's revision, so `shown` may also be lower than the read point.
     ///
     /// # Errors
-    /// The caller has no account any more: what was read may be newer than the state by which it was let in.
+    /// Fails if the caller's account no longer exists. This is checked again because the data may be newer than the
+    /// state that authorized the read.
     pub fn read_header(&self, point: ReadPoint, shown: Revision) -> Result<v1::ResponseHeader, Failure> {
         access::check(&self.node, About::None)?;
         Ok(self.header(shown.max(point.least), point.stale))
     }
 
-    /// The page that a list asks for: that of its token, or the first of a new list.
+    /// Returns the page that `token` refers to, or the first page of a new list if there is no token.
     ///
     /// # Errors
-    /// PAGE_EXPIRED, and what reads can fail for.
+    /// Fails with `PAGE_EXPIRED` if the token's snapshot is gone, or for the same reasons as
+    /// [`prepare_read`](Self::prepare_read).
     pub async fn page(
         &self,
         about: About<'_>,
@@ -203,28 +205,28 @@ impl Replica {
         }
         self.prepare_read(about, read, deadline).await?;
         let rows = self.node.rows().await?;
-        // They may be newer than the state by which the caller was let in.
+        // Check access again, because the rows may be newer than the state that authorized the read.
         access::check(&self.node, about)?;
         Ok(Page::first(rows, query))
     }
 
-    /// The header of a page of a list.
+    /// Builds the response header for a page of a list.
     pub fn page_header(&self, page: &Page, read: Option<&v1::ReadOptions>) -> v1::ResponseHeader {
         let stale = read.is_some_and(|read| read.consistency() == v1::Consistency::Stale);
         self.header(page.rows.revision(), stale)
     }
 
-    /// Proposes one request.
+    /// Proposes one request and waits for its outcome.
     ///
     /// # Errors
-    /// The registry's refusal, or why there is no answer.
+    /// Fails if the request is not authorized, the registry refuses it, or replication does not complete.
     pub async fn propose(&self, request: Request, deadline: Instant) -> Result<WriteResult, Failure> {
         let mut answers = self.propose_all(vec![request], deadline).await;
         answers.pop().expect("one answer for one request")
     }
 
-    /// Proposes requests of the caller together, in their order; one answer for each, which fails as [`propose`](Self::propose)
-    /// does.
+    /// Proposes the caller's requests together and in order. Returns one result per request, with the same errors as
+    /// [`propose`](Self::propose).
     pub async fn propose_all(&self, requests: Vec<Request>, deadline: Instant) -> Vec<Result<WriteResult, Failure>> {
         if requests.is_empty() || Instant::now() >= deadline {
             return requests.iter().map(|_| Err(Failure::deadline(false))).collect();
@@ -255,7 +257,8 @@ impl Replica {
             }
             Ok(Committed { revision, result: Err(refusal), first, .. }) => {
                 self.metrics.count_refusal(kind.command, &refusal);
-                // The header has the revision of the first answer, this field that of the entry.
+                // The header has the revision of the original response, while `decided_revision` is that of this log
+                // entry.
                 Err(refused(refusal, kind, revision, first).with("decided_revision", revision.0))
             }
             Err(error) => {
@@ -277,13 +280,14 @@ impl RequestKind {
     }
 }
 
-/// A refusal that was committed at `revision`, or `first` where the request had been answered there before.
+/// Converts a refusal that was committed at `revision` to a failure. `first` is the revision of the original response
+/// if the request is a retry.
 ///
-/// A repeated refusal has the first answer's revision, as a repeated success does. The exception is an acquire whose
-/// lease has ended since: it has the entry's revision, with the first answer's beside it.
+/// Like a repeated success, a repeated refusal reports the original revision. The exception is an acquire whose lease
+/// has since ended, which reports `revision` and gives the original only in `first_revision`.
 fn refused(refusal: Refusal, kind: RequestKind, revision: Revision, first: Option<Revision>) -> Failure {
     let lease_over = kind.is_acquire && matches!(refusal, Refusal::LeaseEnded { .. });
-    // An earlier copy may have been done, or may yet be: this refusal does not answer the request itself.
+    // An earlier attempt may have taken effect, or may still do so. This refusal says nothing about that attempt.
     let unknown = kind.is_retry && refusal.is_unrecorded();
     let failure = Failure::from(refusal).decided_at(first.filter(|_| !lease_over).unwrap_or(revision));
     let failure = if unknown { failure.outcome_unknown() } else { failure };

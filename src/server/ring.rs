@@ -1,12 +1,13 @@
-//! A ring buffer of what recent revisions brought: the hub's events, the ledger's entries, digests.
+//! A ring buffer indexed by revision, which holds the hub's recent events, the ledger's entries or state digests.
 //!
-//! Each of these has a ring of its own, since they differ in size: a digest is kept far longer than the commands of its entry.
+//! Each of these has its own ring because they need different capacities. For example, a digest is kept far longer than
+//! the commands of its entry.
 
 use std::collections::VecDeque;
 
 use remuda_registry::Revision;
 
-/// Items in the order of their revisions. The oldest go when there are too many, or their sizes add up to too much.
+/// A buffer of items in revision order. The oldest items are evicted when their count or total size exceeds its limit.
 pub(crate) struct Ring<T> {
     items: VecDeque<(Revision, usize, T)>,
     size: usize,
@@ -30,17 +31,17 @@ impl<T> Ring<T> {
         }
     }
 
-    /// Empties it: the state was loaded or replaced at `revision`.
+    /// Empties the buffer after the state was loaded or replaced at `revision`.
     pub(crate) fn restart(&mut self, revision: Revision) {
         *self = Self { floor: revision, ..Self::new(self.items_max, self.size_max) };
     }
 
-    /// Every item above this revision is kept.
+    /// Returns the revision above which no item has been evicted.
     pub(crate) fn floor(&self) -> Revision {
         self.floor
     }
 
-    /// The items that are kept from `next` on.
+    /// Returns the buffered items from revision `next` onward.
     pub(crate) fn since(&self, next: Revision) -> impl ExactSizeIterator<Item = (Revision, &T)> {
         let start = self.items.partition_point(|(revision, ..)| *revision < next);
         self.items.range(start..).map(|(revision, _, item)| (*revision, item))

@@ -1,8 +1,7 @@
-//! The client port: accepts connections and serves the gRPC services on them. So does the replica's own socket, for users of
-//! this machine.
+//! Serves the gRPC services on the client port and on the local Unix socket.
 //!
-//! The accept loop is our own, because tonic's shutdown would wait for an idle client without bound. Here connections
-//! are asked to finish, and dropped at the deadline.
+//! This module has its own accept loop, because tonic's shutdown would wait indefinitely for an idle client. This loop
+//! asks connections to finish and drops them at a deadline.
 
 use std::fs::{File, Permissions};
 use std::io;
@@ -48,38 +47,40 @@ use crate::service::pool::PoolService;
 use crate::service::worker::WorkerService;
 use crate::{descriptors, ticks};
 
-/// Bounds of the client port.
+/// Limits and timeouts of the client port.
 mod limits {
     use std::time::Duration;
 
-    /// Connections at once, where the system allows as many open files; more wait in the listener's queue.
+    /// The maximum number of open connections, if the open file limit allows that many. Further connections wait in the
+    /// listen queue.
     pub(super) const CONNECTIONS: usize = 16_384;
-    /// Calls at once on one connection.
+    /// The maximum number of concurrent calls on one connection.
     pub(super) const STREAMS: u32 = 1_024;
-    /// With so many open calls on a connection others are likely to be answered at once. Fewer gain nothing by waiting for each
-    /// other.
+    /// The number of open calls on a connection at which its writes are coalesced. With fewer calls, another response
+    /// is unlikely to be ready soon enough to be worth waiting for.
     pub(super) const CROWD: usize = 8;
-    /// Time between two pings on a silent connection.
+    /// The interval between keepalive pings on an idle connection.
     pub(super) const PING_EVERY: Duration = Duration::from_secs(30);
-    /// A connection is dropped if a ping is not answered for this long.
+    /// The time after which a connection is dropped if it has not responded to a ping.
     pub(super) const PING_TIMEOUT: Duration = Duration::from_secs(10);
-    /// Time for connections to finish at the end. Waiting calls have ended by then; the log needs the rest of the
-    /// shutdown's 15 s. A connection without any call would not finish by itself.
+    /// The time that connections get to finish at shutdown. Waiting calls have ended by then, and the log needs the
+    /// rest of the 15 s shutdown deadline. A connection that never made a call would not close by itself.
     pub(super) const FINISH: Duration = Duration::from_secs(4);
-    /// Pause after a failed accept, such as too many open files.
+    /// The delay after `accept` fails, for example because too many files are open.
     pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-    /// Time for the first byte of a connection. gRPC clients send it at once; a port check may never do so.
+    /// The timeout for the first byte of a connection. gRPC clients send it immediately, but a port check may never
+    /// send one.
     pub(super) const FIRST_BYTE: Duration = Duration::from_secs(10);
-    /// How often the log warns that the connection limit is reached.
+    /// The minimum interval between warnings that the connection limit has been reached.
     pub(super) const WARN_EVERY: Duration = Duration::from_secs(60);
-    /// How often the health protocol follows readiness.
+    /// The interval at which the gRPC health status is updated from the readiness checks.
     pub(super) const HEALTH_EVERY: Duration = Duration::from_millis(500);
 }
 
-/// The name of the replica's own socket in its data folder.
+/// The file name of the local admin socket in the replica's data directory.
 pub const SOCKET: &str = "admin.sock";
 
-/// The services' names in the health protocol; the empty one is the whole server.
+/// The service names reported through the gRPC health protocol. The empty name stands for the whole server.
 const SERVICES: [&str; 10] = [
     "",
     "remuda-readiness",
@@ -93,7 +94,7 @@ const SERVICES: [&str; 10] = [
     "remuda.v1.JobService",
 ];
 
-/// Keeps the health protocol in line with readiness until the replica closes.
+/// Keeps the gRPC health status in sync with the replica's readiness until the replica closes.
 pub async fn report_health(reporter: HealthReporter, replica: Arc<Replica>) {
     reporter.set_service_status("remuda-liveness", ServingStatus::Serving).await;
     let (mut reported, mut ticks) = (None, ticks::every(limits::HEALTH_EVERY));
@@ -110,7 +111,7 @@ pub async fn report_health(reporter: HealthReporter, replica: Arc<Replica>) {
     }
 }
 
-/// Sets whether the replica serves, in the health protocol.
+/// Sets the gRPC health status of all services to serving or not serving.
 pub async fn set_health(reporter: &HealthReporter, serving: bool) {
     let status = if serving { ServingStatus::Serving } else { ServingStatus::NotServing };
     for service in SERVICES {
@@ -118,10 +119,10 @@ pub async fn set_health(reporter: &HealthReporter, serving: bool) {
     }
 }
 
-/// All services of a replica.
+/// Builds the routes for all of a replica's gRPC services, along with the health reporter.
 ///
 /// # Errors
-/// Where the descriptors do not make a reflection service.
+/// Fails if the reflection service cannot be built from the protobuf descriptors.
 pub fn routes(replica: &Arc<Replica>) -> Result<(Routes, HealthReporter), tonic_reflection::server::Error> {
     let (reporter, health) = tonic_health::server::health_reporter();
     let mut routes = Routes::new(health)
@@ -144,7 +145,7 @@ pub fn routes(replica: &Arc<Replica>) -> Result<(Routes, HealthReporter), tonic_
     Ok((routes.prepare(), reporter))
 }
 
-/// How a connection is served, whose calls begin in `tasks`.
+/// Configures HTTP/2 for a connection whose calls are started in `tasks`.
 fn http(tasks: &JointTasks) -> Builder<JointTasks> {
     let mut builder = Builder::new(tasks.clone()).http2_only();
     builder
@@ -211,8 +212,10 @@ pub async fn serve(listener: TcpListener, routes: Routes, replica: Arc<Replica>)
     }
 }
 
-/// Serves the replica's own socket until the replica closes. Its users may do everything, for they can read the replica's data
-/// anyway: those who may become root, and the replica's own user. So the first account can be made, and one where all are lost.
+/// Serves the local admin socket until the replica closes.
+///
+/// Only root and the replica's own user may connect. They get full access, since they can read the replica's data
+/// anyway. This is how operators create the first account, or a new one after losing all tokens.
 pub async fn serve_socket(socket: UnixListener, routes: Routes, replica: Arc<Replica>) {
     let own = rustix::process::geteuid().as_raw();
     loop {
@@ -241,7 +244,7 @@ pub async fn serve_socket(socket: UnixListener, routes: Routes, replica: Arc<Rep
         let closing = replica.closing.clone();
         tasks.execute(async move {
             tokio::select! {
-                // How it ends does not matter: there is no other client on it.
+                // The result can be ignored, because only this one client is affected.
                 _ = served => {}
                 () = closing.cancelled() => {}
             }
@@ -249,14 +252,15 @@ pub async fn serve_socket(socket: UnixListener, routes: Routes, replica: Arc<Rep
     }
 }
 
-/// The replica's own socket in its data folder. Paths of sockets end at 107 bytes, and that of the folder may be longer.
+/// Binds the local admin socket in `data_dir`. It binds through `/proc/self/fd`, because socket paths are limited to
+/// 107 bytes and the directory's path may be longer.
 ///
 /// # Errors
-/// Any of the file system.
+/// Returns any file system error.
 pub fn bind_socket(data_dir: &Path) -> io::Result<UnixListener> {
     let folder = File::open(data_dir)?;
     let path = PathBuf::from(format!("/proc/self/fd/{}/{SOCKET}", folder.as_raw_fd()));
-    // One that a process left behind that was killed.
+    // Remove a stale socket that a killed process may have left behind.
     match std::fs::remove_file(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
@@ -266,7 +270,7 @@ pub fn bind_socket(data_dir: &Path) -> io::Result<UnixListener> {
     Ok(socket)
 }
 
-/// The limit of open connections.
+/// Limits the number of open connections, and warns when the limit is reached.
 struct ConnectionLimit {
     permits: Arc<Semaphore>,
     warned_at: Mutex<Option<Instant>>,
@@ -277,7 +281,7 @@ impl ConnectionLimit {
         Self { permits: Arc::new(Semaphore::new(connections)), warned_at: Mutex::default() }
     }
 
-    /// Waits until another connection may be open.
+    /// Waits for a permit to open another connection.
     async fn acquire(&self) -> Option<OwnedSemaphorePermit> {
         if self.permits.available_permits() == 0 {
             let mut warned_at = self.warned_at.lock();
@@ -291,13 +295,14 @@ impl ConnectionLimit {
     }
 }
 
-/// Takes a new connection if it sends anything in time, and speaks as the port demands.
+/// Waits for a new connection's first byte and performs the handshake that the port requires. Returns `None` if the
+/// connection stays silent or is rejected.
 async fn take(door: Door, stream: TcpStream) -> Option<Connection> {
     let sends = tokio::time::timeout(limits::FIRST_BYTE, stream.peek(&mut [0])).await;
     if !matches!(sends, Ok(Ok(1..))) {
         return None;
     }
-    // The log says why one is refused.
+    // `Door::take` logs the reason if it rejects the connection.
     door.take(stream).await.ok()
 }
 

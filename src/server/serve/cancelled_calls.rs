@@ -1,20 +1,22 @@
-//! Calls that are cancelled before the server has looked at them, as after a pause; for the tests of all ports.
+//! A test helper for all ports. It sends calls that are cancelled before the server reads them, as happens after the
+//! server was paused.
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, ToSocketAddrs};
 
-/// More than the twenty after which HTTP/2 libraries suspect an attack.
+/// The number of calls to cancel, which exceeds the twenty that HTTP/2 libraries treat as an attack by default.
 const CANCELLED: u32 = 100;
-/// HTTP/2 frames, each with its flags. The headers are all that there is of their call.
+/// The type and flags of an HTTP/2 HEADERS frame. The flags mark it as the only frame of its request.
 const HEADERS: [u8; 2] = [1, 0b101];
 const RESET: [u8; 2] = [3, 0];
 const SETTINGS: [u8; 2] = [4, 0];
-/// `POST`, `http` and `/` by their numbers in HTTP/2's table. No service knows such a call, and that is an answer, too.
+/// `POST`, `http` and `/`, encoded as indexes into the HPACK static table. No service handles this path, but an error
+/// response is enough.
 const CALL: &[u8] = &[0x83, 0x86, 0x84];
 const CANCEL: &[u8] = &[0, 0, 0, 8];
 
-/// Whether a port answers one more call on the same connection. Everything arrives at once: however fast the server is, it finds
-/// the calls cancelled.
+/// Sends many cancelled calls and then one more, and returns `true` if the server responds to the last. Everything is
+/// sent in one write, so the server sees the calls as cancelled however fast it is.
 pub(crate) async fn next_is_answered(port: impl ToSocketAddrs) -> bool {
     let next = 2 * CANCELLED + 1;
     let mut sent = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();

@@ -1,6 +1,4 @@
-//! AccessService.
-//!
-//! Never here: who may call what, see `access`.
+//! Implements the gRPC `AccessService`, which manages accounts. Authorization of calls is in `crate::access`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,16 +22,16 @@ use crate::pages::query_hash;
 use crate::raft::wall_ms;
 use crate::replica::Replica;
 
-/// Rows read at once.
+/// The number of rows read from storage at a time.
 const CHUNK: usize = 500;
 
-/// Accounts.
+/// The gRPC service that creates, lists and removes accounts.
 pub struct AccessService {
     replica: Arc<Replica>,
 }
 
 impl AccessService {
-    /// The service of a replica.
+    /// Creates the service for `replica`.
     pub fn new(replica: Arc<Replica>) -> Self {
         Self { replica }
     }
@@ -47,12 +45,12 @@ impl AccessService {
             let account = match caller.account().map(|proposer| &proposer.account) {
                 Some(id) => match state.account(id) {
                     Some(account) => Some(shown(id, account)),
-                    // An agent from before there were accounts.
+                    // The caller is an agent that predates accounts.
                     None => {
                         Some(v1::Account { name: id.to_string(), role: v1::Role::Agent.into(), ..Default::default() })
                     }
                 },
-                // The replica's own socket, or just anybody.
+                // The caller uses the local admin socket or is anonymous.
                 None => Some(caller.name()).filter(|name| !name.is_empty()).map(|name| v1::Account {
                     name,
                     role: v1::Role::Admin.into(),
@@ -65,7 +63,7 @@ impl AccessService {
         v1::WhoAmIResponse { header: Some(self.replica.header(revision, true)), account }
     }
 
-    /// Proposes a change of accounts.
+    /// Proposes a command that creates or removes an account, and returns its revision.
     async fn change(&self, command: Command, deadline: Instant) -> Result<Revision, Failure> {
         self.replica.check_level(&command)?;
         let done = self.replica.propose(Proposal::unmarked(command), deadline).await?;
@@ -127,7 +125,8 @@ impl AccessService {
         let mut found = Violations::default();
         let account = found.take("name", name::account(&request.name));
         let account = found.finish(account)?;
-        // Whoever removes accounts is an admin of all pools, and remains as one.
+        // Only an admin of all pools can remove accounts, so forbidding self-removal ensures that one such admin
+        // remains.
         if access::caller().account().is_some_and(|own| own.account == account) {
             let message = format!("account {account} cannot remove itself");
             return Err(Failure::new(reasons::OWN_ACCOUNT, message).with("account", account));

@@ -1,7 +1,7 @@
-//! AgentService.
+//! Implements the gRPC `AgentService`: sessions, heartbeats, assignments and cleaning reports.
 //!
-//! A cleaning run is reported by a call of its own, or by a call on a stream. Both ways share the proposal of a report
-//! and the answer to its verdict; only the header differs.
+//! An agent reports a cleaning run either in a unary call or on a stream. Both paths share the code that proposes the
+//! report and builds the response. Only the response header differs.
 
 mod reports;
 
@@ -28,16 +28,17 @@ use crate::replica::Replica;
 use crate::watch::assignments::{AssignmentStream, check_session};
 use reports::ReportCalls;
 
-/// Time for the progress that a heartbeat reports to be committed. The next heartbeat brings it again.
+/// The timeout for committing the progress that a heartbeat reports. If it expires, the next heartbeat reports the
+/// progress again.
 const PROGRESS_PATIENCE: Duration = Duration::from_secs(5);
 
-/// The calls of agents.
+/// The gRPC service that agents call.
 pub struct AgentService {
     replica: Arc<Replica>,
 }
 
 impl AgentService {
-    /// The service of a replica.
+    /// Creates the service for `replica`.
     pub fn new(replica: Arc<Replica>) -> Self {
         Self { replica }
     }
@@ -49,7 +50,8 @@ impl AgentService {
     ) -> Result<v1::OpenSessionResponse, Failure> {
         let mut open = open_session_in(&request)?;
         let others = self.take_others(&mut open);
-        // Without new workers a session does not make the state grow, and returns could not go on without it.
+        // Allow a session without new workers even if disk space is low. It does not grow the state, and returns cannot
+        // proceed without it.
         let known = self.replica.node.read(|state| open.workers.iter().all(|row| state.worker(&row.worker).is_some()));
         if !known {
             self.replica.check_disk()?;
@@ -57,7 +59,8 @@ impl AgentService {
         let command = Command::OpenSession(Box::new(open));
         let done = self.replica.propose(Proposal::unmarked(command), deadline).await?;
         let Outcome::SessionOpened(opened) = &done.outcome else { return Err(Failure::unexpected(&done.outcome)) };
-        // A retry's answer was given at an earlier revision; the agent waits for that one.
+        // For a retry, report the earlier revision at which the session was opened, since the agent waits for that
+        // revision.
         let header = Some(self.replica.header(opened.revision, false));
         Ok(v1::OpenSessionResponse {
             header,
@@ -67,7 +70,8 @@ impl AgentService {
         })
     }
 
-    /// Takes out workers of pools that are not the agent's, and refuses each: the others must not suffer from a slip.
+    /// Removes workers from `open` whose pools the agent's account does not cover, and returns a refusal for each. This
+    /// keeps one misconfigured worker from blocking the rest.
     fn take_others(&self, open: &mut OpenSession) -> Vec<v1::SessionWorkerResult> {
         let (caller, workers) = (access::caller(), std::mem::take(&mut open.workers).into_iter());
         let (own, others): (Vec<_>, Vec<_>) = self
@@ -100,8 +104,8 @@ impl AgentService {
         AssignmentStream::open(self.replica.clone(), agent, session, known)
     }
 
-    /// Fails where `session` is not the agent's live one. A replica that does not know it may be behind, and catches up
-    /// first.
+    /// Checks that `session` is the agent's current session. If it seems not to be, this replica may be behind, so it
+    /// catches up and checks again.
     async fn check_session(&self, agent: &AgentId, session: SessionId, deadline: Instant) -> Result<(), Failure> {
         let node = &self.replica.node;
         access::check_agent(node, agent)?;
@@ -123,7 +127,8 @@ impl AgentService {
         let (progress, retired) = self.news(&heartbeat);
         let repeated: Vec<_> = progress.into_iter().chain(self.rechecks(&heartbeat)).collect();
         if !repeated.is_empty() {
-            // The agent does not wait for these: it repeats them until its watch shows them.
+            // The agent does not wait for these commands. It repeats the information until its assignment stream
+            // reflects it.
             tokio::spawn(self.replica.node.propose(repeated, Instant::now() + PROGRESS_PATIENCE));
         }
         let Heartbeat { agent, session, .. } = heartbeat;
@@ -136,25 +141,26 @@ impl AgentService {
             header: Some(header),
             heartbeat_interval: Some(duration(reply.interval)),
             leader_wall_ms: reply.wall_ms,
-            // A heartbeat is answered before its deadline, so the time fits.
+            // The conversion cannot overflow, because a heartbeat completes before its deadline.
             held: began.elapsed().try_into().ok(),
         })
     }
 
-    /// Notes that an agent knows of these retirements. One that leaves says so in a single heartbeat, whose answer must therefore
-    /// wait: a leader that failed after it would have forgotten them for good.
+    /// Commits the agent's acknowledgements of retired workers. A departing agent sends them in a single heartbeat, so
+    /// the response must wait for the commit. Otherwise a leader failure could lose them permanently.
     async fn note_retired(&self, retired: Vec<Proposal>, deadline: Instant) -> Result<(), Failure> {
         if retired.is_empty() {
             return Ok(());
         }
         for answer in self.replica.node.propose(retired, deadline).await {
-            // Refused, it is settled as well.
+            // A refusal by the registry also settles the matter, so only replication errors are returned.
             answer?;
         }
         Ok(())
     }
 
-    /// Commands for what a heartbeat reports and the state does not have yet: progress, and retirements.
+    /// Returns proposals for the cleaning progress and the acknowledged retirements in `heartbeat` that the state does
+    /// not yet reflect.
     fn news(&self, heartbeat: &Heartbeat) -> (Option<Proposal>, Vec<Proposal>) {
         let (runs, retired) = self.replica.node.read(|state| {
             let runs = heartbeat.progress.iter().filter(|run| {
@@ -163,7 +169,7 @@ impl AgentService {
             });
             let retired = heartbeat.retired.iter().filter(|id| {
                 let own = state.worker(id).filter(|worker| worker.agent == heartbeat.agent);
-                // Where it is not retired yet, this replica is behind the one that has told the agent.
+                // If the worker is not retired yet, this replica is behind the one that informed the agent.
                 own.is_some_and(|worker| !matches!(worker.state, WorkerState::Retired { acknowledged: true, .. }))
             });
             (runs.cloned().collect::<Vec<_>>(), retired.cloned().collect::<Vec<_>>())
@@ -174,7 +180,7 @@ impl AgentService {
         (runs.map(Proposal::unmarked), retired.map(Proposal::unmarked).collect())
     }
 
-    /// Commands for the agent's free workers that it wants to be checked again.
+    /// Returns proposals to recheck the Available workers for which the agent has requested it.
     fn rechecks(&self, heartbeat: &Heartbeat) -> Vec<Proposal> {
         if heartbeat.recheck.is_empty() {
             return Vec::new();
@@ -204,9 +210,10 @@ impl AgentService {
     }
 }
 
-/// A valid report.
+/// A validated cleaning report.
 struct Report {
-    /// The caller. The registry checks only the session; here it must also be this agent's.
+    /// The reporting agent. The registry checks only the session, so the service must check that the session belongs to
+    /// this agent.
     agent: AgentId,
     session: SessionId,
     command: Command,
@@ -219,14 +226,14 @@ impl Report {
         Ok(Self { agent, session: SessionId(request.session), command })
     }
 
-    /// Its proposal, made directly before it is proposed.
+    /// Converts the report to a proposal. Call this immediately before proposing, because it contains a failpoint.
     fn proposal(self) -> Proposal {
         failpoint::hit("report.before_propose");
         Proposal::unmarked(self.command)
     }
 }
 
-/// The answer to a report, but for its header.
+/// Builds the response to a cleaning report, without its header.
 fn report_answer(outcome: &Outcome) -> Result<v1::ReportCleaningResponse, Failure> {
     let Outcome::CleaningCompleted { verdict, .. } = outcome else { return Err(Failure::unexpected(outcome)) };
     let accepted = matches!(verdict, Verdict::Clean | Verdict::Stopped);
@@ -234,9 +241,9 @@ fn report_answer(outcome: &Outcome) -> Result<v1::ReportCleaningResponse, Failur
     Ok(v1::ReportCleaningResponse { header: None, accepted, reason })
 }
 
-/// What an agent is told to do.
+/// The stream of assignments that is sent to an agent.
 type Assignments = BoxStream<'static, Result<v1::WatchAssignmentsResponse, Status>>;
-/// What an agent reports on one stream, and the answers.
+/// The stream of cleaning reports that an agent sends.
 type Reports = Streaming<v1::StreamReportsRequest>;
 type ReportAnswers = BoxStream<'static, Result<v1::StreamReportsResponse, Status>>;
 

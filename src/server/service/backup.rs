@@ -1,9 +1,7 @@
-//! A backup on its way to a client: a snapshot as a stream of messages.
+//! Streams a snapshot to a client as a backup. The file format is defined in `raft/state/archive.rs`.
 //!
-//! Invariants
-//! * However slowly clients read, only so many snapshots are kept for them, and so many threads ([`Transfers`]).
-//!
-//! Never here: the format of the file (`raft/state/archive.rs`).
+//! # Invariants
+//! * [`Transfers`] limits the number of snapshots and threads that backups occupy, however slowly clients read.
 
 use std::io::{self, BufWriter, ErrorKind, Write};
 use std::sync::Arc;
@@ -21,14 +19,15 @@ use crate::raft::state::archive;
 use crate::raft::state::manifest::CHUNK_BYTES;
 use crate::replica::Replica;
 
-/// Messages that wait for a client that reads slowly.
+/// The number of messages that are buffered for a slow client.
 const WAITING: usize = 4;
-/// Backups that are sent at a time. Each keeps files on the disk that the state has replaced, and a thread.
+/// The maximum number of concurrent backup transfers. Each one occupies a thread and keeps obsolete state files on
+/// disk.
 const TRANSFERS_MAX: usize = 4;
 
 type Message = Result<v1::SaveBackupResponse, Status>;
 
-/// The backups that a replica sends.
+/// Limits the number of backups that a replica sends concurrently.
 pub(super) struct Transfers(Arc<Semaphore>);
 
 impl Transfers {
@@ -36,17 +35,18 @@ impl Transfers {
         Self(Arc::new(Semaphore::new(TRANSFERS_MAX)))
     }
 
-    /// Counts one more until the permit is dropped.
+    /// Reserves a transfer slot until the permit is dropped. Fails if all slots are in use.
     fn begin(&self) -> Result<OwnedSemaphorePermit, Failure> {
         let too_many = format!("this replica sends {TRANSFERS_MAX} backups already");
         Arc::clone(&self.0).try_acquire_owned().map_err(|_| Failure::new(reasons::TOO_MANY_BACKUPS, too_many))
     }
 }
 
-/// Begins a backup that has every write acknowledged before the call.
+/// Starts streaming a backup that contains every write acknowledged before the call.
 ///
 /// # Errors
-/// DISK_LOW, since a snapshot needs room; TOO_MANY_BACKUPS, NO_LEADER, LOG_BEHIND; ROLE_MISSING and the like.
+/// Fails with `DISK_LOW` if there is no space for a snapshot, with `TOO_MANY_BACKUPS`, `NO_LEADER` or `LOG_BEHIND`, or
+/// with an access error such as `ROLE_MISSING`.
 pub(super) async fn save(
     replica: Arc<Replica>,
     transfers: &Transfers,
@@ -55,7 +55,7 @@ pub(super) async fn save(
     replica.check_disk()?;
     let transfer = transfers.begin()?;
     replica.node.read_index(deadline).await?;
-    // Only now this replica knows of every account that was removed before the call.
+    // Check access after catching up, when this replica knows of every account that was removed before the call.
     access::check(&replica.node, About::None)?;
     let (sender, messages) = mpsc::channel(WAITING);
     tokio::spawn(send(replica.clone(), sender, transfer));
@@ -64,7 +64,7 @@ pub(super) async fn save(
             message = messages.recv() => message?,
             () = replica.closing.cancelled() => Err(replica.status(ReadError::Stopping.into())),
         };
-        // The account may have ended since the backup began.
+        // The account may have been removed or may have expired since the backup started.
         let judged = access::check(&replica.node, About::None).map_err(|failure| replica.status(failure));
         Some((judged.and(message), (messages, replica)))
     });
@@ -79,7 +79,7 @@ async fn send(replica: Arc<Replica>, messages: mpsc::Sender<Message>, _transfer:
     {
         tracing::warn!(%error, "cannot send a backup");
         let failure = Failure::new(reasons::INTERNAL, format!("the replica could not make the backup: {error}"));
-        // The client may have gone.
+        // The client may have disconnected.
         let _ = messages.send(Err(replica.status(failure))).await;
     }
 }
@@ -91,9 +91,9 @@ async fn write(replica: &Replica, messages: MessageWriter) -> io::Result<()> {
     written.await.map_err(io::Error::other)?
 }
 
-/// Makes messages of what is written. It blocks while the client does not follow.
+/// A writer that sends its bytes to the client as backup messages. It blocks while the client is not keeping up.
 struct MessageWriter {
-    /// For the first message.
+    /// The response header, which is sent only with the first message.
     header: Option<v1::ResponseHeader>,
     messages: mpsc::Sender<Message>,
 }

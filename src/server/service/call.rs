@@ -1,9 +1,7 @@
-//! Methods that are one call of a function.
-//!
-//! Never here: what the function does.
+//! Provides the `call!` macro for gRPC methods that simply delegate to one function.
 
-/// A method of a service that answers within the usual time. Its work is `|service, request, deadline|`, a call of a function that
-/// may fail.
+/// Defines a unary gRPC method with the default deadline. The body is written as `|service, request, deadline| future`,
+/// where the future resolves to the response or a `Failure`.
 macro_rules! call {
     ($service:ty, $method:ident, $request:ty, $response:ty, |$this:ident, $message:ident, $deadline:ident| $answer:expr) => {
         $crate::method::method!($service, $method, $request, $response, |$this, request| {

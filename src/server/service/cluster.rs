@@ -1,4 +1,4 @@
-//! ClusterService.
+//! Implements the gRPC `ClusterService`: status, leadership transfer, membership, upgrades and backups.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,14 +22,14 @@ use crate::method::method;
 use crate::raft::TransferError;
 use crate::replica::Replica;
 
-/// The replicas and their leader.
+/// The gRPC service for inspecting and administering the cluster's replicas.
 pub struct ClusterService {
     replica: Arc<Replica>,
     backups: backup::Transfers,
 }
 
 impl ClusterService {
-    /// The service of a replica.
+    /// Creates the service for `replica`.
     pub fn new(replica: Arc<Replica>) -> Self {
         Self { replica, backups: backup::Transfers::new() }
     }
@@ -40,7 +40,7 @@ impl ClusterService {
         let facts = self.replica.health.facts(&members);
         let leadership = node.leadership().borrow().clone();
         let matched = |id: ReplicaId, status: Option<&peer::StatusResponse>| {
-            // A follower has at least what it has applied; the leader has all of its own log.
+            // A follower's log matches at least up to its applied index. The leader matches its entire log.
             status.map_or(0, |status| if id == node.replica_id() { status.last_log } else { status.applied })
         };
         let replicas = members.into_iter().map(|(id, member, status)| {
@@ -59,7 +59,7 @@ impl ClusterService {
                 matched: if leadership.leads { matched(id, status.as_ref()) } else { 0 },
                 last_contact: contact.map(|age| remuda_wire::convert::duration(remuda_registry::Millis(age))),
                 digest: digest.map(|digest| Digest(digest).to_string()).unwrap_or_default(),
-                // Release 0.1.0 leaves it out.
+                // Release 0.1.0 does not send this field.
                 feature_level_max: status.as_ref().map_or(0, |s| s.feature_level_max.max(FEATURE_LEVEL_FIRST)),
                 version: status.map(|status| status.version).unwrap_or_default(),
                 admin_endpoint: host.admin_endpoint,
@@ -84,7 +84,8 @@ impl ClusterService {
     }
 }
 
-/// None from a release that does not say it.
+/// Converts a replica's CPU time to its protobuf form. Returns `None` for zero, which means that its release does not
+/// report CPU time.
 fn processor_time(micros: u64) -> Option<prost_types::Duration> {
     Duration::from_micros(micros).try_into().ok().filter(|_| micros > 0)
 }
@@ -107,7 +108,7 @@ fn waiting_out(peer_endpoint: String) -> v1::WaitingReplica {
     v1::WaitingReplica { peer_endpoint }
 }
 
-/// A backup, part by part.
+/// The stream of chunks that make up a backup.
 type Backup = BoxStream<'static, Result<v1::SaveBackupResponse, Status>>;
 
 impl v1::cluster_service_server::ClusterService for ClusterService {

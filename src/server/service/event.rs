@@ -1,4 +1,4 @@
-//! EventService.
+//! Implements the gRPC `EventService`, which lists past events and streams new ones.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,25 +20,25 @@ use crate::watch::events::{EventStream, WatchOptions};
 use crate::watch::past::{self, PastQuery};
 use crate::watch::resume::{self, ResumeError};
 
-/// Bounds of watches.
+/// The default and allowed range of a watch's progress interval.
 mod limits {
     use remuda_registry::Millis;
 
-    /// A bookmark after this long, unless the watcher says otherwise.
+    /// The default interval between progress bookmarks on a watch.
     pub(super) const PROGRESS: Millis = Millis::secs(10);
-    /// More often would be traffic for nothing.
+    /// The shortest allowed progress interval. A shorter one would only waste traffic.
     pub(super) const PROGRESS_MIN: Millis = Millis(100);
-    /// Less often would hide a dead stream.
+    /// The longest allowed progress interval. A longer one would hide a dead stream.
     pub(super) const PROGRESS_MAX: Millis = Millis::hours(1);
 }
 
-/// The stream of events.
+/// The gRPC service for listing and watching events.
 pub struct EventService {
     replica: Arc<Replica>,
 }
 
 impl EventService {
-    /// The service of a replica.
+    /// Creates the service for `replica`.
     pub fn new(replica: Arc<Replica>) -> Self {
         Self { replica }
     }
@@ -88,13 +88,13 @@ impl EventService {
             }
             None => Revision(0),
         };
-        // Only a replica that has applied the revision before can say that no event in between is missing.
+        // The replica must have applied the revision before the start, or it cannot guarantee that no event is missed.
         let begin = Revision(request.start_revision.saturating_sub(1));
         self.replica.node.wait_applied(Revision(request.min_revision).max(floor).max(begin), deadline).await?;
         let now = if token || request.start_revision > 0 {
             self.replica.node.applied().borrow().revision
         } else {
-            // Without a start the watch begins after everything that was acknowledged before the call.
+            // Without a start position, the watch begins after every write that was acknowledged before the call.
             self.replica.node.read_index(deadline).await?
         };
         access::check(&self.replica.node, (&parent).into())?;
@@ -110,7 +110,7 @@ impl EventService {
     }
 }
 
-/// What a watcher gets.
+/// The stream of events that is sent to a watcher.
 type Events = BoxStream<'static, Result<v1::WatchEventsResponse, Status>>;
 
 impl v1::event_service_server::EventService for EventService {

@@ -1,9 +1,7 @@
-//! Which states a worker went through.
+//! Reads the history of a worker's states.
 //!
-//! A search through all events of an hour would take a second on a busy cluster. The worker's returns name the entries in which
-//! they began, so that only those are read.
-//!
-//! Never here: what follows from them, see `wire::convert::history`.
+//! Scanning an hour of events would take a second on a busy cluster. Each of the worker's returns records the entry in
+//! which it began, so only those entries are read. `wire::convert::history` builds the timeline from them.
 
 use std::time::Instant;
 
@@ -22,13 +20,13 @@ use crate::failure::Failure;
 use crate::raft::Rows;
 use crate::replica::Replica;
 
-/// Returns that are looked at: hours of a worker that is in use all the time.
+/// The maximum number of recent returns to read, which covers hours of a constantly busy worker.
 const RETURNS: usize = 100;
 
-/// The history of a worker.
+/// Returns the recent state history of a worker.
 ///
 /// # Errors
-/// WORKER_NOT_FOUND and what reads can fail for.
+/// Fails with `WORKER_NOT_FOUND`, or with any error of a read.
 pub(super) async fn get(
     replica: &Replica,
     request: &v1::GetWorkerHistoryRequest,
@@ -39,7 +37,7 @@ pub(super) async fn get(
     read_in(&mut found, request.read.as_ref());
     let id = found.finish(worker)?;
     let point = replica.prepare_read(About::Worker(&id), request.read.as_ref(), deadline).await?;
-    // The rows come first: the worker may be further on than its returns, never behind them.
+    // Read the rows first, so that the worker's state is never older than its returns.
     let rows = replica.node.rows().await?;
     let found = replica.node.read(|state| {
         let worker = state.worker(&id)?;
@@ -58,7 +56,8 @@ pub(super) async fn get(
     Ok(v1::GetWorkerHistoryResponse { header: Some(replica.read_header(point, shown)?), parts })
 }
 
-/// The state before a return and how long it lasted, if the event is kept that says so.
+/// Returns the state that the worker was in before a return, and how long it lasted. Returns `None` if that event is no
+/// longer stored.
 async fn before(rows: &Rows, row: &ReturnRow) -> Result<Option<(StateKind, Millis)>, Failure> {
     let value = rows.get(row::events_key(row.began.revision)).await.map_err(Failure::unreadable)?;
     let events = value.map(|value| row::decode_events(&value)).transpose().map_err(Failure::unreadable)?;

@@ -1,6 +1,4 @@
-//! Reports on a stream: those of a message are proposed together.
-//!
-//! Never here: what a report means, or how it is answered.
+//! Handles cleaning reports that arrive on a stream. The reports in one message are proposed together.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -18,13 +16,13 @@ use crate::service::brief_header;
 use crate::service::stream::StreamCalls;
 use crate::watch::assignments::check_session;
 
-/// The reports of one stream.
+/// The handler for one stream of cleaning reports.
 pub(super) struct ReportCalls {
     replica: Arc<Replica>,
 }
 
 impl ReportCalls {
-    /// No reports.
+    /// Creates the handler for a new stream.
     pub(super) fn new(replica: Arc<Replica>) -> Self {
         Self { replica }
     }
@@ -62,7 +60,8 @@ impl StreamCalls for ReportCalls {
             if live {
                 known.push((tag, report));
             } else {
-                // This replica may be behind and not know the session yet. It asks the leader, which takes longer.
+                // This replica may be behind and not know the session yet. Use the slower path, which checks with the
+                // leader.
                 started.push(report_alone(Arc::clone(&self.replica), tag, request, deadline).boxed());
             }
         }
