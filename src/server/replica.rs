@@ -245,7 +245,7 @@ impl Replica {
         let mut answers = answers.into_iter().chain(std::iter::repeat_with(unanswered));
         let result = |(kind, judged): (RequestKind, Result<(), Failure>)| {
             judged?;
-            self.write_result(kind, answers.next().expect("they have no end"), deadline)
+            self.write_result(kind, answers.next().expect("the iterator is infinite"), deadline)
         };
         kinds.into_iter().zip(judged).map(result).collect()
     }

@@ -227,7 +227,7 @@ pub async fn serve_socket(socket: UnixListener, routes: Routes, replica: Arc<Rep
         let (uid, stream) = match user {
             Ok((uid, stream)) if uid == 0 || uid == own => (uid, stream),
             Ok((uid, _)) => {
-                tracing::warn!(target: "remuda::access", uid, "refused a user of this machine at the local socket");
+                tracing::warn!(target: "remuda::access", uid, "rejected an unauthorized user on the local socket");
                 continue;
             }
             Err(error) => {
@@ -287,7 +287,7 @@ impl ConnectionLimit {
             let mut warned_at = self.warned_at.lock();
             if warned_at.is_none_or(|at| at.elapsed() >= limits::WARN_EVERY) {
                 *warned_at = Some(Instant::now());
-                tracing::warn!("no room for another connection: new clients wait until others leave");
+                tracing::warn!("connection limit reached: new clients must wait until others disconnect");
             }
         }
         // The semaphore is never closed.

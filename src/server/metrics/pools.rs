@@ -174,7 +174,7 @@ impl Pools {
             self.acquires.clone(),
         );
         let (help, seconds) =
-            (per_replica_help("Time from an acquire call to its answer, waiting included"), self.acquire_seconds.clone());
+            (per_replica_help("Duration of acquire calls, including the time spent waiting for a worker"), self.acquire_seconds.clone());
         registry.register_with_unit("acquire_wait", help, Unit::Seconds, seconds);
         registry.register("leases", cluster_wide_help("Leases granted"), self.leases.clone());
         let reused = cluster_wide_help("Leases granted on a worker that had been leased before");

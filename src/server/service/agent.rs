@@ -82,7 +82,7 @@ impl AgentService {
         let refused = |row: WorkerPresence| v1::SessionWorkerResult {
             name: name::worker_name(&row.worker),
             refused: reasons::ROLE_MISSING.name.to_owned(),
-            detail: format!("pool {} is not among those of this agent's account", row.worker.pool),
+            detail: format!("this agent's account has no access to pool {}", row.worker.pool),
         };
         others.into_iter().map(refused).collect()
     }

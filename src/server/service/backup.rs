@@ -37,7 +37,7 @@ impl Transfers {
 
     /// Reserves a transfer slot until the permit is dropped. Fails if all slots are in use.
     fn begin(&self) -> Result<OwnedSemaphorePermit, Failure> {
-        let too_many = format!("this replica sends {TRANSFERS_MAX} backups already");
+        let too_many = format!("this replica is already sending {TRANSFERS_MAX} backups");
         Arc::clone(&self.0).try_acquire_owned().map_err(|_| Failure::new(reasons::TOO_MANY_BACKUPS, too_many))
     }
 }
