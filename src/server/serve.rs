@@ -188,7 +188,7 @@ pub async fn serve(listener: TcpListener, routes: Routes, replica: Arc<Replica>)
         tasks.execute(async move {
             let _permit = permit;
             let taken = tokio::select! {
-                taken = take(replica.node.transport().clients.clone(), stream) => taken,
+                taken = handshake(replica.node.transport().clients.clone(), stream) => taken,
                 () = replica.closing.cancelled() => None,
                 () = party.turned_out() => None,
             };
@@ -297,7 +297,7 @@ impl ConnectionLimit {
 
 /// Waits for a new connection's first byte and performs the handshake that the port requires. Returns `None` if the
 /// connection stays silent or is rejected.
-async fn take(door: Door, stream: TcpStream) -> Option<Connection> {
+async fn handshake(door: Door, stream: TcpStream) -> Option<Connection> {
     let sends = tokio::time::timeout(limits::FIRST_BYTE, stream.peek(&mut [0])).await;
     if !matches!(sends, Ok(Ok(1..))) {
         return None;

@@ -49,7 +49,7 @@ pub(super) async fn get(
     for (_, key) in returns::newest(&rows, &Parent::Worker(id), u64::MAX, RETURNS).await?.into_iter().rev() {
         let Some(value) = rows.get(key).await.map_err(Failure::unreadable)? else { continue };
         let row = row::decode_return(&value).map_err(Failure::unreadable)?;
-        let before = before(&rows, &row).await?;
+        let before = state_before(&rows, &row).await?;
         past.push(PastReturn { row, before });
     }
     let parts = history_out(&present, &past);
@@ -58,7 +58,7 @@ pub(super) async fn get(
 
 /// Returns the state that the worker was in before a return, and how long it lasted. Returns `None` if that event is no
 /// longer stored.
-async fn before(rows: &Rows, row: &ReturnRow) -> Result<Option<(StateKind, Millis)>, Failure> {
+async fn state_before(rows: &Rows, row: &ReturnRow) -> Result<Option<(StateKind, Millis)>, Failure> {
     let value = rows.get(row::events_key(row.began.revision)).await.map_err(Failure::unreadable)?;
     let events = value.map(|value| row::decode_events(&value)).transpose().map_err(Failure::unreadable)?;
     let found = events.unwrap_or_default().into_iter().find_map(|event| match event.fact {

@@ -9,7 +9,7 @@ use remuda_wire::convert::Violations;
 use remuda_wire::v1;
 use remuda_wire::v1::report_answer::Answer;
 
-use super::{AgentService, Report, report_answer};
+use super::{AgentService, Report, report_response};
 use crate::failure::Failure;
 use crate::replica::{Replica, WriteResult};
 use crate::service::brief_header;
@@ -86,7 +86,7 @@ async fn report_together(
     let results = replica.propose_all(proposals, deadline).await;
     let answer = |result: Result<WriteResult, Failure>| {
         let WriteResult { revision, outcome } = result?;
-        Ok(v1::ReportCleaningResponse { header: brief_header(revision), ..report_answer(&outcome)? })
+        Ok(v1::ReportCleaningResponse { header: brief_header(revision), ..report_response(&outcome)? })
     };
     let proposed = tags.into_iter().zip(results).map(|(tag, result)| tagged(&replica, tag, answer(result)));
     let mut answers: Vec<_> = proposed.collect();
