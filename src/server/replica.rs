@@ -75,7 +75,7 @@ struct RequestKind {
 pub struct ReadPoint {
     stale: bool,
     /// The minimum revision of the data that the read sees.
-    least: Revision,
+    min_revision_seen: Revision,
 }
 
 impl Replica {
@@ -99,8 +99,8 @@ impl Replica {
     ///
     /// # Errors
     /// Returns the gRPC status of the failure if the handler failed.
-    pub fn respond<T>(&self, answer: Result<T, Failure>) -> Result<Response<T>, Status> {
-        answer.map(Response::new).map_err(|failure| self.status(failure))
+    pub fn respond<T>(&self, result: Result<T, Failure>) -> Result<Response<T>, Status> {
+        result.map(Response::new).map_err(|failure| self.status(failure))
     }
 
     /// Converts a failure to a gRPC status that carries this replica's current response header.
@@ -170,7 +170,7 @@ impl Replica {
         }
         self.node.wait_applied(Revision(options.min_revision), deadline).await?;
         access::check(&self.node, about)?;
-        Ok(ReadPoint { stale, least: self.node.applied().borrow().revision })
+        Ok(ReadPoint { stale, min_revision_seen: self.node.applied().borrow().revision })
     }
 
     /// Builds the response header for a read that saw the state at revision `shown`.
@@ -183,7 +183,7 @@ impl Replica {
     /// state that authorized the read.
     pub fn read_header(&self, point: ReadPoint, shown: Revision) -> Result<v1::ResponseHeader, Failure> {
         access::check(&self.node, About::None)?;
-        Ok(self.header(shown.max(point.least), point.stale))
+        Ok(self.header(shown.max(point.min_revision_seen), point.stale))
     }
 
     /// Returns the page that `token` refers to, or the first page of a new list if there is no token.
@@ -237,17 +237,17 @@ impl Replica {
         };
         let caller = access::caller();
         let kinds: Vec<RequestKind> = requests.iter().map(RequestKind::of).collect();
-        let (admitted, judged) = caller.admit_all(&self.node, requests);
+        let (admitted, authorized) = caller.admit_all(&self.node, requests);
         let proposer = caller.account().cloned();
         let answers =
             if admitted.is_empty() { Vec::new() } else { self.node.propose_for(proposer, admitted, deadline).await };
         let unanswered = || Err(ProposeError::Unknown { reason: "no answer".to_owned() });
         let mut answers = answers.into_iter().chain(std::iter::repeat_with(unanswered));
-        let result = |(kind, judged): (RequestKind, Result<(), Failure>)| {
-            judged?;
+        let result = |(kind, authorized): (RequestKind, Result<(), Failure>)| {
+            authorized?;
             self.write_result(kind, answers.next().expect("the iterator is infinite"), deadline)
         };
-        kinds.into_iter().zip(judged).map(result).collect()
+        kinds.into_iter().zip(authorized).map(result).collect()
     }
 
     fn write_result(&self, kind: RequestKind, answer: Proposed, deadline: Instant) -> Result<WriteResult, Failure> {
@@ -259,7 +259,7 @@ impl Replica {
                 self.metrics.count_refusal(kind.command, &refusal);
                 // The header has the revision of the original response, while `decided_revision` is that of this log
                 // entry.
-                Err(refused(refusal, kind, revision, first).with("decided_revision", revision.0))
+                Err(refusal_to_failure(refusal, kind, revision, first).with("decided_revision", revision.0))
             }
             Err(error) => {
                 self.metrics.count_failed_proposal(&error);
@@ -285,7 +285,7 @@ impl RequestKind {
 ///
 /// Like a repeated success, a repeated refusal reports the original revision. The exception is an acquire whose lease
 /// has since ended, which reports `revision` and gives the original only in `first_revision`.
-fn refused(refusal: Refusal, kind: RequestKind, revision: Revision, first: Option<Revision>) -> Failure {
+fn refusal_to_failure(refusal: Refusal, kind: RequestKind, revision: Revision, first: Option<Revision>) -> Failure {
     let lease_over = kind.is_acquire && matches!(refusal, Refusal::LeaseEnded { .. });
     // An earlier attempt may have taken effect, or may still do so. This refusal says nothing about that attempt.
     let unknown = kind.is_retry && refusal.is_unrecorded();

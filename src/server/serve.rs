@@ -53,28 +53,28 @@ mod limits {
 
     /// The maximum number of open connections, if the open file limit allows that many. Further connections wait in the
     /// listen queue.
-    pub(super) const CONNECTIONS: usize = 16_384;
+    pub(super) const CONNECTIONS_MAX: usize = 16_384;
     /// The maximum number of concurrent calls on one connection.
-    pub(super) const STREAMS: u32 = 1_024;
+    pub(super) const STREAMS_MAX: u32 = 1_024;
     /// The number of open calls on a connection at which its writes are coalesced. With fewer calls, another response
     /// is unlikely to be ready soon enough to be worth waiting for.
-    pub(super) const CROWD: usize = 8;
+    pub(super) const COALESCE_MIN_CALLS: usize = 8;
     /// The interval between keepalive pings on an idle connection.
-    pub(super) const PING_EVERY: Duration = Duration::from_secs(30);
+    pub(super) const PING_INTERVAL: Duration = Duration::from_secs(30);
     /// The time after which a connection is dropped if it has not responded to a ping.
     pub(super) const PING_TIMEOUT: Duration = Duration::from_secs(10);
     /// The time that connections get to finish at shutdown. Waiting calls have ended by then, and the log needs the
     /// rest of the 15 s shutdown deadline. A connection that never made a call would not close by itself.
-    pub(super) const FINISH: Duration = Duration::from_secs(4);
+    pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(4);
     /// The delay after `accept` fails, for example because too many files are open.
-    pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+    pub(super) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
     /// The timeout for the first byte of a connection. gRPC clients send it immediately, but a port check may never
     /// send one.
-    pub(super) const FIRST_BYTE: Duration = Duration::from_secs(10);
+    pub(super) const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
     /// The minimum interval between warnings that the connection limit has been reached.
-    pub(super) const WARN_EVERY: Duration = Duration::from_secs(60);
+    pub(super) const WARNING_INTERVAL: Duration = Duration::from_secs(60);
     /// The interval at which the gRPC health status is updated from the readiness checks.
-    pub(super) const HEALTH_EVERY: Duration = Duration::from_millis(500);
+    pub(super) const HEALTH_UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 }
 
 /// The file name of the local admin socket in the replica's data directory.
@@ -97,7 +97,7 @@ const SERVICES: [&str; 10] = [
 /// Keeps the gRPC health status in sync with the replica's readiness until the replica closes.
 pub async fn report_health(reporter: HealthReporter, replica: Arc<Replica>) {
     reporter.set_service_status("remuda-liveness", ServingStatus::Serving).await;
-    let (mut reported, mut ticks) = (None, ticks::every(limits::HEALTH_EVERY));
+    let (mut reported, mut ticks) = (None, ticks::every(limits::HEALTH_UPDATE_INTERVAL));
     while !replica.closing.is_cancelled() {
         let serving = is_ready(&replica.health.readiness());
         if reported != Some(serving) {
@@ -151,9 +151,9 @@ fn http(tasks: &JointTasks) -> Builder<JointTasks> {
     builder
         .http2()
         .timer(TokioTimer::new())
-        .keep_alive_interval(limits::PING_EVERY)
+        .keep_alive_interval(limits::PING_INTERVAL)
         .keep_alive_timeout(limits::PING_TIMEOUT)
-        .max_concurrent_streams(limits::STREAMS)
+        .max_concurrent_streams(limits::STREAMS_MAX)
         .max_pending_accept_reset_streams(CANCELLED_CALLS);
     builder
 }
@@ -161,7 +161,7 @@ fn http(tasks: &JointTasks) -> Builder<JointTasks> {
 /// Accepts connections until the replica closes, then waits a short time for them to finish.
 pub async fn serve(listener: TcpListener, routes: Routes, replica: Arc<Replica>) {
     let graceful = GracefulShutdown::new();
-    let limit = ConnectionLimit::new(descriptors::connections(limits::CONNECTIONS));
+    let limit = ConnectionLimit::new(descriptors::connections(limits::CONNECTIONS_MAX));
     let newcomers = Arc::<Newcomers>::default();
     loop {
         let accepted = async {
@@ -173,7 +173,7 @@ pub async fn serve(listener: TcpListener, routes: Routes, replica: Arc<Replica>)
                 (permit, Ok((stream, address))) => (permit, stream, address),
                 (_, Err(error)) => {
                     tracing::warn!(%error, "cannot accept a connection");
-                    tokio::time::sleep(limits::ACCEPT_PAUSE).await;
+                    tokio::time::sleep(limits::ACCEPT_RETRY_DELAY).await;
                     continue;
                 }
             },
@@ -187,15 +187,15 @@ pub async fn serve(listener: TcpListener, routes: Routes, replica: Arc<Replica>)
         let builder = http(&tasks);
         tasks.execute(async move {
             let _permit = permit;
-            let taken = tokio::select! {
-                taken = handshake(replica.node.transport().clients.clone(), stream) => taken,
+            let established = tokio::select! {
+                established = handshake(replica.node.transport().clients.clone(), stream) => established,
                 () = replica.closing.cancelled() => None,
                 () = party.turned_out() => None,
             };
-            let Some(connection) = taken else { return };
+            let Some(connection) = established else { return };
             let caller = party.clone();
             let connection =
-                TokioIo::new(CoalescedWrites::new(connection, move || caller.open_calls() >= limits::CROWD));
+                TokioIo::new(CoalescedWrites::new(connection, move || caller.open_calls() >= limits::COALESCE_MIN_CALLS));
             let served = builder.serve_connection(connection, service).into_owned();
             let ended = tokio::select! {
                 ended = watcher.watch(served) => ended,
@@ -207,7 +207,7 @@ pub async fn serve(listener: TcpListener, routes: Routes, replica: Arc<Replica>)
         });
     }
     drop(listener);
-    if tokio::time::timeout(limits::FINISH, graceful.shutdown()).await.is_err() {
+    if tokio::time::timeout(limits::DRAIN_TIMEOUT, graceful.shutdown()).await.is_err() {
         tracing::info!("dropping connections that did not finish in time");
     }
 }
@@ -217,7 +217,7 @@ pub async fn serve(listener: TcpListener, routes: Routes, replica: Arc<Replica>)
 /// Only root and the replica's own user may connect. They get full access, since they can read the replica's data
 /// anyway. This is how operators create the first account, or a new one after losing all tokens.
 pub async fn serve_socket(socket: UnixListener, routes: Routes, replica: Arc<Replica>) {
-    let own = rustix::process::geteuid().as_raw();
+    let own_uid = rustix::process::geteuid().as_raw();
     loop {
         let accepted = tokio::select! {
             accepted = socket.accept() => accepted,
@@ -225,14 +225,14 @@ pub async fn serve_socket(socket: UnixListener, routes: Routes, replica: Arc<Rep
         };
         let user = accepted.and_then(|(stream, _)| Ok((stream.peer_cred()?.uid(), stream)));
         let (uid, stream) = match user {
-            Ok((uid, stream)) if uid == 0 || uid == own => (uid, stream),
+            Ok((uid, stream)) if uid == 0 || uid == own_uid => (uid, stream),
             Ok((uid, _)) => {
                 tracing::warn!(target: "remuda::access", uid, "rejected an unauthorized user on the local socket");
                 continue;
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a connection at the local socket");
-                tokio::time::sleep(limits::ACCEPT_PAUSE).await;
+                tokio::time::sleep(limits::ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
@@ -258,8 +258,8 @@ pub async fn serve_socket(socket: UnixListener, routes: Routes, replica: Arc<Rep
 /// # Errors
 /// Returns any file system error.
 pub fn bind_socket(data_dir: &Path) -> io::Result<UnixListener> {
-    let folder = File::open(data_dir)?;
-    let path = PathBuf::from(format!("/proc/self/fd/{}/{SOCKET}", folder.as_raw_fd()));
+    let directory = File::open(data_dir)?;
+    let path = PathBuf::from(format!("/proc/self/fd/{}/{SOCKET}", directory.as_raw_fd()));
     // Remove a stale socket that a killed process may have left behind.
     match std::fs::remove_file(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -285,7 +285,7 @@ impl ConnectionLimit {
     async fn acquire(&self) -> Option<OwnedSemaphorePermit> {
         if self.permits.available_permits() == 0 {
             let mut warned_at = self.warned_at.lock();
-            if warned_at.is_none_or(|at| at.elapsed() >= limits::WARN_EVERY) {
+            if warned_at.is_none_or(|at| at.elapsed() >= limits::WARNING_INTERVAL) {
                 *warned_at = Some(Instant::now());
                 tracing::warn!("connection limit reached: new clients must wait until others disconnect");
             }
@@ -298,7 +298,7 @@ impl ConnectionLimit {
 /// Waits for a new connection's first byte and performs the handshake that the port requires. Returns `None` if the
 /// connection stays silent or is rejected.
 async fn handshake(door: Door, stream: TcpStream) -> Option<Connection> {
-    let sends = tokio::time::timeout(limits::FIRST_BYTE, stream.peek(&mut [0])).await;
+    let sends = tokio::time::timeout(limits::FIRST_BYTE_TIMEOUT, stream.peek(&mut [0])).await;
     if !matches!(sends, Ok(Ok(1..))) {
         return None;
     }
@@ -314,7 +314,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn cancelled_calls_end_no_others() {
+    async fn cancelled_calls_do_not_close_the_connection() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap();
         tokio::spawn(async move {

@@ -23,7 +23,7 @@ use crate::raft::wall_ms;
 use crate::replica::Replica;
 
 /// The number of rows read from storage at a time.
-const CHUNK: usize = 500;
+const ROWS_PER_SCAN: usize = 500;
 
 /// The gRPC service that creates, lists and removes accounts.
 pub struct AccessService {
@@ -36,7 +36,7 @@ impl AccessService {
         Self { replica }
     }
 
-    fn present(&self) -> v1::WhoAmIResponse {
+    fn describe_caller(&self) -> v1::WhoAmIResponse {
         let (caller, node) = (access::caller(), &self.replica.node);
         let (account, revision) = node.read(|state| {
             let shown = |id: &AccountId, account: &Account| {
@@ -64,7 +64,7 @@ impl AccessService {
     }
 
     /// Proposes a command that creates or removes an account, and returns its revision.
-    async fn change(&self, command: Command, deadline: Instant) -> Result<Revision, Failure> {
+    async fn propose_account_change(&self, command: Command, deadline: Instant) -> Result<Revision, Failure> {
         self.replica.check_level(&command)?;
         let done = self.replica.propose(Proposal::unmarked(command), deadline).await?;
         match done.outcome {
@@ -78,7 +78,7 @@ impl AccessService {
             "" => Command::CreateAccount(Box::new(new)),
             team => Command::CreateTeamAccount { account: Box::new(new), team: team.into() },
         };
-        let revision = self.change(command, deadline).await?;
+        let revision = self.propose_account_change(command, deadline).await?;
         Ok(self.replica.header(revision, false))
     }
 
@@ -102,12 +102,12 @@ impl AccessService {
         request: v1::ListAccountsRequest,
         deadline: Instant,
     ) -> Result<v1::ListAccountsResponse, Failure> {
-        let mut found = Violations::default();
-        let size = found.page_size("page_size", request.page_size);
+        let mut violations = Violations::default();
+        let size = violations.page_size("page_size", request.page_size);
         let query = query_hash(&["accounts"]);
-        let token = self.replica.pages.token_in(&mut found, &request.page_token, query);
-        read_in(&mut found, request.read.as_ref());
-        let size = found.finish(Some(size))?;
+        let token = self.replica.pages.token_in(&mut violations, &request.page_token, query);
+        read_in(&mut violations, request.read.as_ref());
+        let size = violations.finish(Some(size))?;
         let page = self.replica.page(About::None, token, query, request.read.as_ref(), deadline).await?;
         let now = self.replica.node.read(|state| self.replica.node.log_time(state));
         let message = |key: &[u8], value: &[u8]| {
@@ -116,28 +116,28 @@ impl AccessService {
             let team = self.replica.node.read(|state| state.team(&id).to_owned());
             Ok((!account.is_removed()).then(|| account_out(&id, (&account, &team), now, wall_ms())))
         };
-        let (accounts, last) = page.collect(Table::Account, None, size, CHUNK, message).await?;
+        let (accounts, last) = page.collect(Table::Account, None, size, ROWS_PER_SCAN, message).await?;
         let header = Some(self.replica.page_header(&page, request.read.as_ref()));
         Ok(v1::ListAccountsResponse { header, accounts, next_page_token: self.replica.pages.next_token(&page, last) })
     }
 
     async fn remove(&self, request: &v1::RemoveAccountRequest, deadline: Instant) -> Result<Revision, Failure> {
-        let mut found = Violations::default();
-        let account = found.take("name", name::account(&request.name));
-        let account = found.finish(account)?;
+        let mut violations = Violations::default();
+        let account = violations.take("name", name::account(&request.name));
+        let account = violations.finish(account)?;
         // Only an admin of all pools can remove accounts, so forbidding self-removal ensures that one such admin
         // remains.
         if access::caller().account().is_some_and(|own| own.account == account) {
             let message = format!("account {account} cannot remove itself");
             return Err(Failure::new(reasons::OWN_ACCOUNT, message).with("account", account));
         }
-        self.change(Command::RemoveAccount { account }, deadline).await
+        self.propose_account_change(Command::RemoveAccount { account }, deadline).await
     }
 }
 
 impl v1::access_service_server::AccessService for AccessService {
     method!(AccessService, who_am_i, v1::WhoAmIRequest, v1::WhoAmIResponse, |service, _request| {
-        Ok(Response::new(service.present()))
+        Ok(Response::new(service.describe_caller()))
     });
     method!(AccessService, create_account, v1::CreateAccountRequest, v1::CreateAccountResponse, |service, request| {
         let deadline = Deadline::of(&request, Duration::ZERO);

@@ -30,7 +30,7 @@ use reports::ReportCalls;
 
 /// The timeout for committing the progress that a heartbeat reports. If it expires, the next heartbeat reports the
 /// progress again.
-const PROGRESS_PATIENCE: Duration = Duration::from_secs(5);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The gRPC service that agents call.
 pub struct AgentService {
@@ -49,7 +49,7 @@ impl AgentService {
         deadline: Instant,
     ) -> Result<v1::OpenSessionResponse, Failure> {
         let mut open = open_session_in(&request)?;
-        let others = self.take_others(&mut open);
+        let others = self.remove_unauthorized_workers(&mut open);
         // Allow a session without new workers even if disk space is low. It does not grow the state, and returns cannot
         // proceed without it.
         let known = self.replica.node.read(|state| open.workers.iter().all(|row| state.worker(&row.worker).is_some()));
@@ -72,7 +72,7 @@ impl AgentService {
 
     /// Removes workers from `open` whose pools the agent's account does not cover, and returns a refusal for each. This
     /// keeps one misconfigured worker from blocking the rest.
-    fn take_others(&self, open: &mut OpenSession) -> Vec<v1::SessionWorkerResult> {
+    fn remove_unauthorized_workers(&self, open: &mut OpenSession) -> Vec<v1::SessionWorkerResult> {
         let (caller, workers) = (access::caller(), std::mem::take(&mut open.workers).into_iter());
         let (own, others): (Vec<_>, Vec<_>) = self
             .replica
@@ -92,10 +92,10 @@ impl AgentService {
         request: v1::WatchAssignmentsRequest,
         deadline: Instant,
     ) -> Result<AssignmentStream, Failure> {
-        let mut found = Violations::default();
-        let agent = found.take("agent_id", agent_in(&request.agent_id));
-        found.require(request.session > 0, "session", "must be set");
-        let agent = found.finish(agent)?;
+        let mut violations = Violations::default();
+        let agent = violations.take("agent_id", agent_in(&request.agent_id));
+        violations.require(request.session > 0, "session", "must be set");
+        let agent = violations.finish(agent)?;
         self.replica.check_contact()?;
         let known = Revision(request.min_revision);
         self.replica.node.wait_applied(known, deadline).await?;
@@ -124,16 +124,16 @@ impl AgentService {
         let began = Instant::now();
         let heartbeat = heartbeat_in(&request)?;
         self.check_session(&heartbeat.agent, heartbeat.session, deadline).await?;
-        let (progress, retired) = self.news(&heartbeat);
+        let (progress, retired) = self.unrecorded_updates(&heartbeat);
         let repeated: Vec<_> = progress.into_iter().chain(self.rechecks(&heartbeat)).collect();
         if !repeated.is_empty() {
             // The agent does not wait for these commands. It repeats the information until its assignment stream
             // reflects it.
-            tokio::spawn(self.replica.node.propose(repeated, Instant::now() + PROGRESS_PATIENCE));
+            tokio::spawn(self.replica.node.propose(repeated, Instant::now() + PROGRESS_TIMEOUT));
         }
         let Heartbeat { agent, session, .. } = heartbeat;
-        let heard = self.replica.liveness.heartbeat(&self.replica.node, agent, session, deadline);
-        let (reply, ()) = tokio::try_join!(heard, self.note_retired(retired, deadline))?;
+        let recorded = self.replica.liveness.heartbeat(&self.replica.node, agent, session, deadline);
+        let (reply, ()) = tokio::try_join!(recorded, self.acknowledge_retired(retired, deadline))?;
         let mut header = self.replica.header(Revision(reply.revision), false);
         header.term = reply.term;
         header.log_time_ms = reply.log_time_ms;
@@ -148,7 +148,7 @@ impl AgentService {
 
     /// Commits the agent's acknowledgements of retired workers. A departing agent sends them in a single heartbeat, so
     /// the response must wait for the commit. Otherwise a leader failure could lose them permanently.
-    async fn note_retired(&self, retired: Vec<Proposal>, deadline: Instant) -> Result<(), Failure> {
+    async fn acknowledge_retired(&self, retired: Vec<Proposal>, deadline: Instant) -> Result<(), Failure> {
         if retired.is_empty() {
             return Ok(());
         }
@@ -161,7 +161,7 @@ impl AgentService {
 
     /// Returns proposals for the cleaning progress and the acknowledged retirements in `heartbeat` that the state does
     /// not yet reflect.
-    fn news(&self, heartbeat: &Heartbeat) -> (Option<Proposal>, Vec<Proposal>) {
+    fn unrecorded_updates(&self, heartbeat: &Heartbeat) -> (Option<Proposal>, Vec<Proposal>) {
         let (runs, retired) = self.replica.node.read(|state| {
             let runs = heartbeat.progress.iter().filter(|run| {
                 let open = state.worker(&run.worker).and_then(|worker| worker.cleaning());
@@ -206,7 +206,7 @@ impl AgentService {
         self.check_session(&report.agent, report.session, deadline).await?;
         let done = self.replica.propose(report.proposal(), deadline).await?;
         let header = Some(self.replica.header(done.revision, false));
-        Ok(v1::ReportCleaningResponse { header, ..report_answer(&done.outcome)? })
+        Ok(v1::ReportCleaningResponse { header, ..report_response(&done.outcome)? })
     }
 }
 
@@ -234,7 +234,7 @@ impl Report {
 }
 
 /// Builds the response to a cleaning report, without its header.
-fn report_answer(outcome: &Outcome) -> Result<v1::ReportCleaningResponse, Failure> {
+fn report_response(outcome: &Outcome) -> Result<v1::ReportCleaningResponse, Failure> {
     let Outcome::CleaningCompleted { verdict, .. } = outcome else { return Err(Failure::unexpected(outcome)) };
     let accepted = matches!(verdict, Verdict::Clean | Verdict::Stopped);
     let reason = if accepted { String::new() } else { verdict_out(verdict) };
@@ -245,7 +245,7 @@ fn report_answer(outcome: &Outcome) -> Result<v1::ReportCleaningResponse, Failur
 type Assignments = BoxStream<'static, Result<v1::WatchAssignmentsResponse, Status>>;
 /// The stream of cleaning reports that an agent sends.
 type Reports = Streaming<v1::StreamReportsRequest>;
-type ReportAnswers = BoxStream<'static, Result<v1::StreamReportsResponse, Status>>;
+type ReportResponses = BoxStream<'static, Result<v1::StreamReportsResponse, Status>>;
 
 impl v1::agent_service_server::AgentService for AgentService {
     call!(AgentService, open_session, v1::OpenSessionRequest, v1::OpenSessionResponse, |service, request, deadline| {
@@ -277,9 +277,9 @@ impl v1::agent_service_server::AgentService for AgentService {
         |service, request, deadline| service.report(request, deadline)
     );
 
-    type StreamReportsStream = ReportAnswers;
+    type StreamReportsStream = ReportResponses;
 
-    method!(AgentService, stream_reports, Reports, ReportAnswers, |service, request| {
+    method!(AgentService, stream_reports, Reports, ReportResponses, |service, request| {
         let calls = ReportCalls::new(service.replica.clone());
         Ok(Response::new(super::stream::serve(&service.replica, calls, request.into_inner())))
     });

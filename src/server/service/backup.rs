@@ -20,7 +20,7 @@ use crate::raft::state::manifest::CHUNK_BYTES;
 use crate::replica::Replica;
 
 /// The number of messages that are buffered for a slow client.
-const WAITING: usize = 4;
+const BUFFERED_MESSAGES: usize = 4;
 /// The maximum number of concurrent backup transfers. Each one occupies a thread and keeps obsolete state files on
 /// disk.
 const TRANSFERS_MAX: usize = 4;
@@ -57,7 +57,7 @@ pub(super) async fn save(
     replica.node.read_index(deadline).await?;
     // Check access after catching up, when this replica knows of every account that was removed before the call.
     access::check(&replica.node, About::None)?;
-    let (sender, messages) = mpsc::channel(WAITING);
+    let (sender, messages) = mpsc::channel(BUFFERED_MESSAGES);
     tokio::spawn(send(replica.clone(), sender, transfer));
     let messages = stream::unfold((messages, replica), |(mut messages, replica)| async move {
         let message = tokio::select! {
@@ -65,8 +65,8 @@ pub(super) async fn save(
             () = replica.closing.cancelled() => Err(replica.status(ReadError::Stopping.into())),
         };
         // The account may have been removed or may have expired since the backup started.
-        let judged = access::check(&replica.node, About::None).map_err(|failure| replica.status(failure));
-        Some((judged.and(message), (messages, replica)))
+        let authorized = access::check(&replica.node, About::None).map_err(|failure| replica.status(failure));
+        Some((authorized.and(message), (messages, replica)))
     });
     Ok(messages.boxed())
 }
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn more_backups_than_may_be_sent_are_refused_until_one_has_ended() {
+    fn rejects_backups_beyond_the_concurrency_limit() {
         let transfers = Transfers::new();
         let mut sent: Vec<_> = (0..TRANSFERS_MAX).map(|_| transfers.begin().unwrap()).collect();
         assert_eq!(transfers.begin().unwrap_err().reason, reasons::TOO_MANY_BACKUPS);

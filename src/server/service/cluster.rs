@@ -100,8 +100,8 @@ fn check_out(check: Check) -> v1::HealthCheck {
     v1::HealthCheck { name: check.name.to_owned(), result: result.into(), problem, remedy: check.remedy }
 }
 
-fn leader_out(led: LeaderTerm) -> v1::LeaderTerm {
-    v1::LeaderTerm { id: led.id.0, term: led.term, from: Some(led.from.into()), to: led.to.map(Into::into) }
+fn leader_out(term: LeaderTerm) -> v1::LeaderTerm {
+    v1::LeaderTerm { id: term.id.0, term: term.term, from: Some(term.from.into()), to: term.to.map(Into::into) }
 }
 
 fn waiting_out(peer_endpoint: String) -> v1::WaitingReplica {
@@ -142,8 +142,8 @@ impl v1::cluster_service_server::ClusterService for ClusterService {
         |service, request| {
             let deadline = Deadline::of(&request, Duration::ZERO);
             let to = Some(ReplicaId(request.into_inner().to)).filter(|to| to.0 > 0);
-            let patience = Duration::from_millis(service.replica.settings.shutdown.transfer_ms.max(1_000));
-            let moved = service.replica.node.transfer_leader(to, deadline.min(Instant::now() + patience)).await;
+            let timeout = Duration::from_millis(service.replica.settings.shutdown.transfer_ms.max(1_000));
+            let moved = service.replica.node.transfer_leader(to, deadline.min(Instant::now() + timeout)).await;
             let leader = moved.map_err(|error| {
                 let reason = match error {
                     TransferError::NotLeader => reasons::NO_LEADER,

@@ -25,11 +25,11 @@ mod limits {
     use remuda_registry::Millis;
 
     /// The default interval between progress bookmarks on a watch.
-    pub(super) const PROGRESS: Millis = Millis::secs(10);
+    pub(super) const PROGRESS_INTERVAL_DEFAULT: Millis = Millis::secs(10);
     /// The shortest allowed progress interval. A shorter one would only waste traffic.
-    pub(super) const PROGRESS_MIN: Millis = Millis(100);
+    pub(super) const PROGRESS_INTERVAL_MIN: Millis = Millis(100);
     /// The longest allowed progress interval. A longer one would hide a dead stream.
-    pub(super) const PROGRESS_MAX: Millis = Millis::hours(1);
+    pub(super) const PROGRESS_INTERVAL_MAX: Millis = Millis::hours(1);
 }
 
 /// The gRPC service for listing and watching events.
@@ -44,11 +44,11 @@ impl EventService {
     }
 
     async fn list(&self, request: v1::ListEventsRequest, deadline: Instant) -> Result<v1::ListEventsResponse, Failure> {
-        let mut found = Violations::default();
-        let parent = found.take("parent", name::parent(&request.parent));
-        let wanted = found.page_size("page_size", request.page_size);
-        read_in(&mut found, request.read.as_ref());
-        let parent = found.finish(parent)?;
+        let mut violations = Violations::default();
+        let parent = violations.take("parent", name::parent(&request.parent));
+        let wanted = violations.page_size("page_size", request.page_size);
+        read_in(&mut violations, request.read.as_ref());
+        let parent = violations.finish(parent)?;
         let before = if request.before_revision == 0 { u64::MAX } else { request.before_revision };
         let query = PastQuery { parent, before: Revision(before), wanted, routine: request.routine };
         let point = self.replica.prepare_read((&query.parent).into(), request.read.as_ref(), deadline).await?;
@@ -64,22 +64,22 @@ impl EventService {
     }
 
     async fn open(&self, request: v1::WatchEventsRequest, deadline: Instant) -> Result<EventStream, Failure> {
-        let mut found = Violations::default();
-        let parent = found.take("parent", name::parent(&request.parent));
-        let selector = found.take("selector", selector::parse(&request.selector));
-        let progress = found.duration("progress_interval", request.progress_interval.as_ref());
-        let progress = progress.unwrap_or(limits::PROGRESS);
-        let fits = (limits::PROGRESS_MIN..=limits::PROGRESS_MAX).contains(&progress);
-        found.require(fits, "progress_interval", "must be from 100 ms to 1 h");
+        let mut violations = Violations::default();
+        let parent = violations.take("parent", name::parent(&request.parent));
+        let selector = violations.take("selector", selector::parse(&request.selector));
+        let progress = violations.duration("progress_interval", request.progress_interval.as_ref());
+        let progress = progress.unwrap_or(limits::PROGRESS_INTERVAL_DEFAULT);
+        let fits = (limits::PROGRESS_INTERVAL_MIN..=limits::PROGRESS_INTERVAL_MAX).contains(&progress);
+        violations.require(fits, "progress_interval", "must be from 100 ms to 1 h");
         let token = !request.resume_token.is_empty();
         let points = [token, request.start_revision > 0, request.send_initial].into_iter().filter(|set| *set).count();
         let one = "only one of start_revision, resume_token and send_initial may be set";
-        found.require(points <= 1, "start_revision", one);
+        violations.require(points <= 1, "start_revision", one);
         let resumed = token.then(|| resume::read(&self.replica.node.cluster_id(), &request.resume_token));
         if resumed == Some(Err(ResumeError::Malformed)) {
-            found.add("resume_token", "is not a valid resume token");
+            violations.add("resume_token", "is not a valid resume token");
         }
-        let (parent, selector) = found.finish(parent.zip(selector))?;
+        let (parent, selector) = violations.finish(parent.zip(selector))?;
         self.replica.check_contact()?;
         let floor = match resumed {
             Some(Ok(revision)) => revision,

@@ -62,11 +62,11 @@ impl StreamCalls for ReportCalls {
             } else {
                 // This replica may be behind and not know the session yet. Use the slower path, which checks with the
                 // leader.
-                started.push(report_alone(Arc::clone(&self.replica), tag, request, deadline).boxed());
+                started.push(report_single(Arc::clone(&self.replica), tag, request, deadline).boxed());
             }
         }
         if !(known.is_empty() && invalid.is_empty()) {
-            started.push(report_together(Arc::clone(&self.replica), known, invalid, deadline).boxed());
+            started.push(report_batch(Arc::clone(&self.replica), known, invalid, deadline).boxed());
         }
         started
     }
@@ -76,7 +76,7 @@ impl StreamCalls for ReportCalls {
     }
 }
 
-async fn report_together(
+async fn report_batch(
     replica: Arc<Replica>,
     reports: Vec<(u64, Report)>,
     invalid: Vec<(u64, Failure)>,
@@ -88,23 +88,23 @@ async fn report_together(
         let WriteResult { revision, outcome } = result?;
         Ok(v1::ReportCleaningResponse { header: brief_header(revision), ..report_response(&outcome)? })
     };
-    let proposed = tags.into_iter().zip(results).map(|(tag, result)| tagged(&replica, tag, answer(result)));
+    let proposed = tags.into_iter().zip(results).map(|(tag, result)| tagged_response(&replica, tag, answer(result)));
     let mut answers: Vec<_> = proposed.collect();
-    answers.extend(invalid.into_iter().map(|(tag, failure)| tagged(&replica, tag, Err(failure))));
+    answers.extend(invalid.into_iter().map(|(tag, failure)| tagged_response(&replica, tag, Err(failure))));
     CallAnswers { answers, waiting: Vec::new() }
 }
 
-async fn report_alone(
+async fn report_single(
     replica: Arc<Replica>,
     tag: u64,
     request: v1::ReportCleaningRequest,
     deadline: Instant,
 ) -> CallAnswers<v1::ReportAnswer> {
     let answer = AgentService::new(Arc::clone(&replica)).report(request, deadline).await;
-    CallAnswers::one(tagged(&replica, tag, answer))
+    CallAnswers::one(tagged_response(&replica, tag, answer))
 }
 
-fn tagged(replica: &Replica, tag: u64, answer: Result<v1::ReportCleaningResponse, Failure>) -> v1::ReportAnswer {
+fn tagged_response(replica: &Replica, tag: u64, answer: Result<v1::ReportCleaningResponse, Failure>) -> v1::ReportAnswer {
     let failure = |failure| Answer::Failure(replica.call_failure(failure));
     v1::ReportAnswer { tag, answer: Some(answer.map_or_else(failure, Answer::ReportCleaning)) }
 }
