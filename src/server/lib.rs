@@ -215,7 +215,9 @@ fn start_serving(
     tokio::spawn(serve::report_health(health.clone(), replica.clone()));
     match serve::bind_socket(&replica.settings.data_dir) {
         Ok(socket) => drop(tokio::spawn(serve::serve_socket(socket, routes.clone(), replica.clone()))),
-        Err(error) => tracing::warn!(%error, "cannot create the local socket: creating an account will require an admin token"),
+        Err(error) => {
+            tracing::warn!(%error, "cannot create the local socket: creating an account will require an admin token")
+        }
     }
     Ok((tokio::spawn(serve::serve(clients, routes, replica.clone())), health))
 }

@@ -72,7 +72,8 @@ struct KeptSnapshot {
 
 impl KeptSnapshot {
     fn is_expired(&self) -> bool {
-        self.last_used.elapsed() >= limits::SNAPSHOT_IDLE_TIMEOUT || self.since.elapsed() >= limits::SNAPSHOT_LIFETIME_MAX
+        self.last_used.elapsed() >= limits::SNAPSHOT_IDLE_TIMEOUT
+            || self.since.elapsed() >= limits::SNAPSHOT_LIFETIME_MAX
     }
 }
 

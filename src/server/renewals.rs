@@ -195,7 +195,8 @@ fn commands(waiting: Vec<RenewalRequest>) -> (Vec<Request>, Vec<Vec<RenewalReque
     let mut commands: Vec<Vec<Renewal>> = Vec::new();
     let mut groups: Vec<Vec<RenewalRequest>> = Vec::new();
     for request in waiting {
-        let fits = commands.last().is_some_and(|last| last.len() + request.renewals.len() <= limits::RENEWALS_PER_COMMAND_MAX);
+        let fits =
+            commands.last().is_some_and(|last| last.len() + request.renewals.len() <= limits::RENEWALS_PER_COMMAND_MAX);
         if !fits {
             commands.push(Vec::new());
             groups.push(Vec::new());

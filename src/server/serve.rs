@@ -194,8 +194,9 @@ pub async fn serve(listener: TcpListener, routes: Routes, replica: Arc<Replica>)
             };
             let Some(connection) = established else { return };
             let caller = party.clone();
-            let connection =
-                TokioIo::new(CoalescedWrites::new(connection, move || caller.open_calls() >= limits::COALESCE_MIN_CALLS));
+            let connection = TokioIo::new(CoalescedWrites::new(connection, move || {
+                caller.open_calls() >= limits::COALESCE_MIN_CALLS
+            }));
             let served = builder.serve_connection(connection, service).into_owned();
             let ended = tokio::select! {
                 ended = watcher.watch(served) => ended,

@@ -200,7 +200,8 @@ impl HealthMonitor {
                 let lag = lag(acknowledged.get(id).copied(), LogEnds { last: newest, ..log }, status);
                 contact.is_some_and(|age| age <= self.contact_lost_after) && lag <= IN_STEP_ENTRIES
             });
-            let seen = last_seen.entry(*id).or_insert_with(|| LastSeen { in_step: now, progressed_at: now, last_log: 0 });
+            let seen =
+                last_seen.entry(*id).or_insert_with(|| LastSeen { in_step: now, progressed_at: now, last_log: 0 });
             progress.insert(*id, seen.update(in_step, status.map(|status| status.last_log), now));
         }
         progress

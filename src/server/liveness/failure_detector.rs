@@ -273,7 +273,13 @@ mod tests {
 
     /// Simulates the time from `from` to `to` and returns the expirations. Every session that is not excluded sends a
     /// heartbeat each second, half of them through each replica.
-    fn beats(detector: &mut FailureDetector, sessions: u64, excluded: &[u64], from: u64, to: u64) -> Vec<(u64, Expired)> {
+    fn beats(
+        detector: &mut FailureDetector,
+        sessions: u64,
+        excluded: &[u64],
+        from: u64,
+        to: u64,
+    ) -> Vec<(u64, Expired)> {
         let mut expired = Vec::new();
         for ms in (from..=to).step_by(100) {
             if ms % 1_000 == 0 {

@@ -108,8 +108,10 @@ impl Calls {
             per_replica_help("Finished gRPC calls, by service, method and status code"),
             self.handled.clone(),
         );
-        let (help, seconds) =
-            (per_replica_help("Duration of gRPC calls. For a stream, this is the time that it was open"), self.handling.clone());
+        let (help, seconds) = (
+            per_replica_help("Duration of gRPC calls. For a stream, this is the time that it was open"),
+            self.handling.clone(),
+        );
         registry.register_with_unit("grpc_server_handling", help, Unit::Seconds, seconds);
         let prefixed = registry.sub_registry_with_prefix("remuda");
         prefixed.register(
@@ -117,14 +119,19 @@ impl Calls {
             per_replica_help("Commands refused by the registry, by command and reason"),
             self.refused.clone(),
         );
-        let outdated =
-            per_replica_help("Commands refused because their lease epoch, cleaning run or agent session was out of date");
+        let outdated = per_replica_help(
+            "Commands refused because their lease epoch, cleaning run or agent session was out of date",
+        );
         prefixed.register("fencing_rejections", outdated, self.outdated.clone());
         prefixed.register("watchers", per_replica_help("Open watch streams, by kind"), self.watching.clone());
         let anonymous =
             "Calls without an access token, where accounts are not required; while it grows, some clients have none";
         prefixed.register("anonymous_calls", per_replica_help(anonymous), self.anonymous.clone());
-        prefixed.register("renewals", per_replica_help("Lease renewals proposed to the Raft log"), self.renewals.clone());
+        prefixed.register(
+            "renewals",
+            per_replica_help("Lease renewals proposed to the Raft log"),
+            self.renewals.clone(),
+        );
         prefixed.register(
             "agents_silent",
             per_replica_help("Agent sessions whose heartbeats have stopped; 0 on followers"),

@@ -167,14 +167,20 @@ impl Pools {
         let (help, seconds) =
             (cluster_wide_help("Duration of cleaning steps, as measured by the agents"), self.step_seconds.clone());
         registry.register_with_unit("return_step", help, Unit::Seconds, seconds);
-        registry.register("health_checks", cluster_wide_help("Cleaning receipts, by the verdict on the worker"), self.health.clone());
+        registry.register(
+            "health_checks",
+            cluster_wide_help("Cleaning receipts, by the verdict on the worker"),
+            self.health.clone(),
+        );
         registry.register(
             "acquires",
             per_replica_help("Completed acquire calls, by result: GRANTED or the error's reason code"),
             self.acquires.clone(),
         );
-        let (help, seconds) =
-            (per_replica_help("Duration of acquire calls, including the time spent waiting for a worker"), self.acquire_seconds.clone());
+        let (help, seconds) = (
+            per_replica_help("Duration of acquire calls, including the time spent waiting for a worker"),
+            self.acquire_seconds.clone(),
+        );
         registry.register_with_unit("acquire_wait", help, Unit::Seconds, seconds);
         registry.register("leases", cluster_wide_help("Leases granted"), self.leases.clone());
         let reused = cluster_wide_help("Leases granted on a worker that had been leased before");
@@ -185,18 +191,39 @@ impl Pools {
             self.leases_expired.clone(),
         );
         registry.register("queue_length", cluster_wide_help("Acquires waiting for a worker"), self.waiters.clone());
-        registry.register("waiters_ended", cluster_wide_help("Acquires that stopped waiting, by result"), self.waiters_ended.clone());
-        registry.register("maintenance", cluster_wide_help("Workers moved to Maintenance, by reason"), self.maintenance.clone());
-        let suspended = cluster_wide_help("Suspended health probes: their results do not count until an operator resumes them");
+        registry.register(
+            "waiters_ended",
+            cluster_wide_help("Acquires that stopped waiting, by result"),
+            self.waiters_ended.clone(),
+        );
+        registry.register(
+            "maintenance",
+            cluster_wide_help("Workers moved to Maintenance, by reason"),
+            self.maintenance.clone(),
+        );
+        let suspended =
+            cluster_wide_help("Suspended health probes: their results do not count until an operator resumes them");
         registry.register("probes_suspended", suspended, self.suspended.clone());
-        let outage = cluster_wide_help("1 while more than half of the pool's workers fail their checks for the same reason");
+        let outage =
+            cluster_wide_help("1 while more than half of the pool's workers fail their checks for the same reason");
         registry.register("pool_outage", outage, self.outage.clone());
-        let team_workers_help = cluster_wide_help("Workers leased to each team, in pools with `share_by`. Covers the 100 teams with the most worker time");
+        let team_workers_help = cluster_wide_help(
+            "Workers leased to each team, in pools with `share_by`. Covers the 100 teams with the most worker time",
+        );
         registry.register("team_workers", team_workers_help, self.team_workers.clone());
-        let team_seconds_help = cluster_wide_help("Total duration of each team's finished leases, for the teams in `remuda_team_workers`");
+        let team_seconds_help =
+            cluster_wide_help("Total duration of each team's finished leases, for the teams in `remuda_team_workers`");
         registry.register_with_unit("team_worker", team_seconds_help, Unit::Seconds, self.team_seconds.clone());
-        registry.register("made_way", cluster_wide_help("Leases that were preempted by another job"), self.made_way.clone());
-        registry.register("events_kept", cluster_wide_help("Events stored in the replicated state"), self.events.clone());
+        registry.register(
+            "made_way",
+            cluster_wide_help("Leases that were preempted by another job"),
+            self.made_way.clone(),
+        );
+        registry.register(
+            "events_kept",
+            cluster_wide_help("Events stored in the replicated state"),
+            self.events.clone(),
+        );
         registry.register(
             "outcomes_kept",
             cluster_wide_help("Request outcomes stored in the replicated state so that retries get the same response"),

@@ -90,8 +90,10 @@ impl AccessService {
         let (mut new, caller) = (enrol_in(request)?, access::caller());
         let join = caller.account().map(|proposer| &proposer.account);
         let pools = join.and_then(|join| self.replica.node.read(|state| Some(state.account(join)?.pools.clone())));
-        let needed =
-            || Failure::new(reasons::ROLE_MISSING, "enrolling an agent requires a join token").with("needed_role", Role::Join);
+        let needed = || {
+            Failure::new(reasons::ROLE_MISSING, "enrolling an agent requires a join token")
+                .with("needed_role", Role::Join)
+        };
         let (join, pools) = join.zip(pools).ok_or_else(needed)?;
         (new.join, new.pools, new.actor) = (Some(join.clone()), pools, join.as_str().into());
         Ok(v1::EnrolAgentResponse { header: Some(self.create(new, "", deadline).await?) })

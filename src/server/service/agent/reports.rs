@@ -104,7 +104,11 @@ async fn report_single(
     CallAnswers::one(tagged_response(&replica, tag, answer))
 }
 
-fn tagged_response(replica: &Replica, tag: u64, answer: Result<v1::ReportCleaningResponse, Failure>) -> v1::ReportAnswer {
+fn tagged_response(
+    replica: &Replica,
+    tag: u64,
+    answer: Result<v1::ReportCleaningResponse, Failure>,
+) -> v1::ReportAnswer {
     let failure = |failure| Answer::Failure(replica.call_failure(failure));
     v1::ReportAnswer { tag, answer: Some(answer.map_or_else(failure, Answer::ReportCleaning)) }
 }
