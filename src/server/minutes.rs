@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn computes_earlier_minutes_from_current_counts() {
+    fn earlier_minutes_follow_from_the_present_numbers() {
         use StateKind::{Available, Busy, Cleaning};
         let pool = PoolId::from("ci");
         let mut counted = PoolActivity::default();

@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_respect_count_and_byte_limits_without_skipping_rows() {
+    fn pages_end_at_their_size_or_where_a_message_is_full_and_skip_nothing() {
         let large = BYTES_MAX / 2 - 100;
         assert_eq!(pages(2, &[1, 2, 0, 3, 4, 5]), [vec![1, 2], vec![3, 4], vec![5]]);
         assert_eq!(pages(2, &[1, 2]), [[1, 2]], "no empty page follows");
