@@ -1,4 +1,4 @@
-//! One Remuda replica: everything from its listeners to its log.
+//! The Remuda server, which runs one replica, from its network listeners down to its Raft log.
 //!
 //! ```text
 //!   client port ──> middleware ──> services ──> Node ──> raft ──> registry::apply ──> rows
@@ -7,14 +7,16 @@
 //!   coordinator, liveness, renewals: propose by themselves           admin port: metrics, health, committed commands
 //! ```
 //!
-//! [`run`] starts a replica's parts in the order in which they can be of use: the admin port, the node, which may wait
-//! for its peers, and then the client port. It stops them in the reverse order, within a deadline.
+//! [`run`] starts the components in the order in which they become useful: first the admin port, then the Raft node,
+//! which may have to wait for its peers, and finally the client port. It stops them in reverse order, within a
+//! deadline.
 //!
-//! Invariants
-//! * The modules here import each other in one direction: `service` and `serve` import all others, and `raft` imports
-//!   none that imports it.
+//! Rules about workers belong in the registry crate, gRPC status codes in `failure.rs`, and all use of openraft in
+//! `raft/`.
 //!
-//! Never here: rules about workers (registry), gRPC codes (`failure.rs`), openraft (`raft/`).
+//! # Invariants
+//! * Imports between modules go in one direction. `service` and `serve` import all the others, and `raft` imports no
+//!   module that imports it.
 
 pub mod access;
 pub mod admin;
@@ -88,7 +90,7 @@ const BACKLOG: u32 = 1_024;
 /// The reason why a replica failed to start or stopped without being asked to.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    /// A port cannot be used.
+    /// A listener could not be bound to its address.
     #[error("cannot listen on {address} (listen.{which}): {source}")]
     Listen {
         /// The name of the listener in the `listen` settings.
@@ -107,7 +109,7 @@ pub enum ServeError {
     /// The Raft node failed to start.
     #[error(transparent)]
     Start(#[from] StartError),
-    /// The reflection service cannot be made.
+    /// The gRPC reflection service could not be built.
     #[error("cannot set up gRPC reflection: {0}")]
     Reflection(#[from] tonic_reflection::server::Error),
     /// Raft, the log or the state failed while the replica was running.
@@ -121,25 +123,25 @@ pub enum ServeError {
 /// Returns a [`ServeError`] if the replica could not start or had to stop.
 pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<(), ServeError> {
     let raft = RaftRuntime::start().map_err(ServeError::Threads)?;
-    let ended = run_on(&raft, config, shutdown).await;
+    let result = run_on(&raft, config, shutdown).await;
     // Wait for the threads even after an error, because RocksDB aborts a process that exits while they still use it.
     raft.end().await;
-    ended
+    result
 }
 
 async fn run_on(raft: &RaftRuntime, mut config: ServerConfig, shutdown: CancellationToken) -> Result<(), ServeError> {
     descriptors::raise();
     let clients = reserve("client", config.listen.client)?;
-    // The settings may leave the choice of the port to the system.
+    // The configured port may be 0, in which case the operating system has chosen one.
     config.listen.client = clients.local_addr().unwrap_or(config.listen.client);
     let operators = bind("admin", config.listen.admin).await?;
     config.listen.admin = operators.local_addr().unwrap_or(config.listen.admin);
     let transport = Transport::open(&config)?;
-    let parts = Parts::new(&config);
+    let parts = Components::new(&config);
     // This guard also stops all tasks on an early return.
     let _closed = parts.closing.clone().drop_guard();
-    let (door, console) = (transport.operators.clone(), console::router(parts.console.clone()));
-    let admin = tokio::spawn(admin::serve(operators, door, parts.admin.clone(), console));
+    let (acceptor, console) = (transport.operators.clone(), console::router(parts.console.clone()));
+    let admin = tokio::spawn(admin::serve(operators, acceptor, parts.admin.clone(), console));
     tokio::spawn(transport.clone().keep(parts.closing.clone()));
     let starting = raft.run(start_node(node_settings(&config, transport), parts.hooks()));
     let node = tokio::select! {
@@ -149,7 +151,7 @@ async fn run_on(raft: &RaftRuntime, mut config: ServerConfig, shutdown: Cancella
             return Ok(());
         }
     };
-    let patience = Duration::from_millis(config.shutdown.deadline_ms);
+    let shutdown_timeout = Duration::from_millis(config.shutdown.deadline_ms);
     let replica = parts.replica(&node, config);
     let address = replica.settings.listen.client;
     // Let the next start reuse the port even if old connections linger.
@@ -169,8 +171,8 @@ async fn run_on(raft: &RaftRuntime, mut config: ServerConfig, shutdown: Cancella
         reason = node.stopped() => Some(reason),
     };
     let stopping = stop_serving(&replica, client_port, &health, reason.is_none());
-    if tokio::time::timeout(patience, stopping).await.is_err() {
-        tracing::warn!("shutdown.deadline_ms ran out: dropping what is still open");
+    if tokio::time::timeout(shutdown_timeout, stopping).await.is_err() {
+        tracing::warn!("shutdown.deadline_ms expired: closing the remaining connections");
     }
     admin.abort();
     match reason {
@@ -213,7 +215,9 @@ fn start_serving(
     tokio::spawn(serve::report_health(health.clone(), replica.clone()));
     match serve::bind_socket(&replica.settings.data_dir) {
         Ok(socket) => drop(tokio::spawn(serve::serve_socket(socket, routes.clone(), replica.clone()))),
-        Err(error) => tracing::warn!(%error, "cannot make the local socket: no account can be made without an admin's"),
+        Err(error) => {
+            tracing::warn!(%error, "cannot create the local socket: creating an account will require an admin token")
+        }
     }
     Ok((tokio::spawn(serve::serve(clients, routes, replica.clone())), health))
 }
@@ -233,8 +237,8 @@ async fn stop_serving(replica: &Replica, client_port: JoinHandle<()>, health: &H
     replica.node.shutdown().await;
 }
 
-/// The parts that exist before the node does.
-struct Parts {
+/// The components of a replica that are created before its Raft node starts.
+struct Components {
     metrics: Arc<Metrics>,
     minutes: Arc<Minutes>,
     hub: Arc<Hub>,
@@ -247,7 +251,7 @@ struct Parts {
     closing: CancellationToken,
 }
 
-impl Parts {
+impl Components {
     fn new(config: &ServerConfig) -> Self {
         let metrics = Arc::new(Metrics::new());
         let hub = Hub::new(config.watch.ring_events);
@@ -293,7 +297,7 @@ impl Parts {
             settings,
             closing: self.closing.clone(),
         });
-        // Set once, here.
+        // This is the only place that sets the replica, so it cannot fail.
         let _ = self.admin.replica.set(replica.clone());
         replica
     }

@@ -1,13 +1,13 @@
-//! Liveness: heartbeats of agents and open acquire calls, recorded on the leader, relayed to it by the other replicas.
+//! Tracks agent heartbeats and open acquire calls. The leader records them, and followers relay theirs to the leader.
 //!
 //! ```text
 //!   agent ──heartbeat──> replica ──[leads]──────────────> failure detector ──tick──> EndSession, DropWaiter
 //!                           └──[follows]──relay, each tick──┘
 //! ```
 //!
-//! A heartbeat succeeds only at a leader in contact with a majority, so that an agent behind a cut-off replica notices.
-//!
-//! Never here: writing heartbeats to the log; what silence does to a worker (the registry).
+//! A heartbeat succeeds only if it reaches a leader that has a quorum, so an agent notices when its replica is
+//! partitioned. Heartbeats are never written to the log. The registry decides what happens to the workers of a silent
+//! agent.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -33,38 +33,38 @@ mod leader_record;
 use failure_detector::Expired;
 use leader_record::{HeartbeatResult, LeaderRecord};
 
-/// Bounds of relaying.
+/// Intervals and timeouts for relaying heartbeats and expiring sessions.
 mod limits {
     use std::time::Duration;
 
-    /// Followers relay, and the leader looks for silent sessions, this often.
-    pub(super) const TICK: Duration = Duration::from_millis(100);
-    /// Open acquires are reported this often.
-    pub(super) const REPORT: Duration = Duration::from_secs(1);
-    /// An older heartbeat is dropped instead of relayed.
+    /// The interval at which followers relay heartbeats and the leader checks for silent sessions.
+    pub(super) const TICK_INTERVAL: Duration = Duration::from_millis(100);
+    /// The interval at which open acquire calls are reported to the leader.
+    pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+    /// The maximum age of a heartbeat that is still relayed. Older ones are dropped.
     pub(super) const HEARTBEAT_AGE_MAX: Duration = Duration::from_secs(1);
-    /// A relay that takes longer has failed.
-    pub(super) const RELAY: Duration = Duration::from_secs(1);
-    /// Time for the leader's commands to be committed.
-    pub(super) const PROPOSE: Duration = Duration::from_secs(5);
+    /// The timeout for one relay call to the leader.
+    pub(super) const RELAY_TIMEOUT: Duration = Duration::from_secs(1);
+    /// The timeout for committing the commands that end sessions and drop waiters.
+    pub(super) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 }
 
-/// The answer to a heartbeat.
+/// The response to an agent's heartbeat.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HeartbeatReply {
     /// The leader's applied revision.
     pub revision: u64,
     /// The leader's term.
     pub term: u64,
-    /// Its log time.
+    /// The leader's log time, in milliseconds.
     pub log_time_ms: u64,
-    /// The time by the replicas' wall clocks, for the agent to compare its own with; no decision depends on it.
+    /// The replicas' wall-clock time, which the agent compares with its own clock. No decision depends on it.
     pub wall_ms: u64,
-    /// Time until the next heartbeat.
+    /// The time that the agent should wait before its next heartbeat.
     pub interval: Millis,
 }
 
-/// A heartbeat that waits to be relayed.
+/// A heartbeat that is waiting to be relayed to the leader.
 struct PendingHeartbeat {
     agent: AgentId,
     session: SessionId,
@@ -72,20 +72,20 @@ struct PendingHeartbeat {
     reply: oneshot::Sender<Result<HeartbeatReply, Failure>>,
 }
 
-/// Sessions and waiters of a replica.
+/// Tracks whether agent sessions and waiting acquires are still alive.
 pub struct Liveness {
     node: OnceLock<Node>,
     acquires: Arc<OpenAcquires>,
     metrics: Arc<Metrics>,
     record: LeaderRecord,
     pending: Mutex<Vec<PendingHeartbeat>>,
-    /// Notified of each pending heartbeat.
+    /// Wakes the relay loop when a heartbeat is added to `pending`.
     arrived: Notify,
     interval: Mutex<Millis>,
 }
 
 impl Liveness {
-    /// Liveness with the bounds of heartbeat intervals.
+    /// Creates the tracker. The heartbeat interval stays between `interval_min` and `interval_max`.
     pub fn new(
         interval_min: Millis,
         interval_max: Millis,
@@ -103,22 +103,25 @@ impl Liveness {
         })
     }
 
-    /// Gives it the node, for what other replicas relay. The node refers to it too, so neither is dropped before the process
-    /// ends. That is meant: the node's shutdown saves the state, and to drop a large one would make each restart longer.
+    /// Attaches the Raft node, which is needed to handle heartbeats that other replicas relay.
+    ///
+    /// The node also refers to this tracker, so neither is dropped before the process exits. The cycle is intentional:
+    /// the node's shutdown saves the state, and dropping a large state would slow down every restart.
     pub fn attach(&self, node: Node) {
-        // Attached once, at start.
+        // This is called only once, at startup.
         let _ = self.node.set(node);
     }
 
-    /// How often agents should send a heartbeat, as far as this replica knows.
+    /// Returns the latest heartbeat interval that this replica knows of.
     pub fn interval(&self) -> Millis {
         *self.interval.lock()
     }
 
-    /// Records a heartbeat, here or at the leader.
+    /// Records a heartbeat, relaying it to the leader if this replica is a follower.
     ///
     /// # Errors
-    /// SESSION_ENDED, NO_LEADER, NO_QUORUM.
+    /// Fails with `SESSION_ENDED` if the session is over, or with `NO_LEADER` or `NO_QUORUM` if no leader with a quorum
+    /// accepted the heartbeat.
     pub async fn heartbeat(
         &self,
         node: &Node,
@@ -145,19 +148,20 @@ impl Liveness {
                 interval: self.interval(),
             });
         }
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.pending.lock().push(PendingHeartbeat { agent, session, since: Instant::now(), reply });
         self.arrived.notify_one();
-        let until = deadline.min(Instant::now() + limits::RELAY + limits::HEARTBEAT_AGE_MAX);
-        match tokio::time::timeout_at(until.into(), answer).await {
-            Ok(Ok(answer)) => answer,
+        let until = deadline.min(Instant::now() + limits::RELAY_TIMEOUT + limits::HEARTBEAT_AGE_MAX);
+        match tokio::time::timeout_at(until.into(), response).await {
+            Ok(Ok(response)) => response,
             Ok(Err(_)) | Err(_) => Err(no_leader()),
         }
     }
 
-    /// Expires sessions and waiters, relays and reports, until the replica closes.
+    /// Runs the liveness loop until the replica closes. The leader expires sessions and waiters, and a follower relays
+    /// heartbeats and reports its open acquires.
     pub async fn run(self: Arc<Self>, node: Node, closing: CancellationToken) {
-        let mut ticks = ticks::every(limits::TICK);
+        let mut ticks = ticks::every(limits::TICK_INTERVAL);
         let (mut reported, mut leadership) = (Instant::now(), node.leadership());
         loop {
             if node.clock().leads_in().is_none() {
@@ -165,7 +169,7 @@ impl Liveness {
                 tokio::select! {
                     () = self.arrived.notified() => {}
                     _ = leadership.changed() => {}
-                    () = tokio::time::sleep_until((reported + limits::REPORT).into()) => {}
+                    () = tokio::time::sleep_until((reported + limits::REPORT_INTERVAL).into()) => {}
                     () = closing.cancelled() => return,
                 }
             }
@@ -173,19 +177,19 @@ impl Liveness {
                 _ = ticks.tick() => {}
                 () = closing.cancelled() => return,
             }
-            let report = reported.elapsed() >= limits::REPORT;
+            let report = reported.elapsed() >= limits::REPORT_INTERVAL;
             if report {
                 reported = Instant::now();
             }
             match node.clock().leads_in() {
-                Some(term) => self.lead(&node, term, report),
-                None => self.follow(&node, report),
+                Some(term) => self.leader_tick(&node, term, report),
+                None => self.follower_tick(&node, report),
             }
         }
     }
 
-    /// One tick of the leader; with `report` its own open acquires are recorded too.
-    fn lead(self: &Arc<Self>, node: &Node, term: u64, report: bool) {
+    /// Runs one tick as the leader. If `report` is true, also records this replica's own open acquires.
+    fn leader_tick(self: &Arc<Self>, node: &Node, term: u64, report: bool) {
         let Some(expired) = self.record.expire(node, term) else { return };
         *self.interval.lock() = self.record.interval();
         self.metrics.set_silent_agents(self.record.silent());
@@ -195,24 +199,24 @@ impl Liveness {
                 self.acquires.set_reported();
             }
         }
-        self.answer_pending(node);
+        self.respond_to_pending(node);
         self.propose(node, term, expired);
     }
 
-    /// Answers heartbeats that arrived while this replica still followed.
-    fn answer_pending(self: &Arc<Self>, node: &Node) {
+    /// Responds to heartbeats that were queued while this replica was still a follower.
+    fn respond_to_pending(self: &Arc<Self>, node: &Node) {
         let pending = std::mem::take(&mut *self.pending.lock());
         for PendingHeartbeat { agent, session, reply, .. } in pending {
             let (liveness, node) = (self.clone(), node.clone());
             tokio::spawn(async move {
-                let answer = liveness.heartbeat(&node, agent, session, Instant::now() + limits::RELAY).await;
-                // The caller may have gone.
-                let _ = reply.send(answer);
+                let response = liveness.heartbeat(&node, agent, session, Instant::now() + limits::RELAY_TIMEOUT).await;
+                // The caller may have disconnected.
+                let _ = reply.send(response);
             });
         }
     }
 
-    /// Proposes the ends of what has expired.
+    /// Proposes commands that end the expired sessions and drop the expired waiters.
     fn propose(&self, node: &Node, term: u64, expired: Expired) {
         if let Some(silent) = expired.mass_silence {
             self.metrics.count_mass_silence();
@@ -233,14 +237,14 @@ impl Liveness {
         tokio::spawn(async move {
             for batch in batches {
                 let requests: Vec<Request> = batch.into_iter().map(Request::unmarked).collect();
-                // What is not committed is found expired again a second later.
-                node.propose_in_term(term, requests, Instant::now() + limits::PROPOSE).await;
+                // If the proposal fails, the failure detector reports the same expirations again a second later.
+                node.propose_in_term(term, requests, Instant::now() + limits::PROPOSE_TIMEOUT).await;
             }
         });
     }
 
-    /// One tick of a follower: relays heartbeats, and with `report` its open acquires.
-    fn follow(self: &Arc<Self>, node: &Node, report: bool) {
+    /// Runs one tick as a follower. Relays pending heartbeats and, if `report` is true, this replica's open acquires.
+    fn follower_tick(self: &Arc<Self>, node: &Node, report: bool) {
         // Only the leader knows which agents are silent.
         self.metrics.set_silent_agents(0);
         let mut pending = std::mem::take(&mut *self.pending.lock());
@@ -257,20 +261,20 @@ impl Liveness {
         let waiting = if report { self.acquires.requests() } else { Vec::new() };
         let (liveness, node) = (self.clone(), node.clone());
         tokio::spawn(async move {
-            let answer = node.relay(heartbeats, waiting, Instant::now() + limits::RELAY).await;
-            if answer.is_ok() && report {
+            let response = node.relay(heartbeats, waiting, Instant::now() + limits::RELAY_TIMEOUT).await;
+            if response.is_ok() && report {
                 liveness.acquires.set_reported();
             }
-            liveness.answer_relayed(pending, answer.map_err(|_| no_leader()));
+            liveness.respond_to_relayed(pending, response.map_err(|_| no_leader()));
         });
     }
 
-    fn answer_relayed(&self, pending: Vec<PendingHeartbeat>, relayed: Result<peer::RelayResponse, Failure>) {
+    fn respond_to_relayed(&self, pending: Vec<PendingHeartbeat>, relayed: Result<peer::RelayResponse, Failure>) {
         if let Ok(relayed) = &relayed {
             *self.interval.lock() = Millis(relayed.heartbeat_interval_ms);
         }
         for heartbeat in pending {
-            let answer = match &relayed {
+            let response = match &relayed {
                 Err(failure) => Err(failure.clone()),
                 Ok(relayed) if relayed.ended.contains(&heartbeat.session.0) => Err(session_ended(heartbeat.session)),
                 Ok(relayed) => Ok(HeartbeatReply {
@@ -281,8 +285,8 @@ impl Liveness {
                     interval: Millis(relayed.heartbeat_interval_ms),
                 }),
             };
-            // The caller may have gone.
-            let _ = heartbeat.reply.send(answer);
+            // The caller may have disconnected.
+            let _ = heartbeat.reply.send(response);
         }
     }
 }
@@ -318,19 +322,20 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Commands that end these sessions, in batches: no entry may touch many more workers than one session has.
+/// Builds the commands that end `sessions`, split into batches so that no log entry affects many more workers than one
+/// agent may have.
 fn batches(sessions: &[SessionId], workers: impl Fn(SessionId) -> usize) -> Vec<Vec<Command>> {
     let (mut batches, mut touched) = (Vec::<Vec<Command>>::new(), 0);
     for &session in sessions {
-        let more = workers(session);
+        let worker_count = workers(session);
         let command = Command::EndSession { session };
         match batches.last_mut() {
-            Some(batch) if touched + more <= WORKERS_PER_AGENT_MAX => {
-                touched += more;
+            Some(batch) if touched + worker_count <= WORKERS_PER_AGENT_MAX => {
+                touched += worker_count;
                 batch.push(command);
             }
             Some(_) | None => {
-                touched = more;
+                touched = worker_count;
                 batches.push(vec![command]);
             }
         }
@@ -343,7 +348,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ends_of_large_sessions_do_not_share_an_entry() {
+    fn large_sessions_are_ended_in_separate_entries() {
         let sizes = |workers: &[usize]| {
             let sessions: Vec<_> = (0..workers.len()).map(|number| SessionId(number as u64)).collect();
             let batches = batches(&sessions, |session| workers[usize::try_from(session.0).unwrap()]);

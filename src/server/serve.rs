@@ -1,8 +1,7 @@
-//! The client port: accepts connections and serves the gRPC services on them. So does the replica's own socket, for users of
-//! this machine.
+//! Serves the gRPC services on the client port and on the local Unix socket.
 //!
-//! The accept loop is our own, because tonic's shutdown would wait for an idle client without bound. Here connections
-//! are asked to finish, and dropped at the deadline.
+//! This module has its own accept loop, because tonic's shutdown would wait indefinitely for an idle client. This loop
+//! asks connections to finish and drops them at a deadline.
 
 use std::fs::{File, Permissions};
 use std::io;
@@ -48,38 +47,40 @@ use crate::service::pool::PoolService;
 use crate::service::worker::WorkerService;
 use crate::{descriptors, ticks};
 
-/// Bounds of the client port.
+/// Limits and timeouts of the client port.
 mod limits {
     use std::time::Duration;
 
-    /// Connections at once, where the system allows as many open files; more wait in the listener's queue.
-    pub(super) const CONNECTIONS: usize = 16_384;
-    /// Calls at once on one connection.
-    pub(super) const STREAMS: u32 = 1_024;
-    /// With so many open calls on a connection others are likely to be answered at once. Fewer gain nothing by waiting for each
-    /// other.
-    pub(super) const CROWD: usize = 8;
-    /// Time between two pings on a silent connection.
-    pub(super) const PING_EVERY: Duration = Duration::from_secs(30);
-    /// A connection is dropped if a ping is not answered for this long.
+    /// The maximum number of open connections, if the open file limit allows that many. Further connections wait in the
+    /// listen queue.
+    pub(super) const CONNECTIONS_MAX: usize = 16_384;
+    /// The maximum number of concurrent calls on one connection.
+    pub(super) const STREAMS_MAX: u32 = 1_024;
+    /// The number of open calls on a connection at which its writes are coalesced. With fewer calls, another response
+    /// is unlikely to be ready soon enough to be worth waiting for.
+    pub(super) const COALESCE_MIN_CALLS: usize = 8;
+    /// The interval between keepalive pings on an idle connection.
+    pub(super) const PING_INTERVAL: Duration = Duration::from_secs(30);
+    /// The time after which a connection is dropped if it has not responded to a ping.
     pub(super) const PING_TIMEOUT: Duration = Duration::from_secs(10);
-    /// Time for connections to finish at the end. Waiting calls have ended by then; the log needs the rest of the
-    /// shutdown's 15 s. A connection without any call would not finish by itself.
-    pub(super) const FINISH: Duration = Duration::from_secs(4);
-    /// Pause after a failed accept, such as too many open files.
-    pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-    /// Time for the first byte of a connection. gRPC clients send it at once; a port check may never do so.
-    pub(super) const FIRST_BYTE: Duration = Duration::from_secs(10);
-    /// How often the log warns that the connection limit is reached.
-    pub(super) const WARN_EVERY: Duration = Duration::from_secs(60);
-    /// How often the health protocol follows readiness.
-    pub(super) const HEALTH_EVERY: Duration = Duration::from_millis(500);
+    /// The time that connections get to finish at shutdown. Waiting calls have ended by then, and the log needs the
+    /// rest of the 15 s shutdown deadline. A connection that never made a call would not close by itself.
+    pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(4);
+    /// The delay after `accept` fails, for example because too many files are open.
+    pub(super) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
+    /// The timeout for the first byte of a connection. gRPC clients send it immediately, but a port check may never
+    /// send one.
+    pub(super) const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
+    /// The minimum interval between warnings that the connection limit has been reached.
+    pub(super) const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+    /// The interval at which the gRPC health status is updated from the readiness checks.
+    pub(super) const HEALTH_UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 }
 
-/// The name of the replica's own socket in its data folder.
+/// The file name of the local admin socket in the replica's data directory.
 pub const SOCKET: &str = "admin.sock";
 
-/// The services' names in the health protocol; the empty one is the whole server.
+/// The service names reported through the gRPC health protocol. The empty name stands for the whole server.
 const SERVICES: [&str; 10] = [
     "",
     "remuda-readiness",
@@ -93,10 +94,10 @@ const SERVICES: [&str; 10] = [
     "remuda.v1.JobService",
 ];
 
-/// Keeps the health protocol in line with readiness until the replica closes.
+/// Keeps the gRPC health status in sync with the replica's readiness until the replica closes.
 pub async fn report_health(reporter: HealthReporter, replica: Arc<Replica>) {
     reporter.set_service_status("remuda-liveness", ServingStatus::Serving).await;
-    let (mut reported, mut ticks) = (None, ticks::every(limits::HEALTH_EVERY));
+    let (mut reported, mut ticks) = (None, ticks::every(limits::HEALTH_UPDATE_INTERVAL));
     while !replica.closing.is_cancelled() {
         let serving = is_ready(&replica.health.readiness());
         if reported != Some(serving) {
@@ -110,7 +111,7 @@ pub async fn report_health(reporter: HealthReporter, replica: Arc<Replica>) {
     }
 }
 
-/// Sets whether the replica serves, in the health protocol.
+/// Sets the gRPC health status of all services to serving or not serving.
 pub async fn set_health(reporter: &HealthReporter, serving: bool) {
     let status = if serving { ServingStatus::Serving } else { ServingStatus::NotServing };
     for service in SERVICES {
@@ -118,10 +119,10 @@ pub async fn set_health(reporter: &HealthReporter, serving: bool) {
     }
 }
 
-/// All services of a replica.
+/// Builds the routes for all of a replica's gRPC services, along with the health reporter.
 ///
 /// # Errors
-/// Where the descriptors do not make a reflection service.
+/// Fails if the reflection service cannot be built from the protobuf descriptors.
 pub fn routes(replica: &Arc<Replica>) -> Result<(Routes, HealthReporter), tonic_reflection::server::Error> {
     let (reporter, health) = tonic_health::server::health_reporter();
     let mut routes = Routes::new(health)
@@ -144,15 +145,15 @@ pub fn routes(replica: &Arc<Replica>) -> Result<(Routes, HealthReporter), tonic_
     Ok((routes.prepare(), reporter))
 }
 
-/// How a connection is served, whose calls begin in `tasks`.
+/// Configures HTTP/2 for a connection whose calls are started in `tasks`.
 fn http(tasks: &JointTasks) -> Builder<JointTasks> {
     let mut builder = Builder::new(tasks.clone()).http2_only();
     builder
         .http2()
         .timer(TokioTimer::new())
-        .keep_alive_interval(limits::PING_EVERY)
+        .keep_alive_interval(limits::PING_INTERVAL)
         .keep_alive_timeout(limits::PING_TIMEOUT)
-        .max_concurrent_streams(limits::STREAMS)
+        .max_concurrent_streams(limits::STREAMS_MAX)
         .max_pending_accept_reset_streams(CANCELLED_CALLS);
     builder
 }
@@ -160,7 +161,7 @@ fn http(tasks: &JointTasks) -> Builder<JointTasks> {
 /// Accepts connections until the replica closes, then waits a short time for them to finish.
 pub async fn serve(listener: TcpListener, routes: Routes, replica: Arc<Replica>) {
     let graceful = GracefulShutdown::new();
-    let limit = ConnectionLimit::new(descriptors::connections(limits::CONNECTIONS));
+    let limit = ConnectionLimit::new(descriptors::connections(limits::CONNECTIONS_MAX));
     let newcomers = Arc::<Newcomers>::default();
     loop {
         let accepted = async {
@@ -172,7 +173,7 @@ pub async fn serve(listener: TcpListener, routes: Routes, replica: Arc<Replica>)
                 (permit, Ok((stream, address))) => (permit, stream, address),
                 (_, Err(error)) => {
                     tracing::warn!(%error, "cannot accept a connection");
-                    tokio::time::sleep(limits::ACCEPT_PAUSE).await;
+                    tokio::time::sleep(limits::ACCEPT_RETRY_DELAY).await;
                     continue;
                 }
             },
@@ -186,15 +187,16 @@ pub async fn serve(listener: TcpListener, routes: Routes, replica: Arc<Replica>)
         let builder = http(&tasks);
         tasks.execute(async move {
             let _permit = permit;
-            let taken = tokio::select! {
-                taken = take(replica.node.transport().clients.clone(), stream) => taken,
+            let established = tokio::select! {
+                established = handshake(replica.node.transport().clients.clone(), stream) => established,
                 () = replica.closing.cancelled() => None,
                 () = party.turned_out() => None,
             };
-            let Some(connection) = taken else { return };
+            let Some(connection) = established else { return };
             let caller = party.clone();
-            let connection =
-                TokioIo::new(CoalescedWrites::new(connection, move || caller.open_calls() >= limits::CROWD));
+            let connection = TokioIo::new(CoalescedWrites::new(connection, move || {
+                caller.open_calls() >= limits::COALESCE_MIN_CALLS
+            }));
             let served = builder.serve_connection(connection, service).into_owned();
             let ended = tokio::select! {
                 ended = watcher.watch(served) => ended,
@@ -206,15 +208,17 @@ pub async fn serve(listener: TcpListener, routes: Routes, replica: Arc<Replica>)
         });
     }
     drop(listener);
-    if tokio::time::timeout(limits::FINISH, graceful.shutdown()).await.is_err() {
+    if tokio::time::timeout(limits::DRAIN_TIMEOUT, graceful.shutdown()).await.is_err() {
         tracing::info!("dropping connections that did not finish in time");
     }
 }
 
-/// Serves the replica's own socket until the replica closes. Its users may do everything, for they can read the replica's data
-/// anyway: those who may become root, and the replica's own user. So the first account can be made, and one where all are lost.
+/// Serves the local admin socket until the replica closes.
+///
+/// Only root and the replica's own user may connect. They get full access, since they can read the replica's data
+/// anyway. This is how operators create the first account, or a new one after losing all tokens.
 pub async fn serve_socket(socket: UnixListener, routes: Routes, replica: Arc<Replica>) {
-    let own = rustix::process::geteuid().as_raw();
+    let own_uid = rustix::process::geteuid().as_raw();
     loop {
         let accepted = tokio::select! {
             accepted = socket.accept() => accepted,
@@ -222,14 +226,14 @@ pub async fn serve_socket(socket: UnixListener, routes: Routes, replica: Arc<Rep
         };
         let user = accepted.and_then(|(stream, _)| Ok((stream.peer_cred()?.uid(), stream)));
         let (uid, stream) = match user {
-            Ok((uid, stream)) if uid == 0 || uid == own => (uid, stream),
+            Ok((uid, stream)) if uid == 0 || uid == own_uid => (uid, stream),
             Ok((uid, _)) => {
-                tracing::warn!(target: "remuda::access", uid, "refused a user of this machine at the local socket");
+                tracing::warn!(target: "remuda::access", uid, "rejected an unauthorized user on the local socket");
                 continue;
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a connection at the local socket");
-                tokio::time::sleep(limits::ACCEPT_PAUSE).await;
+                tokio::time::sleep(limits::ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
@@ -241,7 +245,7 @@ pub async fn serve_socket(socket: UnixListener, routes: Routes, replica: Arc<Rep
         let closing = replica.closing.clone();
         tasks.execute(async move {
             tokio::select! {
-                // How it ends does not matter: there is no other client on it.
+                // The result can be ignored, because only this one client is affected.
                 _ = served => {}
                 () = closing.cancelled() => {}
             }
@@ -249,14 +253,15 @@ pub async fn serve_socket(socket: UnixListener, routes: Routes, replica: Arc<Rep
     }
 }
 
-/// The replica's own socket in its data folder. Paths of sockets end at 107 bytes, and that of the folder may be longer.
+/// Binds the local admin socket in `data_dir`. It binds through `/proc/self/fd`, because socket paths are limited to
+/// 107 bytes and the directory's path may be longer.
 ///
 /// # Errors
-/// Any of the file system.
+/// Returns any file system error.
 pub fn bind_socket(data_dir: &Path) -> io::Result<UnixListener> {
-    let folder = File::open(data_dir)?;
-    let path = PathBuf::from(format!("/proc/self/fd/{}/{SOCKET}", folder.as_raw_fd()));
-    // One that a process left behind that was killed.
+    let directory = File::open(data_dir)?;
+    let path = PathBuf::from(format!("/proc/self/fd/{}/{SOCKET}", directory.as_raw_fd()));
+    // Remove a stale socket that a killed process may have left behind.
     match std::fs::remove_file(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
@@ -266,7 +271,7 @@ pub fn bind_socket(data_dir: &Path) -> io::Result<UnixListener> {
     Ok(socket)
 }
 
-/// The limit of open connections.
+/// Limits the number of open connections, and warns when the limit is reached.
 struct ConnectionLimit {
     permits: Arc<Semaphore>,
     warned_at: Mutex<Option<Instant>>,
@@ -277,13 +282,13 @@ impl ConnectionLimit {
         Self { permits: Arc::new(Semaphore::new(connections)), warned_at: Mutex::default() }
     }
 
-    /// Waits until another connection may be open.
+    /// Waits for a permit to open another connection.
     async fn acquire(&self) -> Option<OwnedSemaphorePermit> {
         if self.permits.available_permits() == 0 {
             let mut warned_at = self.warned_at.lock();
-            if warned_at.is_none_or(|at| at.elapsed() >= limits::WARN_EVERY) {
+            if warned_at.is_none_or(|at| at.elapsed() >= limits::WARNING_INTERVAL) {
                 *warned_at = Some(Instant::now());
-                tracing::warn!("no room for another connection: new clients wait until others leave");
+                tracing::warn!("connection limit reached: new clients must wait until others disconnect");
             }
         }
         // The semaphore is never closed.
@@ -291,13 +296,14 @@ impl ConnectionLimit {
     }
 }
 
-/// Takes a new connection if it sends anything in time, and speaks as the port demands.
-async fn take(door: Door, stream: TcpStream) -> Option<Connection> {
-    let sends = tokio::time::timeout(limits::FIRST_BYTE, stream.peek(&mut [0])).await;
+/// Waits for a new connection's first byte and performs the handshake that the port requires. Returns `None` if the
+/// connection stays silent or is rejected.
+async fn handshake(door: Door, stream: TcpStream) -> Option<Connection> {
+    let sends = tokio::time::timeout(limits::FIRST_BYTE_TIMEOUT, stream.peek(&mut [0])).await;
     if !matches!(sends, Ok(Ok(1..))) {
         return None;
     }
-    // The log says why one is refused.
+    // `Door::take` logs the reason if it rejects the connection.
     door.take(stream).await.ok()
 }
 
@@ -309,7 +315,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn cancelled_calls_end_no_others() {
+    async fn cancelled_calls_do_not_close_the_connection() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap();
         tokio::spawn(async move {

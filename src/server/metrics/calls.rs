@@ -1,6 +1,4 @@
-//! Metrics of calls: how they ended, refusals, open streams, silent agents.
-//!
-//! Never here: pools.
+//! Metrics for gRPC calls, refused commands, open streams and silent agents.
 
 use std::sync::OnceLock;
 use std::sync::atomic::AtomicI64;
@@ -14,7 +12,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 use remuda_registry::refusal::Refusal;
 
-use super::{methods, of_own};
+use super::{methods, per_replica_help};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct CallLabels {
@@ -53,19 +51,20 @@ struct StreamLabel {
     stream: String,
 }
 
-/// The cached counters of a method: finding them by their labels costs several times as much as incrementing them.
+/// The cached counters of one method. Looking up a counter by its labels costs several times as much as incrementing
+/// it.
 #[derive(Default)]
 struct MethodCounters {
     started: OnceLock<Counter>,
     anonymous: OnceLock<Counter>,
-    /// Of successful calls.
+    /// The counter of successful calls. Counters for other status codes are not cached.
     handled: OnceLock<Counter>,
     handling: OnceLock<Histogram>,
 }
 
-/// See the file.
+/// The metric families for calls, refusals, streams and agent sessions.
 pub(super) struct Calls {
-    /// By the method's number.
+    /// The cached counters, indexed by method number.
     cache: Box<[MethodCounters]>,
     started: Family<MethodLabels, Counter>,
     anonymous: Family<MethodLabels, Counter>,
@@ -101,42 +100,49 @@ impl Calls {
     pub(super) fn register(&self, registry: &mut Registry) {
         registry.register(
             "grpc_server_started",
-            of_own("Begun gRPC calls, by service and method"),
+            per_replica_help("gRPC calls started, by service and method"),
             self.started.clone(),
         );
         registry.register(
             "grpc_server_handled",
-            of_own("Finished gRPC calls, by service, method and status code"),
+            per_replica_help("Finished gRPC calls, by service, method and status code"),
             self.handled.clone(),
         );
-        let (took, seconds) =
-            (of_own("Duration of gRPC calls; of a stream, how long it was open"), self.handling.clone());
-        registry.register_with_unit("grpc_server_handling", took, Unit::Seconds, seconds);
-        let ours = registry.sub_registry_with_prefix("remuda");
-        ours.register(
+        let (help, seconds) = (
+            per_replica_help("Duration of gRPC calls. For a stream, this is the time that it was open"),
+            self.handling.clone(),
+        );
+        registry.register_with_unit("grpc_server_handling", help, Unit::Seconds, seconds);
+        let prefixed = registry.sub_registry_with_prefix("remuda");
+        prefixed.register(
             "refusals",
-            of_own("Commands refused by the registry, by command and reason"),
+            per_replica_help("Commands refused by the registry, by command and reason"),
             self.refused.clone(),
         );
-        let outdated =
-            of_own("Commands refused because their lease epoch, cleaning run or agent session was out of date");
-        ours.register("fencing_rejections", outdated, self.outdated.clone());
-        ours.register("watchers", of_own("Open watch streams, by kind"), self.watching.clone());
+        let outdated = per_replica_help(
+            "Commands refused because their lease epoch, cleaning run or agent session was out of date",
+        );
+        prefixed.register("fencing_rejections", outdated, self.outdated.clone());
+        prefixed.register("watchers", per_replica_help("Open watch streams, by kind"), self.watching.clone());
         let anonymous =
             "Calls without an access token, where accounts are not required; while it grows, some clients have none";
-        ours.register("anonymous_calls", of_own(anonymous), self.anonymous.clone());
-        ours.register("renewals", of_own("Lease renewals proposed to the Raft log"), self.renewals.clone());
-        ours.register(
+        prefixed.register("anonymous_calls", per_replica_help(anonymous), self.anonymous.clone());
+        prefixed.register(
+            "renewals",
+            per_replica_help("Lease renewals proposed to the Raft log"),
+            self.renewals.clone(),
+        );
+        prefixed.register(
             "agents_silent",
-            of_own("Agent sessions whose heartbeats have stopped; 0 on followers"),
+            per_replica_help("Agent sessions whose heartbeats have stopped; 0 on followers"),
             self.silent.clone(),
         );
-        let alarms = "Times that the leader kept all sessions because too many agents fell silent at once";
-        ours.register("mass_silence_alarms", of_own(alarms), self.alarms.clone());
+        let alarms = "Times that the leader postponed ending sessions because too many agents stopped sending heartbeats at once";
+        prefixed.register("mass_silence_alarms", per_replica_help(alarms), self.alarms.clone());
     }
 
-    /// Begins a series of each family.
-    pub(super) fn begin_series(&self) {
+    /// Creates one series with empty labels in each family, so that the family appears in the reference.
+    pub(super) fn create_empty_series(&self) {
         self.started.get_or_create_owned(&MethodLabels::default());
         self.anonymous.get_or_create_owned(&MethodLabels::default());
         self.handled.get_or_create_owned(&CallLabels::default());
@@ -209,7 +215,7 @@ impl Calls {
     }
 }
 
-/// An open watch, counted until it is dropped.
+/// A guard that counts a watch stream as open until it is dropped.
 pub struct OpenWatch(Gauge<i64, AtomicI64>);
 
 impl Drop for OpenWatch {

@@ -1,12 +1,10 @@
-//! Metrics of pools: workers, transitions, returns and their steps, acquires, leases, waiters.
+//! Per-pool metrics for workers, transitions, returns, cleaning steps, acquires, leases and waiters.
 //!
-//! Every replica applies every entry, so every replica counts them all; acquires are counted where they are answered.
-//! What the state itself counts is read from there, so that it continues after a restart.
+//! Every replica applies every entry and therefore counts all events. Acquires are counted only by the replica that
+//! handles the call. Statistics that the replicated state keeps are read from it, so they survive a restart.
 //!
-//! Every command is delayed by counting, so frequent counters are cached: finding one by its labels costs several times
-//! as much as incrementing it.
-//!
-//! Never here: calls.
+//! Counting adds latency to every command, so frequently used counters are cached. Looking up a counter by its labels
+//! costs several times as much as incrementing it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -28,10 +26,11 @@ use remuda_wire::convert::event::verdict_out;
 use remuda_wire::convert::word;
 use remuda_wire::convert::worker::reason_out;
 
-use super::{of_all, of_own, signed};
+use super::{cluster_wide_help, per_replica_help, signed};
 use crate::raft::Node;
 
-/// Teams of a pool that have series: a label with a value for each job must not flood Prometheus.
+/// The maximum number of teams per pool that get their own series. This keeps a label that differs for every job from
+/// flooding Prometheus.
 const TEAMS_MAX: usize = 100;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -87,7 +86,7 @@ struct VerdictName {
     verdict: String,
 }
 
-/// See the file.
+/// The metric families that describe pools and their workers.
 pub(super) struct Pools {
     workers: Family<PoolState, Gauge>,
     transitions: Family<Transition, Counter>,
@@ -113,14 +112,14 @@ pub(super) struct Pools {
     cache: Mutex<CounterCache>,
 }
 
-/// Frequent counters.
+/// Cached handles to frequently used counters and histograms.
 #[derive(Default)]
 struct CounterCache {
-    /// By pool, step and state after it.
+    /// The transition counters, keyed by pool, step and new state.
     transitions: HashMap<(PoolId, Option<Step>, Option<StateKind>), Counter>,
-    /// Of returns that ended clean.
+    /// The duration histogram and counter of clean returns, for each pool.
     clean: HashMap<PoolId, (Histogram, Counter)>,
-    /// By pool and result.
+    /// The wait histogram and counter of acquires, keyed by pool and result.
     acquires: HashMap<(PoolId, &'static str), (Histogram, Counter)>,
     steps: HashMap<Arc<str>, Histogram>,
 }
@@ -155,58 +154,85 @@ impl Default for Pools {
 }
 
 impl Pools {
-    pub(super) fn register(&self, ours: &mut Registry) {
-        ours.register("workers", of_all("Workers in each state"), self.workers.clone());
-        let transitions = of_all("State transitions of workers, by transition and new state");
-        ours.register("transitions", transitions, self.transitions.clone());
-        ours.register("returns", of_all("Finished returns, by result and reason"), self.returns.clone());
-        let (took, seconds) = (
-            of_all("Time from the end of a lease to the end of the return that follows it"),
+    pub(super) fn register(&self, registry: &mut Registry) {
+        registry.register("workers", cluster_wide_help("Workers in each state"), self.workers.clone());
+        let transitions = cluster_wide_help("State transitions of workers, by transition and new state");
+        registry.register("transitions", transitions, self.transitions.clone());
+        registry.register("returns", cluster_wide_help("Finished returns, by result and reason"), self.returns.clone());
+        let (help, seconds) = (
+            cluster_wide_help("Time from the end of a lease to the end of the return that follows it"),
             self.return_seconds.clone(),
         );
-        ours.register_with_unit("return", took, Unit::Seconds, seconds);
-        let (took, seconds) =
-            (of_all("Duration of cleaning steps, as measured by the agents"), self.step_seconds.clone());
-        ours.register_with_unit("return_step", took, Unit::Seconds, seconds);
-        ours.register("health_checks", of_all("Cleaning receipts, by the verdict on the worker"), self.health.clone());
-        ours.register(
+        registry.register_with_unit("return", help, Unit::Seconds, seconds);
+        let (help, seconds) =
+            (cluster_wide_help("Duration of cleaning steps, as measured by the agents"), self.step_seconds.clone());
+        registry.register_with_unit("return_step", help, Unit::Seconds, seconds);
+        registry.register(
+            "health_checks",
+            cluster_wide_help("Cleaning receipts, by the verdict on the worker"),
+            self.health.clone(),
+        );
+        registry.register(
             "acquires",
-            of_own("Answered acquire calls, by result: GRANTED or the reason of the error"),
+            per_replica_help("Completed acquire calls, by result: GRANTED or the error's reason code"),
             self.acquires.clone(),
         );
-        let (took, seconds) =
-            (of_own("Time from an acquire call to its answer, waiting included"), self.acquire_seconds.clone());
-        ours.register_with_unit("acquire_wait", took, Unit::Seconds, seconds);
-        ours.register("leases", of_all("Leases granted"), self.leases.clone());
-        let reused = of_all("Leases granted on a worker that had been leased before");
-        ours.register("leases_reused", reused, self.leases_reused.clone());
-        ours.register(
+        let (help, seconds) = (
+            per_replica_help("Duration of acquire calls, including the time spent waiting for a worker"),
+            self.acquire_seconds.clone(),
+        );
+        registry.register_with_unit("acquire_wait", help, Unit::Seconds, seconds);
+        registry.register("leases", cluster_wide_help("Leases granted"), self.leases.clone());
+        let reused = cluster_wide_help("Leases granted on a worker that had been leased before");
+        registry.register("leases_reused", reused, self.leases_reused.clone());
+        registry.register(
             "leases_expired",
-            of_all("Leases that expired because they were neither renewed nor returned in time"),
+            cluster_wide_help("Leases that expired because they were neither renewed nor returned in time"),
             self.leases_expired.clone(),
         );
-        ours.register("queue_length", of_all("Acquires waiting for a worker"), self.waiters.clone());
-        ours.register("waiters_ended", of_all("Acquires that stopped waiting, by result"), self.waiters_ended.clone());
-        ours.register("maintenance", of_all("Workers moved to Maintenance, by reason"), self.maintenance.clone());
-        let suspended = of_all("Suspended health probes: their results do not count until an operator resumes them");
-        ours.register("probes_suspended", suspended, self.suspended.clone());
-        let outage = of_all("1 while more than half of the pool's workers fail their checks for the same reason");
-        ours.register("pool_outage", outage, self.outage.clone());
-        let has = of_all("Workers that a team has, in pools with `share_by`: of the 100 teams that have had the most");
-        ours.register("team_workers", has, self.team_workers.clone());
-        let had = of_all("Lengths of the ended leases of these teams");
-        ours.register_with_unit("team_worker", had, Unit::Seconds, self.team_seconds.clone());
-        ours.register("made_way", of_all("Leases that ended to make way for another job"), self.made_way.clone());
-        ours.register("events_kept", of_all("Events stored in the replicated state"), self.events.clone());
-        ours.register(
+        registry.register("queue_length", cluster_wide_help("Acquires waiting for a worker"), self.waiters.clone());
+        registry.register(
+            "waiters_ended",
+            cluster_wide_help("Acquires that stopped waiting, by result"),
+            self.waiters_ended.clone(),
+        );
+        registry.register(
+            "maintenance",
+            cluster_wide_help("Workers moved to Maintenance, by reason"),
+            self.maintenance.clone(),
+        );
+        let suspended =
+            cluster_wide_help("Suspended health probes: their results do not count until an operator resumes them");
+        registry.register("probes_suspended", suspended, self.suspended.clone());
+        let outage =
+            cluster_wide_help("1 while more than half of the pool's workers fail their checks for the same reason");
+        registry.register("pool_outage", outage, self.outage.clone());
+        let team_workers_help = cluster_wide_help(
+            "Workers leased to each team, in pools with `share_by`. Covers the 100 teams with the most worker time",
+        );
+        registry.register("team_workers", team_workers_help, self.team_workers.clone());
+        let team_seconds_help =
+            cluster_wide_help("Total duration of each team's finished leases, for the teams in `remuda_team_workers`");
+        registry.register_with_unit("team_worker", team_seconds_help, Unit::Seconds, self.team_seconds.clone());
+        registry.register(
+            "made_way",
+            cluster_wide_help("Leases that were preempted by another job"),
+            self.made_way.clone(),
+        );
+        registry.register(
+            "events_kept",
+            cluster_wide_help("Events stored in the replicated state"),
+            self.events.clone(),
+        );
+        registry.register(
             "outcomes_kept",
-            of_all("Answers to requests stored in the replicated state, for retries"),
+            cluster_wide_help("Request outcomes stored in the replicated state so that retries get the same response"),
             self.outcomes.clone(),
         );
     }
 
-    /// Begins a series of each family.
-    pub(super) fn begin_series(&self) {
+    /// Creates one series with empty labels in each family, so that the family appears in the reference.
+    pub(super) fn create_empty_series(&self) {
         self.workers.get_or_create_owned(&PoolState::default());
         self.transitions.get_or_create_owned(&Transition::default());
         self.returns.get_or_create_owned(&ReturnLabels::default());
@@ -283,7 +309,7 @@ impl Pools {
                 let mut cache = self.cache.lock();
                 let clean = cache.clean.entry(pool.clone());
                 let (seconds, count) =
-                    clean.or_insert_with(|| self.returns_of(pool, "CLEAN".to_owned(), String::new()));
+                    clean.or_insert_with(|| self.return_metrics(pool, "CLEAN".to_owned(), String::new()));
                 seconds.observe(seconds_of(ended.took));
                 count.inc();
                 return;
@@ -292,13 +318,13 @@ impl Pools {
                 (word(&ended.result.to_string()), String::new())
             }
         };
-        let (seconds, count) = self.returns_of(pool, result, reason);
+        let (seconds, count) = self.return_metrics(pool, result, reason);
         seconds.observe(seconds_of(ended.took));
         count.inc();
     }
 
-    /// The metrics of a pool's returns with this result.
-    fn returns_of(&self, pool: &PoolId, result: String, reason: String) -> (Histogram, Counter) {
+    /// Looks up the duration histogram and counter for a pool's returns with this result and reason.
+    fn return_metrics(&self, pool: &PoolId, result: String, reason: String) -> (Histogram, Counter) {
         let pool = pool.to_string();
         let seconds = self.return_seconds.get_or_create_owned(&Pool { pool: pool.clone() });
         (seconds, self.returns.get_or_create_owned(&ReturnLabels { pool, result, reason }))
@@ -309,7 +335,7 @@ impl Pools {
         {
             let mut cache = self.cache.lock();
             let known = cache.transitions.entry((pool.clone(), moved.step, moved.to));
-            known.or_insert_with(|| self.transitions_of(moved)).inc();
+            known.or_insert_with(|| self.transition_counter(moved)).inc();
         }
         if moved.step == Some(Step::EndLease) && moved.cause == Some(Cause::LeaseExpired) {
             self.leases_expired.get_or_create_owned(&Pool { pool: pool.to_string() }).inc();
@@ -320,8 +346,8 @@ impl Pools {
         }
     }
 
-    /// The counter of a transition.
-    fn transitions_of(&self, moved: &WorkerMoved) -> Counter {
+    /// Looks up the counter for the transition in `moved`.
+    fn transition_counter(&self, moved: &WorkerMoved) -> Counter {
         let pool = moved.worker.pool.to_string();
         let step = moved.step.map_or_else(|| word(moved.name()), |step| word(&step.to_string()));
         let state = moved.to.map(|to| word(&to.to_string())).unwrap_or_default();
@@ -329,7 +355,7 @@ impl Pools {
     }
 
     pub(super) fn refresh(&self, node: &Node) {
-        // Deleted pools have no series.
+        // Clear the families so that the series of deleted pools disappear.
         self.workers.clear();
         self.waiters.clear();
         self.leases.clear();
@@ -356,7 +382,8 @@ impl Pools {
                 self.outage.get_or_create_owned(&pool_name).set(state.pool_outage(&pool.id).is_some().into());
                 let counted = state.statistics(&pool.id).map_or((0, 0), |all| (all.leases, all.leases_reused));
                 for (family, count) in [(&self.leases, counted.0), (&self.leases_reused, counted.1)] {
-                    // The state's counter only grows; several may look at once.
+                    // Store the value instead of adding a difference, because scrapes may run concurrently. The state's
+                    // counter never decreases.
                     family.get_or_create_owned(&pool_name).inner().store(count, Ordering::Relaxed);
                 }
                 self.refresh_teams(state, pool, &pool_name);
@@ -370,10 +397,10 @@ impl Pools {
         self.made_way.get_or_create_owned(name).inner().store(made_way, Ordering::Relaxed);
         teams.retain(|_| pool.spec.placement.sharing.share_by.is_some());
         teams.sort_by_key(|(_, team)| std::cmp::Reverse(team.had.worker_time));
-        for (team, figures) in teams.into_iter().take(TEAMS_MAX) {
+        for (team, usage) in teams.into_iter().take(TEAMS_MAX) {
             let labels = PoolTeam { pool: name.pool.clone(), team: team.to_string() };
-            self.team_workers.get_or_create_owned(&labels).set(signed(figures.has));
-            let seconds = figures.had.worker_time.0 / 1_000;
+            self.team_workers.get_or_create_owned(&labels).set(signed(usage.has));
+            let seconds = usage.had.worker_time.0 / 1_000;
             self.team_seconds.get_or_create_owned(&labels).inner().store(seconds, Ordering::Relaxed);
         }
     }

@@ -1,6 +1,4 @@
-//! AccessService.
-//!
-//! Never here: who may call what, see `access`.
+//! Implements the gRPC `AccessService`, which manages accounts. Authorization of calls is in `crate::access`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,21 +22,21 @@ use crate::pages::query_hash;
 use crate::raft::wall_ms;
 use crate::replica::Replica;
 
-/// Rows read at once.
-const CHUNK: usize = 500;
+/// The number of rows read from storage at a time.
+const ROWS_PER_SCAN: usize = 500;
 
-/// Accounts.
+/// The gRPC service that creates, lists and removes accounts.
 pub struct AccessService {
     replica: Arc<Replica>,
 }
 
 impl AccessService {
-    /// The service of a replica.
+    /// Creates the service for `replica`.
     pub fn new(replica: Arc<Replica>) -> Self {
         Self { replica }
     }
 
-    fn present(&self) -> v1::WhoAmIResponse {
+    fn describe_caller(&self) -> v1::WhoAmIResponse {
         let (caller, node) = (access::caller(), &self.replica.node);
         let (account, revision) = node.read(|state| {
             let shown = |id: &AccountId, account: &Account| {
@@ -47,12 +45,12 @@ impl AccessService {
             let account = match caller.account().map(|proposer| &proposer.account) {
                 Some(id) => match state.account(id) {
                     Some(account) => Some(shown(id, account)),
-                    // An agent from before there were accounts.
+                    // The caller is an agent that predates accounts.
                     None => {
                         Some(v1::Account { name: id.to_string(), role: v1::Role::Agent.into(), ..Default::default() })
                     }
                 },
-                // The replica's own socket, or just anybody.
+                // The caller uses the local admin socket or is anonymous.
                 None => Some(caller.name()).filter(|name| !name.is_empty()).map(|name| v1::Account {
                     name,
                     role: v1::Role::Admin.into(),
@@ -65,8 +63,8 @@ impl AccessService {
         v1::WhoAmIResponse { header: Some(self.replica.header(revision, true)), account }
     }
 
-    /// Proposes a change of accounts.
-    async fn change(&self, command: Command, deadline: Instant) -> Result<Revision, Failure> {
+    /// Proposes a command that creates or removes an account, and returns its revision.
+    async fn propose_account_change(&self, command: Command, deadline: Instant) -> Result<Revision, Failure> {
         self.replica.check_level(&command)?;
         let done = self.replica.propose(Proposal::unmarked(command), deadline).await?;
         match done.outcome {
@@ -80,7 +78,7 @@ impl AccessService {
             "" => Command::CreateAccount(Box::new(new)),
             team => Command::CreateTeamAccount { account: Box::new(new), team: team.into() },
         };
-        let revision = self.change(command, deadline).await?;
+        let revision = self.propose_account_change(command, deadline).await?;
         Ok(self.replica.header(revision, false))
     }
 
@@ -92,8 +90,10 @@ impl AccessService {
         let (mut new, caller) = (enrol_in(request)?, access::caller());
         let join = caller.account().map(|proposer| &proposer.account);
         let pools = join.and_then(|join| self.replica.node.read(|state| Some(state.account(join)?.pools.clone())));
-        let needed =
-            || Failure::new(reasons::ROLE_MISSING, "an agent joins by a join token").with("needed_role", Role::Join);
+        let needed = || {
+            Failure::new(reasons::ROLE_MISSING, "enrolling an agent requires a join token")
+                .with("needed_role", Role::Join)
+        };
         let (join, pools) = join.zip(pools).ok_or_else(needed)?;
         (new.join, new.pools, new.actor) = (Some(join.clone()), pools, join.as_str().into());
         Ok(v1::EnrolAgentResponse { header: Some(self.create(new, "", deadline).await?) })
@@ -104,12 +104,12 @@ impl AccessService {
         request: v1::ListAccountsRequest,
         deadline: Instant,
     ) -> Result<v1::ListAccountsResponse, Failure> {
-        let mut found = Violations::default();
-        let size = found.page_size("page_size", request.page_size);
+        let mut violations = Violations::default();
+        let size = violations.page_size("page_size", request.page_size);
         let query = query_hash(&["accounts"]);
-        let token = self.replica.pages.token_in(&mut found, &request.page_token, query);
-        read_in(&mut found, request.read.as_ref());
-        let size = found.finish(Some(size))?;
+        let token = self.replica.pages.token_in(&mut violations, &request.page_token, query);
+        read_in(&mut violations, request.read.as_ref());
+        let size = violations.finish(Some(size))?;
         let page = self.replica.page(About::None, token, query, request.read.as_ref(), deadline).await?;
         let now = self.replica.node.read(|state| self.replica.node.log_time(state));
         let message = |key: &[u8], value: &[u8]| {
@@ -118,27 +118,28 @@ impl AccessService {
             let team = self.replica.node.read(|state| state.team(&id).to_owned());
             Ok((!account.is_removed()).then(|| account_out(&id, (&account, &team), now, wall_ms())))
         };
-        let (accounts, last) = page.collect(Table::Account, None, size, CHUNK, message).await?;
+        let (accounts, last) = page.collect(Table::Account, None, size, ROWS_PER_SCAN, message).await?;
         let header = Some(self.replica.page_header(&page, request.read.as_ref()));
         Ok(v1::ListAccountsResponse { header, accounts, next_page_token: self.replica.pages.next_token(&page, last) })
     }
 
     async fn remove(&self, request: &v1::RemoveAccountRequest, deadline: Instant) -> Result<Revision, Failure> {
-        let mut found = Violations::default();
-        let account = found.take("name", name::account(&request.name));
-        let account = found.finish(account)?;
-        // Whoever removes accounts is an admin of all pools, and remains as one.
+        let mut violations = Violations::default();
+        let account = violations.take("name", name::account(&request.name));
+        let account = violations.finish(account)?;
+        // Only an admin of all pools can remove accounts, so forbidding self-removal ensures that one such admin
+        // remains.
         if access::caller().account().is_some_and(|own| own.account == account) {
             let message = format!("account {account} cannot remove itself");
             return Err(Failure::new(reasons::OWN_ACCOUNT, message).with("account", account));
         }
-        self.change(Command::RemoveAccount { account }, deadline).await
+        self.propose_account_change(Command::RemoveAccount { account }, deadline).await
     }
 }
 
 impl v1::access_service_server::AccessService for AccessService {
     method!(AccessService, who_am_i, v1::WhoAmIRequest, v1::WhoAmIResponse, |service, _request| {
-        Ok(Response::new(service.present()))
+        Ok(Response::new(service.describe_caller()))
     });
     method!(AccessService, create_account, v1::CreateAccountRequest, v1::CreateAccountResponse, |service, request| {
         let deadline = Deadline::of(&request, Duration::ZERO);

@@ -1,6 +1,4 @@
-//! Reports on a stream: those of a message are proposed together.
-//!
-//! Never here: what a report means, or how it is answered.
+//! Handles cleaning reports that arrive on a stream. The reports in one message are proposed together.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -11,20 +9,20 @@ use remuda_wire::convert::Violations;
 use remuda_wire::v1;
 use remuda_wire::v1::report_answer::Answer;
 
-use super::{AgentService, Report, report_answer};
+use super::{AgentService, Report, report_response};
 use crate::failure::Failure;
 use crate::replica::{Replica, WriteResult};
 use crate::service::brief_header;
 use crate::service::stream::StreamCalls;
 use crate::watch::assignments::check_session;
 
-/// The reports of one stream.
+/// The handler for one stream of cleaning reports.
 pub(super) struct ReportCalls {
     replica: Arc<Replica>,
 }
 
 impl ReportCalls {
-    /// No reports.
+    /// Creates the handler for a new stream.
     pub(super) fn new(replica: Arc<Replica>) -> Self {
         Self { replica }
     }
@@ -62,12 +60,13 @@ impl StreamCalls for ReportCalls {
             if live {
                 known.push((tag, report));
             } else {
-                // This replica may be behind and not know the session yet. It asks the leader, which takes longer.
-                started.push(report_alone(Arc::clone(&self.replica), tag, request, deadline).boxed());
+                // This replica may be behind and not know the session yet. Use the slower path, which checks with the
+                // leader.
+                started.push(report_single(Arc::clone(&self.replica), tag, request, deadline).boxed());
             }
         }
         if !(known.is_empty() && invalid.is_empty()) {
-            started.push(report_together(Arc::clone(&self.replica), known, invalid, deadline).boxed());
+            started.push(report_batch(Arc::clone(&self.replica), known, invalid, deadline).boxed());
         }
         started
     }
@@ -77,7 +76,7 @@ impl StreamCalls for ReportCalls {
     }
 }
 
-async fn report_together(
+async fn report_batch(
     replica: Arc<Replica>,
     reports: Vec<(u64, Report)>,
     invalid: Vec<(u64, Failure)>,
@@ -87,25 +86,29 @@ async fn report_together(
     let results = replica.propose_all(proposals, deadline).await;
     let answer = |result: Result<WriteResult, Failure>| {
         let WriteResult { revision, outcome } = result?;
-        Ok(v1::ReportCleaningResponse { header: brief_header(revision), ..report_answer(&outcome)? })
+        Ok(v1::ReportCleaningResponse { header: brief_header(revision), ..report_response(&outcome)? })
     };
-    let proposed = tags.into_iter().zip(results).map(|(tag, result)| tagged(&replica, tag, answer(result)));
+    let proposed = tags.into_iter().zip(results).map(|(tag, result)| tagged_response(&replica, tag, answer(result)));
     let mut answers: Vec<_> = proposed.collect();
-    answers.extend(invalid.into_iter().map(|(tag, failure)| tagged(&replica, tag, Err(failure))));
+    answers.extend(invalid.into_iter().map(|(tag, failure)| tagged_response(&replica, tag, Err(failure))));
     CallAnswers { answers, waiting: Vec::new() }
 }
 
-async fn report_alone(
+async fn report_single(
     replica: Arc<Replica>,
     tag: u64,
     request: v1::ReportCleaningRequest,
     deadline: Instant,
 ) -> CallAnswers<v1::ReportAnswer> {
     let answer = AgentService::new(Arc::clone(&replica)).report(request, deadline).await;
-    CallAnswers::one(tagged(&replica, tag, answer))
+    CallAnswers::one(tagged_response(&replica, tag, answer))
 }
 
-fn tagged(replica: &Replica, tag: u64, answer: Result<v1::ReportCleaningResponse, Failure>) -> v1::ReportAnswer {
+fn tagged_response(
+    replica: &Replica,
+    tag: u64,
+    answer: Result<v1::ReportCleaningResponse, Failure>,
+) -> v1::ReportAnswer {
     let failure = |failure| Answer::Failure(replica.call_failure(failure));
     v1::ReportAnswer { tag, answer: Some(answer.map_or_else(failure, Answer::ReportCleaning)) }
 }
