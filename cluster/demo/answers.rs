@@ -1,6 +1,6 @@
-//! The cluster's answers in canonical protobuf JSON, as far as the demonstration reads them.
+//! //! The parts of the cluster's responses that the demo reads, in canonical protobuf JSON.
 //!
-//! 64-bit numbers are strings there, durations end in `s`, and what has its default value is absent.
+//! In that format, 64-bit numbers are strings, durations end in `s`, and fields with their default value are omitted.
 
 use anyhow::{Context, Result};
 use serde::Deserialize;
