@@ -1,4 +1,4 @@
-//! //! The parts of the cluster's responses that the demo reads, in canonical protobuf JSON.
+//! The parts of the cluster's responses that the demo reads, in canonical protobuf JSON.
 //!
 //! In that format, 64-bit numbers are strings, durations end in `s`, and fields with their default value are omitted.
 
@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, Deserializer};
 use serde_json::Value;
 
-/// A worker of `remuda worker list`.
+/// A worker in the output of `remuda worker list`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Worker {
@@ -18,7 +18,7 @@ pub(crate) struct Worker {
     pub(crate) last_return: String,
 }
 
-/// A return of `remuda returns list` or `get`.
+/// A worker's return in the output of `remuda returns list` or `remuda returns get`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Return {
@@ -37,7 +37,7 @@ pub(crate) struct Return {
     pub(crate) ended_revision: u64,
 }
 
-/// A step of a return, as the log has it.
+/// One step of a return, as recorded in the Raft log.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct ReturnStep {
@@ -49,14 +49,14 @@ pub(crate) struct ReturnStep {
     pub(crate) after: String,
 }
 
-/// What the agent observed.
+/// The agent's report on a cleaning run.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Receipt {
     pub(crate) steps: Vec<StepResult>,
 }
 
-/// One step of a receipt.
+/// The result of one cleaning step in a receipt.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct StepResult {
@@ -69,7 +69,7 @@ pub(crate) struct StepResult {
     pub(crate) evidence: String,
 }
 
-/// One event.
+/// An event in the output of `remuda events`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Event {
@@ -91,7 +91,7 @@ pub(crate) struct Event {
     pub(crate) elapsed: String,
 }
 
-/// A replica of `remuda cluster status`.
+/// A replica in the output of `remuda cluster status`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Replica {
@@ -104,7 +104,7 @@ pub(crate) struct Replica {
     pub(crate) digest: String,
 }
 
-/// `remuda pool stats`.
+/// The output of `remuda pool stats`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct PoolStats {
@@ -122,7 +122,7 @@ pub(crate) struct PoolStats {
     pub(crate) return_max: String,
 }
 
-/// The list under `key`; absent means empty.
+/// Deserializes the list under `key`. A missing key yields an empty list.
 pub(crate) fn list<T: DeserializeOwned>(answer: &Value, key: &str) -> Result<Vec<T>> {
     match answer.get(key) {
         None => Ok(Vec::new()),
@@ -130,13 +130,13 @@ pub(crate) fn list<T: DeserializeOwned>(answer: &Value, key: &str) -> Result<Vec
     }
 }
 
-/// The message under `key`.
+/// Deserializes the message under `key`. Fails if the key is missing.
 pub(crate) fn one<T: DeserializeOwned>(answer: &Value, key: &str) -> Result<T> {
     let item = answer.get(key).with_context(|| format!("no {key} in {answer}"))?;
     serde_json::from_value(item.clone()).with_context(|| format!("unexpected {key}: {item}"))
 }
 
-/// A 64-bit number, which JSON may carry as a string.
+/// Deserializes a 64-bit integer from a JSON number or string.
 fn number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
     match Value::deserialize(deserializer)? {
         Value::Number(n) => n.as_u64().ok_or_else(|| serde::de::Error::custom("not an unsigned number")),
@@ -145,12 +145,12 @@ fn number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
     }
 }
 
-/// The last part of a resource name.
+/// Returns the last segment of a resource name.
 pub(crate) fn short(name: &str) -> &str {
     name.rsplit('/').next().unwrap_or(name)
 }
 
-/// A state or result without its prefix.
+/// Strips the `STATE_` or `RESULT_` prefix from an enum value.
 pub(crate) fn word(value: &str) -> &str {
     value.strip_prefix("STATE_").or_else(|| value.strip_prefix("RESULT_")).unwrap_or(value)
 }

@@ -1,4 +1,4 @@
-//! The cluster under demonstration: `remuda dev` as a child, and the `remuda` command to ask it.
+//! Runs the demo's cluster as a `remuda dev` child process and queries it with the `remuda` command.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -12,21 +12,22 @@ use anyhow::{Context, Result, anyhow, bail};
 use serde::Deserialize;
 use serde_json::Value;
 
-/// Time for three replicas to elect and four workers to be cleaned for the first time, on a loaded machine.
+/// The time allowed for three replicas to elect a leader and four workers to finish their first cleaning on a loaded
+/// machine.
 const READY_WITHIN: Duration = Duration::from_secs(60);
-/// `remuda dev` stops its agents and then its replicas, each within 15 s.
+/// The time allowed for shutdown. `remuda dev` stops its agents and then its replicas, each within 15 s.
 const STOPPED_WITHIN: Duration = Duration::from_secs(45);
 
-/// One child of `remuda dev`, as `dev.json` names it.
+/// A child process of `remuda dev`, as listed in `dev.json`.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub(crate) struct DevChild {
-    /// `replica` or `agent`.
+    /// The kind of process: `replica` or `agent`.
     pub(crate) role: String,
-    /// Its id among its kind.
+    /// The id of the replica or agent, unique within its role.
     pub(crate) id: String,
-    /// Its process.
+    /// The process id.
     pub(crate) pid: u32,
-    /// Where it serves what.
+    /// The addresses that the process listens on, by service name.
     pub(crate) endpoints: BTreeMap<String, String>,
 }
 
@@ -37,25 +38,25 @@ struct DevFile {
 
 /// A running `remuda dev`.
 pub(crate) struct Cluster {
-    /// The command that asks it.
+    /// The command-line client for this cluster.
     pub(crate) cli: Cli,
     dev: Child,
     data: PathBuf,
-    /// How long it took from start to `ready`.
+    /// The time from starting `remuda dev` until it printed `ready`.
     pub(crate) ready_after: Duration,
 }
 
-/// The `remuda` command with a cluster's endpoints.
+/// Runs `remuda` commands against a cluster's endpoints.
 #[derive(Debug, Clone)]
 pub(crate) struct Cli {
-    /// The executable.
+    /// The path of the `remuda` executable.
     pub(crate) remuda: PathBuf,
     /// Client endpoints of the replicas, comma-separated.
     pub(crate) endpoints: String,
 }
 
 impl Cli {
-    /// A command of it that reads nothing.
+    /// Builds a `remuda` command that targets this cluster and has no stdin.
     pub(crate) fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(&self.remuda);
         command.args(args).env("REMUDA_ENDPOINTS", &self.endpoints).stdin(Stdio::null());
@@ -86,7 +87,8 @@ impl Cli {
 }
 
 impl Cluster {
-    /// Starts the cluster with its data in `data` and these variables, and waits for `ready`.
+    /// Starts a cluster with the data directory `data` and the given environment variables, and waits until it is
+    /// ready.
     pub(crate) fn start(data: &Path, workers: u32, variables: &[(&str, &str)]) -> Result<Self> {
         Self::start_executable(beside_me("remuda")?, data, workers, variables)
     }
@@ -133,26 +135,26 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// The end of what `remuda dev` wrote to stderr, for error messages.
+    /// Returns the last 20 lines that `remuda dev` wrote to stderr, for use in error messages.
     fn last_words(&self) -> String {
         let text = std::fs::read_to_string(self.data.with_extension("stderr")).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
         lines[lines.len().saturating_sub(20)..].join("\n")
     }
 
-    /// The children, as `dev.json` has them now.
+    /// Returns the child processes currently listed in `dev.json`.
     pub(crate) fn children(&self) -> Result<Vec<DevChild>> {
         let file: DevFile = serde_json::from_reader(File::open(self.data.join("dev.json"))?)?;
         Ok(file.children)
     }
 
-    /// The child that is replica `id`.
+    /// Returns the child process that runs replica `id`.
     pub(crate) fn replica(&self, id: &str) -> Result<DevChild> {
         let children = self.children()?;
         children.into_iter().find(|c| c.role == "replica" && c.id == id).ok_or_else(|| anyhow!("no replica {id}"))
     }
 
-    /// The leader's replica id, as the cluster says, within `limit`.
+    /// Waits up to `limit` for the cluster to report a leader, and returns its replica id.
     pub(crate) fn leader(&self, limit: Duration) -> Result<String> {
         wait_for("a leader", limit, || {
             let status = self.cli.ask(&["cluster", "status"])?;
@@ -161,7 +163,7 @@ impl Cluster {
         })
     }
 
-    /// Ends the cluster with SIGTERM and waits for it.
+    /// Stops the cluster with SIGTERM and returns how long it took to exit.
     pub(crate) fn stop(mut self) -> Result<Duration> {
         let began = Instant::now();
         let pid = rustix::process::Pid::from_child(&self.dev);
@@ -180,7 +182,7 @@ impl Cluster {
 }
 
 impl Drop for Cluster {
-    /// A demonstration that fails leaves no cluster behind; the children end when their parent does.
+    /// Kills `remuda dev` so that a failed demo leaves no cluster behind. Its children exit with it.
     fn drop(&mut self) {
         if matches!(self.dev.try_wait(), Ok(None)) {
             let _ = self.dev.kill();
@@ -189,7 +191,7 @@ impl Drop for Cluster {
     }
 }
 
-/// The executable of that name in this program's folder.
+/// Returns the path of the executable `name` in the same directory as this program.
 pub(crate) fn beside_me(name: &str) -> Result<PathBuf> {
     let me = std::env::current_exe()?;
     let path = me.parent().context("an executable has a folder")?.join(name);
@@ -199,8 +201,8 @@ pub(crate) fn beside_me(name: &str) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Asks again and again until there is an answer, at most for `limit`. An error counts as no answer yet, and is
-/// returned if none comes.
+/// Calls `poll` until it returns a value or `limit` has passed. Errors are retried, and a timeout reports the error of
+/// the last attempt.
 pub(crate) fn wait_for<T>(what: &str, limit: Duration, mut ask: impl FnMut() -> Result<Option<T>>) -> Result<T> {
     let began = Instant::now();
     let mut last = None;

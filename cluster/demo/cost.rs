@@ -1,13 +1,12 @@
-//! What a job that does nothing costs, from its acquire to its receipt: how long its return takes, how many there can be a
-//! second, and how much of the processors' time each process takes for one.
+//! Measures the cost of an empty job from acquire to receipt: return latency, returns per second and CPU time per
+//! process.
 //!
 //! ```text
-//!   alone:     one job after the other ─────────────┐
-//!   together:  a job at once for each worker, again ┴──> time of each return; time on the processors by who had it
+//!   alone:     one job at a time ──────────────┐
+//!   together:  one concurrent job per worker ──┴──> latency of each return; CPU time by kind of process
 //! ```
-//! Rates on a shared machine change from minute to minute, and processor time less. So it says what a change gains.
-//!
-//! Never here: what a return must not exceed, see `figures`.
+//! On a shared machine, CPU time varies less than throughput, so it is the better measure of an optimization. The
+//! latency targets are checked in `figures`.
 
 use std::time::{Duration, Instant};
 
@@ -20,10 +19,10 @@ use tokio::task::JoinSet;
 use crate::cluster::{Cluster, DevChild};
 use crate::{figures, load};
 
-/// How long each part counts. With a cluster's start and end all is over within a minute.
+/// The duration of each phase. Including cluster startup and shutdown, the benchmark takes less than a minute.
 const LASTS: Duration = Duration::from_secs(12);
 
-/// Measures on a cluster of its own, and prints.
+/// Runs the benchmark on a new cluster and prints the results.
 pub(crate) fn measure() -> Result<bool> {
     let temp = figures::folder()?;
     let (cluster, runtime, client) = figures::begin(temp.path(), load::WORKERS)?;
@@ -35,7 +34,7 @@ pub(crate) fn measure() -> Result<bool> {
     Ok(true)
 }
 
-/// So many callers run one job after the other, each.
+/// Runs jobs back to back from `callers` concurrent clients, and measures their latency and CPU usage.
 async fn watch(cluster: &Cluster, client: &Client, (name, callers): (&str, u32)) -> Result<Usage> {
     let children = cluster.children()?;
     let (before, began) = (ProcessorTime::now(&children)?, Instant::now());
@@ -58,15 +57,15 @@ async fn watch(cluster: &Cluster, client: &Client, (name, callers): (&str, u32))
     Ok(Usage { took, lasted, spent: ProcessorTime::now(&children)?.since(before) })
 }
 
-/// Time on the processors, in ticks of the kernel, by who had it.
+/// CPU time in clock ticks, by kind of process.
 #[derive(Debug, Default, Clone, Copy)]
 struct ProcessorTime {
     agents: u64,
-    /// Supervisors, and all that these have started.
+    /// The CPU time of the supervisors and every process that they started.
     jobs: u64,
     replicas: u64,
     clients: u64,
-    /// Whoever had it.
+    /// The CPU time of the whole machine.
     machine: u64,
 }
 
@@ -79,7 +78,7 @@ impl ProcessorTime {
                 spent.replicas += stat.utime + stat.stime;
             } else {
                 spent.agents += stat.utime + stat.stime;
-                // Of those that it has waited for, each with those that it has waited for itself.
+                // These counters cover the children that the agent has reaped, including their own reaped descendants.
                 spent.jobs += u64::try_from(stat.cutime + stat.cstime)?;
             }
         }
@@ -101,7 +100,7 @@ impl ProcessorTime {
     }
 }
 
-/// What came of one part.
+/// The measurements from one phase of the benchmark.
 struct Usage {
     took: Vec<Duration>,
     lasted: Duration,

@@ -30,12 +30,13 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the measured acquire may wait for a worker.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What happens to the leader.
+/// The fault to inject into the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// Its process is killed with SIGKILL, and `remuda dev` restarts it a second later.
+    /// The leader is killed with SIGKILL, and `remuda dev` restarts it a second later.
     Crash,
-    /// Its process is stopped with SIGSTOP. As when a host hangs or vanishes, its connections stay open and nothing responds.
+    /// The leader is stopped with SIGSTOP. Its connections stay open but nothing responds, as when a host hangs or
+    /// vanishes.
     Hang,
 }
 
@@ -71,7 +72,7 @@ impl Options {
     }
 }
 
-/// The cluster of one build.
+/// A running cluster of one of the builds being compared.
 struct Subject {
     name: String,
     cluster: Cluster,
@@ -84,12 +85,12 @@ struct Subject {
 struct Sample {
     /// The time from the signal to the end of the acquire.
     gap: Duration,
-    /// By how much the term rose until the failed replica had caught up again.
+    /// The increase in the Raft term between the fault and the failed replica catching up again.
     elections: u64,
     jobs: Jobs,
 }
 
-/// What became of the jobs of the load.
+/// Counts of the background jobs that succeeded and failed.
 #[derive(Default)]
 struct Jobs {
     succeeded: usize,

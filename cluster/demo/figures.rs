@@ -1,10 +1,8 @@
-//! The README's figures, measured on three replicas and four workers of this machine.
+//! Measures the performance numbers in the README, using three replicas and four workers on this machine.
 //!
-//! The latency of a return is what its holder sees: from the call of `return_worker_to_pool` after a job that did
-//! nothing until the answer that the worker is clean, checked and back. The gap is what a client sees when the leader
-//! is killed with -9: from the signal to the next acquire that succeeds, sent at once and tried again by the library.
-//!
-//! Never here: a figure taken from a mock, or from the servers' own word.
+//! Return latency is measured at the lease holder, from calling `return_worker_to_pool` after an empty job until the
+//! response that the worker is clean and back in the pool. The failover gap is the time from `kill -9` of the leader to
+//! the next successful acquire, which is sent immediately and retried by the client library.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -19,38 +17,40 @@ use crate::cluster::{Cluster, beside_me};
 use crate::failover::{self, Fault};
 use crate::{load, logs, rest};
 
-/// Returns measured; p99 then rests on ten of them.
+/// The number of returns to measure. The p99 is then based on ten samples.
 const RETURNS: usize = 1_000;
-/// Returns in a block: some seconds.
+/// The number of returns per block. CPU steal time is sampled after each block, which takes a few seconds.
 const BLOCK: usize = 50;
-/// Leaders killed, if nothing else is asked for; their p99 is the second longest.
+/// The default number of leader kills. With this many samples, the p99 is the second-longest gap.
 pub(crate) const KILLS: usize = 100;
-/// Workers, as in the demonstration.
+/// The number of workers, which is the same as in the demo.
 const WORKERS: u32 = 4;
 
-/// Where everything lies: beside the executable, not where temporary files do. Jobs have a /tmp of their own, into which an
-/// agent that lives there is led anew for each; none does on a host of a pool.
+/// Creates a temporary directory next to the executable.
+///
+/// The system's temporary directory would skew the results. Jobs get a private `/tmp`, so an agent that lives there
+/// must be made reachable again for every job, which does not happen on a production host.
 pub(crate) fn folder() -> Result<tempfile::TempDir> {
     let here = std::env::current_exe()?;
     Ok(tempfile::Builder::new().prefix("figures-").tempdir_in(here.parent().context("a file is in a folder")?)?)
 }
 
-/// What the figures must be.
+/// The thresholds that the measurements are checked against.
 mod limits {
     use std::time::Duration;
 
-    /// An empty job's whole return, ninety-nine times of a hundred.
+    /// The maximum p99 latency of the return after an empty job.
     pub(super) const RETURN: Duration = Duration::from_millis(50);
-    /// Thousandths of the processors' time that other machines on the same hardware may take from one that is called idle.
+    /// The maximum CPU steal time, in thousandths, at which the machine still counts as idle.
     pub(super) const STOLEN: u64 = 50;
 }
 
-/// A cluster in this folder, and a client of it with the runtime that it lives in.
+/// Starts a cluster in `directory` and returns it with a Tokio runtime and a client that uses that runtime.
 pub(crate) fn begin(folder: &Path, workers: u32) -> Result<(Cluster, Runtime, Client)> {
     begin_with(beside_me("remuda")?, folder, workers)
 }
 
-/// Starts a cluster like [`begin`], from the given `remuda` executable.
+/// Starts a cluster like [`start_cluster`], from the given `remuda` executable.
 pub(crate) fn begin_with(remuda: PathBuf, folder: &Path, workers: u32) -> Result<(Cluster, Runtime, Client)> {
     let data = folder.join("data");
     std::fs::create_dir_all(&data)?;
@@ -63,7 +63,7 @@ pub(crate) fn begin_with(remuda: PathBuf, folder: &Path, workers: u32) -> Result
     Ok((cluster, runtime, client))
 }
 
-/// Measures and prints; true if every figure is as it must be.
+/// Runs all benchmarks and prints the results. Returns `true` if every target is met.
 pub(crate) fn measure(kills: usize) -> Result<bool> {
     let temp = folder()?;
     let (cluster, runtime, client) = begin(temp.path(), WORKERS)?;
@@ -110,7 +110,7 @@ pub(crate) fn measure(kills: usize) -> Result<bool> {
     Ok(wrong.iter().all(|(is, _)| !is))
 }
 
-/// Returns beside others, and how many there were a second.
+/// Measures returns under concurrent load. Returns their latencies and the throughput per second.
 fn under_load() -> Result<(Vec<Duration>, f64)> {
     let temp = folder()?;
     let (cluster, runtime, client) = begin(temp.path(), load::WORKERS)?;
@@ -119,7 +119,7 @@ fn under_load() -> Result<(Vec<Duration>, f64)> {
     Ok(measured)
 }
 
-/// Measures what a load and hand-overs cost alone, and prints.
+/// Measures only returns under load and leadership transfers, and prints the results. Returns `true` if no call failed.
 pub(crate) fn measure_load() -> Result<bool> {
     let (mut busy, rate) = under_load()?;
     println!("return at {rate:.0} a second: {}", spread(&mut busy));
@@ -131,7 +131,7 @@ pub(crate) fn measure_load() -> Result<bool> {
     Ok(failed == 0)
 }
 
-/// Measures returns alone, and prints; true if they are as fast as they must be.
+/// Measures only return latency and prints it. Returns `true` if it meets the target.
 pub(crate) fn measure_returns() -> Result<bool> {
     let temp = folder()?;
     let (cluster, runtime, client) = begin(temp.path(), WORKERS)?;
@@ -141,7 +141,7 @@ pub(crate) fn measure_returns() -> Result<bool> {
     Ok(returns.are_fast())
 }
 
-/// Acquires, runs a job that does nothing, and returns, one after the other; the time of each return.
+/// Runs empty jobs one at a time and records the latency of each return.
 async fn returns(client: &Client) -> Result<Returns> {
     let (mut blocks, mut took, mut before) = (Vec::new(), Vec::with_capacity(BLOCK), stolen()?);
     for n in 0..RETURNS {
@@ -156,25 +156,25 @@ async fn returns(client: &Client) -> Result<Returns> {
     Ok(Returns(blocks))
 }
 
-/// What of the processors' time another machine on the same hardware took, so far, and all time, both in ticks.
+/// Returns the machine's CPU steal time and total CPU time so far, in clock ticks.
 fn stolen() -> Result<(u64, u64)> {
     let total = procfs::KernelStats::current()?.total;
     let spent = total.user + total.nice + total.system + total.idle + total.iowait.unwrap_or(0);
     Ok((total.steal.unwrap_or(0), spent + total.steal.unwrap_or(0)))
 }
 
-/// Returns in the order in which they were made, in blocks, each with what was taken from this machine meanwhile.
+/// Return latencies in chronological blocks, each with the CPU steal time during that block in thousandths.
 struct Returns(Vec<(Vec<Duration>, u64)>);
 
 impl Returns {
-    /// Those of all blocks from which at most so many thousandths of the processors' time were taken.
+    /// Returns the latencies from all blocks whose CPU steal time was at most `permille` thousandths.
     fn with_stolen_at_most(&self, permille: u64) -> Vec<Duration> {
         let calm = self.0.iter().filter(|(_, stolen)| *stolen <= permille);
         calm.flat_map(|(took, _)| took.iter().copied()).collect()
     }
 
-    /// Whether they were as fast as they must be on an idle machine: one from which others take nothing worth mentioning.
-    /// Where it was that for too short a time, all count.
+    /// Returns `true` if the p99 latency meets the target while the machine was idle. If too few blocks were idle, all
+    /// blocks count.
     fn are_fast(&self) -> bool {
         let mut counted = self.with_stolen_at_most(limits::STOLEN);
         if counted.len() < RETURNS / 4 {
@@ -200,12 +200,12 @@ impl std::fmt::Display for Returns {
     }
 }
 
-/// The time that so many of a thousand do not exceed, of sorted times, by the nearest rank.
+/// Returns the given percentile, in thousandths, of the sorted `times`, using the nearest-rank method.
 pub(crate) fn rank(times: &[Duration], permille: usize) -> Option<&Duration> {
     times.get((times.len() * permille).div_ceil(1000).saturating_sub(1))
 }
 
-/// Sorts; median, 99th percentile and the ends.
+/// Sorts `times` and formats their median, 99th percentile, minimum and maximum.
 pub(crate) fn spread(times: &mut [Duration]) -> String {
     times.sort_unstable();
     let ms = |permille| rank(times, permille).map_or(0.0, |time| time.as_secs_f64() * 1e3);
@@ -213,7 +213,7 @@ pub(crate) fn spread(times: &mut [Duration]) -> String {
     format!("p50 {p50:.1} ms, p99 {p99:.1} ms, least {least:.1} ms, most {most:.1} ms ({} times)", times.len())
 }
 
-/// The machine's cores.
+/// Returns the number of available CPU cores.
 pub(crate) fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }

@@ -1,13 +1,11 @@
-//! What a client sees while others are busy, or while the leader is changed on purpose.
+//! Measures the latency that a client sees under load and during planned leadership transfers.
 //!
 //! ```text
-//!   returns:    one job each 5 ms, whether or not earlier ones are done ──> time of each return
-//!   hand-overs: writes, one after the other ────┬──> the longest time between two that succeeded
-//!                     remuda cluster transfer ──┘
+//!   returns:    one job every 5 ms, even if earlier ones still run ──> latency of each return
+//!   transfers:  back-to-back writes ───────┬──> the longest gap between two successful writes
+//!               remuda cluster transfer ───┘
 //! ```
-//! The writes are of a kind that goes at once: renewals, for one, are gathered for 100 ms.
-//!
-//! Never here: leaders that are killed.
+//! The writes are of a kind that is proposed immediately. Renewals would not do, because they are batched for 100 ms.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -19,20 +17,20 @@ use tokio::task::JoinSet;
 
 use crate::cluster::Cluster;
 
-/// Workers that such a load needs, each of which is taken for some 50 ms, with room for a slow moment.
+/// The number of workers that the load needs. Each job holds one for about 50 ms, and the rest is headroom.
 pub(crate) const WORKERS: u32 = 16;
-/// Between two jobs: more than two cores can do.
+/// The interval between job starts. The resulting rate is more than two cores can sustain.
 const EVERY: Duration = Duration::from_millis(5);
-/// Jobs in all.
+/// The total number of jobs to run.
 const JOBS: usize = 1_000;
-/// Leaders changed.
+/// The number of leadership transfers to measure.
 const HAND_OVERS: usize = 20;
-/// Before each, and after the last: for the new one to have settled.
+/// The pause before and after each transfer, which lets the new leader settle.
 const REST: Duration = Duration::from_millis(500);
-/// For a single call here.
+/// How long an acquire may wait for a worker.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Acquires, runs a job that does nothing, and returns; the time of the return.
+/// Acquires a worker, runs an empty job on it and returns it to the pool. Yields the latency of the return.
 pub(crate) async fn one(client: &Client, job: String) -> Result<Duration> {
     let lease = client.acquire(&Acquire::new("pools/default", job.parse::<JobId>()?).wait(PATIENCE)).await?;
     let execution = client.execution(lease.key())?;
@@ -46,7 +44,7 @@ pub(crate) async fn one(client: &Client, job: String) -> Result<Duration> {
     Ok(began.elapsed())
 }
 
-/// The time of each return at two hundred jobs a second, and how many a second there were.
+/// Starts 200 jobs per second. Returns the latency of each worker return, and the achieved rate per second.
 pub(crate) async fn returns(client: &Client) -> Result<(Vec<Duration>, f64)> {
     let (mut ticks, mut jobs, began) = (tokio::time::interval(EVERY), JoinSet::new(), Instant::now());
     for number in 0..JOBS {
@@ -61,7 +59,8 @@ pub(crate) async fn returns(client: &Client) -> Result<(Vec<Duration>, f64)> {
     Ok((took, JOBS as f64 / began.elapsed().as_secs_f64()))
 }
 
-/// For each hand-over the longest time in which no write succeeded, and how many calls failed in all.
+/// Transfers leadership repeatedly. Returns the longest gap between successful writes for each transfer, and the total
+/// number of failed calls.
 pub(crate) async fn hand_overs(cluster: &Cluster, client: &Client) -> Result<(Vec<Duration>, usize)> {
     let lease = client.acquire(&Acquire::new("pools/default", "held".parse()?).wait(PATIENCE)).await?;
     let write = || v1::UncordonWorkerRequest {

@@ -1,4 +1,5 @@
-//! What callers notice when the replicas' logs are not read: the same load, with each kind of reader in turn.
+//! Measures how clients are affected when the replicas' logs are not consumed. The same load runs with each kind of
+//! reader.
 //!
 //! ```text
 //!   undisturbed   replica ──pipe──> a reader that keeps up
@@ -7,10 +8,8 @@
 //!   closed        replica ──pipe──> no reader, as after `head`
 //!   full disk     replica ──file──> a file system of 64 KiB
 //! ```
-//! Each turn has three fresh replicas, which log every lease, return and cleaning. The first half of its load fills the
-//! buffers between a replica and its reader. The second half counts.
-//!
-//! Never here: a reader that reads some replicas' logs and not the others'.
+//! Each round uses three new replicas, which log every lease, return and cleaning. The first half of the load fills the
+//! buffers between a replica and its reader, and the second half is measured.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -30,20 +29,21 @@ use crate::answers::list;
 use crate::cluster::{Cluster, DevChild};
 use crate::figures::rank;
 
-/// Turns of each kind.
+/// The number of rounds for each kind of reader.
 const ROUNDS: usize = 5;
-/// Cycles a second: a third of what 2 cores can do. The leader logs half a megabyte a second of them.
+/// Lease cycles per second, a third of what two cores can sustain. At this rate the leader logs half a megabyte per
+/// second.
 pub(crate) const RATE: &str = "500";
-/// Of each half of a turn: longer than it takes to fill 1 MiB, which a replica keeps, and a pipe.
+/// The duration of each half of a round. It is long enough to fill a replica's 1 MiB log buffer and the pipe.
 const HALF: &str = "3s";
-/// Everything that replicas can log, but for openraft's steps.
+/// The log filter for the replicas. It enables the info level for everything except openraft.
 const FILTER: &str = "info,openraft=warn";
-/// The slow reader reads so many bytes, and waits so long.
+/// The slow reader's chunk size in bytes, and its pause between reads.
 const SLOWLY: (usize, Duration) = (500, Duration::from_millis(25));
-/// The p99 of callers may be so many times the undisturbed one.
+/// The highest allowed ratio of the clients' p99 latency to the undisturbed p99.
 const FACTOR: u32 = 2;
 
-/// What becomes of the replicas' logs.
+/// The way in which the replicas' logs are consumed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Log {
     Undisturbed,
@@ -53,7 +53,7 @@ enum Log {
     FullDisk,
 }
 
-/// The undisturbed comes first: the others are compared with it.
+/// All log scenarios with their display names. The undisturbed one comes first because it is the baseline.
 const KINDS: [(Log, &str); 5] = [
     (Log::Undisturbed, "undisturbed"),
     (Log::Stopped, "stopped"),
@@ -63,7 +63,8 @@ const KINDS: [(Log, &str); 5] = [
 ];
 
 impl Log {
-    /// Reads a log until its replica ends. A reader that reads nothing is given back, to be kept open.
+    /// Starts consuming a log pipe until its replica exits. For a stopped reader, returns the pipe so that the caller
+    /// keeps it open.
     fn read(self, mut pipe: File) -> Option<File> {
         match self {
             Self::Undisturbed => {
@@ -84,11 +85,11 @@ impl Log {
     }
 }
 
-/// All turns of a kind.
+/// The results of all rounds for one kind of log reader.
 struct Row {
     log: Log,
     name: &'static str,
-    /// Sorted.
+    /// The p99 latency of each round, in ascending order.
     p99: Vec<Duration>,
     failed: u64,
     lost: u64,
@@ -100,11 +101,12 @@ impl Row {
     }
 }
 
-/// What was measured, the undisturbed first.
+/// The results for each kind of log reader, starting with the undisturbed baseline.
 pub(crate) struct Comparison(Vec<Row>);
 
 impl Comparison {
-    /// Whether every call was served, none much later than undisturbed, and lines counted as lost where they were lost.
+    /// Returns `true` if no call failed, latency stayed close to the baseline, and exactly the disturbed scenarios
+    /// counted lost log lines.
     pub(crate) fn is_harmless(&self) -> bool {
         let most = self.0.first().map(Row::median).unwrap_or_default() * FACTOR;
         let harmless =
@@ -134,16 +136,17 @@ impl std::fmt::Display for Comparison {
     }
 }
 
-/// Measures this alone, and prints; true if it is as it must be.
+/// Runs only the logging benchmark and prints the results. Returns `true` if they meet the target.
 pub(crate) fn measure() -> Result<bool> {
     let logs = compare()?;
     println!("{RATE} cycles a second, by what becomes of the replicas' logs:{logs}");
     Ok(logs.is_harmless())
 }
 
-/// Measures all kinds in turns.
+/// Measures every kind of log reader, alternating between them.
 pub(crate) fn compare() -> Result<Comparison> {
-    // There this program has mounts of its own as well, which end with it.
+    // Inside its own PID namespace this program also has a private mount namespace, so its mounts go away when it
+    // exits.
     let mounts = std::env::var_os(crate::INSIDE).is_some();
     let kinds = KINDS.into_iter().filter(|(log, _)| mounts || *log != Log::FullDisk);
     let mut rows: Vec<Row> = kinds.map(|(log, name)| Row { log, name, p99: Vec::new(), failed: 0, lost: 0 }).collect();
@@ -156,19 +159,19 @@ pub(crate) fn compare() -> Result<Comparison> {
     Ok(Comparison(rows))
 }
 
-/// One half of a turn, as `remuda bench` reports it.
+/// The report of `remuda bench` on one half of a round.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct BenchReport {
-    /// Calls that were due and could not be sent.
+    /// The number of calls that were due but could not be sent.
     not_begun: u64,
-    /// That of whole cycles first.
+    /// The measurements per operation. The first entry covers whole lease cycles.
     figures: Vec<Figure>,
 }
 
 #[derive(Deserialize)]
 struct Figure {
-    /// By reason.
+    /// The number of failed calls, by reason.
     failed: BTreeMap<String, u64>,
     latency: Option<Latency>,
 }
@@ -179,7 +182,7 @@ struct Latency {
     p99_us: u64,
 }
 
-/// Puts load on a cluster of its own, and adds what came of it.
+/// Runs the load on a new cluster and adds the results to `row`.
 fn turn(row: &mut Row) -> Result<()> {
     let temp = crate::figures::folder()?;
     let data = temp.path().join("data");
@@ -187,7 +190,7 @@ fn turn(row: &mut Row) -> Result<()> {
     std::fs::create_dir_all(&logs)?;
     let full = row.log == Log::FullDisk;
     let _disk = full.then(|| SmallDisk::mount(&logs)).transpose()?;
-    // `remuda dev` appends to the logs that it finds.
+    // `remuda dev` appends to existing log files, so they can be replaced by named pipes.
     let piped = (1..=3).filter(|_| !full).map(|id| pipe(&logs.join(format!("replica-{id}.log"))));
     let pipes: Vec<File> = piped.collect::<Result<_>>()?;
     let cluster = Cluster::start(&data, 0, &[("REMUDA_LOG", FILTER)])?;
@@ -211,13 +214,14 @@ fn turn(row: &mut Row) -> Result<()> {
     Ok(())
 }
 
-/// Makes a pipe in the place of a log, and opens it for reading. That waits for no writer, and then no writer waits.
+/// Creates a named pipe at `path` and opens it for reading without blocking, so that a writer can later open it without
+/// waiting.
 fn pipe(path: &Path) -> Result<File> {
     mkfifoat(CWD, path, Mode::RUSR | Mode::WUSR)?;
     Ok(File::options().read(true).custom_flags(OFlags::NONBLOCK.bits().cast_signed()).open(path)?)
 }
 
-/// Log lines that a replica counts as lost.
+/// Returns the number of log lines that a replica reports as dropped.
 fn lost(replica: &DevChild) -> Result<u64> {
     let admin = replica.endpoints.get("admin").context("a replica serves operators")?;
     let mut stream = TcpStream::connect(admin)?;
@@ -228,7 +232,7 @@ fn lost(replica: &DevChild) -> Result<u64> {
     Ok(value.context("lost lines are not counted")?.trim().parse()?)
 }
 
-/// A file system that some hundred log lines fill.
+/// A mounted file system so small that a few hundred log lines fill it.
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
@@ -240,7 +244,7 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // A folder can only be removed once nothing is mounted there.
+        // The directory can only be removed once nothing is mounted on it.
         let _ = unmount(&self.0, UnmountFlags::DETACH);
     }
 }

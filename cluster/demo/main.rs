@@ -19,14 +19,15 @@ mod story;
 
 use std::process::{Command, ExitCode};
 
-/// Tells the inner process that it runs in a process namespace of its own.
+/// The environment variable that tells the re-executed process that it runs in its own PID namespace.
 const INSIDE: &str = "REMUDA_DEMO_INSIDE";
 
 fn main() -> ExitCode {
     if let Some(code) = in_own_process_namespace() {
         return code;
     }
-    // Daemons of jobs then stay below us in the process table, where the look from outside seeks them.
+    // As a subreaper, this process stays an ancestor of daemons that jobs start, which is how the leftover check finds
+    // them.
     if let Err(e) = rustix::process::set_child_subreaper(Some(rustix::process::getpid())) {
         eprintln!("warning: daemons are found by their marks only: {e}");
     }
@@ -61,9 +62,11 @@ fn main() -> ExitCode {
     }
 }
 
-/// As root, runs this program again in a process namespace of its own, where the process table holds nothing but us:
-/// the look from outside is then exact, and nothing outlives the demonstration even if it is killed. Elsewhere the
-/// table of the whole machine is compared, and `None` is the answer.
+/// Re-executes this program in a new PID namespace and returns its exit code.
+///
+/// The process table then holds only the demo's processes, so the leftover check is exact and nothing outlives the demo
+/// even if it is killed. Returns `None` if the program is already inside, is not root or cannot create the namespace.
+/// In the last two cases the check uses the whole machine's process table.
 fn in_own_process_namespace() -> Option<ExitCode> {
     if std::env::var_os(INSIDE).is_some() || !rustix::process::geteuid().is_root() {
         return None;

@@ -1,14 +1,12 @@
-//! Years of operation in a few minutes: a cluster is upgraded, repaired, resized, moved, destroyed and restored while
-//! clients use it and one job runs through all of it.
+//! Rehearses a cluster's life cycle in a few minutes. The cluster is upgraded, repaired, resized, moved, destroyed and
+//! restored while clients use it and one job runs throughout.
 //!
 //! ```text
 //!   earlier release ──upgrade──> lost disk ──> 5 replicas ──> 3 ──> new addresses ──> backup ──> all destroyed ──> restored
 //!   one job         ───────────────────────────────────────────────────────────────────────────────────────────> its end
 //! ```
-//! Replicas, agents and commands are real processes, started and typed as docs/operations.md says. The clients show what
-//! each step cost. In planned steps none of their calls may fail.
-//!
-//! Never here: a command that an operator does not have.
+//! Replicas, agents and commands are real processes, run as docs/operations.md describes. The clients measure the
+//! impact of each step. During planned steps, none of their calls may fail.
 
 mod clients;
 mod deployment;
@@ -29,29 +27,29 @@ use crate::report::{Verdict, heading};
 use clients::{ClientImpact, Clients};
 use deployment::{AGENTS, Deployment, FOUNDERS, Release, WORKERS};
 
-/// For replicas to be in step again, and for workers to be free, on a busy machine.
+/// The time allowed for replicas to catch up and for workers to become available on a busy machine.
 const SETTLED_WITHIN: Duration = Duration::from_secs(90);
-/// Entries that a replica in step may be behind at a look.
+/// The number of log entries by which a replica may lag and still count as caught up.
 const BEHIND: u64 = 200;
-/// Calm after each step, which counts as a part of it: what it broke may show late.
+/// The pause after each step. It counts as part of the step, because failures may show up late.
 const CALM: Duration = Duration::from_secs(1);
-/// So long the job goes on in the restored cluster. The command of release 0.1.0 renews a lease every ten seconds; before that it has not
-/// heard of the restore, and its return is refused as too old.
+/// How long the job keeps running in the restored cluster. The CLI of release 0.1.0 renews its lease every ten seconds.
+/// Until then it does not know about the restore, and its return would be refused as stale.
 const HEARD: Duration = Duration::from_secs(15);
-/// The job that runs through everything: it ends with this status when its input ends.
+/// The script of the job that runs through all steps. It exits with `JOB_STATUS` when its stdin closes.
 const JOB: &str = "echo begun; cat >/dev/null; echo ended; exit 7";
 const JOB_STATUS: i32 = 7;
 
-/// A step as it went.
+/// The result of one step of the rehearsal.
 struct Step {
     name: &'static str,
-    /// An operator chose its time: no call may fail.
+    /// Whether the operator chose when the step happens. No call may fail during a planned step.
     planned: bool,
     took: Duration,
     noticed: ClientImpact,
 }
 
-/// The operator of the cluster.
+/// Carries out the operator's steps and records their results.
 struct Operator {
     cli: Cli,
     deployment: Deployment,
@@ -62,7 +60,8 @@ struct Operator {
     steps: Vec<Step>,
 }
 
-/// Runs all steps, beginning with the executables of an earlier release in this folder; true if the verdict holds.
+/// Runs all steps, starting from the earlier release whose executables are in the directory `earlier`. Returns `true`
+/// if all checks pass.
 pub(crate) fn run(earlier: &str) -> Result<bool> {
     let earlier = Release(Path::new(earlier).to_owned());
     ensure!(earlier.remuda().is_file(), "{} is missing: an earlier release's `remuda`", earlier.remuda().display());
@@ -87,7 +86,7 @@ pub(crate) fn run(earlier: &str) -> Result<bool> {
     operator.judge(&runtime, job)
 }
 
-/// Starts everything, makes the pool, and waits until every worker is free.
+/// Starts the replicas and agents, creates the pool, and waits until every worker is available.
 fn begin(cli: &Cli, deployment: &mut Deployment, release: &Release, folder: &Path) -> Result<()> {
     let further = folder.join("further");
     for worker in 1..=AGENTS * WORKERS {
@@ -104,7 +103,7 @@ fn begin(cli: &Cli, deployment: &mut Deployment, release: &Release, folder: &Pat
     Ok(())
 }
 
-/// Waits until so many workers are on offer.
+/// Waits until `wanted` workers are available.
 fn free(cli: &Cli, wanted: usize) -> Result<()> {
     wait_for("the workers to be free", SETTLED_WITHIN, || {
         let workers: Vec<Worker> = list(&cli.ask(&["worker", "list"])?, "workers")?;
@@ -112,7 +111,7 @@ fn free(cli: &Cli, wanted: usize) -> Result<()> {
     })
 }
 
-/// `remuda run` of the earlier release, started before the first step.
+/// Starts the long-running job with `remuda run` from the given release, and waits for its first output.
 fn start_job(cli: &Cli, release: &Release) -> Result<Child> {
     let mut job = Command::new(release.remuda())
         .args(["run", "--pool", "default", "--job", "through-everything", "--", "sh", "-c", JOB])
@@ -140,7 +139,7 @@ impl Operator {
 
     fn step(&mut self, name: &'static str, planned: bool, act: fn(&mut Self) -> Result<()>) -> Result<()> {
         heading(name);
-        // What was noticed between two steps belongs to neither.
+        // Discard what the clients observed between two steps, since it belongs to neither.
         self.clients.noticed();
         let began = Instant::now();
         act(self).with_context(|| name.to_owned())?;
@@ -152,13 +151,13 @@ impl Operator {
         Ok(())
     }
 
-    /// Types a command, and shows it.
+    /// Prints a `remuda` command and runs it.
     fn type_in(&self, args: &[&str]) -> Result<()> {
         println!("  $ remuda {}", args.join(" "));
         self.cli.run(args).map(drop)
     }
 
-    /// The replicas, once exactly so many vote and none is behind.
+    /// Waits until the cluster has exactly `voters` replicas, all voting and caught up, and returns them.
     fn settled(&self, voters: u16) -> Result<Vec<Replica>> {
         wait_for(&format!("{voters} replicas in step"), SETTLED_WITHIN, || {
             let replicas: Vec<Replica> = list(&self.cli.ask(&["cluster", "status"])?, "replicas")?;
@@ -169,7 +168,7 @@ impl Operator {
         })
     }
 
-    /// Where the leader runs, and its id.
+    /// Returns the leader's number in the deployment and its replica id.
     fn leader(&self) -> Result<(u16, u64)> {
         let replicas = self.settled(FOUNDERS)?;
         let leader = replicas.iter().find(|replica| replica.role == "LEADER").context("one of them leads")?;
@@ -177,7 +176,7 @@ impl Operator {
         Ok((number.with_context(|| format!("no replica is at {}", leader.client_endpoint))?, leader.id))
     }
 
-    /// The founders, the leader last: so leadership moves once.
+    /// Returns the founding replicas with the leader last, so that a rolling restart changes the leader only once.
     fn leader_last(&self) -> Result<Vec<u16>> {
         let (leader, _) = self.leader()?;
         let mut order: Vec<u16> = (1..=FOUNDERS).collect();
@@ -196,7 +195,8 @@ impl Operator {
         self.type_in(&["cluster", "finish-upgrade"])
     }
 
-    /// No command: the process is started again, as systemd does.
+    /// Destroys the leader's disk. Recovery needs no operator command: the process is just restarted, as systemd would
+    /// do.
     fn lose_disk(&mut self) -> Result<()> {
         let (number, id) = self.leader()?;
         self.deployment.destroy(number)?;
@@ -211,7 +211,7 @@ impl Operator {
         Ok(())
     }
 
-    /// Adds replicas that were started a moment ago.
+    /// Adds newly started replicas to the cluster once they are listening.
     fn add(&self, numbers: &[u16]) -> Result<()> {
         let peers: Vec<String> = numbers.iter().map(|number| self.deployment.peer(*number)).collect();
         for peer in &peers {
@@ -245,7 +245,7 @@ impl Operator {
             self.settled(FOUNDERS)?;
             println!("  replica {number} serves clients at {}", self.deployment.client(number));
         }
-        // So that they find each other after their next restart, too.
+        // Update all settings files so that the replicas also find each other after their next restart.
         (1..=FOUNDERS).try_for_each(|number| self.deployment.write_settings(number))
     }
 
@@ -267,7 +267,7 @@ impl Operator {
         self.settled(FOUNDERS).map(drop)
     }
 
-    /// What the cluster says has happened.
+    /// Fetches the events that the cluster has recorded so far.
     fn events_now(&self) -> Result<Vec<Event>> {
         let events = self.cli.ask_lines(&["events"])?;
         events.into_iter().map(|event| serde_json::from_value(event).context("an unexpected event")).collect()
@@ -288,7 +288,7 @@ impl Operator {
         verdict.says(true, "every worker is free again");
         let events = self.cli.ask_lines(&["events"])?;
         let restored: Vec<Event> = events.into_iter().map(serde_json::from_value).collect::<Result<_, _>>()?;
-        // The restored cluster knows no event of before.
+        // The restored cluster has no events from before the restore, so the two histories are checked separately.
         let twice = [leased_twice(&self.events), leased_twice(&restored)].concat();
         let leases = self.events.iter().chain(&restored).filter(|event| event.kind == "WORKER_LEASED").count();
         verdict.says(
@@ -311,7 +311,7 @@ impl Operator {
     }
 }
 
-/// Leases that began while the same worker's last one had not ended.
+/// Describes each lease that began before the previous lease of the same worker had ended.
 fn leased_twice(events: &[Event]) -> Vec<String> {
     let (mut held, mut twice): (BTreeMap<&str, &str>, _) = (BTreeMap::new(), Vec::new());
     for event in events.iter().filter(|event| event.from != event.to) {
@@ -326,7 +326,7 @@ fn leased_twice(events: &[Event]) -> Vec<String> {
     twice
 }
 
-/// What each step cost those who used the cluster.
+/// Prints the impact of each step on the clients.
 fn show(steps: &[Step]) {
     heading("What clients noticed");
     println!("  {:<34} {:>7} {:>22} {:>13}", "step", "took", "longest without write", "failed calls");

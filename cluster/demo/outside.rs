@@ -1,28 +1,29 @@
-//! The look from outside: the process table and the folders, by this program's own eyes.
+//! Checks for leftover processes and files independently of the agent, by reading the process table and the file
+//! system.
 //!
-//! In a process namespace of our own every process that was not there before is dirt. On a shared machine other people
-//! start processes too; there a new process counts if it descends from us (we are the reaper of all orphans below us, so
-//! that daemons stay descendants), sleeps with the demonstration's mark, or works in a folder of ours.
+//! In the demo's own PID namespace, every new process is a leftover. On a shared machine other users start processes
+//! too. There, a new process counts only if it descends from the demo, has the demo's marker in its command line, or
+//! has its working directory in the demo's directory. The demo is a subreaper, so daemons remain its descendants.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 
-/// One process: its pid and the time it started, which together name it for good.
+/// A process id and start time, which together identify a process even if the id is reused.
 type Process = (i32, u64);
 
-/// Parts of a worker's folder that hold something only while a lease or its return is under way.
+/// The subdirectories of a worker that have contents only during a lease or its return.
 const LEASED: [&str; 3] = ["leases", "tmp", "aside"];
 
-/// What is known of a process.
+/// The parent and the command line of a process.
 #[derive(Debug, Clone)]
 struct ProcessInfo {
     parent: i32,
     line: String,
 }
 
-/// What was there.
+/// The processes and files that existed at one point in time.
 #[derive(Debug, Clone)]
 pub(crate) struct HostSnapshot {
     processes: BTreeMap<Process, ProcessInfo>,
@@ -30,7 +31,7 @@ pub(crate) struct HostSnapshot {
 }
 
 impl HostSnapshot {
-    /// Looks at the whole process table and at everything below `folders`.
+    /// Takes a snapshot of the process table and of all paths below `directories`.
     pub(crate) fn now(folders: &[&Path]) -> Result<Self> {
         let mut processes = BTreeMap::new();
         for process in procfs::process::all_processes()?.flatten() {
@@ -46,12 +47,13 @@ impl HostSnapshot {
         Ok(Self { processes, files })
     }
 
-    /// How many processes there were.
+    /// Returns the number of processes in the snapshot.
     pub(crate) fn process_count(&self) -> usize {
         self.processes.len()
     }
 
-    /// The processes that `before` did not have and that are ours by the rule above.
+    /// Describes the processes that are not in `before`. Unless `exact` is set, only those that belong to the demo are
+    /// included.
     pub(crate) fn new_processes(&self, before: &Self, exact: bool, ours: &Path) -> Vec<String> {
         let new = self.processes.iter().filter(|(p, _)| !before.processes.contains_key(p));
         let counts = |pid: i32, seen: &ProcessInfo| {
@@ -62,12 +64,13 @@ impl HostSnapshot {
             .collect()
     }
 
-    /// Whether this program is among the process's ancestors.
+    /// Returns `true` if this program is an ancestor of the process `pid`.
     fn descends(&self, pid: i32) -> bool {
         let parents: BTreeMap<i32, i32> = self.processes.iter().map(|((pid, _), seen)| (*pid, seen.parent)).collect();
         let me = std::process::id().cast_signed();
         let mut above = parents.get(&pid);
-        // The table was read while it changed, so it may hold a ring: as many steps as there are processes are enough.
+        // The process table changed while it was read, so it may contain a cycle. Limit the walk to the number of
+        // processes.
         for _ in 0..parents.len() {
             match above {
                 Some(parent) if *parent == me => return true,
@@ -78,13 +81,14 @@ impl HostSnapshot {
         false
     }
 
-    /// The files that `before` did not have.
+    /// Returns the files that are not in `before`.
     pub(crate) fn new_files<'a>(&'a self, before: &'a Self) -> Vec<&'a Path> {
         self.files.difference(&before.files).map(PathBuf::as_path).collect()
     }
 }
 
-/// What leases left below `data`, where the agents keep the workers' folders, and in how many places was looked.
+/// Searches the worker directories below `data`. Returns the number of directories searched and the files that leases
+/// left in them.
 pub(crate) fn left_by_leases(data: &Path) -> (usize, Vec<PathBuf>) {
     let mut all = BTreeSet::new();
     gather(data, &mut all);
@@ -97,12 +101,12 @@ pub(crate) fn left_by_leases(data: &Path) -> (usize, Vec<PathBuf>) {
     (parts.len(), left)
 }
 
-/// Whether the process works below `folder`.
+/// Returns `true` if the working directory of process `pid` is inside `directory`.
 fn inside(pid: i32, folder: &Path) -> bool {
     std::fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| cwd.starts_with(folder))
 }
 
-/// Every path below `folder`; what cannot be read is named by itself.
+/// Adds every path below `directory` to `into`, skipping the contents of unreadable directories.
 fn gather(folder: &Path, into: &mut BTreeSet<PathBuf>) {
     let Ok(entries) = std::fs::read_dir(folder) else { return };
     for entry in entries.flatten() {

@@ -1,13 +1,13 @@
 //! Collects the results of a demo's checks and prints them.
 
-/// The lines of the verdict.
+/// The results of all checks, each with its description.
 #[derive(Default)]
 pub(crate) struct Verdict {
     lines: Vec<(bool, String)>,
 }
 
 impl Verdict {
-    /// Adds a line.
+    /// Records the result of one check.
     pub(crate) fn says(&mut self, holds: bool, line: impl Into<String>) {
         self.lines.push((holds, line.into()));
     }
@@ -22,7 +22,7 @@ impl Verdict {
         self.lines.iter().all(|(passed, _)| *passed)
     }
 
-    /// Prints all lines; true if all hold.
+    /// Prints the result of every check. Returns `true` if all passed.
     pub(crate) fn print(&self) -> bool {
         heading("Checks");
         for (holds, line) in &self.lines {
@@ -34,7 +34,7 @@ impl Verdict {
     }
 }
 
-/// A heading.
+/// Prints a section heading.
 pub(crate) fn heading(text: &str) {
     println!("\n== {text}");
 }

@@ -1,9 +1,6 @@
-//! What an agent and the replicas take while no worker is used: memory, as the kernel counts its pages, and time on the
-//! processors.
+//! Measures the resident memory and CPU usage of an idle agent and idle replicas.
 //!
-//! Most hosts of a pool are at rest most of the time, and what their agent takes then is taken from every job.
-//!
-//! Never here: an agent that cleans.
+//! Most hosts in a pool are idle most of the time, and whatever the agent uses then is unavailable to every job.
 
 use std::fmt::Write as _;
 use std::iter::once;
@@ -17,24 +14,24 @@ use procfs::process::Process;
 use crate::answers::{Worker, list};
 use crate::cluster::{Cluster, beside_me, wait_for};
 
-/// Workers of the agent at rest.
+/// The number of workers that the idle agent serves.
 const RESTING: u32 = 16;
-/// How long it is watched: at 0.2 % of a core it runs for twelve of the kernel's ticks in this time.
+/// The length of the measurement. At 0.2 % of a core, a process uses twelve clock ticks in this time.
 const RESTS: Duration = Duration::from_secs(60);
-/// Between its last cleaning and that: what it has begun then is over.
+/// The delay between the last cleaning and the measurement, which lets background work finish.
 const CALM: Duration = Duration::from_secs(5);
-/// For its workers' first cleaning, on a loaded machine.
+/// The time allowed for the workers' first cleaning on a loaded machine.
 const READY_WITHIN: Duration = Duration::from_secs(60);
 
-/// What the agent may take.
+/// The resource limits for an idle agent.
 mod limits {
-    /// Bytes in memory.
+    /// The maximum resident memory, in bytes.
     pub(super) const RESIDENT: u64 = 20_000_000;
-    /// Of a core, in millionths.
+    /// The maximum CPU usage, in millionths of a core.
     pub(super) const BUSY: u128 = 2_000;
 }
 
-/// Measures on a cluster of its own, and prints; true if it is as little as it must be.
+/// Measures idle usage on a new cluster and prints it. Returns `true` if the agent stays within its limits.
 pub(crate) fn measure() -> Result<bool> {
     let temp = crate::figures::folder()?;
     let data = temp.path().join("data");
@@ -46,18 +43,18 @@ pub(crate) fn measure() -> Result<bool> {
     Ok(rest.is_little())
 }
 
-/// What a process at rest takes.
+/// The resource usage of one idle process.
 struct Usage {
-    /// Bytes of its pages that are in memory, those of its executable's file among them.
+    /// The resident memory in bytes, including the pages of the executable.
     resident: u64,
-    /// Of them, those that are its own alone.
+    /// The resident memory in bytes that is private to the process.
     own: u64,
-    /// On the processors, of `RESTS`.
+    /// The CPU time used during `MEASUREMENT_DURATION`.
     ran: Duration,
 }
 
 impl Usage {
-    /// Of a core, in millionths.
+    /// Returns the CPU usage in millionths of a core.
     fn busy(&self) -> u128 {
         self.ran.as_micros() * 1_000_000 / RESTS.as_micros()
     }
@@ -70,15 +67,15 @@ impl std::fmt::Display for Usage {
     }
 }
 
-/// What an agent and the replicas take at rest.
+/// The resource usage of an idle agent and of the replicas.
 pub(crate) struct IdleUsage {
     agent: Usage,
-    /// The leader first.
+    /// The usage of each replica, starting with the leader.
     replicas: Vec<Usage>,
 }
 
 impl IdleUsage {
-    /// Whether the agent takes as little as it must.
+    /// Returns `true` if the agent stays within its memory and CPU limits.
     pub(crate) fn is_little(&self) -> bool {
         self.agent.resident <= limits::RESIDENT && self.agent.busy() <= limits::BUSY
     }
@@ -100,7 +97,8 @@ fn percent(millionths: u128) -> String {
     format!("{:.2} %", millionths as f64 / 1e4)
 }
 
-/// Starts an agent with many workers on the cluster, waits until all are on offer, and watches everything do nothing.
+/// Starts an agent with many workers, waits until all are available, and measures the idle usage of the agent and the
+/// replicas.
 pub(crate) fn watch(cluster: &Cluster, folder: &Path) -> Result<IdleUsage> {
     let endpoints: Vec<_> = cluster.cli.endpoints.split(',').collect();
     let mut text = format!("endpoints = {endpoints:?}\nstate_dir = {:?}\n", folder.join("resting"));
@@ -137,14 +135,14 @@ pub(crate) fn watch(cluster: &Cluster, folder: &Path) -> Result<IdleUsage> {
     Ok(IdleUsage { agent: replicas.remove(0), replicas })
 }
 
-/// A process, and how long it ran before it is watched.
+/// Returns the process `pid` and the CPU time that it has used so far.
 fn begin(pid: u32) -> Result<(Process, Duration)> {
     let process = Process::new(i32::try_from(pid)?)?;
     let ran = ran(&process)?;
     Ok((process, ran))
 }
 
-/// What it took since then.
+/// Returns a process's current memory usage and the CPU time that it used since `start_measurement`.
 fn end((process, before): &(Process, Duration)) -> Result<Usage> {
     let (ran, pages, page) = (ran(process)? - *before, process.statm()?, procfs::page_size());
     Ok(Usage { resident: pages.resident * page, own: (pages.resident - pages.shared) * page, ran })
@@ -155,7 +153,7 @@ fn ran(process: &Process) -> Result<Duration> {
     Ok(Duration::from_millis((stat.utime + stat.stime) * 1_000 / procfs::ticks_per_second()))
 }
 
-/// The agent; it ends with this.
+/// An agent process that is killed on drop.
 struct IdleAgent(Child);
 
 impl IdleAgent {

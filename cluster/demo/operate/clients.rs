@@ -1,12 +1,11 @@
-//! The clients of the demonstration: what they notice of each step.
+//! Background clients that measure the impact of each step of the operations rehearsal.
 //!
 //! ```text
-//!   writer   one small write after the other ───────> the longest time between two that succeeded
-//!   callers  acquire, run a job, return, again ──────> calls that failed, and what their jobs found on the worker
+//!   writer   small writes, back to back ──────────> the longest gap between two successful writes
+//!   callers  acquire, run a job, return, repeat ──> failed calls, and files that jobs found on their worker
 //! ```
-//! Each job looks into the folder that its pool lets jobs write to, and leaves a file there. The next one must find none.
-//!
-//! Never here: which steps there are.
+//! Each job lists the directory that its pool lets jobs write to, and leaves a file there. The next job must find it
+//! empty.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,33 +18,33 @@ use remuda_client::wire::v1::{JobOutcome, UncordonWorkerRequest};
 use remuda_client::{Acquire, Client, Lease};
 use tokio::task::JoinSet;
 
-/// Clients that run jobs; half of the workers, so that one is always free.
+/// The number of clients that run jobs. It is half the number of workers, so a worker is always free.
 const CALLERS: u64 = 4;
-/// For a worker to become free.
+/// How long an acquire may wait for a worker.
 const WAIT: Duration = Duration::from_secs(60);
-/// Between two jobs of a caller.
+/// The pause between two jobs of one client.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Between two writes: a gap is measured to this.
+/// The pause between two writes, which is also the resolution of the measured gap.
 const BEAT: Duration = Duration::from_millis(5);
-/// Failures of a step that are shown.
+/// The maximum number of failure messages to show per step.
 const FAILURES_SHOWN: usize = 3;
-/// What each job does.
+/// The job script. It lists files left by earlier jobs and then leaves one of its own.
 const JOB: &str = r#"ls -A "$REMUDA_FOLDERS"; echo "$REMUDA_EPOCH" >"$REMUDA_FOLDERS/left-by-$REMUDA_EPOCH""#;
 
-/// What clients noticed of one step.
+/// The impact of one step, as observed by the clients.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ClientImpact {
-    /// The longest time between two writes that succeeded.
+    /// The longest time between two successful writes.
     pub(crate) gap: Duration,
-    /// Writes that succeeded.
+    /// The number of successful writes.
     pub(crate) writes: u64,
-    /// Jobs that were run.
+    /// The number of jobs that ran.
     pub(crate) jobs: u64,
-    /// Calls that failed.
+    /// The number of failed calls.
     pub(crate) failed: u64,
-    /// The first of them.
+    /// The error messages of the first few failed calls.
     pub(crate) failures: Vec<String>,
-    /// What jobs found of earlier ones.
+    /// Descriptions of the files that jobs found left over from earlier jobs.
     pub(crate) dirt: Vec<String>,
 }
 
@@ -75,14 +74,14 @@ impl Shared {
     }
 }
 
-/// All clients at work.
+/// A handle to the running background clients.
 pub(crate) struct Clients {
     shared: Arc<Shared>,
     tasks: JoinSet<()>,
 }
 
 impl Clients {
-    /// Lets them begin, each with a connection of its own.
+    /// Starts the clients, each with its own connection.
     pub(crate) fn begin(endpoints: &[String]) -> Result<Self> {
         let shared = Arc::new(Shared::default());
         let mut tasks = JoinSet::new();
@@ -93,12 +92,12 @@ impl Clients {
         Ok(Self { shared, tasks })
     }
 
-    /// What they noticed since this was last asked.
+    /// Returns what the clients observed since the last call, and resets the counters.
     pub(crate) fn noticed(&self) -> ClientImpact {
         std::mem::take(&mut *self.shared.noticed.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Lets them end what they do.
+    /// Stops the clients and waits for their current calls to finish.
     pub(crate) async fn end(mut self) -> Result<()> {
         self.shared.over.store(true, Ordering::Relaxed);
         while let Some(ended) = self.tasks.join_next().await {
@@ -108,7 +107,8 @@ impl Clients {
     }
 }
 
-/// An order that changes nothing, which goes into the log at once; renewals, for one, are gathered for a while.
+/// Repeatedly sends a no-op uncordon and records the gaps. Unlike renewals, which are batched, it is written to the log
+/// immediately.
 async fn write(client: Client, shared: Arc<Shared>) {
     let order = || UncordonWorkerRequest {
         name: "pools/default/workers/w-1".to_owned(),
@@ -152,7 +152,7 @@ async fn call(client: Client, shared: Arc<Shared>) {
         }
         if let Err(error) = client.begin_return(lease.key(), JobOutcome::Success).await {
             shared.fail("a return", &error);
-            // Nothing must renew a lease that will not be returned.
+            // Stop renewing the lease, since it will not be returned.
             client.let_go(&lease);
         }
     }
@@ -162,7 +162,7 @@ async fn acquire(client: &Client, job: &str) -> Result<Lease> {
     Ok(client.acquire(&Acquire::new("pools/default", job.parse()?).wait(WAIT)).await?)
 }
 
-/// Runs the job, and gives what it printed.
+/// Runs the job and returns its stdout.
 async fn run(client: &Client, lease: &Lease) -> Result<String> {
     let execution = client.execution(lease.key())?;
     execution.start(["sh", "-c", JOB].map(str::to_owned).into(), HashMap::new(), false).await?;

@@ -1,13 +1,11 @@
-//! Replicas and agents with settings files of their own, as operators have them, on this machine.
+//! A local deployment of replicas and agents, each with its own settings file as in production.
 //!
 //! ```text
-//!   replicas 1 to 3   named in `cluster`, found the cluster; each has a second address to move to
-//!   replicas 4 and 5  spare: they wait until an operator adds them
-//!   agents 1 and 2    know every address that a replica ever has
+//!   replicas 1 to 3   listed in `cluster`, bootstrap the cluster; each has a second address to move to
+//!   replicas 4 and 5  spares that wait until an operator adds them
+//!   agents 1 and 2    configured with every address that a founding replica will have
 //! ```
-//! Each process ends when this program does.
-//!
-//! Never here: when which of them is stopped, emptied or moved.
+//! All processes exit when this program does.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -16,36 +14,36 @@ use anyhow::{Result, ensure};
 use remuda_testbed::{Ports, Process, settings};
 use rustix::process::Signal;
 
-/// Replicas that found the cluster.
+/// The number of replicas that bootstrap the cluster.
 pub(crate) const FOUNDERS: u16 = 3;
-/// All replicas that there ever are.
+/// The total number of replicas, including the spares.
 const REPLICAS: u16 = 5;
-/// Agents, so that one of them serves while the other is restarted.
+/// The number of agents. With two, one keeps serving while the other restarts.
 pub(crate) const AGENTS: u16 = 2;
-/// Workers of each.
+/// The number of workers per agent.
 pub(crate) const WORKERS: u16 = 4;
-/// A replica hands over and ends within 15 s.
+/// The time allowed for a process to stop. A replica transfers leadership and exits within 15 s.
 const STOPPED_WITHIN: Duration = Duration::from_secs(20);
 
-/// The executables of one release, in one folder.
+/// The directory that holds the executables of one release.
 #[derive(Debug, Clone)]
 pub(crate) struct Release(pub(crate) PathBuf);
 
 impl Release {
-    /// The command.
+    /// Returns the path of this release's `remuda` executable.
     pub(crate) fn remuda(&self) -> PathBuf {
         self.0.join("remuda")
     }
 }
 
-/// A replica.
+/// A replica process and the ports that it uses.
 struct Replica {
     process: Process,
-    /// Whose ports it has: its own, or those of a number that no replica has.
+    /// The index of the replica's ports: its own number at first, and an otherwise unused number after a move.
     place: u16,
 }
 
-/// All replicas and agents.
+/// All replica and agent processes of the rehearsal.
 pub(crate) struct Deployment {
     folder: PathBuf,
     replicas: Vec<Replica>,
@@ -54,10 +52,10 @@ pub(crate) struct Deployment {
 }
 
 impl Deployment {
-    /// Nothing runs yet.
+    /// Prepares the deployment in `directory` without starting any process.
     pub(crate) fn new(folder: &Path) -> Result<Self> {
         let mut all = Self { folder: folder.to_owned(), replicas: vec![], agents: vec![], ports: Ports::take()? };
-        // Each start says which release it is.
+        // The executable is left empty, because each start chooses a release.
         let process =
             |word, number, text: &str| Process::new("".as_ref(), word, &format!("{word}{number}"), folder, text);
         for number in 1..=REPLICAS {
@@ -80,27 +78,27 @@ impl Deployment {
         self.replicas[usize::from(number - 1)].place
     }
 
-    /// Where clients reach a replica.
+    /// Returns a replica's client address.
     pub(crate) fn client(&self, number: u16) -> String {
         self.ports.client(self.place(number))
     }
 
-    /// Where the other replicas reach it.
+    /// Returns the address at which the other replicas reach a replica.
     pub(crate) fn peer(&self, number: u16) -> String {
         self.ports.peer(self.place(number))
     }
 
-    /// Every address at which a founder ever serves clients.
+    /// Returns the client addresses of the founding replicas, both before and after their move.
     pub(crate) fn endpoints(&self) -> Vec<String> {
         (1..=FOUNDERS).flat_map(|number| [number, REPLICAS + number]).map(|place| self.ports.client(place)).collect()
     }
 
-    /// The replica that serves clients there.
+    /// Returns the number of the replica with the given client address.
     pub(crate) fn number_at(&self, client: &str) -> Option<u16> {
         (1..=REPLICAS).find(|number| self.client(*number) == client)
     }
 
-    /// A replica's settings file, as it was last started with.
+    /// Returns the path of a replica's settings file.
     pub(crate) fn settings(&self, number: u16) -> PathBuf {
         self.replicas[usize::from(number - 1)].process.file("toml")
     }
@@ -109,7 +107,7 @@ impl Deployment {
         self.folder.join(format!("replica-{number}"))
     }
 
-    /// Writes a replica's settings, with every founder where it is now.
+    /// Writes a replica's settings file with the current addresses of the founding replicas.
     pub(crate) fn write_settings(&self, number: u16) -> Result<()> {
         let founders: Vec<_> =
             (1..=FOUNDERS).map(|id| settings::founder(id, &self.peer(id), &self.client(id))).collect();
@@ -118,48 +116,49 @@ impl Deployment {
         Ok(std::fs::write(self.settings(number), text)?)
     }
 
-    /// Starts a replica with these executables.
+    /// Starts a replica using the given release.
     pub(crate) fn start(&mut self, number: u16, release: &Release) -> Result<()> {
         self.write_settings(number)?;
         start(self.replica(number), release)
     }
 
-    /// Stops it as an operator does.
+    /// Stops a replica gracefully with SIGTERM.
     pub(crate) fn stop(&mut self, number: u16) -> Result<()> {
         stop(self.replica(number))
     }
 
-    /// Stops one that was removed from the cluster. It may have ended by itself, as an error: it hears that it is no member.
+    /// Stops a replica that was removed from the cluster. It may already have exited with an error on learning that it
+    /// is no longer a member.
     pub(crate) fn retire(&mut self, number: u16) {
         drop(self.stop(number));
     }
 
-    /// Kills it and destroys its disk.
+    /// Kills a replica and deletes its data directory.
     pub(crate) fn destroy(&mut self, number: u16) -> Result<()> {
         self.replica(number).kill()?;
         Ok(std::fs::remove_dir_all(self.data(number))?)
     }
 
-    /// From its next start on it is elsewhere.
+    /// Assigns a replica new addresses, which take effect at its next start.
     pub(crate) fn move_away(&mut self, number: u16) {
         self.replicas[usize::from(number - 1)].place = REPLICAS + number;
     }
 
-    /// Starts an agent with these executables, after it has stopped where it runs. Its jobs go on.
+    /// Stops an agent if it is running, and starts it using the given release. Its jobs keep running.
     pub(crate) fn restart_agent(&mut self, number: u16, release: &Release) -> Result<()> {
         let agent = &mut self.agents[usize::from(number - 1)];
         stop(agent)?;
         start(agent, release)
     }
 
-    /// Stops everything, agents first.
+    /// Stops all agents and then all replicas.
     pub(crate) fn end(&mut self) -> Result<()> {
         self.agents.iter_mut().chain(self.replicas.iter_mut().map(|replica| &mut replica.process)).try_for_each(stop)
     }
 }
 
 impl Drop for Deployment {
-    /// After a failure agents end their jobs first. Killed, they would leave them behind.
+    /// Lets the agents stop their jobs after a failure. Killing the agents would leave the jobs running.
     fn drop(&mut self) {
         for agent in &mut self.agents {
             agent.hang_up();
@@ -173,7 +172,7 @@ fn start(process: &mut Process, release: &Release) -> Result<()> {
     process.start_with(|command| command).map(drop)
 }
 
-/// Ends a process as an operator does, if it runs.
+/// Stops a process with SIGTERM if it is running, and checks that it exits successfully.
 fn stop(process: &mut Process) -> Result<()> {
     if process.pid().is_some() {
         process.signal(Signal::TERM)?;
