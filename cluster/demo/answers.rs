@@ -123,16 +123,16 @@ pub(crate) struct PoolStats {
 }
 
 /// Deserializes the list under `key`. A missing key yields an empty list.
-pub(crate) fn list<T: DeserializeOwned>(answer: &Value, key: &str) -> Result<Vec<T>> {
-    match answer.get(key) {
+pub(crate) fn list<T: DeserializeOwned>(response: &Value, key: &str) -> Result<Vec<T>> {
+    match response.get(key) {
         None => Ok(Vec::new()),
         Some(items) => serde_json::from_value(items.clone()).with_context(|| format!("unexpected {key}: {items}")),
     }
 }
 
 /// Deserializes the message under `key`. Fails if the key is missing.
-pub(crate) fn one<T: DeserializeOwned>(answer: &Value, key: &str) -> Result<T> {
-    let item = answer.get(key).with_context(|| format!("no {key} in {answer}"))?;
+pub(crate) fn one<T: DeserializeOwned>(response: &Value, key: &str) -> Result<T> {
+    let item = response.get(key).with_context(|| format!("no {key} in {response}"))?;
     serde_json::from_value(item.clone()).with_context(|| format!("unexpected {key}: {item}"))
 }
 

@@ -14,9 +14,9 @@ use serde_json::Value;
 
 /// The time allowed for three replicas to elect a leader and four workers to finish their first cleaning on a loaded
 /// machine.
-const READY_WITHIN: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time allowed for shutdown. `remuda dev` stops its agents and then its replicas, each within 15 s.
-const STOPPED_WITHIN: Duration = Duration::from_secs(45);
+const STOP_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// A child process of `remuda dev`, as listed in `dev.json`.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
@@ -90,7 +90,7 @@ impl Cluster {
     /// Starts a cluster with the data directory `data` and the given environment variables, and waits until it is
     /// ready.
     pub(crate) fn start(data: &Path, workers: u32, variables: &[(&str, &str)]) -> Result<Self> {
-        Self::start_executable(beside_me("remuda")?, data, workers, variables)
+        Self::start_executable(sibling_executable("remuda")?, data, workers, variables)
     }
 
     /// Starts the cluster like [`Cluster::start`], from the given `remuda` executable.
@@ -111,10 +111,10 @@ impl Cluster {
             .spawn()
             .with_context(|| format!("cannot start {}", remuda.display()))?;
         let stdout = dev.stdout.take().context("stdout was piped")?;
-        let (lines_in, lines) = mpsc::channel();
+        let (line_sender, lines) = mpsc::channel();
         std::thread::spawn(move || {
             for line in BufReader::new(stdout).lines().map_while(Result::ok) {
-                if lines_in.send(line).is_err() {
+                if line_sender.send(line).is_err() {
                     break;
                 }
             }
@@ -123,11 +123,11 @@ impl Cluster {
         let mut cluster = Self { cli, dev, data: data.to_owned(), ready_after: began.elapsed() };
         let mut endpoints = Vec::new();
         loop {
-            let left = READY_WITHIN.saturating_sub(began.elapsed());
+            let left = READY_TIMEOUT.saturating_sub(began.elapsed());
             match lines.recv_timeout(left) {
                 Ok(line) if line == "ready" => break,
                 Ok(line) => endpoints.push(line),
-                Err(_) => bail!("remuda dev was not ready within {READY_WITHIN:?}:\n{}", cluster.last_words()),
+                Err(_) => bail!("remuda dev was not ready within {READY_TIMEOUT:?}:\n{}", cluster.stderr_tail()),
             }
         }
         cluster.cli.endpoints = endpoints.join(",");
@@ -136,7 +136,7 @@ impl Cluster {
     }
 
     /// Returns the last 20 lines that `remuda dev` wrote to stderr, for use in error messages.
-    fn last_words(&self) -> String {
+    fn stderr_tail(&self) -> String {
         let text = std::fs::read_to_string(self.data.with_extension("stderr")).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
         lines[lines.len().saturating_sub(20)..].join("\n")
@@ -168,16 +168,16 @@ impl Cluster {
         let began = Instant::now();
         let pid = rustix::process::Pid::from_child(&self.dev);
         rustix::process::kill_process(pid, rustix::process::Signal::TERM)?;
-        while began.elapsed() < STOPPED_WITHIN {
+        while began.elapsed() < STOP_TIMEOUT {
             if let Some(status) = self.dev.try_wait()? {
                 if !status.success() {
-                    bail!("remuda dev ended with {status}:\n{}", self.last_words());
+                    bail!("remuda dev ended with {status}:\n{}", self.stderr_tail());
                 }
                 return Ok(began.elapsed());
             }
             std::thread::sleep(Duration::from_millis(20));
         }
-        bail!("remuda dev did not stop within {STOPPED_WITHIN:?}")
+        bail!("remuda dev did not stop within {STOP_TIMEOUT:?}")
     }
 }
 
@@ -192,9 +192,9 @@ impl Drop for Cluster {
 }
 
 /// Returns the path of the executable `name` in the same directory as this program.
-pub(crate) fn beside_me(name: &str) -> Result<PathBuf> {
-    let me = std::env::current_exe()?;
-    let path = me.parent().context("an executable has a folder")?.join(name);
+pub(crate) fn sibling_executable(name: &str) -> Result<PathBuf> {
+    let current_exe = std::env::current_exe()?;
+    let path = current_exe.parent().context("an executable has a folder")?.join(name);
     if !path.exists() {
         bail!("{} is missing; build it with `cargo build --workspace --bins`", path.display());
     }
@@ -203,12 +203,12 @@ pub(crate) fn beside_me(name: &str) -> Result<PathBuf> {
 
 /// Calls `poll` until it returns a value or `limit` has passed. Errors are retried, and a timeout reports the error of
 /// the last attempt.
-pub(crate) fn wait_for<T>(what: &str, limit: Duration, mut ask: impl FnMut() -> Result<Option<T>>) -> Result<T> {
+pub(crate) fn wait_for<T>(what: &str, limit: Duration, mut poll: impl FnMut() -> Result<Option<T>>) -> Result<T> {
     let began = Instant::now();
     let mut last = None;
     while began.elapsed() < limit {
-        match ask() {
-            Ok(Some(answer)) => return Ok(answer),
+        match poll() {
+            Ok(Some(value)) => return Ok(value),
             Ok(None) => last = None,
             Err(e) => last = Some(e),
         }

@@ -20,14 +20,14 @@ use crate::cluster::{Cluster, DevChild};
 use crate::{figures, load};
 
 /// The duration of each phase. Including cluster startup and shutdown, the benchmark takes less than a minute.
-const LASTS: Duration = Duration::from_secs(12);
+const PHASE_DURATION: Duration = Duration::from_secs(12);
 
 /// Runs the benchmark on a new cluster and prints the results.
 pub(crate) fn measure() -> Result<bool> {
-    let temp = figures::folder()?;
-    let (cluster, runtime, client) = figures::begin(temp.path(), load::WORKERS)?;
+    let temp = figures::temp_dir()?;
+    let (cluster, runtime, client) = figures::start_cluster(temp.path(), load::WORKERS)?;
     for (name, callers) in [("alone", 1), ("together", load::WORKERS)] {
-        let usage = runtime.block_on(watch(&cluster, &client, (name, callers)))?;
+        let usage = runtime.block_on(run_phase(&cluster, &client, (name, callers)))?;
         println!("{name}: {usage}");
     }
     cluster.stop()?;
@@ -35,31 +35,31 @@ pub(crate) fn measure() -> Result<bool> {
 }
 
 /// Runs jobs back to back from `callers` concurrent clients, and measures their latency and CPU usage.
-async fn watch(cluster: &Cluster, client: &Client, (name, callers): (&str, u32)) -> Result<Usage> {
+async fn run_phase(cluster: &Cluster, client: &Client, (name, callers): (&str, u32)) -> Result<Usage> {
     let children = cluster.children()?;
-    let (before, began) = (ProcessorTime::now(&children)?, Instant::now());
-    let mut calling = JoinSet::new();
+    let (before, began) = (CpuTime::now(&children)?, Instant::now());
+    let mut tasks = JoinSet::new();
     for caller in 0..callers {
         let (client, name) = (client.clone(), format!("{name}-{caller}"));
-        calling.spawn(async move {
-            let mut took = Vec::new();
-            while began.elapsed() < LASTS {
-                took.push(load::one(&client, format!("{name}-{}", took.len())).await?);
+        tasks.spawn(async move {
+            let mut latencies = Vec::new();
+            while began.elapsed() < PHASE_DURATION {
+                latencies.push(load::run_empty_job(&client, format!("{name}-{}", latencies.len())).await?);
             }
-            Ok::<_, anyhow::Error>(took)
+            Ok::<_, anyhow::Error>(latencies)
         });
     }
-    let mut took = Vec::new();
-    while let Some(done) = calling.join_next().await {
-        took.extend(done??);
+    let mut latencies = Vec::new();
+    while let Some(done) = tasks.join_next().await {
+        latencies.extend(done??);
     }
-    let lasted = began.elapsed();
-    Ok(Usage { took, lasted, spent: ProcessorTime::now(&children)?.since(before) })
+    let elapsed = began.elapsed();
+    Ok(Usage { latencies, elapsed, cpu_time: CpuTime::now(&children)?.since(before) })
 }
 
 /// CPU time in clock ticks, by kind of process.
 #[derive(Debug, Default, Clone, Copy)]
-struct ProcessorTime {
+struct CpuTime {
     agents: u64,
     /// The CPU time of the supervisors and every process that they started.
     jobs: u64,
@@ -69,24 +69,24 @@ struct ProcessorTime {
     machine: u64,
 }
 
-impl ProcessorTime {
+impl CpuTime {
     fn now(children: &[DevChild]) -> Result<Self> {
-        let mut spent = Self::default();
+        let mut cpu_time = Self::default();
         for child in children {
             let stat = Process::new(i32::try_from(child.pid)?)?.stat()?;
             if child.role == "replica" {
-                spent.replicas += stat.utime + stat.stime;
+                cpu_time.replicas += stat.utime + stat.stime;
             } else {
-                spent.agents += stat.utime + stat.stime;
+                cpu_time.agents += stat.utime + stat.stime;
                 // These counters cover the children that the agent has reaped, including their own reaped descendants.
-                spent.jobs += u64::try_from(stat.cutime + stat.cstime)?;
+                cpu_time.jobs += u64::try_from(stat.cutime + stat.cstime)?;
             }
         }
         let own = Process::myself()?.stat()?;
-        spent.clients = own.utime + own.stime;
+        cpu_time.clients = own.utime + own.stime;
         let all = KernelStats::current()?.total;
-        spent.machine = all.user + all.nice + all.system + all.irq.unwrap_or(0) + all.softirq.unwrap_or(0);
-        Ok(spent)
+        cpu_time.machine = all.user + all.nice + all.system + all.irq.unwrap_or(0) + all.softirq.unwrap_or(0);
+        Ok(cpu_time)
     }
 
     fn since(self, before: Self) -> Self {
@@ -102,25 +102,25 @@ impl ProcessorTime {
 
 /// The measurements from one phase of the benchmark.
 struct Usage {
-    took: Vec<Duration>,
-    lasted: Duration,
-    spent: ProcessorTime,
+    latencies: Vec<Duration>,
+    elapsed: Duration,
+    cpu_time: CpuTime,
 }
 
 impl std::fmt::Display for Usage {
-    fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let count = self.took.len().max(1) as f64;
-        let rate = count / self.lasted.as_secs_f64();
-        let each = |ticks: u64| ticks as f64 * 1e3 / procfs::ticks_per_second() as f64 / count;
-        let ProcessorTime { agents, jobs, replicas, clients, machine } = self.spent;
-        write!(to, "{rate:.1} returns a second; {}", figures::spread(&mut self.took.clone()))?;
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let count = self.latencies.len().max(1) as f64;
+        let rate = count / self.elapsed.as_secs_f64();
+        let ms_per_job = |ticks: u64| ticks as f64 * 1e3 / procfs::ticks_per_second() as f64 / count;
+        let CpuTime { agents, jobs, replicas, clients, machine } = self.cpu_time;
+        write!(f, "{rate:.1} returns a second; {}", figures::format_latencies(&mut self.latencies.clone()))?;
         write!(
-            to,
+            f,
             "\n    processor time of one: {:.2} ms on the whole machine; agents {:.2}, ",
-            each(machine),
-            each(agents)
+            ms_per_job(machine),
+            ms_per_job(agents)
         )?;
-        write!(to, "supervisors and jobs {:.2}, ", each(jobs))?;
-        write!(to, "replicas {:.2}, clients {:.2}", each(replicas), each(clients))
+        write!(f, "supervisors and jobs {:.2}, ", ms_per_job(jobs))?;
+        write!(f, "replicas {:.2}, clients {:.2}", ms_per_job(replicas), ms_per_job(clients))
     }
 }

@@ -16,7 +16,7 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
 use crate::answers::{Replica, Worker, list};
-use crate::cluster::{Cluster, beside_me, wait_for};
+use crate::cluster::{Cluster, sibling_executable, wait_for};
 use crate::{figures, load};
 
 const USAGE: &str =
@@ -100,7 +100,7 @@ struct Jobs {
 /// Runs the benchmark and prints its results. Returns `true` if no job of the load failed on this build.
 pub(crate) fn measure(arguments: &[&str]) -> Result<bool> {
     let options = Options::parse(arguments)?;
-    let mut subjects = vec![Subject::start("this build", beside_me("remuda")?)?];
+    let mut subjects = vec![Subject::start("this build", sibling_executable("remuda")?)?];
     if let Some(directory) = &options.earlier {
         let name = directory.file_name().map_or(directory.as_path(), Path::new).display().to_string();
         subjects.push(Subject::start(&name, directory.join("remuda"))?);
@@ -136,7 +136,7 @@ pub(crate) fn measure(arguments: &[&str]) -> Result<bool> {
 fn print_summary(name: &str, samples: &[Sample]) {
     let mut gaps: Vec<Duration> = samples.iter().map(|sample| sample.gap).collect();
     let elections = || samples.iter().map(|sample| sample.elections);
-    println!("  {name:<12}{}", figures::spread(&mut gaps));
+    println!("  {name:<12}{}", figures::format_latencies(&mut gaps));
     println!(
         "  {:<12}{:.2} elections per fault, at most {}; {} jobs succeeded, {} failed",
         "",
@@ -149,8 +149,8 @@ fn print_summary(name: &str, samples: &[Sample]) {
 
 impl Subject {
     fn start(name: &str, remuda: PathBuf) -> Result<Self> {
-        let directory = figures::folder()?;
-        let (cluster, runtime, client) = figures::begin_with(remuda, directory.path(), load::WORKERS)?;
+        let directory = figures::temp_dir()?;
+        let (cluster, runtime, client) = figures::start_cluster_with(remuda, directory.path(), load::WORKERS)?;
         Ok(Self { name: name.to_owned(), cluster, client, runtime, _directory: directory })
     }
 
@@ -187,7 +187,7 @@ async fn under_load<T>(client: &Client, rate: u32, work: impl Future<Output = T>
             _ = ticks.tick() => if running.len() < JOBS_IN_FLIGHT {
                 let client = client.clone();
                 let job = format!("load-{}", results.len() + running.len());
-                running.spawn(async move { load::one(&client, job).await });
+                running.spawn(async move { load::run_empty_job(&client, job).await });
             },
         }
     };

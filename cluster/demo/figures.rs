@@ -13,16 +13,16 @@ use remuda_client::Client;
 use tokio::runtime::Runtime;
 
 use crate::answers::{PoolStats, one};
-use crate::cluster::{Cluster, beside_me};
+use crate::cluster::{Cluster, sibling_executable};
 use crate::failover::{self, Fault};
 use crate::{load, logs, rest};
 
 /// The number of returns to measure. The p99 is then based on ten samples.
-const RETURNS: usize = 1_000;
+const RETURN_COUNT: usize = 1_000;
 /// The number of returns per block. CPU steal time is sampled after each block, which takes a few seconds.
-const BLOCK: usize = 50;
+const BLOCK_SIZE: usize = 50;
 /// The default number of leader kills. With this many samples, the p99 is the second-longest gap.
-pub(crate) const KILLS: usize = 100;
+pub(crate) const DEFAULT_KILLS: usize = 100;
 /// The number of workers, which is the same as in the demo.
 const WORKERS: u32 = 4;
 
@@ -30,7 +30,7 @@ const WORKERS: u32 = 4;
 ///
 /// The system's temporary directory would skew the results. Jobs get a private `/tmp`, so an agent that lives there
 /// must be made reachable again for every job, which does not happen on a production host.
-pub(crate) fn folder() -> Result<tempfile::TempDir> {
+pub(crate) fn temp_dir() -> Result<tempfile::TempDir> {
     let here = std::env::current_exe()?;
     Ok(tempfile::Builder::new().prefix("figures-").tempdir_in(here.parent().context("a file is in a folder")?)?)
 }
@@ -40,19 +40,19 @@ mod limits {
     use std::time::Duration;
 
     /// The maximum p99 latency of the return after an empty job.
-    pub(super) const RETURN: Duration = Duration::from_millis(50);
+    pub(super) const MAX_RETURN_P99: Duration = Duration::from_millis(50);
     /// The maximum CPU steal time, in thousandths, at which the machine still counts as idle.
-    pub(super) const STOLEN: u64 = 50;
+    pub(super) const MAX_STEAL_PERMILLE: u64 = 50;
 }
 
 /// Starts a cluster in `directory` and returns it with a Tokio runtime and a client that uses that runtime.
-pub(crate) fn begin(folder: &Path, workers: u32) -> Result<(Cluster, Runtime, Client)> {
-    begin_with(beside_me("remuda")?, folder, workers)
+pub(crate) fn start_cluster(directory: &Path, workers: u32) -> Result<(Cluster, Runtime, Client)> {
+    start_cluster_with(sibling_executable("remuda")?, directory, workers)
 }
 
 /// Starts a cluster like [`start_cluster`], from the given `remuda` executable.
-pub(crate) fn begin_with(remuda: PathBuf, folder: &Path, workers: u32) -> Result<(Cluster, Runtime, Client)> {
-    let data = folder.join("data");
+pub(crate) fn start_cluster_with(remuda: PathBuf, directory: &Path, workers: u32) -> Result<(Cluster, Runtime, Client)> {
+    let data = directory.join("data");
     std::fs::create_dir_all(&data)?;
     let cluster = Cluster::start_executable(remuda, &data, workers, &[])?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
@@ -65,8 +65,8 @@ pub(crate) fn begin_with(remuda: PathBuf, folder: &Path, workers: u32) -> Result
 
 /// Runs all benchmarks and prints the results. Returns `true` if every target is met.
 pub(crate) fn measure(kills: usize) -> Result<bool> {
-    let temp = folder()?;
-    let (cluster, runtime, client) = begin(temp.path(), WORKERS)?;
+    let temp = temp_dir()?;
+    let (cluster, runtime, client) = start_cluster(temp.path(), WORKERS)?;
 
     let returns = runtime.block_on(returns(&client))?;
     let stats: PoolStats = one(&cluster.cli.ask(&["pool", "stats", "default"])?, "stats")?;
@@ -76,7 +76,7 @@ pub(crate) fn measure(kills: usize) -> Result<bool> {
         gaps.push(runtime.block_on(failover::acquire_after(Fault::Crash, leader, &client))?);
         failover::settle(&cluster)?;
     }
-    let (mut hand_overs, failed) = runtime.block_on(load::hand_overs(&cluster, &client))?;
+    let (mut leadership_transfers, failed) = runtime.block_on(load::leadership_transfers(&cluster, &client))?;
     let rest = rest::watch(&cluster, temp.path())?;
     cluster.stop()?;
     let (mut busy, rate) = under_load()?;
@@ -92,28 +92,28 @@ pub(crate) fn measure(kills: usize) -> Result<bool> {
     println!("  health checks            {} per mille passed", stats.health_pass_permille);
     println!("  reuse                    {} per mille of {} leases", stats.reuse_permille, stats.leases);
     println!("  return, empty job        {returns}");
-    println!("  return at {rate:.0} a second   {}", spread(&mut busy));
-    println!("  gap after kill -9        {}", spread(&mut gaps));
-    println!("  gap of a hand-over       {}; {failed} calls failed", spread(&mut hand_overs));
+    println!("  return at {rate:.0} a second   {}", format_latencies(&mut busy));
+    println!("  gap after kill -9        {}", format_latencies(&mut gaps));
+    println!("  gap of a hand-over       {}; {failed} calls failed", format_latencies(&mut leadership_transfers));
     println!("  at rest                  {rest}");
     println!("  logs, {} cycles a second{logs}", logs::RATE);
-    let wrong = [
+    let checks = [
         (stats.returns_failed > 0, "a return failed".to_owned()),
         (stats.health_pass_permille <= 950, "more than one health check of twenty failed".to_owned()),
         (stats.reuse_permille <= 800, "less than four leases of five were of a worker used before".to_owned()),
-        (!returns.are_fast(), format!("p99 of a return is above {:?}", limits::RETURN)),
+        (!returns.meets_target(), format!("p99 of a return is above {:?}", limits::MAX_RETURN_P99)),
         (failed > 0, "a client's call failed at a hand-over".to_owned()),
-        (!rest.is_little(), "an agent at rest takes too much".to_owned()),
-        (!logs.is_harmless(), "callers noticed how logs are read, or lost lines were not counted".to_owned()),
+        (!rest.within_limits(), "an agent at rest takes too much".to_owned()),
+        (!logs.meets_target(), "callers noticed how logs are read, or lost lines were not counted".to_owned()),
     ];
-    wrong.iter().filter(|(is, _)| *is).for_each(|(_, what)| println!("WRONG: {what}"));
-    Ok(wrong.iter().all(|(is, _)| !is))
+    checks.iter().filter(|(violated, _)| *violated).for_each(|(_, what)| println!("WRONG: {what}"));
+    Ok(checks.iter().all(|(violated, _)| !violated))
 }
 
 /// Measures returns under concurrent load. Returns their latencies and the throughput per second.
 fn under_load() -> Result<(Vec<Duration>, f64)> {
-    let temp = folder()?;
-    let (cluster, runtime, client) = begin(temp.path(), load::WORKERS)?;
+    let temp = temp_dir()?;
+    let (cluster, runtime, client) = start_cluster(temp.path(), load::WORKERS)?;
     let measured = runtime.block_on(load::returns(&client))?;
     cluster.stop()?;
     Ok(measured)
@@ -122,34 +122,34 @@ fn under_load() -> Result<(Vec<Duration>, f64)> {
 /// Measures only returns under load and leadership transfers, and prints the results. Returns `true` if no call failed.
 pub(crate) fn measure_load() -> Result<bool> {
     let (mut busy, rate) = under_load()?;
-    println!("return at {rate:.0} a second: {}", spread(&mut busy));
-    let temp = folder()?;
-    let (cluster, runtime, client) = begin(temp.path(), WORKERS)?;
-    let (mut hand_overs, failed) = runtime.block_on(load::hand_overs(&cluster, &client))?;
+    println!("return at {rate:.0} a second: {}", format_latencies(&mut busy));
+    let temp = temp_dir()?;
+    let (cluster, runtime, client) = start_cluster(temp.path(), WORKERS)?;
+    let (mut leadership_transfers, failed) = runtime.block_on(load::leadership_transfers(&cluster, &client))?;
     cluster.stop()?;
-    println!("gap of a hand-over: {}; {failed} calls failed", spread(&mut hand_overs));
+    println!("gap of a hand-over: {}; {failed} calls failed", format_latencies(&mut leadership_transfers));
     Ok(failed == 0)
 }
 
 /// Measures only return latency and prints it. Returns `true` if it meets the target.
 pub(crate) fn measure_returns() -> Result<bool> {
-    let temp = folder()?;
-    let (cluster, runtime, client) = begin(temp.path(), WORKERS)?;
+    let temp = temp_dir()?;
+    let (cluster, runtime, client) = start_cluster(temp.path(), WORKERS)?;
     let returns = runtime.block_on(returns(&client))?;
     cluster.stop()?;
     println!("return, empty job: {returns}");
-    Ok(returns.are_fast())
+    Ok(returns.meets_target())
 }
 
 /// Runs empty jobs one at a time and records the latency of each return.
 async fn returns(client: &Client) -> Result<Returns> {
-    let (mut blocks, mut took, mut before) = (Vec::new(), Vec::with_capacity(BLOCK), stolen()?);
-    for n in 0..RETURNS {
-        took.push(load::one(client, format!("figure-{n}")).await?);
-        if took.len() == BLOCK {
-            let now = stolen()?;
+    let (mut blocks, mut latencies, mut before) = (Vec::new(), Vec::with_capacity(BLOCK_SIZE), steal_time()?);
+    for n in 0..RETURN_COUNT {
+        latencies.push(load::one(client, format!("figure-{n}")).await?);
+        if latencies.len() == BLOCK_SIZE {
+            let now = steal_time()?;
             let permille = (now.0 - before.0) * 1_000 / (now.1 - before.1).max(1);
-            blocks.push((std::mem::take(&mut took), permille));
+            blocks.push((std::mem::take(&mut latencies), permille));
             before = now;
         }
     }
@@ -157,7 +157,7 @@ async fn returns(client: &Client) -> Result<Returns> {
 }
 
 /// Returns the machine's CPU steal time and total CPU time so far, in clock ticks.
-fn stolen() -> Result<(u64, u64)> {
+fn steal_time() -> Result<(u64, u64)> {
     let total = procfs::KernelStats::current()?.total;
     let spent = total.user + total.nice + total.system + total.idle + total.iowait.unwrap_or(0);
     Ok((total.steal.unwrap_or(0), spent + total.steal.unwrap_or(0)))
@@ -168,47 +168,47 @@ struct Returns(Vec<(Vec<Duration>, u64)>);
 
 impl Returns {
     /// Returns the latencies from all blocks whose CPU steal time was at most `permille` thousandths.
-    fn with_stolen_at_most(&self, permille: u64) -> Vec<Duration> {
-        let calm = self.0.iter().filter(|(_, stolen)| *stolen <= permille);
-        calm.flat_map(|(took, _)| took.iter().copied()).collect()
+    fn with_steal_at_most(&self, permille: u64) -> Vec<Duration> {
+        let idle = self.0.iter().filter(|(_, steal_time)| *steal_time <= permille);
+        idle.flat_map(|(latencies, _)| latencies.iter().copied()).collect()
     }
 
     /// Returns `true` if the p99 latency meets the target while the machine was idle. If too few blocks were idle, all
     /// blocks count.
-    fn are_fast(&self) -> bool {
-        let mut counted = self.with_stolen_at_most(limits::STOLEN);
-        if counted.len() < RETURNS / 4 {
-            counted = self.with_stolen_at_most(1_000);
+    fn meets_target(&self) -> bool {
+        let mut counted = self.with_steal_at_most(limits::MAX_STEAL_PERMILLE);
+        if counted.len() < RETURN_COUNT / 4 {
+            counted = self.with_steal_at_most(1_000);
         }
         counted.sort_unstable();
-        rank(&counted, 990).is_some_and(|late| *late <= limits::RETURN)
+        percentile(&counted, 990).is_some_and(|p99| *p99 <= limits::MAX_RETURN_P99)
     }
 }
 
 impl std::fmt::Display for Returns {
-    fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (mut all, mut calm) = (self.with_stolen_at_most(1_000), self.with_stolen_at_most(limits::STOLEN));
-        let stolen: Vec<String> = self.0.iter().map(|(_, stolen)| format!("{}", stolen / 10)).collect();
-        write!(to, "{}", spread(&mut all))?;
-        if calm.len() < all.len() {
-            write!(to, "\n    others took {} % of the processors' time, block by block", stolen.join(", "))?;
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (mut all, mut idle) = (self.with_steal_at_most(1_000), self.with_steal_at_most(limits::MAX_STEAL_PERMILLE));
+        let steal_time: Vec<String> = self.0.iter().map(|(_, steal_time)| format!("{}", steal_time / 10)).collect();
+        write!(f, "{}", format_latencies(&mut all))?;
+        if idle.len() < all.len() {
+            write!(f, "\n    others took {} % of the processors' time, block by block", steal_time.join(", "))?;
         }
-        if !calm.is_empty() && calm.len() < all.len() {
-            write!(to, "\n    while they took little: {}", spread(&mut calm))?;
+        if !idle.is_empty() && idle.len() < all.len() {
+            write!(f, "\n    while they took little: {}", format_latencies(&mut idle))?;
         }
         Ok(())
     }
 }
 
 /// Returns the given percentile, in thousandths, of the sorted `times`, using the nearest-rank method.
-pub(crate) fn rank(times: &[Duration], permille: usize) -> Option<&Duration> {
+pub(crate) fn percentile(times: &[Duration], permille: usize) -> Option<&Duration> {
     times.get((times.len() * permille).div_ceil(1000).saturating_sub(1))
 }
 
 /// Sorts `times` and formats their median, 99th percentile, minimum and maximum.
-pub(crate) fn spread(times: &mut [Duration]) -> String {
+pub(crate) fn format_latencies(times: &mut [Duration]) -> String {
     times.sort_unstable();
-    let ms = |permille| rank(times, permille).map_or(0.0, |time| time.as_secs_f64() * 1e3);
+    let ms = |permille| percentile(times, permille).map_or(0.0, |time| time.as_secs_f64() * 1e3);
     let (p50, p99, least, most) = (ms(500), ms(990), ms(0), ms(1000));
     format!("p50 {p50:.1} ms, p99 {p99:.1} ms, least {least:.1} ms, most {most:.1} ms ({} times)", times.len())
 }

@@ -20,19 +20,19 @@ use crate::cluster::Cluster;
 /// The number of workers that the load needs. Each job holds one for about 50 ms, and the rest is headroom.
 pub(crate) const WORKERS: u32 = 16;
 /// The interval between job starts. The resulting rate is more than two cores can sustain.
-const EVERY: Duration = Duration::from_millis(5);
+const JOB_INTERVAL: Duration = Duration::from_millis(5);
 /// The total number of jobs to run.
-const JOBS: usize = 1_000;
+const JOB_COUNT: usize = 1_000;
 /// The number of leadership transfers to measure.
-const HAND_OVERS: usize = 20;
+const TRANSFER_COUNT: usize = 20;
 /// The pause before and after each transfer, which lets the new leader settle.
-const REST: Duration = Duration::from_millis(500);
+const SETTLE_DELAY: Duration = Duration::from_millis(500);
 /// How long an acquire may wait for a worker.
-const PATIENCE: Duration = Duration::from_secs(30);
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Acquires a worker, runs an empty job on it and returns it to the pool. Yields the latency of the return.
-pub(crate) async fn one(client: &Client, job: String) -> Result<Duration> {
-    let lease = client.acquire(&Acquire::new("pools/default", job.parse::<JobId>()?).wait(PATIENCE)).await?;
+pub(crate) async fn run_empty_job(client: &Client, job: String) -> Result<Duration> {
+    let lease = client.acquire(&Acquire::new("pools/default", job.parse::<JobId>()?).wait(ACQUIRE_TIMEOUT)).await?;
     let execution = client.execution(lease.key())?;
     execution.start(vec!["true".to_owned()], HashMap::new(), false).await?;
     let mut attached = execution.attach();
@@ -46,23 +46,23 @@ pub(crate) async fn one(client: &Client, job: String) -> Result<Duration> {
 
 /// Starts 200 jobs per second. Returns the latency of each worker return, and the achieved rate per second.
 pub(crate) async fn returns(client: &Client) -> Result<(Vec<Duration>, f64)> {
-    let (mut ticks, mut jobs, began) = (tokio::time::interval(EVERY), JoinSet::new(), Instant::now());
-    for number in 0..JOBS {
+    let (mut ticks, mut jobs, began) = (tokio::time::interval(JOB_INTERVAL), JoinSet::new(), Instant::now());
+    for number in 0..JOB_COUNT {
         ticks.tick().await;
         let client = client.clone();
-        jobs.spawn(async move { one(&client, format!("busy-{number}")).await });
+        jobs.spawn(async move { run_empty_job(&client, format!("busy-{number}")).await });
     }
-    let mut took = Vec::with_capacity(JOBS);
+    let mut latencies = Vec::with_capacity(JOB_COUNT);
     while let Some(done) = jobs.join_next().await {
-        took.push(done??);
+        latencies.push(done??);
     }
-    Ok((took, JOBS as f64 / began.elapsed().as_secs_f64()))
+    Ok((latencies, JOB_COUNT as f64 / began.elapsed().as_secs_f64()))
 }
 
 /// Transfers leadership repeatedly. Returns the longest gap between successful writes for each transfer, and the total
 /// number of failed calls.
-pub(crate) async fn hand_overs(cluster: &Cluster, client: &Client) -> Result<(Vec<Duration>, usize)> {
-    let lease = client.acquire(&Acquire::new("pools/default", "held".parse()?).wait(PATIENCE)).await?;
+pub(crate) async fn leadership_transfers(cluster: &Cluster, client: &Client) -> Result<(Vec<Duration>, usize)> {
+    let lease = client.acquire(&Acquire::new("pools/default", "held".parse()?).wait(ACQUIRE_TIMEOUT)).await?;
     let write = || v1::UncordonWorkerRequest {
         name: lease.worker().to_string(),
         actor: "figures".to_owned(),
@@ -70,13 +70,13 @@ pub(crate) async fn hand_overs(cluster: &Cluster, client: &Client) -> Result<(Ve
         ..Default::default()
     };
     let (mut gaps, mut failed) = (Vec::new(), 0);
-    for _ in 0..HAND_OVERS {
+    for _ in 0..TRANSFER_COUNT {
         let mut transfer = tokio::process::Command::from(cluster.cli.command(&["cluster", "transfer"]));
         let transfer = async {
-            tokio::time::sleep(REST).await;
+            tokio::time::sleep(SETTLE_DELAY).await;
             let done = transfer.output().await.context("remuda cluster transfer")?;
             anyhow::ensure!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
-            tokio::time::sleep(REST).await;
+            tokio::time::sleep(SETTLE_DELAY).await;
             Ok(())
         };
         tokio::pin!(transfer);
@@ -84,7 +84,7 @@ pub(crate) async fn hand_overs(cluster: &Cluster, client: &Client) -> Result<(Ve
         loop {
             tokio::select! {
                 biased;
-                over = &mut transfer => break over?,
+                result = &mut transfer => break result?,
                 written = client.write(write()) => match written {
                     Ok(_) => {
                         gap = gap.max(last.elapsed());

@@ -27,7 +27,7 @@ use serde::Deserialize;
 
 use crate::answers::list;
 use crate::cluster::{Cluster, DevChild};
-use crate::figures::rank;
+use crate::figures::percentile;
 
 /// The number of rounds for each kind of reader.
 const ROUNDS: usize = 5;
@@ -35,17 +35,17 @@ const ROUNDS: usize = 5;
 /// second.
 pub(crate) const RATE: &str = "500";
 /// The duration of each half of a round. It is long enough to fill a replica's 1 MiB log buffer and the pipe.
-const HALF: &str = "3s";
+const HALF_ROUND_DURATION: &str = "3s";
 /// The log filter for the replicas. It enables the info level for everything except openraft.
-const FILTER: &str = "info,openraft=warn";
+const LOG_FILTER: &str = "info,openraft=warn";
 /// The slow reader's chunk size in bytes, and its pause between reads.
-const SLOWLY: (usize, Duration) = (500, Duration::from_millis(25));
+const SLOW_READER: (usize, Duration) = (500, Duration::from_millis(25));
 /// The highest allowed ratio of the clients' p99 latency to the undisturbed p99.
-const FACTOR: u32 = 2;
+const MAX_SLOWDOWN: u32 = 2;
 
 /// The way in which the replicas' logs are consumed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Log {
+enum LogReader {
     Undisturbed,
     Stopped,
     Slow,
@@ -54,15 +54,15 @@ enum Log {
 }
 
 /// All log scenarios with their display names. The undisturbed one comes first because it is the baseline.
-const KINDS: [(Log, &str); 5] = [
-    (Log::Undisturbed, "undisturbed"),
-    (Log::Stopped, "stopped"),
-    (Log::Slow, "slow"),
-    (Log::Closed, "closed"),
-    (Log::FullDisk, "full disk"),
+const KINDS: [(LogReader, &str); 5] = [
+    (LogReader::Undisturbed, "undisturbed"),
+    (LogReader::Stopped, "stopped"),
+    (LogReader::Slow, "slow"),
+    (LogReader::Closed, "closed"),
+    (LogReader::FullDisk, "full disk"),
 ];
 
-impl Log {
+impl LogReader {
     /// Starts consuming a log pipe until its replica exits. For a stopped reader, returns the pipe so that the caller
     /// keeps it open.
     fn read(self, mut pipe: File) -> Option<File> {
@@ -73,8 +73,8 @@ impl Log {
             }
             Self::Slow => {
                 thread::spawn(move || {
-                    while pipe.read(&mut [0; SLOWLY.0]).is_ok_and(|count| count > 0) {
-                        thread::sleep(SLOWLY.1);
+                    while pipe.read(&mut [0; SLOW_READER.0]).is_ok_and(|count| count > 0) {
+                        thread::sleep(SLOW_READER.1);
                     }
                 });
                 None
@@ -87,17 +87,17 @@ impl Log {
 
 /// The results of all rounds for one kind of log reader.
 struct Row {
-    log: Log,
+    log: LogReader,
     name: &'static str,
     /// The p99 latency of each round, in ascending order.
     p99: Vec<Duration>,
     failed: u64,
-    lost: u64,
+    lost_lines: u64,
 }
 
 impl Row {
     fn median(&self) -> Duration {
-        rank(&self.p99, 500).copied().unwrap_or_default()
+        percentile(&self.p99, 500).copied().unwrap_or_default()
     }
 }
 
@@ -107,30 +107,30 @@ pub(crate) struct Comparison(Vec<Row>);
 impl Comparison {
     /// Returns `true` if no call failed, latency stayed close to the baseline, and exactly the disturbed scenarios
     /// counted lost log lines.
-    pub(crate) fn is_harmless(&self) -> bool {
-        let most = self.0.first().map(Row::median).unwrap_or_default() * FACTOR;
+    pub(crate) fn meets_target(&self) -> bool {
+        let most = self.0.first().map(Row::median).unwrap_or_default() * MAX_SLOWDOWN;
         let harmless =
-            |row: &Row| row.failed == 0 && row.median() <= most && (row.lost == 0) == (row.log == Log::Undisturbed);
+            |row: &Row| row.failed == 0 && row.median() <= most && (row.lost_lines == 0) == (row.log == LogReader::Undisturbed);
         self.0.iter().all(harmless)
     }
 }
 
 impl std::fmt::Display for Comparison {
-    fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let ms = |time: Duration| time.as_secs_f64() * 1e3;
         let undisturbed = self.0.first().map(Row::median).unwrap_or_default();
         for row in &self.0 {
             let (median, ratio) = (ms(row.median()), row.median().as_secs_f64() / undisturbed.as_secs_f64());
-            let [least, most] = [0, 1_000].map(|permille| rank(&row.p99, permille).copied().map_or(0.0, ms));
+            let [least, most] = [0, 1_000].map(|permille| percentile(&row.p99, permille).copied().map_or(0.0, ms));
             write!(
-                to,
+                f,
                 "\n    {:<12} p99 {median:.1} ms ({least:.1} to {most:.1}), {ratio:.2} x undisturbed; {} calls failed, \
                  {} lines lost",
-                row.name, row.failed, row.lost
+                row.name, row.failed, row.lost_lines
             )?;
         }
         if self.0.len() < KINDS.len() {
-            write!(to, "\n    full disk    left out: only root can make a small disk")?;
+            write!(f, "\n    full disk    left out: only root can make a small disk")?;
         }
         Ok(())
     }
@@ -140,7 +140,7 @@ impl std::fmt::Display for Comparison {
 pub(crate) fn measure() -> Result<bool> {
     let logs = compare()?;
     println!("{RATE} cycles a second, by what becomes of the replicas' logs:{logs}");
-    Ok(logs.is_harmless())
+    Ok(logs.meets_target())
 }
 
 /// Measures every kind of log reader, alternating between them.
@@ -148,11 +148,11 @@ pub(crate) fn compare() -> Result<Comparison> {
     // Inside its own PID namespace this program also has a private mount namespace, so its mounts go away when it
     // exits.
     let mounts = std::env::var_os(crate::INSIDE).is_some();
-    let kinds = KINDS.into_iter().filter(|(log, _)| mounts || *log != Log::FullDisk);
-    let mut rows: Vec<Row> = kinds.map(|(log, name)| Row { log, name, p99: Vec::new(), failed: 0, lost: 0 }).collect();
+    let kinds = KINDS.into_iter().filter(|(log, _)| mounts || *log != LogReader::FullDisk);
+    let mut rows: Vec<Row> = kinds.map(|(log, name)| Row { log, name, p99: Vec::new(), failed: 0, lost_lines: 0 }).collect();
     for _ in 0..ROUNDS {
         for row in &mut rows {
-            turn(row).with_context(|| format!("logs: {}", row.name))?;
+            run_round(row).with_context(|| format!("logs: {}", row.name))?;
         }
     }
     rows.iter_mut().for_each(|row| row.p99.sort_unstable());
@@ -183,26 +183,26 @@ struct Latency {
 }
 
 /// Runs the load on a new cluster and adds the results to `row`.
-fn turn(row: &mut Row) -> Result<()> {
-    let temp = crate::figures::folder()?;
+fn run_round(row: &mut Row) -> Result<()> {
+    let temp = crate::figures::temp_dir()?;
     let data = temp.path().join("data");
     let logs = data.join("logs");
     std::fs::create_dir_all(&logs)?;
-    let full = row.log == Log::FullDisk;
+    let full = row.log == LogReader::FullDisk;
     let _disk = full.then(|| SmallDisk::mount(&logs)).transpose()?;
     // `remuda dev` appends to existing log files, so they can be replaced by named pipes.
     let piped = (1..=3).filter(|_| !full).map(|id| pipe(&logs.join(format!("replica-{id}.log"))));
     let pipes: Vec<File> = piped.collect::<Result<_>>()?;
-    let cluster = Cluster::start(&data, 0, &[("REMUDA_LOG", FILTER)])?;
+    let cluster = Cluster::start(&data, 0, &[("REMUDA_LOG", LOG_FILTER)])?;
     let replicas = cluster.children()?;
     pipes.iter().try_for_each(|pipe| fcntl_setfl(pipe, OFlags::empty()))?;
     let unread: Vec<File> = pipes.into_iter().filter_map(|pipe| row.log.read(pipe)).collect();
 
-    let load = ["--clients", "64,64", "--rate", RATE, "--duration", HALF, "--workers", "100"];
+    let load = ["--clients", "64,64", "--rate", RATE, "--duration", HALF_ROUND_DURATION, "--workers", "100"];
     let halves: Vec<BenchReport> = list(&cluster.cli.ask(&[&["bench", "cycle"], &load[..]].concat())?, "legs")?;
     ensure!(cluster.children()? == replicas, "a replica has ended");
     for replica in &replicas {
-        row.lost += lost(replica)?;
+        row.lost_lines += lost_lines(replica)?;
     }
     for half in &halves {
         row.failed += half.not_begun + half.figures.first().map_or(0, |cycle| cycle.failed.values().sum::<u64>());
@@ -222,7 +222,7 @@ fn pipe(path: &Path) -> Result<File> {
 }
 
 /// Returns the number of log lines that a replica reports as dropped.
-fn lost(replica: &DevChild) -> Result<u64> {
+fn lost_lines(replica: &DevChild) -> Result<u64> {
     let admin = replica.endpoints.get("admin").context("a replica serves operators")?;
     let mut stream = TcpStream::connect(admin)?;
     write!(stream, "GET /metrics HTTP/1.1\r\nHost: {admin}\r\nConnection: close\r\n\r\n")?;

@@ -31,11 +31,11 @@ fn main() -> ExitCode {
     if let Err(e) = rustix::process::set_child_subreaper(Some(rustix::process::getpid())) {
         eprintln!("warning: daemons are found by their marks only: {e}");
     }
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let result = match words.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let result = match args.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
         [] => story::run(false),
         ["--verbose" | "-v"] => story::run(true),
-        ["figures"] => figures::measure(figures::KILLS),
+        ["figures"] => figures::measure(figures::DEFAULT_KILLS),
         ["figures", "--kills", kills] => kills.parse::<usize>().map_err(anyhow::Error::from).and_then(figures::measure),
         ["failover", options @ ..] => failover::measure(options),
         ["operate", earlier] => operate::run(earlier),
@@ -75,10 +75,10 @@ fn in_own_process_namespace() -> Option<ExitCode> {
     if !works.is_ok_and(|o| o.status.success()) {
         return None;
     }
-    let me = std::env::current_exe().ok()?;
+    let current_exe = std::env::current_exe().ok()?;
     let status = Command::new("unshare")
         .args(["--pid", "--fork", "--mount-proc", "--kill-child"])
-        .arg(me)
+        .arg(current_exe)
         .args(std::env::args_os().skip(1))
         .env(INSIDE, "1")
         .status()

@@ -14,7 +14,7 @@ use anyhow::Result;
 type Process = (i32, u64);
 
 /// The subdirectories of a worker that have contents only during a lease or its return.
-const LEASED: [&str; 3] = ["leases", "tmp", "aside"];
+const PER_LEASE_DIRECTORIES: [&str; 3] = ["leases", "tmp", "aside"];
 
 /// The parent and the command line of a process.
 #[derive(Debug, Clone)]
@@ -32,7 +32,7 @@ pub(crate) struct HostSnapshot {
 
 impl HostSnapshot {
     /// Takes a snapshot of the process table and of all paths below `directories`.
-    pub(crate) fn now(folders: &[&Path]) -> Result<Self> {
+    pub(crate) fn now(directories: &[&Path]) -> Result<Self> {
         let mut processes = BTreeMap::new();
         for process in procfs::process::all_processes()?.flatten() {
             let Ok(stat) = process.stat() else { continue };
@@ -41,8 +41,8 @@ impl HostSnapshot {
             processes.insert((stat.pid, stat.starttime), ProcessInfo { parent: stat.ppid, line });
         }
         let mut files = BTreeSet::new();
-        for folder in folders {
-            gather(folder, &mut files);
+        for directory in directories {
+            collect_paths(directory, &mut files);
         }
         Ok(Self { processes, files })
     }
@@ -56,25 +56,25 @@ impl HostSnapshot {
     /// included.
     pub(crate) fn new_processes(&self, before: &Self, exact: bool, ours: &Path) -> Vec<String> {
         let new = self.processes.iter().filter(|(p, _)| !before.processes.contains_key(p));
-        let counts = |pid: i32, seen: &ProcessInfo| {
-            exact || self.descends(pid) || seen.line.contains(crate::jobs::SLEEP_MARK) || inside(pid, ours)
+        let counts = |pid: i32, info: &ProcessInfo| {
+            exact || self.is_descendant(pid) || info.line.contains(crate::jobs::SLEEP_MARK) || has_cwd_in(pid, ours)
         };
-        new.filter(|((pid, _), seen)| counts(*pid, seen))
-            .map(|((pid, _), seen)| format!("{pid} {}", seen.line))
+        new.filter(|((pid, _), info)| counts(*pid, info))
+            .map(|((pid, _), info)| format!("{pid} {}", info.line))
             .collect()
     }
 
     /// Returns `true` if this program is an ancestor of the process `pid`.
-    fn descends(&self, pid: i32) -> bool {
-        let parents: BTreeMap<i32, i32> = self.processes.iter().map(|((pid, _), seen)| (*pid, seen.parent)).collect();
+    fn is_descendant(&self, pid: i32) -> bool {
+        let parents: BTreeMap<i32, i32> = self.processes.iter().map(|((pid, _), info)| (*pid, info.parent)).collect();
         let me = std::process::id().cast_signed();
-        let mut above = parents.get(&pid);
+        let mut ancestor = parents.get(&pid);
         // The process table changed while it was read, so it may contain a cycle. Limit the walk to the number of
         // processes.
         for _ in 0..parents.len() {
-            match above {
+            match ancestor {
                 Some(parent) if *parent == me => return true,
-                Some(parent) => above = parents.get(parent),
+                Some(parent) => ancestor = parents.get(parent),
                 None => return false,
             }
         }
@@ -91,10 +91,10 @@ impl HostSnapshot {
 /// left in them.
 pub(crate) fn left_by_leases(data: &Path) -> (usize, Vec<PathBuf>) {
     let mut all = BTreeSet::new();
-    gather(data, &mut all);
+    collect_paths(data, &mut all);
     let part = |path: &Path| {
         let worker = path.parent().and_then(Path::parent).and_then(Path::file_name);
-        worker.is_some_and(|name| name == "workers") && path.file_name().is_some_and(|n| LEASED.iter().any(|l| n == *l))
+        worker.is_some_and(|name| name == "workers") && path.file_name().is_some_and(|n| PER_LEASE_DIRECTORIES.iter().any(|l| n == *l))
     };
     let parts: Vec<&PathBuf> = all.iter().filter(|path| part(path)).collect();
     let left = all.iter().filter(|path| path.parent().is_some_and(part)).cloned().collect();
@@ -102,17 +102,17 @@ pub(crate) fn left_by_leases(data: &Path) -> (usize, Vec<PathBuf>) {
 }
 
 /// Returns `true` if the working directory of process `pid` is inside `directory`.
-fn inside(pid: i32, folder: &Path) -> bool {
-    std::fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| cwd.starts_with(folder))
+fn has_cwd_in(pid: i32, directory: &Path) -> bool {
+    std::fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| cwd.starts_with(directory))
 }
 
 /// Adds every path below `directory` to `into`, skipping the contents of unreadable directories.
-fn gather(folder: &Path, into: &mut BTreeSet<PathBuf>) {
-    let Ok(entries) = std::fs::read_dir(folder) else { return };
+fn collect_paths(directory: &Path, into: &mut BTreeSet<PathBuf>) {
+    let Ok(entries) = std::fs::read_dir(directory) else { return };
     for entry in entries.flatten() {
         let path = entry.path();
         if entry.file_type().is_ok_and(|t| t.is_dir()) {
-            gather(&path, into);
+            collect_paths(&path, into);
         }
         into.insert(path);
     }

@@ -8,8 +8,8 @@ pub(crate) struct Verdict {
 
 impl Verdict {
     /// Records the result of one check.
-    pub(crate) fn says(&mut self, holds: bool, line: impl Into<String>) {
-        self.lines.push((holds, line.into()));
+    pub(crate) fn says(&mut self, passed: bool, line: impl Into<String>) {
+        self.lines.push((passed, line.into()));
     }
 
     /// Returns the number of checks.
@@ -25,8 +25,8 @@ impl Verdict {
     /// Prints the result of every check. Returns `true` if all passed.
     pub(crate) fn print(&self) -> bool {
         heading("Checks");
-        for (holds, line) in &self.lines {
-            println!("  {} {line}", if *holds { "ok    " } else { "FAILED" });
+        for (passed, line) in &self.lines {
+            println!("  {} {line}", if *passed { "ok    " } else { "FAILED" });
         }
         let all = self.all_passed();
         println!("\n{}", if all { "All checks passed." } else { "Some checks failed." });

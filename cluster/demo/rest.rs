@@ -12,23 +12,23 @@ use anyhow::{Result, bail};
 use procfs::process::Process;
 
 use crate::answers::{Worker, list};
-use crate::cluster::{Cluster, beside_me, wait_for};
+use crate::cluster::{Cluster, sibling_executable, wait_for};
 
 /// The number of workers that the idle agent serves.
-const RESTING: u32 = 16;
+const IDLE_WORKERS: u32 = 16;
 /// The length of the measurement. At 0.2 % of a core, a process uses twelve clock ticks in this time.
-const RESTS: Duration = Duration::from_secs(60);
+const MEASUREMENT_DURATION: Duration = Duration::from_secs(60);
 /// The delay between the last cleaning and the measurement, which lets background work finish.
-const CALM: Duration = Duration::from_secs(5);
+const SETTLE_DELAY: Duration = Duration::from_secs(5);
 /// The time allowed for the workers' first cleaning on a loaded machine.
-const READY_WITHIN: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The resource limits for an idle agent.
 mod limits {
     /// The maximum resident memory, in bytes.
-    pub(super) const RESIDENT: u64 = 20_000_000;
+    pub(super) const MAX_RESIDENT_BYTES: u64 = 20_000_000;
     /// The maximum CPU usage, in millionths of a core.
-    pub(super) const BUSY: u128 = 2_000;
+    pub(super) const MAX_CPU_PPM: u128 = 2_000;
 }
 
 /// Measures idle usage on a new cluster and prints it. Returns `true` if the agent stays within its limits.
@@ -40,7 +40,7 @@ pub(crate) fn measure() -> Result<bool> {
     let rest = watch(&cluster, temp.path())?;
     cluster.stop()?;
     println!("at rest: {rest}");
-    Ok(rest.is_little())
+    Ok(rest.within_limits())
 }
 
 /// The resource usage of one idle process.
@@ -48,22 +48,22 @@ struct Usage {
     /// The resident memory in bytes, including the pages of the executable.
     resident: u64,
     /// The resident memory in bytes that is private to the process.
-    own: u64,
+    private: u64,
     /// The CPU time used during `MEASUREMENT_DURATION`.
     ran: Duration,
 }
 
 impl Usage {
     /// Returns the CPU usage in millionths of a core.
-    fn busy(&self) -> u128 {
-        self.ran.as_micros() * 1_000_000 / RESTS.as_micros()
+    fn cpu_ppm(&self) -> u128 {
+        self.ran.as_micros() * 1_000_000 / MEASUREMENT_DURATION.as_micros()
     }
 }
 
 impl std::fmt::Display for Usage {
-    fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (resident, own, busy) = (megabytes(self.resident), megabytes(self.own), percent(self.busy()));
-        write!(to, "{resident} in memory ({own} without files), {busy} of a core")
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (resident, private, cpu_ppm) = (megabytes(self.resident), megabytes(self.private), percent(self.cpu_ppm()));
+        write!(f, "{resident} in memory ({private} without files), {cpu_ppm} of a core")
     }
 }
 
@@ -76,16 +76,16 @@ pub(crate) struct IdleUsage {
 
 impl IdleUsage {
     /// Returns `true` if the agent stays within its memory and CPU limits.
-    pub(crate) fn is_little(&self) -> bool {
-        self.agent.resident <= limits::RESIDENT && self.agent.busy() <= limits::BUSY
+    pub(crate) fn within_limits(&self) -> bool {
+        self.agent.resident <= limits::MAX_RESIDENT_BYTES && self.agent.cpu_ppm() <= limits::MAX_CPU_PPM
     }
 }
 
 impl std::fmt::Display for IdleUsage {
-    fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(to, "over {RESTS:?}\n    agent, {RESTING} workers   {}", self.agent)?;
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "over {MEASUREMENT_DURATION:?}\n    agent, {IDLE_WORKERS} workers   {}", self.agent)?;
         let names = once("leader").chain(std::iter::repeat("follower"));
-        self.replicas.iter().zip(names).try_for_each(|(usage, name)| write!(to, "\n    {name:<19} {usage}"))
+        self.replicas.iter().zip(names).try_for_each(|(usage, name)| write!(f, "\n    {name:<19} {usage}"))
     }
 }
 
@@ -99,17 +99,17 @@ fn percent(millionths: u128) -> String {
 
 /// Starts an agent with many workers, waits until all are available, and measures the idle usage of the agent and the
 /// replicas.
-pub(crate) fn watch(cluster: &Cluster, folder: &Path) -> Result<IdleUsage> {
+pub(crate) fn watch(cluster: &Cluster, directory: &Path) -> Result<IdleUsage> {
     let endpoints: Vec<_> = cluster.cli.endpoints.split(',').collect();
-    let mut text = format!("endpoints = {endpoints:?}\nstate_dir = {:?}\n", folder.join("resting"));
-    for worker in 1..=RESTING {
+    let mut text = format!("endpoints = {endpoints:?}\nstate_dir = {:?}\n", directory.join("resting"));
+    for worker in 1..=IDLE_WORKERS {
         let _ = write!(text, "[[workers]]\npool = \"default\"\nname = \"resting-{worker}\"\n");
     }
-    let file = folder.join("resting.toml");
+    let file = directory.join("resting.toml");
     std::fs::write(&file, text)?;
-    let log = std::fs::File::create(folder.join("resting.log"))?;
+    let log = std::fs::File::create(directory.join("resting.log"))?;
     let mut agent = IdleAgent(
-        Command::new(beside_me("remuda")?)
+        Command::new(sibling_executable("remuda")?)
             .args(["agent", "--exit-with-parent", "--config"])
             .arg(&file)
             .stdin(Stdio::piped())
@@ -117,35 +117,35 @@ pub(crate) fn watch(cluster: &Cluster, folder: &Path) -> Result<IdleUsage> {
             .stderr(log)
             .spawn()?,
     );
-    wait_for("an agent's workers", READY_WITHIN, || {
+    wait_for("an agent's workers", READY_TIMEOUT, || {
         let workers: Vec<Worker> = list(&cluster.cli.ask(&["worker", "list"])?, "workers")?;
         let free = workers.iter().filter(|w| w.name.contains("/resting-") && w.state == "STATE_AVAILABLE").count();
-        Ok((free == RESTING as usize).then_some(()))
+        Ok((free == IDLE_WORKERS as usize).then_some(()))
     })?;
-    std::thread::sleep(CALM);
-    let leader = cluster.leader(READY_WITHIN)?;
+    std::thread::sleep(SETTLE_DELAY);
+    let leader = cluster.leader(READY_TIMEOUT)?;
     let mut replicas = cluster.children()?;
     replicas.retain(|child| child.role == "replica");
     replicas.sort_by_key(|replica| replica.id != leader);
     let pids = once(agent.0.id()).chain(replicas.iter().map(|replica| replica.pid));
-    let watched: Vec<(Process, Duration)> = pids.map(begin).collect::<Result<_>>()?;
-    std::thread::sleep(RESTS);
-    let mut replicas: Vec<Usage> = watched.iter().map(end).collect::<Result<_>>()?;
+    let watched: Vec<(Process, Duration)> = pids.map(start_measurement).collect::<Result<_>>()?;
+    std::thread::sleep(MEASUREMENT_DURATION);
+    let mut replicas: Vec<Usage> = watched.iter().map(finish_measurement).collect::<Result<_>>()?;
     agent.stop()?;
     Ok(IdleUsage { agent: replicas.remove(0), replicas })
 }
 
 /// Returns the process `pid` and the CPU time that it has used so far.
-fn begin(pid: u32) -> Result<(Process, Duration)> {
+fn start_measurement(pid: u32) -> Result<(Process, Duration)> {
     let process = Process::new(i32::try_from(pid)?)?;
     let ran = ran(&process)?;
     Ok((process, ran))
 }
 
 /// Returns a process's current memory usage and the CPU time that it used since `start_measurement`.
-fn end((process, before): &(Process, Duration)) -> Result<Usage> {
+fn finish_measurement((process, before): &(Process, Duration)) -> Result<Usage> {
     let (ran, pages, page) = (ran(process)? - *before, process.statm()?, procfs::page_size());
-    Ok(Usage { resident: pages.resident * page, own: (pages.resident - pages.shared) * page, ran })
+    Ok(Usage { resident: pages.resident * page, private: (pages.resident - pages.shared) * page, ran })
 }
 
 fn ran(process: &Process) -> Result<Duration> {

@@ -21,11 +21,11 @@ use tokio::task::JoinSet;
 /// The number of clients that run jobs. It is half the number of workers, so a worker is always free.
 const CALLERS: u64 = 4;
 /// How long an acquire may wait for a worker.
-const WAIT: Duration = Duration::from_secs(60);
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause between two jobs of one client.
-const PAUSE: Duration = Duration::from_millis(50);
+const JOB_INTERVAL: Duration = Duration::from_millis(50);
 /// The pause between two writes, which is also the resolution of the measured gap.
-const BEAT: Duration = Duration::from_millis(5);
+const WRITE_INTERVAL: Duration = Duration::from_millis(5);
 /// The maximum number of failure messages to show per step.
 const FAILURES_SHOWN: usize = 3;
 /// The job script. It lists files left by earlier jobs and then leaves one of its own.
@@ -45,32 +45,32 @@ pub(crate) struct ClientImpact {
     /// The error messages of the first few failed calls.
     pub(crate) failures: Vec<String>,
     /// Descriptions of the files that jobs found left over from earlier jobs.
-    pub(crate) dirt: Vec<String>,
+    pub(crate) leftovers: Vec<String>,
 }
 
 #[derive(Default)]
 struct Shared {
-    noticed: Mutex<ClientImpact>,
-    over: AtomicBool,
+    impact: Mutex<ClientImpact>,
+    stopped: AtomicBool,
     jobs: AtomicU64,
 }
 
 impl Shared {
-    fn note(&self, change: impl FnOnce(&mut ClientImpact)) {
-        change(&mut self.noticed.lock().unwrap_or_else(PoisonError::into_inner));
+    fn record(&self, change: impl FnOnce(&mut ClientImpact)) {
+        change(&mut self.impact.lock().unwrap_or_else(PoisonError::into_inner));
     }
 
     fn fail(&self, what: &str, error: &dyn std::fmt::Display) {
-        self.note(|noticed| {
-            noticed.failed += 1;
-            if noticed.failures.len() < FAILURES_SHOWN {
-                noticed.failures.push(format!("{what}: {error}"));
+        self.record(|impact| {
+            impact.failed += 1;
+            if impact.failures.len() < FAILURES_SHOWN {
+                impact.failures.push(format!("{what}: {error}"));
             }
         });
     }
 
-    fn is_over(&self) -> bool {
-        self.over.load(Ordering::Relaxed)
+    fn is_stopped(&self) -> bool {
+        self.stopped.load(Ordering::Relaxed)
     }
 }
 
@@ -82,24 +82,24 @@ pub(crate) struct Clients {
 
 impl Clients {
     /// Starts the clients, each with its own connection.
-    pub(crate) fn begin(endpoints: &[String]) -> Result<Self> {
+    pub(crate) fn start(endpoints: &[String]) -> Result<Self> {
         let shared = Arc::new(Shared::default());
         let mut tasks = JoinSet::new();
         tasks.spawn(write(Client::new(endpoints)?, Arc::clone(&shared)));
         for _ in 0..CALLERS {
-            tasks.spawn(call(Client::new(endpoints)?, Arc::clone(&shared)));
+            tasks.spawn(run_jobs(Client::new(endpoints)?, Arc::clone(&shared)));
         }
         Ok(Self { shared, tasks })
     }
 
     /// Returns what the clients observed since the last call, and resets the counters.
-    pub(crate) fn noticed(&self) -> ClientImpact {
-        std::mem::take(&mut *self.shared.noticed.lock().unwrap_or_else(PoisonError::into_inner))
+    pub(crate) fn impact(&self) -> ClientImpact {
+        std::mem::take(&mut *self.shared.impact.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Stops the clients and waits for their current calls to finish.
-    pub(crate) async fn end(mut self) -> Result<()> {
-        self.shared.over.store(true, Ordering::Relaxed);
+    pub(crate) async fn shut_down(mut self) -> Result<()> {
+        self.shared.stopped.store(true, Ordering::Relaxed);
         while let Some(ended) = self.tasks.join_next().await {
             ended?;
         }
@@ -110,31 +110,31 @@ impl Clients {
 /// Repeatedly sends a no-op uncordon and records the gaps. Unlike renewals, which are batched, it is written to the log
 /// immediately.
 async fn write(client: Client, shared: Arc<Shared>) {
-    let order = || UncordonWorkerRequest {
+    let request = || UncordonWorkerRequest {
         name: "pools/default/workers/w-1".to_owned(),
         actor: "the demonstration".to_owned(),
         reason: "to write something".to_owned(),
         ..Default::default()
     };
     let mut last = Instant::now();
-    while !shared.is_over() {
-        match client.write(order()).await {
+    while !shared.is_stopped() {
+        match client.write(request()).await {
             Ok(_) => {
-                shared.note(|noticed| {
-                    noticed.gap = noticed.gap.max(last.elapsed());
-                    noticed.writes += 1;
+                shared.record(|impact| {
+                    impact.gap = impact.gap.max(last.elapsed());
+                    impact.writes += 1;
                 });
                 last = Instant::now();
             }
             Err(error) => shared.fail("a write", &error),
         }
-        tokio::time::sleep(BEAT).await;
+        tokio::time::sleep(WRITE_INTERVAL).await;
     }
 }
 
-async fn call(client: Client, shared: Arc<Shared>) {
-    while !shared.is_over() {
-        tokio::time::sleep(PAUSE).await;
+async fn run_jobs(client: Client, shared: Arc<Shared>) {
+    while !shared.is_stopped() {
+        tokio::time::sleep(JOB_INTERVAL).await;
         let job = format!("job-{}", shared.jobs.fetch_add(1, Ordering::Relaxed));
         let lease = match acquire(&client, &job).await {
             Ok(lease) => lease,
@@ -144,9 +144,9 @@ async fn call(client: Client, shared: Arc<Shared>) {
             }
         };
         match run(&client, &lease).await {
-            Ok(found) => shared.note(|noticed| {
-                noticed.jobs += 1;
-                noticed.dirt.extend(found.lines().map(|file| format!("{job} on {} found {file}", lease.worker())));
+            Ok(found) => shared.record(|impact| {
+                impact.jobs += 1;
+                impact.leftovers.extend(found.lines().map(|file| format!("{job} on {} found {file}", lease.worker())));
             }),
             Err(error) => shared.fail("a job", &format!("{error:#}")),
         }
@@ -159,7 +159,7 @@ async fn call(client: Client, shared: Arc<Shared>) {
 }
 
 async fn acquire(client: &Client, job: &str) -> Result<Lease> {
-    Ok(client.acquire(&Acquire::new("pools/default", job.parse()?).wait(WAIT)).await?)
+    Ok(client.acquire(&Acquire::new("pools/default", job.parse()?).wait(ACQUIRE_TIMEOUT)).await?)
 }
 
 /// Runs the job and returns its stdout.
@@ -171,8 +171,8 @@ async fn run(client: &Client, lease: &Lease) -> Result<String> {
         match part? {
             Output::Stdout(bytes) => printed.extend(bytes),
             Output::Exit(status) => {
-                let well = status.code == 0 && status.signal == 0 && status.failure.is_empty();
-                anyhow::ensure!(well, "the job ended with {status:?}");
+                let succeeded = status.code == 0 && status.signal == 0 && status.failure.is_empty();
+                anyhow::ensure!(succeeded, "the job ended with {status:?}");
             }
             Output::Stderr(_) | Output::Dropped(_) => {}
         }

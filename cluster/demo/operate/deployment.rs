@@ -23,7 +23,7 @@ pub(crate) const AGENTS: u16 = 2;
 /// The number of workers per agent.
 pub(crate) const WORKERS: u16 = 4;
 /// The time allowed for a process to stop. A replica transfers leadership and exits within 15 s.
-const STOPPED_WITHIN: Duration = Duration::from_secs(20);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The directory that holds the executables of one release.
 #[derive(Debug, Clone)]
@@ -40,12 +40,12 @@ impl Release {
 struct Replica {
     process: Process,
     /// The index of the replica's ports: its own number at first, and an otherwise unused number after a move.
-    place: u16,
+    port_slot: u16,
 }
 
 /// All replica and agent processes of the rehearsal.
 pub(crate) struct Deployment {
-    folder: PathBuf,
+    directory: PathBuf,
     replicas: Vec<Replica>,
     agents: Vec<Process>,
     ports: Ports,
@@ -53,16 +53,16 @@ pub(crate) struct Deployment {
 
 impl Deployment {
     /// Prepares the deployment in `directory` without starting any process.
-    pub(crate) fn new(folder: &Path) -> Result<Self> {
-        let mut all = Self { folder: folder.to_owned(), replicas: vec![], agents: vec![], ports: Ports::take()? };
+    pub(crate) fn new(directory: &Path) -> Result<Self> {
+        let mut all = Self { directory: directory.to_owned(), replicas: vec![], agents: vec![], ports: Ports::take()? };
         // The executable is left empty, because each start chooses a release.
         let process =
-            |word, number, text: &str| Process::new("".as_ref(), word, &format!("{word}{number}"), folder, text);
+            |role, number, text: &str| Process::new("".as_ref(), role, &format!("{role}{number}"), directory, text);
         for number in 1..=REPLICAS {
-            all.replicas.push(Replica { process: process("server", number, "")?, place: number });
+            all.replicas.push(Replica { process: process("server", number, "")?, port_slot: number });
         }
         for number in 1..=AGENTS {
-            let state = folder.join(format!("agent-{number}"));
+            let state = directory.join(format!("agent-{number}"));
             let mut text = settings::agent(&all.endpoints(), &state, &all.ports.executions(number));
             text.extend((1..=WORKERS).map(|worker| settings::worker("default", (number - 1) * WORKERS + worker)));
             all.agents.push(process("agent", number, &text)?);
@@ -74,23 +74,23 @@ impl Deployment {
         &mut self.replicas[usize::from(number - 1)].process
     }
 
-    fn place(&self, number: u16) -> u16 {
-        self.replicas[usize::from(number - 1)].place
+    fn port_slot(&self, number: u16) -> u16 {
+        self.replicas[usize::from(number - 1)].port_slot
     }
 
     /// Returns a replica's client address.
     pub(crate) fn client(&self, number: u16) -> String {
-        self.ports.client(self.place(number))
+        self.ports.client(self.port_slot(number))
     }
 
     /// Returns the address at which the other replicas reach a replica.
     pub(crate) fn peer(&self, number: u16) -> String {
-        self.ports.peer(self.place(number))
+        self.ports.peer(self.port_slot(number))
     }
 
     /// Returns the client addresses of the founding replicas, both before and after their move.
     pub(crate) fn endpoints(&self) -> Vec<String> {
-        (1..=FOUNDERS).flat_map(|number| [number, REPLICAS + number]).map(|place| self.ports.client(place)).collect()
+        (1..=FOUNDERS).flat_map(|number| [number, REPLICAS + number]).map(|port_slot| self.ports.client(port_slot)).collect()
     }
 
     /// Returns the number of the replica with the given client address.
@@ -104,7 +104,7 @@ impl Deployment {
     }
 
     fn data(&self, number: u16) -> PathBuf {
-        self.folder.join(format!("replica-{number}"))
+        self.directory.join(format!("replica-{number}"))
     }
 
     /// Writes a replica's settings file with the current addresses of the founding replicas.
@@ -112,7 +112,7 @@ impl Deployment {
         let founders: Vec<_> =
             (1..=FOUNDERS).map(|id| settings::founder(id, &self.peer(id), &self.client(id))).collect();
         let id = (number <= FOUNDERS).then_some(number.into());
-        let text = settings::replica(id, &self.data(number), &founders, self.ports.listen(self.place(number)));
+        let text = settings::replica(id, &self.data(number), &founders, self.ports.listen(self.port_slot(number)));
         Ok(std::fs::write(self.settings(number), text)?)
     }
 
@@ -140,8 +140,8 @@ impl Deployment {
     }
 
     /// Assigns a replica new addresses, which take effect at its next start.
-    pub(crate) fn move_away(&mut self, number: u16) {
-        self.replicas[usize::from(number - 1)].place = REPLICAS + number;
+    pub(crate) fn change_address(&mut self, number: u16) {
+        self.replicas[usize::from(number - 1)].port_slot = REPLICAS + number;
     }
 
     /// Stops an agent if it is running, and starts it using the given release. Its jobs keep running.
@@ -152,7 +152,7 @@ impl Deployment {
     }
 
     /// Stops all agents and then all replicas.
-    pub(crate) fn end(&mut self) -> Result<()> {
+    pub(crate) fn shut_down(&mut self) -> Result<()> {
         self.agents.iter_mut().chain(self.replicas.iter_mut().map(|replica| &mut replica.process)).try_for_each(stop)
     }
 }
@@ -162,7 +162,7 @@ impl Drop for Deployment {
     fn drop(&mut self) {
         for agent in &mut self.agents {
             agent.hang_up();
-            drop(agent.ended_blocking(STOPPED_WITHIN));
+            drop(agent.ended_blocking(STOP_TIMEOUT));
         }
     }
 }
@@ -176,7 +176,7 @@ fn start(process: &mut Process, release: &Release) -> Result<()> {
 fn stop(process: &mut Process) -> Result<()> {
     if process.pid().is_some() {
         process.signal(Signal::TERM)?;
-        let ended = process.ended_blocking(STOPPED_WITHIN);
+        let ended = process.ended_blocking(STOP_TIMEOUT);
         process.kill()?;
         ensure!(ended.as_ref().is_ok_and(|status| status.success()), "{}: {ended:?}\n{}", process.name, process.tail());
     }
