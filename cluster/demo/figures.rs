@@ -145,7 +145,7 @@ pub(crate) fn measure_returns() -> Result<bool> {
 async fn returns(client: &Client) -> Result<Returns> {
     let (mut blocks, mut latencies, mut before) = (Vec::new(), Vec::with_capacity(BLOCK_SIZE), steal_time()?);
     for n in 0..RETURN_COUNT {
-        latencies.push(load::one(client, format!("figure-{n}")).await?);
+        latencies.push(load::run_empty_job(client, format!("figure-{n}")).await?);
         if latencies.len() == BLOCK_SIZE {
             let now = steal_time()?;
             let permille = (now.0 - before.0) * 1_000 / (now.1 - before.1).max(1);
