@@ -4,7 +4,7 @@ use anyhow::Result;
 
 use crate::machine::Machine;
 
-/// `all_are STATE` waits until all three workers are in that state.
+/// Shell helpers for the test. `all_are STATE` waits until all three workers are in that state.
 const HELPERS: &str = r#"count() { remuda worker list --state "$1" | grep -c 'w-[0-9]'; }
     all_are() { when "[ \$(count $1) = 3 ]"; }"#;
 

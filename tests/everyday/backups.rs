@@ -1,4 +1,4 @@
-//! People let replicas write backups into one folder, look for the newest, check it, and press Ctrl-C because it takes long.
+//! Tests backups in a shared directory: finding the newest one, checking it, and interrupting a check with Ctrl-C.
 
 use std::mem::MaybeUninit;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use serde_json::Value;
 use crate::by_hand::Cluster;
 use crate::machine::{Machine, end, signal, until};
 
-/// What replicas begin with that write their backups into this folder.
+/// Returns a command prefix that makes a replica write its backups to `directory`.
 fn into(folder: &Path, more: &[&str]) -> Vec<String> {
     let folder = format!("REMUDA_SERVER__BACKUP__DIR={}", folder.display());
     ["env".to_owned(), folder].into_iter().chain(more.iter().map(|&word| word.to_owned())).collect()
@@ -23,7 +23,7 @@ fn start(replicas: u16, by: &[String]) -> Result<Cluster> {
     Cluster::start(replicas, &by, || Ok(Stdio::null()))
 }
 
-/// The finished backups in a folder, that with the latest date last.
+/// Returns the finished backups in a directory, oldest first by modification time.
 fn files(folder: &Path) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for item in std::fs::read_dir(folder)? {
@@ -36,7 +36,8 @@ fn files(folder: &Path) -> Result<Vec<PathBuf>> {
     Ok(found.into_iter().map(|(_, path)| path).collect())
 }
 
-/// On a mounted bucket a file is there only once it is closed.
+/// Checks that `backup save` closes the file before reading it back. On a mounted bucket, a file exists only once it is
+/// closed.
 fn saves_into_a_bucket(cluster: &Cluster) -> Result<()> {
     let bucket = cluster.machine.path("bucket");
     std::fs::create_dir(&bucket)?;
@@ -57,9 +58,9 @@ fn saves_into_a_bucket(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// There is room for the backup, and none for a copy of it.
+/// Checks that `backup check` reports a lack of space when the disk holds the backup but has no room for a copy.
 fn checks_on_a_full_disk(cluster: &Cluster) -> Result<()> {
-    // Only root can mount.
+    // Mounting needs root, so the test tolerates a failed mount.
     let lines = "mount -t tmpfs -o size=64k tmpfs small || exit 77; cp bucket/saved.tar small; remuda backup check small/saved.tar";
     let said = cluster.machine.types(&format!("mkdir small; unshare --mount --propagation private sh -c '{lines}'"))?;
     let denied = said.err.contains("unshare") || said.status.code() == Some(77);
@@ -70,7 +71,7 @@ fn checks_on_a_full_disk(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A replica whose machine has lost the others writes on, and its state stays as it was.
+/// An isolated replica keeps writing backups of stale state. Those must not be chosen as the newest.
 #[test]
 fn the_newest_backup_has_what_came_last() -> Result<()> {
     let folder = tempfile::tempdir()?;
@@ -92,7 +93,7 @@ fn the_newest_backup_has_what_came_last() -> Result<()> {
     };
     stop(&mut cluster, 2)?;
     cluster.types("remuda pool create after; remuda pool create last")?;
-    // As if a day had passed: the next backup of whoever starts is due.
+    // Make the backups a day old, so that any replica that starts writes a new one.
     cluster.machine.ok(&format!("touch -d yesterday {}/*", folder.path().display()))?;
     stop(&mut cluster, 1)?;
     restart(&mut cluster, 2)?;
@@ -119,7 +120,7 @@ fn the_newest_backup_has_what_came_last() -> Result<()> {
     Ok(())
 }
 
-/// `compose.yml` calls the first replica `replica-1:7401` in every deployment.
+/// `compose.yml` names the first replica `replica-1:7401` in every deployment, so addresses cannot tell clusters apart.
 #[test]
 fn clusters_with_the_same_addresses_keep_their_backups_in_one_folder() -> Result<()> {
     let folder = tempfile::tempdir()?;
@@ -135,14 +136,14 @@ fn clusters_with_the_same_addresses_keep_their_backups_in_one_folder() -> Result
     Ok(())
 }
 
-/// The copy that it unpacks may be as large as the disk has room for.
+/// `backup check` unpacks a temporary copy that may fill the disk, so the copy must not be left behind.
 #[test]
 fn an_interrupted_check_leaves_no_copy() -> Result<()> {
     let machine = Machine::bare()?;
     let temporary = machine.path("tmp");
     std::fs::create_dir(&temporary)?;
     let copies = || -> Result<usize> { Ok(std::fs::read_dir(&temporary)?.count()) };
-    // Nothing comes through the pipe, so that it waits where it has begun.
+    // Nothing is written to the pipe, so the check blocks right after creating its temporary copy.
     let begin = || -> Result<Child> {
         let mut check = machine.command("remuda");
         check.args(["backup", "check", "-"]).env("TMPDIR", &temporary);

@@ -1,6 +1,4 @@
-//! Replicas and agents as people start them by hand: a settings file, a command, and a standard error of their choice.
-//!
-//! Never here: what is done to them.
+//! A test fixture that starts replicas and agents manually, each with a settings file and a chosen stderr.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -14,7 +12,7 @@ use rustix::process::Signal;
 use crate::machine::{Machine, end, signal, until};
 use crate::permit::Permit;
 
-/// A process that does not outlive its test.
+/// A child process that is killed on drop, so that it cannot outlive its test.
 #[derive(Debug)]
 pub(crate) struct Running(pub(crate) Child);
 
@@ -39,9 +37,10 @@ impl Drop for Running {
     }
 }
 
-/// A cluster.
+/// A cluster of manually started processes.
 pub(crate) struct Cluster {
-    /// Its replicas, and what was started later. They end before their folders and ports are given back.
+    /// The replicas and any processes started later. This field comes first so that they exit before their directories
+    /// and ports are released.
     pub(crate) processes: Vec<Running>,
     pub(crate) machine: Machine,
     pub(crate) ports: Ports,
@@ -50,8 +49,8 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// So many replicas, each with what it is given for its standard error. `by` is what the command begins with. All that
-    /// happens is logged.
+    /// Starts `replicas` replicas that log at the info level, and waits for a leader. `prefix` is prepended to each
+    /// command, and `stderr` supplies each replica's stderr.
     pub(crate) fn start(replicas: u16, by: &[&str], mut stderr: impl FnMut() -> Result<Stdio>) -> Result<Self> {
         let mut cluster = Self::of_none(replicas)?;
         for id in 1..=replicas {
@@ -61,13 +60,13 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Room for so many replicas, none of which was started yet.
+    /// Reserves a directory and ports for `replicas` replicas without starting any.
     pub(crate) fn of_none(replicas: u16) -> Result<Self> {
         let (permit, machine, ports) = (Permit::take(), Machine::bare()?, Ports::take()?);
         Ok(Self { machine, ports, processes: Vec::new(), replicas, _permit: permit })
     }
 
-    /// A replica's settings.
+    /// Returns the contents of the settings file for replica `id`.
     pub(crate) fn settings(&self, id: u16) -> String {
         let text = self.ports.settings(id, self.replicas, &self.machine.path(&format!("d{id}")));
         if self.replicas > 1 { text + remuda_testbed::settings::PATIENT } else { text }
@@ -84,25 +83,26 @@ impl Cluster {
         Ok(())
     }
 
-    /// Types a line that must succeed.
+    /// Runs a shell command against this cluster and returns its stdout. Fails if the command fails.
     pub(crate) fn types(&self, line: &str) -> Result<String> {
         let endpoints: Vec<_> = (1..=self.replicas).map(|id| self.ports.client(id)).collect();
         self.machine.ok(&format!("export REMUDA_ENDPOINTS={}; {line}", endpoints.join(",")))
     }
 
-    /// Puts load on it, all of which must be served.
+    /// Runs a short benchmark and checks that the cluster serves it without violating a guarantee.
     pub(crate) fn serves(&self) -> Result<()> {
         let output = self.types("remuda bench cycle --clients 16 --workers 100 --duration 1s 2>&1")?;
         ensure!(output.contains("every promise held"), "{output}");
         Ok(())
     }
 
-    /// Log lines that a replica counts as lost.
+    /// Returns the number of log lines that a replica reports as dropped.
     pub(crate) fn lost(&self, replica: u16) -> Result<u64> {
         figure(&self.ports.admin(replica), "remuda_log_lines_lost_total")
     }
 
-    /// All that was started runs, and ends in good order, the last first.
+    /// Checks that every process is still running and exits successfully on `signals`. Processes are stopped in reverse
+    /// start order.
     pub(crate) fn ends(&mut self, signals: &[Signal]) -> Result<()> {
         while let Some(mut process) = self.processes.pop() {
             ensure!(process.try_wait()?.is_none(), "it has ended by itself");
@@ -114,14 +114,14 @@ impl Cluster {
     }
 }
 
-/// A metric without labels, of the process that serves operators there.
+/// Reads an unlabeled metric from the admin endpoint at `admin`.
 pub(crate) fn figure(admin: &str, name: &str) -> Result<u64> {
     let text = page(admin, "/metrics")?;
     let value = text.lines().find_map(|line| line.strip_prefix(name));
     Ok(value.with_context(|| format!("no {name}"))?.trim().parse()?)
 }
 
-/// A page for operators. The version of HTTP is one in which it comes in one piece.
+/// Fetches a page from an admin endpoint. Uses HTTP/1.0 so that the response is not chunked.
 pub(crate) fn page(admin: &str, path: &str) -> Result<String> {
     let mut stream = TcpStream::connect(admin)?;
     write!(stream, "GET {path} HTTP/1.0\r\nHost: {admin}\r\n\r\n")?;

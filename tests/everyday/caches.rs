@@ -1,6 +1,6 @@
-//! People run a job again and again, and want its downloads and builds to be there; operators want a disk that does not fill up.
+//! Tests that repeated jobs find their downloads and build output, and that caches do not fill the disk.
 //!
-//! That no other job finds them is in `tests/cluster/caches.rs`.
+//! Cache isolation between jobs is tested in `tests/cluster/caches.rs`.
 
 use anyhow::Result;
 
@@ -64,7 +64,8 @@ fn caches_stay_within_their_size() -> Result<()> {
         fill newest huge 6M; below 2; has newest; has old
         remuda pool update default --set cache_bytes=0 > /dev/null; has newest; below 0; has old"
     );
-    // The pool asks for three quarters of what is free: enough to stay in use, and less than twice as much.
+    // The pool requires three quarters of the free space. The worker stays in service, but has less than twice the
+    // required space.
     let short = format!(
         "{begin}
         remuda pool update default --set cache_bytes=5MiB > /dev/null; fill old a 1M; has old

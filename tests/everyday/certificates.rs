@@ -1,19 +1,20 @@
-//! Certificates, keys and accounts as people have them: files of other programs, files that were put together or swapped, a renewed
-//! certificate without its key, plain `http` to a port with TLS, and an admin who removes the wrong account.
+//! Tests common mistakes with certificates, keys and accounts: files from other tools, concatenated or swapped files, a
+//! renewed certificate without its key, plain HTTP to a TLS port, and an admin who removes their own account.
 
 use anyhow::{Context as _, Result, ensure};
 
 use crate::machine::{Machine, until};
 
-/// A CA with the certificate of a replica, and another CA.
+/// A script that creates a CA, a replica certificate signed by it, and a second CA.
 const MADE: &str = "remuda cert ca --dir c; remuda cert replica r --dir c; remuda cert ca --dir new";
-/// A folder with their files. `x.pem` with `x.key` is what is tried.
+/// A script that copies the certificates into a new directory. `x.pem` and `x.key` are the pair under test.
 const FILES: &str = "set -e; cd $(mktemp -d -p .); cp -r ../c ../new .; cp c/r.pem x.pem; cp c/r.key x.key";
 
-/// What makes `x.pem` or `x.key`, and what `remuda cert show` says of it; nothing where it can be used.
+/// Commands that produce `x.pem` or `x.key`, each with the error expected from `remuda cert show`. An empty error means
+/// that the pair is usable.
 const FORMS: [(&str, &str); 27] = [
     ("true", ""),
-    // A name as `dig` prints it.
+    // A host name with a trailing dot, as `dig` prints it.
     (
         "remuda cert replica r.example. --dir c; openssl verify -CAfile c/ca.pem -verify_hostname r.example c/r.example.pem",
         "",
@@ -23,9 +24,9 @@ const FORMS: [(&str, &str); 27] = [
     ("iconv -t UTF-16 c/r.pem > x.pem", ""),
     ("openssl x509 -text -in c/r.pem > x.pem", ""),
     ("cat c/r.pem c/r.key | tee x.pem > x.key", ""),
-    // A chain in the wrong order.
+    // A certificate chain in the wrong order.
     ("cat c/ca.pem c/r.pem > x.pem", ""),
-    // What OpenSSL writes before such a key.
+    // OpenSSL writes an EC parameters block before this kind of key.
     (
         "openssl ecparam -name prime256v1 -genkey -out x.key; openssl req -x509 -key x.key -subj /CN=r -days 9 -out x.pem",
         "",
@@ -66,11 +67,11 @@ fn certificates_and_keys_of_other_programs_work_or_hear_what_makes_them_work() -
         let said = machine.types(&format!("{FILES}; {{ {change}; }} 2> said; remuda cert show x.pem"))?;
         ensure!(said.status.success() == says.is_empty() && said.err.contains(says), "{change}: {said:?}");
     }
-    // Two CAs in one file, the first of which has no last line end.
+    // Two CAs in one file, where the first has no trailing newline.
     let both =
         "printf %s \"$(cat c/ca.pem)\" | cat - new/ca.pem > both.pem; remuda cert show both.pem | grep -c 'Remuda CA'";
     ensure!(machine.ok(&format!("{FILES}; {both}"))? == "2\n");
-    // A CA that somebody has made with OpenSSL.
+    // A CA that was created with OpenSSL.
     let own = "mkdir own; cd own; openssl ecparam -name prime256v1 -genkey -noout -out ca.key; \
                openssl req -x509 -key ca.key -subj '/CN=Our CA' -days 99 -out ca.pem; remuda cert replica r --dir .";
     let said = machine.types(own)?;
@@ -90,7 +91,7 @@ fn a_secure_cluster_says_what_is_in_use_and_who_is_wrong() -> Result<()> {
     an_admin_cannot_lock_everybody_out(&machine).context("accounts")
 }
 
-/// What clients of this cluster need.
+/// A shell command that sets the CA and the admin token for clients of the secure cluster.
 const SECURE: &str = "export REMUDA_CACERT=dev/certs/ca.pem REMUDA_TOKEN_FILE=dev/admin.token";
 
 fn a_new_certificate_without_its_key_is_not_taken_for_the_one_in_use(machine: &Machine) -> Result<()> {
@@ -132,7 +133,7 @@ fn an_admin_cannot_lock_everybody_out(machine: &Machine) -> Result<()> {
     let said = machine.types(&format!("{SECURE}; remuda account remove admin"))?;
     ensure!(!said.status.success() && said.err.contains("OWN_ACCOUNT"), "{said:?}");
     machine.ok(&format!("{SECURE}; remuda account whoami"))?;
-    // Names as they are written down, and as `account list` shows them.
+    // Pools may be listed with spaces after the commas, and an account may be named as `account list` shows it.
     let create = "remuda account create bob --role client --pools 'ci, gpu-*' --out bob.token";
     machine.ok(&format!("{SECURE}; {create} && remuda account remove accounts/bob")).map(drop)
 }

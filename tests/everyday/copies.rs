@@ -1,4 +1,4 @@
-//! People bring files to a worker that they hold, and fetch what it made: `remuda cp`.
+//! Tests copying files to and from a leased worker with `remuda cp`.
 
 use std::io::copy;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -10,7 +10,7 @@ use rustix::process::Signal;
 
 use crate::machine::{Machine, end, signal, until};
 
-/// Takes a worker and keeps its lease in a file.
+/// A script that acquires a worker and stores its lease in a file.
 const ACQUIRE: &str = "export REMUDA_LEASE=$PWD/lease.json; \
                        remuda acquire --pool default --job build --wait 30s --ttl 10m > /dev/null 2>&1";
 
@@ -33,7 +33,8 @@ fn folders_go_there_and_back(machine: &Machine) -> Result<()> {
          head -c 3000000 /dev/urandom > src/deep/large; touch -d 2001-02-03 src/deep/large; echo x > src/locked/x; \
          chmod 555 src/locked",
     )?;
-    // To a new name, into a folder under its own, and back in both ways. Each is compared with modes and times.
+    // Upload to a new name and into an existing directory, then download in both ways. The comparison includes modes
+    // and timestamps.
     let said = machine.ok(
         "export REMUDA_LEASE=$PWD/lease.json; remuda cp -r src :new; remuda cp src w-1:; remuda cp src/. default/w-1:new; \
          remuda exec -n -- sh -c 'diff -r new src && ls -A'; mkdir back; remuda cp :src back; remuda cp :new/ again; \
@@ -55,7 +56,8 @@ fn files_replace_files(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-/// `/dev/stdout` is such a link. A test that fails must not take the machine's own away.
+/// Checks that symlinks and pipes are written through rather than replaced. The test uses its own stand-in for
+/// `/dev/stdout`, so that a failure cannot destroy the real one.
 fn links_and_devices_are_written_through(machine: &Machine) -> Result<()> {
     let said = machine.ok(
         "export REMUDA_LEASE=$PWD/lease.json; echo new > new; mkdir dotfiles; echo old > dotfiles/rc; ln -s dotfiles/rc rc; \
@@ -91,23 +93,23 @@ fn a_large_file_replaces_another(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-/// Lines as people type them, what they print, and what is said on stderr.
+/// Copy test cases: a shell command, its expected stdout, and text expected in its stderr.
 const KINDS: &[(&str, &str, &str)] = &[
-    // A slash at the end means a folder.
+    // A trailing slash means that the destination is a directory.
     (
         "echo a > a.xml; echo b > b.xml; for name in a b; do remuda cp $name.xml :reports/; remuda cp :reports/$name.xml got/; done; \
          on 'ls reports'; ls got; on 'rm -r reports'",
         "a.xml\nb.xml\na.xml\nb.xml\n",
         "",
     ),
-    // Several files, and patterns, with names that a shell leaves alone.
+    // Several source files, and glob patterns that are quoted to protect them from the shell.
     (
         "remuda cp a.xml b.xml :; touch 'b*'; remuda cp 'b*' :; remuda cp ':b*' one; remuda cp ':?.xml' ':b*' got; ls got one; remuda cp ':*.xml' new; \
          rm -r got one 'b*'; on 'rm *'",
         "one\n\ngot:\na.xml\nb*\nb.xml\n",
         "new is no folder, and there are several files",
     ),
-    // Names with a colon, `~`, and others than UTF-8.
+    // File names that contain a colon, `~` or invalid UTF-8.
     (
         "mkdir reports; echo 1 > reports/10:11.xml; remuda cp reports/10:11.xml :; remuda cp :10:11.xml reports/10:12; \
          cat reports/10:12; remuda cp a.xml :~/n; on 'cat ~/n; rm ~/n'; remuda cp ':~/../home' got; ls got; rm -r got reports; \
@@ -116,28 +118,28 @@ const KINDS: &[(&str, &str, &str)] = &[
         "1\na\n2\n2\n",
         "",
     ),
-    // Pipes.
+    // Pipes as the source and as the destination.
     (
         "remuda cp <(echo conf) :conf; echo more | remuda cp - :more; remuda cp :conf -; remuda cp :more /dev/stdout | cat; \
          { echo first; remuda cp :conf -; } > log; cat log; on 'rm *'",
         "conf\nmore\nfirst\nconf\n",
         "",
     ),
-    // Holes, and parts of a second.
+    // Sparse files and sub-second timestamps are preserved.
     (
         "truncate -s 20G disk; touch -d '2001-02-03 10:00:00.98' disk; remuda cp disk :; remuda cp :disk got; \
          on 'stat -c %b disk'; stat -c '%s %b %.2Y' got; on 'rm *'; rm got disk",
         "0\n21474836480 0 981194400.98\n",
         "",
     ),
-    // A file that can be written, but not replaced.
+    // A file that is writable but cannot be replaced, because its directory is read-only.
     (
         "on 'mkdir d; touch d/f; chmod 555 d'; remuda cp a.xml :d/f; remuda cp b.xml :d/f; on 'cat d/f; ls -A d; chmod 755 d; rm -r d'; \
          remuda cp a.xml :no/f",
         "b\nf\n",
         "No such file",
     ),
-    // A log that is written meanwhile keeps no other file from being copied.
+    // A log file that grows during the copy does not prevent the other files from being copied.
     (
         "on 'mkdir out; touch out/a out/b; head -c 30000000 /dev/zero > out/log'; \
          remuda exec -n --id writer -- sh -c 'while [ -e out/a ]; do echo x; done >> out/log' & \
@@ -146,20 +148,21 @@ const KINDS: &[(&str, &str, &str)] = &[
         "a\nb\nlog\n",
         "changed while it was copied",
     ),
-    // Two files of one name are not one.
+    // Two source files with the same name are reported as a conflict.
     (
         "mkdir 1 2; echo 1 > 1/x; echo 2 > 2/x; remuda cp 1/x 2/x :; on 'cat x; rm x'; rm -r 1 2",
         "1\n",
         "x: there are two of this name",
     ),
-    // Files of the kernel, whose size says nothing.
+    // Files in `/proc` and `/sys`, whose reported size does not match their contents.
     (
         "for file in /proc/version /sys/devices/system/cpu/possible; do remuda cp :$file got; cmp got $file; \
          remuda cp $file :got; on \"cmp got $file\"; done; on 'rm got'; rm got",
         "",
         "",
     ),
-    // A file needs its room once. Where nobody may mount, the disk is as large as it is.
+    // A copy needs disk space for only one instance of the file. Without permission to mount, the test uses the normal
+    // disk.
     (
         "on 'mkdir d; head -c 4000000 /dev/urandom > d/big'; mkdir small; copy='remuda cp :d/. small && wc -c small/big'; \
          if unshare -m true 2> /dev/null; then unshare -m sh -c \"mount -t tmpfs -o size=6m tmpfs small && $copy\"; else eval \"$copy\"; fi; \
@@ -167,7 +170,7 @@ const KINDS: &[(&str, &str, &str)] = &[
         "4000000 small/big\n",
         "",
     ),
-    // Nothing is not the working folder.
+    // An empty path does not mean the working directory.
     ("remuda cp '' :; on 'ls -A'", "", "no file or folder"),
 ];
 
@@ -178,7 +181,7 @@ fn all_kinds_are_copied(machine: &Machine) -> Result<()> {
         let is_said = if err.is_empty() { said.err.is_empty() } else { said.err.contains(err) };
         ensure!(said.out == *out && is_said, "{line}: {said:?}");
     }
-    // Many small files come into a folder that is there as fast as into a new one.
+    // Copying many small files into an existing directory is as fast as copying them into a new one.
     let said = machine.ok(&format!(
         "{before} mkdir many; (cd many; seq 5000 | xargs touch); remuda cp many :; remuda cp many :; remuda cp many/. :; \
          remuda cp :many .; on 'ls | wc -l; ls many | wc -l'; ls many | wc -l; on 'rm -r *'",
@@ -200,7 +203,7 @@ fn failures_change_nothing(machine: &Machine) -> Result<()> {
         let said = machine.types(&format!("export REMUDA_LEASE=$PWD/lease.json; {line}"))?;
         ensure!(said.status.code() == Some(status) && said.err.contains(says), "{line}: {said:?}");
     }
-    // One that is interrupted leaves nothing on either side.
+    // An interrupted copy leaves no partial file on either side.
     let mut copying = machine.command("remuda");
     copying.args(["cp", "-", ":endless"]).env("REMUDA_LEASE", "lease.json").stdin(Stdio::piped());
     let mut copying = copying.spawn()?;
@@ -214,12 +217,12 @@ fn failures_change_nothing(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-/// Bytes of the large copy.
+/// The size of the file in the large copy test, in bytes.
 const SIZE: u64 = 1 << 30;
-/// What a program needs whatever it copies, and some more.
+/// The memory limit for a copy, in KiB: the program's fixed overhead plus some headroom.
 const MEMORY: u64 = 256 << 10;
 
-/// `cargo test -p remuda-tests --test everyday -- --ignored a_gigabyte_is_copied`
+/// Run this test with `cargo test -p remuda-tests --test everyday -- --ignored copies_a_gigabyte`.
 #[test]
 #[ignore = "writes six gigabytes"]
 fn a_gigabyte_is_copied_whole_and_in_little_memory() -> Result<()> {
@@ -238,7 +241,7 @@ fn a_gigabyte_is_copied_whole_and_in_little_memory() -> Result<()> {
     Ok(())
 }
 
-/// The same over a connection with nothing else on the way, as with `tar | nc`.
+/// Times the same copy with `tar` over a plain TCP connection, as a baseline.
 fn tar_alone(machine: &Machine) -> Result<Duration> {
     let begun = Instant::now();
     let server = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
@@ -260,7 +263,7 @@ fn tar_alone(machine: &Machine) -> Result<Duration> {
     Ok(begun.elapsed())
 }
 
-/// The most memory in KiB that a program had until it ended, which it must do well.
+/// Waits for a program to exit successfully and returns its peak memory usage in KiB.
 fn peak_of(mut program: Child) -> Result<u64> {
     let (status, mut peak) = (format!("/proc/{}/status", program.id()), 0);
     until("the copy's end", || {

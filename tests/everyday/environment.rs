@@ -1,6 +1,6 @@
-//! What people take for granted where their command runs: a name, a language, room for sockets, archives that can be packed,
-//! standard output that can be opened by name, a proxy that all jobs of the host have. And nothing of the shell from which the
-//! host's agent was started.
+//! Tests that a job gets the environment that users expect: a user name, a locale, paths short enough for sockets, ids
+//! that fit in tar archives, a working `/dev/stdout` and the host's proxy. A job must inherit nothing from the shell
+//! that started the agent.
 
 use std::process::{Child, Stdio};
 
@@ -9,23 +9,24 @@ use rustix::process::Signal;
 
 use crate::machine::{Machine, end, signal, until};
 
-/// The longest names that a pool and a worker may have.
+/// The longest allowed pool name. `WORKER` is a similarly long worker name.
 const POOL: &str = "linux-large-with-a-name-that-says-everything-about-its-machines";
 const WORKER: &str = "ci-runner-fra-01-with-a-name-that-says-where-in-the-rack-it-is";
 
-/// What a careful shell has done before it starts an agent, which nobody thinks of any more: it keeps its files to itself, has one
-/// open that is root's, and lets the agent run behind all else.
+/// A script that starts the agent with state that jobs must not inherit: a strict umask, an open private file, resource
+/// limits and a low priority.
 const SHELL: &str = "umask 077; echo secret > secret; exec 7< secret; ulimit -St 3600; ulimit -n 1048576 2> /dev/null\n\
                      export NOTIFY_SOCKET=/run/systemd/notify\n\
                      exec choom -n 600 -- nice -n 5 ionice -c 3 chrt --batch 0 remuda agent --config agent.toml";
-/// Says what a process has of that. The fields are its nice value and its scheduling policy.
+/// A script that prints the state that a process may have inherited. Fields 19 and 41 are the nice value and the
+/// scheduling policy.
 const INHERITED: &str = "cat <&7; cat /proc/self/oom_score_adj /proc/self/timerslack_ns; \
                          awk '{print $19, $41}' /proc/self/stat; ionice | cut -d: -f1; ulimit -t; \
                          [ $(ulimit -n) -le 524288 ] && echo few; echo \"none${NOTIFY_SOCKET-}\"";
-/// What one has that nobody has spoken for.
+/// The output of `PRINT_INHERITED_STATE` for a process with default settings.
 const NOTHING: &str = "0\n50000\n0 0\nnone\nunlimited\nfew\nnone\n";
 
-/// A machine with an agent of its own settings; it ends with the test.
+/// A test machine with a custom-configured agent, which is stopped on drop.
 struct Host {
     machine: Machine,
     agent: Child,
@@ -35,7 +36,7 @@ impl Host {
     fn new() -> Result<Self> {
         let machine = Machine::with_dev(&["--workers", "1"])?;
         let (hook, found) = (machine.path("hook"), machine.path("hook.found"));
-        // Whole at any time: it runs again after each job.
+        // The hook replaces its output file atomically, because it runs again after each job.
         let script = format!("{{ {INHERITED}; }} > {0}.new 2> /dev/null; mv {0}.new {0}\n", found.display());
         std::fs::write(&hook, script)?;
         let pools =
@@ -61,7 +62,7 @@ impl Host {
         Ok(host)
     }
 
-    /// What a job of this script prints; it must end well.
+    /// Runs `script` as a job and returns its stdout. Fails if the job fails.
     fn job(&self, script: &str) -> Result<String> {
         std::fs::write(self.machine.path("script"), script)?;
         self.machine.ok(&format!("remuda run --pool {POOL} --wait 30s -- bash -uc \"$(cat script)\""))
@@ -87,20 +88,22 @@ fn a_command_runs_where_people_expect() -> Result<()> {
     a_job_finds_what_every_machine_has(&host).context("names, sockets, archives, a proxy")
 }
 
-/// Only root can undo all of it.
+/// Checks that jobs and hooks do not inherit the agent's process state. Skipped unless run as root, because only root
+/// can reset all of it.
 fn nothing_of_the_agents_shell_goes_on_to_jobs(host: &Host) -> Result<()> {
     if !rustix::process::geteuid().is_root() {
         return Ok(());
     }
     let found = host.job(&format!("exec 2> /dev/null; {INHERITED}"))?;
     ensure!(found == NOTHING, "a job has {found:?}");
-    // The worker was cleaned before it was offered.
+    // The hook has already run, because the worker was cleaned before it became available.
     let found = std::fs::read_to_string(host.machine.path("hook.found"))?;
     ensure!(found == NOTHING, "a hook has {found:?}");
     Ok(())
 }
 
-/// Others may have folders there, too: a replica's is beside the agent's, and its user another.
+/// Checks that other users can enter the parent of the agent's state directory. A replica may keep its data there under
+/// another user.
 fn a_folder_above_the_agents_own_is_open(host: &Host) -> Result<()> {
     let modes = host.machine.ok("stat -c %a lib lib/agent")?;
     ensure!(modes == "755\n711\n" || modes == "755\n700\n", "{modes}");
@@ -108,7 +111,7 @@ fn a_folder_above_the_agents_own_is_open(host: &Host) -> Result<()> {
 }
 
 fn a_job_finds_what_every_machine_has(host: &Host) -> Result<()> {
-    // What Python's multiprocessing, ssh-agent and gpg-agent bind, with the longest names that they have.
+    // The longest socket paths that Python's multiprocessing, ssh-agent and gpg-agent bind.
     let sockets = "for name in $TMPDIR/pymp-abcdefgh/listener-abcdefgh $TMPDIR/ssh-XXXXXXXXXXXX/agent.4194304 \
                    $HOME/.gnupg/S.gpg-agent.browser $XDG_RUNTIME_DIR/buildkit/buildkitd.sock; do \
                    mkdir -p \"${name%/*}\"; perl -MIO::Socket::UNIX -e \

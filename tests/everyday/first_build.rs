@@ -1,7 +1,7 @@
-//! People clone into folders whose names have spaces, build, pull a newer version, and build again.
+//! Tests building in a directory whose name has spaces, and rebuilding after an update.
 //!
-//! `.ci/native` runs here as it is, with the real compilers. Small sources stand for those of RocksDB and jemalloc, which take
-//! minutes, and a `cargo` of the test's own says where they are.
+//! The tests run the real `.ci/native` with the real compilers. Small stub sources replace RocksDB and jemalloc, which
+//! take minutes to build, and a fake `cargo` reports their location.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::machine::Machine;
 
-/// What stands for the crates' sources, below `crates/`.
+/// The stub source files for the native crates, with paths relative to `crates/`.
 const SOURCES: [(&str, &str); 8] = [
     ("librocksdb-sys-1/rocksdb_lib_sources.txt", "a.cc\nb.cc\nutil/build_version.cc\n"),
     ("librocksdb-sys-1/rocksdb/a.cc", "int a() { return sizeof(std::uint64_t); }"),
@@ -25,7 +25,8 @@ const CARGO: &str = r#"#!/bin/sh
 [ "$1" != metadata ] || printf '{"manifest_path":"%s"}\n' "$HOME"/crates/*/Cargo.toml
 "#;
 
-/// A home with the clone in it, both with spaces.
+/// Creates a home directory with a clone of the repository in it, both with spaces in their names. Returns the clone's
+/// path.
 fn clone(machine: &Machine) -> Result<PathBuf> {
     let package = std::env::var_os("CARGO_MANIFEST_DIR").context("cargo, or .ci/test, says where the package is")?;
     let root = Path::new(&package).parent().context("the package is a folder of the workspace")?;
@@ -48,7 +49,7 @@ fn clone(machine: &Machine) -> Result<PathBuf> {
     Ok(clone)
 }
 
-/// Types lines in the clone, with its home.
+/// Wraps shell commands so that they run in the clone with the test's home directory.
 fn there(lines: &str) -> String {
     let clean = "unset ROCKSDB_COMPILE ROCKSDB_LIB_DIR XDG_CACHE_HOME CC CXX";
     format!("{clean}; export HOME=\"$PWD/John's home\"; cd \"$HOME\"/my* && {{ {lines}\n}}")

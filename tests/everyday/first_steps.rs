@@ -1,6 +1,6 @@
-//! The first hours with `remuda dev`: a first job, a look at its return, a pool of one's own. Then scripts and CI systems say
-//! where the cluster is: with commas, blanks or lines between endpoints, with a variable that is set to nothing, and as URLs or
-//! names. And it is started somewhere else: at other ports, because the old ones are taken.
+//! Tests a new user's first steps with `remuda dev`: running a job, inspecting its return and creating a pool. Also
+//! covers the ways in which scripts write endpoints, empty environment variables, and restarting the cluster on other
+//! ports.
 
 use std::net::TcpListener;
 
@@ -57,9 +57,9 @@ fn endpoints_are_taken_as_people_write_them(machine: &Machine) -> Result<()> {
         format!("{one}, {two}"),
         format!("{one}\n{two}\n"),
         format!("http://{one}/"),
-        // A name with an IPv6 and an IPv4 address, on most machines.
+        // On most machines, this name resolves to both an IPv6 and an IPv4 address.
         format!("localhost:{port}"),
-        // What `docker run --env-file` makes of a quoted value.
+        // `docker run --env-file` keeps the quotes around a value.
         format!("\"{one},{two}\""),
     ] {
         let mut listing = machine.command("remuda");
@@ -94,10 +94,10 @@ fn a_variable_that_is_set_to_nothing_is_unset() -> Result<()> {
     let words = "REMUDA_ENDPOINTS= REMUDA_CACERT= REMUDA_OUTPUT= REMUDA_LEASE= REMUDA_LOG= REMUDA_LOG_FORMAT= remuda";
     let output = machine.ok(&format!("{words} explain STALE_LEASE"))?;
     ensure!(output.contains("STALE_LEASE"), "{output}");
-    // There is no lease here, which is another thing than a lease without a file name.
+    // An empty `REMUDA_LEASE` must lead to the normal search for a lease file, not be used as a file name.
     let said = machine.types(&format!("{words} renew --worker w-1"))?;
     ensure!(said.err.contains("no lease file of w-1"), "{said:?}");
-    // An agent's settings: the one that is missed is another.
+    // The agent ignores the empty `listen` setting and complains only about the missing `state_dir`.
     let said = machine.types("REMUDA_AGENT__LISTEN= REMUDA_AGENT__ENDPOINTS=127.0.0.1:1 remuda agent")?;
     ensure!(said.err.contains("state_dir: must be set") && !said.err.contains("listen"), "{said:?}");
     Ok(())
@@ -105,7 +105,7 @@ fn a_variable_that_is_set_to_nothing_is_unset() -> Result<()> {
 
 #[test]
 fn a_quoted_directory_loses_its_quotes_unless_data_is_stored_there() -> Result<()> {
-    // Each start lasts until the process has locked its directory. Port 0 takes a free port.
+    // Each process runs until it has locked its directory. Port 0 selects a free port.
     let start = r#"export REMUDA_SERVER__DATA_DIR="\"$PWD/replica\"" REMUDA_AGENT__STATE_DIR="\"$PWD/agent\""
         printf '[[workers]]\npool = "p"\nname = "w"\n' > agent.toml
         server() { exec remuda server --set cluster=1=127.0.0.1:0 --set=listen.{client,peer,admin}=127.0.0.1:0; }

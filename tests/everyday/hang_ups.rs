@@ -1,4 +1,4 @@
-//! People start things with `nohup`, log out, and expect them to go on.
+//! Tests that commands started with `nohup` keep running after the user logs out.
 
 use std::fs::File;
 use std::process::Stdio;
@@ -10,7 +10,7 @@ use crate::by_hand::Running;
 use crate::machine::{Machine, end, signal, until};
 use crate::permit::Permit;
 
-/// Starts `nohup remuda ..` with its output in a file.
+/// Starts `remuda` under `nohup`, with its stdout redirected to the file `out`.
 fn with_nohup(machine: &Machine, endpoints: &str, words: &[&str], out: &str) -> Result<Running> {
     let mut command = machine.command("nohup");
     command.arg("remuda").args(words).stdin(Stdio::null());
@@ -32,7 +32,7 @@ fn what_was_started_with_nohup_goes_on_without_its_terminal() -> Result<()> {
     let script = "echo begun; sleep 1; echo ended";
     let mut run = with_nohup(&machine, &endpoints, &["run", "--pool", "default", "--", "sh", "-c", script], "run.out")?;
     until("the job to begin", || Ok(said("run.out")?.starts_with("begun\n")))?;
-    // The terminal goes away: all that was started there hears of it.
+    // Simulate closing the terminal: every process that was started from it receives SIGHUP.
     let running: serde_json::Value = serde_json::from_slice(&std::fs::read(machine.path("dev/dev.json"))?)?;
     let children = running["children"].as_array().context("children")?;
     ensure!(children.len() == 2, "{running}");
