@@ -13,20 +13,20 @@ use crate::by_hand::Cluster;
 use crate::machine::{Machine, end, signal, until};
 
 /// Returns a command prefix that makes a replica write its backups to `directory`.
-fn into(folder: &Path, more: &[&str]) -> Vec<String> {
-    let folder = format!("REMUDA_SERVER__BACKUP__DIR={}", folder.display());
-    ["env".to_owned(), folder].into_iter().chain(more.iter().map(|&word| word.to_owned())).collect()
+fn backup_env_prefix(directory: &Path, extra_env: &[&str]) -> Vec<String> {
+    let directory = format!("REMUDA_SERVER__BACKUP__DIR={}", directory.display());
+    ["env".to_owned(), directory].into_iter().chain(extra_env.iter().map(|&variable| variable.to_owned())).collect()
 }
 
-fn start(replicas: u16, by: &[String]) -> Result<Cluster> {
-    let by: Vec<&str> = by.iter().map(String::as_str).collect();
-    Cluster::start(replicas, &by, || Ok(Stdio::null()))
+fn start(replicas: u16, prefix: &[String]) -> Result<Cluster> {
+    let prefix: Vec<&str> = prefix.iter().map(String::as_str).collect();
+    Cluster::start(replicas, &prefix, || Ok(Stdio::null()))
 }
 
 /// Returns the finished backups in a directory, oldest first by modification time.
-fn files(folder: &Path) -> Result<Vec<PathBuf>> {
+fn backup_files(directory: &Path) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
-    for item in std::fs::read_dir(folder)? {
+    for item in std::fs::read_dir(directory)? {
         let path = item?.path();
         if path.extension().is_some_and(|end| end == "tar") {
             found.push((std::fs::metadata(&path)?.modified()?, path));
@@ -38,7 +38,7 @@ fn files(folder: &Path) -> Result<Vec<PathBuf>> {
 
 /// Checks that `backup save` closes the file before reading it back. On a mounted bucket, a file exists only once it is
 /// closed.
-fn saves_into_a_bucket(cluster: &Cluster) -> Result<()> {
+fn save_closes_the_file_before_verifying_it(cluster: &Cluster) -> Result<()> {
     let bucket = cluster.machine.path("bucket");
     std::fs::create_dir(&bucket)?;
     let watch = inotify::init(CreateFlags::NONBLOCK)?;
@@ -59,7 +59,7 @@ fn saves_into_a_bucket(cluster: &Cluster) -> Result<()> {
 }
 
 /// Checks that `backup check` reports a lack of space when the disk holds the backup but has no room for a copy.
-fn checks_on_a_full_disk(cluster: &Cluster) -> Result<()> {
+fn check_reports_a_full_disk(cluster: &Cluster) -> Result<()> {
     // Mounting needs root, so the test tolerates a failed mount.
     let lines = "mount -t tmpfs -o size=64k tmpfs small || exit 77; cp bucket/saved.tar small; remuda backup check small/saved.tar";
     let said = cluster.machine.types(&format!("mkdir small; unshare --mount --propagation private sh -c '{lines}'"))?;
@@ -73,18 +73,18 @@ fn checks_on_a_full_disk(cluster: &Cluster) -> Result<()> {
 
 /// An isolated replica keeps writing backups of stale state. Those must not be chosen as the newest.
 #[test]
-fn the_newest_backup_has_what_came_last() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let by = into(folder.path(), &[]);
-    let mut cluster = start(3, &by)?;
-    until("a backup of each replica", || Ok(files(folder.path())?.len() == 3))?;
+fn newest_backup_contains_the_latest_state() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let prefix = backup_env_prefix(directory.path(), &[]);
+    let mut cluster = start(3, &prefix)?;
+    until("a backup of each replica", || Ok(backup_files(directory.path())?.len() == 3))?;
     cluster.types("remuda pool create before")?;
-    saves_into_a_bucket(&cluster)?;
-    checks_on_a_full_disk(&cluster)?;
+    save_closes_the_file_before_verifying_it(&cluster)?;
+    check_reports_a_full_disk(&cluster)?;
     let restart = |cluster: &mut Cluster, id: usize| -> Result<()> {
         let file = cluster.machine.path(&format!("server-{}.toml", id - 1));
-        let by: Vec<&str> = by.iter().map(String::as_str).collect();
-        cluster.run(&by, "server", &std::fs::read_to_string(file)?, Stdio::null())
+        let prefix: Vec<&str> = prefix.iter().map(String::as_str).collect();
+        cluster.run(&prefix, "server", &std::fs::read_to_string(file)?, Stdio::null())
     };
     let stop = |cluster: &mut Cluster, at: usize| -> Result<()> {
         let mut replica = cluster.processes.remove(at);
@@ -94,25 +94,25 @@ fn the_newest_backup_has_what_came_last() -> Result<()> {
     stop(&mut cluster, 2)?;
     cluster.types("remuda pool create after; remuda pool create last")?;
     // Make the backups a day old, so that any replica that starts writes a new one.
-    cluster.machine.ok(&format!("touch -d yesterday {}/*", folder.path().display()))?;
+    cluster.machine.ok(&format!("touch -d yesterday {}/*", directory.path().display()))?;
     stop(&mut cluster, 1)?;
     restart(&mut cluster, 2)?;
-    until("a backup with all pools", || Ok(files(folder.path())?.len() == 4))?;
+    until("a backup with all pools", || Ok(backup_files(directory.path())?.len() == 4))?;
     (0..2).try_for_each(|_| stop(&mut cluster, 0))?;
     restart(&mut cluster, 3)?;
-    until("a backup of the replica that is alone", || Ok(files(folder.path())?.len() == 5))?;
-    let said = cluster.machine.ok(&format!("remuda backup check {} -o json", folder.path().display()))?;
+    until("a backup of the replica that is alone", || Ok(backup_files(directory.path())?.len() == 5))?;
+    let said = cluster.machine.ok(&format!("remuda backup check {} -o json", directory.path().display()))?;
     let found: Value = serde_json::from_str(&said)?;
     let newest = &found["newest"][0];
     ensure!(newest["pools"] == 3, "{said}");
-    let last = files(folder.path())?.pop().context("there are some")?;
+    let last = backup_files(directory.path())?.pop().context("there are some")?;
     ensure!(
         newest["file"].as_str() == last.to_str(),
         "the latest date has {last:?}, and the newest state is in {said}"
     );
     let restored = format!(
         "remuda backup restore {} --config server-0.toml --set data_dir=restored --set replica_id=1 --set 'cluster=1={}'",
-        folder.path().display(),
+        directory.path().display(),
         cluster.ports.peer(1)
     );
     let restored = cluster.machine.types(&restored)?;
@@ -122,41 +122,41 @@ fn the_newest_backup_has_what_came_last() -> Result<()> {
 
 /// `compose.yml` names the first replica `replica-1:7401` in every deployment, so addresses cannot tell clusters apart.
 #[test]
-fn clusters_with_the_same_addresses_keep_their_backups_in_one_folder() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let by = into(folder.path(), &["REMUDA_SERVER__ADVERTISE__PEER=replica-1:7401", "REMUDA_SERVER__BACKUP__KEEP=1"]);
+fn clusters_with_the_same_addresses_can_share_a_backup_directory() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let prefix = backup_env_prefix(directory.path(), &["REMUDA_SERVER__ADVERTISE__PEER=replica-1:7401", "REMUDA_SERVER__BACKUP__KEEP=1"]);
     for clusters in 1..=2 {
-        let _cluster = start(1, &by)?;
-        until("its backup", || Ok(files(folder.path())?.len() == clusters))?;
+        let _cluster = start(1, &prefix)?;
+        until("its backup", || Ok(backup_files(directory.path())?.len() == clusters))?;
     }
     let machine = Machine::bare()?;
     let found: Value =
-        serde_json::from_str(&machine.ok(&format!("remuda backup check {} -o json", folder.path().display()))?)?;
+        serde_json::from_str(&machine.ok(&format!("remuda backup check {} -o json", directory.path().display()))?)?;
     ensure!(found["newest"].as_array().is_some_and(|newest| newest.len() == 2), "{found}");
     Ok(())
 }
 
 /// `backup check` unpacks a temporary copy that may fill the disk, so the copy must not be left behind.
 #[test]
-fn an_interrupted_check_leaves_no_copy() -> Result<()> {
+fn interrupted_backup_check_leaves_no_temporary_copy() -> Result<()> {
     let machine = Machine::bare()?;
     let temporary = machine.path("tmp");
     std::fs::create_dir(&temporary)?;
     let copies = || -> Result<usize> { Ok(std::fs::read_dir(&temporary)?.count()) };
     // Nothing is written to the pipe, so the check blocks right after creating its temporary copy.
-    let begin = || -> Result<Child> {
+    let start_check = || -> Result<Child> {
         let mut check = machine.command("remuda");
         check.args(["backup", "check", "-"]).env("TMPDIR", &temporary);
         Ok(check.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?)
     };
     for ended_by in [Signal::INT, Signal::TERM] {
-        let mut check = begin()?;
+        let mut check = start_check()?;
         until("its copy", || Ok(copies()? == 1))?;
         signal(&check, ended_by)?;
         let status = end(&mut check, "remuda backup check")?;
         ensure!(status.code() == Some(130) && copies()? == 0, "{ended_by:?}: {status}, {} copies", copies()?);
     }
-    let mut killed = begin()?;
+    let mut killed = start_check()?;
     until("its copy", || Ok(copies()? == 1))?;
     signal(&killed, Signal::KILL)?;
     end(&mut killed, "remuda backup check")?;

@@ -51,17 +51,17 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Starts `replicas` replicas that log at the info level, and waits for a leader. `prefix` is prepended to each
     /// command, and `stderr` supplies each replica's stderr.
-    pub(crate) fn start(replicas: u16, by: &[&str], mut stderr: impl FnMut() -> Result<Stdio>) -> Result<Self> {
-        let mut cluster = Self::of_none(replicas)?;
+    pub(crate) fn start(replicas: u16, prefix: &[&str], mut stderr: impl FnMut() -> Result<Stdio>) -> Result<Self> {
+        let mut cluster = Self::unstarted(replicas)?;
         for id in 1..=replicas {
-            cluster.run(by, "server", &cluster.settings(id), stderr()?)?;
+            cluster.run(prefix, "server", &cluster.settings(id), stderr()?)?;
         }
         until("a leader", || Ok(cluster.types("remuda cluster status --check").is_ok()))?;
         Ok(cluster)
     }
 
     /// Reserves a directory and ports for `replicas` replicas without starting any.
-    pub(crate) fn of_none(replicas: u16) -> Result<Self> {
+    pub(crate) fn unstarted(replicas: u16) -> Result<Self> {
         let (permit, machine, ports) = (Permit::take(), Machine::bare()?, Ports::take()?);
         Ok(Self { machine, ports, processes: Vec::new(), replicas, _permit: permit })
     }
@@ -73,12 +73,12 @@ impl Cluster {
     }
 
     /// Starts `remuda server` or `remuda agent` with these settings.
-    pub(crate) fn run(&mut self, by: &[&str], role: &str, settings: &str, stderr: Stdio) -> Result<()> {
+    pub(crate) fn run(&mut self, prefix: &[&str], role: &str, settings: &str, stderr: Stdio) -> Result<()> {
         let file = self.machine.path(&format!("{role}-{}.toml", self.processes.len()));
         std::fs::write(&file, settings)?;
-        let words = [by, &["remuda", role, "--config"]].concat();
-        let mut command = self.machine.command(words[0]);
-        command.args(&words[1..]).arg(file).env("REMUDA_LOG", "info").env("REMUDA_LOG_FORMAT", "json");
+        let args = [prefix, &["remuda", role, "--config"]].concat();
+        let mut command = self.machine.command(args[0]);
+        command.args(&args[1..]).arg(file).env("REMUDA_LOG", "info").env("REMUDA_LOG_FORMAT", "json");
         self.processes.push(Running(command.stdin(Stdio::null()).stderr(stderr).spawn()?));
         Ok(())
     }

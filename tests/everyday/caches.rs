@@ -53,12 +53,12 @@ fn the_next_job_of_a_project_finds_its_caches() -> Result<()> {
 }
 
 #[test]
-fn caches_stay_within_their_size() -> Result<()> {
-    let begin = "fill() { remuda run --wait-clean --job-label job-key=$1 -- sh -c \"mkdir -p ~/.cache/$2; head -c $3 /dev/urandom > ~/.cache/$2/f\"; }
+fn caches_stay_within_their_size_limit() -> Result<()> {
+    let helpers = "fill() { remuda run --wait-clean --job-label job-key=$1 -- sh -c \"mkdir -p ~/.cache/$2; head -c $3 /dev/urandom > ~/.cache/$2/f\"; }
         has() { remuda run --wait-clean --job-label job-key=$1 -- sh -c 'echo $(ls ~/.cache 2> /dev/null)'; }
         below() { when \"[ \\$(find ~/dev -name f -path '*/kept/*' | wc -l) -le $1 ]\"; }";
     let lines = format!(
-        "{begin}
+        "{helpers}
         remuda pool update default --set cache_bytes=5MiB > /dev/null
         fill old a 2M; fill new b 2M; has old; fill newest c 2M; below 2; has new; has old; has newest
         fill newest huge 6M; below 2; has newest; has old
@@ -66,14 +66,14 @@ fn caches_stay_within_their_size() -> Result<()> {
     );
     // The pool requires three quarters of the free space. The worker stays in service, but has less than twice the
     // required space.
-    let short = format!(
-        "{begin}
+    let low_disk_script = format!(
+        "{helpers}
         remuda pool update default --set cache_bytes=5MiB > /dev/null; fill old a 1M; has old
         remuda pool update default --set health.disk_free_bytes=$(($(df -B1 --output=avail ~ | tail -n 1) * 3 / 4)) > /dev/null
         has old; has old; remuda worker list | grep -c Maintenance"
     );
     Machine::with_dev(&["--workers", "1"])?.shows(&[
         ("what was unused longest goes", &lines, "a\n\na\nc\nc\na\n\n\n"),
-        ("a disk that is short", &short, "a\na\n\n0\n"),
+        ("a disk that is short", &low_disk_script, "a\na\n\n0\n"),
     ])
 }

@@ -6,13 +6,13 @@ use anyhow::{Context as _, Result, ensure};
 use crate::machine::{Machine, until};
 
 /// A script that creates a CA, a replica certificate signed by it, and a second CA.
-const MADE: &str = "remuda cert ca --dir c; remuda cert replica r --dir c; remuda cert ca --dir new";
+const CREATE_CERTIFICATES: &str = "remuda cert ca --dir c; remuda cert replica r --dir c; remuda cert ca --dir new";
 /// A script that copies the certificates into a new directory. `x.pem` and `x.key` are the pair under test.
-const FILES: &str = "set -e; cd $(mktemp -d -p .); cp -r ../c ../new .; cp c/r.pem x.pem; cp c/r.key x.key";
+const COPY_CERTIFICATES: &str = "set -e; cd $(mktemp -d -p .); cp -r ../c ../new .; cp c/r.pem x.pem; cp c/r.key x.key";
 
 /// Commands that produce `x.pem` or `x.key`, each with the error expected from `remuda cert show`. An empty error means
 /// that the pair is usable.
-const FORMS: [(&str, &str); 27] = [
+const FORMAT_CASES: [(&str, &str); 27] = [
     ("true", ""),
     // A host name with a trailing dot, as `dig` prints it.
     (
@@ -55,22 +55,22 @@ const FORMS: [(&str, &str); 27] = [
 ];
 
 #[test]
-fn certificates_and_keys_of_other_programs_work_or_hear_what_makes_them_work() -> Result<()> {
+fn certificates_from_other_tools_work_or_get_a_conversion_hint() -> Result<()> {
     let machine = Machine::bare()?;
     if !machine.types("command -v openssl && command -v ssh-keygen && command -v iconv")?.status.success() {
         ensure!(std::env::var_os("CI").is_none(), "there is no openssl, ssh-keygen or iconv");
         eprintln!("skipped: there is no openssl, ssh-keygen or iconv");
         return Ok(());
     }
-    machine.ok(MADE)?;
-    for (change, says) in FORMS {
-        let said = machine.types(&format!("{FILES}; {{ {change}; }} 2> said; remuda cert show x.pem"))?;
-        ensure!(said.status.success() == says.is_empty() && said.err.contains(says), "{change}: {said:?}");
+    machine.ok(CREATE_CERTIFICATES)?;
+    for (change, expected_error) in FORMAT_CASES {
+        let said = machine.types(&format!("{COPY_CERTIFICATES}; {{ {change}; }} 2> said; remuda cert show x.pem"))?;
+        ensure!(said.status.success() == expected_error.is_empty() && said.err.contains(expected_error), "{change}: {said:?}");
     }
     // Two CAs in one file, where the first has no trailing newline.
     let both =
         "printf %s \"$(cat c/ca.pem)\" | cat - new/ca.pem > both.pem; remuda cert show both.pem | grep -c 'Remuda CA'";
-    ensure!(machine.ok(&format!("{FILES}; {both}"))? == "2\n");
+    ensure!(machine.ok(&format!("{COPY_CERTIFICATES}; {both}"))? == "2\n");
     // A CA that was created with OpenSSL.
     let own = "mkdir own; cd own; openssl ecparam -name prime256v1 -genkey -noout -out ca.key; \
                openssl req -x509 -key ca.key -subj '/CN=Our CA' -days 99 -out ca.pem; remuda cert replica r --dir .";
@@ -83,32 +83,32 @@ fn certificates_and_keys_of_other_programs_work_or_hear_what_makes_them_work() -
 }
 
 #[test]
-fn a_secure_cluster_says_what_is_in_use_and_who_is_wrong() -> Result<()> {
+fn secure_cluster_explains_certificate_and_account_mistakes() -> Result<()> {
     let machine = Machine::with_dev(&["--secure", "--workers", "1"])?;
-    a_new_certificate_without_its_key_is_not_taken_for_the_one_in_use(&machine).context("a new certificate")?;
-    a_certificate_of_another_ca_is_not_served(&machine).context("another CA")?;
-    whoever_speaks_http_to_a_port_with_tls_hears_so(&machine).context("plain text")?;
+    new_certificate_without_its_key_is_reported_as_rejected(&machine).context("a new certificate")?;
+    certificate_from_another_ca_is_not_served(&machine).context("another CA")?;
+    plain_http_to_a_tls_port_gets_an_explanation(&machine).context("plain text")?;
     an_admin_cannot_lock_everybody_out(&machine).context("accounts")
 }
 
 /// A shell command that sets the CA and the admin token for clients of the secure cluster.
-const SECURE: &str = "export REMUDA_CACERT=dev/certs/ca.pem REMUDA_TOKEN_FILE=dev/admin.token";
+const EXPORT_CREDENTIALS: &str = "export REMUDA_CACERT=dev/certs/ca.pem REMUDA_TOKEN_FILE=dev/admin.token";
 
-fn a_new_certificate_without_its_key_is_not_taken_for_the_one_in_use(machine: &Machine) -> Result<()> {
+fn new_certificate_without_its_key_is_reported_as_rejected(machine: &Machine) -> Result<()> {
     machine.ok("remuda cert replica localhost --dir dev/certs && cp dev/certs/localhost.pem dev/certs/replica.pem")?;
-    let status = || machine.ok(&format!("{SECURE}; remuda cluster status"));
+    let status = || machine.ok(&format!("{EXPORT_CREDENTIALS}; remuda cluster status"));
     until("the refused certificate to be named", || Ok(status()?.contains("replica.key: it is not the key of")))?;
     machine.ok("cp dev/certs/localhost.key dev/certs/replica.key")?;
     until("the new certificate to be in use", || Ok(!status()?.contains("CERTIFICATE_EXPIRES")))
 }
 
-fn a_certificate_of_another_ca_is_not_served(machine: &Machine) -> Result<()> {
+fn certificate_from_another_ca_is_not_served(machine: &Machine) -> Result<()> {
     let install = |from: &str| {
         machine.ok(&format!("for end in pem key; do cp {from}/localhost.$end dev/certs/replica.$end; done"))
     };
     machine.ok("remuda cert ca --dir other && remuda cert replica localhost --dir other")?;
     install("other")?;
-    let status = || machine.ok(&format!("{SECURE}; remuda cluster status --check"));
+    let status = || machine.ok(&format!("{EXPORT_CREDENTIALS}; remuda cluster status --check"));
     until("the refused certificate to be named", || {
         Ok(status()?.contains("replica.pem: its certificate is not signed"))
     })?;
@@ -116,7 +116,7 @@ fn a_certificate_of_another_ca_is_not_served(machine: &Machine) -> Result<()> {
     until("the warning to end", || Ok(!status()?.contains("CERTIFICATE_EXPIRES")))
 }
 
-fn whoever_speaks_http_to_a_port_with_tls_hears_so(machine: &Machine) -> Result<()> {
+fn plain_http_to_a_tls_port_gets_an_explanation(machine: &Machine) -> Result<()> {
     if !machine.types("command -v curl")?.status.success() {
         ensure!(std::env::var_os("CI").is_none(), "there is no curl; `.ci/deps check` installs it");
         eprintln!("skipped: there is no curl");
@@ -130,10 +130,10 @@ fn whoever_speaks_http_to_a_port_with_tls_hears_so(machine: &Machine) -> Result<
 }
 
 fn an_admin_cannot_lock_everybody_out(machine: &Machine) -> Result<()> {
-    let said = machine.types(&format!("{SECURE}; remuda account remove admin"))?;
+    let said = machine.types(&format!("{EXPORT_CREDENTIALS}; remuda account remove admin"))?;
     ensure!(!said.status.success() && said.err.contains("OWN_ACCOUNT"), "{said:?}");
-    machine.ok(&format!("{SECURE}; remuda account whoami"))?;
+    machine.ok(&format!("{EXPORT_CREDENTIALS}; remuda account whoami"))?;
     // Pools may be listed with spaces after the commas, and an account may be named as `account list` shows it.
     let create = "remuda account create bob --role client --pools 'ci, gpu-*' --out bob.token";
-    machine.ok(&format!("{SECURE}; {create} && remuda account remove accounts/bob")).map(drop)
+    machine.ok(&format!("{EXPORT_CREDENTIALS}; {create} && remuda account remove accounts/bob")).map(drop)
 }

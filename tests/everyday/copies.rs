@@ -15,19 +15,19 @@ const ACQUIRE: &str = "export REMUDA_LEASE=$PWD/lease.json; \
                        remuda acquire --pool default --job build --wait 30s --ttl 10m > /dev/null 2>&1";
 
 #[test]
-fn what_is_copied_is_whole_or_missing() -> Result<()> {
+fn copies_are_complete_or_absent() -> Result<()> {
     let machine = Machine::with_dev(&["--workers", "1"])?;
     machine.ok(ACQUIRE)?;
-    folders_go_there_and_back(&machine).context("folders")?;
+    directories_survive_a_round_trip(&machine).context("folders")?;
     files_replace_files(&machine).context("files")?;
     links_and_devices_are_written_through(&machine).context("links and devices")?;
     no_symlink_leads_out_of_the_destination(&machine).context("symlinks that lead out")?;
     a_large_file_replaces_another(&machine).context("a large file")?;
-    all_kinds_are_copied(&machine).context("kinds")?;
+    run_copy_cases(&machine).context("kinds")?;
     failures_change_nothing(&machine).context("failures")
 }
 
-fn folders_go_there_and_back(machine: &Machine) -> Result<()> {
+fn directories_survive_a_round_trip(machine: &Machine) -> Result<()> {
     machine.ok(
         "mkdir -p src/deep src/locked 'src/.two words'; echo main > src/main; chmod 750 src/main; ln -s main src/link; \
          head -c 3000000 /dev/urandom > src/deep/large; touch -d 2001-02-03 src/deep/large; echo x > src/locked/x; \
@@ -94,7 +94,7 @@ fn a_large_file_replaces_another(machine: &Machine) -> Result<()> {
 }
 
 /// Copy test cases: a shell command, its expected stdout, and text expected in its stderr.
-const KINDS: &[(&str, &str, &str)] = &[
+const COPY_CASES: &[(&str, &str, &str)] = &[
     // A trailing slash means that the destination is a directory.
     (
         "echo a > a.xml; echo b > b.xml; for name in a b; do remuda cp $name.xml :reports/; remuda cp :reports/$name.xml got/; done; \
@@ -174,12 +174,12 @@ const KINDS: &[(&str, &str, &str)] = &[
     ("remuda cp '' :; on 'ls -A'", "", "no file or folder"),
 ];
 
-fn all_kinds_are_copied(machine: &Machine) -> Result<()> {
+fn run_copy_cases(machine: &Machine) -> Result<()> {
     let before = "export REMUDA_LEASE=$PWD/lease.json TZ=UTC; on() { remuda exec -n -- sh -c \"$1\"; }; mkdir -p kinds; cd kinds; ";
-    for (line, out, err) in KINDS {
+    for (line, out, err) in COPY_CASES {
         let said = machine.types(&format!("{before}{line}"))?;
-        let is_said = if err.is_empty() { said.err.is_empty() } else { said.err.contains(err) };
-        ensure!(said.out == *out && is_said, "{line}: {said:?}");
+        let stderr_matches = if err.is_empty() { said.err.is_empty() } else { said.err.contains(err) };
+        ensure!(said.out == *out && stderr_matches, "{line}: {said:?}");
     }
     // Copying many small files into an existing directory is as fast as copying them into a new one.
     let said = machine.ok(&format!(
@@ -191,7 +191,7 @@ fn all_kinds_are_copied(machine: &Machine) -> Result<()> {
 }
 
 fn failures_change_nothing(machine: &Machine) -> Result<()> {
-    for (line, status, says) in [
+    for (line, status, expected_error) in [
         ("remuda cp nosuch :", 1, "no file or folder nosuch"),
         ("remuda cp :nosuch .", 1, "no file or folder nosuch"),
         ("remuda cp src :no/such/folder", 1, "No such file"),
@@ -201,54 +201,54 @@ fn failures_change_nothing(machine: &Machine) -> Result<()> {
         ("remuda cp src w-9:", 2, "not of w-9"),
     ] {
         let said = machine.types(&format!("export REMUDA_LEASE=$PWD/lease.json; {line}"))?;
-        ensure!(said.status.code() == Some(status) && said.err.contains(says), "{line}: {said:?}");
+        ensure!(said.status.code() == Some(status) && said.err.contains(expected_error), "{line}: {said:?}");
     }
     // An interrupted copy leaves no partial file on either side.
     let mut copying = machine.command("remuda");
     copying.args(["cp", "-", ":endless"]).env("REMUDA_LEASE", "lease.json").stdin(Stdio::piped());
     let mut copying = copying.spawn()?;
-    let there = "export REMUDA_LEASE=$PWD/lease.json; remuda exec -n -- ls -A";
-    until("a part of the copy", || Ok(machine.ok(there)?.contains(".remuda-")))?;
+    let list_remote_files = "export REMUDA_LEASE=$PWD/lease.json; remuda exec -n -- ls -A";
+    until("a part of the copy", || Ok(machine.ok(list_remote_files)?.contains(".remuda-")))?;
     signal(&copying, Signal::INT)?;
     ensure!(end(&mut copying, "remuda cp")?.code() == Some(130), "it was interrupted");
-    until("no part of the copy", || Ok(machine.ok(there)?.is_empty()))?;
+    until("no part of the copy", || Ok(machine.ok(list_remote_files)?.is_empty()))?;
     let left = machine.ok("ls -A | grep remuda- | cat")?;
     ensure!(left.is_empty(), "{left}");
     Ok(())
 }
 
 /// The size of the file in the large copy test, in bytes.
-const SIZE: u64 = 1 << 30;
+const LARGE_FILE_BYTES: u64 = 1 << 30;
 /// The memory limit for a copy, in KiB: the program's fixed overhead plus some headroom.
-const MEMORY: u64 = 256 << 10;
+const MEMORY_LIMIT_KIB: u64 = 256 << 10;
 
 /// Run this test with `cargo test -p remuda-tests --test everyday -- --ignored copies_a_gigabyte`.
 #[test]
 #[ignore = "writes six gigabytes"]
-fn a_gigabyte_is_copied_whole_and_in_little_memory() -> Result<()> {
+fn copies_a_gigabyte_with_bounded_memory() -> Result<()> {
     let machine = Machine::with_dev(&["--workers", "1"])?;
-    machine.ok(&format!("{ACQUIRE}; mkdir large alone; head -c {SIZE} /dev/urandom > large/file; sync"))?;
-    let alone = tar_alone(&machine)?;
-    for words in [["cp", "large", ":"], ["cp", ":large", "back"]] {
-        let begun = Instant::now();
-        let copy = machine.command("remuda").args(words).env("REMUDA_LEASE", "lease.json").spawn()?;
-        let peak = peak_of(copy).with_context(|| format!("{words:?}"))?;
-        let took = begun.elapsed();
-        println!("{words:?}: {took:?}, tar alone {alone:?}, {peak} KiB");
-        ensure!(peak < MEMORY, "{words:?} took {peak} KiB of memory");
+    machine.ok(&format!("{ACQUIRE}; mkdir large alone; head -c {LARGE_FILE_BYTES} /dev/urandom > large/file; sync"))?;
+    let baseline = time_plain_tar(&machine)?;
+    for args in [["cp", "large", ":"], ["cp", ":large", "back"]] {
+        let started = Instant::now();
+        let copy = machine.command("remuda").args(args).env("REMUDA_LEASE", "lease.json").spawn()?;
+        let peak = peak_memory_kib(copy).with_context(|| format!("{args:?}"))?;
+        let took = started.elapsed();
+        println!("{args:?}: {took:?}, tar alone {baseline:?}, {peak} KiB");
+        ensure!(peak < MEMORY_LIMIT_KIB, "{args:?} took {peak} KiB of memory");
     }
     machine.ok("cmp large/file back/file")?;
     Ok(())
 }
 
 /// Times the same copy with `tar` over a plain TCP connection, as a baseline.
-fn tar_alone(machine: &Machine) -> Result<Duration> {
-    let begun = Instant::now();
+fn time_plain_tar(machine: &Machine) -> Result<Duration> {
+    let started = Instant::now();
     let server = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let address = server.local_addr()?;
-    let tar = |words: [&str; 4]| -> Command {
+    let tar = |args: [&str; 4]| -> Command {
         let mut tar = machine.command("tar");
-        tar.args(words);
+        tar.args(args);
         tar
     };
     let mut sender = tar(["-cf", "-", "-C", "large"]).arg(".").stdout(Stdio::piped()).spawn()?;
@@ -260,11 +260,11 @@ fn tar_alone(machine: &Machine) -> Result<Duration> {
     drop(received);
     ensure!(end(&mut receiver, "tar -x")?.success() && end(&mut sender, "tar -c")?.success(), "tar succeeds");
     sending.join().ok().context("the sender ended")??;
-    Ok(begun.elapsed())
+    Ok(started.elapsed())
 }
 
 /// Waits for a program to exit successfully and returns its peak memory usage in KiB.
-fn peak_of(mut program: Child) -> Result<u64> {
+fn peak_memory_kib(mut program: Child) -> Result<u64> {
     let (status, mut peak) = (format!("/proc/{}/status", program.id()), 0);
     until("the copy's end", || {
         let said = std::fs::read_to_string(&status).unwrap_or_default();

@@ -15,16 +15,16 @@ const WORKER: &str = "ci-runner-fra-01-with-a-name-that-says-where-in-the-rack-i
 
 /// A script that starts the agent with state that jobs must not inherit: a strict umask, an open private file, resource
 /// limits and a low priority.
-const SHELL: &str = "umask 077; echo secret > secret; exec 7< secret; ulimit -St 3600; ulimit -n 1048576 2> /dev/null\n\
+const START_AGENT: &str = "umask 077; echo secret > secret; exec 7< secret; ulimit -St 3600; ulimit -n 1048576 2> /dev/null\n\
                      export NOTIFY_SOCKET=/run/systemd/notify\n\
                      exec choom -n 600 -- nice -n 5 ionice -c 3 chrt --batch 0 remuda agent --config agent.toml";
 /// A script that prints the state that a process may have inherited. Fields 19 and 41 are the nice value and the
 /// scheduling policy.
-const INHERITED: &str = "cat <&7; cat /proc/self/oom_score_adj /proc/self/timerslack_ns; \
+const PRINT_INHERITED_STATE: &str = "cat <&7; cat /proc/self/oom_score_adj /proc/self/timerslack_ns; \
                          awk '{print $19, $41}' /proc/self/stat; ionice | cut -d: -f1; ulimit -t; \
                          [ $(ulimit -n) -le 524288 ] && echo few; echo \"none${NOTIFY_SOCKET-}\"";
 /// The output of `PRINT_INHERITED_STATE` for a process with default settings.
-const NOTHING: &str = "0\n50000\n0 0\nnone\nunlimited\nfew\nnone\n";
+const DEFAULT_STATE: &str = "0\n50000\n0 0\nnone\nunlimited\nfew\nnone\n";
 
 /// A test machine with a custom-configured agent, which is stopped on drop.
 struct Host {
@@ -37,7 +37,7 @@ impl Host {
         let machine = Machine::with_dev(&["--workers", "1"])?;
         let (hook, found) = (machine.path("hook"), machine.path("hook.found"));
         // The hook replaces its output file atomically, because it runs again after each job.
-        let script = format!("{{ {INHERITED}; }} > {0}.new 2> /dev/null; mv {0}.new {0}\n", found.display());
+        let script = format!("{{ {PRINT_INHERITED_STATE}; }} > {0}.new 2> /dev/null; mv {0}.new {0}\n", found.display());
         std::fs::write(&hook, script)?;
         let pools =
             format!("[[pool]]\nname = \"{POOL}\"\n[pool.cleaning.hooks.pre_clean]\ncommand = [\"bash\", {hook:?}]\n");
@@ -52,7 +52,7 @@ impl Host {
         std::fs::write(machine.path("agent.toml"), settings)?;
         let log = std::fs::File::create(machine.path("agent.log"))?;
         let mut command = machine.command("bash");
-        command.args(["-c", SHELL]);
+        command.args(["-c", START_AGENT]);
         let agent = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn()?;
         let host = Self { machine, agent };
         until("the worker to be available", || {
@@ -80,37 +80,37 @@ impl Drop for Host {
 }
 
 #[test]
-fn a_command_runs_where_people_expect() -> Result<()> {
+fn jobs_run_in_a_standard_environment() -> Result<()> {
     let host = Host::new()?;
-    an_agent_started_from_a_careful_shell_makes_no_job_root(&host).context("`umask 077` before the agent")?;
-    a_folder_above_the_agents_own_is_open(&host).context("`umask 077` before the agent")?;
-    nothing_of_the_agents_shell_goes_on_to_jobs(&host).context("open files, priorities, limits")?;
-    a_job_finds_what_every_machine_has(&host).context("names, sockets, archives, a proxy")
+    strict_umask_does_not_make_jobs_run_as_root(&host).context("`umask 077` before the agent")?;
+    parent_of_the_state_directory_is_accessible(&host).context("`umask 077` before the agent")?;
+    jobs_inherit_nothing_from_the_agents_shell(&host).context("open files, priorities, limits")?;
+    jobs_have_a_user_locale_sockets_and_proxy(&host).context("names, sockets, archives, a proxy")
 }
 
 /// Checks that jobs and hooks do not inherit the agent's process state. Skipped unless run as root, because only root
 /// can reset all of it.
-fn nothing_of_the_agents_shell_goes_on_to_jobs(host: &Host) -> Result<()> {
+fn jobs_inherit_nothing_from_the_agents_shell(host: &Host) -> Result<()> {
     if !rustix::process::geteuid().is_root() {
         return Ok(());
     }
-    let found = host.job(&format!("exec 2> /dev/null; {INHERITED}"))?;
-    ensure!(found == NOTHING, "a job has {found:?}");
+    let found = host.job(&format!("exec 2> /dev/null; {PRINT_INHERITED_STATE}"))?;
+    ensure!(found == DEFAULT_STATE, "a job has {found:?}");
     // The hook has already run, because the worker was cleaned before it became available.
     let found = std::fs::read_to_string(host.machine.path("hook.found"))?;
-    ensure!(found == NOTHING, "a hook has {found:?}");
+    ensure!(found == DEFAULT_STATE, "a hook has {found:?}");
     Ok(())
 }
 
 /// Checks that other users can enter the parent of the agent's state directory. A replica may keep its data there under
 /// another user.
-fn a_folder_above_the_agents_own_is_open(host: &Host) -> Result<()> {
+fn parent_of_the_state_directory_is_accessible(host: &Host) -> Result<()> {
     let modes = host.machine.ok("stat -c %a lib lib/agent")?;
     ensure!(modes == "755\n711\n" || modes == "755\n700\n", "{modes}");
     Ok(())
 }
 
-fn a_job_finds_what_every_machine_has(host: &Host) -> Result<()> {
+fn jobs_have_a_user_locale_sockets_and_proxy(host: &Host) -> Result<()> {
     // The longest socket paths that Python's multiprocessing, ssh-agent and gpg-agent bind.
     let sockets = "for name in $TMPDIR/pymp-abcdefgh/listener-abcdefgh $TMPDIR/ssh-XXXXXXXXXXXX/agent.4194304 \
                    $HOME/.gnupg/S.gpg-agent.browser $XDG_RUNTIME_DIR/buildkit/buildkitd.sock; do \
@@ -136,9 +136,9 @@ fn a_job_finds_what_every_machine_has(host: &Host) -> Result<()> {
     Ok(())
 }
 
-fn an_agent_started_from_a_careful_shell_makes_no_job_root(host: &Host) -> Result<()> {
-    let agents = rustix::process::geteuid();
+fn strict_umask_does_not_make_jobs_run_as_root(host: &Host) -> Result<()> {
+    let agent_uid = rustix::process::geteuid();
     let user = host.job("id -u; echo x > \"$HOME/x\"")?;
-    ensure!(!agents.is_root() || user.trim() != "0", "the job's user is {user:?}");
+    ensure!(!agent_uid.is_root() || user.trim() != "0", "the job's user is {user:?}");
     Ok(())
 }

@@ -50,23 +50,23 @@ fn clone(machine: &Machine) -> Result<PathBuf> {
 }
 
 /// Wraps shell commands so that they run in the clone with the test's home directory.
-fn there(lines: &str) -> String {
+fn in_clone(lines: &str) -> String {
     let clean = "unset ROCKSDB_COMPILE ROCKSDB_LIB_DIR XDG_CACHE_HOME CC CXX";
     format!("{clean}; export HOME=\"$PWD/John's home\"; cd \"$HOME\"/my* && {{ {lines}\n}}")
 }
 
 #[test]
-fn libraries_are_compiled_where_folders_have_spaces() -> Result<()> {
+fn native_libraries_build_in_paths_with_spaces() -> Result<()> {
     let machine = Machine::bare()?;
     let clone = clone(&machine)?;
-    machine.ok(&there(".ci/native"))?;
+    machine.ok(&in_clone(".ci/native"))?;
     let config = fs::read_to_string(clone.join(".cargo/config.toml"))?;
     for (key, library) in [("ROCKSDB_LIB_DIR", "/librocksdb.a"), ("JEMALLOC_OVERRIDE", "")] {
         let line = config.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(" = \"")?.strip_suffix('"'));
         let path = format!("{}{library}", line.with_context(|| format!("no {key} in {config}"))?);
         ensure!(fs::metadata(&path).is_ok_and(|file| file.len() > 100), "{key}: no library {path:?}");
     }
-    let names = machine.ok(&there("nm --demangle --defined-only \"$HOME\"/.cache/remuda/native/*/*.a"))?;
+    let names = machine.ok(&in_clone("nm --demangle --defined-only \"$HOME\"/.cache/remuda/native/*/*.a"))?;
     for name in ["a()", "b()", "version()", "_rjem_a", "_rjem_b"] {
         ensure!(names.contains(&format!(" T {name}\n")), "no {name} in {names}");
     }
@@ -74,10 +74,10 @@ fn libraries_are_compiled_where_folders_have_spaces() -> Result<()> {
 }
 
 #[test]
-fn libraries_are_compiled_again_only_when_they_would_differ() -> Result<()> {
+fn native_libraries_are_rebuilt_only_when_their_inputs_change() -> Result<()> {
     let machine = Machine::bare()?;
     clone(&machine)?;
-    machine.ok(&there(".ci/native"))?;
+    machine.ok(&in_clone(".ci/native"))?;
     for (same, change) in [
         (true, r"sed -i 's/^ *# .*/& More words./; s/^compile_.*() {/&\n  # A comment./' .ci/native"),
         (true, "sed -i 's/^version = \"4/&2/' Cargo.lock"),
@@ -87,9 +87,9 @@ fn libraries_are_compiled_again_only_when_they_would_differ() -> Result<()> {
         (false, "sed -i 's/units=8/units=9/' .ci/native"),
         (false, "sed -i '/^name = \"librocksdb-sys\"/{n;s/\"0/\"9/}' Cargo.lock"),
     ] {
-        let said = machine.types(&there(&format!("cp -r .ci Cargo.lock \"$HOME\"; {change}; .ci/native there")))?;
+        let said = machine.types(&in_clone(&format!("cp -r .ci Cargo.lock \"$HOME\"; {change}; .ci/native there")))?;
         ensure!(said.status.code() == Some(i32::from(!same)), "{change}: {said:?}");
-        machine.ok(&there("cp -r \"$HOME\"/.ci \"$HOME\"/Cargo.lock ."))?;
+        machine.ok(&in_clone("cp -r \"$HOME\"/.ci \"$HOME\"/Cargo.lock ."))?;
     }
     Ok(())
 }

@@ -9,16 +9,16 @@ use anyhow::{Context as _, Result, ensure};
 use crate::machine::{Machine, until};
 
 #[test]
-fn the_first_hours_go_well() -> Result<()> {
+fn first_steps_with_a_dev_cluster_succeed() -> Result<()> {
     let mut machine = Machine::with_dev(&["--replicas", "3"])?;
-    the_first_job_leaves_a_process_and_its_return_tells_of_it(&machine).context("a first job")?;
-    the_log_tells_of_workers_that_come_and_not_of_every_job(&machine).context("the log")?;
-    a_pool_of_ones_own_takes_a_line_or_a_file(&machine).context("a pool of one's own")?;
-    endpoints_are_taken_as_people_write_them(&machine).context("endpoints")?;
-    a_cluster_that_is_started_at_other_ports_goes_on(&mut machine).context("another start")
+    return_reports_stopping_a_leftover_process(&machine).context("a first job")?;
+    log_records_joining_workers_but_not_every_job(&machine).context("the log")?;
+    minimal_pool_file_creates_a_pool(&machine).context("a pool of one's own")?;
+    endpoints_are_accepted_in_common_formats(&machine).context("endpoints")?;
+    cluster_keeps_its_state_when_restarted_on_other_ports(&mut machine).context("another start")
 }
 
-fn the_first_job_leaves_a_process_and_its_return_tells_of_it(machine: &Machine) -> Result<()> {
+fn return_reports_stopping_a_leftover_process(machine: &Machine) -> Result<()> {
     let out = machine.ok(r#"remuda run --pool default -- sh -c 'echo "hello from $REMUDA_WORKER"; sleep 100 &'"#)?;
     ensure!(out.starts_with("hello from pools/default/workers/w-"), "{out}");
     let worker = out.trim().rsplit('/').next().unwrap_or_default().to_owned();
@@ -32,7 +32,7 @@ fn the_first_job_leaves_a_process_and_its_return_tells_of_it(machine: &Machine) 
     Ok(())
 }
 
-fn the_log_tells_of_workers_that_come_and_not_of_every_job(machine: &Machine) -> Result<()> {
+fn log_records_joining_workers_but_not_every_job(machine: &Machine) -> Result<()> {
     let log = |id| std::fs::read_to_string(machine.path(&format!("dev/logs/replica-{id}.log")));
     let logs = (1..=3).map(log).collect::<Result<String, _>>()?;
     ensure!(logs.contains(r#"cause="JOINED""#), "{logs}");
@@ -40,14 +40,14 @@ fn the_log_tells_of_workers_that_come_and_not_of_every_job(machine: &Machine) ->
     Ok(())
 }
 
-fn a_pool_of_ones_own_takes_a_line_or_a_file(machine: &Machine) -> Result<()> {
+fn minimal_pool_file_creates_a_pool(machine: &Machine) -> Result<()> {
     machine.ok("printf '[[pool]]\\nname = \"mine\"\\n' > pools.toml && remuda pool apply -f pools.toml")?;
     let listed = machine.ok("remuda pool list")?;
     ensure!(listed.contains("mine") && listed.contains("default"), "{listed}");
     Ok(())
 }
 
-fn endpoints_are_taken_as_people_write_them(machine: &Machine) -> Result<()> {
+fn endpoints_are_accepted_in_common_formats(machine: &Machine) -> Result<()> {
     let all: Vec<_> = machine.endpoints().split(',').collect();
     let [one, two, ..] = all.as_slice() else { anyhow::bail!("there are three replicas: {all:?}") };
     let port = one.rsplit(':').next().unwrap_or_default();
@@ -71,7 +71,7 @@ fn endpoints_are_taken_as_people_write_them(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-fn a_cluster_that_is_started_at_other_ports_goes_on(machine: &mut Machine) -> Result<()> {
+fn cluster_keeps_its_state_when_restarted_on_other_ports(machine: &mut Machine) -> Result<()> {
     machine.ok("remuda pool create kept")?;
     let before = machine.endpoints().to_owned();
     machine.stop_dev()?;
@@ -89,13 +89,13 @@ fn a_cluster_that_is_started_at_other_ports_goes_on(machine: &mut Machine) -> Re
 }
 
 #[test]
-fn a_variable_that_is_set_to_nothing_is_unset() -> Result<()> {
+fn empty_environment_variable_counts_as_unset() -> Result<()> {
     let machine = Machine::bare()?;
-    let words = "REMUDA_ENDPOINTS= REMUDA_CACERT= REMUDA_OUTPUT= REMUDA_LEASE= REMUDA_LOG= REMUDA_LOG_FORMAT= remuda";
-    let output = machine.ok(&format!("{words} explain STALE_LEASE"))?;
+    let command = "REMUDA_ENDPOINTS= REMUDA_CACERT= REMUDA_OUTPUT= REMUDA_LEASE= REMUDA_LOG= REMUDA_LOG_FORMAT= remuda";
+    let output = machine.ok(&format!("{command} explain STALE_LEASE"))?;
     ensure!(output.contains("STALE_LEASE"), "{output}");
     // An empty `REMUDA_LEASE` must lead to the normal search for a lease file, not be used as a file name.
-    let said = machine.types(&format!("{words} renew --worker w-1"))?;
+    let said = machine.types(&format!("{command} renew --worker w-1"))?;
     ensure!(said.err.contains("no lease file of w-1"), "{said:?}");
     // The agent ignores the empty `listen` setting and complains only about the missing `state_dir`.
     let said = machine.types("REMUDA_AGENT__LISTEN= REMUDA_AGENT__ENDPOINTS=127.0.0.1:1 remuda agent")?;

@@ -15,7 +15,7 @@ use crate::machine::{signal, until};
 /// The same file was copied to all machines, with the number of the first.
 #[test]
 fn a_wrong_number_can_be_corrected_while_there_is_no_cluster() -> Result<()> {
-    let mut cluster = Cluster::of_none(3)?;
+    let mut cluster = Cluster::unstarted(3)?;
     let settings: Vec<String> = (1..=3).map(|id| cluster.settings(id)).collect();
     for (id, settings) in (1..).zip(&settings) {
         let copied = settings.replace(&format!("replica_id = {id}"), "replica_id = 1");
