@@ -1,4 +1,4 @@
-//! People look after a job while it runs, and work on a worker that they hold: `remuda exec` and `remuda shell`.
+//! Tests `remuda exec` and `remuda shell`, both alongside a running job and on a worker that was only acquired.
 
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::machine::{Machine, end, until};
 
-/// Takes a worker and keeps its lease in a file.
+/// A script that acquires a worker and stores its lease in a file.
 const ACQUIRE: &str =
     "export REMUDA_LEASE=$PWD/lease.json; remuda acquire --pool default --job build --wait 30s > /dev/null 2>&1";
 
@@ -27,7 +27,7 @@ fn a_job_that_hangs_is_looked_into(machine: &Machine) -> Result<()> {
     let mut job = machine.command("remuda");
     job.args(["run", "--pool", "default", "--", "sh", "-c", "echo clue > file; until [ -e go ]; do sleep 0.05; done"]);
     let mut job = job.stdin(Stdio::null()).spawn()?;
-    // Its lease is found by the worker's name as soon as it is there.
+    // `remuda exec` finds the lease by the worker's name as soon as the lease exists.
     until("the job's file", || Ok(machine.types("remuda exec w-1 -- cat file")?.out == "clue\n"))?;
     machine.ok("remuda exec w-1 -- touch go")?;
     ensure!(end(&mut job, "remuda run")?.success(), "it ends well");
@@ -44,7 +44,7 @@ fn commands_follow_each_other(machine: &Machine) -> Result<()> {
          grep reason: err; remuda return > /dev/null"
     ))?;
     ensure!(said == "3\nin\n127\nb\nb\n125\nreason: EXECUTION_EXISTS\n", "{said}");
-    // A second Ctrl-C ends a command that does not hear the first.
+    // A second Ctrl-C ends a command that ignores the first.
     let said = machine.ok(&format!(
         "{ACQUIRE}; set -m; remuda exec -- sh -c 'trap \"\" INT; echo up; sleep 98765' > out & \
          until grep -q up out; do sleep 0.05; done; kill -INT $!; sleep 0.2; kill -INT $!; wait $!; echo $?; \
@@ -71,19 +71,19 @@ fn a_shell_has_a_terminal_and_leaves_ours_as_it_was(machine: &Machine) -> Result
          cmp before after && echo same; TERM=xterm-kitty remuda shell -- sh -c 'tput clear; echo is $TERM'; remuda return > /dev/null; echo over\n"
     );
     std::fs::write(machine.path("typed.sh"), lines)?;
-    // Each line only once the answer to the one before is there.
+    // Type each line only after the output of the previous one has appeared.
     let typed = "key() { until grep -q \"$1\" seen 2> /dev/null; do sleep 0.05; done; printf \"$2\"; }; \
          key '[$#] ' 'stty size; echo re\"\"ady\\r'; key ready 'echo he\"\"re; sleep 1000\\r'; key here '\\003'; \
          key '\\^C' 'exit 7\\r'; key over ''";
     let said = machine.ok(&format!("{{ {typed}; }} | timeout 50 script -qefc 'bash typed.sh' /dev/null | tee seen"))?;
     ensure!(said.contains("33 99") && said.contains("status 7") && said.contains("same"), "{said}");
-    // The terminal is newer than the worker's list of terminals.
+    // The worker has no terminfo entry for this terminal, so the shell falls back to `xterm-256color`.
     ensure!(said.contains("is xterm-256color") && !said.contains("unknown terminal"), "{said}");
     Ok(())
 }
 
 fn keys_typed_before_a_shell_starts_arrive_unchanged(machine: &Machine) -> Result<()> {
-    // The terminal's echo of the last key shows that all of them are waiting in it.
+    // Once the last key is echoed, all keys are waiting in the terminal's input queue.
     let lines = format!(
         "{ACQUIRE}; until grep -q END ahead; do sleep 0.05; done; \
          remuda shell -- sh -c 'echo got $(timeout --foreground 10 cat | od -An -tx1).'; remuda return > /dev/null; echo over\n"
@@ -102,7 +102,7 @@ fn a_shell_with_a_name_goes_on_when_its_window_is_closed(machine: &Machine) -> R
          TERM=vt100 remuda shell --id s; echo status $?; remuda return > /dev/null; echo over\n"
     );
     std::fs::write(machine.path("typed.sh"), lines)?;
-    // What was printed before is shown again.
+    // Reattaching to the shell replays its earlier output.
     let typed = "shows() { until [ \"$(grep -c \"$1\" again)\" -ge $2 ]; do sleep 0.05; done; }; touch again; \
          shows '[$#] ' 1; printf 'word=7; echo re\"\"ady\\r'; shows ready 1; kill -HUP $(cat pid); \
          shows ready 2; printf 'exit $word\\r'; shows over 1";
@@ -112,7 +112,7 @@ fn a_shell_with_a_name_goes_on_when_its_window_is_closed(machine: &Machine) -> R
     Ok(())
 }
 
-/// A terminal multiplexer of its own, which a test types into and reads the screen of.
+/// A private tmux server that a test sends keys to and reads the screen of.
 struct Screen<'a>(&'a Machine);
 
 impl Screen<'_> {
@@ -143,7 +143,7 @@ impl Drop for Screen<'_> {
     }
 }
 
-/// `cargo test -p remuda-tests --test everyday -- --ignored an_editor`
+/// Run this test with `cargo test -p remuda-tests --test everyday -- --ignored editor_survives`.
 #[test]
 #[ignore = "long: it mostly waits; make clusters has it"]
 fn an_editor_outlives_another_window_and_ten_seconds_without_a_way_to_the_worker() -> Result<()> {
@@ -164,7 +164,7 @@ fn an_editor_outlives_another_window_and_ten_seconds_without_a_way_to_the_worker
     screen.types(&["ifirst line", "Escape"])?;
     screen.does(&["resize-window", "-x", "70", "-y", "20"])?;
     for (asked, shown) in [(":set columns?", "columns=70"), (":set lines?", "lines=20")] {
-        // The new size may still be on its way.
+        // The new window size may not have reached the worker yet.
         until(shown, || {
             screen.types(&[asked, "Enter"])?;
             Ok(screen.does(&["capture-pane", "-p"])?.contains(shown))
@@ -177,7 +177,7 @@ fn an_editor_outlives_another_window_and_ten_seconds_without_a_way_to_the_worker
     let agent = agent["pid"].as_i64().and_then(|pid| Pid::from_raw(pid.try_into().ok()?)).context("a process")?;
     kill_process(agent, Signal::STOP)?;
     screen.types(&["osecond line", "Escape"])?;
-    // The time itself is what is tried.
+    // The length of the outage is what is being tested, so this has to be a real sleep.
     std::thread::sleep(Duration::from_secs(10));
     kill_process(agent, Signal::CONT)?;
     screen.shows("second line")?;

@@ -1,6 +1,6 @@
-//! What people do with their hosts: they make machines from an image in which an agent has run, put links in front of disks,
-//! move the agent's folder to a larger one, and install a host anew under its old name. And a host dies, and at once a job is
-//! run: the worker that is next lies on it, and another one is free. Or it is told to leave, in the middle of a job.
+//! Tests common events in a host's life: being cloned from an image in which an agent has run, symlinked disks, a moved
+//! state directory, reinstallation under the same name, a crash just before a job is placed on it, and shutdown during
+//! a job.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -13,22 +13,22 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::machine::{Machine, end, signal, until};
 
-/// Far less than the minute after which an agent is given up for good.
+/// The time limit for failing over to another worker. It is well below the minute after which an agent is given up.
 const SOON: Duration = Duration::from_secs(25);
 
-/// An agent that was started by hand, with its settings and its log in files of its name.
+/// A manually started agent, with a settings file and a log file named after it.
 struct Agent {
     child: Child,
     log: PathBuf,
 }
 
 impl Agent {
-    /// Starts one with the state folder `name` and the worker `worker` of `pool`.
+    /// Starts an agent with the state directory `name` that serves `worker` in `pool`.
     fn start(machine: &Machine, name: &str, pool: &str, worker: &str) -> Result<Self> {
         Self::with(machine, name, pool, worker, "")
     }
 
-    /// The same, with more lines in its settings.
+    /// Starts an agent like [`Self::start`], with additional lines in its settings file.
     fn with(machine: &Machine, name: &str, pool: &str, worker: &str, more: &str) -> Result<Self> {
         let (settings, log) = (machine.path(&format!("{name}.toml")), machine.path(&format!("{name}.log")));
         let endpoints: Vec<&str> = machine.endpoints().split(',').collect();
@@ -40,7 +40,7 @@ impl Agent {
         std::fs::write(&settings, text)?;
         let mut command = machine.command("remuda");
         command.arg("agent").arg("--config").arg(&settings).stdin(Stdio::null()).stdout(Stdio::null());
-        // Its state is in its own folder and in the replicas, not where commands look for theirs.
+        // The agent must get its endpoints from its settings file, not from the variable that client commands use.
         let child = command.env_remove("REMUDA_ENDPOINTS").stderr(File::create(&log)?).spawn()?;
         Ok(Self { child, log })
     }
@@ -73,8 +73,8 @@ fn until_available(machine: &Machine, worker: &str) -> Result<()> {
     })
 }
 
-/// The first case needs `remuda dev` as it began, and kills an agent that no other case uses. The others have agents and
-/// workers with names of their own: those of a case before are still listed.
+/// The first case needs an untouched `remuda dev`, and kills an agent that no other case uses. The other cases give
+/// their agents and workers unique names, because those of earlier cases are still listed.
 #[test]
 fn hosts_die_are_copied_and_get_other_disks() -> Result<()> {
     let machine = Machine::with_dev(&["--no-restart"])?;
@@ -87,7 +87,8 @@ fn hosts_die_are_copied_and_get_other_disks() -> Result<()> {
     a_host_comes_back_with_what_it_had_or_as_a_new_one(&machine).context("hosts that come back")
 }
 
-/// They come back at the end: that they are gone is noticed after some seconds.
+/// Starts and stops two agents. They come back in the last case, because the cluster takes a few seconds to mark their
+/// workers as lost.
 fn hosts_are_switched_off(machine: &Machine) -> Result<()> {
     machine.ok("remuda pool create rack")?;
     let (mut moved, mut reborn) =
@@ -102,7 +103,8 @@ fn a_host_comes_back_with_what_it_had_or_as_a_new_one(machine: &Machine) -> Resu
     until("both to be missed", || Ok(machine.ok("remuda worker list --pool rack")?.matches("Lost").count() == 2))?;
     std::fs::rename(machine.path("moved"), machine.path("larger"))?;
     let _moved = Agent::start(machine, "larger", "rack", "moved")?;
-    // Nothing is left of what said who it was. Only an operator knows that the host of that name is gone for good.
+    // Deleting the state directory erases the agent's identity. Only an operator can confirm that the old host of that
+    // name is gone for good.
     std::fs::remove_dir_all(machine.path("reborn"))?;
     let reborn = Agent::start(machine, "reborn", "rack", "reborn")?;
     until("the agent to say what helps", || Ok(reborn.said("remuda worker release")? > 0))?;
@@ -115,7 +117,7 @@ fn a_host_comes_back_with_what_it_had_or_as_a_new_one(machine: &Machine) -> Resu
     Ok(())
 }
 
-/// Whoever leases a worker for several commands gets one with which they work, too.
+/// `remuda acquire` must also skip a worker with a dead agent, so that later commands work on the leased worker.
 #[test]
 fn a_lease_is_of_another_worker_when_the_next_ones_agent_is_dead() -> Result<()> {
     let machine = Machine::with_dev(&["--no-restart"])?;
@@ -131,12 +133,13 @@ fn a_lease_is_of_another_worker_when_the_next_ones_agent_is_dead() -> Result<()>
     Ok(())
 }
 
-/// A job that says where it ran.
+/// A command that runs a job which prints its worker's name.
 const RUN: &str = "remuda run --pool default --wait 30s -- sh -c 'echo $REMUDA_WORKER'";
 
-/// Gives what a job said on the worker that is left, and the number of the dead agent.
+/// Kills the agent of the worker that would be chosen next. Returns a job's output on the surviving worker, and the id
+/// of the killed agent.
 fn kill_the_next_agent(machine: &Machine) -> Result<(String, &'static str)> {
-    // The worker that has been free for longest is next, which the first job has shown.
+    // With this policy, the next worker is the one that the first job did not use.
     machine.ok("remuda pool update default --set choice=least_recently_used")?;
     let last = machine.ok(RUN)?;
     until("both workers to be free", || Ok(machine.ok("remuda worker list")?.matches("Available").count() == 2))?;
@@ -157,7 +160,7 @@ fn a_job_runs_on_another_worker_when_the_next_ones_agent_is_dead(machine: &Machi
     Ok(())
 }
 
-/// The process of an agent of `remuda dev`.
+/// Returns the process id of an agent that `remuda dev` started.
 fn agent(machine: &Machine, id: &str) -> Result<Pid> {
     let running: serde_json::Value = serde_json::from_slice(&std::fs::read(machine.path("dev/dev.json"))?)?;
     let children = running["children"].as_array().context("no children")?;
@@ -220,7 +223,8 @@ fn a_pools_folder_may_lie_behind_a_link(machine: &Machine) -> Result<()> {
     until_available(machine, "by-hand")
 }
 
-/// Only asked for: the replicas refuse it, and no agent hears of it.
+/// Checks that the replicas refuse system directories as cleaning directories, so that no agent ever receives the
+/// setting.
 fn a_pool_cannot_have_what_the_system_runs_from(machine: &Machine) -> Result<()> {
     for folder in ["/usr/bin", "/etc/ssh", "/var/lib/dpkg"] {
         let said = machine.types(&format!("remuda pool create wrong --set 'cleaning.folders=[\"{folder}\"]'"))?;

@@ -1,11 +1,13 @@
-//! Output and detached jobs when their host is in trouble: an agent that is killed, a host that is gone, far more output than is kept.
+//! Tests job output and detached jobs when the host is in trouble: the agent is killed, the host is gone, or a job
+//! prints far more than is retained.
 
 use anyhow::Result;
 
 use crate::machine::Machine;
 use crate::root_hosts::RootHost;
 
-/// `up SETTING..` starts an agent that keeps 64 KiB of each stream, and so 1 MiB in all; `down` kills it.
+/// Shell helpers. `up SETTING..` starts an agent that keeps 64 KiB per stream, and therefore 1 MiB in total. `down`
+/// kills the agent.
 const HOST: &str = r#"up() {
     printf '%s\n' "endpoints = ['$REMUDA_ENDPOINTS']" "state_dir = '$HOME/agent'" "listen = '127.0.0.1:0'" 'job_output_bytes = 65536' 'drain = true' "$@" \
         '[[workers]]' "pool = 'default'" "name = 'one'" "labels = { host = 'vm-2' }" > ~/agent.toml
@@ -101,7 +103,7 @@ fn kept_output_is_bounded_and_a_reader_holds_up_no_job() -> Result<()> {
 #[test]
 fn unread_output_is_deleted_before_a_worker_runs_out_of_disk() -> Result<()> {
     let Some(host) = RootHost::bare()? else { return Ok(()) };
-    // The pool wants 10 of the disk's 20 MB free, which leaves room for two of these jobs.
+    // The pool requires 10 of the disk's 20 MB to be free, which leaves room for two of these jobs.
     let lines = r#"mkdir ~/disk; mount -t tmpfs -o size=20m,mode=755 disk ~/disk
         remuda dev --data-dir ~/dev --base-port 0 --replicas 1 --workers 0 > ~/ready 2> ~/dev.log &
         trap 'kill $(jobs -p); wait' EXIT; when 'grep ready ~/ready'; export REMUDA_ENDPOINTS=$(head -n 1 ~/ready)
@@ -114,6 +116,6 @@ fn unread_output_is_deleted_before_a_worker_runs_out_of_disk() -> Result<()> {
         remuda logs unread-1 2> /dev/null | wc -c
         head -c 11000000 /dev/zero > ~/disk/other; remuda run --wait 1s -- true > /dev/null 2>&1; when 'fact about | grep DISK_LOW'
         for n in 2 3; do remuda logs unread-$n | wc -c; done"#;
-    // Deleting the other two would not make up for a file that is not the agent's, so they stay.
+    // Deleting the other two outputs would not free enough space to offset the unrelated file, so they are kept.
     host.shows_apart(lines, "0\n4000000\n4000000\n")
 }

@@ -1,5 +1,5 @@
-//! Who may look into whose job: each row of the table in `docs/security.md` by an account of each role, and an account that is removed
-//! while it looks.
+//! Tests who may access whose job. Covers each row of the table in `docs/security.md` for each role, and removing an
+//! account while it is accessing a job.
 
 use std::collections::HashMap;
 
@@ -11,7 +11,7 @@ use remuda_wire::v1::{GetJobOutputRequest, ListWorkersRequest};
 
 use crate::machine::Machine;
 
-/// `by NAME COMMAND..` types as somebody who has that account's access token, and a machine of their own.
+/// Shell helpers. `by NAME COMMAND..` runs a command with that account's access token and a separate state directory.
 const BY: &str = r#"export REMUDA_CACERT=~/dev/certs/ca.pem REMUDA_TOKEN_FILE=~/dev/admin.token
 by() { REMUDA_TOKEN_FILE=~/$1.token XDG_STATE_HOME=~/state-$1 "${@:2}"; }
 account() { remuda account create "$@" --out ~/$1.token > /dev/null 2>&1; }"#;
@@ -98,7 +98,7 @@ fn rights_end_with_the_account() -> Result<()> {
     ])
 }
 
-/// What no command asks for, and a program could.
+/// Uses the client library to send requests that the CLI never makes but another program could.
 #[tokio::test]
 async fn a_visit_to_read_runs_nothing() -> Result<()> {
     let machine = Machine::with_dev(&["--secure", "--workers", "2"])?;

@@ -1,7 +1,7 @@
-//! People look after their jobs: which have failed and what they printed, one that hangs, one that runs overnight. A name in brackets is
-//! the report of another tool's user that a case is made after.
+//! Tests managing jobs: listing failures, reading output, stopping a hung job and running one detached. A reference in
+//! parentheses names the bug report against another tool that a case is based on.
 //!
-//! Who may look into whose job is in `job_rights.rs`, and what happens when a host fails in `job_hosts.rs`.
+//! Access control is tested in `job_rights.rs`, and host failures in `job_hosts.rs`.
 
 use anyhow::Result;
 
@@ -191,7 +191,7 @@ fn a_detached_job_needs_nobody() -> Result<()> {
 
 #[test]
 fn a_lease_knows_its_cluster_also_where_the_pool_was_not_named() -> Result<()> {
-    // Else each further command has the lease renewed first, to find out.
+    // If the lease did not identify its cluster, every later command would have to renew it first to find out.
     Machine::with_dev(&["--workers", "2"])?.shows(&[(
         "the secrets of two leases begin alike",
         "remuda acquire --lease-file a > /dev/null 2>&1; remuda acquire --pool default --lease-file b > /dev/null 2>&1

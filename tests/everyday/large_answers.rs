@@ -1,5 +1,5 @@
-//! People write long scripts into their pools' hooks, and have many pools and workers: then there is much to list, and an agent
-//! that joins gets a long plan for each of its workers at once.
+//! Tests large responses. With many pools that have long hook scripts, listings get large, and a joining agent receives
+//! a long plan for each of its workers at once.
 
 use std::fmt::Write as _;
 use std::ops::Range;
@@ -8,13 +8,13 @@ use anyhow::{Result, ensure};
 
 use crate::machine::{Machine, until};
 
-/// Pools, and workers of one of them. With a quarter of a megabyte for each, what is said of all is more than the 16 MiB that
-/// Remuda's own clients take as one message.
+/// The number of pools, and of workers in the first pool. At a quarter of a megabyte each, the total exceeds the 16 MiB
+/// message limit of Remuda's clients.
 const MANY: usize = 80;
-/// Pools in one file: no larger one is read.
+/// The number of pools per file, which keeps each file within the size that `pool apply` reads.
 const FILE: usize = 40;
 
-/// Pools, each with a hook of a quarter of a megabyte of script.
+/// Returns the TOML for the given pools, each with a hook script of a quarter of a megabyte.
 fn pools(numbers: Range<usize>) -> Result<String> {
     let line = format!("\"# {}\"", "long ".repeat(800));
     let script = vec![line; 60].join(", ");

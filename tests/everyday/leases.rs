@@ -1,4 +1,4 @@
-//! People keep workers for themselves: by hand at a terminal, in scripts, and on several clusters at once.
+//! Tests holding a worker with `remuda acquire`: at a terminal, in scripts, and on several clusters at once.
 
 use anyhow::{Context as _, Result, ensure};
 
@@ -17,7 +17,7 @@ fn a_worker_of_another_cluster_with_the_same_name_is_left_alone() -> Result<()> 
         let said = on(machine, &format!("{acquire} && remuda exec w-1 -- sh -c 'echo {name} >> where'"))?;
         ensure!(said.status.success(), "{said:?}");
     }
-    // Each command goes to the worker of the cluster that it calls, whichever lease is newer.
+    // Each command uses the lease of the cluster that it is sent to, regardless of which lease is newer.
     for (machine, name) in [(&there, "there\n"), (&here, "here\n")] {
         let said = on(machine, "remuda exec w-1 -- cat where; remuda exec -- cat where")?;
         ensure!(said.out == name.repeat(2), "{said:?}");
@@ -26,7 +26,7 @@ fn a_worker_of_another_cluster_with_the_same_name_is_left_alone() -> Result<()> 
     let said =
         on(&here, &format!("remuda return w-1 > /dev/null && remuda exec w-1 -- rm where; echo $?; {files} | wc -l"))?;
     ensure!(said.out == "125\n1\n" && said.err.contains("another cluster"), "{said:?}");
-    // Also where the file itself is named, which stays.
+    // A lease of another cluster is also refused when its file is named explicitly, and the file is kept.
     let said = on(
         &here,
         &format!("REMUDA_LEASE=$(echo ~/.local/state/remuda/leases/*) remuda return; echo $?; {files} | wc -l"),
@@ -57,11 +57,11 @@ fn a_command_here_holds_a_worker(machine: &Machine) -> Result<()> {
         (format!("{acquire} sh -c 'remuda exec -- sh -c \"echo x > f\"; sleep 3; remuda exec -- cat f; exit 7'; echo $?"), "x\n7\n"),
         (format!("{acquire} sh -c 'kill -TERM $$'; echo $?"), "143\n"),
         (format!("{acquire} nosuch 2> /dev/null; echo $?"), "127\n"),
-        // It may return the worker itself.
+        // The command may return the worker itself.
         (format!("{acquire} sh -c 'remuda return --no-wait > /dev/null; sleep 1.5; echo on'; echo $?"), "on\n0\n"),
-        // A file that another lease is in is left alone.
+        // An existing lease file is not overwritten.
         (format!("echo mine > lease; REMUDA_LEASE=lease {acquire} sh -c 'test -s \"$REMUDA_LEASE\"'; cat lease"), "mine\n"),
-        // It gets a signal that was meant for it, and the worker comes back in any case.
+        // Signals are forwarded to the command, and the worker is still returned.
         (
             format!(
                 "rm -f up; {acquire} sh -c 'trap \"echo end; exit 3\" TERM; touch up; while :; do sleep 0.05; done' & \
@@ -69,7 +69,7 @@ fn a_command_here_holds_a_worker(machine: &Machine) -> Result<()> {
             ),
             "end\n3\n",
         ),
-        // Where the lease is gone, so is the command, with what it has started.
+        // When the lease is lost, the command and its child processes are stopped.
         (
             "remuda acquire --pool default/w-1 --ttl 1s --wait 30s -- sh -c 'remuda worker drain w-1 --now > /dev/null; \
              sleep 98761; true' 2> err; echo $?; grep -c 'does not hold' err; \
@@ -97,7 +97,7 @@ fn the_only_lease_is_meant(machine: &Machine) -> Result<()> {
          remuda return 2> err; echo $?; grep -o 'remuda acquire' err"
     ))?;
     ensure!(said == "one\n125\ndefault/w-1, default/w-2\n3\nremuda acquire\n", "{said}");
-    // The worker of a job that runs elsewhere is not given back in passing.
+    // A plain `remuda return` must not return the worker of a job that another `remuda run` is running.
     let said = machine.ok(
         "rm -f go; remuda run --pool default -- sh -c 'until [ -e go ]; do sleep 0.05; done; echo done' & \
          until remuda exec -- true 2> /dev/null; do sleep 0.05; done; remuda return 2> /dev/null; echo $?; \
@@ -130,13 +130,13 @@ fn a_shell_has_a_worker_of_its_own(machine: &Machine) -> Result<()> {
 fn what_others_type_is_understood(machine: &Machine) -> Result<()> {
     machine.ok("remuda acquire --pool default/w-1 --wait 30s --ttl 5m")?;
     for (lines, status, says) in [
-        // As `rsync -e 'remuda exec'` does.
+        // `rsync -e 'remuda exec'` passes the command without `--`.
         ("remuda exec w-1 sh -c 'exit 5'", 5, ""),
         ("remuda exec w-1 --nosuch", 125, "--nosuch"),
         ("remuda exec -e A='b c' w-1 -- sh -c '[ \"$A\" = \"b c\" ]'", 0, ""),
         ("remuda exec w-1 -- cd build", 127, "sh -c"),
         ("remuda exec w-1 -- CC=gcc make", 127, "--env"),
-        // By its name a worker may be somebody's, or nobody's.
+        // A worker that is requested by name may be leased to someone else, or may not exist.
         ("remuda run --pool default/w-1 --wait 100ms -- true", 125, "has it"),
         ("remuda acquire --pool default/w-7 --wait 100ms", 5, "there is no worker of that name"),
         ("remuda exec w-1 --help | grep -q Usage", 0, ""),
@@ -150,7 +150,7 @@ fn what_others_type_is_understood(machine: &Machine) -> Result<()> {
     machine.ok("remuda return w-1 > /dev/null").map(drop)
 }
 
-/// `timeout` sends its signal twice, and a pool may give its jobs long to end.
+/// Checks that a job gets the pool's full stop grace period, even though `timeout` sends its signal twice.
 fn a_job_has_its_time_to_end(machine: &Machine) -> Result<()> {
     machine.ok("remuda pool update default --set lease.stop_grace=20s > /dev/null")?;
     let job =
@@ -160,7 +160,7 @@ fn a_job_has_its_time_to_end(machine: &Machine) -> Result<()> {
     machine.ok("remuda pool update default --set lease.stop_grace=5s > /dev/null").map(drop)
 }
 
-/// By default after a day; here after seconds.
+/// Checks that the error names `lease.max` when a job reaches that limit, which the test lowers from a day to seconds.
 fn a_job_learns_what_ended_it(machine: &Machine) -> Result<()> {
     machine.ok("remuda pool update default --set lease.ttl=2s --set lease.max=6s > /dev/null")?;
     let said = machine.types("remuda run --pool default --wait 30s -- sleep 60")?;
@@ -169,7 +169,7 @@ fn a_job_learns_what_ended_it(machine: &Machine) -> Result<()> {
     machine.ok("remuda pool update default --set lease.ttl=30s --set lease.max=1day > /dev/null").map(drop)
 }
 
-/// A loop that somebody stops does not go on with its next command.
+/// Checks that one Ctrl-C ends a shell loop instead of letting it continue with the next command.
 fn a_loop_ends_by_one_interrupt(machine: &Machine) -> Result<()> {
     let job = "sh -c 'echo up; exec sleep 60'";
     let mut failed = Vec::new();
@@ -178,7 +178,7 @@ fn a_loop_ends_by_one_interrupt(machine: &Machine) -> Result<()> {
         format!("remuda acquire --pool default --wait 30s -- {job}"),
         format!("remuda exec -- {job}"),
         format!("remuda shell -- {job}"),
-        // Remuda itself fails after the Ctrl-C, since it cannot write the command's last output.
+        // Remuda itself fails after the Ctrl-C, because it cannot write the command's last output.
         r#"remuda exec -- sh -c 'trap "echo bye" INT; echo up >&2; sleep 60' > /dev/full"#.to_owned(),
     ] {
         let lines = format!("for n in 1 2; do {command}; echo not reached; exit; done\n");

@@ -1,5 +1,5 @@
-//! A log goes to `| less` that waits for a key, to `| head`, to a journal that is stopped, to a full disk, to a file that is
-//! cut down: the cluster serves on.
+//! Tests that the cluster keeps serving when its logs go to a stalled reader, a closed pipe, a full disk or a file that
+//! gets truncated.
 
 use std::fs::File;
 use std::io::{PipeReader, Read as _, Write as _};
@@ -13,10 +13,10 @@ use rustix::process::Signal;
 use crate::by_hand::{Cluster, figure};
 use crate::machine::{signal, until};
 
-/// More than a process keeps of what it has to log.
+/// The number of bytes after which to give up reading. It exceeds what a process buffers of its log.
 const MUCH: usize = 8 << 20;
 
-/// Reads until a text has come.
+/// Reads from the pipe until `text` has appeared.
 fn read_until(reader: &mut PipeReader, text: &str) -> Result<()> {
     let mut read = Vec::new();
     while !String::from_utf8_lossy(&read).contains(text) {
@@ -28,11 +28,11 @@ fn read_until(reader: &mut PipeReader, text: &str) -> Result<()> {
     Ok(())
 }
 
-/// Reads a line's length now and then, for a second.
+/// Reads about one line at a time, with pauses, for one second.
 fn read_slowly(mut reader: PipeReader) -> Result<PipeReader> {
     fcntl_setfl(&reader, OFlags::NONBLOCK)?;
     for _ in 0..200 {
-        // A follower may have nothing to say, which is an error here.
+        // A follower may have logged nothing, in which case the non-blocking read fails harmlessly.
         ensure!(reader.read(&mut [0; 500]).map_or(true, |count| count > 0), "a replica has ended");
         std::thread::sleep(Duration::from_millis(5));
     }
@@ -49,7 +49,7 @@ fn replicas_serve_whether_their_logs_are_read_or_not() -> Result<()> {
         Ok(writer.into())
     })?;
     let lost = |cluster: &Cluster| (1..=3).map(|id| cluster.lost(id)).collect::<Result<Vec<_>>>();
-    // The log has no reader.
+    // Nothing reads the logs yet.
     until("lines to be lost", || {
         cluster.serves()?;
         Ok(lost(&cluster)?.iter().any(|lost| *lost > 0))
@@ -62,7 +62,7 @@ fn replicas_serve_whether_their_logs_are_read_or_not() -> Result<()> {
     for (reader, _) in readers.iter_mut().zip(&missing).filter(|(_, missing)| **missing > 0) {
         read_until(reader, "log lines were lost")?;
     }
-    // They go away.
+    // Close the read ends of the pipes.
     drop(readers);
     let before = lost(&cluster)?;
     cluster.serves()?;
@@ -77,7 +77,7 @@ fn replicas_and_agents_serve_while_the_disk_of_their_logs_is_full() -> Result<()
     cluster.serves()?;
     ensure!((1..=3).all(|id| cluster.lost(id).is_ok_and(|lost| lost > 0)), "lines are counted");
     cluster.types("printf '[[pool]]\\nname = \"default\"\\n' > pools.toml && remuda pool apply -f pools.toml")?;
-    // The second one's log has a reader that went away, as `| head -1` does.
+    // The second agent logs to a pipe whose reader has exited, as with `| head -1`.
     let (reader, writer) = std::io::pipe()?;
     drop(reader);
     for (id, log) in [(1, full()?), (2, Stdio::from(writer))] {
@@ -101,16 +101,16 @@ fn a_log_that_is_cut_down_begins_anew() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let path = folder.path().join("server.log");
     let log = || std::fs::read_to_string(&path);
-    // As `2> server.log` does.
+    // Redirect stderr to a file without append mode, like `2> server.log`.
     let mut cluster = Cluster::start(1, &["setsid"], || Ok(File::create(&path)?.into()))?;
     until("the first lines", || Ok(log()?.contains("serving")))?;
-    // As logrotate does with `copytruncate`, and then with what people have in `postrotate`.
+    // Truncate the file like logrotate's `copytruncate`, then send the SIGHUP of a typical `postrotate` script.
     File::options().write(true).open(&path)?.set_len(0)?;
     signal(&cluster.processes[0], Signal::HUP)?;
     until("a line about that", || Ok(log()?.contains("SIGHUP")))?;
     ensure!(log()?.starts_with('{'), "there is a hole before {:?}", log()?.trim_start_matches('\0'));
     cluster.types("remuda cluster status --check")?;
-    // Some service managers send both at once.
+    // Some service managers send SIGTERM and SIGHUP together.
     cluster.ends(&[Signal::TERM, Signal::HUP])
 }
 
@@ -118,7 +118,7 @@ fn a_log_that_is_cut_down_begins_anew() -> Result<()> {
 fn a_standard_error_that_another_program_made_non_blocking_is_like_any_other() -> Result<()> {
     let (mut reader, mut writer) = std::io::pipe()?;
     fcntl_setfl(&writer, OFlags::NONBLOCK)?;
-    // Full, so that the first line finds no room.
+    // Fill the pipe so that the first log line does not fit.
     while writer.write(&[b'\n'; 4096]).is_ok() {}
     let mut cluster = Cluster::start(1, &[], || Ok(writer.try_clone()?.into()))?;
     drop(writer);

@@ -1,6 +1,5 @@
-//! A machine with Remuda on it: `remuda` in PATH, a home of its own, and, if wanted, `remuda dev` running.
-//!
-//! Never here: what is typed.
+//! A fixture that simulates a user's machine, with `remuda` in `PATH`, a private home directory and optionally a
+//! running `remuda dev`.
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
@@ -17,13 +16,17 @@ use tempfile::TempDir;
 use crate::permit::Permit;
 use crate::program;
 
-/// Longer than any command may take that a test types.
+/// The timeout for any command or condition in a test.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
-/// Between two looks at a condition.
+/// The interval at which a condition is polled.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// Begins a case of [`Machine::shows`]. `typed LINES` types them at a terminal of `$COLS` columns, else 80, and prints what stays to be
-/// seen there; `raw LINES` all that is sent to it. `when LINES` waits until they succeed.
+/// The shell prelude of each [`Machine::shows`] case. It creates a git repository and defines these helpers:
+///
+/// * `typed LINES` runs commands in a terminal of `$COLS` columns (80 by default) and prints the text that remains
+///   visible.
+/// * `raw LINES` prints everything that the commands send to the terminal.
+/// * `when LINES` waits until the commands succeed.
 const PROJECT: &str = r#"exec 2>&1; unset ${!GIT_@} ${!MAKE@} MFLAGS
 export LC_ALL=C GIT_{AUTHOR,COMMITTER}_NAME=a GIT_{AUTHOR,COMMITTER}_EMAIL=a@example.com
 commit() { git add -A && git commit -qm c; }
@@ -32,14 +35,14 @@ typed() { raw "$1" | sed 's/\r$//; s/.*\r\x1b\[K//'; }
 when() { until eval "$1" > /dev/null 2>&1; do sleep 0.05; done; }
 cd "$(mktemp -d -p "$HOME")" && git init -q shop 2> /dev/null && cd shop && echo x > README && commit || exit"#;
 
-/// Whether a text is this one, in which `{}` stands for any part of a line.
+/// Returns `true` if `text` matches `pattern`, in which `{}` matches any part of a line.
 fn fits(text: &str, pattern: &str) -> bool {
     let Some((first, rest)) = pattern.split_once("{}") else { return text == pattern };
     let Some(text) = text.strip_prefix(first) else { return false };
     (0..=text.find('\n').unwrap_or(text.len())).filter_map(|at| text.get(at..)).any(|text| fits(text, rest))
 }
 
-/// The machine. What runs on it ends with it.
+/// A simulated user machine. Dropping it stops its `remuda dev` and deletes its files.
 #[derive(Debug)]
 pub(crate) struct Machine {
     endpoints: String,
@@ -49,7 +52,7 @@ pub(crate) struct Machine {
     _permit: Option<Permit>,
 }
 
-/// A program that runs beside the test, until this is dropped.
+/// A background process that is stopped on drop.
 #[derive(Debug)]
 pub(crate) struct Beside(Child);
 
@@ -60,7 +63,7 @@ impl Drop for Beside {
     }
 }
 
-/// What came of a command.
+/// The exit status and captured output of a shell command.
 #[derive(Debug)]
 pub(crate) struct Output {
     pub(crate) status: ExitStatus,
@@ -69,7 +72,7 @@ pub(crate) struct Output {
 }
 
 impl Machine {
-    /// One on which nothing runs yet.
+    /// Creates a machine with no cluster running.
     pub(crate) fn bare() -> Result<Self> {
         Self::with(None)
     }
@@ -81,13 +84,13 @@ impl Machine {
         Ok(Self { endpoints: String::new(), environment: Vec::new(), dev: None, folder, _permit: permit })
     }
 
-    /// One where `remuda dev` with these words is ready: one replica, which is there sooner than three, and two workers unless
-    /// they say otherwise.
+    /// Creates a machine and starts `remuda dev` on it with `extra_args`. The defaults are two workers and one replica,
+    /// which starts faster than three.
     pub(crate) fn with_dev(more: &[&str]) -> Result<Self> {
         Self::with_dev_in(&[], more)
     }
 
-    /// The same, where all programs have these variables.
+    /// Creates a machine like [`Self::with_dev`], and sets the given environment variables for all its programs.
     pub(crate) fn with_dev_in(environment: &[(&'static str, &'static str)], more: &[&str]) -> Result<Self> {
         let mut machine = Self::with(Some(Permit::take()))?;
         machine.environment.extend(environment);
@@ -110,7 +113,7 @@ impl Machine {
         let out = child.stdout.take().context("stdout was piped")?;
         self.dev = Some(child);
         let (found, said) = std::sync::mpsc::channel();
-        // Reads on after it is ready, so that `remuda dev` never waits for its reader.
+        // Keep reading after `ready`, so that `remuda dev` never blocks on a full pipe.
         std::thread::spawn(move || {
             for line in BufReader::new(out).lines().map_while(Result::ok) {
                 let _ = found.send(line);
@@ -129,7 +132,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Ends `remuda dev` as Ctrl-C does.
+    /// Stops `remuda dev` with SIGINT, as Ctrl-C would.
     pub(crate) fn stop_dev(&mut self) -> Result<()> {
         let mut dev = self.dev.take().context("`remuda dev` does not run")?;
         signal(&dev, Signal::INT)?;
@@ -138,18 +141,20 @@ impl Machine {
         Ok(())
     }
 
-    /// A file or folder of this machine.
+    /// Returns the path of `name` in this machine's home directory.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.folder.path().join(name)
     }
 
-    /// The endpoints of its replicas, as REMUDA_ENDPOINTS takes them.
+    /// Returns the replicas' client endpoints in the format of `REMUDA_ENDPOINTS`.
     pub(crate) fn endpoints(&self) -> &str {
         &self.endpoints
     }
 
-    /// A program with this machine's home, PATH and endpoints. It heeds signals as at a terminal, also where the tests themselves run
-    /// under `nohup` or with `&` in a script, which leaves them ignored in all that is started from there.
+    /// Builds a command with this machine's home, `PATH` and endpoints.
+    ///
+    /// Signal handling is reset to the defaults, because running the tests under `nohup` or with `&` in a script leaves
+    /// some signals ignored in all child processes.
     pub(crate) fn command(&self, program: &str) -> Command {
         let bin = self.path("bin");
         let path = std::env::var("PATH").unwrap_or_default();
@@ -172,14 +177,14 @@ impl Machine {
         command
     }
 
-    /// An agent with the settings of this file.
+    /// Starts an agent in the background with the given settings file.
     pub(crate) fn agent(&self, settings: &str) -> Result<Beside> {
         let mut command = self.command("remuda");
         command.args(["agent", "--config", settings]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         Ok(Beside(command.spawn()?))
     }
 
-    /// Types lines into bash and waits for their end.
+    /// Runs `lines` in bash and returns the exit status and output.
     pub(crate) fn types(&self, lines: &str) -> Result<Output> {
         let (out, err) = (tempfile::tempfile()?, tempfile::tempfile()?);
         let mut command = self.command("bash");
@@ -195,15 +200,17 @@ impl Machine {
         Ok(Output { status, out: text(out)?, err: text(err)? })
     }
 
-    /// Types lines that must succeed; what they printed.
+    /// Runs `lines` in bash and returns their stdout. Fails unless they exit successfully.
     pub(crate) fn ok(&self, lines: &str) -> Result<String> {
         let said = self.types(lines)?;
         ensure!(said.status.success(), "{lines}: {said:?}");
         Ok(said.out)
     }
 
-    /// Types the lines of each case in a new git repository with one file, `README`. Output and error together must be the case's
-    /// text, where `{}` stands for any part of a line. All cases are tried.
+    /// Runs each `(name, script, expected output)` case in a new git repository that has one file, `README`.
+    ///
+    /// The combined stdout and stderr must match the expected output, in which `{}` matches any part of a line. All
+    /// cases run even if one fails.
     pub(crate) fn shows(&self, cases: &[(&str, &str, &str)]) -> Result<()> {
         let mut failed = Vec::new();
         for (name, lines, expected) in cases {
@@ -229,12 +236,12 @@ impl Drop for Machine {
     }
 }
 
-/// Sends a signal to a child.
+/// Sends a signal to a child process.
 pub(crate) fn signal(child: &Child, signal: Signal) -> Result<()> {
     Ok(kill_process(Pid::from_child(child), signal)?)
 }
 
-/// Waits for a child's end; one that takes too long is killed, with its process group if it leads one.
+/// Waits for a child process to exit. On timeout, kills it and any process group that it leads, and fails.
 pub(crate) fn end(child: &mut Child, name: &str) -> Result<ExitStatus> {
     let until = Instant::now() + PATIENCE;
     while Instant::now() < until {
@@ -249,7 +256,7 @@ pub(crate) fn end(child: &mut Child, name: &str) -> Result<ExitStatus> {
     bail!("it does not end: {name}")
 }
 
-/// Waits until a condition holds.
+/// Polls `condition` until it returns `true`. On timeout, fails with the description `what`.
 pub(crate) fn until(what: &str, mut holds: impl FnMut() -> Result<bool>) -> Result<()> {
     let until = Instant::now() + PATIENCE;
     while !holds()? {

@@ -1,9 +1,7 @@
-//! What people do with Remuda every day, from outside: commands as they type them, against the executables as they are.
+//! End-to-end tests of everyday use, which run shell commands against the real executables.
 //!
-//! One file for each kind; each begins with what people do. `machine.rs` is where they do it. Cases of a file share one cluster
-//! where that shows the same: a start takes seconds. A failure names its case.
-//!
-//! Never here: Remuda's libraries, or a replica's insides.
+//! Each file covers one topic and uses the fixture in `machine.rs`. Starting a cluster takes seconds, so the cases of a
+//! file share one where they can. A failure names its case.
 
 mod availability;
 mod backups;

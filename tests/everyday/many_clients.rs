@@ -1,5 +1,5 @@
-//! People start a replica from a shell or a container, which allow 1,024 open files, listen on all addresses, and connect
-//! many clients.
+//! Tests a replica that listens on all addresses and serves many clients, after being started from a shell or container
+//! with a low open-file limit.
 
 use std::io::Write as _;
 use std::net::TcpStream;
@@ -10,12 +10,12 @@ use rustix::process::Signal;
 
 use crate::machine::{Machine, end, signal, until};
 
-/// Open files that the shell allows, unless the program raises the limit itself.
+/// The soft limit on open files with which the replica is started. The replica has to raise it itself.
 const FILES: usize = 256;
-/// What an HTTP/2 client sends first: the preface, and settings without any.
+/// The first bytes that an HTTP/2 client sends: the connection preface and an empty settings frame.
 const HELLO: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
-/// A replica that is a cluster by itself.
+/// A single-replica cluster that is stopped on drop.
 struct Replica(Child);
 
 impl Drop for Replica {
@@ -55,7 +55,7 @@ fn more_clients_than_a_shell_allows_files_shut_nobody_out() -> Result<()> {
         endpoint = serving.unwrap_or_default();
         Ok(!endpoint.is_empty())
     })?;
-    // `0.0.0.0` would be every other machine's own address.
+    // The replica must not advertise `0.0.0.0`, which every other machine would resolve to itself.
     ensure!(endpoint.starts_with("127.0.0.1:") && !endpoint.ends_with(":0"), "clients are sent to {endpoint}");
 
     let mut clients = Vec::new();

@@ -1,16 +1,18 @@
-//! People name the files that commands write and read: backups, leases, tokens, certificates. They keep them behind links, save them
-//! on Windows, and put a secret where the name of its file belongs.
+//! Tests the file arguments for backups, leases, tokens and certificates: symlinks, files saved on Windows, and a
+//! secret passed in place of its file name.
 
 use anyhow::Result;
 
 use crate::machine::Machine;
 
-/// `SECRET` stands for the access token and for each line of a key in what `hidden` passes on.
+/// A prelude that sets the credentials and defines the `hidden` filter, which replaces the access token and PEM lines
+/// with `SECRET`.
 const SECURE: &str = r#"export REMUDA_CACERT=~/dev/certs/ca.pem REMUDA_TOKEN_FILE=~/dev/admin.token; token=$(cat ~/dev/admin.token)
 hidden() { sed "s/$token/SECRET/; s/.*-----.*/SECRET/" | grep -v '^hint\|^reason'; }
 "#;
 
-/// A test that fails must not take the machine's own `/dev/stdout` away, so a link of its own stands for it.
+/// Cases for files that commands write. They use their own symlink in place of `/dev/stdout`, so that a failure cannot
+/// destroy the real one.
 const WRITTEN: &[(&str, &str, &str)] = &[
     (
         "a backup behind a link",

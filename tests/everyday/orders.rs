@@ -1,11 +1,11 @@
-//! Operators take several workers or a whole host out, let Tab complete names, and apply the settings that they had printed. A name in
-//! brackets is the report of another tool's user that a case is made after.
+//! Tests operator commands: draining several workers or a whole host, tab completion, and applying printed settings
+//! again. A reference in parentheses names the bug report against another tool that a case is based on.
 
 use anyhow::Result;
 
 use crate::machine::Machine;
 
-/// `tab WORDS` prints what bash offers for the last of them.
+/// A shell helper. `tab WORDS` prints bash's completions for the last word.
 const TAB: &str = r#"source <(remuda completions bash)
     tab() { COMP_WORDS=(remuda "$@") COMP_CWORD=$#; _clap_complete_remuda remuda "${!#}"; echo "${COMPREPLY[@]}"; }"#;
 

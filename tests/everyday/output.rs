@@ -1,4 +1,5 @@
-//! A job's output in pipes and files: `remuda run .. > log`, `| head`, `| less`, `2>&1 | tee`, and consumers of every speed.
+//! Tests a job's output in pipes and files, such as `> log`, `| head`, `| less` and `2>&1 | tee`, with fast and slow
+//! readers.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -10,10 +11,11 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::machine::{Machine, end, until};
 
-/// A command on a worker.
+/// The command prefix that runs a job on a worker.
 const RUN: &str = "remuda run --pool default --wait 30s --";
 
-/// Reads so many bytes of a job's output, with pauses: all of them arrive, and neither `remuda run` nor the agent holds much.
+/// Reads `bytes` of job output with pauses. Checks that all of it arrives and that neither `remuda run` nor the agent
+/// buffers much.
 fn arrives_whole(bytes: u64, pause_every: u64) -> Result<()> {
     let machine = Machine::with_dev(&["--workers", "1"])?;
     let script = format!("head -c {bytes} /dev/zero | tr '\\0' y; echo end >&2");
@@ -37,7 +39,8 @@ fn arrives_whole(bytes: u64, pause_every: u64) -> Result<()> {
             let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("Linux tells it")?;
             most = most.max(peak.trim().trim_end_matches(" kB").parse::<u64>()? >> 10);
             let kept = machine.ok("du -sm dev/agent-1 | cut -f 1")?;
-            // By default it keeps 64 MiB of a stream, and all of this output is more than the limit here.
+            // By default the agent keeps 64 MiB per stream. The job's total output exceeds the limit that is checked
+            // here.
             ensure!(kept.trim().parse::<u64>()? < 128, "the agent keeps {kept} MB");
         }
     }
@@ -54,7 +57,7 @@ fn a_slow_reader_gets_all_of_a_large_output() -> Result<()> {
     arrives_whole(160_000_000, 50_000_000)
 }
 
-/// `cargo test -p remuda-tests --test everyday -- --ignored a_gigabyte`
+/// Run this test with `cargo test -p remuda-tests --test everyday -- --ignored a_gigabyte`.
 #[test]
 #[ignore = "takes a minute"]
 fn a_gigabyte_arrives_whole_at_a_slow_reader() -> Result<()> {
@@ -73,7 +76,8 @@ fn output_goes_where_a_shell_sends_it() -> Result<()> {
     progress_on_standard_error_does_not_wait_for_standard_output(&machine).context("progress beside much output")
 }
 
-/// While the worker's agent is away nobody reads. A job that has much to say waits for a while, and then goes on.
+/// While the agent is down, nothing reads the job's output. A job that prints a lot blocks for a while and then
+/// continues, losing output.
 #[test]
 fn a_run_whose_output_was_lost_says_so_and_does_not_end_well() -> Result<()> {
     let machine = Machine::with_dev(&["--workers", "0"])?;
@@ -105,7 +109,7 @@ fn a_run_whose_output_was_lost_says_so_and_does_not_end_well() -> Result<()> {
     machine.ok("for work in $(find agent -type d -path '*/leases/*/work'); do touch $work/go; done")?;
     until("both to have ended", || Ok(machine.ok("find agent -path '*/leases/*/exit.json'")?.lines().count() == 2))?;
     let _agent = machine.agent("agent.toml")?;
-    // The job's own failure says more.
+    // If the job itself failed, its exit status takes precedence over the lost output.
     for ((mut child, out, errors), expected) in runs.into_iter().zip([125, 3]) {
         let (status, said) = (end(&mut child, "remuda run")?, read(&errors)?);
         ensure!(status.code() == Some(expected) && said.contains("bytes of output were lost here"), "{status}: {said}");
@@ -121,7 +125,7 @@ fn bytes_arrive_as_they_were_written(machine: &Machine) -> Result<()> {
     ))?;
     let sums: Vec<&str> = both.lines().collect();
     ensure!(sums.len() == 2 && sums[0] == sums[1], "binary data: {both}");
-    // More at once than the agent keeps for a reader, and faster than it is read.
+    // The job writes a burst that is larger than the agent's buffer and faster than the reader.
     let burst = machine.ok(&format!("{RUN} sh -c 'head -c 100000000 /dev/zero > f; cat f' > got && wc -c < got"))?;
     ensure!(burst == "100000000\n", "a burst from a file: {burst}");
     ensure!(machine.ok(&format!("{RUN} printf 'no newline'"))? == "no newline");
@@ -154,7 +158,7 @@ fn a_program_reads_how_a_run_ended(machine: &Machine) -> Result<()> {
 }
 
 fn a_pipeline_ends_when_its_reader_has_enough(machine: &Machine) -> Result<()> {
-    // A job that ignores SIGPIPE gets an error from its write, and one that writes elsewhere goes on.
+    // A job that ignores SIGPIPE gets a write error, and a job that writes elsewhere keeps running.
     for (job, status) in [
         ("sh -c 'while :; do echo y; done'", "141"),
         ("python3 -c 'while True: print(\"y\")' 2>/dev/null", "1"),
@@ -172,20 +176,20 @@ fn what_cannot_be_written_is_told_in_the_status(machine: &Machine) -> Result<()>
         let said = machine.types(&format!("{RUN} {job} > /dev/full"))?;
         ensure!(said.status.code() == Some(125) && said.err.contains("No space left"), "{job}: {said:?}");
     }
-    // Errors that cannot be written are lost, and the status is what it would be.
+    // If stderr cannot be written, the error message is lost but the exit status is unchanged.
     ensure!(machine.types("remuda worker get nosuch 2> /dev/full")?.status.code() == Some(3));
     ensure!(machine.types(&format!("{RUN} sh -c 'echo err >&2; exit 3' 2> /dev/full"))?.status.code() == Some(3));
     Ok(())
 }
 
-/// A job that leaves a server behind, which writes its log.
+/// Checks that a job finishes even if it leaves a background process that keeps writing output.
 fn a_job_ends_while_what_it_left_in_the_background_writes(machine: &Machine) -> Result<()> {
     let said = machine.types(&format!("timeout 30 {RUN} sh -c 'yes & exit 4' > out"))?;
     ensure!(said.status.code() == Some(4) && said.err.is_empty(), "{said:?}");
     Ok(())
 }
 
-/// Programs such as Node.js make the pipe or terminal non-blocking that they share with others.
+/// Programs such as Node.js switch a pipe or terminal that they share with others to non-blocking mode.
 fn a_pipe_that_somebody_made_non_blocking_takes_everything(machine: &Machine) -> Result<()> {
     let python = "import os, sys; os.set_blocking(1, False); os.execvp('remuda', sys.argv[1:])";
     let said = machine
@@ -211,7 +215,7 @@ fn progress_on_standard_error_does_not_wait_for_standard_output(machine: &Machin
     Ok(())
 }
 
-/// `cargo test -p remuda-tests --test everyday -- --ignored a_job_whose_caller`
+/// Run this test with `cargo test -p remuda-tests --test everyday -- --ignored job_keeps_running_after`.
 #[test]
 #[ignore = "waits for a reader that may come back"]
 fn a_job_whose_caller_is_gone_goes_on() -> Result<()> {

@@ -1,10 +1,10 @@
-//! What commands print goes into `head`, `grep -q` and files on full disks.
+//! Tests commands whose output goes to a closed pipe, as with `head` or `grep -q`, or to a full disk.
 
 use anyhow::{Result, ensure};
 
 use crate::machine::Machine;
 
-/// Commands that print help, a list and a script, without a cluster.
+/// Commands that print help, a list and a script without needing a cluster.
 const COMMANDS: [&str; 3] = ["--help", "explain", "completions bash"];
 
 #[test]

@@ -1,5 +1,5 @@
-//! People send their project along with `remuda run .`: with what git ignores, worktrees, submodules, links, and files that change or
-//! become folders. A name in brackets is the report of another tool's user that a case is made after.
+//! Tests sending a project with `remuda run .`: ignored files, worktrees, submodules, symlinks, and files that change
+//! or become directories. A reference in parentheses names the bug report against another tool that a case is based on.
 
 use anyhow::Result;
 
@@ -107,7 +107,8 @@ fn a_second_run_finds_the_project_as_it_is_here() -> Result<()> {
     ])
 }
 
-/// Runs `remuda` with a clock that is `$skew` seconds off, and gives the project's files its time.
+/// Shell helpers that run `remuda` with a clock that is off by `$skew` seconds, and give edited files matching
+/// timestamps.
 const SKEWED: &str = r#"
 edit() { echo "$2" >> $1; touch -d "$skew seconds" $1; }
 run() { LD_PRELOAD=$library FAKETIME=$skew FAKETIME_DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1 remuda ${how:-run} . "$@"; }
@@ -134,7 +135,8 @@ fn make_and_cargo_build_what_has_changed_whatever_the_clocks_say() -> Result<()>
         build; build; edit b/src/lib.rs 'pub fn b() {}'; build; build; remuda return > /dev/null"#;
     let sysroot = std::process::Command::new("rustc").args(["--print", "sysroot"]).output()?.stdout;
     let tools = format!("{}/bin", String::from_utf8(sysroot)?.trim());
-    // The toolchain may be in a home that is closed to other users. Jobs that can read there have no caches, so one lease is held.
+    // The Rust toolchain may be in a home directory that other users cannot read. Jobs that can read it get no caches,
+    // so the Cargo case holds a single lease.
     for (containment, lines, expected) in [
         ("strongest", make, "a.o\nb.o\n.\n.\nb.o\n.\na.o\n.\na.o\n.\n"),
         ("namespaces", cargo, "a\nb\n.\n.\nb\n.\n.\n"),

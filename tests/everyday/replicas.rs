@@ -1,6 +1,4 @@
-//! People start replicas with a mistake in their settings, correct it, and tell one that stands still to lead.
-//!
-//! Never here: replicas that die.
+//! Tests correcting a mistake in a replica's settings, and transferring leadership to a stalled replica.
 
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -12,7 +10,7 @@ use serde_json::Value;
 use crate::by_hand::Cluster;
 use crate::machine::{signal, until};
 
-/// The same file was copied to all machines, with the number of the first.
+/// Simulates copying the same settings file to all machines, so that all replicas start with id 1.
 #[test]
 fn a_wrong_number_can_be_corrected_while_there_is_no_cluster() -> Result<()> {
     let mut cluster = Cluster::unstarted(3)?;
@@ -40,10 +38,10 @@ fn leadership_is_not_handed_to_a_replica_that_does_not_answer() -> Result<()> {
     let silent = leads % 3 + 1;
     let replica = &cluster.processes[usize::try_from(silent - 1)?];
     signal(replica, Signal::STOP)?;
-    // Its last answer counts for the longest election timeout.
+    // The replica counts as responsive until the longest election timeout has passed since its last response.
     std::thread::sleep(Duration::from_secs(3));
     let begun = Instant::now();
-    // Others may first ask the one that stands still.
+    // Send the request to the leader directly, because the client might otherwise try the stopped replica first.
     let at = cluster.ports.client(u16::try_from(leads)?);
     let said =
         cluster.types(&format!("remuda --endpoints {at} cluster transfer --to {silent} 2>&1; echo status $?"))?;

@@ -1,5 +1,5 @@
-//! People bring reports and programs back with `--fetch`, also from jobs that fail. A name in brackets is the report of another tool's
-//! user that a case is made after.
+//! Tests fetching result files with `--fetch`, including from failed jobs. A reference in parentheses names the bug
+//! report against another tool that a case is based on.
 
 use anyhow::Result;
 

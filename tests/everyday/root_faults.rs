@@ -1,10 +1,11 @@
-//! Agents, supervisors and makers of roots are killed, disks fill up and the power fails: no worker is lost, and nothing is left.
+//! Tests that fresh roots lose no worker and leave nothing behind when agents, supervisors or root builders are killed,
+//! a disk fills up or the power fails.
 
 use anyhow::Result;
 
 use crate::root_hosts::RootHost;
 
-/// Where a root is made, used and removed. Whoever passes one dies there.
+/// The failpoints in the creation, use and removal of a root. A process that reaches an armed one aborts.
 const PLACES: [&str; 17] = [
     "agent.root.before_maker",
     "agent.root.after_group",
@@ -27,7 +28,8 @@ const PLACES: [&str; 17] = [
 const OF_TEMPLATES: [&str; 3] =
     ["agent.template.after_base", "agent.template.in_prepare", "agent.template.before_rename"];
 
-/// `dies PLACE LINES` has the first who passes the place die while the lines run. At the end no group and no mount is left.
+/// Wraps `lines` in a script that arms the failpoints and finally checks that no cgroup or mount is left. In the
+/// script, `dies PLACE LINES` aborts the first process that reaches the failpoint while the commands run.
 fn armed(places: &[&str], lines: &str) -> String {
     let armed: Vec<_> = places.iter().map(|place| format!("{place}=abort")).collect();
     format!(
@@ -60,7 +62,7 @@ fn whoever_dies_while_a_root_is_made_on_demand_or_removed_the_next_job_has_a_fre
     dies_everywhere(true, 0)
 }
 
-/// The next job's root has a group and a folder.
+/// Two entries may remain, because the root prepared for the next job has a cgroup and a directory.
 #[test]
 fn the_same_with_roots_that_are_made_ahead() -> Result<()> {
     dies_everywhere(false, 2)
@@ -102,7 +104,7 @@ fn a_job_outlives_its_agent_and_a_full_disk_ends_with_it() -> Result<()> {
     host.shows_apart(&lines, "kept\nNo space left\nroom\n")
 }
 
-/// Output that is kept makes room when the disk is short, but not that of a detached job which nobody has read.
+/// Retained output is deleted when disk space is low, except for the unread output of a detached job.
 #[test]
 fn a_full_disk_costs_neither_last_words_nor_unread_output_nor_the_worker() -> Result<()> {
     let Some(host) = RootHost::bare()? else { return Ok(()) };
@@ -120,7 +122,8 @@ fn a_full_disk_costs_neither_last_words_nor_unread_output_nor_the_worker() -> Re
     host.shows_apart(&lines, shown)
 }
 
-/// The disk takes no more writes and loses what was not synced; every process of the host's is killed.
+/// Simulates a power cut: the file system shuts down and loses unsynced data, and all of the host's processes are
+/// killed.
 #[test]
 fn after_a_power_cut_the_template_is_whole_and_the_job_is_gone() -> Result<()> {
     let Some(host) = RootHost::bare()? else { return Ok(()) };
@@ -136,7 +139,7 @@ fn after_a_power_cut_the_template_is_whole_and_the_job_is_gone() -> Result<()> {
     host.shows_apart(&lines, "100000\nthe same template\n")
 }
 
-/// An agent whose state is on a small disk of its own.
+/// A script that starts an agent whose state directory is on its own small disk.
 const ON_A_DISK: &str = r#"truncate -s 200M ~/disk.img; mkfs.ext4 -q ~/disk.img; mkdir ~/disk; mount -o loop ~/disk.img ~/disk
     WORKERS=0 dev --root ~/system; remuda pool update default --set health.disk_free_bytes=10MiB > /dev/null
     printf 'endpoints = ["%s"]\nstate_dir = "%s"\nlisten = "127.0.0.1:7501"\ndrain = true\n[[workers]]\npool = "default"\nname = "w-1"\n' \

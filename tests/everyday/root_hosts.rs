@@ -1,15 +1,17 @@
-//! What the tests of fresh roots share: a machine that can make them, a small system, and words for shells.
-//!
-//! Never here: a case.
+//! The shared fixture for the fresh root tests: a machine that can create roots, a minimal root file system and shell
+//! helpers.
 
 use anyhow::{Result, ensure};
 
 use crate::machine::Machine;
 use crate::permit::Permit;
 
-/// `~/system` is a root file system with one static program, so that nothing of Remuda's can lean on a library in there.
-/// `dev WORDS` starts a cluster with one worker, which ends with the shell. `set_root SETTING...` changes its pool, and waits until the
-/// host has that root or has given up. `left` counts the groups and lease folders that its agent has, once the worker is free.
+/// Shell helpers for the fresh root tests.
+///
+/// * `~/system` is a root file system with one static program, so that Remuda cannot rely on any library in it.
+/// * `dev ARGS` starts a cluster with one worker, which stops when the shell exits.
+/// * `set_root SETTING...` updates the pool and waits until the host has built the root or given up.
+/// * `left` waits until the worker is free and counts the agent's cgroups and lease directories.
 const WORDS: &str = r#"
 system() {
     mkdir -p "$1"/{bin,etc,root,usr/share/doc,var/lib} && cp "$(command -v busybox)" "$1/bin/" && chmod -R a+rX "$1"
@@ -33,14 +35,15 @@ left() { free; echo $(find "$(groups_of)" ~/dev/agent-1/workers/*/leases -mindep
 job() { remuda run --wait 20s --wait-clean "${@:2}" -- sh -c "$1"; }
 "#;
 
-/// A machine on which cases are typed one after the other.
+/// A test machine that supports fresh roots and runs its cases one at a time.
 pub(crate) struct RootHost {
     pub(crate) machine: Machine,
     _permit: Option<Permit>,
 }
 
 impl RootHost {
-    /// One on which each case starts its own cluster; none where the machine makes no fresh roots, which CI's must.
+    /// Creates a host on which each case starts its own cluster. Returns `None` if this machine does not support fresh
+    /// roots, which is an error in CI.
     pub(crate) fn bare() -> Result<Option<Self>> {
         let machine = Machine::bare()?;
         let can = "[ $(id -u) = 0 ] && type busybox pasta nft && grep -q cgroup2 /proc/mounts && unshare -mnU true";
@@ -52,7 +55,8 @@ impl RootHost {
         Ok(Some(Self { machine, _permit: Some(Permit::take()) }))
     }
 
-    /// One whose cases share a cluster with one worker, whose roots are made from this, or from the small system.
+    /// Creates a host whose cases share a cluster with one worker. Roots are built from `from`, or by default from the
+    /// minimal system.
     pub(crate) fn with_dev(from: Option<&str>) -> Result<Option<Self>> {
         let Some(mut host) = Self::bare()? else { return Ok(None) };
         host.machine.ok(WORDS)?;
@@ -61,14 +65,14 @@ impl RootHost {
         Ok(Some(host))
     }
 
-    /// As [`Machine::shows`], with the words above.
+    /// Runs cases like [`Machine::shows`], with the shell helpers defined.
     pub(crate) fn shows(&self, cases: &[(&str, &str, &str)]) -> Result<()> {
         let lines: Vec<String> = cases.iter().map(|(_, lines, _)| format!("{WORDS}{lines}")).collect();
         let cases: Vec<_> = cases.iter().zip(&lines).map(|(case, lines)| (case.0, lines.as_str(), case.2)).collect();
         self.machine.shows(&cases)
     }
 
-    /// The same for one case, in mounts and a network of its own.
+    /// Runs one case like [`Self::shows`], in its own mount and network namespaces.
     pub(crate) fn shows_apart(&self, lines: &str, expected: &str) -> Result<()> {
         let when = r#"when() { until eval "$1" > /dev/null 2>&1; do sleep 0.05; done; }"#;
         std::fs::write(self.machine.path("apart"), format!("{when}\nip link set lo up\n{WORDS}{lines}"))?;

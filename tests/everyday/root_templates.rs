@@ -1,4 +1,4 @@
-//! Operators say what roots are made from, change that while jobs run, and want to hear what went wrong where.
+//! Tests the templates of fresh roots: their sources, changing them while jobs run, and the errors that operators see.
 
 use anyhow::Result;
 
@@ -123,7 +123,7 @@ fn a_host_that_cannot_says_what_it_lacks() -> Result<()> {
     host.shows_apart(lines, expected)
 }
 
-/// In mounts of its own, where the host's tables are copies.
+/// Runs in a private mount namespace, where the host's user and package databases are replaced by copies.
 #[test]
 fn the_return_of_a_job_as_the_hosts_root_names_packages_and_users() -> Result<()> {
     let Some(host) = RootHost::bare()? else { return Ok(()) };

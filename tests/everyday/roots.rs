@@ -1,6 +1,8 @@
-//! People want a machine of their own for each job: they install, add users and start daemons, and the next job finds none of it.
+//! Tests fresh roots from a job's point of view: it can install packages, add users and start daemons, and the next job
+//! sees none of it.
 //!
-//! Many cases are what users of other container engines have reported. How operators set roots up is in `root_templates.rs`.
+//! Many cases come from bug reports against other container engines. Configuring roots is tested in
+//! `root_templates.rs`.
 
 use anyhow::Result;
 
@@ -30,7 +32,7 @@ fn a_job_is_root_of_a_machine_of_its_own() -> Result<()> {
         ),
         (
             "a shell has a terminal with a name, and job control",
-            // Its input stays open: at its end `script` types a key, whose echo may come before any line.
+            // Keep stdin open. At end of input, `script` types a key whose echo could precede any line of output.
             "when '[ -e ended ]' | (typed \"remuda shell -- sh -ic 'tty; echo tty > /dev/tty; set -o | grep monitor'\"; touch ended) |
                 tr -s ' ' | grep -ao '/dev/pts/0\\|^tty\\|monitor on'",
             "/dev/pts/0\ntty\nmonitor on\n",
@@ -84,7 +86,8 @@ fn a_job_has_nothing_of_the_host() -> Result<()> {
     host.shows(&[
         (
             "no process, variable, open file or device",
-            // Not through a pipe: `ps` may look before the shell has started its other end.
+            // Write to a file rather than a pipe, because `ps` could run before the shell has started the other end of
+            // the pipe.
             "job 'ps -o pid= > /tmp/pids; wc -l < /tmp/pids
                 wc -c < /proc/1/environ; ls -l /proc/1/fd /proc/self/fd | grep -c remuda; cat /proc/$PPID/environ
                 mknod /tmp/disk b 8 0; chmod 666 /dev/null; ls /dev/*da /dev/nvme* /dev/loop0; ls /proc/1/root/usr' 2> /dev/null",
@@ -116,7 +119,8 @@ fn a_job_has_nothing_of_the_host() -> Result<()> {
     ])
 }
 
-/// The helper that runs such a command begins with the agent's rights.
+/// The helper that runs a command with non-UTF-8 arguments starts with the agent's privileges, so the caller's `LD_*`
+/// variables must not affect it.
 #[test]
 fn the_loader_of_the_agents_helper_heeds_no_variable_of_the_caller() -> Result<()> {
     let Some(host) = RootHost::bare()? else { return Ok(()) };
@@ -176,8 +180,8 @@ fn a_job_stays_within_its_disk_and_memory() -> Result<()> {
     ])
 }
 
-/// The host has an address, no default route, a resolver on its loopback, and a server there and at its address. The manual's rule for
-/// the firewall keeps jobs from that.
+/// The host has an address, no default route, a resolver on loopback, and servers on both loopback and its address. The
+/// firewall rule from the manual must block jobs from the latter.
 #[test]
 fn a_network_of_its_own_leads_out_and_not_to_the_hosts_loopback() -> Result<()> {
     let Some(host) = RootHost::bare()? else { return Ok(()) };
@@ -203,11 +207,11 @@ fn a_network_of_its_own_leads_out_and_not_to_the_hosts_loopback() -> Result<()> 
     host.shows_apart(lines, "served\n1\nnone\n0\n0\nserved\n0\nserved\nserved\nno port 80\nthe host's network\nw-1\n")
 }
 
-/// As Docker connects them: a network within the root's, behind its address.
+/// The container is connected as Docker would do it: through a nested network behind NAT on the root's address.
 #[test]
 fn a_container_in_a_root_reaches_what_the_job_reaches() -> Result<()> {
     let Some(host) = RootHost::bare()? else { return Ok(()) };
-    // A server on another machine, whose acknowledgements come a little later.
+    // Simulate a server on another machine, whose acknowledgements are slightly delayed.
     let lines = r#"unshare --net python3 -c 'if True:
             import socket, time; s = socket.create_server(("", 81)); s.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
             while True: c, _ = s.accept(); c.recv(99); time.sleep(0.01); c.sendall(b"served\n"); c.close()' & server=$!
@@ -226,7 +230,7 @@ fn a_container_in_a_root_reaches_what_the_job_reaches() -> Result<()> {
     host.shows_apart(lines, "     30 served\n")
 }
 
-/// With a package and a repository that the test makes.
+/// The test builds its own Debian package to install.
 #[test]
 fn a_job_installs_packages_into_a_copy_of_the_hosts_system() -> Result<()> {
     let Some(host) = RootHost::with_dev(Some("host"))? else { return Ok(()) };

@@ -1,5 +1,5 @@
-//! Replicas and agents as services: the installed units start them, and configuration management reloads whatever it has just
-//! restarted.
+//! Tests replicas and agents that are started by the packaged systemd units and reloaded right after a restart, as
+//! configuration management tools do.
 
 use std::fs::File;
 use std::process::Stdio;
@@ -13,8 +13,8 @@ use crate::by_hand::Running;
 use crate::machine::{Machine, end, signal, until};
 use crate::permit::Permit;
 
-/// Starts what the unit of a role does, with these settings, and sends it signals for other daemons from the first moment on until
-/// `is_up`.
+/// Runs the `ExecStart` command of a role's systemd unit with the given settings. Sends it SIGHUP repeatedly until
+/// `is_up` returns `true`, and then other common reload signals.
 fn start(machine: &Machine, role: &str, settings: &str, is_up: impl Fn() -> Result<bool>) -> Result<Running> {
     let file = machine.path(&format!("{role}.toml"));
     std::fs::write(&file, settings)?;
@@ -26,7 +26,7 @@ fn start(machine: &Machine, role: &str, settings: &str, is_up: impl Fn() -> Resu
     command.args(["-c", &format!("exec {line}")]).stdin(Stdio::null()).stdout(Stdio::null());
     let log = File::create(machine.path(&format!("{role}.log")))?;
     let mut service = Running(command.stderr(log).spawn()?);
-    // systemd's own start takes longer than the shell's first words.
+    // Wait until SIGHUP is ignored. Under systemd, starting the unit takes longer than this first shell command.
     let status = format!("/proc/{}/status", service.id());
     until("the first moment", || {
         let text = std::fs::read_to_string(&status)?;
