@@ -45,7 +45,7 @@ impl Agent {
         Ok(Self { child, log })
     }
 
-    fn said(&self, words: &str) -> Result<usize> {
+    fn count_in_log(&self, words: &str) -> Result<usize> {
         Ok(std::fs::read_to_string(&self.log)?.matches(words).count())
     }
 
