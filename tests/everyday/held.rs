@@ -13,17 +13,17 @@ const ACQUIRE: &str =
     "export REMUDA_LEASE=$PWD/lease.json; remuda acquire --pool default --job build --wait 30s > /dev/null 2>&1";
 
 #[test]
-fn a_worker_is_worked_on_beside_its_job_and_without_one() -> Result<()> {
+fn exec_and_shell_work_with_and_without_a_running_job() -> Result<()> {
     let machine = Machine::with_dev(&["--workers", "1"])?;
-    a_job_that_hangs_is_looked_into(&machine).context("`remuda run` elsewhere")?;
-    commands_follow_each_other(&machine).context("`remuda acquire`")?;
-    a_command_whose_output_cannot_be_written_is_ended(&machine).context("a full disk")?;
-    a_shell_has_a_terminal_and_leaves_ours_as_it_was(&machine).context("`remuda shell`")?;
+    exec_can_inspect_a_hung_job(&machine).context("`remuda run` elsewhere")?;
+    commands_run_in_sequence_under_one_lease(&machine).context("`remuda acquire`")?;
+    command_is_stopped_when_its_output_cannot_be_written(&machine).context("a full disk")?;
+    shell_gets_a_terminal_and_restores_the_local_one(&machine).context("`remuda shell`")?;
     keys_typed_before_a_shell_starts_arrive_unchanged(&machine).context("Ctrl-D typed ahead")?;
-    a_shell_with_a_name_goes_on_when_its_window_is_closed(&machine).context("`remuda shell --id`")
+    named_shell_survives_closing_its_terminal(&machine).context("`remuda shell --id`")
 }
 
-fn a_job_that_hangs_is_looked_into(machine: &Machine) -> Result<()> {
+fn exec_can_inspect_a_hung_job(machine: &Machine) -> Result<()> {
     let mut job = machine.command("remuda");
     job.args(["run", "--pool", "default", "--", "sh", "-c", "echo clue > file; until [ -e go ]; do sleep 0.05; done"]);
     let mut job = job.stdin(Stdio::null()).spawn()?;
@@ -36,7 +36,7 @@ fn a_job_that_hangs_is_looked_into(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-fn commands_follow_each_other(machine: &Machine) -> Result<()> {
+fn commands_run_in_sequence_under_one_lease(machine: &Machine) -> Result<()> {
     let said = machine.ok(&format!(
         "{ACQUIRE}; echo in | remuda exec -- sh -c 'cat > file; exit 3'; echo $?; remuda exec -n -- cat file; \
          remuda exec -- nosuch 2> /dev/null; echo $?; remuda exec --id x --env A=b -- sh -c 'echo $A' | cat; \
@@ -55,17 +55,17 @@ fn commands_follow_each_other(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-fn a_command_whose_output_cannot_be_written_is_ended(machine: &Machine) -> Result<()> {
-    let look = "cat /proc/[0-9]*/cmdline | tr \"\\0\" \" \" | grep -ac \"sleep 9876[4]\"";
+fn command_is_stopped_when_its_output_cannot_be_written(machine: &Machine) -> Result<()> {
+    let count_sleepers = "cat /proc/[0-9]*/cmdline | tr \"\\0\" \" \" | grep -ac \"sleep 9876[4]\"";
     let said = machine.ok(&format!(
         "{ACQUIRE}; remuda exec -n -- sh -c 'echo up; exec sleep 98764' > /dev/full; echo $?; \
-         until [ \"$(remuda exec -n -- sh -c '{look}')\" = 0 ]; do sleep 0.1; done; remuda return > /dev/null"
+         until [ \"$(remuda exec -n -- sh -c '{count_sleepers}')\" = 0 ]; do sleep 0.1; done; remuda return > /dev/null"
     ))?;
     ensure!(said == "125\n", "{said}");
     Ok(())
 }
 
-fn a_shell_has_a_terminal_and_leaves_ours_as_it_was(machine: &Machine) -> Result<()> {
+fn shell_gets_a_terminal_and_restores_the_local_one(machine: &Machine) -> Result<()> {
     let lines = format!(
         "{ACQUIRE}; stty rows 33 cols 99; stty -g > before; remuda shell; echo status $?; stty -g > after; \
          cmp before after && echo same; TERM=xterm-kitty remuda shell -- sh -c 'tput clear; echo is $TERM'; remuda return > /dev/null; echo over\n"
@@ -96,7 +96,7 @@ fn keys_typed_before_a_shell_starts_arrive_unchanged(machine: &Machine) -> Resul
     Ok(())
 }
 
-fn a_shell_with_a_name_goes_on_when_its_window_is_closed(machine: &Machine) -> Result<()> {
+fn named_shell_survives_closing_its_terminal(machine: &Machine) -> Result<()> {
     let lines = format!(
         "{ACQUIRE}; sh -c 'echo $$ > pid; exec env --default-signal=HUP remuda shell --id s'; echo left $?; \
          TERM=vt100 remuda shell --id s; echo status $?; remuda return > /dev/null; echo over\n"
@@ -122,18 +122,18 @@ impl Screen<'_> {
         tmux
     }
 
-    fn does(&self, words: &[&str]) -> Result<String> {
-        let said = self.tmux().args(words).output()?;
-        ensure!(said.status.success(), "tmux {words:?}: {said:?}");
+    fn run_tmux(&self, args: &[&str]) -> Result<String> {
+        let said = self.tmux().args(args).output()?;
+        ensure!(said.status.success(), "tmux {args:?}: {said:?}");
         Ok(String::from_utf8_lossy(&said.stdout).into_owned())
     }
 
     fn types(&self, keys: &[&str]) -> Result<()> {
-        self.does(&[&["send-keys"][..], keys].concat()).map(drop)
+        self.run_tmux(&[&["send-keys"][..], keys].concat()).map(drop)
     }
 
     fn shows(&self, text: &str) -> Result<()> {
-        until(text, || Ok(self.does(&["capture-pane", "-p"])?.contains(text)))
+        until(text, || Ok(self.run_tmux(&["capture-pane", "-p"])?.contains(text)))
     }
 }
 
@@ -146,7 +146,7 @@ impl Drop for Screen<'_> {
 /// Run this test with `cargo test -p remuda-tests --test everyday -- --ignored editor_survives`.
 #[test]
 #[ignore = "long: it mostly waits; make clusters has it"]
-fn an_editor_outlives_another_window_and_ten_seconds_without_a_way_to_the_worker() -> Result<()> {
+fn editor_survives_a_resize_and_a_ten_second_agent_stall() -> Result<()> {
     let machine = Machine::with_dev(&["--workers", "1"])?;
     if !machine.types("command -v tmux && command -v vi")?.status.success() {
         ensure!(std::env::var_os("CI").is_none(), "there is no tmux or no vi; `.ci/deps check` installs both");
@@ -155,19 +155,19 @@ fn an_editor_outlives_another_window_and_ten_seconds_without_a_way_to_the_worker
     }
     machine.ok(ACQUIRE)?;
     let screen = Screen(&machine);
-    screen.does(&["new-session", "-d", "-x", "100", "-y", "30", "bash --norc"])?;
+    screen.run_tmux(&["new-session", "-d", "-x", "100", "-y", "30", "bash --norc"])?;
     screen.types(&["export REMUDA_LEASE=$PWD/lease.json; remuda shell; echo status $?", "Enter"])?;
     screen.types(&["PS1='there> '", "Enter"])?;
     screen.shows("\nthere>")?;
     screen.types(&["vi -u NONE file", "Enter"])?;
     screen.shows("\"file\" [New")?;
     screen.types(&["ifirst line", "Escape"])?;
-    screen.does(&["resize-window", "-x", "70", "-y", "20"])?;
+    screen.run_tmux(&["resize-window", "-x", "70", "-y", "20"])?;
     for (asked, shown) in [(":set columns?", "columns=70"), (":set lines?", "lines=20")] {
         // The new window size may not have reached the worker yet.
         until(shown, || {
             screen.types(&[asked, "Enter"])?;
-            Ok(screen.does(&["capture-pane", "-p"])?.contains(shown))
+            Ok(screen.run_tmux(&["capture-pane", "-p"])?.contains(shown))
         })?;
     }
 

@@ -14,7 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::machine::{Machine, end, signal, until};
 
 /// The time limit for failing over to another worker. It is well below the minute after which an agent is given up.
-const SOON: Duration = Duration::from_secs(25);
+const FAILOVER_LIMIT: Duration = Duration::from_secs(25);
 
 /// A manually started agent, with a settings file and a log file named after it.
 struct Agent {
@@ -25,11 +25,11 @@ struct Agent {
 impl Agent {
     /// Starts an agent with the state directory `name` that serves `worker` in `pool`.
     fn start(machine: &Machine, name: &str, pool: &str, worker: &str) -> Result<Self> {
-        Self::with(machine, name, pool, worker, "")
+        Self::start_with_settings(machine, name, pool, worker, "")
     }
 
     /// Starts an agent like [`Self::start`], with additional lines in its settings file.
-    fn with(machine: &Machine, name: &str, pool: &str, worker: &str, more: &str) -> Result<Self> {
+    fn start_with_settings(machine: &Machine, name: &str, pool: &str, worker: &str, more: &str) -> Result<Self> {
         let (settings, log) = (machine.path(&format!("{name}.toml")), machine.path(&format!("{name}.log")));
         let endpoints: Vec<&str> = machine.endpoints().split(',').collect();
         let state = machine.path(name);
@@ -45,8 +45,8 @@ impl Agent {
         Ok(Self { child, log })
     }
 
-    fn count_in_log(&self, words: &str) -> Result<usize> {
-        Ok(std::fs::read_to_string(&self.log)?.matches(words).count())
+    fn count_in_log(&self, text: &str) -> Result<usize> {
+        Ok(std::fs::read_to_string(&self.log)?.matches(text).count())
     }
 
     fn stop(&mut self) -> Result<()> {
@@ -76,20 +76,20 @@ fn until_available(machine: &Machine, worker: &str) -> Result<()> {
 /// The first case needs an untouched `remuda dev`, and kills an agent that no other case uses. The other cases give
 /// their agents and workers unique names, because those of earlier cases are still listed.
 #[test]
-fn hosts_die_are_copied_and_get_other_disks() -> Result<()> {
+fn cluster_handles_dead_cloned_and_reinstalled_hosts() -> Result<()> {
     let machine = Machine::with_dev(&["--no-restart"])?;
-    a_job_runs_on_another_worker_when_the_next_ones_agent_is_dead(&machine).context("a host that dies")?;
-    hosts_are_switched_off(&machine).context("hosts that come back later")?;
-    a_pool_cannot_have_what_the_system_runs_from(&machine).context("a pool with a system folder")?;
-    a_pools_folder_may_lie_behind_a_link(&machine).context("a link in front of a disk")?;
-    a_host_that_leaves_finishes_its_job(&machine).context("a host that leaves")?;
-    of_an_agent_and_its_copy_one_serves_and_the_other_says_why_it_does_not(&machine).context("a copied machine")?;
-    a_host_comes_back_with_what_it_had_or_as_a_new_one(&machine).context("hosts that come back")
+    run_skips_a_worker_whose_agent_is_dead(&machine).context("a host that dies")?;
+    start_and_stop_two_hosts(&machine).context("hosts that come back later")?;
+    pool_cannot_clean_system_directories(&machine).context("a pool with a system folder")?;
+    pool_directory_may_be_behind_a_symlink(&machine).context("a link in front of a disk")?;
+    stopping_agent_finishes_its_job(&machine).context("a host that leaves")?;
+    cloned_agent_is_refused_and_logs_why(&machine).context("a copied machine")?;
+    hosts_rejoin_after_a_move_or_a_reinstall(&machine).context("hosts that come back")
 }
 
 /// Starts and stops two agents. They come back in the last case, because the cluster takes a few seconds to mark their
 /// workers as lost.
-fn hosts_are_switched_off(machine: &Machine) -> Result<()> {
+fn start_and_stop_two_hosts(machine: &Machine) -> Result<()> {
     machine.ok("remuda pool create rack")?;
     let (mut moved, mut reborn) =
         (Agent::start(machine, "moved", "rack", "moved")?, Agent::start(machine, "reborn", "rack", "reborn")?);
@@ -99,7 +99,7 @@ fn hosts_are_switched_off(machine: &Machine) -> Result<()> {
     reborn.stop()
 }
 
-fn a_host_comes_back_with_what_it_had_or_as_a_new_one(machine: &Machine) -> Result<()> {
+fn hosts_rejoin_after_a_move_or_a_reinstall(machine: &Machine) -> Result<()> {
     until("both to be missed", || Ok(machine.ok("remuda worker list --pool rack")?.matches("Lost").count() == 2))?;
     std::fs::rename(machine.path("moved"), machine.path("larger"))?;
     let _moved = Agent::start(machine, "larger", "rack", "moved")?;
@@ -119,7 +119,7 @@ fn a_host_comes_back_with_what_it_had_or_as_a_new_one(machine: &Machine) -> Resu
 
 /// `remuda acquire` must also skip a worker with a dead agent, so that later commands work on the leased worker.
 #[test]
-fn a_lease_is_of_another_worker_when_the_next_ones_agent_is_dead() -> Result<()> {
+fn acquire_skips_a_worker_whose_agent_is_dead() -> Result<()> {
     let machine = Machine::with_dev(&["--no-restart"])?;
     let (last, next) = kill_the_next_agent(&machine)?;
     let began = Instant::now();
@@ -129,7 +129,7 @@ fn a_lease_is_of_another_worker_when_the_next_ones_agent_is_dead() -> Result<()>
     )?;
     ensure!(said.status.success() && said.out == last, "{said:?}");
     ensure!(said.err.contains(&format!("w-{next} does not answer")), "{said:?}");
-    ensure!(began.elapsed() < SOON, "it took {:?}", began.elapsed());
+    ensure!(began.elapsed() < FAILOVER_LIMIT, "it took {:?}", began.elapsed());
     Ok(())
 }
 
@@ -148,13 +148,13 @@ fn kill_the_next_agent(machine: &Machine) -> Result<(String, &'static str)> {
     Ok((last, next))
 }
 
-fn a_job_runs_on_another_worker_when_the_next_ones_agent_is_dead(machine: &Machine) -> Result<()> {
+fn run_skips_a_worker_whose_agent_is_dead(machine: &Machine) -> Result<()> {
     let (last, next) = kill_the_next_agent(machine)?;
     let began = Instant::now();
     let said = machine.types(RUN)?;
     ensure!(said.status.success() && said.out == last, "{said:?}");
     ensure!(said.err.contains(&format!("w-{next} does not answer")), "{said:?}");
-    ensure!(began.elapsed() < SOON, "it took {:?}", began.elapsed());
+    ensure!(began.elapsed() < FAILOVER_LIMIT, "it took {:?}", began.elapsed());
     let listed = machine.ok("remuda returns list")?;
     ensure!(listed.contains(&format!("w-{next}")), "the worker was returned: {listed}");
     Ok(())
@@ -169,7 +169,7 @@ fn agent(machine: &Machine, id: &str) -> Result<Pid> {
     pid.and_then(Pid::from_raw).context("no process")
 }
 
-fn of_an_agent_and_its_copy_one_serves_and_the_other_says_why_it_does_not(machine: &Machine) -> Result<()> {
+fn cloned_agent_is_refused_and_logs_why(machine: &Machine) -> Result<()> {
     let mut first = Agent::start(machine, "first", "default", "twin")?;
     until_available(machine, "twin")?;
     first.stop()?;
@@ -189,8 +189,8 @@ fn of_an_agent_and_its_copy_one_serves_and_the_other_says_why_it_does_not(machin
     Ok(())
 }
 
-fn a_host_that_leaves_finishes_its_job(machine: &Machine) -> Result<()> {
-    let mut agent = Agent::with(machine, "spot", "default", "spot", "on_stop = \"finish\"\n")?;
+fn stopping_agent_finishes_its_job(machine: &Machine) -> Result<()> {
+    let mut agent = Agent::start_with_settings(machine, "spot", "default", "spot", "on_stop = \"finish\"\n")?;
     until_available(machine, "spot")?;
     let out = machine.path("spot.out");
     let mut job = machine.command("remuda");
@@ -208,7 +208,7 @@ fn a_host_that_leaves_finishes_its_job(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-fn a_pools_folder_may_lie_behind_a_link(machine: &Machine) -> Result<()> {
+fn pool_directory_may_be_behind_a_symlink(machine: &Machine) -> Result<()> {
     machine.ok("mkdir disk && ln -s disk scratch")?;
     let named = machine.path("scratch/{worker}");
     let named = named.to_str().context("a name of text")?;
@@ -225,7 +225,7 @@ fn a_pools_folder_may_lie_behind_a_link(machine: &Machine) -> Result<()> {
 
 /// Checks that the replicas refuse system directories as cleaning directories, so that no agent ever receives the
 /// setting.
-fn a_pool_cannot_have_what_the_system_runs_from(machine: &Machine) -> Result<()> {
+fn pool_cannot_clean_system_directories(machine: &Machine) -> Result<()> {
     for folder in ["/usr/bin", "/etc/ssh", "/var/lib/dpkg"] {
         let said = machine.types(&format!("remuda pool create wrong --set 'cleaning.folders=[\"{folder}\"]'"))?;
         ensure!(!said.status.success() && said.err.contains("system folder"), "{said:?}");

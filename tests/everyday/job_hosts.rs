@@ -8,7 +8,7 @@ use crate::root_hosts::RootHost;
 
 /// Shell helpers. `up SETTING..` starts an agent that keeps 64 KiB per stream, and therefore 1 MiB in total. `down`
 /// kills the agent.
-const HOST: &str = r#"up() {
+const AGENT_HELPERS: &str = r#"up() {
     printf '%s\n' "endpoints = ['$REMUDA_ENDPOINTS']" "state_dir = '$HOME/agent'" "listen = '127.0.0.1:0'" 'job_output_bytes = 65536' 'drain = true' "$@" \
         '[[workers]]' "pool = 'default'" "name = 'one'" "labels = { host = 'vm-2' }" > ~/agent.toml
     remuda agent --config ~/agent.toml > /dev/null 2>&1 & agent=$!
@@ -18,13 +18,13 @@ trap 'kill $agent; wait $agent' EXIT
 go() { for work in ~/agent/workers/*/leases/*/work; do touch $work/go; done; }"#;
 
 fn shows(cases: &[(&str, &str, &str)]) -> Result<()> {
-    let lines: Vec<String> = cases.iter().map(|(_, lines, _)| format!("{HOST}\n{lines}")).collect();
+    let lines: Vec<String> = cases.iter().map(|(_, lines, _)| format!("{AGENT_HELPERS}\n{lines}")).collect();
     let cases: Vec<_> = cases.iter().zip(&lines).map(|((name, _, shown), lines)| (*name, &**lines, *shown)).collect();
     Machine::with_dev(&["--workers", "0"])?.shows(&cases)
 }
 
 #[test]
-fn a_detached_job_and_its_reader_outlast_their_agent() -> Result<()> {
+fn detached_job_and_its_reader_survive_an_agent_restart() -> Result<()> {
     shows(&[
         (
             "the job ends while no agent runs",
@@ -52,7 +52,7 @@ fn a_detached_job_and_its_reader_outlast_their_agent() -> Result<()> {
 }
 
 #[test]
-fn kept_output_is_bounded_and_a_reader_holds_up_no_job() -> Result<()> {
+fn retained_output_is_bounded_and_readers_never_block_a_job() -> Result<()> {
     shows(&[
         (
             "a reader that has stopped (hpcloud/tail#127)",

@@ -12,18 +12,18 @@ use remuda_wire::v1::{GetJobOutputRequest, ListWorkersRequest};
 use crate::machine::Machine;
 
 /// Shell helpers. `by NAME COMMAND..` runs a command with that account's access token and a separate state directory.
-const BY: &str = r#"export REMUDA_CACERT=~/dev/certs/ca.pem REMUDA_TOKEN_FILE=~/dev/admin.token
+const ACCOUNT_HELPERS: &str = r#"export REMUDA_CACERT=~/dev/certs/ca.pem REMUDA_TOKEN_FILE=~/dev/admin.token
 by() { REMUDA_TOKEN_FILE=~/$1.token XDG_STATE_HOME=~/state-$1 "${@:2}"; }
 account() { remuda account create "$@" --out ~/$1.token > /dev/null 2>&1; }"#;
 
 fn shows(cases: &[(&str, &str, &str)]) -> Result<()> {
-    let lines: Vec<String> = cases.iter().map(|(_, lines, _)| format!("{BY}\n{lines}")).collect();
+    let lines: Vec<String> = cases.iter().map(|(_, lines, _)| format!("{ACCOUNT_HELPERS}\n{lines}")).collect();
     let cases: Vec<_> = cases.iter().zip(&lines).map(|((name, _, shown), lines)| (*name, &**lines, *shown)).collect();
     Machine::with_dev(&["--secure", "--workers", "2"])?.shows(&cases)
 }
 
 #[test]
-fn a_client_reaches_the_jobs_of_its_team_and_an_operator_all() -> Result<()> {
+fn clients_access_their_teams_jobs_and_operators_access_all() -> Result<()> {
     shows(&[
         (
             "the table: see, read, enter, copy, stop",
@@ -71,7 +71,7 @@ fn a_client_reaches_the_jobs_of_its_team_and_an_operator_all() -> Result<()> {
 }
 
 #[test]
-fn rights_end_with_the_account() -> Result<()> {
+fn removing_an_account_revokes_its_access() -> Result<()> {
     shows(&[
         (
             "during `logs -f`",
@@ -100,10 +100,10 @@ fn rights_end_with_the_account() -> Result<()> {
 
 /// Uses the client library to send requests that the CLI never makes but another program could.
 #[tokio::test]
-async fn a_visit_to_read_runs_nothing() -> Result<()> {
+async fn read_only_visit_cannot_run_commands() -> Result<()> {
     let machine = Machine::with_dev(&["--secure", "--workers", "2"])?;
     machine.ok(&format!(
-        "{BY}; account bot --role client; account operator --role operator
+        "{ACCOUNT_HELPERS}; account bot --role client; account operator --role operator
         for job in other seen; do remuda run -d --job $job -- sh -c 'echo $REMUDA_JOB; sleep 600'; done
         until remuda logs seen | grep seen; do sleep 0.05; done"
     ))?;
@@ -127,23 +127,23 @@ async fn a_visit_to_read_runs_nothing() -> Result<()> {
             .into()
     };
 
-    let (reads, enters) =
+    let (read_key, exec_key) =
         (operator.visit(&worker, epoch, false, "").await?, operator.visit(&worker, epoch, true, "").await?);
     let elsewhere = LeaseKey {
         worker: leases[0].worker.parse()?,
         epoch: leases[0].epoch,
         execution_endpoint: leases[0].execution_endpoint.clone(),
-        ..enters.clone()
+        ..exec_key.clone()
     };
-    let started: [Option<String>; 3] = [start(&reads).await, start(&enters).await, start(&elsewhere).await];
+    let started: [Option<String>; 3] = [start(&read_key).await, start(&exec_key).await, start(&elsewhere).await];
     assert_eq!(started.map(Option::unwrap), ["ROLE_MISSING", "", "VISIT_ENDED"]);
-    assert_eq!(reason(operator.execution(&enters)?.signal(9).await.err()), "ROLE_MISSING", "the job's own command");
-    assert_eq!(operator.renew(&enters, None).await?.refused, "STALE_LEASE");
+    assert_eq!(reason(operator.execution(&exec_key)?.signal(9).await.err()), "ROLE_MISSING", "the job's own command");
+    assert_eq!(operator.renew(&exec_key, None).await?.refused, "STALE_LEASE");
 
     let lease = Some(LeaseProof {
         worker: worker.to_string(),
         epoch,
-        secret: reads.secret.bytes().to_vec(),
+        secret: read_key.secret.bytes().to_vec(),
         granted_revision: 0,
     });
     let relayed = |list| GetJobOutputRequest {
@@ -157,9 +157,9 @@ async fn a_visit_to_read_runs_nothing() -> Result<()> {
     );
     assert_eq!(reason(other.ask(relayed(false)).await.err()), "VISIT_ENDED", "the visit is another account's");
 
-    let guessed = Logs::new(&LeaseKey { secret: Secret::random(), ..reads })?;
+    let guessed = Logs::new(&LeaseKey { secret: Secret::random(), ..read_key })?;
     assert_eq!(reason(guessed.commands().await.err()), "WRONG_SECRET");
-    machine.ok(&format!("{BY}; remuda stop seen; until remuda jobs seen | grep 'was clean'; do sleep 0.05; done"))?;
+    machine.ok(&format!("{ACCOUNT_HELPERS}; remuda stop seen; until remuda jobs seen | grep 'was clean'; do sleep 0.05; done"))?;
     assert_eq!(reason(guessed.commands().await.err()), "WRONG_SECRET", "what is kept afterwards");
     Ok(())
 }

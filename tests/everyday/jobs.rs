@@ -8,7 +8,7 @@ use anyhow::Result;
 use crate::machine::Machine;
 
 #[test]
-fn a_job_that_has_ended_is_found_with_its_status_and_output() -> Result<()> {
+fn finished_job_is_listed_with_its_status_and_output() -> Result<()> {
     let failed = "remuda run --wait-clean --job make-k3f9 -- sh -c 'echo 40 passed; exit 2' > /dev/null";
     Machine::with_dev(&["--workers", "1"])?.shows(&[
         (
@@ -80,7 +80,7 @@ fn a_job_that_has_ended_is_found_with_its_status_and_output() -> Result<()> {
 }
 
 #[test]
-fn a_job_is_entered_and_stopped_by_its_name() -> Result<()> {
+fn job_can_be_entered_and_stopped_by_name() -> Result<()> {
     Machine::with_dev(&["--workers", "1"])?.shows(&[
         (
             "one that hangs",
@@ -131,7 +131,7 @@ fn a_job_is_entered_and_stopped_by_its_name() -> Result<()> {
 }
 
 #[test]
-fn a_detached_job_needs_nobody() -> Result<()> {
+fn detached_job_runs_without_a_client() -> Result<()> {
     Machine::with_dev(&["--workers", "1"])?.shows(&[
         (
             "overnight, for longer than its lease lasts without a renewal",
@@ -190,7 +190,7 @@ fn a_detached_job_needs_nobody() -> Result<()> {
 }
 
 #[test]
-fn a_lease_knows_its_cluster_also_where_the_pool_was_not_named() -> Result<()> {
+fn lease_identifies_its_cluster_even_without_an_explicit_pool() -> Result<()> {
     // If the lease did not identify its cluster, every later command would have to renew it first to find out.
     Machine::with_dev(&["--workers", "2"])?.shows(&[(
         "the secrets of two leases begin alike",

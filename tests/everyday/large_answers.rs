@@ -10,9 +10,9 @@ use crate::machine::{Machine, until};
 
 /// The number of pools, and of workers in the first pool. At a quarter of a megabyte each, the total exceeds the 16 MiB
 /// message limit of Remuda's clients.
-const MANY: usize = 80;
+const POOL_COUNT: usize = 80;
 /// The number of pools per file, which keeps each file within the size that `pool apply` reads.
-const FILE: usize = 40;
+const POOLS_PER_FILE: usize = 40;
 
 /// Returns the TOML for the given pools, each with a hook script of a quarter of a megabyte.
 fn pools(numbers: Range<usize>) -> Result<String> {
@@ -30,7 +30,7 @@ fn agent(machine: &Machine) -> Result<String> {
     let endpoints: Vec<_> = machine.endpoints().split(',').map(|endpoint| format!("http://{endpoint}")).collect();
     let mut text = format!("endpoints = {endpoints:?}\nstate_dir = {:?}\n", machine.path("agent"));
     text.push_str("listen = \"127.0.0.1:0\"\n");
-    for worker in 0..MANY {
+    for worker in 0..POOL_COUNT {
         writeln!(text, "[[workers]]\npool = \"p-0\"\nname = \"long-{worker}\"")?;
     }
     Ok(text)
@@ -39,12 +39,12 @@ fn agent(machine: &Machine) -> Result<String> {
 #[test]
 fn long_plans_are_listed_and_reach_an_agent_with_many_workers() -> Result<()> {
     let machine = Machine::with_dev(&["--replicas", "3", "--workers", "0"])?;
-    for first in (0..MANY).step_by(FILE) {
-        std::fs::write(machine.path("pools.toml"), pools(first..first + FILE)?)?;
+    for first in (0..POOL_COUNT).step_by(POOLS_PER_FILE) {
+        std::fs::write(machine.path("pools.toml"), pools(first..first + POOLS_PER_FILE)?)?;
         machine.ok("remuda pool apply -f pools.toml")?;
     }
     let listed = machine.ok("remuda pool list")?;
-    let names = (0..MANY).map(|pool| format!("p-{pool}"));
+    let names = (0..POOL_COUNT).map(|pool| format!("p-{pool}"));
     let missing: Vec<_> =
         names.filter(|name| !listed.split_whitespace().any(|word| word.trim_start_matches("pools/") == name)).collect();
     ensure!(missing.is_empty(), "{missing:?} are missing: {listed}");
@@ -53,6 +53,6 @@ fn long_plans_are_listed_and_reach_an_agent_with_many_workers() -> Result<()> {
     let _agent = machine.agent("agent.toml")?;
     until("all its workers to be clean", || {
         let listed = machine.ok("remuda worker list --pool p-0")?;
-        Ok(listed.lines().filter(|line| line.contains("long-") && line.contains("Available")).count() == MANY)
+        Ok(listed.lines().filter(|line| line.contains("long-") && line.contains("Available")).count() == POOL_COUNT)
     })
 }

@@ -38,20 +38,20 @@ fn a_worker_of_another_cluster_with_the_same_name_is_left_alone() -> Result<()> 
 }
 
 #[test]
-fn a_worker_is_kept_for_a_while_and_given_back() -> Result<()> {
+fn acquire_holds_a_worker_until_it_is_returned() -> Result<()> {
     let machine = Machine::with_dev(&["--workers", "2"])?;
-    a_command_here_holds_a_worker(&machine).context("`acquire -- CMD`")?;
-    the_only_lease_is_meant(&machine).context("no name")?;
-    a_lease_taken_at_a_terminal_lasts_while_somebody_thinks(&machine).context("a terminal")?;
-    a_shell_has_a_worker_of_its_own(&machine).context("`shell --pool`")?;
-    what_others_type_is_understood(&machine).context("habits")?;
-    a_home_that_is_read_only_is_named(&machine).context("a read-only home")?;
-    a_loop_ends_by_one_interrupt(&machine).context("Ctrl-C in a loop")?;
-    a_job_has_its_time_to_end(&machine).context("`timeout`")?;
-    a_job_learns_what_ended_it(&machine).context("lease.max")
+    local_command_holds_a_worker_while_it_runs(&machine).context("`acquire -- CMD`")?;
+    commands_default_to_the_only_lease(&machine).context("no name")?;
+    lease_acquired_at_a_terminal_gets_a_longer_ttl(&machine).context("a terminal")?;
+    shell_with_a_pool_acquires_its_own_worker(&machine).context("`shell --pool`")?;
+    syntax_from_other_tools_works_or_gets_a_hint(&machine).context("habits")?;
+    error_names_a_read_only_state_directory(&machine).context("a read-only home")?;
+    one_interrupt_ends_a_shell_loop(&machine).context("Ctrl-C in a loop")?;
+    job_gets_its_full_stop_grace_period(&machine).context("`timeout`")?;
+    error_names_the_lease_limit_that_ended_a_job(&machine).context("lease.max")
 }
 
-fn a_command_here_holds_a_worker(machine: &Machine) -> Result<()> {
+fn local_command_holds_a_worker_while_it_runs(machine: &Machine) -> Result<()> {
     let acquire = "remuda acquire --pool default --ttl 1s --";
     for (lines, expected) in [
         (format!("{acquire} sh -c 'remuda exec -- sh -c \"echo x > f\"; sleep 3; remuda exec -- cat f; exit 7'; echo $?"), "x\n7\n"),
@@ -82,14 +82,14 @@ fn a_command_here_holds_a_worker(machine: &Machine) -> Result<()> {
         ensure!(said.out == expected, "{lines}: {said:?}");
     }
     machine.ok("for worker in w-1 w-2; do remuda worker uncordon $worker > /dev/null 2>&1; done; true")?;
-    all_are_back(machine)
+    wait_until_all_available(machine)
 }
 
-fn all_are_back(machine: &Machine) -> Result<()> {
+fn wait_until_all_available(machine: &Machine) -> Result<()> {
     until("all workers to be back", || Ok(machine.ok("remuda worker list")?.matches("Available").count() == 2))
 }
 
-fn the_only_lease_is_meant(machine: &Machine) -> Result<()> {
+fn commands_default_to_the_only_lease(machine: &Machine) -> Result<()> {
     let acquire = "remuda acquire --pool default --wait 30s --ttl 5m > /dev/null 2>&1";
     let said = machine.ok(&format!(
         "{acquire}; remuda exec -- echo one; remuda renew > /dev/null; {acquire}; remuda exec -- true 2> err; echo $?; \
@@ -104,10 +104,10 @@ fn the_only_lease_is_meant(machine: &Machine) -> Result<()> {
          remuda exec -- touch go; wait $!",
     )?;
     ensure!(said == "3\ndone\n", "{said}");
-    all_are_back(machine)
+    wait_until_all_available(machine)
 }
 
-fn a_lease_taken_at_a_terminal_lasts_while_somebody_thinks(machine: &Machine) -> Result<()> {
+fn lease_acquired_at_a_terminal_gets_a_longer_ttl(machine: &Machine) -> Result<()> {
     let left = "remuda worker list -o json | grep -o 'remaining.*'";
     let lines = format!("remuda acquire --pool default -o json; {left}; remuda return > /dev/null; stty sane\n");
     std::fs::write(machine.path("typed.sh"), lines)?;
@@ -118,18 +118,18 @@ fn a_lease_taken_at_a_terminal_lasts_while_somebody_thinks(machine: &Machine) ->
     Ok(())
 }
 
-fn a_shell_has_a_worker_of_its_own(machine: &Machine) -> Result<()> {
+fn shell_with_a_pool_acquires_its_own_worker(machine: &Machine) -> Result<()> {
     std::fs::write(machine.path("typed.sh"), "remuda shell --pool default; echo status $?\n")?;
     let typed = "until grep -q '[$#] ' seen 2> /dev/null; do sleep 0.05; done; printf 'exit 7\\r'; sleep 1";
     let said = machine
         .ok(&format!("rm -f seen; {{ {typed}; }} | timeout 50 script -qefc 'bash typed.sh' /dev/null | tee seen"))?;
     ensure!(said.contains("status 7"), "{said}");
-    all_are_back(machine)
+    wait_until_all_available(machine)
 }
 
-fn what_others_type_is_understood(machine: &Machine) -> Result<()> {
+fn syntax_from_other_tools_works_or_gets_a_hint(machine: &Machine) -> Result<()> {
     machine.ok("remuda acquire --pool default/w-1 --wait 30s --ttl 5m")?;
-    for (lines, status, says) in [
+    for (lines, status, expected_error) in [
         // `rsync -e 'remuda exec'` passes the command without `--`.
         ("remuda exec w-1 sh -c 'exit 5'", 5, ""),
         ("remuda exec w-1 --nosuch", 125, "--nosuch"),
@@ -145,13 +145,13 @@ fn what_others_type_is_understood(machine: &Machine) -> Result<()> {
         ("remuda run -it --pool default -- bash", 125, "remuda shell --pool default -- bash"),
     ] {
         let said = machine.types(&format!("{lines}; exit $?"))?;
-        ensure!(said.status.code() == Some(status) && said.err.contains(says), "{lines}: {said:?}");
+        ensure!(said.status.code() == Some(status) && said.err.contains(expected_error), "{lines}: {said:?}");
     }
     machine.ok("remuda return w-1 > /dev/null").map(drop)
 }
 
 /// Checks that a job gets the pool's full stop grace period, even though `timeout` sends its signal twice.
-fn a_job_has_its_time_to_end(machine: &Machine) -> Result<()> {
+fn job_gets_its_full_stop_grace_period(machine: &Machine) -> Result<()> {
     machine.ok("remuda pool update default --set lease.stop_grace=20s > /dev/null")?;
     let job =
         "bash -c 'trap \"echo saving; sleep 6; echo saved; exit\" TERM INT; echo up; while :; do sleep 0.05; done'";
@@ -161,7 +161,7 @@ fn a_job_has_its_time_to_end(machine: &Machine) -> Result<()> {
 }
 
 /// Checks that the error names `lease.max` when a job reaches that limit, which the test lowers from a day to seconds.
-fn a_job_learns_what_ended_it(machine: &Machine) -> Result<()> {
+fn error_names_the_lease_limit_that_ended_a_job(machine: &Machine) -> Result<()> {
     machine.ok("remuda pool update default --set lease.ttl=2s --set lease.max=6s > /dev/null")?;
     let said = machine.types("remuda run --pool default --wait 30s -- sleep 60")?;
     ensure!(said.status.code() == Some(125) && said.err.matches("lease.max").count() == 2, "{said:?}");
@@ -170,7 +170,7 @@ fn a_job_learns_what_ended_it(machine: &Machine) -> Result<()> {
 }
 
 /// Checks that one Ctrl-C ends a shell loop instead of letting it continue with the next command.
-fn a_loop_ends_by_one_interrupt(machine: &Machine) -> Result<()> {
+fn one_interrupt_ends_a_shell_loop(machine: &Machine) -> Result<()> {
     let job = "sh -c 'echo up; exec sleep 60'";
     let mut failed = Vec::new();
     for command in [
@@ -194,10 +194,10 @@ fn a_loop_ends_by_one_interrupt(machine: &Machine) -> Result<()> {
         }
     }
     ensure!(failed.is_empty(), "{failed:#?}");
-    all_are_back(machine)
+    wait_until_all_available(machine)
 }
 
-fn a_home_that_is_read_only_is_named(machine: &Machine) -> Result<()> {
+fn error_names_a_read_only_state_directory(machine: &Machine) -> Result<()> {
     let said = machine.types("XDG_STATE_HOME=/proc remuda exec w-1 -- true")?;
     ensure!(said.status.code() == Some(125) && said.err.contains("/proc/remuda"), "{said:?}");
     Ok(())

@@ -14,16 +14,16 @@ use crate::by_hand::{Cluster, figure};
 use crate::machine::{signal, until};
 
 /// The number of bytes after which to give up reading. It exceeds what a process buffers of its log.
-const MUCH: usize = 8 << 20;
+const MAX_READ_BYTES: usize = 8 << 20;
 
 /// Reads from the pipe until `text` has appeared.
 fn read_until(reader: &mut PipeReader, text: &str) -> Result<()> {
     let mut read = Vec::new();
     while !String::from_utf8_lossy(&read).contains(text) {
-        let mut some = [0; 1 << 16];
-        let count = reader.read(&mut some)?;
-        ensure!(count > 0 && read.len() < MUCH, "{text:?} does not come");
-        read.extend_from_slice(&some[..count]);
+        let mut buffer = [0; 1 << 16];
+        let count = reader.read(&mut buffer)?;
+        ensure!(count > 0 && read.len() < MAX_READ_BYTES, "{text:?} does not come");
+        read.extend_from_slice(&buffer[..count]);
     }
     Ok(())
 }
@@ -97,9 +97,9 @@ fn replicas_and_agents_serve_while_the_disk_of_their_logs_is_full() -> Result<()
 }
 
 #[test]
-fn a_log_that_is_cut_down_begins_anew() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let path = folder.path().join("server.log");
+fn truncated_log_restarts_without_a_hole() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let path = directory.path().join("server.log");
     let log = || std::fs::read_to_string(&path);
     // Redirect stderr to a file without append mode, like `2> server.log`.
     let mut cluster = Cluster::start(1, &["setsid"], || Ok(File::create(&path)?.into()))?;
@@ -115,7 +115,7 @@ fn a_log_that_is_cut_down_begins_anew() -> Result<()> {
 }
 
 #[test]
-fn a_standard_error_that_another_program_made_non_blocking_is_like_any_other() -> Result<()> {
+fn logging_works_with_a_non_blocking_stderr() -> Result<()> {
     let (mut reader, mut writer) = std::io::pipe()?;
     fcntl_setfl(&writer, OFlags::NONBLOCK)?;
     // Fill the pipe so that the first log line does not fit.

@@ -17,9 +17,9 @@ use crate::permit::Permit;
 use crate::program;
 
 /// The timeout for any command or condition in a test.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval at which a condition is polled.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The shell prelude of each [`Machine::shows`] case. It creates a git repository and defines these helpers:
 ///
@@ -27,7 +27,7 @@ const LOOK: Duration = Duration::from_millis(20);
 ///   visible.
 /// * `raw LINES` prints everything that the commands send to the terminal.
 /// * `when LINES` waits until the commands succeed.
-const PROJECT: &str = r#"exec 2>&1; unset ${!GIT_@} ${!MAKE@} MFLAGS
+const CASE_PRELUDE: &str = r#"exec 2>&1; unset ${!GIT_@} ${!MAKE@} MFLAGS
 export LC_ALL=C GIT_{AUTHOR,COMMITTER}_NAME=a GIT_{AUTHOR,COMMITTER}_EMAIL=a@example.com
 commit() { git add -A && git commit -qm c; }
 raw() { SHELL=/bin/bash script -qec "stty cols ${COLS:-80}; $1" /dev/null; }
@@ -36,10 +36,10 @@ when() { until eval "$1" > /dev/null 2>&1; do sleep 0.05; done; }
 cd "$(mktemp -d -p "$HOME")" && git init -q shop 2> /dev/null && cd shop && echo x > README && commit || exit"#;
 
 /// Returns `true` if `text` matches `pattern`, in which `{}` matches any part of a line.
-fn fits(text: &str, pattern: &str) -> bool {
+fn matches_pattern(text: &str, pattern: &str) -> bool {
     let Some((first, rest)) = pattern.split_once("{}") else { return text == pattern };
     let Some(text) = text.strip_prefix(first) else { return false };
-    (0..=text.find('\n').unwrap_or(text.len())).filter_map(|at| text.get(at..)).any(|text| fits(text, rest))
+    (0..=text.find('\n').unwrap_or(text.len())).filter_map(|at| text.get(at..)).any(|text| matches_pattern(text, rest))
 }
 
 /// A simulated user machine. Dropping it stops its `remuda dev` and deletes its files.
@@ -48,15 +48,15 @@ pub(crate) struct Machine {
     endpoints: String,
     environment: Vec<(&'static str, &'static str)>,
     dev: Option<Child>,
-    folder: TempDir,
+    directory: TempDir,
     _permit: Option<Permit>,
 }
 
 /// A background process that is stopped on drop.
 #[derive(Debug)]
-pub(crate) struct Beside(Child);
+pub(crate) struct BackgroundProcess(Child);
 
-impl Drop for Beside {
+impl Drop for BackgroundProcess {
     fn drop(&mut self) {
         let _ = signal(&self.0, Signal::TERM);
         let _ = end(&mut self.0, "a program beside the test");
@@ -74,56 +74,56 @@ pub(crate) struct Output {
 impl Machine {
     /// Creates a machine with no cluster running.
     pub(crate) fn bare() -> Result<Self> {
-        Self::with(None)
+        Self::with_permit(None)
     }
 
-    fn with(permit: Option<Permit>) -> Result<Self> {
-        let folder = tempfile::Builder::new().prefix("remuda-everyday-").tempdir()?;
-        std::fs::create_dir(folder.path().join("bin"))?;
-        symlink(program::path(), folder.path().join("bin/remuda"))?;
-        Ok(Self { endpoints: String::new(), environment: Vec::new(), dev: None, folder, _permit: permit })
+    fn with_permit(permit: Option<Permit>) -> Result<Self> {
+        let directory = tempfile::Builder::new().prefix("remuda-everyday-").tempdir()?;
+        std::fs::create_dir(directory.path().join("bin"))?;
+        symlink(program::path(), directory.path().join("bin/remuda"))?;
+        Ok(Self { endpoints: String::new(), environment: Vec::new(), dev: None, directory, _permit: permit })
     }
 
     /// Creates a machine and starts `remuda dev` on it with `extra_args`. The defaults are two workers and one replica,
     /// which starts faster than three.
-    pub(crate) fn with_dev(more: &[&str]) -> Result<Self> {
-        Self::with_dev_in(&[], more)
+    pub(crate) fn with_dev(extra_args: &[&str]) -> Result<Self> {
+        Self::with_dev_in(&[], extra_args)
     }
 
     /// Creates a machine like [`Self::with_dev`], and sets the given environment variables for all its programs.
-    pub(crate) fn with_dev_in(environment: &[(&'static str, &'static str)], more: &[&str]) -> Result<Self> {
-        let mut machine = Self::with(Some(Permit::take()))?;
+    pub(crate) fn with_dev_in(environment: &[(&'static str, &'static str)], extra_args: &[&str]) -> Result<Self> {
+        let mut machine = Self::with_permit(Some(Permit::take()))?;
         machine.environment.extend(environment);
-        machine.start_dev(more)?;
+        machine.start_dev(extra_args)?;
         Ok(machine)
     }
 
     /// Starts `remuda dev` with its state in `dev`, and waits until it is ready.
-    pub(crate) fn start_dev(&mut self, more: &[&str]) -> Result<()> {
+    pub(crate) fn start_dev(&mut self, extra_args: &[&str]) -> Result<()> {
         let state = self.path("dev");
         let mut command = self.command("remuda");
         command.args(["dev", "--data-dir"]).arg(state);
         for (flag, value) in [("--base-port", "0"), ("--replicas", "1"), ("--workers", "2")] {
-            if !more.contains(&flag) {
+            if !extra_args.contains(&flag) {
                 command.args([flag, value]);
             }
         }
         let log = File::create(self.path("dev.log"))?;
-        let mut child = command.args(more).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log).spawn()?;
+        let mut child = command.args(extra_args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log).spawn()?;
         let out = child.stdout.take().context("stdout was piped")?;
         self.dev = Some(child);
-        let (found, said) = std::sync::mpsc::channel();
+        let (sender, receiver) = std::sync::mpsc::channel();
         // Keep reading after `ready`, so that `remuda dev` never blocks on a full pipe.
         std::thread::spawn(move || {
             for line in BufReader::new(out).lines().map_while(Result::ok) {
-                let _ = found.send(line);
+                let _ = sender.send(line);
             }
         });
         let mut endpoints = Vec::new();
-        let until = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
-            let left = until.saturating_duration_since(Instant::now());
-            match said.recv_timeout(left).context("`remuda dev` does not become ready")?.as_str() {
+            let left = deadline.saturating_duration_since(Instant::now());
+            match receiver.recv_timeout(left).context("`remuda dev` does not become ready")?.as_str() {
                 "ready" => break,
                 endpoint => endpoints.push(endpoint.to_owned()),
             }
@@ -143,7 +143,7 @@ impl Machine {
 
     /// Returns the path of `name` in this machine's home directory.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.directory.path().join(name)
     }
 
     /// Returns the replicas' client endpoints in the format of `REMUDA_ENDPOINTS`.
@@ -164,13 +164,13 @@ impl Machine {
             .arg("--default-signal=HUP,INT,QUIT")
             .arg(program)
             .env("PATH", format!("{}:{path}", bin.display()))
-            .env("HOME", self.folder.path())
+            .env("HOME", self.directory.path())
             .env_remove("XDG_STATE_HOME")
             .env_remove("XDG_CACHE_HOME")
             .env_remove("REMUDA_POOL")
             .env("NO_COLOR", "1")
             .envs(self.environment.iter().copied())
-            .current_dir(self.folder.path());
+            .current_dir(self.directory.path());
         if !self.endpoints.is_empty() {
             command.env("REMUDA_ENDPOINTS", &self.endpoints);
         }
@@ -178,10 +178,10 @@ impl Machine {
     }
 
     /// Starts an agent in the background with the given settings file.
-    pub(crate) fn agent(&self, settings: &str) -> Result<Beside> {
+    pub(crate) fn agent(&self, settings: &str) -> Result<BackgroundProcess> {
         let mut command = self.command("remuda");
         command.args(["agent", "--config", settings]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        Ok(Beside(command.spawn()?))
+        Ok(BackgroundProcess(command.spawn()?))
     }
 
     /// Runs `lines` in bash and returns the exit status and output.
@@ -214,8 +214,8 @@ impl Machine {
     pub(crate) fn shows(&self, cases: &[(&str, &str, &str)]) -> Result<()> {
         let mut failed = Vec::new();
         for (name, lines, expected) in cases {
-            let said = self.types(&format!("{PROJECT}\n{lines}"))?.out;
-            if !fits(&said, expected) {
+            let said = self.types(&format!("{CASE_PRELUDE}\n{lines}"))?.out;
+            if !matches_pattern(&said, expected) {
                 failed.push(format!("{name}: it printed\n{said}\nand not\n{expected}"));
             }
         }
@@ -243,12 +243,12 @@ pub(crate) fn signal(child: &Child, signal: Signal) -> Result<()> {
 
 /// Waits for a child process to exit. On timeout, kills it and any process group that it leads, and fails.
 pub(crate) fn end(child: &mut Child, name: &str) -> Result<ExitStatus> {
-    let until = Instant::now() + PATIENCE;
-    while Instant::now() < until {
+    let deadline = Instant::now() + TIMEOUT;
+    while Instant::now() < deadline {
         if let Some(status) = child.try_wait()? {
             return Ok(status);
         }
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
     let _ = kill_process_group(Pid::from_child(child), Signal::KILL);
     let _ = child.kill();
@@ -257,11 +257,11 @@ pub(crate) fn end(child: &mut Child, name: &str) -> Result<ExitStatus> {
 }
 
 /// Polls `condition` until it returns `true`. On timeout, fails with the description `what`.
-pub(crate) fn until(what: &str, mut holds: impl FnMut() -> Result<bool>) -> Result<()> {
-    let until = Instant::now() + PATIENCE;
-    while !holds()? {
-        ensure!(Instant::now() < until, "timed out: {what}");
-        std::thread::sleep(LOOK);
+pub(crate) fn until(what: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
+    let deadline = Instant::now() + TIMEOUT;
+    while !condition()? {
+        ensure!(Instant::now() < deadline, "timed out: {what}");
+        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }

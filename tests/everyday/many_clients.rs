@@ -11,9 +11,9 @@ use rustix::process::Signal;
 use crate::machine::{Machine, end, signal, until};
 
 /// The soft limit on open files with which the replica is started. The replica has to raise it itself.
-const FILES: usize = 256;
+const OPEN_FILE_LIMIT: usize = 256;
 /// The first bytes that an HTTP/2 client sends: the connection preface and an empty settings frame.
-const HELLO: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
 /// A single-replica cluster that is stopped on drop.
 struct Replica(Child);
@@ -37,12 +37,12 @@ admin = "127.0.0.1:0"
 "#;
 
 #[test]
-fn more_clients_than_a_shell_allows_files_shut_nobody_out() -> Result<()> {
+fn replica_serves_more_clients_than_the_soft_file_limit() -> Result<()> {
     let machine = Machine::bare()?;
     std::fs::write(machine.path("server.toml"), SETTINGS)?;
     let log = std::fs::File::create(machine.path("server.log"))?;
     let mut command = machine.command("bash");
-    let line = format!("ulimit -Sn {FILES} && exec remuda server --config server.toml");
+    let line = format!("ulimit -Sn {OPEN_FILE_LIMIT} && exec remuda server --config server.toml");
     command.args(["-c", &line]).env("REMUDA_LOG_FORMAT", "json").stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
     let _replica = Replica(command.spawn()?);
     let mut endpoint = String::new();
@@ -59,9 +59,9 @@ fn more_clients_than_a_shell_allows_files_shut_nobody_out() -> Result<()> {
     ensure!(endpoint.starts_with("127.0.0.1:") && !endpoint.ends_with(":0"), "clients are sent to {endpoint}");
 
     let mut clients = Vec::new();
-    for _ in 0..2 * FILES {
+    for _ in 0..2 * OPEN_FILE_LIMIT {
         let mut client = TcpStream::connect(&endpoint)?;
-        client.write_all(HELLO).context("a client was cut off")?;
+        client.write_all(HTTP2_PREFACE).context("a client was cut off")?;
         clients.push(client);
     }
     machine.ok(&format!("remuda --endpoints {endpoint} pool create late"))?;

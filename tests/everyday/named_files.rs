@@ -7,13 +7,13 @@ use crate::machine::Machine;
 
 /// A prelude that sets the credentials and defines the `hidden` filter, which replaces the access token and PEM lines
 /// with `SECRET`.
-const SECURE: &str = r#"export REMUDA_CACERT=~/dev/certs/ca.pem REMUDA_TOKEN_FILE=~/dev/admin.token; token=$(cat ~/dev/admin.token)
+const PRELUDE: &str = r#"export REMUDA_CACERT=~/dev/certs/ca.pem REMUDA_TOKEN_FILE=~/dev/admin.token; token=$(cat ~/dev/admin.token)
 hidden() { sed "s/$token/SECRET/; s/.*-----.*/SECRET/" | grep -v '^hint\|^reason'; }
 "#;
 
 /// Cases for files that commands write. They use their own symlink in place of `/dev/stdout`, so that a failure cannot
 /// destroy the real one.
-const WRITTEN: &[(&str, &str, &str)] = &[
+const WRITE_CASES: &[(&str, &str, &str)] = &[
     (
         "a backup behind a link",
         "echo old > real; ln -s real latest; remuda backup save latest > /dev/null; [ -L latest ] && remuda backup check real | grep -c ^pools",
@@ -55,7 +55,7 @@ const WRITTEN: &[(&str, &str, &str)] = &[
     ),
 ];
 
-const READ: &[(&str, &str, &str)] = &[
+const READ_CASES: &[(&str, &str, &str)] = &[
     (
         "tokens from Windows, and from `docker run --env-file`",
         r#"printf '\xef\xbb\xbf%s\r\n' $token > marked; echo $token | iconv -t UTF-16 > wide
@@ -105,9 +105,9 @@ const READ: &[(&str, &str, &str)] = &[
 ];
 
 #[test]
-fn files_are_the_ones_that_people_mean() -> Result<()> {
+fn file_arguments_handle_symlinks_encodings_and_misplaced_secrets() -> Result<()> {
     let machine = Machine::with_dev(&["--secure", "--workers", "1"])?;
     let typed: Vec<_> =
-        WRITTEN.iter().chain(READ).map(|(name, lines, said)| (*name, format!("{SECURE}{lines}"), *said)).collect();
-    machine.shows(&typed.iter().map(|(name, lines, said)| (*name, lines.as_str(), *said)).collect::<Vec<_>>())
+        WRITE_CASES.iter().chain(READ_CASES).map(|(name, lines, expected)| (*name, format!("{PRELUDE}{lines}"), *expected)).collect();
+    machine.shows(&typed.iter().map(|(name, lines, expected)| (*name, lines.as_str(), *expected)).collect::<Vec<_>>())
 }

@@ -6,11 +6,11 @@ use anyhow::Result;
 use crate::machine::Machine;
 
 /// A shell helper. `tab WORDS` prints bash's completions for the last word.
-const TAB: &str = r#"source <(remuda completions bash)
+const COMPLETION_HELPER: &str = r#"source <(remuda completions bash)
     tab() { COMP_WORDS=(remuda "$@") COMP_CWORD=$#; _clap_complete_remuda remuda "${!#}"; echo "${COMPREPLY[@]}"; }"#;
 
 #[test]
-fn workers_are_named_as_operators_think_of_them() -> Result<()> {
+fn operators_can_select_workers_by_name_host_or_completion() -> Result<()> {
     let machine = Machine::with_dev(&[])?;
     machine.ok("remuda pool create farm")?;
     let mut agents = Vec::new();
@@ -48,13 +48,13 @@ fn workers_are_named_as_operators_think_of_them() -> Result<()> {
         ),
         (
             "Tab",
-            &format!("{TAB}; tab run --pool f; tab worker drain farm/; tab worker drain --host vm-2; tab jo"),
+            &format!("{COMPLETION_HELPER}; tab run --pool f; tab worker drain farm/; tab worker drain --host vm-2; tab jo"),
             "farm\nfarm/a farm/b farm/c\nvm-2 vm-20\njob{}\n",
         ),
         (
             "Tab asks the cluster that the line names, and none that is away (kubernetes/kubectl#1851, #1757)",
             &format!(
-                "{TAB}; ours=$REMUDA_ENDPOINTS; export REMUDA_ENDPOINTS=unix:$PWD/none
+                "{COMPLETION_HELPER}; ours=$REMUDA_ENDPOINTS; export REMUDA_ENDPOINTS=unix:$PWD/none
                 tab run --pool f; tab --endpoints $ours run --pool f"
             ),
             "\nfarm\n",

@@ -16,7 +16,7 @@ const RUN: &str = "remuda run --pool default --wait 30s --";
 
 /// Reads `bytes` of job output with pauses. Checks that all of it arrives and that neither `remuda run` nor the agent
 /// buffers much.
-fn arrives_whole(bytes: u64, pause_every: u64) -> Result<()> {
+fn check_slow_reader(bytes: u64, pause_every: u64) -> Result<()> {
     let machine = Machine::with_dev(&["--workers", "1"])?;
     let script = format!("head -c {bytes} /dev/zero | tr '\\0' y; echo end >&2");
     let mut command = machine.command("remuda");
@@ -24,20 +24,20 @@ fn arrives_whole(bytes: u64, pause_every: u64) -> Result<()> {
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     let mut out = child.stdout.take().context("it is piped")?;
     let (mut buffer, expected) = (vec![0; 1 << 20], vec![b'y'; 1 << 20]);
-    let (mut seen, mut most) = (0, 0);
+    let (mut received, mut peak_mb) = (0, 0);
     loop {
         let count = out.read(&mut buffer)?;
         if count == 0 {
             break;
         }
-        ensure!(buffer[..count] == expected[..count], "other bytes around {seen}");
-        let before = seen;
-        seen += count as u64;
-        if seen < bytes && seen / pause_every > before / pause_every {
+        ensure!(buffer[..count] == expected[..count], "other bytes around {received}");
+        let before = received;
+        received += count as u64;
+        if received < bytes && received / pause_every > before / pause_every {
             std::thread::sleep(Duration::from_millis(300));
             let status = std::fs::read_to_string(format!("/proc/{}/status", child.id()))?;
             let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("Linux tells it")?;
-            most = most.max(peak.trim().trim_end_matches(" kB").parse::<u64>()? >> 10);
+            peak_mb = peak_mb.max(peak.trim().trim_end_matches(" kB").parse::<u64>()? >> 10);
             let kept = machine.ok("du -sm dev/agent-1 | cut -f 1")?;
             // By default the agent keeps 64 MiB per stream. The job's total output exceeds the limit that is checked
             // here.
@@ -47,39 +47,39 @@ fn arrives_whole(bytes: u64, pause_every: u64) -> Result<()> {
     let status = end(&mut child, "remuda run")?;
     let mut errors = String::new();
     child.stderr.take().context("it is piped")?.read_to_string(&mut errors)?;
-    ensure!((status.code(), seen, errors.as_str()) == (Some(0), bytes, "end\n"), "{status}, {seen} bytes: {errors}");
-    ensure!(most < 200, "`remuda run` took {most} MB");
+    ensure!((status.code(), received, errors.as_str()) == (Some(0), bytes, "end\n"), "{status}, {received} bytes: {errors}");
+    ensure!(peak_mb < 200, "`remuda run` took {peak_mb} MB");
     Ok(())
 }
 
 #[test]
 fn a_slow_reader_gets_all_of_a_large_output() -> Result<()> {
-    arrives_whole(160_000_000, 50_000_000)
+    check_slow_reader(160_000_000, 50_000_000)
 }
 
 /// Run this test with `cargo test -p remuda-tests --test everyday -- --ignored a_gigabyte`.
 #[test]
 #[ignore = "takes a minute"]
-fn a_gigabyte_arrives_whole_at_a_slow_reader() -> Result<()> {
-    arrives_whole(1_000_000_000, 50_000_000)
+fn slow_reader_gets_all_of_a_gigabyte() -> Result<()> {
+    check_slow_reader(1_000_000_000, 50_000_000)
 }
 
 #[test]
-fn output_goes_where_a_shell_sends_it() -> Result<()> {
+fn job_output_follows_shell_redirections() -> Result<()> {
     let machine = Machine::with_dev(&[])?;
     bytes_arrive_as_they_were_written(&machine).context("files and pipes")?;
-    a_pipeline_ends_when_its_reader_has_enough(&machine).context("`| head`")?;
-    what_cannot_be_written_is_told_in_the_status(&machine).context("a full disk")?;
-    a_program_reads_how_a_run_ended(&machine).context("`--status-file`")?;
-    a_job_ends_while_what_it_left_in_the_background_writes(&machine).context("a server that is left behind")?;
-    a_pipe_that_somebody_made_non_blocking_takes_everything(&machine).context("a non-blocking pipe")?;
+    pipeline_ends_when_its_reader_exits(&machine).context("`| head`")?;
+    write_errors_show_in_the_exit_status(&machine).context("a full disk")?;
+    status_file_reports_how_a_run_ended(&machine).context("`--status-file`")?;
+    job_ends_while_a_background_process_still_writes(&machine).context("a server that is left behind")?;
+    non_blocking_pipe_receives_all_output(&machine).context("a non-blocking pipe")?;
     progress_on_standard_error_does_not_wait_for_standard_output(&machine).context("progress beside much output")
 }
 
 /// While the agent is down, nothing reads the job's output. A job that prints a lot blocks for a while and then
 /// continues, losing output.
 #[test]
-fn a_run_whose_output_was_lost_says_so_and_does_not_end_well() -> Result<()> {
+fn run_reports_lost_output_and_fails() -> Result<()> {
     let machine = Machine::with_dev(&["--workers", "0"])?;
     let mut settings = format!(
         "endpoints = [{:?}]\nstate_dir = {:?}\nlisten = \"127.0.0.1:0\"\njob_output_bytes = 65536\n",
@@ -137,9 +137,9 @@ fn bytes_arrive_as_they_were_written(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-fn a_program_reads_how_a_run_ended(machine: &Machine) -> Result<()> {
-    let ended = |words: &str| -> Result<serde_json::Value> {
-        let said = machine.types(&format!("remuda run --status-file status --job it --wait 30s {words}"))?;
+fn status_file_reports_how_a_run_ended(machine: &Machine) -> Result<()> {
+    let ended = |args: &str| -> Result<serde_json::Value> {
+        let said = machine.types(&format!("remuda run --status-file status --job it --wait 30s {args}"))?;
         let report: serde_json::Value = serde_json::from_slice(&std::fs::read(machine.path("status"))?)?;
         ensure!(report["exitStatus"].as_i64() == said.status.code().map(i64::from), "{report}, but {said:?}");
         Ok(report)
@@ -157,7 +157,7 @@ fn a_program_reads_how_a_run_ended(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-fn a_pipeline_ends_when_its_reader_has_enough(machine: &Machine) -> Result<()> {
+fn pipeline_ends_when_its_reader_exits(machine: &Machine) -> Result<()> {
     // A job that ignores SIGPIPE gets a write error, and a job that writes elsewhere keeps running.
     for (job, status) in [
         ("sh -c 'while :; do echo y; done'", "141"),
@@ -171,7 +171,7 @@ fn a_pipeline_ends_when_its_reader_has_enough(machine: &Machine) -> Result<()> {
     until("all workers to be back", || Ok(!machine.ok("remuda worker list")?.contains("Busy")))
 }
 
-fn what_cannot_be_written_is_told_in_the_status(machine: &Machine) -> Result<()> {
+fn write_errors_show_in_the_exit_status(machine: &Machine) -> Result<()> {
     for job in ["echo out", "sh -c 'while :; do echo out; sleep 0.1; done'"] {
         let said = machine.types(&format!("{RUN} {job} > /dev/full"))?;
         ensure!(said.status.code() == Some(125) && said.err.contains("No space left"), "{job}: {said:?}");
@@ -183,14 +183,14 @@ fn what_cannot_be_written_is_told_in_the_status(machine: &Machine) -> Result<()>
 }
 
 /// Checks that a job finishes even if it leaves a background process that keeps writing output.
-fn a_job_ends_while_what_it_left_in_the_background_writes(machine: &Machine) -> Result<()> {
+fn job_ends_while_a_background_process_still_writes(machine: &Machine) -> Result<()> {
     let said = machine.types(&format!("timeout 30 {RUN} sh -c 'yes & exit 4' > out"))?;
     ensure!(said.status.code() == Some(4) && said.err.is_empty(), "{said:?}");
     Ok(())
 }
 
 /// Programs such as Node.js switch a pipe or terminal that they share with others to non-blocking mode.
-fn a_pipe_that_somebody_made_non_blocking_takes_everything(machine: &Machine) -> Result<()> {
+fn non_blocking_pipe_receives_all_output(machine: &Machine) -> Result<()> {
     let python = "import os, sys; os.set_blocking(1, False); os.execvp('remuda', sys.argv[1:])";
     let said = machine
         .ok(&format!("set -o pipefail; python3 -c \"{python}\" {RUN} head -c 10000000 /dev/zero | (sleep 1; wc -c)"))?;
@@ -218,7 +218,7 @@ fn progress_on_standard_error_does_not_wait_for_standard_output(machine: &Machin
 /// Run this test with `cargo test -p remuda-tests --test everyday -- --ignored job_keeps_running_after`.
 #[test]
 #[ignore = "waits for a reader that may come back"]
-fn a_job_whose_caller_is_gone_goes_on() -> Result<()> {
+fn job_keeps_running_after_its_client_is_killed() -> Result<()> {
     let machine = Machine::with_dev(&["--workers", "1"])?;
     let script = "while [ ! -e go ]; do sleep 0.1; done; head -c 200000000 /dev/zero";
     let mut command = machine.command("remuda");

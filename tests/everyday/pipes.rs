@@ -8,7 +8,7 @@ use crate::machine::Machine;
 const COMMANDS: [&str; 3] = ["--help", "explain", "completions bash"];
 
 #[test]
-fn a_reader_that_has_seen_enough_is_no_error() -> Result<()> {
+fn closed_stdout_pipe_is_not_an_error() -> Result<()> {
     let machine = Machine::bare()?;
     for command in COMMANDS {
         let (reader, writer) = std::io::pipe()?;
@@ -20,7 +20,7 @@ fn a_reader_that_has_seen_enough_is_no_error() -> Result<()> {
 }
 
 #[test]
-fn a_full_disk_under_the_results_is_told() -> Result<()> {
+fn full_disk_on_stdout_is_reported() -> Result<()> {
     let machine = Machine::bare()?;
     for command in COMMANDS {
         let said = machine.types(&format!("remuda {command} > /dev/full"))?;
@@ -31,7 +31,7 @@ fn a_full_disk_under_the_results_is_told() -> Result<()> {
 }
 
 #[test]
-fn errors_that_cannot_be_written_stay_in_the_status() -> Result<()> {
+fn exit_status_is_kept_when_stderr_is_unwritable() -> Result<()> {
     let machine = Machine::bare()?;
     for (command, status) in [
         ("explain NO_SUCH_REASON", 3),
@@ -41,9 +41,9 @@ fn errors_that_cannot_be_written_stay_in_the_status() -> Result<()> {
         ("renew --lease-file nosuch", 3),
         ("server --set replica_id=x", 2),
     ] {
-        for nowhere in ["2> /dev/full", "2>&-"] {
-            let said = machine.types(&format!("remuda {command} {nowhere}"))?;
-            ensure!(said.status.code() == Some(status), "remuda {command} {nowhere}: {said:?}");
+        for redirection in ["2> /dev/full", "2>&-"] {
+            let said = machine.types(&format!("remuda {command} {redirection}"))?;
+            ensure!(said.status.code() == Some(status), "remuda {command} {redirection}: {said:?}");
         }
     }
     Ok(())

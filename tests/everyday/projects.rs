@@ -66,7 +66,7 @@ fn the_worker_gets_what_git_sees() -> Result<()> {
 }
 
 #[test]
-fn a_second_run_finds_the_project_as_it_is_here() -> Result<()> {
+fn second_run_syncs_local_changes() -> Result<()> {
     Machine::with_dev(&["--workers", "1"])?.shows(&[
         (
             "deleted and renamed (skypilot-org/skypilot#8096)",
@@ -109,13 +109,13 @@ fn a_second_run_finds_the_project_as_it_is_here() -> Result<()> {
 
 /// Shell helpers that run `remuda` with a clock that is off by `$skew` seconds, and give edited files matching
 /// timestamps.
-const SKEWED: &str = r#"
+const SKEWED_CLOCK_HELPERS: &str = r#"
 edit() { echo "$2" >> $1; touch -d "$skew seconds" $1; }
 run() { LD_PRELOAD=$library FAKETIME=$skew FAKETIME_DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1 remuda ${how:-run} . "$@"; }
 "#;
 
 #[test]
-fn make_and_cargo_build_what_has_changed_whatever_the_clocks_say() -> Result<()> {
+fn make_and_cargo_rebuild_changed_files_despite_clock_skew() -> Result<()> {
     let Some(library) = remuda_tests::wall::library() else {
         anyhow::ensure!(std::env::var_os("CI").is_none(), "libfaketime is missing");
         eprintln!("skipped: libfaketime is missing");
@@ -143,7 +143,7 @@ fn make_and_cargo_build_what_has_changed_whatever_the_clocks_say() -> Result<()>
     ] {
         let machine = Machine::with_dev_in(&[("REMUDA_AGENT__CONTAINMENT", containment)], &["--workers", "1"])?;
         for skew in ["+3600", "-3600"] {
-            let lines = format!("skew={skew} library='{}' tools='{tools}'{SKEWED}{lines}", library.display());
+            let lines = format!("skew={skew} library='{}' tools='{tools}'{SKEWED_CLOCK_HELPERS}{lines}", library.display());
             machine.shows(&[(skew, &lines, expected)])?;
         }
     }

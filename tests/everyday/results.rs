@@ -7,7 +7,7 @@ use crate::machine::Machine;
 use crate::root_hosts::RootHost;
 
 #[test]
-fn results_come_back_to_their_paths() -> Result<()> {
+fn results_are_fetched_to_their_project_paths() -> Result<()> {
     Machine::with_dev(&["--workers", "1"])?.shows(&[
         (
             "the executable bit, there and back (codalab/codalab-worksheets#2099)",

@@ -6,7 +6,7 @@ use anyhow::Result;
 use crate::root_hosts::RootHost;
 
 /// The failpoints in the creation, use and removal of a root. A process that reaches an armed one aborts.
-const PLACES: [&str; 17] = [
+const ROOT_FAILPOINTS: [&str; 17] = [
     "agent.root.before_maker",
     "agent.root.after_group",
     "agent.root.after_layers",
@@ -25,78 +25,78 @@ const PLACES: [&str; 17] = [
     "agent.files.after_aside",
     "agent.clean.before_receipt",
 ];
-const OF_TEMPLATES: [&str; 3] =
+const TEMPLATE_FAILPOINTS: [&str; 3] =
     ["agent.template.after_base", "agent.template.in_prepare", "agent.template.before_rename"];
 
 /// Wraps `lines` in a script that arms the failpoints and finally checks that no cgroup or mount is left. In the
 /// script, `dies PLACE LINES` aborts the first process that reaches the failpoint while the commands run.
-fn armed(places: &[&str], lines: &str) -> String {
-    let armed: Vec<_> = places.iter().map(|place| format!("{place}=abort")).collect();
+fn with_failpoints(failpoints: &[&str], lines: &str) -> String {
+    let actions: Vec<_> = failpoints.iter().map(|place| format!("{place}=abort")).collect();
     format!(
         r#"rm -rf ~/gate ~/marks; mkdir ~/gate; export REMUDA_FAILPOINT_GATE=~/gate REMUDA_FAILPOINT_MARKS=~/marks REMUDA_FAILPOINTS='{}'
         dies() {{ touch ~/gate/$1; eval "$2" > /dev/null 2>&1 & when "grep $1 ~/marks"; rm ~/gate/$1; wait $!; }}
         dev --root ~/system; set_root cleaning.backoff=10ms faults.worker_jobs=0; places='{}'; groups=$(groups_of)
         {lines}
         when '! ls -d ~/dev/agent-1/workers/*/aside/*'; kill $DEV; wait; ls $groups 2> /dev/null; grep -c $HOME/ /proc/mounts"#,
-        armed.join(";"),
-        places.join(" ")
+        actions.join(";"),
+        failpoints.join(" ")
     )
 }
 
-fn dies_everywhere(on_demand: bool, most_left: u32) -> Result<()> {
+fn crash_at_every_failpoint(on_demand: bool, max_leftovers: u32) -> Result<()> {
     let Some(host) = RootHost::bare()? else { return Ok(()) };
     let lines = format!(
         "set_root root.on_demand={on_demand} 'root.start=[\"httpd\"]'
         for place in $places; do
             dies $place \"job 'touch /dirt ~/dirt; setsid sleep 999 &' --job-label job-key=k\"
             job 'ls /dirt ~/dirt 2> /dev/null; pidof sleep; pidof httpd > /dev/null' --job-label job-key=k || echo $place: $?
-            [ $(left) -le {most_left} ] || echo $place: $(left) left
+            [ $(left) -le {max_leftovers} ] || echo $place: $(left) left
         done"
     );
-    let cases: Vec<_> = PLACES.chunks(6).map(|places| (places[0], armed(places, &lines))).collect();
+    let cases: Vec<_> = ROOT_FAILPOINTS.chunks(6).map(|failpoints| (failpoints[0], with_failpoints(failpoints, &lines))).collect();
     host.shows(&cases.iter().map(|(name, lines)| (*name, lines.as_str(), "0\n")).collect::<Vec<_>>())
 }
 
 #[test]
-fn whoever_dies_while_a_root_is_made_on_demand_or_removed_the_next_job_has_a_fresh_one() -> Result<()> {
-    dies_everywhere(true, 0)
+fn next_job_gets_a_fresh_on_demand_root_after_any_crash() -> Result<()> {
+    crash_at_every_failpoint(true, 0)
 }
 
 /// Two entries may remain, because the root prepared for the next job has a cgroup and a directory.
 #[test]
-fn the_same_with_roots_that_are_made_ahead() -> Result<()> {
-    dies_everywhere(false, 2)
+fn next_job_gets_a_fresh_prebuilt_root_after_any_crash() -> Result<()> {
+    crash_at_every_failpoint(false, 2)
 }
 
 #[test]
-fn an_agent_that_dies_while_caches_move_gives_others_nothing() -> Result<()> {
+fn agent_crash_while_moving_caches_leaks_nothing_to_other_jobs() -> Result<()> {
     let Some(host) = RootHost::bare()? else { return Ok(()) };
-    let places =
+    let failpoints =
         ["after_taken", "after_part_taken", "after_part_kept", "before_kept"].map(|at| format!("agent.cache.{at}"));
     let lines = r#"as() { job "$1" --job-label job-key=$2 --job-label team=$3; }
         look='find / ~ -xdev -name mine 2> /dev/null | sort -u | wc -l'; as 'mkdir -p ~/.npm; touch ~/.npm/mine' shop web
         for place in $places; do
             dies $place 'as true shop web'; echo $(as "$look" blog web; as "$look" shop data; as "$look" shop web)
         done"#;
-    let lines = armed(&places.each_ref().map(String::as_str), lines);
+    let lines = with_failpoints(&failpoints.each_ref().map(String::as_str), lines);
     host.shows(&[("another key, another team, and the owner", &lines, "0 0 1\n0 0 1\n0 0 1\n0 0 1\n0\n")])
 }
 
 #[test]
-fn an_agent_that_dies_over_a_template_makes_it_anew() -> Result<()> {
+fn template_is_rebuilt_after_an_agent_crash() -> Result<()> {
     let Some(host) = RootHost::bare()? else { return Ok(()) };
     let lines = r#"for place in $places; do
             dies $place "remuda pool update default --set 'root.prepare=[\"sh\", \"-c\", \"sleep .2; echo $place >> /made\"]'"
             when "job 'grep $place /made'"; job 'wc -l < /made'
         done; ls -d ~/dev/templates/*-new 2> /dev/null"#;
-    host.shows(&[("each step", &armed(&OF_TEMPLATES, lines), "1\n1\n1\n0\n")])
+    host.shows(&[("each step", &with_failpoints(&TEMPLATE_FAILPOINTS, lines), "1\n1\n1\n0\n")])
 }
 
 #[test]
-fn a_job_outlives_its_agent_and_a_full_disk_ends_with_it() -> Result<()> {
+fn job_survives_its_agent_and_its_disk_space_is_freed_afterward() -> Result<()> {
     let Some(host) = RootHost::bare()? else { return Ok(()) };
     let lines = format!(
-        r#"{ON_A_DISK}
+        r#"{START_AGENT_ON_SMALL_DISK}
         remuda acquire > /dev/null 2>&1; remuda exec -- sh -c 'echo kept > /etc/mine; httpd -h /etc'
         kill -9 $AGENT; wait $AGENT 2> /dev/null; agent; when 'remuda exec -- true'; remuda exec -- wget -qO- localhost/mine; remuda return > /dev/null
         job 'cat /dev/zero > /etc/fill' 2>&1 | grep -o 'No space left'; job 'head -c 50000000 /dev/zero > /etc/fill && echo room'"#
@@ -106,10 +106,10 @@ fn a_job_outlives_its_agent_and_a_full_disk_ends_with_it() -> Result<()> {
 
 /// Retained output is deleted when disk space is low, except for the unread output of a detached job.
 #[test]
-fn a_full_disk_costs_neither_last_words_nor_unread_output_nor_the_worker() -> Result<()> {
+fn full_disk_loses_neither_final_output_nor_unread_output_nor_the_worker() -> Result<()> {
     let Some(host) = RootHost::bare()? else { return Ok(()) };
     let lines = format!(
-        r#"{ON_A_DISK}
+        r#"{START_AGENT_ON_SMALL_DISK}
         remuda run -d --job night -- echo unread > /dev/null
         remuda run --wait-clean --job full -- sh -c 'echo first; cat /dev/zero > /etc/fill; echo last words; exit 3' > /dev/null 2>&1
         remuda logs -f full 2> /dev/null | grep -v cat:; remuda jobs full | head -n 1
@@ -125,10 +125,10 @@ fn a_full_disk_costs_neither_last_words_nor_unread_output_nor_the_worker() -> Re
 /// Simulates a power cut: the file system shuts down and loses unsynced data, and all of the host's processes are
 /// killed.
 #[test]
-fn after_a_power_cut_the_template_is_whole_and_the_job_is_gone() -> Result<()> {
+fn power_cut_keeps_the_template_intact_and_removes_the_job() -> Result<()> {
     let Some(host) = RootHost::bare()? else { return Ok(()) };
     let lines = format!(
-        r#"{ON_A_DISK}
+        r#"{START_AGENT_ON_SMALL_DISK}
         set_root 'root.prepare=["sh", "-c", "seq 100000 > /library"]' root.on_demand=true
         remuda acquire > /dev/null 2>&1; remuda exec -- sh -c 'touch /dirt; httpd'; groups=$(groups_of ~/disk/state); root=$(fact root)
         xfs_io -x -c shutdown ~/disk; kill -9 $AGENT; wait $AGENT 2> /dev/null; echo 1 > $groups/cgroup.kill
@@ -140,7 +140,7 @@ fn after_a_power_cut_the_template_is_whole_and_the_job_is_gone() -> Result<()> {
 }
 
 /// A script that starts an agent whose state directory is on its own small disk.
-const ON_A_DISK: &str = r#"truncate -s 200M ~/disk.img; mkfs.ext4 -q ~/disk.img; mkdir ~/disk; mount -o loop ~/disk.img ~/disk
+const START_AGENT_ON_SMALL_DISK: &str = r#"truncate -s 200M ~/disk.img; mkfs.ext4 -q ~/disk.img; mkdir ~/disk; mount -o loop ~/disk.img ~/disk
     WORKERS=0 dev --root ~/system; remuda pool update default --set health.disk_free_bytes=10MiB > /dev/null
     printf 'endpoints = ["%s"]\nstate_dir = "%s"\nlisten = "127.0.0.1:7501"\ndrain = true\n[[workers]]\npool = "default"\nname = "w-1"\n' \
         $REMUDA_ENDPOINTS ~/disk/state > ~/agent.toml

@@ -12,7 +12,7 @@ use crate::permit::Permit;
 /// * `dev ARGS` starts a cluster with one worker, which stops when the shell exits.
 /// * `set_root SETTING...` updates the pool and waits until the host has built the root or given up.
 /// * `left` waits until the worker is free and counts the agent's cgroups and lease directories.
-const WORDS: &str = r#"
+const SHELL_HELPERS: &str = r#"
 system() {
     mkdir -p "$1"/{bin,etc,root,usr/share/doc,var/lib} && cp "$(command -v busybox)" "$1/bin/" && chmod -R a+rX "$1"
     for name in $(busybox --list); do [ -e "$1/bin/$name" ] || ln -s busybox "$1/bin/$name"; done
@@ -46,9 +46,9 @@ impl RootHost {
     /// roots, which is an error in CI.
     pub(crate) fn bare() -> Result<Option<Self>> {
         let machine = Machine::bare()?;
-        let can = "[ $(id -u) = 0 ] && type busybox pasta nft && grep -q cgroup2 /proc/mounts && unshare -mnU true";
-        if !machine.types(can)?.status.success() {
-            ensure!(std::env::var_os("CI").is_none(), "may not be skipped here: {can}");
+        let support_check = "[ $(id -u) = 0 ] && type busybox pasta nft && grep -q cgroup2 /proc/mounts && unshare -mnU true";
+        if !machine.types(support_check)?.status.success() {
+            ensure!(std::env::var_os("CI").is_none(), "may not be skipped here: {support_check}");
             eprintln!("skipped: fresh roots take root, cgroup v2, and the packages passt, nftables and busybox-static");
             return Ok(None);
         }
@@ -59,7 +59,7 @@ impl RootHost {
     /// minimal system.
     pub(crate) fn with_dev(from: Option<&str>) -> Result<Option<Self>> {
         let Some(mut host) = Self::bare()? else { return Ok(None) };
-        host.machine.ok(WORDS)?;
+        host.machine.ok(SHELL_HELPERS)?;
         let small = host.machine.path("system").display().to_string();
         host.machine.start_dev(&["--workers", "1", "--root", from.unwrap_or(&small)])?;
         Ok(Some(host))
@@ -67,7 +67,7 @@ impl RootHost {
 
     /// Runs cases like [`Machine::shows`], with the shell helpers defined.
     pub(crate) fn shows(&self, cases: &[(&str, &str, &str)]) -> Result<()> {
-        let lines: Vec<String> = cases.iter().map(|(_, lines, _)| format!("{WORDS}{lines}")).collect();
+        let lines: Vec<String> = cases.iter().map(|(_, lines, _)| format!("{SHELL_HELPERS}{lines}")).collect();
         let cases: Vec<_> = cases.iter().zip(&lines).map(|(case, lines)| (case.0, lines.as_str(), case.2)).collect();
         self.machine.shows(&cases)
     }
@@ -75,7 +75,7 @@ impl RootHost {
     /// Runs one case like [`Self::shows`], in its own mount and network namespaces.
     pub(crate) fn shows_apart(&self, lines: &str, expected: &str) -> Result<()> {
         let when = r#"when() { until eval "$1" > /dev/null 2>&1; do sleep 0.05; done; }"#;
-        std::fs::write(self.machine.path("apart"), format!("{when}\nip link set lo up\n{WORDS}{lines}"))?;
+        std::fs::write(self.machine.path("apart"), format!("{when}\nip link set lo up\n{SHELL_HELPERS}{lines}"))?;
         self.machine.shows(&[("apart", "unshare --mount --propagation private --net bash ~/apart", expected)])
     }
 }

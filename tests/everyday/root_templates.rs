@@ -5,7 +5,7 @@ use anyhow::Result;
 use crate::root_hosts::RootHost;
 
 #[test]
-fn a_template_comes_from_a_folder_an_archive_or_an_image() -> Result<()> {
+fn template_can_be_a_directory_an_archive_or_an_image() -> Result<()> {
     let Some(host) = RootHost::with_dev(None)? else { return Ok(()) };
     host.shows(&[
         (
@@ -108,7 +108,7 @@ fn jobs_keep_their_root_until_a_new_one_works() -> Result<()> {
 }
 
 #[test]
-fn a_host_that_cannot_says_what_it_lacks() -> Result<()> {
+fn host_without_fresh_root_support_reports_what_is_missing() -> Result<()> {
     let Some(host) = RootHost::bare()? else { return Ok(()) };
     let lines = r#"said() { dev --root ~/system "$@"; grep -o 'no fresh root.*' ~/dev.log; }
         (export REMUDA_AGENT__CONTAINMENT=off; said); (export REMUDA_AGENT__CGROUP=off; said)
@@ -125,7 +125,7 @@ fn a_host_that_cannot_says_what_it_lacks() -> Result<()> {
 
 /// Runs in a private mount namespace, where the host's user and package databases are replaced by copies.
 #[test]
-fn the_return_of_a_job_as_the_hosts_root_names_packages_and_users() -> Result<()> {
+fn return_lists_packages_and_users_that_a_root_job_changed() -> Result<()> {
     let Some(host) = RootHost::bare()? else { return Ok(()) };
     let lines = r#"for file in /etc/passwd /var/lib/dpkg/status; do cp $file ~; mount --bind ~/${file##*/} $file; done
         add() { echo "printf 'Package: $1\nStatus: install ok installed\nVersion: 1\n\n' >> /var/lib/dpkg/status; echo $1:x:4711:4711::/: >> /etc/passwd"; }

@@ -9,7 +9,7 @@ use anyhow::Result;
 use crate::root_hosts::RootHost;
 
 #[test]
-fn a_job_is_root_of_a_machine_of_its_own() -> Result<()> {
+fn job_is_root_in_its_own_isolated_system() -> Result<()> {
     let Some(host) = RootHost::with_dev(None)? else { return Ok(()) };
     host.shows(&[
         (
@@ -81,7 +81,7 @@ fn a_job_is_root_of_a_machine_of_its_own() -> Result<()> {
 }
 
 #[test]
-fn a_job_has_nothing_of_the_host() -> Result<()> {
+fn job_is_isolated_from_the_host() -> Result<()> {
     let Some(host) = RootHost::with_dev(None)? else { return Ok(()) };
     host.shows(&[
         (
@@ -122,7 +122,7 @@ fn a_job_has_nothing_of_the_host() -> Result<()> {
 /// The helper that runs a command with non-UTF-8 arguments starts with the agent's privileges, so the caller's `LD_*`
 /// variables must not affect it.
 #[test]
-fn the_loader_of_the_agents_helper_heeds_no_variable_of_the_caller() -> Result<()> {
+fn agent_helper_ignores_the_callers_loader_variables() -> Result<()> {
     let Some(host) = RootHost::bare()? else { return Ok(()) };
     let lines = "dev; mkdir -m 700 ~/closed; for from in '' $HOME/system; do set_root root.from=$from
         remuda run --env LD_DEBUG=libs --env LD_DEBUG_OUTPUT=$HOME/closed/log --env A=b -- sh -c 'echo $A' $'\\xff' 2>&1 | tail -n 1
@@ -131,7 +131,7 @@ fn the_loader_of_the_agents_helper_heeds_no_variable_of_the_caller() -> Result<(
 }
 
 #[test]
-fn caches_lie_over_the_home_of_the_template() -> Result<()> {
+fn caches_overlay_the_templates_home_directory() -> Result<()> {
     let Some(host) = RootHost::with_dev(None)? else { return Ok(()) };
     host.shows(&[
         (
@@ -159,7 +159,7 @@ fn caches_lie_over_the_home_of_the_template() -> Result<()> {
 }
 
 #[test]
-fn a_job_stays_within_its_disk_and_memory() -> Result<()> {
+fn job_stays_within_its_disk_and_memory_limits() -> Result<()> {
     let Some(host) = RootHost::bare()? else { return Ok(()) };
     host.shows(&[
         (
@@ -183,7 +183,7 @@ fn a_job_stays_within_its_disk_and_memory() -> Result<()> {
 /// The host has an address, no default route, a resolver on loopback, and servers on both loopback and its address. The
 /// firewall rule from the manual must block jobs from the latter.
 #[test]
-fn a_network_of_its_own_leads_out_and_not_to_the_hosts_loopback() -> Result<()> {
+fn private_network_reaches_outside_but_not_the_hosts_loopback() -> Result<()> {
     let Some(host) = RootHost::bare()? else { return Ok(()) };
     let lines = r#"ip link add lan type veth peer name far; ip address add 10.9.0.1/24 dev lan; ip link set lan up; ip link set far up
         echo 'nameserver 127.0.0.53' > ~/resolv.conf; mount --bind ~/resolv.conf /etc/resolv.conf

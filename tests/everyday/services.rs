@@ -45,7 +45,7 @@ fn start(machine: &Machine, role: &str, settings: &str, is_up: impl Fn() -> Resu
 }
 
 #[test]
-fn a_reload_right_after_a_restart_does_no_harm() -> Result<()> {
+fn reload_right_after_a_restart_is_harmless() -> Result<()> {
     let (_permit, machine, ports) = (Permit::take(), Machine::bare()?, Ports::take()?);
     let (client, settings) = (ports.client(1), ports.settings(1, 1, &machine.path("replica")));
     let status = format!("remuda --endpoints {client} cluster status --check");
