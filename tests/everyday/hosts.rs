@@ -107,7 +107,7 @@ fn hosts_rejoin_after_a_move_or_a_reinstall(machine: &Machine) -> Result<()> {
     // name is gone for good.
     std::fs::remove_dir_all(machine.path("reborn"))?;
     let reborn = Agent::start(machine, "reborn", "rack", "reborn")?;
-    until("the agent to say what helps", || Ok(reborn.said("remuda worker release")? > 0))?;
+    until("the agent to say what helps", || Ok(reborn.count_in_log("remuda worker release")? > 0))?;
     machine.ok("remuda worker release reborn --reason 'installed anew'")?;
     for name in ["moved", "reborn"] {
         until_available(machine, name)?;
@@ -176,16 +176,16 @@ fn cloned_agent_is_refused_and_logs_why(machine: &Machine) -> Result<()> {
     machine.ok("cp -a first copy")?;
     let first = Agent::start(machine, "first", "default", "twin")?;
     until_available(machine, "twin")?;
-    until("its session", || Ok(first.said("session opened")? == 1))?;
+    until("its session", || Ok(first.count_in_log("session opened")? == 1))?;
     let copy = Agent::start(machine, "copy", "default", "twin")?;
     until(
         "the copy to be refused again",
-        || Ok(copy.said("another agent is running with this agent's identity")? > 1),
+        || Ok(copy.count_in_log("another agent is running with this agent's identity")? > 1),
     )?;
     let out =
         machine.ok("remuda run --pool default --selector made=by-hand --wait 30s -- sh -c 'sleep 1; echo whole'")?;
     ensure!(out == "whole\n", "{out:?}");
-    ensure!(first.said("session opened")? == 1 && copy.said("session opened")? == 0, "the session changed hands");
+    ensure!(first.count_in_log("session opened")? == 1 && copy.count_in_log("session opened")? == 0, "the session changed hands");
     Ok(())
 }
 
@@ -198,7 +198,7 @@ fn stopping_agent_finishes_its_job(machine: &Machine) -> Result<()> {
     let mut job = job.stdin(Stdio::piped()).stdout(File::create(&out)?).spawn()?;
     until("the job to begin", || Ok(std::fs::read_to_string(&out)? == "begun\n"))?;
     signal(&agent.child, Signal::TERM)?;
-    until("the agent to hear of it", || Ok(agent.said("stopping: a signal asked for it")? == 1))?;
+    until("the agent to hear of it", || Ok(agent.count_in_log("stopping: a signal asked for it")? == 1))?;
     job.stdin.take().context("stdin was piped")?.write_all(b"whole\n")?;
     ensure!(end(&mut job, "remuda run")?.success(), "the job ends well");
     ensure!(std::fs::read_to_string(&out)? == "begun\nwhole\n", "all of its output is there");
