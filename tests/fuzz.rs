@@ -1,19 +1,17 @@
-//! Receipts that no agent would send: bytes decoded, converted and judged, by the same code that a replica runs.
+//! Fuzzes cleaning receipts through the same decoding, conversion and validation code that a replica runs.
 //!
-//! A valid report is changed in its fields and in its bytes, again and again. Whatever it is then, it is refused or applied
-//! without a panic, the state holds together, and the worker passes the one door only if an oracle of its own says that
-//! every step of the plan is in the receipt, observed, with nothing left.
+//! A valid report is repeatedly mutated, both in its fields and in its encoded bytes. The result must be refused or
+//! applied without a panic, and the state's invariants must hold. The worker may become Ready or Available only if an
+//! independent oracle finds every step of the plan in the receipt, observed and with nothing left over.
 //!
 //! ```text
 //! report ──fields──> encode ──bytes──> decode ──> report_in ──> frame ──> apply ──> check, oracle
 //!    ^──────────────── kept, if it still decodes ─────┘
 //! ```
 //!
-//! A sample runs with every test; `make fuzz` goes on for `REMUDA_FUZZ_SECONDS`, from `REMUDA_FUZZ_SEED` on. A failure
-//! says which round it was and gives the bytes that did it, to be made a test of their own. `make guided` has the same
-//! changes chosen by an engine that sees what code they reach.
-//!
-//! Never here: the registry's own judgement.
+//! A short sample runs with the normal tests. `make fuzz` runs for `REMUDA_FUZZ_SECONDS`, starting from
+//! `REMUDA_FUZZ_SEED`. A failure prints its round and the offending bytes, which can be turned into a regression test.
+//! `make guided` lets a coverage-guided engine choose the same mutations.
 
 #![allow(clippy::needless_update, reason = "messages gain fields, and these are to go on compiling")]
 #![allow(unexpected_cfgs, reason = "`fuzzing` is what fuzzers' builds are known by everywhere")]
@@ -35,19 +33,19 @@ use remuda_wire::v1::step::Kind;
 mod limits {
     use std::time::Duration;
 
-    /// Rounds in every test run: about a second.
+    /// The number of rounds in a normal test run, which takes about a second.
     pub(super) const SAMPLE: u64 = 3_000;
-    /// How long the fuzzer runs by default.
+    /// The default duration of the long fuzz test.
     pub(super) const LONG: Duration = Duration::from_secs(600);
-    /// Changes of one report before the next round begins with a valid one.
+    /// The upper bound on field mutations of one report in a round.
     pub(super) const CHANGES: usize = 12;
-    /// Reports that are kept to be changed further.
+    /// The maximum number of mutated reports that are kept for further mutation.
     pub(super) const KEPT: usize = 64;
 }
 
 const AGENT: &str = "agent-under-test";
 
-/// splitmix64: the same seed makes the same reports everywhere.
+/// A splitmix64 generator, so that a seed produces the same reports on every platform.
 struct Random(u64);
 
 impl Random {
@@ -62,7 +60,7 @@ impl Random {
         usize::try_from(self.next() % bound.max(1) as u64).expect("below an index")
     }
 
-    /// Numbers at which something may turn over.
+    /// Returns a random number, biased toward boundary values that may overflow.
     fn number(&mut self) -> u64 {
         let edges = [0, 1, 2, 63, 64, 65, 255, 1 << 31, (1 << 32) - 1, 1 << 32, i64::MAX as u64, 1 << 63, u64::MAX];
         if self.below(3) == 0 { self.next() } else { edges[self.below(edges.len())] }
@@ -70,7 +68,7 @@ impl Random {
 
     fn text(&mut self) -> String {
         let pieces = ["", "stop", "files", "Stop", "a", "\0", "\u{e4}\u{1f40e}", "x-1", "-", "\n", "\u{202e}"];
-        // Past every bound now and then only: long ones take their time.
+        // Exceed all length limits only occasionally, because long strings are slow.
         let length = if self.below(60) == 0 { 70_000 } else { [0, 1, 2, 40, 1_100][self.below(5)] };
         (0..length).map(|_| pieces[self.below(pieces.len())]).collect()
     }
@@ -81,7 +79,7 @@ impl Random {
     }
 }
 
-/// A replica whose one worker is being cleaned, and the report that would end that well.
+/// A registry state with one worker that is being cleaned, and a valid report that would complete the cleaning.
 struct Place {
     state: State,
     worker: WorkerId,
@@ -148,14 +146,15 @@ impl Place {
         assert!(results.results.iter().all(Result::is_ok), "{:?}", results.results);
     }
 
-    /// What a report's bytes do, from decoding to the worker's state. Gives the report if it decodes.
+    /// Decodes and applies a report, and checks the worker's resulting state against the oracle. Returns the report if
+    /// it decodes.
     fn tried(&self, bytes: &[u8]) -> Option<v1::ReportCleaningRequest> {
         let request = v1::ReportCleaningRequest::decode(bytes).ok()?;
         let Ok(command) = agent::report_in(&request) else { return Some(request) };
         let Command::CompleteCleaning { receipt, run, session, worker } = &command else {
             panic!("a report became {command:?}")
         };
-        // What is shown of it to people is taken in again as the same.
+        // Converting the receipt to protobuf and back must yield the same command.
         let shown =
             v1::ReportCleaningRequest { receipt: Some(plan::receipt_out(&receipt.decode())), ..request.clone() };
         let again = agent::report_in(&shown).expect("what came out may come in");
@@ -171,7 +170,7 @@ impl Place {
         Some(request)
     }
 
-    /// Whether a report is one of a clean and healthy worker, in the words of the protocol.
+    /// Returns `true` if the report describes a clean and healthy worker. This oracle uses only the protobuf fields.
     fn is_clean(&self, request: &v1::ReportCleaningRequest) -> bool {
         let Some(receipt) = &request.receipt else { return false };
         let said = |name: &String| receipt.steps.iter().filter(|step| step.name == *name).collect::<Vec<_>>();
@@ -248,7 +247,8 @@ fn receipt(steps: &[String], generation: u64) -> v1::CleaningReceipt {
     }
 }
 
-/// Changes a field; mostly one that the judgement looks at, since a report that is refused before shows nothing of that.
+/// Mutates one field. It favors the cleaning steps, since a report that is refused earlier does not exercise receipt
+/// validation.
 fn change(request: &mut v1::ReportCleaningRequest, random: &mut Random) {
     if let (true, Some(receipt)) = (random.below(4) > 0, &mut request.receipt) {
         return steps(&mut receipt.steps, random);
@@ -314,7 +314,7 @@ fn steps(steps: &mut Vec<v1::StepResult>, random: &mut Random) {
     }
 }
 
-/// Changes bytes, as a broken or hostile peer might.
+/// Mutates the encoded bytes, as a broken or hostile peer might.
 fn spoil(bytes: &mut Vec<u8>, random: &mut Random) {
     let length = bytes.len();
     let (from, to) = (random.below(length), random.below(length));
@@ -333,7 +333,8 @@ fn spoil(bytes: &mut Vec<u8>, random: &mut Random) {
     }
 }
 
-/// Rounds from `seed` on, until `enough` says so. Gives how many there were, and how many reports of them decoded.
+/// Runs fuzzing rounds from `seed` until `should_stop` returns `true`. Returns the number of rounds and the number of
+/// reports that decoded.
 fn rounds(seed: u64, mut enough: impl FnMut(u64) -> bool) -> (u64, u64) {
     let place = Place::new();
     assert!(place.is_clean(&place.good) && place.tried(&place.good.encode_to_vec()).is_some(), "the seed is good");
@@ -354,7 +355,7 @@ fn rounds(seed: u64, mut enough: impl FnMut(u64) -> bool) -> (u64, u64) {
         match ended {
             Ok(Some(report)) => {
                 decoded += 1;
-                // Short ones: otherwise all time goes into long texts.
+                // Keep only short reports, or long strings would take up all the time.
                 if random.below(8) == 0 && report.encoded_len() < 4_096 {
                     if kept.len() >= limits::KEPT {
                         kept.swap_remove(1 + random.below(limits::KEPT - 1));
@@ -393,7 +394,8 @@ fn spoilt_receipts_for_long() {
     println!("{rounds} receipts in {:?}, {decoded} of them decoded; from seed {}", begun.elapsed(), seed());
 }
 
-/// Each four bytes of the engine's are one change, so that what it changes in them changes little of the report.
+/// Coverage-guided fuzzing. Every four input bytes select one mutation, so a small change to the input makes a small
+/// change to the report.
 #[cfg(fuzzing)]
 #[test]
 fn spoilt_receipts_by_what_they_reach() {

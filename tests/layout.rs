@@ -1,9 +1,8 @@
-//! The layout as a test: who may import whom, what each file opens with, and what must not be pulled in.
+//! Enforces the project layout: which crates and modules may import which, how each file starts, and which dependencies
+//! are banned.
 //!
-//! `cargo metadata` says which crates depend on which, `cargo tree` what a crate pulls in in the end, and a scan of the
-//! sources what cargo cannot know. docs/architecture.md gives the reasons; the files that it names must exist.
-//!
-//! Never here: style that rustfmt and clippy can hold.
+//! `cargo metadata` provides the direct dependencies, `cargo tree` the transitive ones, and a scan of the sources
+//! covers the rest. docs/architecture.md explains the rules, and the files that it names must exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,7 +14,7 @@ mod imports;
 
 use imports::Imports;
 
-/// Which of our crates each of our crates may depend on.
+/// The workspace crates that each workspace crate may depend on.
 const ARROWS: [(&str, &[&str]); 14] = [
     ("remuda-registry", &[]),
     ("remuda-wire", &["remuda-registry"]),
@@ -43,7 +42,7 @@ const ARROWS: [(&str, &[&str]); 14] = [
     ("remuda-demo", &["remuda-client", "remuda-testbed", "remuda-wire"]),
     ("remuda-jepsen", &["remuda-client", "remuda-testbed", "remuda-tests", "remuda-wire"]),
 ];
-/// The folders and single files of the agent: each may import only from those before it.
+/// The agent's top-level modules, from the lowest layer up. Each may import only from those before it.
 const AGENT_LAYERS: [&str; 16] = [
     "config",
     "metrics",
@@ -62,12 +61,12 @@ const AGENT_LAYERS: [&str; 16] = [
     "helper",
     "daemon",
 ];
-/// What the pure domain may use.
+/// The only dependencies that the deterministic registry crate may have.
 const REGISTRY_USES: [&str; 8] =
     ["blake3", "hashbrown", "postcard", "self_cell", "serde", "strum", "thiserror", "xxhash-rust"];
-/// The only folder that may name openraft.
+/// The only directory whose code may refer to openraft.
 const RAFT: &str = "src/server/raft/";
-/// Folders with our sources.
+/// The top-level directories that contain Rust sources.
 const SOURCES: [&str; 4] = ["src", "tests", "cluster", "jepsen"];
 
 fn root() -> PathBuf {
@@ -75,7 +74,7 @@ fn root() -> PathBuf {
     Path::new(&package).parent().expect("the package is a folder of the workspace").to_path_buf()
 }
 
-/// What cargo says; it needs no network.
+/// Runs cargo offline in the workspace root and returns its stdout.
 fn cargo(arguments: &[&str]) -> String {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let output = Command::new(cargo).args(arguments).arg("--offline").current_dir(root()).output();
@@ -85,7 +84,7 @@ fn cargo(arguments: &[&str]) -> String {
     String::from_utf8(output.stdout).expect("cargo writes text")
 }
 
-/// Each member's dependencies that are not for tests only.
+/// Returns the dependencies of each workspace member, excluding dev-dependencies.
 fn members() -> BTreeMap<String, BTreeSet<String>> {
     let metadata = cargo(&["metadata", "--format-version", "1", "--no-deps"]);
     let metadata: serde_json::Value = serde_json::from_str(&metadata).expect("cargo writes JSON");
@@ -98,7 +97,7 @@ fn members() -> BTreeMap<String, BTreeSet<String>> {
     members.collect()
 }
 
-/// All of our Rust files, relative to the root.
+/// Returns the paths of all Rust source files, relative to the workspace root.
 fn sources() -> Vec<String> {
     let root = root();
     let mut folders: Vec<PathBuf> = SOURCES.iter().map(|folder| root.join(folder)).collect();
@@ -157,7 +156,7 @@ fn the_agents_folders_import_only_from_those_above_them() {
         let shown = format!("crate::{}", path.join("::"));
         let used = imports.exports.get(&path[0]).unwrap_or(&path[0]);
         if !imports.folders.contains(used) {
-            // From another crate, by way of `lib.rs`.
+            // The item comes from another crate and is re-exported by `lib.rs`.
             assert!(imports.exports.contains_key(&path[0]), "{} uses {shown}, which is nowhere", module.join("::"));
             continue;
         }
@@ -174,7 +173,7 @@ fn an_install_brings_the_supervisor_along() {
     let packages = metadata["packages"].as_array().expect("there are packages");
     let command = packages.iter().find(|package| package["name"] == "remuda").expect("there is the command");
     let targets = command["targets"].as_array().expect("a package has targets").iter();
-    // `cargo install` leaves out what asks for a feature.
+    // `cargo install` skips binaries that require a feature.
     let installed = targets.filter(|target| target["kind"][0] == "bin" && target["required-features"].is_null());
     let names: BTreeSet<_> = installed.filter_map(|target| target["name"].as_str()).collect();
     assert_eq!(names, ["remuda", "remuda-supervisor"].into());
@@ -193,7 +192,8 @@ fn the_domain_is_pure() {
         for line in code {
             let found = banned.iter().find(|word| line.contains(*word));
             assert!(found.is_none(), "{source} uses {found:?}: {line}");
-            // Tables find rows by hash and list them in the order of their keys; no other code may depend on the order of a hash.
+            // Tables look up rows by hash but list them in key order. No other code may use a hash table, whose order
+            // is unspecified.
             let hashes = line.contains("hashbrown") && source != "src/registry/table.rs";
             assert!(!hashes, "{source} hashes: {line}");
         }
@@ -227,7 +227,8 @@ fn the_judges_use_nothing_of_the_product() {
 
 #[test]
 fn nothing_remembers_where_it_was_built() {
-    // Clones share a target folder, and cargo takes what it built in one of them for that of another, which may be gone.
+    // Clones can share a target directory, so cargo may reuse a binary that was built in another clone which no longer
+    // exists.
     let remembers = ["env!", "(\"CARGO_MANIFEST_DIR\")"].concat();
     let found: Vec<_> = sources().into_iter().filter(|source| read(source).contains(&remembers)).collect();
     assert_eq!(found, [""; 0], "ask the environment for it");
@@ -263,7 +264,7 @@ fn releases_hold_no_failpoints() {
     assert!(release.iter().all(|section| !section.contains("debug-assertions")), "these put them in: {release:?}");
 }
 
-/// The names in the picture of a crate's layers in docs/architecture.md, from the top.
+/// Returns the module names in a crate's layer diagram in docs/architecture.md, from top to bottom.
 fn pictured(heading: &str) -> Vec<String> {
     let page = read("docs/architecture.md");
     let section = page.split(heading).nth(1).expect("the crate has a section");
@@ -285,7 +286,7 @@ fn the_pages_for_developers_name_files_and_functions_that_exist() {
         let mut folder = String::new();
         for line in read(page).lines() {
             if line.starts_with('#') {
-                // Below a crate's heading paths are relative to the crate.
+                // Under a crate's heading, paths are relative to that crate.
                 folder = line.split('`').nth(1).unwrap_or_default().to_owned();
             }
             let quoted: Vec<&str> = line.split('`').skip(1).step_by(2).collect();
@@ -294,7 +295,7 @@ fn the_pages_for_developers_name_files_and_functions_that_exist() {
                 assert!(exists, "{page} names {path}, which is neither at the top nor in {folder:?}");
                 named += 1;
             }
-            // A function stands before its file.
+            // The docs name a function directly before the file that defines it.
             for pair in quoted.windows(2) {
                 let Some(function) = pair[0].strip_suffix("()") else { continue };
                 assert!(read(pair[1]).contains(&format!("fn {function}(")), "{page}: {} has no {function}", pair[1]);
@@ -305,8 +306,8 @@ fn the_pages_for_developers_name_files_and_functions_that_exist() {
     assert!(named > 50 && functions > 10, "only {named} files and {functions} functions: the scan is broken");
 }
 
-/// The modules of `src/server`, from the bottom to the top: each imports only those before it. So neither the loops that
-/// propose nor the streams know a service.
+/// The modules of `src/server`, from the lowest layer up. Each may import only those before it, so neither the
+/// background loops that propose commands nor the streams depend on a service.
 const SERVER: [&str; 31] = [
     "method",
     "config",
@@ -357,7 +358,7 @@ fn the_servers_modules_import_only_those_before_them() {
         let code = text.split("#[cfg(test)]").next().unwrap_or_default();
         let code = code.lines().filter(|line| !line.trim_start().starts_with("//"));
         for path in code.flat_map(|line| line.split("crate::").skip(1)) {
-            // One path, or several in braces.
+            // The import is either one path or several in braces.
             let paths = path.strip_prefix('{').map_or_else(|| vec![path], |paths| paths.split(',').collect());
             for used in paths.into_iter().filter_map(first_word).filter_map(|name| place(&name)) {
                 assert!(used <= own, "{source} must not import `{}`", SERVER[used]);

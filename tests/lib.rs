@@ -1,7 +1,7 @@
-//! The promises of Remuda as judges over a history, and what both kinds of runs with real processes do to them; beside
-//! them, as test targets, the simulation, the cluster tests and the zoo.
+//! Shared test support: checkers that verify Remuda's guarantees against a recorded history, and a fake wall clock for
+//! real processes. The simulation, the cluster tests and the cleanup tests are separate test targets of this package.
 //!
-//! Never here: a decision of the registry. What judges must not share what it judges.
+//! The checkers must not share code with the registry that they check.
 
 pub mod guarantees;
 pub mod wall;

@@ -1,25 +1,24 @@
-//! A replica's wall clock, moved while it runs: libfaketime between the process and its C library.
+//! Shifts a running replica's wall clock by preloading libfaketime.
 //!
-//! Only what people read as the time of day is moved; the monotonic clock, which timers and log time are made of, stays
-//! the system's. `.ci/deps check` installs the library; what is done without it is up to the caller.
-//!
-//! Never here: believing that it works; a test and the nemesis look at what the replica says the time is.
+//! Only the time of day changes. The monotonic clock, which drives timers and log time, is unaffected. `.ci/deps check`
+//! installs the library, and callers decide what to do if it is missing. Callers should confirm that a shift took
+//! effect by reading the time that the replica reports.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 
-/// Where distributions put it, below `/usr/lib*`.
+/// The path of libfaketime, relative to a system library directory.
 const LIBRARY: &str = "faketime/libfaketimeMT.so.1";
 
-/// A wall clock.
+/// An adjustable wall clock for one process.
 #[derive(Debug, Clone)]
 pub struct WallClock {
     file: PathBuf,
 }
 
-/// The library, where this machine has it.
+/// Returns the path of libfaketime, or `None` if it is not installed.
 pub fn library() -> Option<PathBuf> {
     let roots = ["/usr/lib", "/usr/lib64"].into_iter().map(PathBuf::from);
     let mut folders: Vec<PathBuf> = roots.collect();
@@ -29,28 +28,28 @@ pub fn library() -> Option<PathBuf> {
 }
 
 impl WallClock {
-    /// A clock that shows the time as it is, for a process of this name.
+    /// Creates a clock with no offset for the process called `name`.
     ///
     /// # Errors
-    /// Where its file cannot be written.
+    /// Fails if the clock's file cannot be written.
     pub fn new(folder: &Path, name: &str) -> Result<Self> {
         let clock = Self { file: folder.join(format!("{name}.clock")) };
         clock.jump(0)?;
         Ok(clock)
     }
 
-    /// Shows so many seconds more than the time, from now on.
+    /// Sets the clock's offset from real time to `seconds`.
     ///
     /// # Errors
-    /// Where its file cannot be replaced.
+    /// Fails if the clock's file cannot be replaced.
     pub fn jump(&self, seconds: i64) -> Result<()> {
-        // Renamed into place: the process reads it at every look at the clock.
+        // Replace the file atomically, because the process rereads it whenever it asks for the time.
         let fresh = self.file.with_extension("clock-new");
         std::fs::write(&fresh, format!("{seconds:+}\n"))?;
         Ok(std::fs::rename(fresh, &self.file)?)
     }
 
-    /// What makes a process look at this clock.
+    /// Returns the environment variables that make a process use this clock.
     pub fn environment(&self, library: &Path) -> Vec<(&'static str, OsString)> {
         vec![
             ("LD_PRELOAD", library.into()),
@@ -62,7 +61,7 @@ impl WallClock {
     }
 }
 
-/// Removes what the library leaves behind of a process that was killed.
+/// Removes the shared memory files that libfaketime leaves behind when a process is killed.
 pub fn forget(pid: u32) {
     for name in [format!("faketime_shm_{pid}"), format!("sem.faketime_sem_{pid}")] {
         let _ = std::fs::remove_file(Path::new("/dev/shm").join(name));

@@ -1,5 +1,6 @@
-//! The first hour at a terminal of 80 columns, and the same in a pipe: a project is run, a job waits, a worker is held for a while.
-//! A name in brackets is the report of another tool's user that a case is made after.
+//! Tests typical user sessions, both in an 80-column terminal and in a pipe: running a project, waiting for a worker
+//! and holding one for a while. A reference in parentheses names the bug report against another tool that a case is
+//! based on.
 
 use anyhow::Result;
 
@@ -72,7 +73,8 @@ fn a_job_runs_overnight_and_is_looked_after() -> Result<()> {
     ])
 }
 
-/// Types a `run` that waits, and presses Ctrl-C once its line is there; prints that line.
+/// A shell helper that starts a `remuda run` which has to wait, presses Ctrl-C once its status line appears, and prints
+/// that line.
 const WAITS: &str = r#"waits() {
         : > ../seen; (when 'grep waiting ../seen'; printf '\3') | raw "remuda run $1 -- echo ran" > ../seen
         tr '\r' '\n' < ../seen | sed 's/\x1b\[K//; s/\^C//' | grep . | sort -u

@@ -1,5 +1,5 @@
-//! People forget a `remuda dev` in another terminal, start one beside it, or find that something else has its ports. And they look
-//! at what it says when a replica ends.
+//! Tests starting `remuda dev` when another instance or program already uses its ports or directory, and what it prints
+//! when a replica exits.
 
 use std::net::TcpListener;
 
@@ -30,7 +30,7 @@ fn the_ports_of_the_first(machine: &Machine, base: u16) -> Result<()> {
 }
 
 fn the_port_of_another_program(machine: &Machine, base: u16) -> Result<()> {
-    // In the block of the first, where nobody else looks for a port, and beyond its replica.
+    // Pick a port in the first instance's block, which no other test uses, but beyond those of its replica.
     let port = base + 30;
     let _listener = TcpListener::bind(("127.0.0.1", port + 1))?;
     let said = machine.types(&format!("remuda dev --base-port {port} --replicas 1 --workers 0"))?;

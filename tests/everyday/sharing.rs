@@ -1,12 +1,15 @@
-//! Several teams in one pool: who gets the next worker, and what a job is told about it. A name in brackets is the report of another
-//! tool's user that a case is made after.
+//! Tests pools shared by several teams: who gets the next worker, and how that is explained to each job. A reference in
+//! parentheses names the bug report against another tool that a case is based on.
 
 use anyhow::Result;
 
 use crate::machine::Machine;
 
-/// `hold NAME LABEL..` takes a worker, `queue NAME LABEL..` waits for one beside the test and holds it until the file `NAME.done` is
-/// there; `why NAME` is the first line of the job's story.
+/// Shell helpers for the sharing tests.
+///
+/// * `hold NAME LABEL..` acquires a worker.
+/// * `queue NAME LABEL..` waits for a worker in the background and holds it until the file `NAME.done` exists.
+/// * `why NAME` prints the first line of the job's status.
 const JOBS: &str = r#"labels() { for label in "$@"; do echo "--job-label $label"; done; }
     hold() { remuda acquire --job "$1" --wait 30s --ttl 5m $(labels "${@:2}") > /dev/null 2>&1; }
     queue() {

@@ -1,11 +1,11 @@
-//! `remuda run` among other programs of a shell: with words of every kind, in loops and lists, in the background, under
-//! `nohup`, at a terminal that a pager shares, and with the signals that people send.
+//! Tests that `remuda run` behaves like any other program in a shell: with unusual arguments, in loops, in the
+//! background, under `nohup`, at a terminal shared with a pager, and on signals.
 
 use anyhow::{Context as _, Result, ensure};
 
 use crate::machine::{Machine, until};
 
-/// A command on a worker.
+/// The command prefix that runs a job on a worker.
 const RUN: &str = "remuda run --pool default --wait 30s --";
 
 #[test]
@@ -29,7 +29,7 @@ fn a_command_arrives_as_it_was_typed(machine: &Machine) -> Result<()> {
     for (lines, expected) in [
         (format!(r#"{RUN} printf '%s|' a '' 'b c' "$(printf 'x\ny')" '*' '$HOME' é"#), "a||b c|x\ny|*|$HOME|é|"),
         (format!("{RUN} sh -c 'echo $#' sh $(seq 100000)"), "100000\n"),
-        // It goes on without its output, and has no terminal that it could wait at.
+        // A job keeps running after closing its output, and has no terminal that it could block on.
         (format!("{RUN} sh -c 'exec >&- 2>&-; sleep 0.1; exit 3'; echo $?"), "3\n"),
         (format!("{RUN} sh -c 'read password < /dev/tty || echo none' 2> /dev/null"), "none\n"),
         (format!("{RUN} sh -c 'cat; exit 3' <&-; echo $?"), "3\n"),
@@ -37,7 +37,7 @@ fn a_command_arrives_as_it_was_typed(machine: &Machine) -> Result<()> {
         (format!("mkdir gone; cd gone; rmdir ../gone; {RUN} echo here"), "here\n"),
         (format!("{run} --job '{}' -- printenv REMUDA_JOB", job.trim()), job),
         (format!("{run} --env REMUDA_ENDPOINTS -- printenv REMUDA_ENDPOINTS"), endpoints.as_str()),
-        // The status file can be another pipe.
+        // The status file can be a pipe other than stdout.
         (
             format!("{run} --status-file /dev/fd/3 -- echo out 3>&1 > out | grep -o 'jobStatus.:0'; cat out"),
             "jobStatus\":0\nout\n",
@@ -78,11 +78,11 @@ fn a_loop_keeps_the_input_that_its_commands_do_not_read(machine: &Machine) -> Re
                 .to_owned(),
             "a\nb\n",
         ),
-        // More than a pipe holds.
+        // The input is larger than a pipe's buffer.
         (format!("cat many | {{ read a; {RUN} true; read b; echo $a $b; }}"), "1 2\n"),
-        // The loop is a script that bash reads meanwhile, as runners of CI systems start it.
+        // Bash reads the script itself from stdin, which is how CI runners start it.
         (format!("echo '{RUN} true; echo a\n{RUN} true\necho b' | bash"), "a\nb\n"),
-        // A part of it is the command's.
+        // The job reads only part of the input, and the rest stays available.
         (format!("cat list | {{ {RUN} head -c 2; echo -; cat; }}"), "a\n-\nb\n"),
         (format!("{{ {RUN} head -c 2; echo -; cat; }} < list"), "a\n-\nb\n"),
     ] {
@@ -116,14 +116,14 @@ fn a_command_under_nohup_outlives_its_terminal(machine: &Machine) -> Result<()> 
     Ok(())
 }
 
-/// A terminal whose keys come from `typed`.
+/// Runs `lines` in a terminal whose input is the output of the shell command `typed`. Returns the terminal's output.
 fn at_a_terminal(machine: &Machine, typed: &str, lines: &str) -> Result<String> {
     std::fs::write(machine.path("typed.sh"), lines)?;
     machine.ok(&format!("{{ {typed}; }} | timeout 50 script -qec 'bash typed.sh' /dev/null"))
 }
 
 fn a_command_in_the_background_does_not_read_the_terminal(machine: &Machine) -> Result<()> {
-    // Job control, as at a prompt.
+    // Enable job control, as in an interactive shell.
     let lines =
         "set -m\nremuda run --pool default --wait 30s -- sh -c 'sleep 1; echo end' &\nwait $!; echo status $?\n";
     let said = at_a_terminal(machine, "echo typed; sleep 1", lines)?;
@@ -142,11 +142,12 @@ fn a_command_at_a_terminal_gets_the_lines_and_a_pager_the_keys(machine: &Machine
     Ok(())
 }
 
-/// `kill -USR1` has `dd` print its progress, `kill -QUIT` a Java program its threads.
+/// Checks that application signals are forwarded. For example, SIGUSR1 makes `dd` print its progress and SIGQUIT makes
+/// Java dump its threads.
 fn signals_that_are_the_commands_own_reach_it(machine: &Machine) -> Result<()> {
     for signal in ["USR1", "USR2", "QUIT"] {
         let script = format!("trap \"echo {signal}; exit 5\" {signal}; echo up; while :; do sleep 0.05; done");
-        // In the background of a script the shell ignores QUIT; job control leaves it.
+        // Background commands in a script ignore SIGQUIT unless job control is enabled.
         let said = machine.types(&format!(
             "rm -f out; set -m; {RUN} sh -c '{script}' > out < /dev/null & until grep -q up out; do sleep 0.05; done; \
              kill -{signal} $!; wait $!; echo $?; cat out"
@@ -156,7 +157,7 @@ fn signals_that_are_the_commands_own_reach_it(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-/// Ctrl-C goes to all programs that run in front, also to those that would keep what the command says.
+/// Ctrl-C signals the whole foreground process group, including programs such as `tee` that read the job's output.
 fn an_interrupt_ends_a_pipeline_and_a_second_one_what_ignores_it(machine: &Machine) -> Result<()> {
     let up = "until grep -q up out 2> /dev/null; do sleep 0.05; done";
     let said = machine.types(&format!(
@@ -164,7 +165,7 @@ fn an_interrupt_ends_a_pipeline_and_a_second_one_what_ignores_it(machine: &Machi
          echo ${{PIPESTATUS[0]}} > status) > /dev/null & {up}; kill -INT -- -$!; wait; cat status"
     ))?;
     ensure!(said.out == "130\n", "{said:?}");
-    // After the first one alone the command would have five seconds to end.
+    // Without the second interrupt, the command would have five seconds to exit.
     let said = machine.types(&format!(
         "rm -f out; {RUN} sh -c 'trap \"echo first\" INT; echo up; while :; do sleep 0.05; done' > out & {up}; \
          kill -INT $!; until grep -q first out; do sleep 0.05; done; \

@@ -1,11 +1,12 @@
-//! Units, scripts and people start what cannot run, and settings for one process reach many.
+//! Tests the exit status of a duplicated replica, and settings in the environment that reach several processes at once.
 
 use anyhow::{Result, ensure};
 
 use crate::machine::Machine;
 use crate::permit::Permit;
 
-/// A library that has the thread `rows` close its database late, and the process end later still, as a busy machine does now and then.
+/// The C source of a preload library that delays the `rows` thread in closing its database, and the process exit even
+/// longer. This reproduces the timing of a busy machine.
 const LATE: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -30,7 +31,7 @@ fn a_copy_of_a_replica_ends_with_a_status_of_its_own() -> Result<()> {
     std::fs::write(machine.path("late.c"), LATE)?;
     machine.ok("cp -r dev/replica-1 copy && cc -shared -fPIC -o late.so late.c")?;
     machine.start_dev(&["--workers", "0"])?;
-    // As a machine made from an image of another one: the same data and settings, and the ports that a second replica would have.
+    // Simulate a cloned machine: the same data and settings, on the ports that a second replica would use.
     let said = machine.types(
         r#"peer=$(sed -n 's/^peer = "127.0.0.1:\(.*\)"/\1/p' dev/config/replica-1.toml)
         here=127.0.0.1:$((peer + 10))

@@ -1,4 +1,4 @@
-//! People ask for this very worker, or for several at once, while others want any.
+//! Tests acquiring a specific worker, or several workers at once, while other clients compete for single workers.
 
 use anyhow::{Context as _, Result, ensure};
 

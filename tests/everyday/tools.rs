@@ -1,14 +1,14 @@
-//! Other programs start `remuda run`: `timeout`, `xargs -P`, `make -j`, cron, `git bisect`, `tar` on both sides of it, and
-//! those that talk with what they start.
+//! Tests `remuda run` when other programs start it: `timeout`, `xargs -P`, `make -j`, cron, `git bisect`, `tar`
+//! pipelines, and programs that exchange messages with their child.
 
 use anyhow::{Context as _, Result, ensure};
 
 use crate::machine::{Machine, until};
 
-/// A command on a worker.
+/// The command prefix that runs a job on a worker.
 const RUN: &str = "remuda run --pool default --wait 30s --";
 
-/// Talks line by line with what it starts, through one socket, as Node.js and servers of the inetd kind do.
+/// A Python script that exchanges lines with its child over one socket, as Node.js and inetd-style servers do.
 const TALK: &str = r#"
 import socket, subprocess, sys
 ours, theirs = socket.socketpair()
@@ -23,7 +23,8 @@ assert talk.read() == "bye\n"
 print(job.wait())
 "#;
 
-/// Six commits, of which the fourth breaks the test. Status 125 says to git that a commit could not be tested.
+/// A script that bisects six commits, of which the fourth breaks the test. Exit status 125 tells git that a commit
+/// could not be tested.
 const BISECT: &str = r#"
 unset ${!GIT_@}
 export LC_ALL=C GIT_{AUTHOR,COMMITTER}_NAME=a GIT_{AUTHOR,COMMITTER}_EMAIL=a@example.com
@@ -51,7 +52,7 @@ fn other_programs_start_it_as_any_command() -> Result<()> {
 
 fn several_run_at_the_same_time(machine: &Machine) -> Result<()> {
     std::fs::write(machine.path("Makefile"), format!("all: a b c d\na b c d:\n\t@{RUN} echo $@\n"))?;
-    // The tests themselves may have been started by make.
+    // Clear make's variables, because make may have started the tests themselves.
     let make = "unset ${!MAKE@} MFLAGS; make -s -j 4";
     for (lines, expected) in [
         (format!("seq 8 | xargs -P 4 -I% {RUN} echo % | sort | paste -sd ' '"), "1 2 3 4 5 6 7 8\n"),
@@ -65,7 +66,8 @@ fn several_run_at_the_same_time(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-/// And neither a home folder nor one for temporary files, which the users of services often lack.
+/// Checks that a job runs with cron's minimal environment, and without the home and temporary directories that service
+/// users often lack.
 fn it_needs_no_more_than_cron_gives(machine: &Machine) -> Result<()> {
     let cron = "env -i HOME=\"$HOME\" LOGNAME=alice SHELL=/bin/sh PATH=/usr/bin:/bin";
     let said = machine.ok(&format!(
@@ -74,7 +76,7 @@ fn it_needs_no_more_than_cron_gives(machine: &Machine) -> Result<()> {
     ensure!(said == "done\n", "{said}");
     let said = machine.ok(&format!("HOME=/dev/null TMPDIR=/dev/null {RUN} echo done"))?;
     ensure!(said == "done\n", "{said}");
-    // A lease that cannot be kept is not taken.
+    // No worker stays leased if its lease file cannot be written.
     let said = machine.types("HOME=/dev/null remuda acquire --pool default --job j --wait 30s")?;
     ensure!(said.status.code() == Some(1) && said.err.contains("cannot write a lease file"), "{said:?}");
     ensure!(!machine.ok("remuda worker list")?.contains("Busy"), "a worker was leased");
@@ -105,7 +107,7 @@ fn a_program_talks_with_the_command(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-/// SIGALRM tells `timeout` that the time is over.
+/// The test sends SIGALRM to make `timeout` expire immediately.
 fn a_time_limit_ends_the_command_and_the_wait_for_a_worker(machine: &Machine) -> Result<()> {
     let said = machine.types(&format!(
         "timeout 1h {RUN} sh -c 'echo up; exec sleep 98761' > out & until grep -q up out; do sleep 0.05; done; \
@@ -125,7 +127,7 @@ fn a_time_limit_ends_the_command_and_the_wait_for_a_worker(machine: &Machine) ->
     Ok(())
 }
 
-/// No other event follows in that pool.
+/// Checks that `events --follow` exits once its reader does, even though the pool produces no further event.
 fn a_script_that_waits_for_an_event_goes_on_with_it(machine: &Machine) -> Result<()> {
     machine.ok("remuda pool create quiet")?;
     let said = machine

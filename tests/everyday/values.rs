@@ -1,6 +1,6 @@
-//! Values are typed too long, copied from tables, left empty by CI, and come from files and pipes. What is shown is read by
-//! `jq`, by people far from home, and by terminals, which obey what jobs, hooks and colleagues wrote: colours, titles, text
-//! that runs backwards.
+//! Tests how the CLI parses and displays values. Inputs may be too large, copied from tables, left empty by CI, or read
+//! from files and pipes. Output must suit `jq` and other time zones, and must escape terminal control sequences in text
+//! from jobs, hooks and other users.
 
 use std::net::TcpListener;
 
@@ -9,9 +9,10 @@ use anyhow::{Context as _, Result, ensure};
 use crate::by_hand::page;
 use crate::machine::{Machine, until};
 
-/// More seconds than any clock has.
+/// A duration that is too large for any clock.
 const LONG: &str = "9999999999999999999s";
-/// A health check that prints a title for the terminal, colours, text backwards, and a line that looks like one of ours.
+/// A pool whose health probe prints a terminal title, colors, right-to-left overrides and a line that imitates Remuda's
+/// own output.
 const LOUD: &str = r#"
 [[pool]]
 name = "default"
@@ -49,7 +50,7 @@ fn a_value_that_does_not_fit_is_refused_with_its_limit() -> Result<()> {
     Ok(())
 }
 
-/// The first case sees a worker that had no job yet, and the last one leaves it in Maintenance.
+/// The order matters: the first case needs a worker that has not run a job, and the last one leaves it in Maintenance.
 #[test]
 fn values_are_taken_and_shown_as_they_are_meant() -> Result<()> {
     let machine = Machine::with_dev(&["--workers", "1"])?;
@@ -73,7 +74,7 @@ fn a_list_is_there_when_it_is_empty(machine: &Machine) -> Result<()> {
         let lines = machine.ok(&format!("remuda {command} -o jsonl"))?;
         ensure!(lines.is_empty(), "remuda {command}: {lines}");
     }
-    // Those within the items as well.
+    // Empty lists inside an item are printed too.
     let json: serde_json::Value = serde_json::from_str(&machine.ok("remuda worker get w-1 -o json")?)?;
     ensure!(json["worker"]["recovering"] == serde_json::json!([]), "{json}");
     ensure!(json["worker"]["uses"].is_null(), "what is no list is left out: {json}");
@@ -91,23 +92,24 @@ fn a_drain_that_cannot_be_read_leaves_the_job_alone(machine: &Machine) -> Result
     ensure!(said.status.code() == Some(2), "{said:?}");
     machine.ok("remuda renew --lease-file lease.json")?;
 
-    // The text of a setting, its file, and a lease come as they are at hand.
+    // A setting that looks like a number is accepted as text.
     machine.ok("remuda pool update default --set description=20261220")?;
     let listed = machine.ok("remuda pool list")?;
     ensure!(listed.contains("20261220"), "{listed}");
-    // As a text that was written on Windows begins and ends its lines.
+    // The input has a byte order mark and CRLF line endings, as if written on Windows.
     machine.ok(r#"printf '\357\273\277[[pool]]\r\nname = "piped"\r\n' | remuda pool apply -f -"#)?;
     machine.ok(r#"REMUDA_ENDPOINTS="$REMUDA_ENDPOINTS"$'\r' remuda pool get piped"#)?;
     machine.ok("remuda return --lease-file - --no-wait < lease.json")?;
     machine.ok("remuda acquire --pool default --job next --wait 30s --lease-file - | remuda return --lease-file -")?;
 
-    // Words as tables and CI systems have them.
+    // State names are capitalized as in tables, and variables are empty as CI systems leave them.
     let listed = machine.ok("REMUDA_OUTPUT= REMUDA_LEASE= remuda worker list --state Available,Busy,Cleaning,Ready")?;
     ensure!(listed.contains("default/w-1"), "{listed}");
     Ok(())
 }
 
-/// Whether a terminal would obey a character. Line breaks are ours.
+/// Returns `true` for control characters other than newline, and for characters that change the text direction or line
+/// layout.
 fn is_obeyed(letter: char) -> bool {
     let turns =
         matches!(letter, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
@@ -125,7 +127,7 @@ fn what_others_wrote_is_shown_and_not_obeyed(machine: &Machine) -> Result<()> {
             shown.push(machine.ok(&format!("remuda {command} -o {format}"))?);
         }
     }
-    // A colleague's reason, and names that do not exist.
+    // Also check a cordon reason from another user, and errors that echo unknown names.
     machine.ok("remuda worker cordon w-1 --reason \"$(printf 'later \\342\\200\\256esrever')\"")?;
     shown.push(machine.ok("remuda worker get w-1")?);
     for bad in ["worker get", "pool get", "explain", "worker list --state", "nosuch"] {
@@ -133,7 +135,7 @@ fn what_others_wrote_is_shown_and_not_obeyed(machine: &Machine) -> Result<()> {
         ensure!(!said.status.success(), "remuda {bad}: {said:?}");
         shown.push(said.err);
     }
-    // And what `curl` shows of a replica.
+    // Also check the replica's admin pages, which people view with `curl`.
     let running: serde_json::Value = serde_json::from_slice(&std::fs::read(machine.path("dev/dev.json"))?)?;
     let admin = running["children"][0]["endpoints"]["admin"].as_str().context("a replica's page for operators")?;
     let log = page(admin, "/log")?;
@@ -160,7 +162,7 @@ fn a_certificate_is_looked_at_in_a_pipe() -> Result<()> {
 #[test]
 fn a_tilde_in_settings_is_the_home_folder() -> Result<()> {
     let machine = Machine::bare()?;
-    // It does not start: the folder is a file.
+    // The directory is a file, so startup fails with an error that shows the expanded path.
     std::fs::write(machine.path("taken"), "")?;
     for set in ["--set data_dir=~/taken", "--set 'data_dir=~/taken'"] {
         let said = machine.types(&format!(
@@ -170,7 +172,7 @@ fn a_tilde_in_settings_is_the_home_folder() -> Result<()> {
         let home = machine.path("taken").display().to_string();
         ensure!(said.status.code() == Some(1) && said.err.contains(&home), "{said:?}");
     }
-    // An agent's as well. Nobody answers where it would look for the cluster.
+    // The agent expands `~` too. Its endpoint is a listener that never responds.
     let nobody = TcpListener::bind("127.0.0.1:0")?;
     let settings = format!(
         "endpoints = [\"{}\"]\nstate_dir = \"~/taken\"\n[[workers]]\npool = \"ci\"\nname = \"w-1\"\n",
@@ -184,7 +186,7 @@ fn a_tilde_in_settings_is_the_home_folder() -> Result<()> {
     Ok(())
 }
 
-/// Editors there end lines with two characters, and some begin a file with a mark.
+/// Windows editors end lines with CRLF, and some start the file with a byte order mark.
 #[test]
 fn what_is_wrong_in_a_file_from_windows_has_its_line() -> Result<()> {
     let machine = Machine::bare()?;
@@ -202,7 +204,8 @@ fn what_is_wrong_in_a_file_from_windows_has_its_line() -> Result<()> {
 #[test]
 fn the_home_folder_is_found_without_home() -> Result<()> {
     let machine = Machine::bare()?;
-    // As a unit or a timer starts it. It finds its folder for leases, and no lease there.
+    // systemd units and timers run without `HOME`. The command must still find its lease directory, and report that it
+    // has no such lease.
     let said = machine.types("env -u HOME -u XDG_STATE_HOME remuda renew --worker nosuch/w-1")?;
     ensure!(said.status.code() == Some(3) && said.err.contains("no lease file"), "{said:?}");
     Ok(())
@@ -211,7 +214,7 @@ fn the_home_folder_is_found_without_home() -> Result<()> {
 #[test]
 fn an_ipv6_address_without_brackets_is_rejected_with_a_hint() -> Result<()> {
     let machine = Machine::bare()?;
-    // Neither has all the settings that it needs, so neither starts even if it accepts the address.
+    // Both the server and the agent lack required settings, so neither starts even if it accepts the address.
     let server = ["cluster=1=::1:17791,17790", "cluster=1=[::1]:1,::1:17791", "advertise.peer=::1:17791"]
         .into_iter()
         .chain(["advertise.client=::1:17791", "listen.client=::1:17791", "console.hosts=::1"])

@@ -1,26 +1,24 @@
-//! What the modules of a crate import from each other, read from the tokens of its sources.
+//! Finds the imports between a crate's modules by scanning the tokens of its sources.
 //!
-//! Paths count wherever they stand: in imports with groups, in signatures, in function bodies and in calls of macros.
-//!
-//! Never here: who may import whom.
+//! A path counts wherever it appears: in grouped imports, signatures, function bodies and macro calls.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use proc_macro2::{Delimiter, Spacing, TokenStream, TokenTree};
 
-/// What the product code of a crate names of itself: test code is left out.
+/// The crate-internal paths that a crate's code uses, excluding test code.
 #[derive(Default)]
 pub(crate) struct Imports {
-    /// Modules in the crate's root.
+    /// The names of the crate's top-level modules.
     pub(crate) folders: BTreeSet<String>,
-    /// What the root shows under a name of its own, with the first part of its path.
+    /// The names that the crate root imports or re-exports, each mapped to the first segment of its path.
     pub(crate) exports: BTreeMap<String, String>,
-    /// Paths from the root, each with the module that names it.
+    /// Pairs of a module and a path that it uses, both relative to the crate root.
     pub(crate) paths: Vec<(Vec<String>, Vec<String>)>,
 }
 
 impl Imports {
-    /// Reads a source, and those of the modules that it declares.
+    /// Scans a source file and, recursively, the modules that it declares.
     pub(crate) fn read(&mut self, source: &str, module: &[String]) {
         let tokens = crate::read(source).parse().expect("a source of ours is Rust");
         let folder = ["/lib.rs", "/mod.rs", ".rs"].iter().find_map(|end| source.strip_suffix(end));
@@ -50,7 +48,7 @@ impl Imports {
         }
     }
 
-    /// `mod name;` or `mod name { .. }`: what is in it. Returns how many tokens that is, as the next one does.
+    /// Scans the module declared by `mod name;` or `mod name { .. }`. Returns the number of tokens consumed.
     fn declare(&mut self, tokens: &[TokenTree], module: &[String], folder: &str) -> usize {
         let [_, name, body, ..] = tokens else { panic!("{folder} ends in the midst of a module") };
         let folder = format!("{folder}/{name}");
@@ -68,7 +66,7 @@ impl Imports {
         3
     }
 
-    /// `use tree;`
+    /// Records the paths of a `use` declaration. Returns the number of tokens consumed.
     fn import(&mut self, tokens: &[TokenTree], module: &[String]) -> usize {
         let length = tokens.iter().position(|token| is_mark(token, ';')).expect("an import has an end");
         for path in paths_of_tree(&tokens[1..length], &[]) {
@@ -88,7 +86,7 @@ impl Imports {
     }
 }
 
-/// A path from the crate's root; none for one that begins in another crate, or in the module itself.
+/// Resolves a path relative to the crate root. Returns `None` unless it starts with `crate`, `self` or `super`.
 fn absolute(path: &[String], module: &[String]) -> Option<Vec<String>> {
     let mut absolute = match path[0].as_str() {
         "crate" => Vec::new(),
@@ -105,7 +103,7 @@ fn absolute(path: &[String], module: &[String]) -> Option<Vec<String>> {
     Some(absolute)
 }
 
-/// The path that begins here: words with two colons between them.
+/// Parses the `::`-separated path at the start of `tokens`.
 fn path_at(tokens: &[TokenTree]) -> Vec<String> {
     let mut path = Vec::new();
     for part in tokens.chunks(3) {
@@ -120,7 +118,7 @@ fn path_at(tokens: &[TokenTree]) -> Vec<String> {
     path
 }
 
-/// All paths of an import, whose groups may hold groups.
+/// Expands a `use` tree, which may have nested groups, into its full paths.
 fn paths_of_tree(tokens: &[TokenTree], before: &[String]) -> Vec<Vec<String>> {
     let mut found = Vec::new();
     for part in tokens.split(|token| is_mark(token, ',')) {
@@ -146,13 +144,14 @@ fn is_mark(token: &TokenTree, mark: char) -> bool {
     matches!(token, TokenTree::Punct(found) if found.as_char() == mark)
 }
 
-/// Whether an attribute begins here that keeps its item for tests.
+/// Returns `true` if `tokens` start with a `#[cfg(test)]` or `#[cfg(all(test, ..))]` attribute.
 fn is_for_tests(tokens: &[TokenTree]) -> bool {
     let attribute = tokens.get(1).map(|group| group.to_string().replace(' ', "")).unwrap_or_default();
     attribute.starts_with("[cfg(test)") || attribute.starts_with("[cfg(all(test,")
 }
 
-/// How many tokens an item has, with its attributes. One that ends later than is found here is taken for the product's.
+/// Returns the number of tokens in an item, including its attributes. If the count falls short, the rest is treated as
+/// product code.
 fn length_of_item(tokens: &[TokenTree]) -> usize {
     let ends = |token: &TokenTree| match token {
         TokenTree::Group(group) => group.delimiter() == Delimiter::Brace,
