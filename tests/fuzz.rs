@@ -34,13 +34,13 @@ mod limits {
     use std::time::Duration;
 
     /// The number of rounds in a normal test run, which takes about a second.
-    pub(super) const SAMPLE: u64 = 3_000;
+    pub(super) const SAMPLE_ROUNDS: u64 = 3_000;
     /// The default duration of the long fuzz test.
-    pub(super) const LONG: Duration = Duration::from_secs(600);
+    pub(super) const DEFAULT_DURATION: Duration = Duration::from_secs(600);
     /// The upper bound on field mutations of one report in a round.
-    pub(super) const CHANGES: usize = 12;
+    pub(super) const MAX_MUTATIONS: usize = 12;
     /// The maximum number of mutated reports that are kept for further mutation.
-    pub(super) const KEPT: usize = 64;
+    pub(super) const CORPUS_SIZE: usize = 64;
 }
 
 const AGENT: &str = "agent-under-test";
@@ -80,15 +80,15 @@ impl Random {
 }
 
 /// A registry state with one worker that is being cleaned, and a valid report that would complete the cleaning.
-struct Place {
+struct Fixture {
     state: State,
     worker: WorkerId,
-    good: v1::ReportCleaningRequest,
+    valid_report: v1::ReportCleaningRequest,
     steps: Vec<String>,
     probe: String,
 }
 
-impl Place {
+impl Fixture {
     fn new() -> Self {
         let kinds =
             [Kind::Stop, Kind::Strays, Kind::Mounts, Kind::Files, Kind::Temp, Kind::Ipc, Kind::Sockets, Kind::Baseline];
@@ -111,22 +111,22 @@ impl Place {
             unix_ms: 1_700_000_000_000,
             voters: BTreeSet::from([ReplicaId(1)]),
         };
-        let mut place = Self {
+        let mut fixture = Self {
             state: State::new(),
             worker: worker.clone(),
-            good: Default::default(),
+            valid_report: Default::default(),
             steps: Vec::new(),
             probe: "fit".into(),
         };
-        place.must(Command::Bootstrap(bootstrap));
-        place.must(Command::RaiseFeatureLevel { level: remuda_registry::limits::FEATURE_LEVEL });
-        place.must(Command::CreatePool { pool, spec: Box::new(spec), actor });
-        place.must(Command::OpenSession(Box::new(opening(worker))));
-        let row = place.row();
+        fixture.apply_ok(Command::Bootstrap(bootstrap));
+        fixture.apply_ok(Command::RaiseFeatureLevel { level: remuda_registry::limits::FEATURE_LEVEL });
+        fixture.apply_ok(Command::CreatePool { pool, spec: Box::new(spec), actor });
+        fixture.apply_ok(Command::OpenSession(Box::new(open_session_command(worker))));
+        let row = fixture.row();
         let (run, session) = (row.token.0, row.session.unwrap_or(SessionId(0)).0);
-        place.steps = kinds.iter().map(name).collect();
-        let receipt = Some(receipt(&place.steps, 1));
-        place.good = v1::ReportCleaningRequest {
+        fixture.steps = kinds.iter().map(name).collect();
+        let receipt = Some(receipt(&fixture.steps, 1));
+        fixture.valid_report = v1::ReportCleaningRequest {
             agent_id: AGENT.into(),
             session,
             worker: "pools/ci/workers/w-1".into(),
@@ -134,21 +134,21 @@ impl Place {
             receipt,
             ..Default::default()
         };
-        place
+        fixture
     }
 
     fn row(&self) -> &remuda_registry::worker::Worker {
         self.state.worker(&self.worker).expect("the worker is registered")
     }
 
-    fn must(&mut self, command: Command) {
-        let results = entry(&mut self.state, command);
+    fn apply_ok(&mut self, command: Command) {
+        let results = apply_command(&mut self.state, command);
         assert!(results.results.iter().all(Result::is_ok), "{:?}", results.results);
     }
 
     /// Decodes and applies a report, and checks the worker's resulting state against the oracle. Returns the report if
     /// it decodes.
-    fn tried(&self, bytes: &[u8]) -> Option<v1::ReportCleaningRequest> {
+    fn check_report(&self, bytes: &[u8]) -> Option<v1::ReportCleaningRequest> {
         let request = v1::ReportCleaningRequest::decode(bytes).ok()?;
         let Ok(command) = agent::report_in(&request) else { return Some(request) };
         let Command::CompleteCleaning { receipt, run, session, worker } = &command else {
@@ -161,21 +161,21 @@ impl Place {
         assert_eq!(again, command);
         let ours = *worker == self.worker && *run == self.row().token && Some(*session) == self.row().session;
         let mut state = self.state.clone();
-        let applied = entry(&mut state, command.clone());
+        let applied = apply_command(&mut state, command.clone());
         state.check().unwrap_or_else(|why| panic!("{why} after {request:?}"));
         let kind = state.worker(&self.worker).expect("it was not removed").state.kind();
         let clean = matches!(kind, StateKind::Ready | StateKind::Available);
-        let may = ours && self.is_clean(&request);
-        assert_eq!(clean, may, "{kind:?} after {:?}: {request:#?}", applied.results);
+        let expected_clean = ours && self.is_clean(&request);
+        assert_eq!(clean, expected_clean, "{kind:?} after {:?}: {request:#?}", applied.results);
         Some(request)
     }
 
     /// Returns `true` if the report describes a clean and healthy worker. This oracle uses only the protobuf fields.
     fn is_clean(&self, request: &v1::ReportCleaningRequest) -> bool {
         let Some(receipt) = &request.receipt else { return false };
-        let said = |name: &String| receipt.steps.iter().filter(|step| step.name == *name).collect::<Vec<_>>();
+        let results_for = |name: &String| receipt.steps.iter().filter(|step| step.name == *name).collect::<Vec<_>>();
         let done =
-            |name: &String| !said(name).is_empty() && said(name).iter().all(|step| step.observed && step.left == 0);
+            |name: &String| !results_for(name).is_empty() && results_for(name).iter().all(|step| step.observed && step.left == 0);
         let asked: Vec<_> = receipt.probes.iter().filter(|probe| probe.name == self.probe).collect();
         let fit = !asked.is_empty() && asked.iter().all(|probe| probe.passed);
         let measures = receipt.measures.as_ref().is_some_and(|measures| {
@@ -189,7 +189,7 @@ impl Place {
     }
 }
 
-fn entry(state: &mut State, command: Command) -> remuda_registry::Applied {
+fn apply_command(state: &mut State, command: Command) -> remuda_registry::Applied {
     let (stamp, requests) = (LogTime(state.log_time().0 + 10), vec![Request::unmarked(command)]);
     let frame = Frame { term: 1, stamp, wall_ms: 1_700_000_000_000, gap: false, requests };
     let decoded = Frame::decode(&frame.encode()).expect("a frame survives its encoding");
@@ -198,7 +198,7 @@ fn entry(state: &mut State, command: Command) -> remuda_registry::Applied {
     apply(state, revision, 1, &decoded)
 }
 
-fn opening(worker: WorkerId) -> OpenSession {
+fn open_session_command(worker: WorkerId) -> OpenSession {
     let job = remuda_registry::command::JobPresence::Alive;
     let (labels, annotations) = (Default::default(), Default::default());
     let text = |text: &str| Arc::<str>::from(text);
@@ -249,7 +249,7 @@ fn receipt(steps: &[String], generation: u64) -> v1::CleaningReceipt {
 
 /// Mutates one field. It favors the cleaning steps, since a report that is refused earlier does not exercise receipt
 /// validation.
-fn change(request: &mut v1::ReportCleaningRequest, random: &mut Random) {
+fn mutate_field(request: &mut v1::ReportCleaningRequest, random: &mut Random) {
     if let (true, Some(receipt)) = (random.below(4) > 0, &mut request.receipt) {
         return steps(&mut receipt.steps, random);
     }
@@ -315,7 +315,7 @@ fn steps(steps: &mut Vec<v1::StepResult>, random: &mut Random) {
 }
 
 /// Mutates the encoded bytes, as a broken or hostile peer might.
-fn spoil(bytes: &mut Vec<u8>, random: &mut Random) {
+fn mutate_bytes(bytes: &mut Vec<u8>, random: &mut Random) {
     let length = bytes.len();
     let (from, to) = (random.below(length), random.below(length));
     let range = from.min(to)..from.max(to).min(from.min(to) + 64);
@@ -335,32 +335,32 @@ fn spoil(bytes: &mut Vec<u8>, random: &mut Random) {
 
 /// Runs fuzzing rounds from `seed` until `should_stop` returns `true`. Returns the number of rounds and the number of
 /// reports that decoded.
-fn rounds(seed: u64, mut enough: impl FnMut(u64) -> bool) -> (u64, u64) {
-    let place = Place::new();
-    assert!(place.is_clean(&place.good) && place.tried(&place.good.encode_to_vec()).is_some(), "the seed is good");
-    let mut kept = vec![place.good.clone()];
+fn rounds(seed: u64, mut should_stop: impl FnMut(u64) -> bool) -> (u64, u64) {
+    let fixture = Fixture::new();
+    assert!(fixture.is_clean(&fixture.valid_report) && fixture.check_report(&fixture.valid_report.encode_to_vec()).is_some(), "the seed is good");
+    let mut corpus = vec![fixture.valid_report.clone()];
     let (mut round, mut decoded) = (0, 0);
-    while !enough(round) {
+    while !should_stop(round) {
         let mut random = Random(seed.wrapping_add(round));
-        let mut request = kept[if random.below(2) == 0 { 0 } else { random.below(kept.len()) }].clone();
+        let mut request = corpus[if random.below(2) == 0 { 0 } else { random.below(corpus.len()) }].clone();
         let few = random.below(3) > 0;
-        for _ in 0..random.below(if few { 3 } else { limits::CHANGES }) {
-            change(&mut request, &mut random);
+        for _ in 0..random.below(if few { 3 } else { limits::MAX_MUTATIONS }) {
+            mutate_field(&mut request, &mut random);
         }
         let mut bytes = request.encode_to_vec();
         if random.below(2) == 0 {
-            (0..=random.below(4)).for_each(|_| spoil(&mut bytes, &mut random));
+            (0..=random.below(4)).for_each(|_| mutate_bytes(&mut bytes, &mut random));
         }
-        let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| place.tried(&bytes)));
+        let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| fixture.check_report(&bytes)));
         match ended {
             Ok(Some(report)) => {
                 decoded += 1;
                 // Keep only short reports, or long strings would take up all the time.
                 if random.below(8) == 0 && report.encoded_len() < 4_096 {
-                    if kept.len() >= limits::KEPT {
-                        kept.swap_remove(1 + random.below(limits::KEPT - 1));
+                    if corpus.len() >= limits::CORPUS_SIZE {
+                        corpus.swap_remove(1 + random.below(limits::CORPUS_SIZE - 1));
                     }
-                    kept.push(report);
+                    corpus.push(report);
                 }
             }
             Ok(None) => {}
@@ -380,8 +380,8 @@ fn seed() -> u64 {
 }
 
 #[test]
-fn a_sample_of_spoilt_receipts_is_refused_or_judged() {
-    let (rounds, decoded) = rounds(seed(), |round| round >= limits::SAMPLE);
+fn mutated_receipts_are_refused_or_validated() {
+    let (rounds, decoded) = rounds(seed(), |round| round >= limits::SAMPLE_ROUNDS);
     assert!(decoded * 3 > rounds, "only {decoded} of {rounds} reports decoded: the fuzzer looks at nothing");
 }
 
@@ -389,7 +389,7 @@ fn a_sample_of_spoilt_receipts_is_refused_or_judged() {
 #[ignore = "takes ten minutes; `make fuzz`"]
 fn spoilt_receipts_for_long() {
     let seconds = std::env::var("REMUDA_FUZZ_SECONDS").ok().and_then(|text| text.parse().ok());
-    let (begun, long) = (Instant::now(), seconds.map_or(limits::LONG, Duration::from_secs));
+    let (begun, long) = (Instant::now(), seconds.map_or(limits::DEFAULT_DURATION, Duration::from_secs));
     let (rounds, decoded) = rounds(seed(), |_| begun.elapsed() >= long);
     println!("{rounds} receipts in {:?}, {decoded} of them decoded; from seed {}", begun.elapsed(), seed());
 }
@@ -399,14 +399,14 @@ fn spoilt_receipts_for_long() {
 #[cfg(fuzzing)]
 #[test]
 fn spoilt_receipts_by_what_they_reach() {
-    let place = Place::new();
-    bolero::check!().for_each(|orders: &[u8]| {
-        let (mut request, words) = (place.good.clone(), orders.as_chunks::<4>().0);
+    let fixture = Fixture::new();
+    bolero::check!().for_each(|input: &[u8]| {
+        let (mut request, words) = (fixture.valid_report.clone(), input.as_chunks::<4>().0);
         let word = |word: &[u8; 4]| Random(u64::from(u32::from_le_bytes(*word)));
         let (bytes, fields): (Vec<_>, Vec<_>) = words.iter().partition(|word| word[0] % 4 == 0);
-        fields.into_iter().for_each(|order| change(&mut request, &mut word(order)));
+        fields.into_iter().for_each(|choice| mutate_field(&mut request, &mut word(choice)));
         let mut report = request.encode_to_vec();
-        bytes.into_iter().for_each(|order| spoil(&mut report, &mut word(order)));
-        place.tried(&report);
+        bytes.into_iter().for_each(|choice| mutate_bytes(&mut report, &mut word(choice)));
+        fixture.check_report(&report);
     });
 }

@@ -15,7 +15,7 @@ mod imports;
 use imports::Imports;
 
 /// The workspace crates that each workspace crate may depend on.
-const ARROWS: [(&str, &[&str]); 14] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 14] = [
     ("remuda-registry", &[]),
     ("remuda-wire", &["remuda-registry"]),
     ("remuda-transport", &[]),
@@ -62,12 +62,12 @@ const AGENT_LAYERS: [&str; 16] = [
     "daemon",
 ];
 /// The only dependencies that the deterministic registry crate may have.
-const REGISTRY_USES: [&str; 8] =
+const REGISTRY_DEPENDENCIES: [&str; 8] =
     ["blake3", "hashbrown", "postcard", "self_cell", "serde", "strum", "thiserror", "xxhash-rust"];
 /// The only directory whose code may refer to openraft.
-const RAFT: &str = "src/server/raft/";
+const RAFT_DIRECTORY: &str = "src/server/raft/";
 /// The top-level directories that contain Rust sources.
-const SOURCES: [&str; 4] = ["src", "tests", "cluster", "jepsen"];
+const SOURCE_DIRECTORIES: [&str; 4] = ["src", "tests", "cluster", "jepsen"];
 
 fn root() -> PathBuf {
     let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo, or .ci/test, says where the package is");
@@ -100,14 +100,14 @@ fn members() -> BTreeMap<String, BTreeSet<String>> {
 /// Returns the paths of all Rust source files, relative to the workspace root.
 fn sources() -> Vec<String> {
     let root = root();
-    let mut folders: Vec<PathBuf> = SOURCES.iter().map(|folder| root.join(folder)).collect();
+    let mut directories: Vec<PathBuf> = SOURCE_DIRECTORIES.iter().map(|directory| root.join(directory)).collect();
     let mut found = Vec::new();
-    while let Some(folder) = folders.pop() {
-        let Ok(entries) = fs::read_dir(&folder) else { continue };
+    while let Some(directory) = directories.pop() {
+        let Ok(entries) = fs::read_dir(&directory) else { continue };
         for entry in entries {
             let path = entry.expect("a folder of ours can be read").path();
             if path.is_dir() && !path.ends_with("target") {
-                folders.push(path);
+                directories.push(path);
             } else if path.extension().is_some_and(|extension| extension == "rs") {
                 let relative = path.strip_prefix(&root).expect("it is below the root");
                 found.push(relative.to_string_lossy().into_owned());
@@ -124,33 +124,33 @@ fn read(source: &str) -> String {
 }
 
 #[test]
-fn crates_depend_along_the_arrows() {
+fn crates_have_only_allowed_dependencies() {
     let members = members();
     let ours: BTreeSet<&str> = members.keys().map(String::as_str).collect();
-    let arrows: BTreeMap<&str, &[&str]> = ARROWS.into_iter().collect();
+    let arrows: BTreeMap<&str, &[&str]> = ALLOWED_DEPENDENCIES.into_iter().collect();
     for (member, uses) in &members {
         let allowed = arrows.get(member.as_str()).unwrap_or_else(|| panic!("{member} has no arrows here"));
         for used in uses.iter().filter(|used| ours.contains(used.as_str())) {
             assert!(allowed.contains(&used.as_str()), "{member} must not depend on {used}");
         }
     }
-    for (member, _) in ARROWS {
+    for (member, _) in ALLOWED_DEPENDENCIES {
         assert!(ours.contains(member), "{member} is gone");
     }
 }
 
 #[test]
-fn the_agents_folders_import_only_from_those_above_them() {
+fn agent_modules_import_only_from_lower_layers() {
     let mut imports = Imports::default();
     imports.read("src/agent/lib.rs", &[]);
-    let place = |layer: &str| {
-        let place = AGENT_LAYERS.iter().position(|known| *known == layer);
-        place.unwrap_or_else(|| panic!("src/agent/{layer} has no place among the layers"))
+    let layer_index = |layer: &str| {
+        let layer_index = AGENT_LAYERS.iter().position(|known| *known == layer);
+        layer_index.unwrap_or_else(|| panic!("src/agent/{layer} has no place among the layers"))
     };
     for layer in AGENT_LAYERS {
         assert!(imports.folders.contains(layer), "{layer} is gone");
     }
-    imports.folders.iter().for_each(|folder| assert!(place(folder) < AGENT_LAYERS.len()));
+    imports.folders.iter().for_each(|directory| assert!(layer_index(directory) < AGENT_LAYERS.len()));
     let mut crossings = 0;
     for (module, path) in imports.paths.iter().filter(|(module, _)| !module.is_empty()) {
         let shown = format!("crate::{}", path.join("::"));
@@ -161,13 +161,13 @@ fn the_agents_folders_import_only_from_those_above_them() {
             continue;
         }
         crossings += usize::from(*used != module[0]);
-        assert!(place(used) <= place(&module[0]), "{} must not use {shown}", module.join("::"));
+        assert!(layer_index(used) <= layer_index(&module[0]), "{} must not use {shown}", module.join("::"));
     }
     assert!(crossings > 200, "only {crossings} imports were found: the scan is broken");
 }
 
 #[test]
-fn an_install_brings_the_supervisor_along() {
+fn cargo_install_includes_the_supervisor() {
     let metadata = cargo(&["metadata", "--format-version", "1", "--no-deps"]);
     let metadata: serde_json::Value = serde_json::from_str(&metadata).expect("cargo writes JSON");
     let packages = metadata["packages"].as_array().expect("there are packages");
@@ -180,10 +180,10 @@ fn an_install_brings_the_supervisor_along() {
 }
 
 #[test]
-fn the_domain_is_pure() {
+fn registry_uses_no_io_clocks_or_hash_order() {
     let members = members();
     for used in &members["remuda-registry"] {
-        assert!(REGISTRY_USES.contains(&used.as_str()), "remuda-registry must not depend on {used}");
+        assert!(REGISTRY_DEPENDENCIES.contains(&used.as_str()), "remuda-registry must not depend on {used}");
     }
     let banned = ["std::time", "std::fs", "std::net", "std::thread", "std::env", "HashMap", "HashSet", "SystemTime"];
     for source in sources().iter().filter(|source| source.starts_with("src/registry/") && !source.contains("/tests")) {
@@ -201,23 +201,23 @@ fn the_domain_is_pure() {
 }
 
 #[test]
-fn only_the_raft_folder_names_openraft() {
+fn only_the_raft_module_uses_openraft() {
     let mut named = 0;
     for source in sources().iter().filter(|source| *source != "tests/layout.rs") {
         let text = read(source);
         let code = text.lines().filter(|line| !line.trim_start().starts_with("//"));
         let names = code.filter(|line| line.contains("openraft::") || line.contains("openraft_")).count();
-        if source.starts_with(RAFT) {
+        if source.starts_with(RAFT_DIRECTORY) {
             named += names;
         } else {
             assert_eq!(names, 0, "{source} names openraft");
         }
     }
-    assert!(named > 0, "nothing in {RAFT} names openraft: the scan is broken");
+    assert!(named > 0, "nothing in {RAFT_DIRECTORY} names openraft: the scan is broken");
 }
 
 #[test]
-fn the_judges_use_nothing_of_the_product() {
+fn guarantee_checkers_import_no_product_code() {
     for source in sources().iter().filter(|source| source.starts_with("tests/guarantees/")) {
         let text = read(source);
         let mut code = text.lines().filter(|line| !line.trim_start().starts_with("//"));
@@ -226,24 +226,24 @@ fn the_judges_use_nothing_of_the_product() {
 }
 
 #[test]
-fn nothing_remembers_where_it_was_built() {
+fn no_source_embeds_its_build_directory() {
     // Clones can share a target directory, so cargo may reuse a binary that was built in another clone which no longer
     // exists.
-    let remembers = ["env!", "(\"CARGO_MANIFEST_DIR\")"].concat();
-    let found: Vec<_> = sources().into_iter().filter(|source| read(source).contains(&remembers)).collect();
+    let banned_macro = ["env!", "(\"CARGO_MANIFEST_DIR\")"].concat();
+    let found: Vec<_> = sources().into_iter().filter(|source| read(source).contains(&banned_macro)).collect();
     assert_eq!(found, [""; 0], "ask the environment for it");
 }
 
 #[test]
-fn every_file_says_what_it_is() {
-    let silent = |source: &String| {
+fn every_file_starts_with_a_module_comment() {
+    let undocumented = |source: &String| {
         let text = read(source);
         let first = text.lines().next().unwrap_or_default().to_owned();
-        let speaks = first.starts_with("//! ") && first.len() > 12;
-        (!speaks).then(|| format!("{source} opens with {first:?}"))
+        let has_comment = first.starts_with("//! ") && first.len() > 12;
+        (!has_comment).then(|| format!("{source} opens with {first:?}"))
     };
-    let silent: Vec<String> = sources().iter().filter_map(silent).collect();
-    assert!(silent.is_empty(), "{}", silent.join("\n"));
+    let undocumented: Vec<String> = sources().iter().filter_map(undocumented).collect();
+    assert!(undocumented.is_empty(), "{}", undocumented.join("\n"));
 }
 
 #[test]
@@ -257,7 +257,7 @@ fn the_client_pulls_in_neither_storage_nor_raft() {
 }
 
 #[test]
-fn releases_hold_no_failpoints() {
+fn release_builds_contain_no_failpoints() {
     let manifest = read("Cargo.toml");
     let release: Vec<_> = manifest.split("\n[").filter(|section| section.starts_with("profile.release")).collect();
     assert!(!release.is_empty(), "the manifest has no profile for releases");
@@ -265,7 +265,7 @@ fn releases_hold_no_failpoints() {
 }
 
 /// Returns the module names in a crate's layer diagram in docs/architecture.md, from top to bottom.
-fn pictured(heading: &str) -> Vec<String> {
+fn layers_in_diagram(heading: &str) -> Vec<String> {
     let page = read("docs/architecture.md");
     let section = page.split(heading).nth(1).expect("the crate has a section");
     let picture = section.split("```").nth(1).expect("the section has a picture");
@@ -274,25 +274,25 @@ fn pictured(heading: &str) -> Vec<String> {
 }
 
 #[test]
-fn the_pictures_show_the_layers() {
-    assert_eq!(pictured("### `src/agent`"), AGENT_LAYERS);
-    assert_eq!(pictured("### `src/server`"), SERVER);
+fn architecture_diagrams_match_the_layers() {
+    assert_eq!(layers_in_diagram("### `src/agent`"), AGENT_LAYERS);
+    assert_eq!(layers_in_diagram("### `src/server`"), SERVER_LAYERS);
 }
 
 #[test]
-fn the_pages_for_developers_name_files_and_functions_that_exist() {
+fn developer_docs_name_existing_files_and_functions() {
     let (mut named, mut functions) = (0, 0);
     for page in ["docs/architecture.md", "CONTRIBUTING.md"] {
-        let mut folder = String::new();
+        let mut directory = String::new();
         for line in read(page).lines() {
             if line.starts_with('#') {
                 // Under a crate's heading, paths are relative to that crate.
-                folder = line.split('`').nth(1).unwrap_or_default().to_owned();
+                directory = line.split('`').nth(1).unwrap_or_default().to_owned();
             }
             let quoted: Vec<&str> = line.split('`').skip(1).step_by(2).collect();
             for path in quoted.iter().filter(|word| word.ends_with(".rs") || word.ends_with('/')) {
-                let exists = [root().join(&folder).join(path), root().join(path)].iter().any(|path| path.exists());
-                assert!(exists, "{page} names {path}, which is neither at the top nor in {folder:?}");
+                let exists = [root().join(&directory).join(path), root().join(path)].iter().any(|path| path.exists());
+                assert!(exists, "{page} names {path}, which is neither at the top nor in {directory:?}");
                 named += 1;
             }
             // The docs name a function directly before the file that defines it.
@@ -308,7 +308,7 @@ fn the_pages_for_developers_name_files_and_functions_that_exist() {
 
 /// The modules of `src/server`, from the lowest layer up. Each may import only those before it, so neither the
 /// background loops that propose commands nor the streams depend on a service.
-const SERVER: [&str; 31] = [
+const SERVER_LAYERS: [&str; 31] = [
     "method",
     "config",
     "descriptors",
@@ -344,7 +344,7 @@ const SERVER: [&str; 31] = [
 
 #[test]
 fn the_servers_modules_import_only_those_before_them() {
-    let place = |name: &str| SERVER.iter().position(|module| *module == name);
+    let layer_index = |name: &str| SERVER_LAYERS.iter().position(|module| *module == name);
     let first_word =
         |text: &str| text.trim().split(|c: char| !c.is_alphanumeric() && c != '_').next().map(str::to_owned);
     let mut imports = 0;
@@ -353,15 +353,15 @@ fn the_servers_modules_import_only_those_before_them() {
         if module == "lib" {
             continue;
         }
-        let own = place(module).unwrap_or_else(|| panic!("{source} has no place in SERVER"));
+        let own = layer_index(module).unwrap_or_else(|| panic!("{source} has no place in SERVER"));
         let text = read(source);
         let code = text.split("#[cfg(test)]").next().unwrap_or_default();
         let code = code.lines().filter(|line| !line.trim_start().starts_with("//"));
         for path in code.flat_map(|line| line.split("crate::").skip(1)) {
             // The import is either one path or several in braces.
             let paths = path.strip_prefix('{').map_or_else(|| vec![path], |paths| paths.split(',').collect());
-            for used in paths.into_iter().filter_map(first_word).filter_map(|name| place(&name)) {
-                assert!(used <= own, "{source} must not import `{}`", SERVER[used]);
+            for used in paths.into_iter().filter_map(first_word).filter_map(|name| layer_index(&name)) {
+                assert!(used <= own, "{source} must not import `{}`", SERVER_LAYERS[used]);
                 imports += usize::from(used < own);
             }
         }

@@ -21,10 +21,10 @@ pub struct WallClock {
 /// Returns the path of libfaketime, or `None` if it is not installed.
 pub fn library() -> Option<PathBuf> {
     let roots = ["/usr/lib", "/usr/lib64"].into_iter().map(PathBuf::from);
-    let mut folders: Vec<PathBuf> = roots.collect();
+    let mut directories: Vec<PathBuf> = roots.collect();
     let below = std::fs::read_dir("/usr/lib").into_iter().flatten().flatten();
-    folders.extend(below.map(|entry| entry.path()));
-    folders.into_iter().map(|folder| folder.join(LIBRARY)).find(|path| path.is_file())
+    directories.extend(below.map(|entry| entry.path()));
+    directories.into_iter().map(|directory| directory.join(LIBRARY)).find(|path| path.is_file())
 }
 
 impl WallClock {
@@ -32,8 +32,8 @@ impl WallClock {
     ///
     /// # Errors
     /// Fails if the clock's file cannot be written.
-    pub fn new(folder: &Path, name: &str) -> Result<Self> {
-        let clock = Self { file: folder.join(format!("{name}.clock")) };
+    pub fn new(directory: &Path, name: &str) -> Result<Self> {
+        let clock = Self { file: directory.join(format!("{name}.clock")) };
         clock.jump(0)?;
         Ok(clock)
     }

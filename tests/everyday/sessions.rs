@@ -6,14 +6,14 @@ use anyhow::Result;
 
 use crate::machine::Machine;
 
-const SHOP: &str = r#"printf 'test: cart.o\n\t@echo 40 passed | tee report.xml; grep -q mended cart.c\ncart.o: cart.c\n\tcp cart.c $@\n' > Makefile
+const CREATE_PROJECT: &str = r#"printf 'test: cart.o\n\t@echo 40 passed | tee report.xml; grep -q mended cart.c\ncart.o: cart.c\n\tcp cart.c $@\n' > Makefile
     touch cart.c; printf '*.o\nreport.xml\n' > .gitignore"#;
 
 #[test]
-fn from_a_project_to_a_result() -> Result<()> {
+fn runs_a_project_and_fetches_its_result() -> Result<()> {
     let session = |how: &str| {
         format!(
-            "{SHOP}; {how} 'remuda run . -- make test; echo $?'; echo mended > cart.c
+            "{CREATE_PROJECT}; {how} 'remuda run . -- make test; echo $?'; echo mended > cart.c
             {how} 'remuda run . --fetch report.xml -- make test'; cat report.xml"
         )
     };
@@ -32,7 +32,7 @@ fn from_a_project_to_a_result() -> Result<()> {
         (
             "a worker for a while",
             &format!(
-                "{SHOP}; echo mended > cart.c
+                "{CREATE_PROJECT}; echo mended > cart.c
                 typed 'remuda acquire; remuda exec . -- make -s test; remuda cp :cart.o .; remuda return'; cat cart.o"
             ),
             "default/w-{} is yours {}\n{}default/w-{}: {}4 files sent ({})\n40 passed\ndefault/w-{} is clean again ({} s).\nmended\n",
@@ -48,7 +48,7 @@ fn from_a_project_to_a_result() -> Result<()> {
 }
 
 #[test]
-fn a_job_runs_overnight_and_is_looked_after() -> Result<()> {
+fn detached_job_can_be_listed_entered_and_followed() -> Result<()> {
     let session = |how: &str, enter: &str| {
         format!(
             r#"echo 'echo begun; until [ -e go ]; do sleep 0.05; done; echo done; exit 3' > soak.sh
@@ -75,20 +75,20 @@ fn a_job_runs_overnight_and_is_looked_after() -> Result<()> {
 
 /// A shell helper that starts a `remuda run` which has to wait, presses Ctrl-C once its status line appears, and prints
 /// that line.
-const WAITS: &str = r#"waits() {
+const WAIT_HELPER: &str = r#"waits() {
         : > ../seen; (when 'grep waiting ../seen'; printf '\3') | raw "remuda run $1 -- echo ran" > ../seen
         tr '\r' '\n' < ../seen | sed 's/\x1b\[K//; s/\^C//' | grep . | sort -u
     }"#;
 
 #[test]
-fn a_job_that_waits_says_what_for() -> Result<()> {
+fn waiting_job_shows_why_it_waits() -> Result<()> {
     let machine = Machine::with_dev(&["--workers", "1"])?;
     machine.ok("remuda acquire --job build-7")?;
     machine.shows(&[
         (
             "each reason has its words (hashicorp/waypoint#4279)",
             &format!(
-                "{WAITS}; waits; COLS=120 waits '--selector gpu=h100'
+                "{WAIT_HELPER}; waits; COLS=120 waits '--selector gpu=h100'
                 remuda pool create empty > /dev/null; waits '--pool empty'; remuda pool delete empty > /dev/null"
             ),
             "waiting for a worker of default: place 1. 1 in use\n\
@@ -97,7 +97,7 @@ fn a_job_that_waits_says_what_for() -> Result<()> {
         ),
         (
             "a narrow terminal, and Ctrl-C (bombshell-dev/clack#132, earonesty/grun#1)",
-            &format!("{WAITS}; COLS=25 waits; when 'remuda jobs | grep -c waiting | grep -x 0'"),
+            &format!("{WAIT_HELPER}; COLS=25 waits; when 'remuda jobs | grep -c waiting | grep -x 0'"),
             "waiting for a worker of…\n",
         ),
         (
@@ -130,12 +130,12 @@ fn a_job_that_waits_says_what_for() -> Result<()> {
 
 #[test]
 #[ignore = "it waits for a minute; make clusters has it"]
-fn a_job_that_waits_is_told_for_how_long() -> Result<()> {
+fn waiting_job_shows_an_estimated_wait() -> Result<()> {
     let machine = Machine::with_dev(&["--workers", "1"])?;
     for _ in 0..3 {
         machine.ok("remuda run -- sleep 20")?;
     }
-    let lines = format!("{WAITS}; remuda acquire --wait 1m > /dev/null 2>&1; waits | tail -n 1");
+    let lines = format!("{WAIT_HELPER}; remuda acquire --wait 1m > /dev/null 2>&1; waits | tail -n 1");
     machine.shows(&[("after three jobs", &lines, "waiting for a worker of default: place 1, about {}0 s. 1 in use\n")])
 }
 

@@ -8,17 +8,17 @@ use anyhow::{Context as _, Result, ensure};
 use crate::machine::{Machine, until};
 
 #[test]
-fn a_second_one_never_takes_the_first_for_its_own() -> Result<()> {
+fn second_dev_cluster_reports_conflicts_with_the_first() -> Result<()> {
     let machine = Machine::with_dev(&[])?;
     let base: u16 = machine.endpoints().rsplit(':').next().context("a port")?.parse()?;
-    the_ports_of_the_first(&machine, base).context("the ports of the first")?;
-    the_port_of_another_program(&machine, base).context("the port of another program")?;
-    the_folder_of_the_first(&machine).context("the folder of the first")?;
-    a_terminal_is_told_where_the_cluster_is(&machine).context("a terminal")?;
-    the_last_words_of_a_replica(&machine).context("last words")
+    reports_ports_taken_by_another_dev_cluster(&machine, base).context("the ports of the first")?;
+    reports_a_port_taken_by_another_program(&machine, base).context("the port of another program")?;
+    refuses_a_data_directory_that_is_in_use(&machine).context("the folder of the first")?;
+    prints_the_cluster_addresses_at_a_terminal(&machine).context("a terminal")?;
+    prints_the_error_of_a_replica_that_exits(&machine).context("last words")
 }
 
-fn the_ports_of_the_first(machine: &Machine, base: u16) -> Result<()> {
+fn reports_ports_taken_by_another_dev_cluster(machine: &Machine, base: u16) -> Result<()> {
     let said = machine.types(&format!("remuda dev --base-port {base}"))?;
     ensure!(said.status.code() == Some(1) && said.out.is_empty(), "{said:?}");
     let why = format!("error: port {base} is taken by another `remuda dev` (pid ");
@@ -29,18 +29,18 @@ fn the_ports_of_the_first(machine: &Machine, base: u16) -> Result<()> {
     Ok(())
 }
 
-fn the_port_of_another_program(machine: &Machine, base: u16) -> Result<()> {
+fn reports_a_port_taken_by_another_program(machine: &Machine, base: u16) -> Result<()> {
     // Pick a port in the first instance's block, which no other test uses, but beyond those of its replica.
     let port = base + 30;
     let _listener = TcpListener::bind(("127.0.0.1", port + 1))?;
     let said = machine.types(&format!("remuda dev --base-port {port} --replicas 1 --workers 0"))?;
-    let whose = format!("(pid {}); --base-port 0 finds free ports", std::process::id());
-    let told = said.err.contains(&format!("port {} is taken by ", port + 1)) && said.err.contains(&whose);
-    ensure!(said.status.code() == Some(1) && told, "{said:?}");
+    let owner_hint = format!("(pid {}); --base-port 0 finds free ports", std::process::id());
+    let is_reported = said.err.contains(&format!("port {} is taken by ", port + 1)) && said.err.contains(&owner_hint);
+    ensure!(said.status.code() == Some(1) && is_reported, "{said:?}");
     Ok(())
 }
 
-fn the_folder_of_the_first(machine: &Machine) -> Result<()> {
+fn refuses_a_data_directory_that_is_in_use(machine: &Machine) -> Result<()> {
     let listed = || std::fs::read_to_string(machine.path("dev/dev.json"));
     let before = listed()?;
     let said = machine.types("remuda dev --base-port 0 --data-dir dev")?;
@@ -49,7 +49,7 @@ fn the_folder_of_the_first(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-fn a_terminal_is_told_where_the_cluster_is(machine: &Machine) -> Result<()> {
+fn prints_the_cluster_addresses_at_a_terminal(machine: &Machine) -> Result<()> {
     let interrupt = r"until grep -q ready seen; do sleep 0.1; done; printf '\003'";
     let dev = "remuda dev --base-port 0 --replicas 1 --workers 0";
     let seen = machine
@@ -60,13 +60,13 @@ fn a_terminal_is_told_where_the_cluster_is(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-fn the_last_words_of_a_replica(machine: &Machine) -> Result<()> {
-    let said = || std::fs::read_to_string(machine.path("dev.log"));
-    ensure!(!said()?.contains("export"), "{}", said()?);
+fn prints_the_error_of_a_replica_that_exits(machine: &Machine) -> Result<()> {
+    let read_log = || std::fs::read_to_string(machine.path("dev.log"));
+    ensure!(!read_log()?.contains("export"), "{}", read_log()?);
     machine.ok("sed -i '1i colour = 1' dev/config/replica-1.toml")?;
     machine.ok("kill -KILL $(grep -m 1 -o '\"pid\": [0-9]*' dev/dev.json | tail -c +8)")?;
     until("what is wrong to be told", || {
-        let said = said()?;
-        Ok(said.lines().any(|line| line.starts_with("replica 1 (pid ") && line.contains("colour")))
+        let read_log = read_log()?;
+        Ok(read_log.lines().any(|line| line.starts_with("replica 1 (pid ") && line.contains("colour")))
     })
 }

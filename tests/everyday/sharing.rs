@@ -10,7 +10,7 @@ use crate::machine::Machine;
 /// * `hold NAME LABEL..` acquires a worker.
 /// * `queue NAME LABEL..` waits for a worker in the background and holds it until the file `NAME.done` exists.
 /// * `why NAME` prints the first line of the job's status.
-const JOBS: &str = r#"labels() { for label in "$@"; do echo "--job-label $label"; done; }
+const JOB_HELPERS: &str = r#"labels() { for label in "$@"; do echo "--job-label $label"; done; }
     hold() { remuda acquire --job "$1" --wait 30s --ttl 5m $(labels "${@:2}") > /dev/null 2>&1; }
     queue() {
         remuda acquire --job "$1" --wait 1m $(labels "${@:2}") -- sh -c "until [ -e $1.done ]; do sleep 0.05; done" &
@@ -21,11 +21,11 @@ const JOBS: &str = r#"labels() { for label in "$@"; do echo "--job-label $label"
     line() { remuda jobs "$1" | grep "^  $2 " | tr -s ' '; }"#;
 
 #[test]
-fn the_team_with_the_fewest_goes_first_and_each_job_is_told_why() -> Result<()> {
+fn team_with_the_fewest_workers_goes_first_and_jobs_show_why() -> Result<()> {
     Machine::with_dev(&[])?.shows(&[(
         "a flood, and one person after it",
         &format!(
-            "{JOBS}; hold web-1 team=web; hold web-2 team=web; queue web-3 team=web; queue web-4 team=web; queue ann-1 team=ann; why ann-1
+            "{JOB_HELPERS}; hold web-1 team=web; hold web-2 team=web; queue web-3 team=web; queue web-4 team=web; queue ann-1 team=ann; why ann-1
             typed 'remuda pool update default --set share_by=team'; why ann-1; why web-4
             remuda pool waiting -o json | grep -c '\"team\": \"ann\"'
             COLS=200 typed 'remuda pool waiting' | cut -d ' ' -f 1
@@ -50,7 +50,7 @@ fn the_team_with_the_fewest_goes_first_and_each_job_is_told_why() -> Result<()> 
 }
 
 #[test]
-fn a_limit_holds_jobs_back_and_says_behind_which() -> Result<()> {
+fn job_held_back_by_a_limit_names_the_blocking_job() -> Result<()> {
     Machine::with_dev(&["--workers", "3"])?.shows(&[
         (
             "settings that cannot be meant",
@@ -60,7 +60,7 @@ fn a_limit_holds_jobs_back_and_says_behind_which() -> Result<()> {
         (
             "one deployment for each environment (buildkite/docs#2503, timgit/pg-boss#756)",
             &format!(
-                "{JOBS}; printf '[[pool]]\\nname = \"default\"\\n[[pool.limits]]\\njobs = \"env\"\\neach = \"env\"\\nworkers = 1\\n' > pools.toml
+                "{JOB_HELPERS}; printf '[[pool]]\\nname = \"default\"\\n[[pool.limits]]\\njobs = \"env\"\\neach = \"env\"\\nworkers = 1\\n' > pools.toml
                 remuda pool apply -f pools.toml > /dev/null; remuda pool get default --toml | remuda pool apply -f -
                 hold deploy-1 env=prod; queue deploy-2 env=prod; why deploy-2; line deploy-2 behind
                 remuda pool waiting -o json | grep -A 3 heldBackBy | tr -d ' \\n'; echo
@@ -84,13 +84,13 @@ fn a_limit_holds_jobs_back_and_says_behind_which() -> Result<()> {
 
 #[test]
 #[ignore = "it waits for 40 s; make clusters has it"]
-fn a_nightly_job_makes_way_and_both_are_told() -> Result<()> {
+fn preemption_is_reported_to_both_jobs() -> Result<()> {
     let machine = Machine::with_dev(&["--workers", "1"])?;
     machine.ok("remuda pool update default --set make_way=nightly --set lease.ttl=6s")?;
     machine.shows(&[(
         "it gets SIGTERM, however long a lease it has asked for",
         &format!(
-            "{JOBS}; remuda run --job night-1 --ttl 1h --wait 30s --job-label nightly=yes -- \
+            "{JOB_HELPERS}; remuda run --job night-1 --ttl 1h --wait 30s --job-label nightly=yes -- \
                 sh -c 'trap \"echo saved; exit\" TERM; echo began; sleep 300 & wait' > night.txt 2>&1 & night=$!
             when 'grep began night.txt'; queue night-2 nightly=yes; queue build-1; why build-1; why night-2
             remuda pool waiting -o json | grep -o 'makesWay.*true\\|expectedWait'; remuda pool stats default -o json | grep -o 'workersMakingWay.*1'

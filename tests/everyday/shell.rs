@@ -9,21 +9,21 @@ use crate::machine::{Machine, until};
 const RUN: &str = "remuda run --pool default --wait 30s --";
 
 #[test]
-fn a_shell_has_it_among_its_programs() -> Result<()> {
+fn run_behaves_like_a_local_command_in_a_shell() -> Result<()> {
     let machine = Machine::with_dev(&[])?;
-    a_command_arrives_as_it_was_typed(&machine).context("words")?;
-    what_was_typed_wrong_is_told_with_what_helps(&machine).context("mistakes")?;
+    arguments_reach_the_job_unchanged(&machine).context("words")?;
+    usage_mistakes_get_a_hint(&machine).context("mistakes")?;
     a_loop_keeps_the_input_that_its_commands_do_not_read(&machine).context("a loop over a list")?;
     a_command_gets_all_the_input_that_it_reads(&machine).context("much input")?;
     a_command_under_nohup_outlives_its_terminal(&machine).context("`nohup`")?;
     a_command_in_the_background_does_not_read_the_terminal(&machine).context("`&` at a terminal")?;
-    a_command_at_a_terminal_gets_the_lines_and_a_pager_the_keys(&machine).context("a pager")?;
-    signals_that_are_the_commands_own_reach_it(&machine).context("`kill`")?;
-    an_interrupt_ends_a_pipeline_and_a_second_one_what_ignores_it(&machine).context("Ctrl-C")?;
-    a_command_that_stood_still_for_too_long_says_that_its_worker_is_gone(&machine).context("a closed lid")
+    job_reads_terminal_lines_but_leaves_keys_to_a_pager(&machine).context("a pager")?;
+    application_signals_are_forwarded_to_the_job(&machine).context("`kill`")?;
+    interrupt_ends_a_pipeline_and_a_second_one_forces_the_job_to_stop(&machine).context("Ctrl-C")?;
+    suspended_run_reports_its_expired_lease(&machine).context("a closed lid")
 }
 
-fn a_command_arrives_as_it_was_typed(machine: &Machine) -> Result<()> {
+fn arguments_reach_the_job_unchanged(machine: &Machine) -> Result<()> {
     let (run, endpoints) = ("remuda run --pool default", format!("{}\n", machine.endpoints()));
     let job = "Test (é, 3.12) & more\n";
     for (lines, expected) in [
@@ -49,11 +49,11 @@ fn a_command_arrives_as_it_was_typed(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-fn what_was_typed_wrong_is_told_with_what_helps(machine: &Machine) -> Result<()> {
+fn usage_mistakes_get_a_hint(machine: &Machine) -> Result<()> {
     machine.ok("echo 'echo hello' > build.sh; chmod +x build.sh")?;
     let run = "remuda run --pool default";
     let word = "word=$(head -c 100000 /dev/zero | tr '\\0' x)";
-    for (lines, status, helps) in [
+    for (lines, status, expected_hint) in [
         (format!("{RUN} 'echo hello'"), 127, "-- sh -c"),
         (format!("{RUN} ./build.sh"), 127, "remuda cp"),
         (format!("{run} echo hello"), 125, "-- <CMD>"),
@@ -63,7 +63,7 @@ fn what_was_typed_wrong_is_told_with_what_helps(machine: &Machine) -> Result<()>
         ("remuda run --pool Default -- true".to_owned(), 125, "[a-z]"),
     ] {
         let said = machine.types(&lines)?;
-        ensure!(said.status.code() == Some(status) && said.err.contains(helps), "{lines}: {said:?}");
+        ensure!(said.status.code() == Some(status) && said.err.contains(expected_hint), "{lines}: {said:?}");
     }
     Ok(())
 }
@@ -131,7 +131,7 @@ fn a_command_in_the_background_does_not_read_the_terminal(machine: &Machine) -> 
     Ok(())
 }
 
-fn a_command_at_a_terminal_gets_the_lines_and_a_pager_the_keys(machine: &Machine) -> Result<()> {
+fn job_reads_terminal_lines_but_leaves_keys_to_a_pager(machine: &Machine) -> Result<()> {
     let said = at_a_terminal(machine, "echo one line; sleep 1", &format!("{RUN} head -n 1 | sed 's/^/got /'"))?;
     ensure!(said.contains("got one line"), "{said}");
     let pager = "{ stty -icanon -echo < /dev/tty; read ready; touch reads; head -c 20 < /dev/tty | tr k K; }";
@@ -144,7 +144,7 @@ fn a_command_at_a_terminal_gets_the_lines_and_a_pager_the_keys(machine: &Machine
 
 /// Checks that application signals are forwarded. For example, SIGUSR1 makes `dd` print its progress and SIGQUIT makes
 /// Java dump its threads.
-fn signals_that_are_the_commands_own_reach_it(machine: &Machine) -> Result<()> {
+fn application_signals_are_forwarded_to_the_job(machine: &Machine) -> Result<()> {
     for signal in ["USR1", "USR2", "QUIT"] {
         let script = format!("trap \"echo {signal}; exit 5\" {signal}; echo up; while :; do sleep 0.05; done");
         // Background commands in a script ignore SIGQUIT unless job control is enabled.
@@ -158,7 +158,7 @@ fn signals_that_are_the_commands_own_reach_it(machine: &Machine) -> Result<()> {
 }
 
 /// Ctrl-C signals the whole foreground process group, including programs such as `tee` that read the job's output.
-fn an_interrupt_ends_a_pipeline_and_a_second_one_what_ignores_it(machine: &Machine) -> Result<()> {
+fn interrupt_ends_a_pipeline_and_a_second_one_forces_the_job_to_stop(machine: &Machine) -> Result<()> {
     let up = "until grep -q up out 2> /dev/null; do sleep 0.05; done";
     let said = machine.types(&format!(
         "rm -f out; set -m; (trap : INT; {RUN} sh -c 'echo up; exec sleep 98762' | tee out; \
@@ -175,7 +175,7 @@ fn an_interrupt_ends_a_pipeline_and_a_second_one_what_ignores_it(machine: &Machi
     until("all workers to be back", || Ok(machine.ok("remuda worker list")?.matches("Available").count() == 2))
 }
 
-fn a_command_that_stood_still_for_too_long_says_that_its_worker_is_gone(machine: &Machine) -> Result<()> {
+fn suspended_run_reports_its_expired_lease(machine: &Machine) -> Result<()> {
     let said = machine.types(
         "rm -f out; remuda run --pool default --wait 30s --ttl 1s -- sh -c 'echo up; sleep 98764' > out & \
          while ! grep -q up out && kill -0 $!; do sleep 0.05; done; kill -STOP $!; \

@@ -7,7 +7,7 @@ use crate::permit::Permit;
 
 /// The C source of a preload library that delays the `rows` thread in closing its database, and the process exit even
 /// longer. This reproduces the timing of a busy machine.
-const LATE: &str = r#"
+const DELAY_LIBRARY_SOURCE: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <pthread.h>
@@ -25,10 +25,10 @@ __attribute__((destructor)) static void end(void) { usleep(600000); }
 "#;
 
 #[test]
-fn a_copy_of_a_replica_ends_with_a_status_of_its_own() -> Result<()> {
+fn duplicated_replica_exits_with_a_distinct_status() -> Result<()> {
     let mut machine = Machine::with_dev(&["--workers", "0"])?;
     machine.stop_dev()?;
-    std::fs::write(machine.path("late.c"), LATE)?;
+    std::fs::write(machine.path("late.c"), DELAY_LIBRARY_SOURCE)?;
     machine.ok("cp -r dev/replica-1 copy && cc -shared -fPIC -o late.so late.c")?;
     machine.start_dev(&["--workers", "0"])?;
     // Simulate a cloned machine: the same data and settings, on the ports that a second replica would use.
@@ -49,7 +49,7 @@ fn a_copy_of_a_replica_ends_with_a_status_of_its_own() -> Result<()> {
 }
 
 #[test]
-fn settings_in_the_environment_do_not_set_agents_against_each_other() -> Result<()> {
+fn environment_settings_do_not_make_dev_agents_conflict() -> Result<()> {
     let _permit = Permit::take();
     let machine = Machine::bare()?;
     machine.ok(

@@ -5,7 +5,7 @@ use anyhow::{Context as _, Result, ensure};
 use crate::machine::Machine;
 
 #[test]
-fn three_workers_at_once_are_served_among_many_that_want_one() -> Result<()> {
+fn multi_worker_acquire_is_not_starved_by_single_acquires() -> Result<()> {
     let machine = Machine::with_dev(&["--workers", "4"])?;
     let said = machine.ok(
         "ones() { for turn in 1 2 3 4 5 6; do remuda run --pool default --wait 1m -- true || echo failed; done; }; \
@@ -21,11 +21,11 @@ fn three_workers_at_once_are_served_among_many_that_want_one() -> Result<()> {
     ensure!(waits.len() == 6 && waits.iter().all(|line| line.starts_with("3 workers after ")), "{said}");
     let longest = waits.iter().filter_map(|line| line.split(' ').nth(3)?.parse::<u64>().ok()).max();
     println!("the longest wait for three workers: {} ms", longest.context("a wait")?);
-    this_very_worker(&machine)?;
-    files_for_all_or_for_none(&machine)
+    acquires_a_specific_worker(&machine)?;
+    lease_files_are_written_for_all_workers_or_none(&machine)
 }
 
-fn files_for_all_or_for_none(machine: &Machine) -> Result<()> {
+fn lease_files_are_written_for_all_workers_or_none(machine: &Machine) -> Result<()> {
     let said = machine.types(
         "leases=$HOME/.local/state/remuda/leases; mkdir -p $leases/default.w-4.json; \
          remuda acquire --pool default --job all --count 4 --wait 1m; echo $?; ls $leases; rmdir $leases/*; \
@@ -35,7 +35,7 @@ fn files_for_all_or_for_none(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-fn this_very_worker(machine: &Machine) -> Result<()> {
+fn acquires_a_specific_worker(machine: &Machine) -> Result<()> {
     let said = machine.ok("remuda run --pool default/w-3 --wait 1m -- printenv REMUDA_WORKER")?;
     ensure!(said == "pools/default/workers/w-3\n", "{said}");
     let lines = "export USER=alice; remuda acquire --pool default/w-2 --job mine --wait 1m > /dev/null 2>&1; \

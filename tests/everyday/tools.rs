@@ -9,7 +9,7 @@ use crate::machine::{Machine, until};
 const RUN: &str = "remuda run --pool default --wait 30s --";
 
 /// A Python script that exchanges lines with its child over one socket, as Node.js and inetd-style servers do.
-const TALK: &str = r#"
+const SOCKET_DIALOG_SCRIPT: &str = r#"
 import socket, subprocess, sys
 ours, theirs = socket.socketpair()
 job = subprocess.Popen(sys.argv[1:], stdin=theirs, stdout=theirs)
@@ -39,18 +39,18 @@ git bisect log | grep -c '^# possible first bad commit'
 "#;
 
 #[test]
-fn other_programs_start_it_as_any_command() -> Result<()> {
+fn run_works_when_started_by_other_programs() -> Result<()> {
     let machine = Machine::with_dev(&[])?;
-    several_run_at_the_same_time(&machine).context("`xargs -P`, `make -j`")?;
-    it_needs_no_more_than_cron_gives(&machine).context("cron")?;
-    files_come_and_go_with_the_command(&machine).context("`tar`")?;
+    runs_in_parallel_under_xargs_and_make(&machine).context("`xargs -P`, `make -j`")?;
+    runs_in_a_minimal_cron_environment(&machine).context("cron")?;
+    tar_streams_files_through_a_job(&machine).context("`tar`")?;
     git_finds_the_commit_that_broke_a_test(&machine).context("`git bisect run`")?;
-    a_program_talks_with_the_command(&machine).context("a socket")?;
-    a_time_limit_ends_the_command_and_the_wait_for_a_worker(&machine).context("`timeout`")?;
-    a_script_that_waits_for_an_event_goes_on_with_it(&machine).context("`events --follow | grep -m 1`")
+    parent_exchanges_lines_with_a_job_over_a_socket(&machine).context("a socket")?;
+    timeout_stops_a_running_or_waiting_job(&machine).context("`timeout`")?;
+    following_events_stops_when_the_reader_exits(&machine).context("`events --follow | grep -m 1`")
 }
 
-fn several_run_at_the_same_time(machine: &Machine) -> Result<()> {
+fn runs_in_parallel_under_xargs_and_make(machine: &Machine) -> Result<()> {
     std::fs::write(machine.path("Makefile"), format!("all: a b c d\na b c d:\n\t@{RUN} echo $@\n"))?;
     // Clear make's variables, because make may have started the tests themselves.
     let make = "unset ${!MAKE@} MFLAGS; make -s -j 4";
@@ -68,7 +68,7 @@ fn several_run_at_the_same_time(machine: &Machine) -> Result<()> {
 
 /// Checks that a job runs with cron's minimal environment, and without the home and temporary directories that service
 /// users often lack.
-fn it_needs_no_more_than_cron_gives(machine: &Machine) -> Result<()> {
+fn runs_in_a_minimal_cron_environment(machine: &Machine) -> Result<()> {
     let cron = "env -i HOME=\"$HOME\" LOGNAME=alice SHELL=/bin/sh PATH=/usr/bin:/bin";
     let said = machine.ok(&format!(
         "{cron} \"$HOME/bin/remuda\" --endpoints \"$REMUDA_ENDPOINTS\" run --pool default --wait 30s -- echo done"
@@ -83,7 +83,7 @@ fn it_needs_no_more_than_cron_gives(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-fn files_come_and_go_with_the_command(machine: &Machine) -> Result<()> {
+fn tar_streams_files_through_a_job(machine: &Machine) -> Result<()> {
     let build = "tar x; echo building >&2; mkdir made; tr a-z A-Z < sources/main > made/main; tar c made";
     let said = machine.ok(&format!(
         "set -o pipefail; mkdir sources; echo main > sources/main; \
@@ -99,8 +99,8 @@ fn git_finds_the_commit_that_broke_a_test(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-fn a_program_talks_with_the_command(machine: &Machine) -> Result<()> {
-    std::fs::write(machine.path("talk.py"), TALK)?;
+fn parent_exchanges_lines_with_a_job_over_a_socket(machine: &Machine) -> Result<()> {
+    std::fs::write(machine.path("talk.py"), SOCKET_DIALOG_SCRIPT)?;
     let script = "while read x; do echo got $x; done; echo bye";
     let said = machine.ok(&format!("python3 talk.py {RUN} sh -c '{script}'"))?;
     ensure!(said == "0\n", "{said}");
@@ -108,7 +108,7 @@ fn a_program_talks_with_the_command(machine: &Machine) -> Result<()> {
 }
 
 /// The test sends SIGALRM to make `timeout` expire immediately.
-fn a_time_limit_ends_the_command_and_the_wait_for_a_worker(machine: &Machine) -> Result<()> {
+fn timeout_stops_a_running_or_waiting_job(machine: &Machine) -> Result<()> {
     let said = machine.types(&format!(
         "timeout 1h {RUN} sh -c 'echo up; exec sleep 98761' > out & until grep -q up out; do sleep 0.05; done; \
          kill -ALRM $!; wait $!; echo $?"
@@ -128,7 +128,7 @@ fn a_time_limit_ends_the_command_and_the_wait_for_a_worker(machine: &Machine) ->
 }
 
 /// Checks that `events --follow` exits once its reader does, even though the pool produces no further event.
-fn a_script_that_waits_for_an_event_goes_on_with_it(machine: &Machine) -> Result<()> {
+fn following_events_stops_when_the_reader_exits(machine: &Machine) -> Result<()> {
     machine.ok("remuda pool create quiet")?;
     let said = machine
         .ok("set -o pipefail; timeout 20 remuda events --since 1 --follow --pool quiet | grep -m 1 -o POOL_CREATED")?;

@@ -10,10 +10,10 @@ use crate::by_hand::page;
 use crate::machine::{Machine, until};
 
 /// A duration that is too large for any clock.
-const LONG: &str = "9999999999999999999s";
+const HUGE_DURATION: &str = "9999999999999999999s";
 /// A pool whose health probe prints a terminal title, colors, right-to-left overrides and a line that imitates Remuda's
 /// own output.
-const LOUD: &str = r#"
+const POOL_WITH_ESCAPING_PROBE: &str = r#"
 [[pool]]
 name = "default"
 [[pool.health.probes]]
@@ -27,14 +27,14 @@ command = ["/bin/sh", "-c", '''printf "bad \033]0;title\007\033[31m \342\200\256
 fn a_value_that_does_not_fit_is_refused_with_its_limit() -> Result<()> {
     let machine = Machine::bare()?;
     for (command, limit) in [
-        (format!("worker drain ci/w-1 --deadline {LONG}"), "3650 days"),
-        (format!("acquire --pool ci --job j --ttl {LONG}"), "3650 days"),
-        (format!("acquire --pool ci --job j --wait {LONG}"), "3650 days"),
-        (format!("run --pool ci --wait {LONG} -- true"), "3650 days"),
-        (format!("run --pool ci --ttl {LONG} -- true"), "3650 days"),
-        (format!("renew --ttl {LONG}"), "3650 days"),
-        (format!("returns get ci/w-1 --wait {LONG}"), "3650 days"),
-        (format!("pool create ci --set lease.ttl={LONG}"), "3650 days"),
+        (format!("worker drain ci/w-1 --deadline {HUGE_DURATION}"), "3650 days"),
+        (format!("acquire --pool ci --job j --ttl {HUGE_DURATION}"), "3650 days"),
+        (format!("acquire --pool ci --job j --wait {HUGE_DURATION}"), "3650 days"),
+        (format!("run --pool ci --wait {HUGE_DURATION} -- true"), "3650 days"),
+        (format!("run --pool ci --ttl {HUGE_DURATION} -- true"), "3650 days"),
+        (format!("renew --ttl {HUGE_DURATION}"), "3650 days"),
+        (format!("returns get ci/w-1 --wait {HUGE_DURATION}"), "3650 days"),
+        (format!("pool create ci --set lease.ttl={HUGE_DURATION}"), "3650 days"),
         ("pool create ci --set max_uses=99999999999999999999".to_owned(), "18446744073709551615"),
         ("pool create ci --set priority_max=4294967296".to_owned(), "4294967295"),
         ("acquire --pool ci --job j --priority 4294967296".to_owned(), "4294967295"),
@@ -52,15 +52,15 @@ fn a_value_that_does_not_fit_is_refused_with_its_limit() -> Result<()> {
 
 /// The order matters: the first case needs a worker that has not run a job, and the last one leaves it in Maintenance.
 #[test]
-fn values_are_taken_and_shown_as_they_are_meant() -> Result<()> {
+fn values_are_parsed_and_displayed_correctly() -> Result<()> {
     let machine = Machine::with_dev(&["--workers", "1"])?;
-    a_list_is_there_when_it_is_empty(&machine).context("empty lists, and times")?;
-    a_drain_that_cannot_be_read_leaves_the_job_alone(&machine).context("values from everywhere")?;
+    empty_lists_are_included_in_the_output(&machine).context("empty lists, and times")?;
+    drain_with_an_invalid_deadline_leaves_the_job_alone(&machine).context("values from everywhere")?;
     until("the worker to be free", || Ok(machine.ok("remuda worker list")?.contains("Available")))?;
-    what_others_wrote_is_shown_and_not_obeyed(&machine).context("text for terminals")
+    control_characters_in_untrusted_text_are_escaped(&machine).context("text for terminals")
 }
 
-fn a_list_is_there_when_it_is_empty(machine: &Machine) -> Result<()> {
+fn empty_lists_are_included_in_the_output(machine: &Machine) -> Result<()> {
     for (command, list) in [
         ("worker list --state lost", "workers"),
         ("pool job-keys default", "jobKeys"),
@@ -86,9 +86,9 @@ fn a_list_is_there_when_it_is_empty(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-fn a_drain_that_cannot_be_read_leaves_the_job_alone(machine: &Machine) -> Result<()> {
+fn drain_with_an_invalid_deadline_leaves_the_job_alone(machine: &Machine) -> Result<()> {
     machine.ok("remuda acquire --pool default --job build --ttl 5m --lease-file lease.json")?;
-    let said = machine.types(&format!("remuda worker drain w-1 --deadline {LONG}"))?;
+    let said = machine.types(&format!("remuda worker drain w-1 --deadline {HUGE_DURATION}"))?;
     ensure!(said.status.code() == Some(2), "{said:?}");
     machine.ok("remuda renew --lease-file lease.json")?;
 
@@ -110,14 +110,14 @@ fn a_drain_that_cannot_be_read_leaves_the_job_alone(machine: &Machine) -> Result
 
 /// Returns `true` for control characters other than newline, and for characters that change the text direction or line
 /// layout.
-fn is_obeyed(letter: char) -> bool {
-    let turns =
-        matches!(letter, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-    turns || (letter.is_control() && letter != '\n')
+fn is_terminal_control(character: char) -> bool {
+    let is_layout_control =
+        matches!(character, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    is_layout_control || (character.is_control() && character != '\n')
 }
 
-fn what_others_wrote_is_shown_and_not_obeyed(machine: &Machine) -> Result<()> {
-    std::fs::write(machine.path("pools.toml"), LOUD)?;
+fn control_characters_in_untrusted_text_are_escaped(machine: &Machine) -> Result<()> {
+    std::fs::write(machine.path("pools.toml"), POOL_WITH_ESCAPING_PROBE)?;
     machine.ok("remuda pool apply -f pools.toml")?;
     let said = machine.types("remuda acquire --pool default --job j --lease-file l && remuda return --lease-file l")?;
     ensure!(said.status.code() == Some(10) && said.err.contains("PROBE_FAILED"), "{said:?}");
@@ -142,7 +142,7 @@ fn what_others_wrote_is_shown_and_not_obeyed(machine: &Machine) -> Result<()> {
     ensure!(log.contains("later \\u202eesrever"), "the reason is not in the log: {log}");
     shown.extend([log, page(admin, "/metrics")?]);
     for text in &shown {
-        ensure!(!text.contains(is_obeyed), "{text:?}");
+        ensure!(!text.contains(is_terminal_control), "{text:?}");
         ensure!(!text.lines().any(|line| line == "worker  mine"), "a line of another's: {text}");
     }
     ensure!(shown[1].contains("\\u{1b}]0;title"), "it is not shown at all: {}", shown[1]);
@@ -150,7 +150,7 @@ fn what_others_wrote_is_shown_and_not_obeyed(machine: &Machine) -> Result<()> {
 }
 
 #[test]
-fn a_certificate_is_looked_at_in_a_pipe() -> Result<()> {
+fn cert_show_reads_from_stdin() -> Result<()> {
     let machine = Machine::bare()?;
     let shown = machine.ok("remuda cert ca > /dev/null 2>&1 && cat certs/ca.pem | remuda cert show -")?;
     ensure!(shown.contains("standard input") && shown.contains("ok"), "{shown}");
@@ -160,7 +160,7 @@ fn a_certificate_is_looked_at_in_a_pipe() -> Result<()> {
 }
 
 #[test]
-fn a_tilde_in_settings_is_the_home_folder() -> Result<()> {
+fn tilde_in_settings_expands_to_the_home_directory() -> Result<()> {
     let machine = Machine::bare()?;
     // The directory is a file, so startup fails with an error that shows the expanded path.
     std::fs::write(machine.path("taken"), "")?;
@@ -188,7 +188,7 @@ fn a_tilde_in_settings_is_the_home_folder() -> Result<()> {
 
 /// Windows editors end lines with CRLF, and some start the file with a byte order mark.
 #[test]
-fn what_is_wrong_in_a_file_from_windows_has_its_line() -> Result<()> {
+fn errors_in_windows_files_have_the_right_line_number() -> Result<()> {
     let machine = Machine::bare()?;
     let marked = |text: &str| format!("\u{feff}{}", text.replace('\n', "\r\n"));
     std::fs::write(
@@ -202,7 +202,7 @@ fn what_is_wrong_in_a_file_from_windows_has_its_line() -> Result<()> {
 }
 
 #[test]
-fn the_home_folder_is_found_without_home() -> Result<()> {
+fn home_directory_is_found_without_the_home_variable() -> Result<()> {
     let machine = Machine::bare()?;
     // systemd units and timers run without `HOME`. The command must still find its lease directory, and report that it
     // has no such lease.

@@ -21,18 +21,18 @@ impl Imports {
     /// Scans a source file and, recursively, the modules that it declares.
     pub(crate) fn read(&mut self, source: &str, module: &[String]) {
         let tokens = crate::read(source).parse().expect("a source of ours is Rust");
-        let folder = ["/lib.rs", "/mod.rs", ".rs"].iter().find_map(|end| source.strip_suffix(end));
-        self.walk(tokens, module, folder.expect("a source ends in .rs"));
+        let directory = ["/lib.rs", "/mod.rs", ".rs"].iter().find_map(|end| source.strip_suffix(end));
+        self.walk(tokens, module, directory.expect("a source ends in .rs"));
     }
 
-    fn walk(&mut self, tokens: TokenStream, module: &[String], folder: &str) {
+    fn walk(&mut self, tokens: TokenStream, module: &[String], directory: &str) {
         let tokens: Vec<TokenTree> = tokens.into_iter().collect();
         let mut at = 0;
         while let Some(token) = tokens.get(at) {
             let rest = &tokens[at..];
             at += match token {
-                TokenTree::Punct(mark) if mark.as_char() == '#' && is_for_tests(rest) => length_of_item(rest),
-                TokenTree::Ident(word) if word == "mod" => self.declare(rest, module, folder),
+                TokenTree::Punct(punct) if punct.as_char() == '#' && is_for_tests(rest) => length_of_item(rest),
+                TokenTree::Ident(word) if word == "mod" => self.declare(rest, module, directory),
                 TokenTree::Ident(word) if word == "use" => self.import(rest, module),
                 TokenTree::Ident(_) => {
                     let path = path_at(rest);
@@ -40,7 +40,7 @@ impl Imports {
                     3 * path.len() - 2
                 }
                 TokenTree::Group(group) => {
-                    self.walk(group.stream(), module, folder);
+                    self.walk(group.stream(), module, directory);
                     1
                 }
                 TokenTree::Punct(_) | TokenTree::Literal(_) => 1,
@@ -49,26 +49,26 @@ impl Imports {
     }
 
     /// Scans the module declared by `mod name;` or `mod name { .. }`. Returns the number of tokens consumed.
-    fn declare(&mut self, tokens: &[TokenTree], module: &[String], folder: &str) -> usize {
-        let [_, name, body, ..] = tokens else { panic!("{folder} ends in the midst of a module") };
-        let folder = format!("{folder}/{name}");
+    fn declare(&mut self, tokens: &[TokenTree], module: &[String], directory: &str) -> usize {
+        let [_, name, body, ..] = tokens else { panic!("{directory} ends in the midst of a module") };
+        let directory = format!("{directory}/{name}");
         if module.is_empty() {
             self.folders.insert(name.to_string());
         }
         let module = [module, &[name.to_string()]].concat();
         if let TokenTree::Group(group) = body {
-            self.walk(group.stream(), &module, &folder);
+            self.walk(group.stream(), &module, &directory);
         } else {
-            let files = [format!("{folder}.rs"), format!("{folder}/mod.rs")];
+            let files = [format!("{directory}.rs"), format!("{directory}/mod.rs")];
             let file = files.into_iter().find(|file| crate::root().join(file).exists());
-            self.read(&file.unwrap_or_else(|| panic!("{folder} has no file")), &module);
+            self.read(&file.unwrap_or_else(|| panic!("{directory} has no file")), &module);
         }
         3
     }
 
     /// Records the paths of a `use` declaration. Returns the number of tokens consumed.
     fn import(&mut self, tokens: &[TokenTree], module: &[String]) -> usize {
-        let length = tokens.iter().position(|token| is_mark(token, ';')).expect("an import has an end");
+        let length = tokens.iter().position(|token| is_punct(token, ';')).expect("an import has an end");
         for path in paths_of_tree(&tokens[1..length], &[]) {
             if module.is_empty() {
                 let from = absolute(&path, module).unwrap_or(path.clone());
@@ -109,9 +109,9 @@ fn path_at(tokens: &[TokenTree]) -> Vec<String> {
     for part in tokens.chunks(3) {
         let TokenTree::Ident(word) = &part[0] else { break };
         path.push(word.to_string());
-        let goes_on = matches!(part, [_, TokenTree::Punct(one), TokenTree::Punct(two)]
+        let continues = matches!(part, [_, TokenTree::Punct(one), TokenTree::Punct(two)]
             if one.as_char() == ':' && one.spacing() == Spacing::Joint && two.as_char() == ':');
-        if !goes_on {
+        if !continues {
             break;
         }
     }
@@ -121,7 +121,7 @@ fn path_at(tokens: &[TokenTree]) -> Vec<String> {
 /// Expands a `use` tree, which may have nested groups, into its full paths.
 fn paths_of_tree(tokens: &[TokenTree], before: &[String]) -> Vec<Vec<String>> {
     let mut found = Vec::new();
-    for part in tokens.split(|token| is_mark(token, ',')) {
+    for part in tokens.split(|token| is_punct(token, ',')) {
         let mut path = before.to_vec();
         for token in part {
             match token {
@@ -129,7 +129,7 @@ fn paths_of_tree(tokens: &[TokenTree], before: &[String]) -> Vec<Vec<String>> {
                     let inner: Vec<TokenTree> = group.stream().into_iter().collect();
                     found.extend(paths_of_tree(&inner, &path));
                 }
-                token if !is_mark(token, ':') => path.push(token.to_string()),
+                token if !is_punct(token, ':') => path.push(token.to_string()),
                 _ => {}
             }
         }
@@ -140,8 +140,8 @@ fn paths_of_tree(tokens: &[TokenTree], before: &[String]) -> Vec<Vec<String>> {
     found
 }
 
-fn is_mark(token: &TokenTree, mark: char) -> bool {
-    matches!(token, TokenTree::Punct(found) if found.as_char() == mark)
+fn is_punct(token: &TokenTree, punct: char) -> bool {
+    matches!(token, TokenTree::Punct(found) if found.as_char() == punct)
 }
 
 /// Returns `true` if `tokens` start with a `#[cfg(test)]` or `#[cfg(all(test, ..))]` attribute.
@@ -155,7 +155,7 @@ fn is_for_tests(tokens: &[TokenTree]) -> bool {
 fn length_of_item(tokens: &[TokenTree]) -> usize {
     let ends = |token: &TokenTree| match token {
         TokenTree::Group(group) => group.delimiter() == Delimiter::Brace,
-        token => is_mark(token, ';') || is_mark(token, ','),
+        token => is_punct(token, ';') || is_punct(token, ','),
     };
     tokens.iter().position(ends).map_or(tokens.len(), |last| last + 1)
 }
