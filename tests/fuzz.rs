@@ -174,8 +174,9 @@ impl Fixture {
     fn is_clean(&self, request: &v1::ReportCleaningRequest) -> bool {
         let Some(receipt) = &request.receipt else { return false };
         let results_for = |name: &String| receipt.steps.iter().filter(|step| step.name == *name).collect::<Vec<_>>();
-        let done =
-            |name: &String| !results_for(name).is_empty() && results_for(name).iter().all(|step| step.observed && step.left == 0);
+        let done = |name: &String| {
+            !results_for(name).is_empty() && results_for(name).iter().all(|step| step.observed && step.left == 0)
+        };
         let asked: Vec<_> = receipt.probes.iter().filter(|probe| probe.name == self.probe).collect();
         let fit = !asked.is_empty() && asked.iter().all(|probe| probe.passed);
         let measures = receipt.measures.as_ref().is_some_and(|measures| {
@@ -337,7 +338,11 @@ fn mutate_bytes(bytes: &mut Vec<u8>, random: &mut Random) {
 /// reports that decoded.
 fn rounds(seed: u64, mut should_stop: impl FnMut(u64) -> bool) -> (u64, u64) {
     let fixture = Fixture::new();
-    assert!(fixture.is_clean(&fixture.valid_report) && fixture.check_report(&fixture.valid_report.encode_to_vec()).is_some(), "the seed is good");
+    assert!(
+        fixture.is_clean(&fixture.valid_report)
+            && fixture.check_report(&fixture.valid_report.encode_to_vec()).is_some(),
+        "the seed is good"
+    );
     let mut corpus = vec![fixture.valid_report.clone()];
     let (mut round, mut decoded) = (0, 0);
     while !should_stop(round) {

@@ -51,7 +51,11 @@ pub(crate) fn start_cluster(directory: &Path, workers: u32) -> Result<(Cluster, 
 }
 
 /// Starts a cluster like [`start_cluster`], from the given `remuda` executable.
-pub(crate) fn start_cluster_with(remuda: PathBuf, directory: &Path, workers: u32) -> Result<(Cluster, Runtime, Client)> {
+pub(crate) fn start_cluster_with(
+    remuda: PathBuf,
+    directory: &Path,
+    workers: u32,
+) -> Result<(Cluster, Runtime, Client)> {
     let data = directory.join("data");
     std::fs::create_dir_all(&data)?;
     let cluster = Cluster::start_executable(remuda, &data, workers, &[])?;

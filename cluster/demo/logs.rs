@@ -109,8 +109,9 @@ impl Comparison {
     /// counted lost log lines.
     pub(crate) fn meets_target(&self) -> bool {
         let most = self.0.first().map(Row::median).unwrap_or_default() * MAX_SLOWDOWN;
-        let harmless =
-            |row: &Row| row.failed == 0 && row.median() <= most && (row.lost_lines == 0) == (row.log == LogReader::Undisturbed);
+        let harmless = |row: &Row| {
+            row.failed == 0 && row.median() <= most && (row.lost_lines == 0) == (row.log == LogReader::Undisturbed)
+        };
         self.0.iter().all(harmless)
     }
 }
@@ -149,7 +150,8 @@ pub(crate) fn compare() -> Result<Comparison> {
     // exits.
     let mounts = std::env::var_os(crate::INSIDE).is_some();
     let kinds = KINDS.into_iter().filter(|(log, _)| mounts || *log != LogReader::FullDisk);
-    let mut rows: Vec<Row> = kinds.map(|(log, name)| Row { log, name, p99: Vec::new(), failed: 0, lost_lines: 0 }).collect();
+    let mut rows: Vec<Row> =
+        kinds.map(|(log, name)| Row { log, name, p99: Vec::new(), failed: 0, lost_lines: 0 }).collect();
     for _ in 0..ROUNDS {
         for row in &mut rows {
             run_round(row).with_context(|| format!("logs: {}", row.name))?;

@@ -299,7 +299,10 @@ impl Operator {
             self.steps.iter().map(|step| step.impact.jobs).sum::<u64>(),
             self.steps.iter().flat_map(|step| step.impact.leftovers.clone()).collect::<Vec<_>>(),
         );
-        verdict.says(leftovers.is_empty(), format!("{} of {jobs} jobs got a dirty worker {}", leftovers.len(), leftovers.join("; ")));
+        verdict.says(
+            leftovers.is_empty(),
+            format!("{} of {jobs} jobs got a dirty worker {}", leftovers.len(), leftovers.join("; ")),
+        );
         for step in self.steps.iter().filter(|step| step.planned) {
             let ClientImpact { failed, failures, writes, .. } = &step.impact;
             let line = format!("{}: {failed} calls failed beside {writes} writes {}", step.name, failures.join("; "));

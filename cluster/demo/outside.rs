@@ -94,7 +94,8 @@ pub(crate) fn left_by_leases(data: &Path) -> (usize, Vec<PathBuf>) {
     collect_paths(data, &mut all);
     let part = |path: &Path| {
         let worker = path.parent().and_then(Path::parent).and_then(Path::file_name);
-        worker.is_some_and(|name| name == "workers") && path.file_name().is_some_and(|n| PER_LEASE_DIRECTORIES.iter().any(|l| n == *l))
+        worker.is_some_and(|name| name == "workers")
+            && path.file_name().is_some_and(|n| PER_LEASE_DIRECTORIES.iter().any(|l| n == *l))
     };
     let parts: Vec<&PathBuf> = all.iter().filter(|path| part(path)).collect();
     let left = all.iter().filter(|path| path.parent().is_some_and(part)).cloned().collect();

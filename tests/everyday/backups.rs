@@ -124,7 +124,10 @@ fn newest_backup_contains_the_latest_state() -> Result<()> {
 #[test]
 fn clusters_with_the_same_addresses_can_share_a_backup_directory() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let prefix = backup_env_prefix(directory.path(), &["REMUDA_SERVER__ADVERTISE__PEER=replica-1:7401", "REMUDA_SERVER__BACKUP__KEEP=1"]);
+    let prefix = backup_env_prefix(
+        directory.path(),
+        &["REMUDA_SERVER__ADVERTISE__PEER=replica-1:7401", "REMUDA_SERVER__BACKUP__KEEP=1"],
+    );
     for clusters in 1..=2 {
         let _cluster = start(1, &prefix)?;
         until("its backup", || Ok(backup_files(directory.path())?.len() == clusters))?;

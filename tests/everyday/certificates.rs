@@ -65,7 +65,10 @@ fn certificates_from_other_tools_work_or_get_a_conversion_hint() -> Result<()> {
     machine.ok(CREATE_CERTIFICATES)?;
     for (change, expected_error) in FORMAT_CASES {
         let said = machine.types(&format!("{COPY_CERTIFICATES}; {{ {change}; }} 2> said; remuda cert show x.pem"))?;
-        ensure!(said.status.success() == expected_error.is_empty() && said.err.contains(expected_error), "{change}: {said:?}");
+        ensure!(
+            said.status.success() == expected_error.is_empty() && said.err.contains(expected_error),
+            "{change}: {said:?}"
+        );
     }
     // Two CAs in one file, where the first has no trailing newline.
     let both =

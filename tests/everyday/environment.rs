@@ -37,7 +37,8 @@ impl Host {
         let machine = Machine::with_dev(&["--workers", "1"])?;
         let (hook, found) = (machine.path("hook"), machine.path("hook.found"));
         // The hook replaces its output file atomically, because it runs again after each job.
-        let script = format!("{{ {PRINT_INHERITED_STATE}; }} > {0}.new 2> /dev/null; mv {0}.new {0}\n", found.display());
+        let script =
+            format!("{{ {PRINT_INHERITED_STATE}; }} > {0}.new 2> /dev/null; mv {0}.new {0}\n", found.display());
         std::fs::write(&hook, script)?;
         let pools =
             format!("[[pool]]\nname = \"{POOL}\"\n[pool.cleaning.hooks.pre_clean]\ncommand = [\"bash\", {hook:?}]\n");

@@ -178,14 +178,16 @@ fn cloned_agent_is_refused_and_logs_why(machine: &Machine) -> Result<()> {
     until_available(machine, "twin")?;
     until("its session", || Ok(first.count_in_log("session opened")? == 1))?;
     let copy = Agent::start(machine, "copy", "default", "twin")?;
-    until(
-        "the copy to be refused again",
-        || Ok(copy.count_in_log("another agent is running with this agent's identity")? > 1),
-    )?;
+    until("the copy to be refused again", || {
+        Ok(copy.count_in_log("another agent is running with this agent's identity")? > 1)
+    })?;
     let out =
         machine.ok("remuda run --pool default --selector made=by-hand --wait 30s -- sh -c 'sleep 1; echo whole'")?;
     ensure!(out == "whole\n", "{out:?}");
-    ensure!(first.count_in_log("session opened")? == 1 && copy.count_in_log("session opened")? == 0, "the session changed hands");
+    ensure!(
+        first.count_in_log("session opened")? == 1 && copy.count_in_log("session opened")? == 0,
+        "the session changed hands"
+    );
     Ok(())
 }
 

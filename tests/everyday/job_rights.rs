@@ -159,7 +159,9 @@ async fn read_only_visit_cannot_run_commands() -> Result<()> {
 
     let guessed = Logs::new(&LeaseKey { secret: Secret::random(), ..read_key })?;
     assert_eq!(reason(guessed.commands().await.err()), "WRONG_SECRET");
-    machine.ok(&format!("{ACCOUNT_HELPERS}; remuda stop seen; until remuda jobs seen | grep 'was clean'; do sleep 0.05; done"))?;
+    machine.ok(&format!(
+        "{ACCOUNT_HELPERS}; remuda stop seen; until remuda jobs seen | grep 'was clean'; do sleep 0.05; done"
+    ))?;
     assert_eq!(reason(guessed.commands().await.err()), "WRONG_SECRET", "what is kept afterwards");
     Ok(())
 }

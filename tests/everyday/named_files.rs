@@ -107,7 +107,10 @@ const READ_CASES: &[(&str, &str, &str)] = &[
 #[test]
 fn file_arguments_handle_symlinks_encodings_and_misplaced_secrets() -> Result<()> {
     let machine = Machine::with_dev(&["--secure", "--workers", "1"])?;
-    let typed: Vec<_> =
-        WRITE_CASES.iter().chain(READ_CASES).map(|(name, lines, expected)| (*name, format!("{PRELUDE}{lines}"), *expected)).collect();
+    let typed: Vec<_> = WRITE_CASES
+        .iter()
+        .chain(READ_CASES)
+        .map(|(name, lines, expected)| (*name, format!("{PRELUDE}{lines}"), *expected))
+        .collect();
     machine.shows(&typed.iter().map(|(name, lines, expected)| (*name, lines.as_str(), *expected)).collect::<Vec<_>>())
 }

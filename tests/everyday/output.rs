@@ -47,7 +47,10 @@ fn check_slow_reader(bytes: u64, pause_every: u64) -> Result<()> {
     let status = end(&mut child, "remuda run")?;
     let mut errors = String::new();
     child.stderr.take().context("it is piped")?.read_to_string(&mut errors)?;
-    ensure!((status.code(), received, errors.as_str()) == (Some(0), bytes, "end\n"), "{status}, {received} bytes: {errors}");
+    ensure!(
+        (status.code(), received, errors.as_str()) == (Some(0), bytes, "end\n"),
+        "{status}, {received} bytes: {errors}"
+    );
     ensure!(peak_mb < 200, "`remuda run` took {peak_mb} MB");
     Ok(())
 }

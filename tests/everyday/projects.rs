@@ -143,7 +143,8 @@ fn make_and_cargo_rebuild_changed_files_despite_clock_skew() -> Result<()> {
     ] {
         let machine = Machine::with_dev_in(&[("REMUDA_AGENT__CONTAINMENT", containment)], &["--workers", "1"])?;
         for skew in ["+3600", "-3600"] {
-            let lines = format!("skew={skew} library='{}' tools='{tools}'{SKEWED_CLOCK_HELPERS}{lines}", library.display());
+            let lines =
+                format!("skew={skew} library='{}' tools='{tools}'{SKEWED_CLOCK_HELPERS}{lines}", library.display());
             machine.shows(&[(skew, &lines, expected)])?;
         }
     }

@@ -53,7 +53,8 @@ fn crash_at_every_failpoint(on_demand: bool, max_leftovers: u32) -> Result<()> {
             [ $(left) -le {max_leftovers} ] || echo $place: $(left) left
         done"
     );
-    let cases: Vec<_> = ROOT_FAILPOINTS.chunks(6).map(|failpoints| (failpoints[0], with_failpoints(failpoints, &lines))).collect();
+    let cases: Vec<_> =
+        ROOT_FAILPOINTS.chunks(6).map(|failpoints| (failpoints[0], with_failpoints(failpoints, &lines))).collect();
     host.shows(&cases.iter().map(|(name, lines)| (*name, lines.as_str(), "0\n")).collect::<Vec<_>>())
 }
 

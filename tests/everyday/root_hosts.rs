@@ -46,7 +46,8 @@ impl RootHost {
     /// roots, which is an error in CI.
     pub(crate) fn bare() -> Result<Option<Self>> {
         let machine = Machine::bare()?;
-        let support_check = "[ $(id -u) = 0 ] && type busybox pasta nft && grep -q cgroup2 /proc/mounts && unshare -mnU true";
+        let support_check =
+            "[ $(id -u) = 0 ] && type busybox pasta nft && grep -q cgroup2 /proc/mounts && unshare -mnU true";
         if !machine.types(support_check)?.status.success() {
             ensure!(std::env::var_os("CI").is_none(), "may not be skipped here: {support_check}");
             eprintln!("skipped: fresh roots take root, cgroup v2, and the packages passt, nftables and busybox-static");

@@ -90,7 +90,10 @@ impl Deployment {
 
     /// Returns the client addresses of the founding replicas, both before and after their move.
     pub(crate) fn endpoints(&self) -> Vec<String> {
-        (1..=FOUNDERS).flat_map(|number| [number, REPLICAS + number]).map(|port_slot| self.ports.client(port_slot)).collect()
+        (1..=FOUNDERS)
+            .flat_map(|number| [number, REPLICAS + number])
+            .map(|port_slot| self.ports.client(port_slot))
+            .collect()
     }
 
     /// Returns the number of the replica with the given client address.
