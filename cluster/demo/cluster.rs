@@ -90,7 +90,7 @@ impl Cluster {
     /// Starts a cluster with the data directory `data` and the given environment variables, and waits until it is
     /// ready.
     pub(crate) fn start(data: &Path, workers: u32, variables: &[(&str, &str)]) -> Result<Self> {
-        Self::start_executable(sibling_executable("remuda")?, data, workers, variables)
+        Self::start_executable(beside_me("remuda")?, data, workers, variables)
     }
 
     /// Starts the cluster like [`Cluster::start`], from the given `remuda` executable.
@@ -192,7 +192,7 @@ impl Drop for Cluster {
 }
 
 /// Returns the path of the executable `name` in the same directory as this program.
-pub(crate) fn sibling_executable(name: &str) -> Result<PathBuf> {
+pub(crate) fn beside_me(name: &str) -> Result<PathBuf> {
     let current_exe = std::env::current_exe()?;
     let path = current_exe.parent().context("an executable has a folder")?.join(name);
     if !path.exists() {

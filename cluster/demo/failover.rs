@@ -16,7 +16,7 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
 use crate::answers::{Replica, Worker, list};
-use crate::cluster::{Cluster, sibling_executable, wait_for};
+use crate::cluster::{Cluster, beside_me, wait_for};
 use crate::{figures, load};
 
 const USAGE: &str =
@@ -100,7 +100,7 @@ struct Jobs {
 /// Runs the benchmark and prints its results. Returns `true` if no job of the load failed on this build.
 pub(crate) fn measure(arguments: &[&str]) -> Result<bool> {
     let options = Options::parse(arguments)?;
-    let mut subjects = vec![Subject::start("this build", sibling_executable("remuda")?)?];
+    let mut subjects = vec![Subject::start("this build", beside_me("remuda")?)?];
     if let Some(directory) = &options.earlier {
         let name = directory.file_name().map_or(directory.as_path(), Path::new).display().to_string();
         subjects.push(Subject::start(&name, directory.join("remuda"))?);

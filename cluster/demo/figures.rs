@@ -13,7 +13,7 @@ use remuda_client::Client;
 use tokio::runtime::Runtime;
 
 use crate::answers::{PoolStats, one};
-use crate::cluster::{Cluster, sibling_executable};
+use crate::cluster::{Cluster, beside_me};
 use crate::failover::{self, Fault};
 use crate::{load, logs, rest};
 
@@ -47,7 +47,7 @@ mod limits {
 
 /// Starts a cluster in `directory` and returns it with a Tokio runtime and a client that uses that runtime.
 pub(crate) fn start_cluster(directory: &Path, workers: u32) -> Result<(Cluster, Runtime, Client)> {
-    start_cluster_with(sibling_executable("remuda")?, directory, workers)
+    start_cluster_with(beside_me("remuda")?, directory, workers)
 }
 
 /// Starts a cluster like [`start_cluster`], from the given `remuda` executable.

@@ -22,7 +22,7 @@ use anyhow::{Context, Result, ensure};
 use tokio::runtime::Runtime;
 
 use crate::answers::{Event, Replica, Worker, list};
-use crate::cluster::{Cli, sibling_executable, wait_for};
+use crate::cluster::{Cli, beside_me, wait_for};
 use crate::report::{Verdict, heading};
 use clients::{ClientImpact, Clients};
 use deployment::{AGENTS, Deployment, FOUNDERS, Release, WORKERS};
@@ -65,7 +65,7 @@ struct Operator {
 pub(crate) fn run(earlier: &str) -> Result<bool> {
     let earlier = Release(Path::new(earlier).to_owned());
     ensure!(earlier.remuda().is_file(), "{} is missing: an earlier release's `remuda`", earlier.remuda().display());
-    let remuda = sibling_executable("remuda")?;
+    let remuda = beside_me("remuda")?;
     let current = Release(remuda.parent().context("an executable has a folder")?.to_owned());
     let temp = crate::figures::temp_dir()?;
     let mut deployment = Deployment::new(temp.path())?;

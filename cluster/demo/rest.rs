@@ -12,7 +12,7 @@ use anyhow::{Result, bail};
 use procfs::process::Process;
 
 use crate::answers::{Worker, list};
-use crate::cluster::{Cluster, sibling_executable, wait_for};
+use crate::cluster::{Cluster, beside_me, wait_for};
 
 /// The number of workers that the idle agent serves.
 const IDLE_WORKERS: u32 = 16;
@@ -109,7 +109,7 @@ pub(crate) fn watch(cluster: &Cluster, directory: &Path) -> Result<IdleUsage> {
     std::fs::write(&file, text)?;
     let log = std::fs::File::create(directory.join("resting.log"))?;
     let mut agent = IdleAgent(
-        Command::new(sibling_executable("remuda")?)
+        Command::new(beside_me("remuda")?)
             .args(["agent", "--exit-with-parent", "--config"])
             .arg(&file)
             .stdin(Stdio::piped())
