@@ -1,9 +1,8 @@
-//! The layout as a test: who may import whom, what each file opens with, and what must not be pulled in.
+//! Enforces the project layout: which crates and modules may import which, how each file starts, and which dependencies
+//! are banned.
 //!
-//! `cargo metadata` says which crates depend on which, `cargo tree` what a crate pulls in in the end, and a scan of the
-//! sources what cargo cannot know. docs/architecture.md gives the reasons; the files that it names must exist.
-//!
-//! Never here: style that rustfmt and clippy can hold.
+//! `cargo metadata` provides the direct dependencies, `cargo tree` the transitive ones, and a scan of the sources
+//! covers the rest. docs/architecture.md explains the rules, and the files that it names must exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,8 +14,8 @@ mod imports;
 
 use imports::Imports;
 
-/// Which of our crates each of our crates may depend on.
-const ARROWS: [(&str, &[&str]); 14] = [
+/// The workspace crates that each workspace crate may depend on.
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 14] = [
     ("remuda-registry", &[]),
     ("remuda-wire", &["remuda-registry"]),
     ("remuda-transport", &[]),
@@ -43,7 +42,7 @@ const ARROWS: [(&str, &[&str]); 14] = [
     ("remuda-demo", &["remuda-client", "remuda-testbed", "remuda-wire"]),
     ("remuda-jepsen", &["remuda-client", "remuda-testbed", "remuda-tests", "remuda-wire"]),
 ];
-/// The folders and single files of the agent: each may import only from those before it.
+/// The agent's top-level modules, from the lowest layer up. Each may import only from those before it.
 const AGENT_LAYERS: [&str; 16] = [
     "config",
     "metrics",
@@ -62,20 +61,20 @@ const AGENT_LAYERS: [&str; 16] = [
     "helper",
     "daemon",
 ];
-/// What the pure domain may use.
-const REGISTRY_USES: [&str; 8] =
+/// The only dependencies that the deterministic registry crate may have.
+const REGISTRY_DEPENDENCIES: [&str; 8] =
     ["blake3", "hashbrown", "postcard", "self_cell", "serde", "strum", "thiserror", "xxhash-rust"];
-/// The only folder that may name openraft.
-const RAFT: &str = "src/server/raft/";
-/// Folders with our sources.
-const SOURCES: [&str; 4] = ["src", "tests", "cluster", "jepsen"];
+/// The only directory whose code may refer to openraft.
+const RAFT_DIRECTORY: &str = "src/server/raft/";
+/// The top-level directories that contain Rust sources.
+const SOURCE_DIRECTORIES: [&str; 4] = ["src", "tests", "cluster", "jepsen"];
 
 fn root() -> PathBuf {
     let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo, or .ci/test, says where the package is");
     Path::new(&package).parent().expect("the package is a folder of the workspace").to_path_buf()
 }
 
-/// What cargo says; it needs no network.
+/// Runs cargo offline in the workspace root and returns its stdout.
 fn cargo(arguments: &[&str]) -> String {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let output = Command::new(cargo).args(arguments).arg("--offline").current_dir(root()).output();
@@ -85,7 +84,7 @@ fn cargo(arguments: &[&str]) -> String {
     String::from_utf8(output.stdout).expect("cargo writes text")
 }
 
-/// Each member's dependencies that are not for tests only.
+/// Returns the dependencies of each workspace member, excluding dev-dependencies.
 fn members() -> BTreeMap<String, BTreeSet<String>> {
     let metadata = cargo(&["metadata", "--format-version", "1", "--no-deps"]);
     let metadata: serde_json::Value = serde_json::from_str(&metadata).expect("cargo writes JSON");
@@ -98,17 +97,17 @@ fn members() -> BTreeMap<String, BTreeSet<String>> {
     members.collect()
 }
 
-/// All of our Rust files, relative to the root.
+/// Returns the paths of all Rust source files, relative to the workspace root.
 fn sources() -> Vec<String> {
     let root = root();
-    let mut folders: Vec<PathBuf> = SOURCES.iter().map(|folder| root.join(folder)).collect();
+    let mut directories: Vec<PathBuf> = SOURCE_DIRECTORIES.iter().map(|directory| root.join(directory)).collect();
     let mut found = Vec::new();
-    while let Some(folder) = folders.pop() {
-        let Ok(entries) = fs::read_dir(&folder) else { continue };
+    while let Some(directory) = directories.pop() {
+        let Ok(entries) = fs::read_dir(&directory) else { continue };
         for entry in entries {
             let path = entry.expect("a folder of ours can be read").path();
             if path.is_dir() && !path.ends_with("target") {
-                folders.push(path);
+                directories.push(path);
             } else if path.extension().is_some_and(|extension| extension == "rs") {
                 let relative = path.strip_prefix(&root).expect("it is below the root");
                 found.push(relative.to_string_lossy().into_owned());
@@ -125,66 +124,66 @@ fn read(source: &str) -> String {
 }
 
 #[test]
-fn crates_depend_along_the_arrows() {
+fn crates_have_only_allowed_dependencies() {
     let members = members();
     let ours: BTreeSet<&str> = members.keys().map(String::as_str).collect();
-    let arrows: BTreeMap<&str, &[&str]> = ARROWS.into_iter().collect();
+    let arrows: BTreeMap<&str, &[&str]> = ALLOWED_DEPENDENCIES.into_iter().collect();
     for (member, uses) in &members {
         let allowed = arrows.get(member.as_str()).unwrap_or_else(|| panic!("{member} has no arrows here"));
         for used in uses.iter().filter(|used| ours.contains(used.as_str())) {
             assert!(allowed.contains(&used.as_str()), "{member} must not depend on {used}");
         }
     }
-    for (member, _) in ARROWS {
+    for (member, _) in ALLOWED_DEPENDENCIES {
         assert!(ours.contains(member), "{member} is gone");
     }
 }
 
 #[test]
-fn the_agents_folders_import_only_from_those_above_them() {
+fn agent_modules_import_only_from_lower_layers() {
     let mut imports = Imports::default();
     imports.read("src/agent/lib.rs", &[]);
-    let place = |layer: &str| {
-        let place = AGENT_LAYERS.iter().position(|known| *known == layer);
-        place.unwrap_or_else(|| panic!("src/agent/{layer} has no place among the layers"))
+    let layer_index = |layer: &str| {
+        let layer_index = AGENT_LAYERS.iter().position(|known| *known == layer);
+        layer_index.unwrap_or_else(|| panic!("src/agent/{layer} has no place among the layers"))
     };
     for layer in AGENT_LAYERS {
         assert!(imports.folders.contains(layer), "{layer} is gone");
     }
-    imports.folders.iter().for_each(|folder| assert!(place(folder) < AGENT_LAYERS.len()));
+    imports.folders.iter().for_each(|directory| assert!(layer_index(directory) < AGENT_LAYERS.len()));
     let mut crossings = 0;
     for (module, path) in imports.paths.iter().filter(|(module, _)| !module.is_empty()) {
         let shown = format!("crate::{}", path.join("::"));
         let used = imports.exports.get(&path[0]).unwrap_or(&path[0]);
         if !imports.folders.contains(used) {
-            // From another crate, by way of `lib.rs`.
+            // The item comes from another crate and is re-exported by `lib.rs`.
             assert!(imports.exports.contains_key(&path[0]), "{} uses {shown}, which is nowhere", module.join("::"));
             continue;
         }
         crossings += usize::from(*used != module[0]);
-        assert!(place(used) <= place(&module[0]), "{} must not use {shown}", module.join("::"));
+        assert!(layer_index(used) <= layer_index(&module[0]), "{} must not use {shown}", module.join("::"));
     }
     assert!(crossings > 200, "only {crossings} imports were found: the scan is broken");
 }
 
 #[test]
-fn an_install_brings_the_supervisor_along() {
+fn cargo_install_includes_the_supervisor() {
     let metadata = cargo(&["metadata", "--format-version", "1", "--no-deps"]);
     let metadata: serde_json::Value = serde_json::from_str(&metadata).expect("cargo writes JSON");
     let packages = metadata["packages"].as_array().expect("there are packages");
     let command = packages.iter().find(|package| package["name"] == "remuda").expect("there is the command");
     let targets = command["targets"].as_array().expect("a package has targets").iter();
-    // `cargo install` leaves out what asks for a feature.
+    // `cargo install` skips binaries that require a feature.
     let installed = targets.filter(|target| target["kind"][0] == "bin" && target["required-features"].is_null());
     let names: BTreeSet<_> = installed.filter_map(|target| target["name"].as_str()).collect();
     assert_eq!(names, ["remuda", "remuda-supervisor"].into());
 }
 
 #[test]
-fn the_domain_is_pure() {
+fn registry_uses_no_io_clocks_or_hash_order() {
     let members = members();
     for used in &members["remuda-registry"] {
-        assert!(REGISTRY_USES.contains(&used.as_str()), "remuda-registry must not depend on {used}");
+        assert!(REGISTRY_DEPENDENCIES.contains(&used.as_str()), "remuda-registry must not depend on {used}");
     }
     let banned = ["std::time", "std::fs", "std::net", "std::thread", "std::env", "HashMap", "HashSet", "SystemTime"];
     for source in sources().iter().filter(|source| source.starts_with("src/registry/") && !source.contains("/tests")) {
@@ -193,7 +192,8 @@ fn the_domain_is_pure() {
         for line in code {
             let found = banned.iter().find(|word| line.contains(*word));
             assert!(found.is_none(), "{source} uses {found:?}: {line}");
-            // Tables find rows by hash and list them in the order of their keys; no other code may depend on the order of a hash.
+            // Tables look up rows by hash but list them in key order. No other code may use a hash table, whose order
+            // is unspecified.
             let hashes = line.contains("hashbrown") && source != "src/registry/table.rs";
             assert!(!hashes, "{source} hashes: {line}");
         }
@@ -201,23 +201,23 @@ fn the_domain_is_pure() {
 }
 
 #[test]
-fn only_the_raft_folder_names_openraft() {
+fn only_the_raft_module_uses_openraft() {
     let mut named = 0;
     for source in sources().iter().filter(|source| *source != "tests/layout.rs") {
         let text = read(source);
         let code = text.lines().filter(|line| !line.trim_start().starts_with("//"));
         let names = code.filter(|line| line.contains("openraft::") || line.contains("openraft_")).count();
-        if source.starts_with(RAFT) {
+        if source.starts_with(RAFT_DIRECTORY) {
             named += names;
         } else {
             assert_eq!(names, 0, "{source} names openraft");
         }
     }
-    assert!(named > 0, "nothing in {RAFT} names openraft: the scan is broken");
+    assert!(named > 0, "nothing in {RAFT_DIRECTORY} names openraft: the scan is broken");
 }
 
 #[test]
-fn the_judges_use_nothing_of_the_product() {
+fn guarantee_checkers_import_no_product_code() {
     for source in sources().iter().filter(|source| source.starts_with("tests/guarantees/")) {
         let text = read(source);
         let mut code = text.lines().filter(|line| !line.trim_start().starts_with("//"));
@@ -226,23 +226,24 @@ fn the_judges_use_nothing_of_the_product() {
 }
 
 #[test]
-fn nothing_remembers_where_it_was_built() {
-    // Clones share a target folder, and cargo takes what it built in one of them for that of another, which may be gone.
-    let remembers = ["env!", "(\"CARGO_MANIFEST_DIR\")"].concat();
-    let found: Vec<_> = sources().into_iter().filter(|source| read(source).contains(&remembers)).collect();
+fn no_source_embeds_its_build_directory() {
+    // Clones can share a target directory, so cargo may reuse a binary that was built in another clone which no longer
+    // exists.
+    let banned_macro = ["env!", "(\"CARGO_MANIFEST_DIR\")"].concat();
+    let found: Vec<_> = sources().into_iter().filter(|source| read(source).contains(&banned_macro)).collect();
     assert_eq!(found, [""; 0], "ask the environment for it");
 }
 
 #[test]
-fn every_file_says_what_it_is() {
-    let silent = |source: &String| {
+fn every_file_starts_with_a_module_comment() {
+    let undocumented = |source: &String| {
         let text = read(source);
         let first = text.lines().next().unwrap_or_default().to_owned();
-        let speaks = first.starts_with("//! ") && first.len() > 12;
-        (!speaks).then(|| format!("{source} opens with {first:?}"))
+        let has_comment = first.starts_with("//! ") && first.len() > 12;
+        (!has_comment).then(|| format!("{source} opens with {first:?}"))
     };
-    let silent: Vec<String> = sources().iter().filter_map(silent).collect();
-    assert!(silent.is_empty(), "{}", silent.join("\n"));
+    let undocumented: Vec<String> = sources().iter().filter_map(undocumented).collect();
+    assert!(undocumented.is_empty(), "{}", undocumented.join("\n"));
 }
 
 #[test]
@@ -256,15 +257,15 @@ fn the_client_pulls_in_neither_storage_nor_raft() {
 }
 
 #[test]
-fn releases_hold_no_failpoints() {
+fn release_builds_contain_no_failpoints() {
     let manifest = read("Cargo.toml");
     let release: Vec<_> = manifest.split("\n[").filter(|section| section.starts_with("profile.release")).collect();
     assert!(!release.is_empty(), "the manifest has no profile for releases");
     assert!(release.iter().all(|section| !section.contains("debug-assertions")), "these put them in: {release:?}");
 }
 
-/// The names in the picture of a crate's layers in docs/architecture.md, from the top.
-fn pictured(heading: &str) -> Vec<String> {
+/// Returns the module names in a crate's layer diagram in docs/architecture.md, from top to bottom.
+fn layers_in_diagram(heading: &str) -> Vec<String> {
     let page = read("docs/architecture.md");
     let section = page.split(heading).nth(1).expect("the crate has a section");
     let picture = section.split("```").nth(1).expect("the section has a picture");
@@ -273,28 +274,28 @@ fn pictured(heading: &str) -> Vec<String> {
 }
 
 #[test]
-fn the_pictures_show_the_layers() {
-    assert_eq!(pictured("### `src/agent`"), AGENT_LAYERS);
-    assert_eq!(pictured("### `src/server`"), SERVER);
+fn architecture_diagrams_match_the_layers() {
+    assert_eq!(layers_in_diagram("### `src/agent`"), AGENT_LAYERS);
+    assert_eq!(layers_in_diagram("### `src/server`"), SERVER_LAYERS);
 }
 
 #[test]
-fn the_pages_for_developers_name_files_and_functions_that_exist() {
+fn developer_docs_name_existing_files_and_functions() {
     let (mut named, mut functions) = (0, 0);
     for page in ["docs/architecture.md", "CONTRIBUTING.md"] {
-        let mut folder = String::new();
+        let mut directory = String::new();
         for line in read(page).lines() {
             if line.starts_with('#') {
-                // Below a crate's heading paths are relative to the crate.
-                folder = line.split('`').nth(1).unwrap_or_default().to_owned();
+                // Under a crate's heading, paths are relative to that crate.
+                directory = line.split('`').nth(1).unwrap_or_default().to_owned();
             }
             let quoted: Vec<&str> = line.split('`').skip(1).step_by(2).collect();
             for path in quoted.iter().filter(|word| word.ends_with(".rs") || word.ends_with('/')) {
-                let exists = [root().join(&folder).join(path), root().join(path)].iter().any(|path| path.exists());
-                assert!(exists, "{page} names {path}, which is neither at the top nor in {folder:?}");
+                let exists = [root().join(&directory).join(path), root().join(path)].iter().any(|path| path.exists());
+                assert!(exists, "{page} names {path}, which is neither at the top nor in {directory:?}");
                 named += 1;
             }
-            // A function stands before its file.
+            // The docs name a function directly before the file that defines it.
             for pair in quoted.windows(2) {
                 let Some(function) = pair[0].strip_suffix("()") else { continue };
                 assert!(read(pair[1]).contains(&format!("fn {function}(")), "{page}: {} has no {function}", pair[1]);
@@ -305,9 +306,9 @@ fn the_pages_for_developers_name_files_and_functions_that_exist() {
     assert!(named > 50 && functions > 10, "only {named} files and {functions} functions: the scan is broken");
 }
 
-/// The modules of `src/server`, from the bottom to the top: each imports only those before it. So neither the loops that
-/// propose nor the streams know a service.
-const SERVER: [&str; 31] = [
+/// The modules of `src/server`, from the lowest layer up. Each may import only those before it, so neither the
+/// background loops that propose commands nor the streams depend on a service.
+const SERVER_LAYERS: [&str; 31] = [
     "method",
     "config",
     "descriptors",
@@ -343,7 +344,7 @@ const SERVER: [&str; 31] = [
 
 #[test]
 fn the_servers_modules_import_only_those_before_them() {
-    let place = |name: &str| SERVER.iter().position(|module| *module == name);
+    let layer_index = |name: &str| SERVER_LAYERS.iter().position(|module| *module == name);
     let first_word =
         |text: &str| text.trim().split(|c: char| !c.is_alphanumeric() && c != '_').next().map(str::to_owned);
     let mut imports = 0;
@@ -352,15 +353,15 @@ fn the_servers_modules_import_only_those_before_them() {
         if module == "lib" {
             continue;
         }
-        let own = place(module).unwrap_or_else(|| panic!("{source} has no place in SERVER"));
+        let own = layer_index(module).unwrap_or_else(|| panic!("{source} has no place in SERVER"));
         let text = read(source);
         let code = text.split("#[cfg(test)]").next().unwrap_or_default();
         let code = code.lines().filter(|line| !line.trim_start().starts_with("//"));
         for path in code.flat_map(|line| line.split("crate::").skip(1)) {
-            // One path, or several in braces.
+            // The import is either one path or several in braces.
             let paths = path.strip_prefix('{').map_or_else(|| vec![path], |paths| paths.split(',').collect());
-            for used in paths.into_iter().filter_map(first_word).filter_map(|name| place(&name)) {
-                assert!(used <= own, "{source} must not import `{}`", SERVER[used]);
+            for used in paths.into_iter().filter_map(first_word).filter_map(|name| layer_index(&name)) {
+                assert!(used <= own, "{source} must not import `{}`", SERVER_LAYERS[used]);
                 imports += usize::from(used < own);
             }
         }

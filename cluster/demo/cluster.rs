@@ -1,4 +1,4 @@
-//! The cluster under demonstration: `remuda dev` as a child, and the `remuda` command to ask it.
+//! Runs the demo's cluster as a `remuda dev` child process and queries it with the `remuda` command.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -12,21 +12,22 @@ use anyhow::{Context, Result, anyhow, bail};
 use serde::Deserialize;
 use serde_json::Value;
 
-/// Time for three replicas to elect and four workers to be cleaned for the first time, on a loaded machine.
-const READY_WITHIN: Duration = Duration::from_secs(60);
-/// `remuda dev` stops its agents and then its replicas, each within 15 s.
-const STOPPED_WITHIN: Duration = Duration::from_secs(45);
+/// The time allowed for three replicas to elect a leader and four workers to finish their first cleaning on a loaded
+/// machine.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time allowed for shutdown. `remuda dev` stops its agents and then its replicas, each within 15 s.
+const STOP_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// One child of `remuda dev`, as `dev.json` names it.
+/// A child process of `remuda dev`, as listed in `dev.json`.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub(crate) struct DevChild {
-    /// `replica` or `agent`.
+    /// The kind of process: `replica` or `agent`.
     pub(crate) role: String,
-    /// Its id among its kind.
+    /// The id of the replica or agent, unique within its role.
     pub(crate) id: String,
-    /// Its process.
+    /// The process id.
     pub(crate) pid: u32,
-    /// Where it serves what.
+    /// The addresses that the process listens on, by service name.
     pub(crate) endpoints: BTreeMap<String, String>,
 }
 
@@ -37,25 +38,25 @@ struct DevFile {
 
 /// A running `remuda dev`.
 pub(crate) struct Cluster {
-    /// The command that asks it.
+    /// The command-line client for this cluster.
     pub(crate) cli: Cli,
     dev: Child,
     data: PathBuf,
-    /// How long it took from start to `ready`.
+    /// The time from starting `remuda dev` until it printed `ready`.
     pub(crate) ready_after: Duration,
 }
 
-/// The `remuda` command with a cluster's endpoints.
+/// Runs `remuda` commands against a cluster's endpoints.
 #[derive(Debug, Clone)]
 pub(crate) struct Cli {
-    /// The executable.
+    /// The path of the `remuda` executable.
     pub(crate) remuda: PathBuf,
     /// Client endpoints of the replicas, comma-separated.
     pub(crate) endpoints: String,
 }
 
 impl Cli {
-    /// A command of it that reads nothing.
+    /// Builds a `remuda` command that targets this cluster and has no stdin.
     pub(crate) fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(&self.remuda);
         command.args(args).env("REMUDA_ENDPOINTS", &self.endpoints).stdin(Stdio::null());
@@ -86,7 +87,8 @@ impl Cli {
 }
 
 impl Cluster {
-    /// Starts the cluster with its data in `data` and these variables, and waits for `ready`.
+    /// Starts a cluster with the data directory `data` and the given environment variables, and waits until it is
+    /// ready.
     pub(crate) fn start(data: &Path, workers: u32, variables: &[(&str, &str)]) -> Result<Self> {
         Self::start_executable(beside_me("remuda")?, data, workers, variables)
     }
@@ -109,10 +111,10 @@ impl Cluster {
             .spawn()
             .with_context(|| format!("cannot start {}", remuda.display()))?;
         let stdout = dev.stdout.take().context("stdout was piped")?;
-        let (lines_in, lines) = mpsc::channel();
+        let (line_sender, lines) = mpsc::channel();
         std::thread::spawn(move || {
             for line in BufReader::new(stdout).lines().map_while(Result::ok) {
-                if lines_in.send(line).is_err() {
+                if line_sender.send(line).is_err() {
                     break;
                 }
             }
@@ -121,11 +123,11 @@ impl Cluster {
         let mut cluster = Self { cli, dev, data: data.to_owned(), ready_after: began.elapsed() };
         let mut endpoints = Vec::new();
         loop {
-            let left = READY_WITHIN.saturating_sub(began.elapsed());
+            let left = READY_TIMEOUT.saturating_sub(began.elapsed());
             match lines.recv_timeout(left) {
                 Ok(line) if line == "ready" => break,
                 Ok(line) => endpoints.push(line),
-                Err(_) => bail!("remuda dev was not ready within {READY_WITHIN:?}:\n{}", cluster.last_words()),
+                Err(_) => bail!("remuda dev was not ready within {READY_TIMEOUT:?}:\n{}", cluster.stderr_tail()),
             }
         }
         cluster.cli.endpoints = endpoints.join(",");
@@ -133,26 +135,26 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// The end of what `remuda dev` wrote to stderr, for error messages.
-    fn last_words(&self) -> String {
+    /// Returns the last 20 lines that `remuda dev` wrote to stderr, for use in error messages.
+    fn stderr_tail(&self) -> String {
         let text = std::fs::read_to_string(self.data.with_extension("stderr")).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
         lines[lines.len().saturating_sub(20)..].join("\n")
     }
 
-    /// The children, as `dev.json` has them now.
+    /// Returns the child processes currently listed in `dev.json`.
     pub(crate) fn children(&self) -> Result<Vec<DevChild>> {
         let file: DevFile = serde_json::from_reader(File::open(self.data.join("dev.json"))?)?;
         Ok(file.children)
     }
 
-    /// The child that is replica `id`.
+    /// Returns the child process that runs replica `id`.
     pub(crate) fn replica(&self, id: &str) -> Result<DevChild> {
         let children = self.children()?;
         children.into_iter().find(|c| c.role == "replica" && c.id == id).ok_or_else(|| anyhow!("no replica {id}"))
     }
 
-    /// The leader's replica id, as the cluster says, within `limit`.
+    /// Waits up to `limit` for the cluster to report a leader, and returns its replica id.
     pub(crate) fn leader(&self, limit: Duration) -> Result<String> {
         wait_for("a leader", limit, || {
             let status = self.cli.ask(&["cluster", "status"])?;
@@ -161,26 +163,26 @@ impl Cluster {
         })
     }
 
-    /// Ends the cluster with SIGTERM and waits for it.
+    /// Stops the cluster with SIGTERM and returns how long it took to exit.
     pub(crate) fn stop(mut self) -> Result<Duration> {
         let began = Instant::now();
         let pid = rustix::process::Pid::from_child(&self.dev);
         rustix::process::kill_process(pid, rustix::process::Signal::TERM)?;
-        while began.elapsed() < STOPPED_WITHIN {
+        while began.elapsed() < STOP_TIMEOUT {
             if let Some(status) = self.dev.try_wait()? {
                 if !status.success() {
-                    bail!("remuda dev ended with {status}:\n{}", self.last_words());
+                    bail!("remuda dev ended with {status}:\n{}", self.stderr_tail());
                 }
                 return Ok(began.elapsed());
             }
             std::thread::sleep(Duration::from_millis(20));
         }
-        bail!("remuda dev did not stop within {STOPPED_WITHIN:?}")
+        bail!("remuda dev did not stop within {STOP_TIMEOUT:?}")
     }
 }
 
 impl Drop for Cluster {
-    /// A demonstration that fails leaves no cluster behind; the children end when their parent does.
+    /// Kills `remuda dev` so that a failed demo leaves no cluster behind. Its children exit with it.
     fn drop(&mut self) {
         if matches!(self.dev.try_wait(), Ok(None)) {
             let _ = self.dev.kill();
@@ -189,24 +191,24 @@ impl Drop for Cluster {
     }
 }
 
-/// The executable of that name in this program's folder.
+/// Returns the path of the executable `name` in the same directory as this program.
 pub(crate) fn beside_me(name: &str) -> Result<PathBuf> {
-    let me = std::env::current_exe()?;
-    let path = me.parent().context("an executable has a folder")?.join(name);
+    let current_exe = std::env::current_exe()?;
+    let path = current_exe.parent().context("an executable has a folder")?.join(name);
     if !path.exists() {
         bail!("{} is missing; build it with `cargo build --workspace --bins`", path.display());
     }
     Ok(path)
 }
 
-/// Asks again and again until there is an answer, at most for `limit`. An error counts as no answer yet, and is
-/// returned if none comes.
-pub(crate) fn wait_for<T>(what: &str, limit: Duration, mut ask: impl FnMut() -> Result<Option<T>>) -> Result<T> {
+/// Calls `poll` until it returns a value or `limit` has passed. Errors are retried, and a timeout reports the error of
+/// the last attempt.
+pub(crate) fn wait_for<T>(what: &str, limit: Duration, mut poll: impl FnMut() -> Result<Option<T>>) -> Result<T> {
     let began = Instant::now();
     let mut last = None;
     while began.elapsed() < limit {
-        match ask() {
-            Ok(Some(answer)) => return Ok(answer),
+        match poll() {
+            Ok(Some(value)) => return Ok(value),
             Ok(None) => last = None,
             Err(e) => last = Some(e),
         }

@@ -1,4 +1,5 @@
-//! What callers notice when the replicas' logs are not read: the same load, with each kind of reader in turn.
+//! Measures how clients are affected when the replicas' logs are not consumed. The same load runs with each kind of
+//! reader.
 //!
 //! ```text
 //!   undisturbed   replica ──pipe──> a reader that keeps up
@@ -7,10 +8,8 @@
 //!   closed        replica ──pipe──> no reader, as after `head`
 //!   full disk     replica ──file──> a file system of 64 KiB
 //! ```
-//! Each turn has three fresh replicas, which log every lease, return and cleaning. The first half of its load fills the
-//! buffers between a replica and its reader. The second half counts.
-//!
-//! Never here: a reader that reads some replicas' logs and not the others'.
+//! Each round uses three new replicas, which log every lease, return and cleaning. The first half of the load fills the
+//! buffers between a replica and its reader, and the second half is measured.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -28,24 +27,25 @@ use serde::Deserialize;
 
 use crate::answers::list;
 use crate::cluster::{Cluster, DevChild};
-use crate::figures::rank;
+use crate::figures::percentile;
 
-/// Turns of each kind.
+/// The number of rounds for each kind of reader.
 const ROUNDS: usize = 5;
-/// Cycles a second: a third of what 2 cores can do. The leader logs half a megabyte a second of them.
+/// Lease cycles per second, a third of what two cores can sustain. At this rate the leader logs half a megabyte per
+/// second.
 pub(crate) const RATE: &str = "500";
-/// Of each half of a turn: longer than it takes to fill 1 MiB, which a replica keeps, and a pipe.
-const HALF: &str = "3s";
-/// Everything that replicas can log, but for openraft's steps.
-const FILTER: &str = "info,openraft=warn";
-/// The slow reader reads so many bytes, and waits so long.
-const SLOWLY: (usize, Duration) = (500, Duration::from_millis(25));
-/// The p99 of callers may be so many times the undisturbed one.
-const FACTOR: u32 = 2;
+/// The duration of each half of a round. It is long enough to fill a replica's 1 MiB log buffer and the pipe.
+const HALF_ROUND_DURATION: &str = "3s";
+/// The log filter for the replicas. It enables the info level for everything except openraft.
+const LOG_FILTER: &str = "info,openraft=warn";
+/// The slow reader's chunk size in bytes, and its pause between reads.
+const SLOW_READER: (usize, Duration) = (500, Duration::from_millis(25));
+/// The highest allowed ratio of the clients' p99 latency to the undisturbed p99.
+const MAX_SLOWDOWN: u32 = 2;
 
-/// What becomes of the replicas' logs.
+/// The way in which the replicas' logs are consumed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Log {
+enum LogReader {
     Undisturbed,
     Stopped,
     Slow,
@@ -53,17 +53,18 @@ enum Log {
     FullDisk,
 }
 
-/// The undisturbed comes first: the others are compared with it.
-const KINDS: [(Log, &str); 5] = [
-    (Log::Undisturbed, "undisturbed"),
-    (Log::Stopped, "stopped"),
-    (Log::Slow, "slow"),
-    (Log::Closed, "closed"),
-    (Log::FullDisk, "full disk"),
+/// All log scenarios with their display names. The undisturbed one comes first because it is the baseline.
+const KINDS: [(LogReader, &str); 5] = [
+    (LogReader::Undisturbed, "undisturbed"),
+    (LogReader::Stopped, "stopped"),
+    (LogReader::Slow, "slow"),
+    (LogReader::Closed, "closed"),
+    (LogReader::FullDisk, "full disk"),
 ];
 
-impl Log {
-    /// Reads a log until its replica ends. A reader that reads nothing is given back, to be kept open.
+impl LogReader {
+    /// Starts consuming a log pipe until its replica exits. For a stopped reader, returns the pipe so that the caller
+    /// keeps it open.
     fn read(self, mut pipe: File) -> Option<File> {
         match self {
             Self::Undisturbed => {
@@ -72,8 +73,8 @@ impl Log {
             }
             Self::Slow => {
                 thread::spawn(move || {
-                    while pipe.read(&mut [0; SLOWLY.0]).is_ok_and(|count| count > 0) {
-                        thread::sleep(SLOWLY.1);
+                    while pipe.read(&mut [0; SLOW_READER.0]).is_ok_and(|count| count > 0) {
+                        thread::sleep(SLOW_READER.1);
                     }
                 });
                 None
@@ -84,91 +85,95 @@ impl Log {
     }
 }
 
-/// All turns of a kind.
+/// The results of all rounds for one kind of log reader.
 struct Row {
-    log: Log,
+    log: LogReader,
     name: &'static str,
-    /// Sorted.
+    /// The p99 latency of each round, in ascending order.
     p99: Vec<Duration>,
     failed: u64,
-    lost: u64,
+    lost_lines: u64,
 }
 
 impl Row {
     fn median(&self) -> Duration {
-        rank(&self.p99, 500).copied().unwrap_or_default()
+        percentile(&self.p99, 500).copied().unwrap_or_default()
     }
 }
 
-/// What was measured, the undisturbed first.
+/// The results for each kind of log reader, starting with the undisturbed baseline.
 pub(crate) struct Comparison(Vec<Row>);
 
 impl Comparison {
-    /// Whether every call was served, none much later than undisturbed, and lines counted as lost where they were lost.
-    pub(crate) fn is_harmless(&self) -> bool {
-        let most = self.0.first().map(Row::median).unwrap_or_default() * FACTOR;
-        let harmless =
-            |row: &Row| row.failed == 0 && row.median() <= most && (row.lost == 0) == (row.log == Log::Undisturbed);
+    /// Returns `true` if no call failed, latency stayed close to the baseline, and exactly the disturbed scenarios
+    /// counted lost log lines.
+    pub(crate) fn meets_target(&self) -> bool {
+        let most = self.0.first().map(Row::median).unwrap_or_default() * MAX_SLOWDOWN;
+        let harmless = |row: &Row| {
+            row.failed == 0 && row.median() <= most && (row.lost_lines == 0) == (row.log == LogReader::Undisturbed)
+        };
         self.0.iter().all(harmless)
     }
 }
 
 impl std::fmt::Display for Comparison {
-    fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let ms = |time: Duration| time.as_secs_f64() * 1e3;
         let undisturbed = self.0.first().map(Row::median).unwrap_or_default();
         for row in &self.0 {
             let (median, ratio) = (ms(row.median()), row.median().as_secs_f64() / undisturbed.as_secs_f64());
-            let [least, most] = [0, 1_000].map(|permille| rank(&row.p99, permille).copied().map_or(0.0, ms));
+            let [least, most] = [0, 1_000].map(|permille| percentile(&row.p99, permille).copied().map_or(0.0, ms));
             write!(
-                to,
+                f,
                 "\n    {:<12} p99 {median:.1} ms ({least:.1} to {most:.1}), {ratio:.2} x undisturbed; {} calls failed, \
                  {} lines lost",
-                row.name, row.failed, row.lost
+                row.name, row.failed, row.lost_lines
             )?;
         }
         if self.0.len() < KINDS.len() {
-            write!(to, "\n    full disk    left out: only root can make a small disk")?;
+            write!(f, "\n    full disk    left out: only root can make a small disk")?;
         }
         Ok(())
     }
 }
 
-/// Measures this alone, and prints; true if it is as it must be.
+/// Runs only the logging benchmark and prints the results. Returns `true` if they meet the target.
 pub(crate) fn measure() -> Result<bool> {
     let logs = compare()?;
     println!("{RATE} cycles a second, by what becomes of the replicas' logs:{logs}");
-    Ok(logs.is_harmless())
+    Ok(logs.meets_target())
 }
 
-/// Measures all kinds in turns.
+/// Measures every kind of log reader, alternating between them.
 pub(crate) fn compare() -> Result<Comparison> {
-    // There this program has mounts of its own as well, which end with it.
+    // Inside its own PID namespace this program also has a private mount namespace, so its mounts go away when it
+    // exits.
     let mounts = std::env::var_os(crate::INSIDE).is_some();
-    let kinds = KINDS.into_iter().filter(|(log, _)| mounts || *log != Log::FullDisk);
-    let mut rows: Vec<Row> = kinds.map(|(log, name)| Row { log, name, p99: Vec::new(), failed: 0, lost: 0 }).collect();
+    let kinds = KINDS.into_iter().filter(|(log, _)| mounts || *log != LogReader::FullDisk);
+    let mut rows: Vec<Row> =
+        kinds.map(|(log, name)| Row { log, name, p99: Vec::new(), failed: 0, lost_lines: 0 }).collect();
     for _ in 0..ROUNDS {
         for row in &mut rows {
-            turn(row).with_context(|| format!("logs: {}", row.name))?;
+            run_round(row).with_context(|| format!("logs: {}", row.name))?;
         }
     }
     rows.iter_mut().for_each(|row| row.p99.sort_unstable());
     Ok(Comparison(rows))
 }
 
-/// One half of a turn, as `remuda bench` reports it.
+/// The report of `remuda bench` on one half of a round.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct BenchReport {
-    /// Calls that were due and could not be sent.
+    /// The number of calls that were due but could not be sent.
     not_begun: u64,
-    /// That of whole cycles first.
+    /// The measurements per operation. The first entry covers whole lease cycles.
     figures: Vec<Figure>,
 }
 
 #[derive(Deserialize)]
 struct Figure {
-    /// By reason.
+    /// The number of failed calls, by reason.
     failed: BTreeMap<String, u64>,
     latency: Option<Latency>,
 }
@@ -179,27 +184,27 @@ struct Latency {
     p99_us: u64,
 }
 
-/// Puts load on a cluster of its own, and adds what came of it.
-fn turn(row: &mut Row) -> Result<()> {
-    let temp = crate::figures::folder()?;
+/// Runs the load on a new cluster and adds the results to `row`.
+fn run_round(row: &mut Row) -> Result<()> {
+    let temp = crate::figures::temp_dir()?;
     let data = temp.path().join("data");
     let logs = data.join("logs");
     std::fs::create_dir_all(&logs)?;
-    let full = row.log == Log::FullDisk;
+    let full = row.log == LogReader::FullDisk;
     let _disk = full.then(|| SmallDisk::mount(&logs)).transpose()?;
-    // `remuda dev` appends to the logs that it finds.
+    // `remuda dev` appends to existing log files, so they can be replaced by named pipes.
     let piped = (1..=3).filter(|_| !full).map(|id| pipe(&logs.join(format!("replica-{id}.log"))));
     let pipes: Vec<File> = piped.collect::<Result<_>>()?;
-    let cluster = Cluster::start(&data, 0, &[("REMUDA_LOG", FILTER)])?;
+    let cluster = Cluster::start(&data, 0, &[("REMUDA_LOG", LOG_FILTER)])?;
     let replicas = cluster.children()?;
     pipes.iter().try_for_each(|pipe| fcntl_setfl(pipe, OFlags::empty()))?;
     let unread: Vec<File> = pipes.into_iter().filter_map(|pipe| row.log.read(pipe)).collect();
 
-    let load = ["--clients", "64,64", "--rate", RATE, "--duration", HALF, "--workers", "100"];
+    let load = ["--clients", "64,64", "--rate", RATE, "--duration", HALF_ROUND_DURATION, "--workers", "100"];
     let halves: Vec<BenchReport> = list(&cluster.cli.ask(&[&["bench", "cycle"], &load[..]].concat())?, "legs")?;
     ensure!(cluster.children()? == replicas, "a replica has ended");
     for replica in &replicas {
-        row.lost += lost(replica)?;
+        row.lost_lines += lost_lines(replica)?;
     }
     for half in &halves {
         row.failed += half.not_begun + half.figures.first().map_or(0, |cycle| cycle.failed.values().sum::<u64>());
@@ -211,14 +216,15 @@ fn turn(row: &mut Row) -> Result<()> {
     Ok(())
 }
 
-/// Makes a pipe in the place of a log, and opens it for reading. That waits for no writer, and then no writer waits.
+/// Creates a named pipe at `path` and opens it for reading without blocking, so that a writer can later open it without
+/// waiting.
 fn pipe(path: &Path) -> Result<File> {
     mkfifoat(CWD, path, Mode::RUSR | Mode::WUSR)?;
     Ok(File::options().read(true).custom_flags(OFlags::NONBLOCK.bits().cast_signed()).open(path)?)
 }
 
-/// Log lines that a replica counts as lost.
-fn lost(replica: &DevChild) -> Result<u64> {
+/// Returns the number of log lines that a replica reports as dropped.
+fn lost_lines(replica: &DevChild) -> Result<u64> {
     let admin = replica.endpoints.get("admin").context("a replica serves operators")?;
     let mut stream = TcpStream::connect(admin)?;
     write!(stream, "GET /metrics HTTP/1.1\r\nHost: {admin}\r\nConnection: close\r\n\r\n")?;
@@ -228,7 +234,7 @@ fn lost(replica: &DevChild) -> Result<u64> {
     Ok(value.context("lost lines are not counted")?.trim().parse()?)
 }
 
-/// A file system that some hundred log lines fill.
+/// A mounted file system so small that a few hundred log lines fill it.
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
@@ -240,7 +246,7 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // A folder can only be removed once nothing is mounted there.
+        // The directory can only be removed once nothing is mounted on it.
         let _ = unmount(&self.0, UnmountFlags::DETACH);
     }
 }

@@ -19,22 +19,23 @@ mod story;
 
 use std::process::{Command, ExitCode};
 
-/// Tells the inner process that it runs in a process namespace of its own.
+/// The environment variable that tells the re-executed process that it runs in its own PID namespace.
 const INSIDE: &str = "REMUDA_DEMO_INSIDE";
 
 fn main() -> ExitCode {
     if let Some(code) = in_own_process_namespace() {
         return code;
     }
-    // Daemons of jobs then stay below us in the process table, where the look from outside seeks them.
+    // As a subreaper, this process stays an ancestor of daemons that jobs start, which is how the leftover check finds
+    // them.
     if let Err(e) = rustix::process::set_child_subreaper(Some(rustix::process::getpid())) {
         eprintln!("warning: daemons are found by their marks only: {e}");
     }
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let result = match words.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let result = match args.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
         [] => story::run(false),
         ["--verbose" | "-v"] => story::run(true),
-        ["figures"] => figures::measure(figures::KILLS),
+        ["figures"] => figures::measure(figures::DEFAULT_KILLS),
         ["figures", "--kills", kills] => kills.parse::<usize>().map_err(anyhow::Error::from).and_then(figures::measure),
         ["failover", options @ ..] => failover::measure(options),
         ["operate", earlier] => operate::run(earlier),
@@ -61,9 +62,11 @@ fn main() -> ExitCode {
     }
 }
 
-/// As root, runs this program again in a process namespace of its own, where the process table holds nothing but us:
-/// the look from outside is then exact, and nothing outlives the demonstration even if it is killed. Elsewhere the
-/// table of the whole machine is compared, and `None` is the answer.
+/// Re-executes this program in a new PID namespace and returns its exit code.
+///
+/// The process table then holds only the demo's processes, so the leftover check is exact and nothing outlives the demo
+/// even if it is killed. Returns `None` if the program is already inside, is not root or cannot create the namespace.
+/// In the last two cases the check uses the whole machine's process table.
 fn in_own_process_namespace() -> Option<ExitCode> {
     if std::env::var_os(INSIDE).is_some() || !rustix::process::geteuid().is_root() {
         return None;
@@ -72,10 +75,10 @@ fn in_own_process_namespace() -> Option<ExitCode> {
     if !works.is_ok_and(|o| o.status.success()) {
         return None;
     }
-    let me = std::env::current_exe().ok()?;
+    let current_exe = std::env::current_exe().ok()?;
     let status = Command::new("unshare")
         .args(["--pid", "--fork", "--mount-proc", "--kill-child"])
-        .arg(me)
+        .arg(current_exe)
         .args(std::env::args_os().skip(1))
         .env(INSIDE, "1")
         .status()

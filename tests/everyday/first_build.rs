@@ -1,7 +1,7 @@
-//! People clone into folders whose names have spaces, build, pull a newer version, and build again.
+//! Tests building in a directory whose name has spaces, and rebuilding after an update.
 //!
-//! `.ci/native` runs here as it is, with the real compilers. Small sources stand for those of RocksDB and jemalloc, which take
-//! minutes, and a `cargo` of the test's own says where they are.
+//! The tests run the real `.ci/native` with the real compilers. Small stub sources replace RocksDB and jemalloc, which
+//! take minutes to build, and a fake `cargo` reports their location.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::machine::Machine;
 
-/// What stands for the crates' sources, below `crates/`.
+/// The stub source files for the native crates, with paths relative to `crates/`.
 const SOURCES: [(&str, &str); 8] = [
     ("librocksdb-sys-1/rocksdb_lib_sources.txt", "a.cc\nb.cc\nutil/build_version.cc\n"),
     ("librocksdb-sys-1/rocksdb/a.cc", "int a() { return sizeof(std::uint64_t); }"),
@@ -25,7 +25,8 @@ const CARGO: &str = r#"#!/bin/sh
 [ "$1" != metadata ] || printf '{"manifest_path":"%s"}\n' "$HOME"/crates/*/Cargo.toml
 "#;
 
-/// A home with the clone in it, both with spaces.
+/// Creates a home directory with a clone of the repository in it, both with spaces in their names. Returns the clone's
+/// path.
 fn clone(machine: &Machine) -> Result<PathBuf> {
     let package = std::env::var_os("CARGO_MANIFEST_DIR").context("cargo, or .ci/test, says where the package is")?;
     let root = Path::new(&package).parent().context("the package is a folder of the workspace")?;
@@ -48,24 +49,24 @@ fn clone(machine: &Machine) -> Result<PathBuf> {
     Ok(clone)
 }
 
-/// Types lines in the clone, with its home.
-fn there(lines: &str) -> String {
+/// Wraps shell commands so that they run in the clone with the test's home directory.
+fn in_clone(lines: &str) -> String {
     let clean = "unset ROCKSDB_COMPILE ROCKSDB_LIB_DIR XDG_CACHE_HOME CC CXX";
     format!("{clean}; export HOME=\"$PWD/John's home\"; cd \"$HOME\"/my* && {{ {lines}\n}}")
 }
 
 #[test]
-fn libraries_are_compiled_where_folders_have_spaces() -> Result<()> {
+fn native_libraries_build_in_paths_with_spaces() -> Result<()> {
     let machine = Machine::bare()?;
     let clone = clone(&machine)?;
-    machine.ok(&there(".ci/native"))?;
+    machine.ok(&in_clone(".ci/native"))?;
     let config = fs::read_to_string(clone.join(".cargo/config.toml"))?;
     for (key, library) in [("ROCKSDB_LIB_DIR", "/librocksdb.a"), ("JEMALLOC_OVERRIDE", "")] {
         let line = config.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(" = \"")?.strip_suffix('"'));
         let path = format!("{}{library}", line.with_context(|| format!("no {key} in {config}"))?);
         ensure!(fs::metadata(&path).is_ok_and(|file| file.len() > 100), "{key}: no library {path:?}");
     }
-    let names = machine.ok(&there("nm --demangle --defined-only \"$HOME\"/.cache/remuda/native/*/*.a"))?;
+    let names = machine.ok(&in_clone("nm --demangle --defined-only \"$HOME\"/.cache/remuda/native/*/*.a"))?;
     for name in ["a()", "b()", "version()", "_rjem_a", "_rjem_b"] {
         ensure!(names.contains(&format!(" T {name}\n")), "no {name} in {names}");
     }
@@ -73,10 +74,10 @@ fn libraries_are_compiled_where_folders_have_spaces() -> Result<()> {
 }
 
 #[test]
-fn libraries_are_compiled_again_only_when_they_would_differ() -> Result<()> {
+fn native_libraries_are_rebuilt_only_when_their_inputs_change() -> Result<()> {
     let machine = Machine::bare()?;
     clone(&machine)?;
-    machine.ok(&there(".ci/native"))?;
+    machine.ok(&in_clone(".ci/native"))?;
     for (same, change) in [
         (true, r"sed -i 's/^ *# .*/& More words./; s/^compile_.*() {/&\n  # A comment./' .ci/native"),
         (true, "sed -i 's/^version = \"4/&2/' Cargo.lock"),
@@ -86,9 +87,9 @@ fn libraries_are_compiled_again_only_when_they_would_differ() -> Result<()> {
         (false, "sed -i 's/units=8/units=9/' .ci/native"),
         (false, "sed -i '/^name = \"librocksdb-sys\"/{n;s/\"0/\"9/}' Cargo.lock"),
     ] {
-        let said = machine.types(&there(&format!("cp -r .ci Cargo.lock \"$HOME\"; {change}; .ci/native there")))?;
+        let said = machine.types(&in_clone(&format!("cp -r .ci Cargo.lock \"$HOME\"; {change}; .ci/native there")))?;
         ensure!(said.status.code() == Some(i32::from(!same)), "{change}: {said:?}");
-        machine.ok(&there("cp -r \"$HOME\"/.ci \"$HOME\"/Cargo.lock ."))?;
+        machine.ok(&in_clone("cp -r \"$HOME\"/.ci \"$HOME\"/Cargo.lock ."))?;
     }
     Ok(())
 }

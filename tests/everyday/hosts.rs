@@ -1,6 +1,6 @@
-//! What people do with their hosts: they make machines from an image in which an agent has run, put links in front of disks,
-//! move the agent's folder to a larger one, and install a host anew under its old name. And a host dies, and at once a job is
-//! run: the worker that is next lies on it, and another one is free. Or it is told to leave, in the middle of a job.
+//! Tests common events in a host's life: being cloned from an image in which an agent has run, symlinked disks, a moved
+//! state directory, reinstallation under the same name, a crash just before a job is placed on it, and shutdown during
+//! a job.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -13,23 +13,23 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::machine::{Machine, end, signal, until};
 
-/// Far less than the minute after which an agent is given up for good.
-const SOON: Duration = Duration::from_secs(25);
+/// The time limit for failing over to another worker. It is well below the minute after which an agent is given up.
+const FAILOVER_LIMIT: Duration = Duration::from_secs(25);
 
-/// An agent that was started by hand, with its settings and its log in files of its name.
+/// A manually started agent, with a settings file and a log file named after it.
 struct Agent {
     child: Child,
     log: PathBuf,
 }
 
 impl Agent {
-    /// Starts one with the state folder `name` and the worker `worker` of `pool`.
+    /// Starts an agent with the state directory `name` that serves `worker` in `pool`.
     fn start(machine: &Machine, name: &str, pool: &str, worker: &str) -> Result<Self> {
-        Self::with(machine, name, pool, worker, "")
+        Self::start_with_settings(machine, name, pool, worker, "")
     }
 
-    /// The same, with more lines in its settings.
-    fn with(machine: &Machine, name: &str, pool: &str, worker: &str, more: &str) -> Result<Self> {
+    /// Starts an agent like [`Self::start`], with additional lines in its settings file.
+    fn start_with_settings(machine: &Machine, name: &str, pool: &str, worker: &str, more: &str) -> Result<Self> {
         let (settings, log) = (machine.path(&format!("{name}.toml")), machine.path(&format!("{name}.log")));
         let endpoints: Vec<&str> = machine.endpoints().split(',').collect();
         let state = machine.path(name);
@@ -40,13 +40,13 @@ impl Agent {
         std::fs::write(&settings, text)?;
         let mut command = machine.command("remuda");
         command.arg("agent").arg("--config").arg(&settings).stdin(Stdio::null()).stdout(Stdio::null());
-        // Its state is in its own folder and in the replicas, not where commands look for theirs.
+        // The agent must get its endpoints from its settings file, not from the variable that client commands use.
         let child = command.env_remove("REMUDA_ENDPOINTS").stderr(File::create(&log)?).spawn()?;
         Ok(Self { child, log })
     }
 
-    fn said(&self, words: &str) -> Result<usize> {
-        Ok(std::fs::read_to_string(&self.log)?.matches(words).count())
+    fn count_in_log(&self, text: &str) -> Result<usize> {
+        Ok(std::fs::read_to_string(&self.log)?.matches(text).count())
     }
 
     fn stop(&mut self) -> Result<()> {
@@ -73,22 +73,23 @@ fn until_available(machine: &Machine, worker: &str) -> Result<()> {
     })
 }
 
-/// The first case needs `remuda dev` as it began, and kills an agent that no other case uses. The others have agents and
-/// workers with names of their own: those of a case before are still listed.
+/// The first case needs an untouched `remuda dev`, and kills an agent that no other case uses. The other cases give
+/// their agents and workers unique names, because those of earlier cases are still listed.
 #[test]
-fn hosts_die_are_copied_and_get_other_disks() -> Result<()> {
+fn cluster_handles_dead_cloned_and_reinstalled_hosts() -> Result<()> {
     let machine = Machine::with_dev(&["--no-restart"])?;
-    a_job_runs_on_another_worker_when_the_next_ones_agent_is_dead(&machine).context("a host that dies")?;
-    hosts_are_switched_off(&machine).context("hosts that come back later")?;
-    a_pool_cannot_have_what_the_system_runs_from(&machine).context("a pool with a system folder")?;
-    a_pools_folder_may_lie_behind_a_link(&machine).context("a link in front of a disk")?;
-    a_host_that_leaves_finishes_its_job(&machine).context("a host that leaves")?;
-    of_an_agent_and_its_copy_one_serves_and_the_other_says_why_it_does_not(&machine).context("a copied machine")?;
-    a_host_comes_back_with_what_it_had_or_as_a_new_one(&machine).context("hosts that come back")
+    run_skips_a_worker_whose_agent_is_dead(&machine).context("a host that dies")?;
+    start_and_stop_two_hosts(&machine).context("hosts that come back later")?;
+    pool_cannot_clean_system_directories(&machine).context("a pool with a system folder")?;
+    pool_directory_may_be_behind_a_symlink(&machine).context("a link in front of a disk")?;
+    stopping_agent_finishes_its_job(&machine).context("a host that leaves")?;
+    cloned_agent_is_refused_and_logs_why(&machine).context("a copied machine")?;
+    hosts_rejoin_after_a_move_or_a_reinstall(&machine).context("hosts that come back")
 }
 
-/// They come back at the end: that they are gone is noticed after some seconds.
-fn hosts_are_switched_off(machine: &Machine) -> Result<()> {
+/// Starts and stops two agents. They come back in the last case, because the cluster takes a few seconds to mark their
+/// workers as lost.
+fn start_and_stop_two_hosts(machine: &Machine) -> Result<()> {
     machine.ok("remuda pool create rack")?;
     let (mut moved, mut reborn) =
         (Agent::start(machine, "moved", "rack", "moved")?, Agent::start(machine, "reborn", "rack", "reborn")?);
@@ -98,14 +99,15 @@ fn hosts_are_switched_off(machine: &Machine) -> Result<()> {
     reborn.stop()
 }
 
-fn a_host_comes_back_with_what_it_had_or_as_a_new_one(machine: &Machine) -> Result<()> {
+fn hosts_rejoin_after_a_move_or_a_reinstall(machine: &Machine) -> Result<()> {
     until("both to be missed", || Ok(machine.ok("remuda worker list --pool rack")?.matches("Lost").count() == 2))?;
     std::fs::rename(machine.path("moved"), machine.path("larger"))?;
     let _moved = Agent::start(machine, "larger", "rack", "moved")?;
-    // Nothing is left of what said who it was. Only an operator knows that the host of that name is gone for good.
+    // Deleting the state directory erases the agent's identity. Only an operator can confirm that the old host of that
+    // name is gone for good.
     std::fs::remove_dir_all(machine.path("reborn"))?;
     let reborn = Agent::start(machine, "reborn", "rack", "reborn")?;
-    until("the agent to say what helps", || Ok(reborn.said("remuda worker release")? > 0))?;
+    until("the agent to say what helps", || Ok(reborn.count_in_log("remuda worker release")? > 0))?;
     machine.ok("remuda worker release reborn --reason 'installed anew'")?;
     for name in ["moved", "reborn"] {
         until_available(machine, name)?;
@@ -115,9 +117,9 @@ fn a_host_comes_back_with_what_it_had_or_as_a_new_one(machine: &Machine) -> Resu
     Ok(())
 }
 
-/// Whoever leases a worker for several commands gets one with which they work, too.
+/// `remuda acquire` must also skip a worker with a dead agent, so that later commands work on the leased worker.
 #[test]
-fn a_lease_is_of_another_worker_when_the_next_ones_agent_is_dead() -> Result<()> {
+fn acquire_skips_a_worker_whose_agent_is_dead() -> Result<()> {
     let machine = Machine::with_dev(&["--no-restart"])?;
     let (last, next) = kill_the_next_agent(&machine)?;
     let began = Instant::now();
@@ -127,16 +129,17 @@ fn a_lease_is_of_another_worker_when_the_next_ones_agent_is_dead() -> Result<()>
     )?;
     ensure!(said.status.success() && said.out == last, "{said:?}");
     ensure!(said.err.contains(&format!("w-{next} does not answer")), "{said:?}");
-    ensure!(began.elapsed() < SOON, "it took {:?}", began.elapsed());
+    ensure!(began.elapsed() < FAILOVER_LIMIT, "it took {:?}", began.elapsed());
     Ok(())
 }
 
-/// A job that says where it ran.
+/// A command that runs a job which prints its worker's name.
 const RUN: &str = "remuda run --pool default --wait 30s -- sh -c 'echo $REMUDA_WORKER'";
 
-/// Gives what a job said on the worker that is left, and the number of the dead agent.
+/// Kills the agent of the worker that would be chosen next. Returns a job's output on the surviving worker, and the id
+/// of the killed agent.
 fn kill_the_next_agent(machine: &Machine) -> Result<(String, &'static str)> {
-    // The worker that has been free for longest is next, which the first job has shown.
+    // With this policy, the next worker is the one that the first job did not use.
     machine.ok("remuda pool update default --set choice=least_recently_used")?;
     let last = machine.ok(RUN)?;
     until("both workers to be free", || Ok(machine.ok("remuda worker list")?.matches("Available").count() == 2))?;
@@ -145,19 +148,19 @@ fn kill_the_next_agent(machine: &Machine) -> Result<(String, &'static str)> {
     Ok((last, next))
 }
 
-fn a_job_runs_on_another_worker_when_the_next_ones_agent_is_dead(machine: &Machine) -> Result<()> {
+fn run_skips_a_worker_whose_agent_is_dead(machine: &Machine) -> Result<()> {
     let (last, next) = kill_the_next_agent(machine)?;
     let began = Instant::now();
     let said = machine.types(RUN)?;
     ensure!(said.status.success() && said.out == last, "{said:?}");
     ensure!(said.err.contains(&format!("w-{next} does not answer")), "{said:?}");
-    ensure!(began.elapsed() < SOON, "it took {:?}", began.elapsed());
+    ensure!(began.elapsed() < FAILOVER_LIMIT, "it took {:?}", began.elapsed());
     let listed = machine.ok("remuda returns list")?;
     ensure!(listed.contains(&format!("w-{next}")), "the worker was returned: {listed}");
     Ok(())
 }
 
-/// The process of an agent of `remuda dev`.
+/// Returns the process id of an agent that `remuda dev` started.
 fn agent(machine: &Machine, id: &str) -> Result<Pid> {
     let running: serde_json::Value = serde_json::from_slice(&std::fs::read(machine.path("dev/dev.json"))?)?;
     let children = running["children"].as_array().context("no children")?;
@@ -166,28 +169,30 @@ fn agent(machine: &Machine, id: &str) -> Result<Pid> {
     pid.and_then(Pid::from_raw).context("no process")
 }
 
-fn of_an_agent_and_its_copy_one_serves_and_the_other_says_why_it_does_not(machine: &Machine) -> Result<()> {
+fn cloned_agent_is_refused_and_logs_why(machine: &Machine) -> Result<()> {
     let mut first = Agent::start(machine, "first", "default", "twin")?;
     until_available(machine, "twin")?;
     first.stop()?;
     machine.ok("cp -a first copy")?;
     let first = Agent::start(machine, "first", "default", "twin")?;
     until_available(machine, "twin")?;
-    until("its session", || Ok(first.said("session opened")? == 1))?;
+    until("its session", || Ok(first.count_in_log("session opened")? == 1))?;
     let copy = Agent::start(machine, "copy", "default", "twin")?;
-    until(
-        "the copy to be refused again",
-        || Ok(copy.said("another agent is running with this agent's identity")? > 1),
-    )?;
+    until("the copy to be refused again", || {
+        Ok(copy.count_in_log("another agent is running with this agent's identity")? > 1)
+    })?;
     let out =
         machine.ok("remuda run --pool default --selector made=by-hand --wait 30s -- sh -c 'sleep 1; echo whole'")?;
     ensure!(out == "whole\n", "{out:?}");
-    ensure!(first.said("session opened")? == 1 && copy.said("session opened")? == 0, "the session changed hands");
+    ensure!(
+        first.count_in_log("session opened")? == 1 && copy.count_in_log("session opened")? == 0,
+        "the session changed hands"
+    );
     Ok(())
 }
 
-fn a_host_that_leaves_finishes_its_job(machine: &Machine) -> Result<()> {
-    let mut agent = Agent::with(machine, "spot", "default", "spot", "on_stop = \"finish\"\n")?;
+fn stopping_agent_finishes_its_job(machine: &Machine) -> Result<()> {
+    let mut agent = Agent::start_with_settings(machine, "spot", "default", "spot", "on_stop = \"finish\"\n")?;
     until_available(machine, "spot")?;
     let out = machine.path("spot.out");
     let mut job = machine.command("remuda");
@@ -195,7 +200,7 @@ fn a_host_that_leaves_finishes_its_job(machine: &Machine) -> Result<()> {
     let mut job = job.stdin(Stdio::piped()).stdout(File::create(&out)?).spawn()?;
     until("the job to begin", || Ok(std::fs::read_to_string(&out)? == "begun\n"))?;
     signal(&agent.child, Signal::TERM)?;
-    until("the agent to hear of it", || Ok(agent.said("stopping: a signal asked for it")? == 1))?;
+    until("the agent to hear of it", || Ok(agent.count_in_log("stopping: a signal asked for it")? == 1))?;
     job.stdin.take().context("stdin was piped")?.write_all(b"whole\n")?;
     ensure!(end(&mut job, "remuda run")?.success(), "the job ends well");
     ensure!(std::fs::read_to_string(&out)? == "begun\nwhole\n", "all of its output is there");
@@ -205,7 +210,7 @@ fn a_host_that_leaves_finishes_its_job(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-fn a_pools_folder_may_lie_behind_a_link(machine: &Machine) -> Result<()> {
+fn pool_directory_may_be_behind_a_symlink(machine: &Machine) -> Result<()> {
     machine.ok("mkdir disk && ln -s disk scratch")?;
     let named = machine.path("scratch/{worker}");
     let named = named.to_str().context("a name of text")?;
@@ -220,8 +225,9 @@ fn a_pools_folder_may_lie_behind_a_link(machine: &Machine) -> Result<()> {
     until_available(machine, "by-hand")
 }
 
-/// Only asked for: the replicas refuse it, and no agent hears of it.
-fn a_pool_cannot_have_what_the_system_runs_from(machine: &Machine) -> Result<()> {
+/// Checks that the replicas refuse system directories as cleaning directories, so that no agent ever receives the
+/// setting.
+fn pool_cannot_clean_system_directories(machine: &Machine) -> Result<()> {
     for folder in ["/usr/bin", "/etc/ssh", "/var/lib/dpkg"] {
         let said = machine.types(&format!("remuda pool create wrong --set 'cleaning.folders=[\"{folder}\"]'"))?;
         ensure!(!said.status.success() && said.err.contains("system folder"), "{said:?}");

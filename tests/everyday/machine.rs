@@ -1,6 +1,5 @@
-//! A machine with Remuda on it: `remuda` in PATH, a home of its own, and, if wanted, `remuda dev` running.
-//!
-//! Never here: what is typed.
+//! A fixture that simulates a user's machine, with `remuda` in `PATH`, a private home directory and optionally a
+//! running `remuda dev`.
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
@@ -17,14 +16,18 @@ use tempfile::TempDir;
 use crate::permit::Permit;
 use crate::program;
 
-/// Longer than any command may take that a test types.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
-/// Between two looks at a condition.
-const LOOK: Duration = Duration::from_millis(20);
+/// The timeout for any command or condition in a test.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+/// The interval at which a condition is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Begins a case of [`Machine::shows`]. `typed LINES` types them at a terminal of `$COLS` columns, else 80, and prints what stays to be
-/// seen there; `raw LINES` all that is sent to it. `when LINES` waits until they succeed.
-const PROJECT: &str = r#"exec 2>&1; unset ${!GIT_@} ${!MAKE@} MFLAGS
+/// The shell prelude of each [`Machine::shows`] case. It creates a git repository and defines these helpers:
+///
+/// * `typed LINES` runs commands in a terminal of `$COLS` columns (80 by default) and prints the text that remains
+///   visible.
+/// * `raw LINES` prints everything that the commands send to the terminal.
+/// * `when LINES` waits until the commands succeed.
+const CASE_PRELUDE: &str = r#"exec 2>&1; unset ${!GIT_@} ${!MAKE@} MFLAGS
 export LC_ALL=C GIT_{AUTHOR,COMMITTER}_NAME=a GIT_{AUTHOR,COMMITTER}_EMAIL=a@example.com
 commit() { git add -A && git commit -qm c; }
 raw() { SHELL=/bin/bash script -qec "stty cols ${COLS:-80}; $1" /dev/null; }
@@ -32,35 +35,35 @@ typed() { raw "$1" | sed 's/\r$//; s/.*\r\x1b\[K//'; }
 when() { until eval "$1" > /dev/null 2>&1; do sleep 0.05; done; }
 cd "$(mktemp -d -p "$HOME")" && git init -q shop 2> /dev/null && cd shop && echo x > README && commit || exit"#;
 
-/// Whether a text is this one, in which `{}` stands for any part of a line.
-fn fits(text: &str, pattern: &str) -> bool {
+/// Returns `true` if `text` matches `pattern`, in which `{}` matches any part of a line.
+fn matches_pattern(text: &str, pattern: &str) -> bool {
     let Some((first, rest)) = pattern.split_once("{}") else { return text == pattern };
     let Some(text) = text.strip_prefix(first) else { return false };
-    (0..=text.find('\n').unwrap_or(text.len())).filter_map(|at| text.get(at..)).any(|text| fits(text, rest))
+    (0..=text.find('\n').unwrap_or(text.len())).filter_map(|at| text.get(at..)).any(|text| matches_pattern(text, rest))
 }
 
-/// The machine. What runs on it ends with it.
+/// A simulated user machine. Dropping it stops its `remuda dev` and deletes its files.
 #[derive(Debug)]
 pub(crate) struct Machine {
     endpoints: String,
     environment: Vec<(&'static str, &'static str)>,
     dev: Option<Child>,
-    folder: TempDir,
+    directory: TempDir,
     _permit: Option<Permit>,
 }
 
-/// A program that runs beside the test, until this is dropped.
+/// A background process that is stopped on drop.
 #[derive(Debug)]
-pub(crate) struct Beside(Child);
+pub(crate) struct BackgroundProcess(Child);
 
-impl Drop for Beside {
+impl Drop for BackgroundProcess {
     fn drop(&mut self) {
         let _ = signal(&self.0, Signal::TERM);
         let _ = end(&mut self.0, "a program beside the test");
     }
 }
 
-/// What came of a command.
+/// The exit status and captured output of a shell command.
 #[derive(Debug)]
 pub(crate) struct Output {
     pub(crate) status: ExitStatus,
@@ -69,58 +72,58 @@ pub(crate) struct Output {
 }
 
 impl Machine {
-    /// One on which nothing runs yet.
+    /// Creates a machine with no cluster running.
     pub(crate) fn bare() -> Result<Self> {
-        Self::with(None)
+        Self::with_permit(None)
     }
 
-    fn with(permit: Option<Permit>) -> Result<Self> {
-        let folder = tempfile::Builder::new().prefix("remuda-everyday-").tempdir()?;
-        std::fs::create_dir(folder.path().join("bin"))?;
-        symlink(program::path(), folder.path().join("bin/remuda"))?;
-        Ok(Self { endpoints: String::new(), environment: Vec::new(), dev: None, folder, _permit: permit })
+    fn with_permit(permit: Option<Permit>) -> Result<Self> {
+        let directory = tempfile::Builder::new().prefix("remuda-everyday-").tempdir()?;
+        std::fs::create_dir(directory.path().join("bin"))?;
+        symlink(program::path(), directory.path().join("bin/remuda"))?;
+        Ok(Self { endpoints: String::new(), environment: Vec::new(), dev: None, directory, _permit: permit })
     }
 
-    /// One where `remuda dev` with these words is ready: one replica, which is there sooner than three, and two workers unless
-    /// they say otherwise.
-    pub(crate) fn with_dev(more: &[&str]) -> Result<Self> {
-        Self::with_dev_in(&[], more)
+    /// Creates a machine and starts `remuda dev` on it with `extra_args`. The defaults are two workers and one replica,
+    /// which starts faster than three.
+    pub(crate) fn with_dev(extra_args: &[&str]) -> Result<Self> {
+        Self::with_dev_in(&[], extra_args)
     }
 
-    /// The same, where all programs have these variables.
-    pub(crate) fn with_dev_in(environment: &[(&'static str, &'static str)], more: &[&str]) -> Result<Self> {
-        let mut machine = Self::with(Some(Permit::take()))?;
+    /// Creates a machine like [`Self::with_dev`], and sets the given environment variables for all its programs.
+    pub(crate) fn with_dev_in(environment: &[(&'static str, &'static str)], extra_args: &[&str]) -> Result<Self> {
+        let mut machine = Self::with_permit(Some(Permit::take()))?;
         machine.environment.extend(environment);
-        machine.start_dev(more)?;
+        machine.start_dev(extra_args)?;
         Ok(machine)
     }
 
     /// Starts `remuda dev` with its state in `dev`, and waits until it is ready.
-    pub(crate) fn start_dev(&mut self, more: &[&str]) -> Result<()> {
+    pub(crate) fn start_dev(&mut self, extra_args: &[&str]) -> Result<()> {
         let state = self.path("dev");
         let mut command = self.command("remuda");
         command.args(["dev", "--data-dir"]).arg(state);
         for (flag, value) in [("--base-port", "0"), ("--replicas", "1"), ("--workers", "2")] {
-            if !more.contains(&flag) {
+            if !extra_args.contains(&flag) {
                 command.args([flag, value]);
             }
         }
         let log = File::create(self.path("dev.log"))?;
-        let mut child = command.args(more).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log).spawn()?;
+        let mut child = command.args(extra_args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log).spawn()?;
         let out = child.stdout.take().context("stdout was piped")?;
         self.dev = Some(child);
-        let (found, said) = std::sync::mpsc::channel();
-        // Reads on after it is ready, so that `remuda dev` never waits for its reader.
+        let (sender, receiver) = std::sync::mpsc::channel();
+        // Keep reading after `ready`, so that `remuda dev` never blocks on a full pipe.
         std::thread::spawn(move || {
             for line in BufReader::new(out).lines().map_while(Result::ok) {
-                let _ = found.send(line);
+                let _ = sender.send(line);
             }
         });
         let mut endpoints = Vec::new();
-        let until = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
-            let left = until.saturating_duration_since(Instant::now());
-            match said.recv_timeout(left).context("`remuda dev` does not become ready")?.as_str() {
+            let left = deadline.saturating_duration_since(Instant::now());
+            match receiver.recv_timeout(left).context("`remuda dev` does not become ready")?.as_str() {
                 "ready" => break,
                 endpoint => endpoints.push(endpoint.to_owned()),
             }
@@ -129,7 +132,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Ends `remuda dev` as Ctrl-C does.
+    /// Stops `remuda dev` with SIGINT, as Ctrl-C would.
     pub(crate) fn stop_dev(&mut self) -> Result<()> {
         let mut dev = self.dev.take().context("`remuda dev` does not run")?;
         signal(&dev, Signal::INT)?;
@@ -138,18 +141,20 @@ impl Machine {
         Ok(())
     }
 
-    /// A file or folder of this machine.
+    /// Returns the path of `name` in this machine's home directory.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.directory.path().join(name)
     }
 
-    /// The endpoints of its replicas, as REMUDA_ENDPOINTS takes them.
+    /// Returns the replicas' client endpoints in the format of `REMUDA_ENDPOINTS`.
     pub(crate) fn endpoints(&self) -> &str {
         &self.endpoints
     }
 
-    /// A program with this machine's home, PATH and endpoints. It heeds signals as at a terminal, also where the tests themselves run
-    /// under `nohup` or with `&` in a script, which leaves them ignored in all that is started from there.
+    /// Builds a command with this machine's home, `PATH` and endpoints.
+    ///
+    /// Signal handling is reset to the defaults, because running the tests under `nohup` or with `&` in a script leaves
+    /// some signals ignored in all child processes.
     pub(crate) fn command(&self, program: &str) -> Command {
         let bin = self.path("bin");
         let path = std::env::var("PATH").unwrap_or_default();
@@ -159,27 +164,27 @@ impl Machine {
             .arg("--default-signal=HUP,INT,QUIT")
             .arg(program)
             .env("PATH", format!("{}:{path}", bin.display()))
-            .env("HOME", self.folder.path())
+            .env("HOME", self.directory.path())
             .env_remove("XDG_STATE_HOME")
             .env_remove("XDG_CACHE_HOME")
             .env_remove("REMUDA_POOL")
             .env("NO_COLOR", "1")
             .envs(self.environment.iter().copied())
-            .current_dir(self.folder.path());
+            .current_dir(self.directory.path());
         if !self.endpoints.is_empty() {
             command.env("REMUDA_ENDPOINTS", &self.endpoints);
         }
         command
     }
 
-    /// An agent with the settings of this file.
-    pub(crate) fn agent(&self, settings: &str) -> Result<Beside> {
+    /// Starts an agent in the background with the given settings file.
+    pub(crate) fn agent(&self, settings: &str) -> Result<BackgroundProcess> {
         let mut command = self.command("remuda");
         command.args(["agent", "--config", settings]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        Ok(Beside(command.spawn()?))
+        Ok(BackgroundProcess(command.spawn()?))
     }
 
-    /// Types lines into bash and waits for their end.
+    /// Runs `lines` in bash and returns the exit status and output.
     pub(crate) fn types(&self, lines: &str) -> Result<Output> {
         let (out, err) = (tempfile::tempfile()?, tempfile::tempfile()?);
         let mut command = self.command("bash");
@@ -195,20 +200,22 @@ impl Machine {
         Ok(Output { status, out: text(out)?, err: text(err)? })
     }
 
-    /// Types lines that must succeed; what they printed.
+    /// Runs `lines` in bash and returns their stdout. Fails unless they exit successfully.
     pub(crate) fn ok(&self, lines: &str) -> Result<String> {
         let said = self.types(lines)?;
         ensure!(said.status.success(), "{lines}: {said:?}");
         Ok(said.out)
     }
 
-    /// Types the lines of each case in a new git repository with one file, `README`. Output and error together must be the case's
-    /// text, where `{}` stands for any part of a line. All cases are tried.
+    /// Runs each `(name, script, expected output)` case in a new git repository that has one file, `README`.
+    ///
+    /// The combined stdout and stderr must match the expected output, in which `{}` matches any part of a line. All
+    /// cases run even if one fails.
     pub(crate) fn shows(&self, cases: &[(&str, &str, &str)]) -> Result<()> {
         let mut failed = Vec::new();
         for (name, lines, expected) in cases {
-            let said = self.types(&format!("{PROJECT}\n{lines}"))?.out;
-            if !fits(&said, expected) {
+            let said = self.types(&format!("{CASE_PRELUDE}\n{lines}"))?.out;
+            if !matches_pattern(&said, expected) {
                 failed.push(format!("{name}: it printed\n{said}\nand not\n{expected}"));
             }
         }
@@ -229,19 +236,19 @@ impl Drop for Machine {
     }
 }
 
-/// Sends a signal to a child.
+/// Sends a signal to a child process.
 pub(crate) fn signal(child: &Child, signal: Signal) -> Result<()> {
     Ok(kill_process(Pid::from_child(child), signal)?)
 }
 
-/// Waits for a child's end; one that takes too long is killed, with its process group if it leads one.
+/// Waits for a child process to exit. On timeout, kills it and any process group that it leads, and fails.
 pub(crate) fn end(child: &mut Child, name: &str) -> Result<ExitStatus> {
-    let until = Instant::now() + PATIENCE;
-    while Instant::now() < until {
+    let deadline = Instant::now() + TIMEOUT;
+    while Instant::now() < deadline {
         if let Some(status) = child.try_wait()? {
             return Ok(status);
         }
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
     let _ = kill_process_group(Pid::from_child(child), Signal::KILL);
     let _ = child.kill();
@@ -249,12 +256,12 @@ pub(crate) fn end(child: &mut Child, name: &str) -> Result<ExitStatus> {
     bail!("it does not end: {name}")
 }
 
-/// Waits until a condition holds.
-pub(crate) fn until(what: &str, mut holds: impl FnMut() -> Result<bool>) -> Result<()> {
-    let until = Instant::now() + PATIENCE;
-    while !holds()? {
-        ensure!(Instant::now() < until, "timed out: {what}");
-        std::thread::sleep(LOOK);
+/// Polls `condition` until it returns `true`. On timeout, fails with the description `what`.
+pub(crate) fn until(what: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
+    let deadline = Instant::now() + TIMEOUT;
+    while !condition()? {
+        ensure!(Instant::now() < deadline, "timed out: {what}");
+        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! A job's output in pipes and files: `remuda run .. > log`, `| head`, `| less`, `2>&1 | tee`, and consumers of every speed.
+//! Tests a job's output in pipes and files, such as `> log`, `| head`, `| less` and `2>&1 | tee`, with fast and slow
+//! readers.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -10,11 +11,12 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::machine::{Machine, end, until};
 
-/// A command on a worker.
+/// The command prefix that runs a job on a worker.
 const RUN: &str = "remuda run --pool default --wait 30s --";
 
-/// Reads so many bytes of a job's output, with pauses: all of them arrive, and neither `remuda run` nor the agent holds much.
-fn arrives_whole(bytes: u64, pause_every: u64) -> Result<()> {
+/// Reads `bytes` of job output with pauses. Checks that all of it arrives and that neither `remuda run` nor the agent
+/// buffers much.
+fn check_slow_reader(bytes: u64, pause_every: u64) -> Result<()> {
     let machine = Machine::with_dev(&["--workers", "1"])?;
     let script = format!("head -c {bytes} /dev/zero | tr '\\0' y; echo end >&2");
     let mut command = machine.command("remuda");
@@ -22,60 +24,65 @@ fn arrives_whole(bytes: u64, pause_every: u64) -> Result<()> {
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     let mut out = child.stdout.take().context("it is piped")?;
     let (mut buffer, expected) = (vec![0; 1 << 20], vec![b'y'; 1 << 20]);
-    let (mut seen, mut most) = (0, 0);
+    let (mut received, mut peak_mb) = (0, 0);
     loop {
         let count = out.read(&mut buffer)?;
         if count == 0 {
             break;
         }
-        ensure!(buffer[..count] == expected[..count], "other bytes around {seen}");
-        let before = seen;
-        seen += count as u64;
-        if seen < bytes && seen / pause_every > before / pause_every {
+        ensure!(buffer[..count] == expected[..count], "other bytes around {received}");
+        let before = received;
+        received += count as u64;
+        if received < bytes && received / pause_every > before / pause_every {
             std::thread::sleep(Duration::from_millis(300));
             let status = std::fs::read_to_string(format!("/proc/{}/status", child.id()))?;
             let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("Linux tells it")?;
-            most = most.max(peak.trim().trim_end_matches(" kB").parse::<u64>()? >> 10);
+            peak_mb = peak_mb.max(peak.trim().trim_end_matches(" kB").parse::<u64>()? >> 10);
             let kept = machine.ok("du -sm dev/agent-1 | cut -f 1")?;
-            // By default it keeps 64 MiB of a stream, and all of this output is more than the limit here.
+            // By default the agent keeps 64 MiB per stream. The job's total output exceeds the limit that is checked
+            // here.
             ensure!(kept.trim().parse::<u64>()? < 128, "the agent keeps {kept} MB");
         }
     }
     let status = end(&mut child, "remuda run")?;
     let mut errors = String::new();
     child.stderr.take().context("it is piped")?.read_to_string(&mut errors)?;
-    ensure!((status.code(), seen, errors.as_str()) == (Some(0), bytes, "end\n"), "{status}, {seen} bytes: {errors}");
-    ensure!(most < 200, "`remuda run` took {most} MB");
+    ensure!(
+        (status.code(), received, errors.as_str()) == (Some(0), bytes, "end\n"),
+        "{status}, {received} bytes: {errors}"
+    );
+    ensure!(peak_mb < 200, "`remuda run` took {peak_mb} MB");
     Ok(())
 }
 
 #[test]
 fn a_slow_reader_gets_all_of_a_large_output() -> Result<()> {
-    arrives_whole(160_000_000, 50_000_000)
+    check_slow_reader(160_000_000, 50_000_000)
 }
 
-/// `cargo test -p remuda-tests --test everyday -- --ignored a_gigabyte`
+/// Run this test with `cargo test -p remuda-tests --test everyday -- --ignored a_gigabyte`.
 #[test]
 #[ignore = "takes a minute"]
-fn a_gigabyte_arrives_whole_at_a_slow_reader() -> Result<()> {
-    arrives_whole(1_000_000_000, 50_000_000)
+fn slow_reader_gets_all_of_a_gigabyte() -> Result<()> {
+    check_slow_reader(1_000_000_000, 50_000_000)
 }
 
 #[test]
-fn output_goes_where_a_shell_sends_it() -> Result<()> {
+fn job_output_follows_shell_redirections() -> Result<()> {
     let machine = Machine::with_dev(&[])?;
     bytes_arrive_as_they_were_written(&machine).context("files and pipes")?;
-    a_pipeline_ends_when_its_reader_has_enough(&machine).context("`| head`")?;
-    what_cannot_be_written_is_told_in_the_status(&machine).context("a full disk")?;
-    a_program_reads_how_a_run_ended(&machine).context("`--status-file`")?;
-    a_job_ends_while_what_it_left_in_the_background_writes(&machine).context("a server that is left behind")?;
-    a_pipe_that_somebody_made_non_blocking_takes_everything(&machine).context("a non-blocking pipe")?;
+    pipeline_ends_when_its_reader_exits(&machine).context("`| head`")?;
+    write_errors_show_in_the_exit_status(&machine).context("a full disk")?;
+    status_file_reports_how_a_run_ended(&machine).context("`--status-file`")?;
+    job_ends_while_a_background_process_still_writes(&machine).context("a server that is left behind")?;
+    non_blocking_pipe_receives_all_output(&machine).context("a non-blocking pipe")?;
     progress_on_standard_error_does_not_wait_for_standard_output(&machine).context("progress beside much output")
 }
 
-/// While the worker's agent is away nobody reads. A job that has much to say waits for a while, and then goes on.
+/// While the agent is down, nothing reads the job's output. A job that prints a lot blocks for a while and then
+/// continues, losing output.
 #[test]
-fn a_run_whose_output_was_lost_says_so_and_does_not_end_well() -> Result<()> {
+fn run_reports_lost_output_and_fails() -> Result<()> {
     let machine = Machine::with_dev(&["--workers", "0"])?;
     let mut settings = format!(
         "endpoints = [{:?}]\nstate_dir = {:?}\nlisten = \"127.0.0.1:0\"\njob_output_bytes = 65536\n",
@@ -105,7 +112,7 @@ fn a_run_whose_output_was_lost_says_so_and_does_not_end_well() -> Result<()> {
     machine.ok("for work in $(find agent -type d -path '*/leases/*/work'); do touch $work/go; done")?;
     until("both to have ended", || Ok(machine.ok("find agent -path '*/leases/*/exit.json'")?.lines().count() == 2))?;
     let _agent = machine.agent("agent.toml")?;
-    // The job's own failure says more.
+    // If the job itself failed, its exit status takes precedence over the lost output.
     for ((mut child, out, errors), expected) in runs.into_iter().zip([125, 3]) {
         let (status, said) = (end(&mut child, "remuda run")?, read(&errors)?);
         ensure!(status.code() == Some(expected) && said.contains("bytes of output were lost here"), "{status}: {said}");
@@ -121,7 +128,7 @@ fn bytes_arrive_as_they_were_written(machine: &Machine) -> Result<()> {
     ))?;
     let sums: Vec<&str> = both.lines().collect();
     ensure!(sums.len() == 2 && sums[0] == sums[1], "binary data: {both}");
-    // More at once than the agent keeps for a reader, and faster than it is read.
+    // The job writes a burst that is larger than the agent's buffer and faster than the reader.
     let burst = machine.ok(&format!("{RUN} sh -c 'head -c 100000000 /dev/zero > f; cat f' > got && wc -c < got"))?;
     ensure!(burst == "100000000\n", "a burst from a file: {burst}");
     ensure!(machine.ok(&format!("{RUN} printf 'no newline'"))? == "no newline");
@@ -133,9 +140,9 @@ fn bytes_arrive_as_they_were_written(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-fn a_program_reads_how_a_run_ended(machine: &Machine) -> Result<()> {
-    let ended = |words: &str| -> Result<serde_json::Value> {
-        let said = machine.types(&format!("remuda run --status-file status --job it --wait 30s {words}"))?;
+fn status_file_reports_how_a_run_ended(machine: &Machine) -> Result<()> {
+    let ended = |args: &str| -> Result<serde_json::Value> {
+        let said = machine.types(&format!("remuda run --status-file status --job it --wait 30s {args}"))?;
         let report: serde_json::Value = serde_json::from_slice(&std::fs::read(machine.path("status"))?)?;
         ensure!(report["exitStatus"].as_i64() == said.status.code().map(i64::from), "{report}, but {said:?}");
         Ok(report)
@@ -153,8 +160,8 @@ fn a_program_reads_how_a_run_ended(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-fn a_pipeline_ends_when_its_reader_has_enough(machine: &Machine) -> Result<()> {
-    // A job that ignores SIGPIPE gets an error from its write, and one that writes elsewhere goes on.
+fn pipeline_ends_when_its_reader_exits(machine: &Machine) -> Result<()> {
+    // A job that ignores SIGPIPE gets a write error, and a job that writes elsewhere keeps running.
     for (job, status) in [
         ("sh -c 'while :; do echo y; done'", "141"),
         ("python3 -c 'while True: print(\"y\")' 2>/dev/null", "1"),
@@ -167,26 +174,26 @@ fn a_pipeline_ends_when_its_reader_has_enough(machine: &Machine) -> Result<()> {
     until("all workers to be back", || Ok(!machine.ok("remuda worker list")?.contains("Busy")))
 }
 
-fn what_cannot_be_written_is_told_in_the_status(machine: &Machine) -> Result<()> {
+fn write_errors_show_in_the_exit_status(machine: &Machine) -> Result<()> {
     for job in ["echo out", "sh -c 'while :; do echo out; sleep 0.1; done'"] {
         let said = machine.types(&format!("{RUN} {job} > /dev/full"))?;
         ensure!(said.status.code() == Some(125) && said.err.contains("No space left"), "{job}: {said:?}");
     }
-    // Errors that cannot be written are lost, and the status is what it would be.
+    // If stderr cannot be written, the error message is lost but the exit status is unchanged.
     ensure!(machine.types("remuda worker get nosuch 2> /dev/full")?.status.code() == Some(3));
     ensure!(machine.types(&format!("{RUN} sh -c 'echo err >&2; exit 3' 2> /dev/full"))?.status.code() == Some(3));
     Ok(())
 }
 
-/// A job that leaves a server behind, which writes its log.
-fn a_job_ends_while_what_it_left_in_the_background_writes(machine: &Machine) -> Result<()> {
+/// Checks that a job finishes even if it leaves a background process that keeps writing output.
+fn job_ends_while_a_background_process_still_writes(machine: &Machine) -> Result<()> {
     let said = machine.types(&format!("timeout 30 {RUN} sh -c 'yes & exit 4' > out"))?;
     ensure!(said.status.code() == Some(4) && said.err.is_empty(), "{said:?}");
     Ok(())
 }
 
-/// Programs such as Node.js make the pipe or terminal non-blocking that they share with others.
-fn a_pipe_that_somebody_made_non_blocking_takes_everything(machine: &Machine) -> Result<()> {
+/// Programs such as Node.js switch a pipe or terminal that they share with others to non-blocking mode.
+fn non_blocking_pipe_receives_all_output(machine: &Machine) -> Result<()> {
     let python = "import os, sys; os.set_blocking(1, False); os.execvp('remuda', sys.argv[1:])";
     let said = machine
         .ok(&format!("set -o pipefail; python3 -c \"{python}\" {RUN} head -c 10000000 /dev/zero | (sleep 1; wc -c)"))?;
@@ -211,10 +218,10 @@ fn progress_on_standard_error_does_not_wait_for_standard_output(machine: &Machin
     Ok(())
 }
 
-/// `cargo test -p remuda-tests --test everyday -- --ignored a_job_whose_caller`
+/// Run this test with `cargo test -p remuda-tests --test everyday -- --ignored job_keeps_running_after`.
 #[test]
 #[ignore = "waits for a reader that may come back"]
-fn a_job_whose_caller_is_gone_goes_on() -> Result<()> {
+fn job_keeps_running_after_its_client_is_killed() -> Result<()> {
     let machine = Machine::with_dev(&["--workers", "1"])?;
     let script = "while [ ! -e go ]; do sleep 0.1; done; head -c 200000000 /dev/zero";
     let mut command = machine.command("remuda");

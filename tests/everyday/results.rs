@@ -1,5 +1,5 @@
-//! People bring reports and programs back with `--fetch`, also from jobs that fail. A name in brackets is the report of another tool's
-//! user that a case is made after.
+//! Tests fetching result files with `--fetch`, including from failed jobs. A reference in parentheses names the bug
+//! report against another tool that a case is based on.
 
 use anyhow::Result;
 
@@ -7,7 +7,7 @@ use crate::machine::Machine;
 use crate::root_hosts::RootHost;
 
 #[test]
-fn results_come_back_to_their_paths() -> Result<()> {
+fn results_are_fetched_to_their_project_paths() -> Result<()> {
     Machine::with_dev(&["--workers", "1"])?.shows(&[
         (
             "the executable bit, there and back (codalab/codalab-worksheets#2099)",

@@ -1,35 +1,35 @@
-//! `remuda run` among other programs of a shell: with words of every kind, in loops and lists, in the background, under
-//! `nohup`, at a terminal that a pager shares, and with the signals that people send.
+//! Tests that `remuda run` behaves like any other program in a shell: with unusual arguments, in loops, in the
+//! background, under `nohup`, at a terminal shared with a pager, and on signals.
 
 use anyhow::{Context as _, Result, ensure};
 
 use crate::machine::{Machine, until};
 
-/// A command on a worker.
+/// The command prefix that runs a job on a worker.
 const RUN: &str = "remuda run --pool default --wait 30s --";
 
 #[test]
-fn a_shell_has_it_among_its_programs() -> Result<()> {
+fn run_behaves_like_a_local_command_in_a_shell() -> Result<()> {
     let machine = Machine::with_dev(&[])?;
-    a_command_arrives_as_it_was_typed(&machine).context("words")?;
-    what_was_typed_wrong_is_told_with_what_helps(&machine).context("mistakes")?;
+    arguments_reach_the_job_unchanged(&machine).context("words")?;
+    usage_mistakes_get_a_hint(&machine).context("mistakes")?;
     a_loop_keeps_the_input_that_its_commands_do_not_read(&machine).context("a loop over a list")?;
     a_command_gets_all_the_input_that_it_reads(&machine).context("much input")?;
     a_command_under_nohup_outlives_its_terminal(&machine).context("`nohup`")?;
     a_command_in_the_background_does_not_read_the_terminal(&machine).context("`&` at a terminal")?;
-    a_command_at_a_terminal_gets_the_lines_and_a_pager_the_keys(&machine).context("a pager")?;
-    signals_that_are_the_commands_own_reach_it(&machine).context("`kill`")?;
-    an_interrupt_ends_a_pipeline_and_a_second_one_what_ignores_it(&machine).context("Ctrl-C")?;
-    a_command_that_stood_still_for_too_long_says_that_its_worker_is_gone(&machine).context("a closed lid")
+    job_reads_terminal_lines_but_leaves_keys_to_a_pager(&machine).context("a pager")?;
+    application_signals_are_forwarded_to_the_job(&machine).context("`kill`")?;
+    interrupt_ends_a_pipeline_and_a_second_one_forces_the_job_to_stop(&machine).context("Ctrl-C")?;
+    suspended_run_reports_its_expired_lease(&machine).context("a closed lid")
 }
 
-fn a_command_arrives_as_it_was_typed(machine: &Machine) -> Result<()> {
+fn arguments_reach_the_job_unchanged(machine: &Machine) -> Result<()> {
     let (run, endpoints) = ("remuda run --pool default", format!("{}\n", machine.endpoints()));
     let job = "Test (é, 3.12) & more\n";
     for (lines, expected) in [
         (format!(r#"{RUN} printf '%s|' a '' 'b c' "$(printf 'x\ny')" '*' '$HOME' é"#), "a||b c|x\ny|*|$HOME|é|"),
         (format!("{RUN} sh -c 'echo $#' sh $(seq 100000)"), "100000\n"),
-        // It goes on without its output, and has no terminal that it could wait at.
+        // A job keeps running after closing its output, and has no terminal that it could block on.
         (format!("{RUN} sh -c 'exec >&- 2>&-; sleep 0.1; exit 3'; echo $?"), "3\n"),
         (format!("{RUN} sh -c 'read password < /dev/tty || echo none' 2> /dev/null"), "none\n"),
         (format!("{RUN} sh -c 'cat; exit 3' <&-; echo $?"), "3\n"),
@@ -37,7 +37,7 @@ fn a_command_arrives_as_it_was_typed(machine: &Machine) -> Result<()> {
         (format!("mkdir gone; cd gone; rmdir ../gone; {RUN} echo here"), "here\n"),
         (format!("{run} --job '{}' -- printenv REMUDA_JOB", job.trim()), job),
         (format!("{run} --env REMUDA_ENDPOINTS -- printenv REMUDA_ENDPOINTS"), endpoints.as_str()),
-        // The status file can be another pipe.
+        // The status file can be a pipe other than stdout.
         (
             format!("{run} --status-file /dev/fd/3 -- echo out 3>&1 > out | grep -o 'jobStatus.:0'; cat out"),
             "jobStatus\":0\nout\n",
@@ -49,11 +49,11 @@ fn a_command_arrives_as_it_was_typed(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-fn what_was_typed_wrong_is_told_with_what_helps(machine: &Machine) -> Result<()> {
+fn usage_mistakes_get_a_hint(machine: &Machine) -> Result<()> {
     machine.ok("echo 'echo hello' > build.sh; chmod +x build.sh")?;
     let run = "remuda run --pool default";
     let word = "word=$(head -c 100000 /dev/zero | tr '\\0' x)";
-    for (lines, status, helps) in [
+    for (lines, status, expected_hint) in [
         (format!("{RUN} 'echo hello'"), 127, "-- sh -c"),
         (format!("{RUN} ./build.sh"), 127, "remuda cp"),
         (format!("{run} echo hello"), 125, "-- <CMD>"),
@@ -63,7 +63,7 @@ fn what_was_typed_wrong_is_told_with_what_helps(machine: &Machine) -> Result<()>
         ("remuda run --pool Default -- true".to_owned(), 125, "[a-z]"),
     ] {
         let said = machine.types(&lines)?;
-        ensure!(said.status.code() == Some(status) && said.err.contains(helps), "{lines}: {said:?}");
+        ensure!(said.status.code() == Some(status) && said.err.contains(expected_hint), "{lines}: {said:?}");
     }
     Ok(())
 }
@@ -78,11 +78,11 @@ fn a_loop_keeps_the_input_that_its_commands_do_not_read(machine: &Machine) -> Re
                 .to_owned(),
             "a\nb\n",
         ),
-        // More than a pipe holds.
+        // The input is larger than a pipe's buffer.
         (format!("cat many | {{ read a; {RUN} true; read b; echo $a $b; }}"), "1 2\n"),
-        // The loop is a script that bash reads meanwhile, as runners of CI systems start it.
+        // Bash reads the script itself from stdin, which is how CI runners start it.
         (format!("echo '{RUN} true; echo a\n{RUN} true\necho b' | bash"), "a\nb\n"),
-        // A part of it is the command's.
+        // The job reads only part of the input, and the rest stays available.
         (format!("cat list | {{ {RUN} head -c 2; echo -; cat; }}"), "a\n-\nb\n"),
         (format!("{{ {RUN} head -c 2; echo -; cat; }} < list"), "a\n-\nb\n"),
     ] {
@@ -116,14 +116,14 @@ fn a_command_under_nohup_outlives_its_terminal(machine: &Machine) -> Result<()> 
     Ok(())
 }
 
-/// A terminal whose keys come from `typed`.
+/// Runs `lines` in a terminal whose input is the output of the shell command `typed`. Returns the terminal's output.
 fn at_a_terminal(machine: &Machine, typed: &str, lines: &str) -> Result<String> {
     std::fs::write(machine.path("typed.sh"), lines)?;
     machine.ok(&format!("{{ {typed}; }} | timeout 50 script -qec 'bash typed.sh' /dev/null"))
 }
 
 fn a_command_in_the_background_does_not_read_the_terminal(machine: &Machine) -> Result<()> {
-    // Job control, as at a prompt.
+    // Enable job control, as in an interactive shell.
     let lines =
         "set -m\nremuda run --pool default --wait 30s -- sh -c 'sleep 1; echo end' &\nwait $!; echo status $?\n";
     let said = at_a_terminal(machine, "echo typed; sleep 1", lines)?;
@@ -131,7 +131,7 @@ fn a_command_in_the_background_does_not_read_the_terminal(machine: &Machine) -> 
     Ok(())
 }
 
-fn a_command_at_a_terminal_gets_the_lines_and_a_pager_the_keys(machine: &Machine) -> Result<()> {
+fn job_reads_terminal_lines_but_leaves_keys_to_a_pager(machine: &Machine) -> Result<()> {
     let said = at_a_terminal(machine, "echo one line; sleep 1", &format!("{RUN} head -n 1 | sed 's/^/got /'"))?;
     ensure!(said.contains("got one line"), "{said}");
     let pager = "{ stty -icanon -echo < /dev/tty; read ready; touch reads; head -c 20 < /dev/tty | tr k K; }";
@@ -142,11 +142,12 @@ fn a_command_at_a_terminal_gets_the_lines_and_a_pager_the_keys(machine: &Machine
     Ok(())
 }
 
-/// `kill -USR1` has `dd` print its progress, `kill -QUIT` a Java program its threads.
-fn signals_that_are_the_commands_own_reach_it(machine: &Machine) -> Result<()> {
+/// Checks that application signals are forwarded. For example, SIGUSR1 makes `dd` print its progress and SIGQUIT makes
+/// Java dump its threads.
+fn application_signals_are_forwarded_to_the_job(machine: &Machine) -> Result<()> {
     for signal in ["USR1", "USR2", "QUIT"] {
         let script = format!("trap \"echo {signal}; exit 5\" {signal}; echo up; while :; do sleep 0.05; done");
-        // In the background of a script the shell ignores QUIT; job control leaves it.
+        // Background commands in a script ignore SIGQUIT unless job control is enabled.
         let said = machine.types(&format!(
             "rm -f out; set -m; {RUN} sh -c '{script}' > out < /dev/null & until grep -q up out; do sleep 0.05; done; \
              kill -{signal} $!; wait $!; echo $?; cat out"
@@ -156,15 +157,15 @@ fn signals_that_are_the_commands_own_reach_it(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-/// Ctrl-C goes to all programs that run in front, also to those that would keep what the command says.
-fn an_interrupt_ends_a_pipeline_and_a_second_one_what_ignores_it(machine: &Machine) -> Result<()> {
+/// Ctrl-C signals the whole foreground process group, including programs such as `tee` that read the job's output.
+fn interrupt_ends_a_pipeline_and_a_second_one_forces_the_job_to_stop(machine: &Machine) -> Result<()> {
     let up = "until grep -q up out 2> /dev/null; do sleep 0.05; done";
     let said = machine.types(&format!(
         "rm -f out; set -m; (trap : INT; {RUN} sh -c 'echo up; exec sleep 98762' | tee out; \
          echo ${{PIPESTATUS[0]}} > status) > /dev/null & {up}; kill -INT -- -$!; wait; cat status"
     ))?;
     ensure!(said.out == "130\n", "{said:?}");
-    // After the first one alone the command would have five seconds to end.
+    // Without the second interrupt, the command would have five seconds to exit.
     let said = machine.types(&format!(
         "rm -f out; {RUN} sh -c 'trap \"echo first\" INT; echo up; while :; do sleep 0.05; done' > out & {up}; \
          kill -INT $!; until grep -q first out; do sleep 0.05; done; \
@@ -174,7 +175,7 @@ fn an_interrupt_ends_a_pipeline_and_a_second_one_what_ignores_it(machine: &Machi
     until("all workers to be back", || Ok(machine.ok("remuda worker list")?.matches("Available").count() == 2))
 }
 
-fn a_command_that_stood_still_for_too_long_says_that_its_worker_is_gone(machine: &Machine) -> Result<()> {
+fn suspended_run_reports_its_expired_lease(machine: &Machine) -> Result<()> {
     let said = machine.types(
         "rm -f out; remuda run --pool default --wait 30s --ttl 1s -- sh -c 'echo up; sleep 98764' > out & \
          while ! grep -q up out && kill -0 $!; do sleep 0.05; done; kill -STOP $!; \

@@ -1,12 +1,13 @@
-//! Units, scripts and people start what cannot run, and settings for one process reach many.
+//! Tests the exit status of a duplicated replica, and settings in the environment that reach several processes at once.
 
 use anyhow::{Result, ensure};
 
 use crate::machine::Machine;
 use crate::permit::Permit;
 
-/// A library that has the thread `rows` close its database late, and the process end later still, as a busy machine does now and then.
-const LATE: &str = r#"
+/// The C source of a preload library that delays the `rows` thread in closing its database, and the process exit even
+/// longer. This reproduces the timing of a busy machine.
+const DELAY_LIBRARY_SOURCE: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <pthread.h>
@@ -24,13 +25,13 @@ __attribute__((destructor)) static void end(void) { usleep(600000); }
 "#;
 
 #[test]
-fn a_copy_of_a_replica_ends_with_a_status_of_its_own() -> Result<()> {
+fn duplicated_replica_exits_with_a_distinct_status() -> Result<()> {
     let mut machine = Machine::with_dev(&["--workers", "0"])?;
     machine.stop_dev()?;
-    std::fs::write(machine.path("late.c"), LATE)?;
+    std::fs::write(machine.path("late.c"), DELAY_LIBRARY_SOURCE)?;
     machine.ok("cp -r dev/replica-1 copy && cc -shared -fPIC -o late.so late.c")?;
     machine.start_dev(&["--workers", "0"])?;
-    // As a machine made from an image of another one: the same data and settings, and the ports that a second replica would have.
+    // Simulate a cloned machine: the same data and settings, on the ports that a second replica would use.
     let said = machine.types(
         r#"peer=$(sed -n 's/^peer = "127.0.0.1:\(.*\)"/\1/p' dev/config/replica-1.toml)
         here=127.0.0.1:$((peer + 10))
@@ -48,7 +49,7 @@ fn a_copy_of_a_replica_ends_with_a_status_of_its_own() -> Result<()> {
 }
 
 #[test]
-fn settings_in_the_environment_do_not_set_agents_against_each_other() -> Result<()> {
+fn environment_settings_do_not_make_dev_agents_conflict() -> Result<()> {
     let _permit = Permit::take();
     let machine = Machine::bare()?;
     machine.ok(

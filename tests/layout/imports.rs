@@ -1,40 +1,38 @@
-//! What the modules of a crate import from each other, read from the tokens of its sources.
+//! Finds the imports between a crate's modules by scanning the tokens of its sources.
 //!
-//! Paths count wherever they stand: in imports with groups, in signatures, in function bodies and in calls of macros.
-//!
-//! Never here: who may import whom.
+//! A path counts wherever it appears: in grouped imports, signatures, function bodies and macro calls.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use proc_macro2::{Delimiter, Spacing, TokenStream, TokenTree};
 
-/// What the product code of a crate names of itself: test code is left out.
+/// The crate-internal paths that a crate's code uses, excluding test code.
 #[derive(Default)]
 pub(crate) struct Imports {
-    /// Modules in the crate's root.
+    /// The names of the crate's top-level modules.
     pub(crate) folders: BTreeSet<String>,
-    /// What the root shows under a name of its own, with the first part of its path.
+    /// The names that the crate root imports or re-exports, each mapped to the first segment of its path.
     pub(crate) exports: BTreeMap<String, String>,
-    /// Paths from the root, each with the module that names it.
+    /// Pairs of a module and a path that it uses, both relative to the crate root.
     pub(crate) paths: Vec<(Vec<String>, Vec<String>)>,
 }
 
 impl Imports {
-    /// Reads a source, and those of the modules that it declares.
+    /// Scans a source file and, recursively, the modules that it declares.
     pub(crate) fn read(&mut self, source: &str, module: &[String]) {
         let tokens = crate::read(source).parse().expect("a source of ours is Rust");
-        let folder = ["/lib.rs", "/mod.rs", ".rs"].iter().find_map(|end| source.strip_suffix(end));
-        self.walk(tokens, module, folder.expect("a source ends in .rs"));
+        let directory = ["/lib.rs", "/mod.rs", ".rs"].iter().find_map(|end| source.strip_suffix(end));
+        self.walk(tokens, module, directory.expect("a source ends in .rs"));
     }
 
-    fn walk(&mut self, tokens: TokenStream, module: &[String], folder: &str) {
+    fn walk(&mut self, tokens: TokenStream, module: &[String], directory: &str) {
         let tokens: Vec<TokenTree> = tokens.into_iter().collect();
         let mut at = 0;
         while let Some(token) = tokens.get(at) {
             let rest = &tokens[at..];
             at += match token {
-                TokenTree::Punct(mark) if mark.as_char() == '#' && is_for_tests(rest) => length_of_item(rest),
-                TokenTree::Ident(word) if word == "mod" => self.declare(rest, module, folder),
+                TokenTree::Punct(punct) if punct.as_char() == '#' && is_for_tests(rest) => length_of_item(rest),
+                TokenTree::Ident(word) if word == "mod" => self.declare(rest, module, directory),
                 TokenTree::Ident(word) if word == "use" => self.import(rest, module),
                 TokenTree::Ident(_) => {
                     let path = path_at(rest);
@@ -42,7 +40,7 @@ impl Imports {
                     3 * path.len() - 2
                 }
                 TokenTree::Group(group) => {
-                    self.walk(group.stream(), module, folder);
+                    self.walk(group.stream(), module, directory);
                     1
                 }
                 TokenTree::Punct(_) | TokenTree::Literal(_) => 1,
@@ -50,27 +48,27 @@ impl Imports {
         }
     }
 
-    /// `mod name;` or `mod name { .. }`: what is in it. Returns how many tokens that is, as the next one does.
-    fn declare(&mut self, tokens: &[TokenTree], module: &[String], folder: &str) -> usize {
-        let [_, name, body, ..] = tokens else { panic!("{folder} ends in the midst of a module") };
-        let folder = format!("{folder}/{name}");
+    /// Scans the module declared by `mod name;` or `mod name { .. }`. Returns the number of tokens consumed.
+    fn declare(&mut self, tokens: &[TokenTree], module: &[String], directory: &str) -> usize {
+        let [_, name, body, ..] = tokens else { panic!("{directory} ends in the midst of a module") };
+        let directory = format!("{directory}/{name}");
         if module.is_empty() {
             self.folders.insert(name.to_string());
         }
         let module = [module, &[name.to_string()]].concat();
         if let TokenTree::Group(group) = body {
-            self.walk(group.stream(), &module, &folder);
+            self.walk(group.stream(), &module, &directory);
         } else {
-            let files = [format!("{folder}.rs"), format!("{folder}/mod.rs")];
+            let files = [format!("{directory}.rs"), format!("{directory}/mod.rs")];
             let file = files.into_iter().find(|file| crate::root().join(file).exists());
-            self.read(&file.unwrap_or_else(|| panic!("{folder} has no file")), &module);
+            self.read(&file.unwrap_or_else(|| panic!("{directory} has no file")), &module);
         }
         3
     }
 
-    /// `use tree;`
+    /// Records the paths of a `use` declaration. Returns the number of tokens consumed.
     fn import(&mut self, tokens: &[TokenTree], module: &[String]) -> usize {
-        let length = tokens.iter().position(|token| is_mark(token, ';')).expect("an import has an end");
+        let length = tokens.iter().position(|token| is_punct(token, ';')).expect("an import has an end");
         for path in paths_of_tree(&tokens[1..length], &[]) {
             if module.is_empty() {
                 let from = absolute(&path, module).unwrap_or(path.clone());
@@ -88,7 +86,7 @@ impl Imports {
     }
 }
 
-/// A path from the crate's root; none for one that begins in another crate, or in the module itself.
+/// Resolves a path relative to the crate root. Returns `None` unless it starts with `crate`, `self` or `super`.
 fn absolute(path: &[String], module: &[String]) -> Option<Vec<String>> {
     let mut absolute = match path[0].as_str() {
         "crate" => Vec::new(),
@@ -105,25 +103,25 @@ fn absolute(path: &[String], module: &[String]) -> Option<Vec<String>> {
     Some(absolute)
 }
 
-/// The path that begins here: words with two colons between them.
+/// Parses the `::`-separated path at the start of `tokens`.
 fn path_at(tokens: &[TokenTree]) -> Vec<String> {
     let mut path = Vec::new();
     for part in tokens.chunks(3) {
         let TokenTree::Ident(word) = &part[0] else { break };
         path.push(word.to_string());
-        let goes_on = matches!(part, [_, TokenTree::Punct(one), TokenTree::Punct(two)]
+        let continues = matches!(part, [_, TokenTree::Punct(one), TokenTree::Punct(two)]
             if one.as_char() == ':' && one.spacing() == Spacing::Joint && two.as_char() == ':');
-        if !goes_on {
+        if !continues {
             break;
         }
     }
     path
 }
 
-/// All paths of an import, whose groups may hold groups.
+/// Expands a `use` tree, which may have nested groups, into its full paths.
 fn paths_of_tree(tokens: &[TokenTree], before: &[String]) -> Vec<Vec<String>> {
     let mut found = Vec::new();
-    for part in tokens.split(|token| is_mark(token, ',')) {
+    for part in tokens.split(|token| is_punct(token, ',')) {
         let mut path = before.to_vec();
         for token in part {
             match token {
@@ -131,7 +129,7 @@ fn paths_of_tree(tokens: &[TokenTree], before: &[String]) -> Vec<Vec<String>> {
                     let inner: Vec<TokenTree> = group.stream().into_iter().collect();
                     found.extend(paths_of_tree(&inner, &path));
                 }
-                token if !is_mark(token, ':') => path.push(token.to_string()),
+                token if !is_punct(token, ':') => path.push(token.to_string()),
                 _ => {}
             }
         }
@@ -142,21 +140,22 @@ fn paths_of_tree(tokens: &[TokenTree], before: &[String]) -> Vec<Vec<String>> {
     found
 }
 
-fn is_mark(token: &TokenTree, mark: char) -> bool {
-    matches!(token, TokenTree::Punct(found) if found.as_char() == mark)
+fn is_punct(token: &TokenTree, punct: char) -> bool {
+    matches!(token, TokenTree::Punct(found) if found.as_char() == punct)
 }
 
-/// Whether an attribute begins here that keeps its item for tests.
+/// Returns `true` if `tokens` start with a `#[cfg(test)]` or `#[cfg(all(test, ..))]` attribute.
 fn is_for_tests(tokens: &[TokenTree]) -> bool {
     let attribute = tokens.get(1).map(|group| group.to_string().replace(' ', "")).unwrap_or_default();
     attribute.starts_with("[cfg(test)") || attribute.starts_with("[cfg(all(test,")
 }
 
-/// How many tokens an item has, with its attributes. One that ends later than is found here is taken for the product's.
+/// Returns the number of tokens in an item, including its attributes. If the count falls short, the rest is treated as
+/// product code.
 fn length_of_item(tokens: &[TokenTree]) -> usize {
     let ends = |token: &TokenTree| match token {
         TokenTree::Group(group) => group.delimiter() == Delimiter::Brace,
-        token => is_mark(token, ';') || is_mark(token, ','),
+        token => is_punct(token, ';') || is_punct(token, ','),
     };
     tokens.iter().position(ends).map_or(tokens.len(), |last| last + 1)
 }
