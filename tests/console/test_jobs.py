@@ -69,7 +69,7 @@ def test_why_did_my_build_fail(secure, signed_in):
     other.click("button", "Find a worker, job, host or pool")
     other.type("build-1")
     other.click("dialog a", "build-17")
-    other.shows("Not shown: the job is of team web")
+    other.shows("Not shown: the job belongs to team web")
     assert "printf" not in other.text()
 
 

@@ -176,7 +176,7 @@ def test_an_agent_that_cannot_start_fails_its_job_and_no_worker(farm, buildkite,
     started = engine(farm, buildkite, agent=agent)
     until(lambda: job["state"] == "finished")
     assert job["exit_status"] == -1
-    assert job["detail"].endswith(f"it ended with status {status}, and said: unknown flag, token ..")
+    assert job["detail"].endswith(f"it ended with status {status}. Its last output: unknown flag, token ..")
     farm.settles()
     assert started.log.read_text().count("did not start on") == 3
 
@@ -231,7 +231,9 @@ def test_a_server_with_a_ca_of_its_own(farm):
         threading.Thread(target=server.serve_forever).start()
         try:
             words = ["buildkite", "--queue", "linux", "--url", f"localhost:{port}/v3"]
-            farm.runners(*words, BUILDKITE_AGENT_TOKEN=TOKEN).says("add its CA to the system's").kill()
+            farm.runners(*words, BUILDKITE_AGENT_TOKEN=TOKEN).says(
+                "add the server's CA to the system trust store"
+            ).kill()
             farm.runners(*words, BUILDKITE_AGENT_TOKEN=TOKEN, SSL_CERT_FILE=str(farm.folder / "tls/ca.pem")).says(
                 "ready"
             ).stop()

@@ -29,7 +29,7 @@ def test_so_many_runners_wait_and_each_lease_has_one_job(new_farm):
     farm.fails("exec", first, "--", "sh", "-c", "echo 0 > job")
     until(lambda: (first, "succeeded") in farm.jobs())
     farm.run("stop", second)
-    engine.says(f"{second} on default/{second[:3]} is given up")
+    engine.says(f"{second} on default/{second[:3]} was abandoned")
     until(waiting)
     engine.stop()
     farm.settles()

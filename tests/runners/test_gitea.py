@@ -83,7 +83,7 @@ def test_a_job_outlasts_its_engine_the_leader_its_agent_and_the_server(new_farm,
     gitea.push("boss/app", long=WAITS, after={"run": "true", "needs": "long"})
     engine.says("long of boss.app runs on default/w-1")
     status, said = farm.fails("runners", "gitea", gitea.url, GITEA_TOKEN=gitea.token)
-    assert (status, "another `remuda runners` has" in said) == (1, True)
+    assert (status, "another `remuda runners` is using" in said) == (1, True)
     engine.kill()
     farm.kill(farm.leader())
     os.kill(farm.children("agent")[0]["pid"], signal.SIGKILL)
@@ -140,7 +140,7 @@ def test_a_host_that_is_gone_fails_its_job_and_no_other(new_farm, new_gitea):
     gitea.ends("boss/app", ("doomed", "failure"))
     gitea.push("boss/app", next="true")
     gitea.ends("boss/app", ("doomed", "failure"), ("next", "success"))
-    engine.says("is given up with doomed of boss.app: its host does not answer")
+    engine.says("was abandoned with doomed of boss.app: its host does not answer")
     until(lambda: not farm.live() and not gitea.runners())
     farm.agent("gone")
     farm.settles()
@@ -188,7 +188,7 @@ def test_a_runner_that_does_not_start_says_why_and_the_job_goes_to_another_worke
     farm.run("worker", "cordon", "w-2")
     engine = gitea.engine(farm, gitea.repository("boss/app"))
     gitea.push("boss/app", build="true")
-    engine.says("did not start on default/w-1: it ended with status 1, and said: no ICU here")
+    engine.says("did not start on default/w-1: it ended with status 1. Its last output: no ICU here")
     farm.run("worker", "uncordon", "w-2")
     gitea.ends("boss/app", ("build", "success"))
     farm.settles()
@@ -209,7 +209,7 @@ def test_a_runner_that_misses_its_job_is_replaced(new_farm, new_gitea):
     runner.chmod(0o755)
     engine = gitea.engine(farm, gitea.repository("boss/app"))
     gitea.push("boss/app", build="true")
-    engine.says("has not taken the job that waits, and is replaced. It said: listening")
+    engine.says("has not taken the waiting job and is being replaced. Its last output: listening")
     gitea.ends("boss/app", ("build", "success"))
     farm.settles()
     assert not gitea.runners()
@@ -220,15 +220,15 @@ def test_mistakes_are_named_at_the_start_and_check_says_what_a_worker_lacks(farm
     download = farm.file("gitea-runner", "")
     for words, environment, wanted in [
         ([url], {"GITEA_TOKEN": "a1" * 20}, "401"),
-        ([url], {"GITEA_TOKEN": gitea.new_token("read:repository")}, "may write `repository`"),
+        ([url], {"GITEA_TOKEN": gitea.new_token("read:repository")}, "write access to `repository`"),
         ([url, "--token-file", download], {}, "--gitea-token-file"),
         ([url, "--gitea-token-file", gitea.token], {}, "--gitea-token-file: No such file"),
         ([f"{gitea.url}/boss/nothing"], good, "404"),
-        ([f"{url}/actions/runs/1"], good, "is no Gitea"),
+        ([f"{url}/actions/runs/1"], good, "is not a Gitea server"),
         (["http://git.invalid/boss"], good, "--insecure"),
-        ([url.replace("//", f"//boss:{gitea.token}@")], good, "no password"),
+        ([url.replace("//", f"//boss:{gitea.token}@")], good, "must not contain a user name or password"),
         ([url, "--software", download], good, "chmod +x"),
-        ([url, "--software", farm.folder / "dev"], good, "has no gitea-runner"),
+        ([url, "--software", farm.folder / "dev"], good, "does not contain gitea-runner"),
         ([url, "--selector", "a b c"], good, "--selector"),
         ([url, "--labels", ""], good, "--labels"),
     ]:

@@ -132,7 +132,7 @@ def test_a_killed_engine_is_not_kept_out_by_its_own_session(farm):
     held = github.queue("hold")
     engine.says(f"{held} of org.repo runs on").kill()
     engine = github.engine().says("ready")
-    second = github.engine("--state-dir", farm.folder / "second").says("waits until the other's session ends")
+    second = github.engine("--state-dir", farm.folder / "second").says("waiting until the other engine's session ends")
     other = github.queue("ok")
     engine.says(f"{other} of org.repo on")
     second.kill()
@@ -201,7 +201,7 @@ def test_idle_runners_are_removed_and_one_that_is_too_old_says_so(farm):
     until(lambda: len(github.ask("state")["runners"]) == 2)
     engine.stop()
     github.settles()
-    github.engine("--min-idle", "1", "--env", "TOO_OLD=1").says("does not take this version of its runner").stop()
+    github.engine("--min-idle", "1", "--env", "TOO_OLD=1").says("no longer accepts this version of its runner").stop()
     github.settles()
 
 
