@@ -21,7 +21,7 @@ DESCRIPTOR = {descriptor!r}
 define(globals())
 '''
 
-MISSING = """This copy of the package lacks the protocol, which lies beside it in the repository. Install it from there:
+MISSING = """This copy of the package lacks the protocol files, which are in the repository. Install it from there:
   pip install REPOSITORY/src/clients/python
 or, for another machine, build a wheel there and copy that:
   pip wheel --no-deps REPOSITORY/src/clients/python"""

@@ -33,7 +33,7 @@ def seconds(text: str) -> float:
     with suppress(ValueError):
         return float(text)
     if not re.fullmatch(rf"(\s*\d+\s*({'|'.join(UNITS)}))+\s*", text):
-        raise ArgumentTypeError(f"{text!r} is no time: write seconds, or `5m`, `1h 30m`")
+        raise ArgumentTypeError(f"{text!r} is not a duration: use seconds, or `5m`, `1h 30m`")
     return sum(int(number) * UNITS[unit] for number, unit in re.findall(r"(\d+)\s*([a-z]+)", text))
 
 
@@ -85,7 +85,7 @@ class Leases:
         from remuda import Unavailable  # noqa: PLC0415
 
         if self._unreached and not self._all:
-            pytest.fail(f"no worker: the cluster was not reached before either: {self._unreached}", pytrace=False)
+            pytest.fail(f"no worker: an earlier attempt to reach the cluster failed: {self._unreached}", pytrace=False)
         try:
             return self._connect().lease(pool, **options)
         except Unavailable as failed:
@@ -169,7 +169,7 @@ class Leases:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Add the options."""
-    group = parser.getgroup("remuda", "workers of Remuda, for the fixtures remuda_worker and remuda_lease")
+    group = parser.getgroup("remuda", "Remuda workers for the fixtures remuda_worker and remuda_lease")
     group.addoption("--remuda-pool", default="default", help="pool to lease workers from (default: %(default)s)")
     group.addoption("--remuda-selector", default="", help="labels that workers must have, such as os=linux,!gpu")
     group.addoption(

@@ -54,8 +54,8 @@ NOT_FOUND_STATUS = 127
 
 # Why arguments of `subprocess.Popen` are refused unless they ask for nothing.
 NO_FILES = "open files of this process do not exist on the worker: use `stdin`, or `upload`"
-NO_WINDOWS = "it belongs to Windows"
-OWN_USER = "commands have the user and the groups of their worker"
+NO_WINDOWS = "it is only supported on Windows"
+OWN_USER = "commands run as the worker's user and groups"
 REFUSED: dict[str, tuple[tuple[object, ...], str]] = {
     "preexec_fn": ((None,), "no function of this process can run on the worker: use a script with `shell=True`"),
     "pass_fds": ((None, (), []), NO_FILES),
@@ -64,7 +64,7 @@ REFUSED: dict[str, tuple[tuple[object, ...], str]] = {
     "extra_groups": ((None,), OWN_USER),
     "startupinfo": ((None,), NO_WINDOWS),
     "creationflags": ((None, 0), NO_WINDOWS),
-    "restore_signals": ((None, True), "commands begin with the default of every signal"),
+    "restore_signals": ((None, True), "commands always start with default signal handlers"),
     "process_group": ((None, 0), "each command has a process group of its own"),
 }
 
@@ -248,5 +248,5 @@ def _text(word: Word) -> str:
     try:
         text.encode()
     except UnicodeEncodeError:
-        raise ValueError(f"{word!r} is not UTF-8, which all words and variables of a command must be") from None
+        raise ValueError(f"{word!r} is not valid UTF-8, as arguments and environment variables must be") from None
     return text

@@ -121,7 +121,7 @@ os.register_at_fork(after_in_child=_GRPC.forked)
 def check_process() -> None:
     """Raise an error where calls would wait for ever."""
     if _GRPC.was_forked:
-        raise RuntimeError("this process was forked from one that used remuda: start it by `spawn`")
+        raise RuntimeError("this process was forked from one that used remuda: use the `spawn` start method")
     if not all(isinstance(each, BuiltinFunctionType) for each in (threading.get_ident, select.select)):
         way = "`gevent.monkey.patch_all(thread=False, select=False)`"
         raise RuntimeError(f"gRPC needs Python's own threads and `select`, which gevent has replaced: call {way}")
@@ -191,7 +191,7 @@ class Channels:
         if self._loop is loop:
             return
         if self._loop and self._loop.is_running():
-            raise RuntimeError("this client is in use in another event loop: make one for each")
+            raise RuntimeError("this client is in use in another event loop: create one client per loop")
         self._open.clear()
         self._loop = loop
 

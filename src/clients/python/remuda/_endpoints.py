@@ -38,8 +38,8 @@ class Endpoints:
             raise invalid(message)
         for endpoint in self._in_turn:
             if self._is_open and not is_private(endpoint):
-                why = "others on the way could read the access token"
-                message = f"{endpoint} is neither on this machine nor reached by TLS: {why}"
+                why = "the access token would be sent unencrypted"
+                message = f"{endpoint} is not on this machine and does not use TLS: {why}"
                 raise invalid(message)
         random.shuffle(self._in_turn)
         self.identity = Identity(self._in_turn)

@@ -272,7 +272,9 @@ class Execution:
         """Say what an agent means that knows no ids: it misses the lease, which is in a field that it does not know."""
         wrong = failed.message.split("; ") if failed.reason == "INVALID_FIELD" else []
         if "execution" in self._subject and any(each.startswith("lease: ") for each in wrong):
-            words = f"the agent of {self._lease.worker} runs an earlier release: only one command per lease"
+            words = (
+                f"the agent of {self._lease.worker} runs an earlier release, which supports only one command per lease"
+            )
             return Error("AGENT_TOO_OLD", words, grpc.StatusCode.UNIMPLEMENTED)
         return failed
 

@@ -128,7 +128,7 @@ class Sender:
                 try:
                     self._entry(Path(entry.path), entry.name, entry.stat(follow_symlinks=False), inner)
                 except FileNotFoundError:
-                    log.warning("%s was removed while its folder was copied", entry.path)
+                    log.warning("%s was removed during the copy", entry.path)
                 except OSError as failed:
                     self._report.fail(Path(entry.path), failed)
         self._end()
@@ -145,7 +145,7 @@ class Sender:
             self._begin(name, copy_pb2.FILE_KIND_PIPE, found)
             self._end()
         elif kind != stat.S_IFREG:
-            log.warning("%s is a socket or a device, and was left out", path)
+            log.warning("%s was skipped because it is a socket or a device", path)
         elif found.st_nlink > 1 and (first := self._sent.get((found.st_dev, found.st_ino))):
             self._begin(name, copy_pb2.FILE_KIND_SAME, found, first)
             self._end()
@@ -284,7 +284,7 @@ class Receiver:
                 if byte < MORE or length > PART:
                     break
             if length > PART:
-                raise OSError("this is no copy: a part of it is too long")
+                raise OSError("invalid copy stream: a message is too long")
             part = copy_pb2.CopyPart.FromString(self._bytes(length))
             if part.HasField("done"):
                 # Who sends is to see its own end before that of the copy.
@@ -308,7 +308,7 @@ class Receiver:
         written = 0
         for part in self._parts():
             if part.HasField("begin") and part.begin.kind != copy_pb2.FILE_KIND_FILE:
-                raise OSError(f"{self._to} takes a file, and no folder")
+                raise OSError(f"{self._to}: cannot write a directory to a stream")
             until = part.data.offset if part.HasField("data") else part.end.size
             while written < until:
                 written += _write(stream, bytes(min(until - written, DATA)))
@@ -345,7 +345,7 @@ class Receiver:
             raise OSError("invalid copy stream: the parent of an entry is not a directory")
         is_first = parent is None
         if name in (".", "..") or "/" in name or "\0" in name or not (name or is_first):
-            raise OSError("this is no copy: a name is none")
+            raise OSError("invalid copy stream: invalid file name")
         if is_first:
             way /= str(len(self._arrived))
             self._arrived.append((way, name))
@@ -386,7 +386,7 @@ class Receiver:
                     shutil.copy2(first, path)
             else:
                 self._report.fail(
-                    path.relative_to(self._arrived[-1][0].parent), "is of a kind that this release does not know"
+                    path.relative_to(self._arrived[-1][0].parent), "has a file type that this release does not support"
                 )
                 self._missing.add(path)
         except OSError as failed:
@@ -398,16 +398,16 @@ class Receiver:
         found = self._arrived[-1][0]
         for name in target.split("/"):
             if name in ("", ".", "..") or not stat.S_ISDIR(found.lstat().st_mode):
-                raise OSError("this is no copy: another name is for no file of it")
+                raise OSError("invalid copy stream: a hard link does not point to a file in the copy")
             found /= name
         if not stat.S_ISREG(found.lstat().st_mode):
-            raise OSError("this is no copy: another name is for no file of it")
+            raise OSError("invalid copy stream: a hard link does not point to a file in the copy")
         return found
 
     def _place(self) -> None:
         is_there = self._to.is_dir()
         if len(self._arrived) > 1 and not is_there and not self._is_folder:
-            raise OSError(f"{self._to} is no folder, and there are several files")
+            raise OSError(f"{self._to} is not a directory, so several files cannot be copied to it")
         bounds = self._to.resolve()
         for path, name in self._arrived:
             if not os.path.lexists(path):
@@ -453,18 +453,18 @@ class _Placer:
             # Resolving only the parent is not enough, because the parent of `dest/..` is `dest`.
             real = to.resolve() if _follow(to) else None
             if real is None or not real.is_relative_to(self._bounds):
-                raise OSError(f"is a link to {to.readlink()}: name that one to have it written")
+                raise OSError(f"is a link to {to.readlink()}; copy to that path directly to write there")
             self._put(new, real, is_named=is_named)
         elif kind == there == stat.S_IFDIR:
             self.merge(new, to, None if is_named else found)
         elif kind == stat.S_IFDIR:
-            raise OSError("is no folder here, and one in the copy")
+            raise OSError("cannot replace a file with a directory")
         elif there == stat.S_IFDIR:
-            raise OSError("is a folder here, and none in the copy")
+            raise OSError("cannot replace a directory with a file")
         elif there in (stat.S_IFREG, stat.S_IFLNK) or kind == there == stat.S_IFIFO:
             _replace(new, to, found, self)
         else:
-            raise OSError("is no ordinary file, and stays")
+            raise OSError("cannot replace a special file")
 
     def merge(self, new: Path, to: Path, like: os.stat_result | None) -> None:
         """Move what is in a folder into another one."""

@@ -36,10 +36,10 @@ class _Loop:
     def get(self) -> asyncio.AbstractEventLoop:
         check_process()
         if self.is_here:
-            raise RuntimeError("this is the thread that remuda works in: it cannot wait for itself")
+            raise RuntimeError("cannot make a blocking call from remuda's own thread")
         with self._lock:
             if self._is_over:
-                raise RuntimeError("this process ends, and remuda has ended before")
+                raise RuntimeError("the process is exiting and remuda has already shut down")
             if self._loop is None:
                 loop = asyncio.new_event_loop()
                 loop.set_default_executor(THREADS)

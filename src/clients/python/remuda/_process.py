@@ -232,7 +232,7 @@ class Running:
         if data and not self.has_input:
             raise ValueError("the command was not started with stdin=subprocess.PIPE")
         if data and self._giving:
-            raise ValueError("the input was given before")
+            raise ValueError("input was already provided")
         if self.has_input and not self._giving:
             self._giving = _begin(asyncio.create_task(self._give_last(data)))
         await self.wait(timeout)
@@ -333,7 +333,7 @@ class Process:
     @property
     def pid(self) -> int:
         """Raise an error: a number of the worker's would mean another process here."""
-        raise AttributeError("the process runs on the worker: send it signals by `send_signal`")
+        raise AttributeError("the process runs on the worker: signal it with `send_signal`")
 
     def poll(self) -> int | None:
         """Give the exit status if the command has ended, else None."""

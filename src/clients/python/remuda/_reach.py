@@ -56,7 +56,7 @@ async def exchange_silent(
             await asyncio.wait(tasks)
         if other := None if seeking.cancelled() else seeking.result():
             held[place] = other
-            log.warning("the agent of %s does not answer: %s is taken in its place", lease.worker, other[0].worker)
+            log.warning("the agent of %s does not answer: using %s instead", lease.worker, other[0].worker)
             await return_unused(lease, "JOB_OUTCOME_FAILURE")
         elif asking.cancelled() or not asking.result():
             # The way to the agents is at fault.

@@ -41,7 +41,7 @@ class Trust:
             self._read()
         except (OSError, ValueError) as failed:
             if "-----BEGIN " in str(path):
-                raise invalid("a certificate or key stands where the name of its file belongs") from None
+                raise invalid("expected the path of a file, but got a certificate or key") from None
             message = f"cannot use the CA in {self._path}: {failed}"
             raise invalid(message) from None
 
@@ -61,7 +61,7 @@ class Trust:
         certificates = map(base64.b64decode, CERTIFICATE.findall(read_text(self._path)))
         roots = "".join(map(ssl.DER_cert_to_PEM_cert, certificates)).encode()
         if not roots:
-            message = "it has no certificate in the form of PEM"
+            message = "it contains no PEM certificate"
             raise ValueError(message)
         _trusting(roots)
         self._seen, self._roots = seen, roots
@@ -78,7 +78,7 @@ async def certificate(peer: str, digest: str) -> bytes:
     except (OSError, asyncio.TimeoutError):
         raise error(UNREACHABLE, f"{peer}: no connection", StatusCode.UNAVAILABLE) from None
     if hashlib.sha256(shown).hexdigest() != digest:
-        words = f"{peer}: it shows another certificate than the one that it announced"
+        words = f"{peer}: it presented a different certificate from the one it announced"
         raise error(TLS_FAILED, words, StatusCode.UNAVAILABLE)
     return ssl.DER_cert_to_PEM_cert(shown).encode()
 

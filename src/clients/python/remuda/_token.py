@@ -50,7 +50,7 @@ class Token:
         except OSError as failed:
             # It must not get into a message: that may go to a log.
             if FORM.search(str(self._file)):
-                raise invalid("an access token stands where the name of its file belongs") from None
+                raise invalid("expected the path of a token file, but got an access token") from None
             raise invalid(f"{self._file}: {failed}") from None
 
 
@@ -58,7 +58,7 @@ def _checked(text: str, where: str) -> str:
     # Quotes are part of a variable where `docker run --env-file` sets it.
     text = text.strip().strip("\ufeff\"'")
     if not FORM.fullmatch(text):
-        message = f"{where} is no access token: one has the form remuda_NAME_ and 64 hexadecimal digits"
+        message = f"{where} is not an access token: expected remuda_NAME_ and 64 hexadecimal digits"
         raise invalid(message)
     return text
 

@@ -59,7 +59,7 @@ class Worker:
 
     def __reduce__(self) -> NoReturn:
         """Refuse to be passed to another process, which could not renew the lease."""
-        raise TypeError("a worker is used in the process that leased it: pass on the client, and lease one there")
+        raise TypeError("a worker can only be used in the process that leased it: pass the client and lease one there")
 
     def check(self) -> None:
         """Raise an error unless the worker is certainly held. Call it before changes outside the worker.
@@ -220,7 +220,7 @@ class Worker:
         except Error as failed:
             if raised is None and isinstance(failed, LeaseLost):
                 raise
-            log.warning("%s was not returned, and becomes free when its lease runs out: %s", self.name, failed)
+            log.warning("%s could not be returned and will be freed when its lease expires: %s", self.name, failed)
         finally:
             # Also after an interruption: the lease would be renewed for as long as somebody keeps this object.
             self._lease.is_over = True

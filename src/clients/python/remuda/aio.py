@@ -319,7 +319,7 @@ def _selector(given: Selector) -> str:
     for term in terms:
         # It would be read as other labels than the given ones.
         if term.count("=") > 1 or any(sign in term for sign in ",!"):
-            raise invalid(f"selector: `{term}` is no label")
+            raise invalid(f"selector: `{term}` is not a valid label")
     return ",".join(terms)
 
 

@@ -43,7 +43,7 @@ unpack() {
 refuse_links() {
   check='for each; do
     if [ -L "$to${each#"$part"}" ]; then
-      printf "%s is a link to %s: name that one to have it written\n" "$to${each#"$part"}" "$(readlink "$to${each#"$part"}")" >&2
+      printf "%s is a link to %s; copy to that path directly to write there\n" "$to${each#"$part"}" "$(readlink "$to${each#"$part"}")" >&2
       exit 1
     fi
   done'
@@ -61,7 +61,7 @@ place() {
   refuse_links
   if [ "$kind" = file ]; then
     if [ -d "$to" ]; then
-      echo "$to is a folder" >&2
+      echo "$to is a directory" >&2
       exit 1
     elif [ -L "$to" ] || { [ -e "$to" ] && [ ! -f "$to" ]; }; then
       # Written through, as by `cp`: the copy would take the place of the link or device, that of `/dev/null`, too.

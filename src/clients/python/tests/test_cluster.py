@@ -134,7 +134,7 @@ def test_a_selector_may_be_a_dict_of_labels(cluster):
     assert client.workers(selector={**labels, "os": "none"}) == []
     assert list(client.events(selector={"os": "none"}, follow=False)) == []
     for other in ({"os": "linux,arch=x"}, {"os!": "none"}, {"os": "=linux"}):
-        with pytest.raises(remuda.Error, match="is no label"):
+        with pytest.raises(remuda.Error, match="is not a valid label"):
             client.workers(selector=other)
 
 

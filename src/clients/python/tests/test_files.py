@@ -144,7 +144,7 @@ def test_a_malformed_stream_changes_nothing_outside_the_destination(case, tmp_pa
         "name used twice": [directory, link, None, (b"x", copy_pb2.FILE_KIND_PIPE, ""), None, None],
         "unnamed link": [(b"", copy_pb2.FILE_KIND_LINK, outside), None, file, None],
     }
-    with pytest.raises(OSError, match=r"not a directory|File exists|is a folder here"):
+    with pytest.raises(OSError, match=r"not a directory|File exists|cannot replace a directory with a file"):
         receive_entries(entries[case], tmp_path / "out")
     assert (list(outside.iterdir()), outside.stat().st_mode & 0o777) == ([], 0o700)
 

@@ -70,7 +70,7 @@ def test_the_leader_is_chosen_until_it_fails_and_old_hints_change_nothing():
 
 def test_a_token_goes_nowhere_where_others_can_read_it():
     for bad in ("10.0.0.1:1", "localhost.example:1", "127.0.0.1.example:1"):
-        with pytest.raises(remuda.Error, match="others on the way"):
+        with pytest.raises(remuda.Error, match="would be sent unencrypted"):
             Endpoints([bad], has_token=True)
     endpoints = Endpoints(["127.0.0.1:1", "[::1]:1", "localhost:1"], has_token=True)
     endpoints.hint("a:1", 5)
@@ -92,7 +92,7 @@ def test_a_token_is_taken_as_people_keep_it_and_not_for_the_name_of_a_file(tmp_p
         file.write_bytes(f"{text}\r\n".encode(encoding))
         assert Token(file=file).metadata == Token(f'"{text}"').metadata == (("authorization", f"Bearer {text}"),)
     assert Token(f"{text}\n".encode()).metadata == Token(text).metadata
-    with pytest.raises(remuda.Error, match="where the name of its file belongs") as failed:
+    with pytest.raises(remuda.Error, match="expected the path of a token file") as failed:
         Token(file=text)
     assert text not in str(failed.value)
 

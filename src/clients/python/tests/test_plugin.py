@@ -81,7 +81,9 @@ def test_a_cluster_that_was_never_reached_is_waited_for_once():
     with pytest.raises(remuda.Unavailable):
         leases.lease()
     for _ in range(3):
-        with pytest.raises(pytest.fail.Exception, match="not reached before either: no connection"):
+        with pytest.raises(
+            pytest.fail.Exception, match="an earlier attempt to reach the cluster failed: no connection"
+        ):
             leases.lease()
     assert asked == ["remuda_pool"]
 

@@ -82,7 +82,7 @@ import remuda
 client = remuda.connect()
 client.workers()
 """
-    assert "RuntimeError: this process ends, and remuda has ended before" in said(program)
+    assert "RuntimeError: the process is exiting and remuda has already shut down" in said(program)
 
 
 def test_forked_processes_use_a_client_that_was_made_before():
@@ -118,7 +118,7 @@ if os.fork():
 {face}
 """
     told = said(program, status=1)
-    assert "RuntimeError: this process was forked from one that used remuda: start it by `spawn`" in told
+    assert "RuntimeError: this process was forked from one that used remuda: use the `spawn` start method" in told
     assert "never awaited" not in told
 
 
@@ -197,7 +197,7 @@ if __name__ == "__main__":
         [sys.executable, tmp_path / "program.py"], capture_output=True, text=True, timeout=60, check=False
     )
     assert done.stdout.split() == ["0", "1", "2"], done.stderr
-    assert "TypeError: a worker is used in the process that leased it" in done.stderr
+    assert "TypeError: a worker can only be used in the process that leased it" in done.stderr
 
 
 def test_a_client_is_used_in_one_event_loop_after_another():
@@ -212,5 +212,5 @@ def test_a_client_is_used_in_one_event_loop_after_another():
         await asyncio.to_thread(asyncio.run, client.workers())
 
     assert [asyncio.run(use()) for _ in range(2)] == [b"used\n"] * 2
-    with pytest.raises(RuntimeError, match="another event loop: make one for each"):
+    with pytest.raises(RuntimeError, match="another event loop: create one client per loop"):
         asyncio.run(use_elsewhere())

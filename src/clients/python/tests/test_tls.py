@@ -43,7 +43,7 @@ def use(endpoints, cluster, folder):
     (folder / "saved.pem").write_bytes(indented.encode("utf-16"))
     with remuda.connect(endpoints, ca=folder / "saved.pem", token_file=token) as client:
         assert client.workers()
-    with pytest.raises(remuda.Error, match=r"^a certificate or key stands where"):
+    with pytest.raises(remuda.Error, match=r"^expected the path of a file, but got a certificate"):
         remuda.connect(endpoints, ca=ca.read_text())
     other = folder / "certs"
     subprocess.run(
