@@ -38,7 +38,7 @@ def test_what_never_heals_by_itself_needs_attention(cluster, console):
     job.terminate()
     job.wait(60)
     console.go("#/workers/guarded/g-1")
-    console.shows("times in the same way. Put right on the host what was found, then resume it.", 60)
+    console.shows("times in the same way. Fix the problem on the host, then resume it.", 60)
     console.shows("host build-host-7")
     console.go("#/events?all&pool=guarded")
     console.shows("step baseline failed")

@@ -110,7 +110,7 @@ def test_a_replica_that_is_cut_off_says_so(new_cluster, browser):
     for other in (2, 3):
         cluster.signal(other, signal.SIGSTOP)
     try:
-        tab.shows("hears no leader", 5)
+        tab.shows("cannot reach a leader", 5)
         tab.until("/What you see is ([5-9]|[1-9][0-9]) s old/.test(document.body.innerText)")
         tab.shows("Maintenance…")
         tab.until("[...document.querySelectorAll('.actions button')].every((one) => one.ariaDisabled === 'true')")
@@ -118,13 +118,13 @@ def test_a_replica_that_is_cut_off_says_so(new_cluster, browser):
         assert links == [cluster.at(2) + "#/workers/default/w-1", cluster.at(3) + "#/workers/default/w-1"]
         # It may have led, and still take itself for the leader.
         tab.run("location.hash = '#/cluster'")
-        tab.shows("This replica hears no leader")
+        tab.shows("This replica cannot reach a leader")
         tab.run("location.hash = '#/workers/default/w-1'")
         tab.shows("Maintenance…")
     finally:
         for other in (2, 3):
             cluster.signal(other, signal.SIGCONT)
-    tab.hides("hears no leader", 60)
+    tab.hides("cannot reach a leader", 60)
     # Without the replica the page stays, and goes on when it is back.
     cluster.kill(1)
     tab.shows("does not answer this browser")
@@ -149,7 +149,7 @@ def test_people_see_what_their_account_may_and_no_longer_than_that(new_cluster, 
     tab.until("document.querySelector('.finder li b')?.textContent === 'default/w-1'")
     tab.press("Escape")
     cluster.run("account", "remove", "ann")
-    tab.shows("With the access token of your account", 10)
+    tab.shows("Enter your account's access token", 10)
     assert "does not answer" not in tab.text()
     tab.close()
 
@@ -158,7 +158,7 @@ def test_an_answer_may_take_long_on_a_slow_line(cluster, browser):
     with Proxy([cluster.console], slow=14) as proxy:
         tab = browser.tab(proxy.address)
         tab.call("Page.navigate", url=tab.address + "#/cluster")
-        tab.shows("All replicas are in step", 90)
+        tab.shows("All replicas are in sync", 90)
         tab.close()
 
 

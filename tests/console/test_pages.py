@@ -46,7 +46,7 @@ def test_a_job_that_can_never_start_is_told_until_a_worker_joins(cluster, consol
     console.go("#/pools/default")
     console.shows("No worker of this pool has gpu=h100. Unless one joins, the job can never start.")
     cluster.agent("gpu-1", gpu="h100", os="linux")
-    console.shows("Nobody waits")
+    console.shows("No jobs are waiting")
     assert job.wait(30) == 0
     console.shows("gpu-1")
 
@@ -126,7 +126,7 @@ def test_words_of_jobs_stay_words(cluster, console):
 
 def test_an_address_that_was_cut_off_is_not_tried_for_ever(console):
     console.go("#/workers/default/w-1%2")
-    assert "It is tried again" not in console.text()
+    assert "Retrying" not in console.text()
     assert "There is no such page" in console.text()
 
 

@@ -24,7 +24,7 @@ def test_below_a_path_of_another_page(cluster, browser):
         tab.shows("cordoned by console")
         tab.click("main button", "Uncordon")
         tab.click("dialog button", "Uncordon")
-        tab.shows("On offer.")
+        tab.shows("Ready for a job.")
         tab.address = proxy.address.removesuffix("console/")
         tab.go("").shows("Live")
         assert not tab.problems
@@ -56,7 +56,7 @@ def test_a_proxy_that_holds_answers_back_until_they_end(cluster, browser):
     with Proxy([cluster.console], holds=True) as proxy:
         tab = browser.tab(proxy.address).go("#/workers/default/w-2")
         tab.until("document.querySelector('.actions [data-verb=cordon]:not([aria-disabled])') !== null", 60)
-        for order, shown in (("cordon", "cordoned by"), ("uncordon", "On offer.")):
+        for order, shown in (("cordon", "cordoned by"), ("uncordon", "Ready for a job.")):
             cluster.run("worker", order, "default/w-2")
             tab.shows(shown)
         assert "does not answer" not in tab.text()
@@ -72,7 +72,7 @@ def test_a_laptop_that_wakes_in_another_network(cluster, browser):
         cluster.run("worker", "cordon", "default/w-2")
         tab.shows("cordoned by", 30)
         cluster.run("worker", "uncordon", "default/w-2")
-        tab.shows("On offer.")
+        tab.shows("Ready for a job.")
         tab.shows("Live")
         tab.close()
 
@@ -98,7 +98,7 @@ def test_replicas_of_two_releases_behind_one_address(cluster, browser):
         proxy.lacks = "/why.js"
         tab = browser.tab(proxy.address)
         tab.call("Page.navigate", url=tab.address)
-        tab.shows("It is tried again.")
+        tab.shows("Retrying.")
         proxy.lacks = None
         tab.shows("Live")
         tab.close()
@@ -124,7 +124,7 @@ def test_two_clusters_on_one_machine(new_cluster, browser, tmp_path):
     tabs[1].run("document.cookie = 'name=Jürgen; Path=/'")
     # Whoever signs out there stays here.
     tabs[0].click("footer button", "Sign out")
-    tabs[0].shows("With the access token of your account")
+    tabs[0].shows("Enter your account's access token")
     tabs[1].go("#/cluster").shows("Sign out accounts/bob")
     for tab in tabs:
         tab.close()

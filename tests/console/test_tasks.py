@@ -18,7 +18,7 @@ def test_a_job_that_waits_is_helped(cluster, console):
     console.click("main button", "Resume…")
     console.click("dialog button", "Resume")
     assert job.wait(30) == 0
-    console.shows("Nobody waits")
+    console.shows("No jobs are waiting")
 
 
 def test_a_sick_host_goes_out_of_service_and_comes_back(cluster, console):
@@ -40,7 +40,7 @@ def test_a_sick_host_goes_out_of_service_and_comes_back(cluster, console):
     console.click("main a", "host vm-7")
     console.shows("For all 2:")
     console.click("main button", "Maintenance…")
-    console.shows("1 job goes on; each worker goes to Maintenance after its return.")
+    console.shows("1 job keeps running; each worker goes to Maintenance after its return.")
     console.click("dialog label", "Reason")
     console.type("disk errors")
     console.click("dialog button", "Maintenance")

@@ -60,7 +60,7 @@ function effects(verb, all, chosen, around) {
   const order = ORDERS[verb];
   const able = all.filter(order.can);
   const [worker] = able;
-  if (!worker) return [`Meanwhile it has changed. ${order.not}`];
+  if (!worker) return [`Its state has changed. ${order.not}`];
   if (all.length === 1) return order.effects(worker, chosen, around).filter(Boolean);
   const away = all.length - able.length;
   const not = away === 1
@@ -90,7 +90,7 @@ async function giveAll(verb, workers, chosen) {
 /** Why it was refused, and whether it may have been done all the same. @param {import("./api.js").Refused} problem */
 function why(problem) {
   const unknown = !problem.code || problem.facts.outcome === "unknown";
-  const doubt = unknown ? " It may have been done all the same: look at the worker before you try again." : "";
+  const doubt = unknown ? " The action may still have taken effect: check the worker before you try again." : "";
   return [problem.message, doubt, problem.reason ? [" ", h("code", {}, problem.reason)] : null];
 }
 
@@ -188,7 +188,7 @@ export function ask(verb, all, around) {
     fields,
     h("h3", {}, "What happens"),
     list,
-    h("label", { class: "field" }, "Reason ", h("span", { class: "dim" }, "others are shown it"), reason),
+    h("label", { class: "field" }, "Reason ", h("span", { class: "dim" }, "visible to others"), reason),
     line.element,
     refusal,
     h("div", { class: "buttons" }, cancel, go),

@@ -29,7 +29,7 @@ export const isLogin = (problem) => problem instanceof Refused && [LOGIN, "http_
 export class Refused extends Error {
   /** @param {{code?: string, message?: string, reason?: string, remedy?: string, facts?: Record<string, string>}} problem */
   constructor({ code, message, reason, remedy, facts }) {
-    super(message || "The replica refused this without a word.");
+    super(message || "The replica refused the request without giving a reason.");
     this.code = code ?? "";
     this.reason = reason ?? "";
     this.remedy = remedy ?? "";

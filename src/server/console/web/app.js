@@ -155,7 +155,7 @@ async function go() {
     else if (problem instanceof Refused && problem.reason === "INVALID_FIELD") {
       next = blank("There is no such page", text);
     } else {
-      next = blank("This page cannot be read", `${text} It is tried again.`);
+      next = blank("This page cannot be read", `${text} Retrying.`);
       if (mine === turn) retrying = setTimeout(go, RETRY_MS);
     }
   }
@@ -194,8 +194,8 @@ function banner() {
   const place = /** @type {HTMLElement} */ (document.getElementById("banner"));
   if (!why) return refill(place);
   const text = why.why === "leader"
-    ? ` Replica ${servedBy} hears no leader. It cannot change anything, and what changed elsewhere is not here.`
-    : ` Replica ${servedBy} does not answer this browser. It is tried again by itself.`;
+    ? ` Replica ${servedBy} cannot reach a leader. It cannot change anything, and what changed elsewhere is not here.`
+    : ` Replica ${servedBy} does not answer this browser. Reconnecting automatically.`;
   const elsewhere = others().map(({ id, adminEndpoint }, i) => [
     i ? " or " : "Try ",
     h(

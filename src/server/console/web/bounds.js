@@ -53,7 +53,7 @@ export function measures(seen, bounds, recovering = []) {
     const missed = found === undefined || (side === "least" ? Number(found) < limit : Number(found) > limit);
     const back = recovering.includes(snake(field));
     const word = missed ? "missed" : back ? "recovering" : "well";
-    const more = back ? `, ${(bounds.recoveryMarginPermille ?? 0) / 10} % more to count as well again` : "";
+    const more = back ? `, ${(bounds.recoveryMarginPermille ?? 0) / 10} % margin to recover` : "";
     return h(
       "tr",
       { class: word },
@@ -75,7 +75,7 @@ export function measures(seen, bounds, recovering = []) {
     h(
       "p",
       { class: "dim" },
-      others.length ? `Measured, not judged: ${others.join("; ")}. ` : "",
+      others.length ? `Measured, but no limit set: ${others.join("; ")}. ` : "",
       missing.length ? `Not measured: ${missing.join("; ")}.` : "",
     ),
   );

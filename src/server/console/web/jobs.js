@@ -151,7 +151,7 @@ export function stop(job) {
     }
   };
   const effects = job.waiter ? ["It gives up its place in the queue, and its caller is told."] : [
-    "Its processes get TERM, and KILL after the pool's grace. Its files are lost; its output stays.",
+    "Its processes get TERM, and KILL after the pool's grace period. Its files are lost; its output stays.",
     "The worker is cleaned and offered again.",
   ];
   const cancel = h("button", { type: "button", class: "plain", onclick: () => dialog.close() }, "Cancel");
@@ -161,7 +161,7 @@ export function stop(job) {
     h("h2", { id: "asks" }, `Stop ${job.jobId}`),
     h("h3", {}, "What happens"),
     h("ul", { class: "effects" }, effects.map((text) => h("li", {}, text))),
-    h("label", { class: "field" }, "Reason ", h("span", { class: "dim" }, "others are shown it"), reason),
+    h("label", { class: "field" }, "Reason ", h("span", { class: "dim" }, "visible to others"), reason),
     line.element,
     refusal,
     h("div", { class: "buttons" }, cancel, go),

@@ -13,7 +13,7 @@ const KEYS = [
   ["g w", "Workers"],
   ["g e", "Events"],
   ["g c", "Cluster"],
-  ["Arrows", "Walk through the map of workers"],
+  ["Arrows", "Move through the map of workers"],
   ["Enter", "Open"],
   ["Esc", "Close"],
   ["?", "These keys"],
@@ -43,7 +43,7 @@ export function help() {
     { "aria-label": "Keys" },
     h("h2", {}, "Keys"),
     h("dl", { class: "keys" }, KEYS.map(([key, text]) => [h("dt", {}, h("kbd", {}, key)), h("dd", {}, text)])),
-    h("label", { class: "tick" }, switched, "Single letters and signs work"),
+    h("label", { class: "tick" }, switched, "Enable single-key shortcuts"),
     h("form", { method: "dialog", class: "buttons" }, h("button", { class: "plain" }, "Close")),
   );
 }

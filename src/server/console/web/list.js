@@ -19,7 +19,7 @@ const NARROW = 50;
  */
 
 /** @template Item @param {Listed<Item>} options */
-export function list({ columns, row, href, link = 0, line = 30, label, empty = "Nothing fits." }) {
+export function list({ columns, row, href, link = 0, line = 30, label, empty = "Nothing matches." }) {
   const narrow = matchMedia("(max-width: 720px)");
   let height = line;
   const head = columns.map(([title, name]) => h("span", { class: name, role: "columnheader" }, title));

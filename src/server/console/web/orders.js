@@ -125,12 +125,12 @@ export const ORDERS = {
     can: (worker) => kind(worker) !== "RETIRED" && (!worker.cordon || planned(worker)),
     not: "It is cordoned or retired already.",
     effects: (worker, _, around) => [
-      held(worker) ? `${job(worker)} goes on and is not touched.` : "Nobody holds it, so nothing is interrupted.",
+      held(worker) ? `${job(worker)} keeps running.` : "Nobody holds it, so nothing is interrupted.",
       "It gets no further job until you uncordon it.",
       others(around),
     ],
     many: (jobs, _, around) => [
-      jobsOf(jobs, `${plural(jobs, "job goes", "jobs go")} on and ${jobs === 1 ? "is" : "are"} not touched.`),
+      jobsOf(jobs, `${plural(jobs, "job keeps", "jobs keep")} running.`),
       "No further jobs come until you uncordon the workers.",
       others(around),
     ],
@@ -143,10 +143,10 @@ export const ORDERS = {
     not: "It is not cordoned.",
     effects: (worker) => [
       worker.cordon?.drainDeadlineMs
-        ? "Its job is not stopped, and goes on as if nothing had been ordered."
-        : "It is on offer again as soon as its last check is judged anew.",
+        ? "The drain is canceled and its job keeps running."
+        : "It is available again once its last health check is reevaluated.",
     ],
-    many: () => ["All are on offer again as soon as their last check is judged anew."],
+    many: () => ["All are available again once their last health checks are reevaluated."],
     method: "UncordonWorker",
   },
   drain: {
@@ -157,7 +157,7 @@ export const ORDERS = {
     fields: [
       {
         name: "deadline",
-        label: "The job may go on for",
+        label: "The job may keep running for",
         values: [["2h", "2 h"], ["30m", "30 min"], ["10m", "10 min"], ["now", "No longer: stop it now"]],
         asked: held,
       },
@@ -177,7 +177,7 @@ export const ORDERS = {
       return [
         chosen.deadline === "now"
           ? stopped(worker, around)
-          : `${job(worker)} may go on for ${rest}. If it has not ended by then, it is stopped.`,
+          : `${job(worker)} may keep running for ${rest}. If it has not ended by then, it is stopped.`,
         `Then the worker ${AFTER_DRAIN[then]}.`,
         others(around),
       ];
@@ -185,9 +185,9 @@ export const ORDERS = {
     many: (jobs, { deadline, then }, around) => [
       deadline === "now" ? allStopped(jobs) : jobsOf(
         jobs,
-        `${plural(jobs, "job")} may go on for ${
+        `${plural(jobs, "job")} may keep running for ${
           span(DEADLINES[deadline ?? ""] ?? 0)
-        }. What has not ended by then is stopped.`,
+        }. Any job still running then is stopped.`,
       ),
       `Then each worker ${AFTER_DRAIN[then ?? "ready"]}; without a job, at once.`,
       others(around),
@@ -220,26 +220,29 @@ export const ORDERS = {
       const cleaned = how === "hold"
         ? "Its cleaning ends now."
         : "It is being cleaned, and goes to Maintenance after that.";
-      const there = retried(worker) ? "It is not tried again by itself any more." : "It goes to Maintenance at once.";
+      const there = retried(worker) ? "Automatic retries stop." : "It goes to Maintenance at once.";
       const when = kind(worker) === "CLEANING" ? cleaned : there;
       const end = how === "after"
-        ? `${job(worker)} goes on; the worker goes to Maintenance after its return.`
+        ? `${job(worker)} keeps running; the worker goes to Maintenance after its return.`
         : stopped(worker, around);
       const kept = span(seconds(around.spec?.retention?.holdMaxAge ?? "14400s"));
       return [
         held(worker) ? end : `Nobody holds it. ${when}`,
         how === "hold"
-          ? `What the job left stays for you to look at, for ${kept} at most.`
+          ? `The job's leftovers are kept for inspection, for ${kept} at most.`
           : "It stays there until you resume it.",
         others(around),
       ];
     },
     many: (jobs, { how }, around) => [
       how === "after"
-        ? jobsOf(jobs, `${plural(jobs, "job goes", "jobs go")} on; each worker goes to Maintenance after its return.`)
+        ? jobsOf(
+          jobs,
+          `${plural(jobs, "job keeps", "jobs keep")} running; each worker goes to Maintenance after its return.`,
+        )
         : allStopped(jobs),
       how === "hold"
-        ? "What the jobs left stays for you to look at."
+        ? "The jobs' leftovers are kept for inspection."
         : "The workers stay in Maintenance until you resume them.",
       others(around),
     ],
@@ -257,18 +260,18 @@ export const ORDERS = {
     can: (worker) => kind(worker) === "MAINTENANCE" || planned(worker),
     not: "It is not in Maintenance.",
     effects: (worker) => {
-      if (planned(worker)) return ["What was ordered for after its job is taken back.", "The job goes on."];
-      const well = worker.cordon ? "it rests clean, since it is still cordoned" : "it is on offer";
+      if (planned(worker)) return ["The pending action is canceled.", "The job keeps running."];
+      const well = worker.cordon ? "it stays cordoned" : "it becomes available";
       const { falls = [], declared, fenced } = worker;
       return [
         "It is cleaned and checked like after a job, which takes some seconds.",
-        `If all is well ${well}; if not, it is back here with what was found.`,
+        `If the checks pass, ${well}. Otherwise it returns to Maintenance.`,
         falls.length || declared || fenced ? "Its earlier failures are forgotten." : "",
       ];
     },
     many: () => [
       "Each is cleaned and checked like after a job.",
-      "Those that are well are on offer; the others come back here with what was found.",
+      "Workers that pass become available. The others return to Maintenance.",
     ],
     method: "ResumeWorker",
   },
@@ -276,10 +279,10 @@ export const ORDERS = {
     label: "Release",
     says: "Let another host take its name",
     can: (worker) => kind(worker) === "LOST" || (kind(worker) === "RETIRED" && worker.retiredReason === "LOST"),
-    not: "Its agent is there.",
+    not: "Its agent is connected.",
     effects: (worker) => [
       `Another agent may register as ${shortName(worker.name)}.`,
-      `If ${worker.agent} comes back after that, it is turned away.`,
+      `If ${worker.agent} comes back after that, it is rejected.`,
     ],
     many: () => ["Other agents may register under these names."],
     method: "ReleaseWorker",
@@ -292,19 +295,19 @@ export const ORDERS = {
     fields: [{ name: "how", label: "When", values: [["after", "After its job"], ["now", "Now"]], asked: held }],
     effects: (worker, { how }, around) => {
       const end = how === "after"
-        ? `${job(worker)} goes on; the worker is retired after its return.`
+        ? `${job(worker)} keeps running; the worker is retired after its return.`
         : stopped(worker, around);
       const when = kind(worker) === "CLEANING" ? "It is retired once it is cleaned." : "It is retired at once.";
       return [
         held(worker) ? end : `Nobody holds it. ${when}`,
-        "This cannot be taken back. The host can join again under another name.",
+        "This cannot be undone. The host can join again under another name.",
       ];
     },
     many: (jobs, { how }, around) => [
       how === "after"
-        ? jobsOf(jobs, `${plural(jobs, "job goes", "jobs go")} on; each worker is retired after its return.`)
+        ? jobsOf(jobs, `${plural(jobs, "job keeps", "jobs keep")} running; each worker is retired after its return.`)
         : allStopped(jobs),
-      "This cannot be taken back.",
+      "This cannot be undone.",
       others(around),
     ],
     flags: (worker, { how }) => nowFlags(worker, how === "now"),

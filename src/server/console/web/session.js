@@ -58,13 +58,13 @@ export function signIn(place, may = false) {
       token.select();
     });
   };
-  const about = h("p", {}, "With the access token of your account. An admin makes one with ");
+  const about = h("p", {}, "Enter your account's access token. An admin creates one with ");
   about.append(h("code", {}, "remuda account create"), ".");
   const form = h("form", { onsubmit }, account, token, h("button", {}, "Sign in"));
   // Others could read it on the way.
   const open = h("p", {}, "Open this page by https, or on the replica's own machine, to sign in.");
   const onclick = () => place.dispatchEvent(new Event("again"));
-  const back = may ? h("button", { type: "button", class: "quiet", onclick }, "Go on without") : null;
+  const back = may ? h("button", { type: "button", class: "quiet", onclick }, "Continue without signing in") : null;
   const asked = isSecureContext ? [about, form, wrong] : [open];
   place.replaceChildren(h("section", { class: "blank" }, h("h1", {}, "Sign in"), asked, back));
   token.focus();

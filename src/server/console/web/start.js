@@ -3,6 +3,6 @@ const RETRY_MS = 3000;
 
 import("./app.js").catch(() => {
   const main = document.getElementById("main");
-  if (main) main.textContent = "The console's files are of different releases, or did not arrive. It is tried again.";
+  if (main) main.textContent = "The console's files are from different releases or failed to load. Retrying.";
   setTimeout(() => location.reload(), RETRY_MS);
 });

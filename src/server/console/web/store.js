@@ -65,8 +65,8 @@ export function locked() {
   if (why === "leader") return "No leader: nothing can be changed until the replicas have elected one.";
   if (state.write === undefined) return "Not connected yet.";
   if (state.write) return "";
-  if (state.account) return `${state.account} may only look. An account with the role operator can do it.`;
-  return "This console only reads. The command line can do it, or a replica with console.write = true.";
+  if (state.account) return `${state.account} has read-only access. An account with the role operator can do it.`;
+  return "This console is read-only. The command line can do it, or a replica with console.write = true.";
 }
 
 /** Reads all pools with their settings. */

@@ -45,7 +45,7 @@ export function whyWaits(waiter) {
     const back = `Unless ${who} back, the job can never start. It waits for another ${rest}.`;
     return `${would}, but ${count > 1 ? "too few are" : "none is"} in use: ${some(counts)}. ${back}`;
   }
-  const next = count > 1 ? `What is free is kept for it until it has ${count}.` : "The next that is free goes to it.";
+  const next = count > 1 ? `Free workers are reserved for it until it has ${count}.` : "It gets the next free worker.";
   const shared = waiter.reason ? ` ${sentence(waiter.reason)}.` : "";
   if (heldBackBy) return `${would}: ${some(counts)}.${shared}`;
   const place = ahead ? ` ${plural(ahead, "job")} before it.` : shared ? "" : ` ${next}`;
@@ -70,7 +70,7 @@ export const MAKE_WAY = "make_way";
 export function reason(reason, subject) {
   const special = {
     PROBE_FAILED: `probe ${subject} failed`,
-    PROBE_UNKNOWN: `probe ${subject} could not tell`,
+    PROBE_UNKNOWN: `probe ${subject} was inconclusive`,
     CLEANING_FAILED: `step ${subject} failed`,
     DECLARED_BROKEN: "reported broken by its job",
     JOBS_FAILED: "too many jobs in a row failed on it",
@@ -88,9 +88,9 @@ export function rests({ reason: name, subject, actor, actorReason }) {
 
 /** @type {Record<string, string>} */
 const GIVEN_UP = {
-  FLAPPING: "It recovers and fails again, so it is not tried by itself any more.",
-  RETRIES_SPENT: "All retries of its pool are spent.",
-  FELL_IN_PROBATION: "It came back by itself, and failed again before it had proved itself.",
+  FLAPPING: "It recovers and fails again, so automatic retries have stopped.",
+  RETRIES_SPENT: "It has used all the retries that its pool allows.",
+  FELL_IN_PROBATION: "It recovered automatically but failed again during probation.",
 };
 /** @type {Record<string, string>} */
 const RETIRED = {
@@ -123,18 +123,18 @@ function whyBusy({ lease, cordon }, logTime) {
   const held = `Held by ${lease?.jobId}${lease?.holder ? `, for ${lease.holder}` : ""}.`;
   if (cordon?.drainDeadlineMs) {
     const rest = until(cordon.drainDeadlineMs, logTime);
-    if (cordon.actor === MAKE_WAY) return { text: `${held} It makes way ${cordon.reason} in ${span(rest)}.` };
+    if (cordon.actor === MAKE_WAY) return { text: `${held} It will be preempted ${cordon.reason} in ${span(rest)}.` };
     const then = THEN[cordon.then || "READY"];
     const stop = `Cordoned by ${by(cordon)}: the job is stopped in ${span(rest)}, unless it ends before.`;
     const text = `${held} ${stop} Then the worker is cleaned and ${then}.`;
-    return { text, todo: "Uncordon it to let it go on working.", verb: "uncordon" };
+    return { text, todo: "Uncordon it to let the job keep running.", verb: "uncordon" };
   }
   if (cordon?.then) {
-    const text = `${held} After that job it ${THEN[cordon.then]}: ordered by ${by(cordon)}.`;
-    return { text, todo: "Resume it to take that back.", verb: "resume" };
+    const text = `${held} After that job it ${THEN[cordon.then]}, as requested by ${by(cordon)}.`;
+    return { text, todo: "Resume it to cancel that.", verb: "resume" };
   }
   if (cordon) return { text: `${held} It gets no further job: cordoned by ${by(cordon)}.`, verb: "uncordon" };
-  return { text: `${held} The lease ends by itself when the job no longer renews it.` };
+  return { text: `${held} The lease expires if the job stops renewing it.` };
 }
 
 /** @param {Worker} worker @param {string | undefined} logTime @param {number} failures @returns {Why} */
@@ -142,18 +142,18 @@ function whyMaintenance({ maintenance }, logTime, failures) {
   if (!maintenance) return { text: "" };
   const what = `${sentence(rests(maintenance))}.`;
   if (maintenance.givenUp) {
-    const todo = "Find what its failures have in common, put it right on the host, then resume it.";
+    const todo = "Find what its failures have in common, fix it on the host, then resume it.";
     return { text: `${what} ${GIVEN_UP[maintenance.givenUp] ?? ""}`, todo, verb: "resume" };
   }
   if (maintenance.retryAtMs) {
     const rest = until(maintenance.retryAtMs, logTime);
-    const text = `${what} It is cleaned and checked again by itself ${rest ? `in ${span(rest)}` : "now"}.`;
+    const text = `${what} It is cleaned and checked again automatically ${rest ? `in ${span(rest)}` : "now"}.`;
     const todo = failures > 1
-      ? `It has failed ${failures} times in the same way. Put right on the host what was found, then resume it.`
-      : "Nothing to do, unless it should be tried at once.";
+      ? `It has failed ${failures} times in the same way. Fix the problem on the host, then resume it.`
+      : "No action is needed. Resume it to retry immediately.";
     return { text, todo, verb: "resume" };
   }
-  return { text: `${what} It waits for an operator.`, todo: "Resume it when the host is well.", verb: "resume" };
+  return { text: `${what} It waits for an operator.`, todo: "Resume it when the host is healthy.", verb: "resume" };
 }
 
 /**
@@ -164,19 +164,19 @@ export function whyWorker(worker, { logTime, lost, failures = 0 }) {
   const { cordon, run } = worker;
   switch (kind(worker)) {
     case "AVAILABLE":
-      return { text: "On offer. The next job that fits gets it." };
+      return { text: "Ready for a job. The next matching job gets it." };
     case "BUSY":
       return whyBusy(worker, logTime);
     case "CLEANING": {
       const text = `Being cleaned and checked (${words(run?.cause)}), attempt ${run?.attempt ?? 1}.`;
-      if (!cordon) return { text: `${text} It is on offer again once nothing is left and all checks pass.` };
-      return { text: `${text} Then it ${THEN[cordon.then || "READY"]}: ordered by ${by(cordon)}.` };
+      if (!cordon) return { text: `${text} It becomes available once nothing is left and all checks pass.` };
+      return { text: `${text} Then it ${THEN[cordon.then || "READY"]}, as requested by ${by(cordon)}.` };
     }
     case "READY":
-      if (!cordon) return { text: "Clean and healthy; it is on offer in a moment." };
+      if (!cordon) return { text: "Clean and healthy; it will be available shortly." };
       return {
         text: `Clean and healthy, but cordoned by ${by(cordon)}.`,
-        todo: "Uncordon it to put it on offer.",
+        todo: "Uncordon it to make it available.",
         verb: "uncordon",
       };
     case "MAINTENANCE":
@@ -186,7 +186,7 @@ export function whyWorker(worker, { logTime, lost, failures = 0 }) {
         text:
           `Its agent ${worker.agent} has been silent for ${span(age(worker.since))}. When it is back, the worker is ` +
           "cleaned and offered again.",
-        todo: `Look at the host.${lost ? ` After ${span(Number.parseFloat(lost))} the worker is retired.` : ""}`,
+        todo: `Check the host.${lost ? ` After ${span(Number.parseFloat(lost))} the worker is retired.` : ""}`,
       };
     default:
       return { text: RETIRED[worker.retiredReason ?? ""] ?? "It is not used again." };
@@ -244,14 +244,14 @@ export function told(need) {
     PROBE_SUSPENDED: () => ({
       state: "MAINTENANCE",
       subject: `${pool}: probe ${subject}`,
-      text: "failed on so many workers that it is suspect itself. Workers are judged without it until you resume it.",
+      text: "failed on so many workers that it may be faulty. Health checks ignore it until you resume it.",
       href,
       link: "See the probe",
     }),
     JOB_KEY_FENCED: () => ({
       state: "MAINTENANCE",
       subject: `Job key ${subject}`,
-      text: `is blocked in ${pool}: its jobs left ${plural(count, "worker")} dirty, and get none any more.`,
+      text: `is blocked in ${pool}: its jobs left ${plural(count, "worker")} dirty, and can no longer lease workers.`,
       href,
       link: "See the key",
     }),

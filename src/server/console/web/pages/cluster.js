@@ -22,7 +22,7 @@ const FULL = 0.85;
 const CHECKS = {
   NO_LEADER: "Leader",
   NO_SPARE: "One more may fail",
-  OUT_OF_STEP: "Voters in step",
+  OUT_OF_STEP: "Voters in sync",
   LEARNER_STUCK: "New replicas catch up",
   DISK_LOW: "Disk space",
   SNAPSHOT_OLD: "Snapshots",
@@ -61,16 +61,16 @@ function verdict(status) {
   const { header, checks = [], featureLevel = 1 } = status;
   const bad = checks.filter(({ result }) => result !== "RESULT_PASSED").length;
   const may = spare > 0
-    ? `${spare === 1 ? "One" : spare} may fail, and the cluster goes on.`
-    : "None may fail now: with one less nothing can be changed.";
+    ? `${spare === 1 ? "One" : spare} can fail without stopping the cluster.`
+    : "If one more replica fails, the cluster cannot accept changes.";
   const head = !leader
-    ? "This replica hears no leader"
+    ? "This replica cannot reach a leader"
     : away
-    ? `${plural(away, "replica")} not in step`
-    : "All replicas are in step";
+    ? `${plural(away, "replica")} out of sync`
+    : "All replicas are in sync";
   const text = leader
     ? may
-    : "Either the others have a leader and only this one is cut off, or there is none: then leases stand still and do not expire.";
+    : "Either the others have a leader and only this one is cut off, or there is none: then leases are paused and do not expire.";
   const look = bad ? ` ${plural(bad, "check")} below ${bad === 1 ? "needs" : "need"} a look.` : "";
   const where = `term ${header.term ?? 0}, revision ${number(header.revision)}, feature level ${featureLevel}`;
   return [h("h1", {}, head), h("p", {}, text, look), h("p", { class: "dim" }, `${header.clusterId}, ${where}`)];
@@ -101,7 +101,7 @@ function row(replica, status) {
     ? "leads"
     : lag
     ? `${plural(lag, "entry", "entries")} behind`
-    : "in step";
+    : "in sync";
   const used = diskTotalBytes ? 1 - Number(diskFreeBytes ?? 0) / Number(diskTotalBytes) : NaN;
   const disk = Number.isNaN(used) ? "unknown" : `${Math.round(used * 100)} % used`;
   const up = replica.startedAt ? `up ${brief(age(replica.startedAt))}` : "";
@@ -135,10 +135,14 @@ function check({ name, result, problem, remedy }) {
   const good = result === "RESULT_PASSED";
   if (good && state.encrypted === false && OF_TLS.includes(name)) {
     if (name !== OF_TLS[0]) return null;
-    const about = h("span", { class: "dim" }, "The replicas have no TLS: whoever is on the way can read everything.");
+    const about = h(
+      "span",
+      { class: "dim" },
+      "The replicas have no TLS: anyone on the network path can read the traffic.",
+    );
     return h("li", {}, h("span", { class: "dash", "aria-hidden": "true" }), h("b", {}, "Not encrypted"), about);
   }
-  const mark = h("span", { class: good ? "check" : "cross", role: "img", "aria-label": good ? "well" : "not well" });
+  const mark = h("span", { class: good ? "check" : "cross", role: "img", "aria-label": good ? "passed" : "failed" });
   const about = good ? null : [h("span", {}, problem, ". "), h("span", { class: "dim" }, prose(remedy ?? ""))];
   return h("li", { class: good ? null : "missed" }, mark, h("b", {}, CHECKS[name] ?? sentence(words(name))), about);
 }
@@ -168,9 +172,11 @@ function leaders({ leaders = [], replicas = [], ...status }) {
     replica !== leader && replica.role === "FOLLOWER" && behind(replica) < BEHIND
   );
   const present = leaders.at(-1);
-  const leads = leader && present ? [`Replica ${leader.id} has led for `, since(present.from), "."] : "Nobody leads.";
+  const leads = leader && present
+    ? [`Replica ${leader.id} has led for `, since(present.from), "."]
+    : "There is no leader.";
   return [
-    h("h2", {}, "Who led, last 24 hours"),
+    h("h2", {}, "Leaders, last 24 hours"),
     band(parts, to - DAY_MS, to),
     h("p", {}, leads, h("span", { class: "dim" }, changes)),
     next ? h("h2", { class: "next" }, "Before you stop the leader, hand over") : null,

@@ -89,7 +89,7 @@ const table = () =>
     label: "Events",
     line: 28,
     link: 2,
-    empty: "No event fits.",
+    empty: "No event matches.",
     href: target,
     columns: [
       ["Time", "c-time num"],

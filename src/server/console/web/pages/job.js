@@ -31,12 +31,12 @@ function story(job) {
     STATE_FAILED: [`${jobId} failed${exitCode === undefined ? "" : ` with status ${exitCode}`} after ${took}`],
     STATE_STOPPED: [
       `${jobId} was stopped after ${took}`,
-      stoppedBy === MAKE_WAY ? `To make way ${stopReason}.` : `By ${stoppedBy}${stopReason ? `: ${stopReason}` : "."}`,
+      stoppedBy === MAKE_WAY ? `Preempted ${stopReason}.` : `By ${stoppedBy}${stopReason ? `: ${stopReason}` : "."}`,
     ],
-    STATE_LOST: [`${jobId} was lost after ${took}`, "Its host was restarted, or did not answer."],
+    STATE_LOST: [`${jobId} was lost after ${took}`, "Its host restarted or stopped responding."],
     STATE_EXPIRED: [
       `${jobId} expired after ${took}`,
-      "Nobody renewed its lease, or that reached the pool's lease.max.",
+      "Its lease was not renewed or reached the pool's lease.max.",
     ],
   };
   return told[job.state] ?? [jobId];
@@ -87,7 +87,9 @@ function reader(place, job) {
     const before = stdout + stderr
       ? h("p", { class: "dim" }, `${bytes(stdout + stderr)} before this are left out.`)
       : null;
-    const body = readable ? [before, view.element] : h("p", { class: "dim" }, "Its output went only to its caller.");
+    const body = readable
+      ? [before, view.element]
+      : h("p", { class: "dim" }, "This command's output was not kept; it went only to its caller.");
     const part = h("div", { class: "ran" }, h("p", {}, h("code", {}, `$ ${command.map(quote).join(" ")}`)), body);
     commands.append(part);
     return { part, view, at: { stdout, stderr }, ended: !readable };
@@ -138,7 +140,7 @@ function reader(place, job) {
       done = ["permission_denied", "not_found"].includes(problem.code) || problem.reason === "ACCOUNTS_NOT_REQUIRED";
       if (done) refill(note, h("p", {}, `Not shown: ${problem.message}.`));
       else {instead(
-          `Not shown: ${problem.message.replace(/\.$/, "")}. It is tried again. This goes to the host itself:`,
+          `Not shown: ${problem.message.replace(/\.$/, "")}. Retrying. This command reads from the host directly:`,
         );}
     }
   };
@@ -170,13 +172,15 @@ export async function job(pool, id, epoch) {
   });
   if (!first.job) {
     return id === "-"
-      ? missing("This job waits no longer", "It has a worker, or has given up.")
-      : missing("This job is not kept", "Ended jobs are known for a day.");
+      ? missing("This job is no longer waiting", "It has a worker, or has given up.")
+      : missing("This job is not kept", "Finished jobs are kept for a day.");
   }
   let [now, hasLeft] = [first.job, false];
   const onclick = () => unstoppable() ? say(unstoppable()) : stop(now);
   const draw = (/** @type {Known} */ told = {}) => {
-    const [title, text] = hasLeft ? [`${now.jobId} waits no longer`, "It was stopped, or has given up."] : story(now);
+    const [title, text] = hasLeft
+      ? [`${now.jobId} is no longer waiting`, "It was stopped, or has given up."]
+      : story(now);
     const props = {
       type: "button",
       class: "plain",

@@ -21,7 +21,7 @@ const KINDS = {
 /** @param {Job} job */
 function row(job) {
   const by = job.stoppedBy ? `stopped by ${job.stoppedBy}` : "";
-  const stopped = job.stoppedBy === MAKE_WAY ? `made way ${job.stopReason}` : by;
+  const stopped = job.stoppedBy === MAKE_WAY ? `preempted ${job.stopReason}` : by;
   const about = [origin(job) ?? job.holder, job.waiter ? whyWaits(job.waiter) : stopped].filter(Boolean).join(" · ");
   const place = job.waiter ? poolId(job.waiter.pool) : `${shortName(job.worker)}${job.host ? ` on ${job.host}` : ""}`;
   const took = job.endedAt ? span(seconds(job.took)) : "";
@@ -46,7 +46,7 @@ export async function jobs(query) {
     ]],
     row,
     href: pageOf,
-    empty: "No job fits. One is started with remuda run.",
+    empty: "No job matches. Start one with remuda run.",
   });
   /** @type {Job[]} */
   let all = [];

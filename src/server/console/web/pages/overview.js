@@ -28,7 +28,7 @@ function empty() {
     "section",
     { class: "blank" },
     h("h1", {}, "No pools yet"),
-    h("p", {}, "A pool is what workers of one kind share. Make the first, then start an agent that serves it:"),
+    h("p", {}, "A pool groups workers of one kind. Create one, then start an agent that serves it:"),
     h("pre", {}, h("code", {}, "remuda pool create ci\nremuda agent --config agent.toml")),
   );
   const changed = () => {
@@ -226,7 +226,7 @@ export async function overview() {
       const waits = latency(minutes, "acquireWaitP50", "acquireWaitP99", "Wait for a worker, slowest pool");
       charts.replaceChildren(
         waits,
-        latency(minutes, "returnP50", "returnP99", "Return until on offer again, slowest pool"),
+        latency(minutes, "returnP50", "returnP99", "Return until available again, slowest pool"),
       );
     }
   };

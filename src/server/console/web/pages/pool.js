@@ -34,7 +34,7 @@ const TABLE_MS = 900;
 
 /** What there is to say of a worker in a row. @param {Worker} worker */
 function about({ cordon, lease, run, maintenance, retiredReason }) {
-  if (lease && cordon?.actor === MAKE_WAY) return `${lease.jobId}, makes way ${cordon.reason}`;
+  if (lease && cordon?.actor === MAKE_WAY) return `${lease.jobId}, being preempted ${cordon.reason}`;
   if (lease && cordon) return `${lease.jobId}, then ${NEXT[cordon.then || "READY"]} by ${by(cordon)}`;
   if (lease) return lease.jobId;
   if (cordon) return `${NEXT[cordon.then || "READY"]} by ${by(cordon)}`;
@@ -49,7 +49,7 @@ const table = (id) =>
     label: "Workers",
     href: (/** @type {Worker} */ worker) => address(worker.name),
     empty:
-      "No worker fits. Take a filter away, or start an agent that serves this pool: remuda agent --config agent.toml",
+      "No worker matches. Remove a filter, or start an agent that serves this pool: remuda agent --config agent.toml",
     columns: [
       ["Worker", "c-name"],
       ["State", "c-state"],

@@ -132,12 +132,12 @@ export async function queue(id) {
     const told = new Set();
     refill(
       line,
-      h("h2", {}, all ? plural(all, "job waits", "jobs wait") : "Nobody waits"),
+      h("h2", {}, all ? plural(all, "job waits", "jobs wait") : "No jobs are waiting"),
       h("ol", { class: "line" }, waiters.map((waiter) => waits(waiter, !pool, told))),
       behind > 0 && waiters.length ? h("p", { class: "dim" }, `and ${number(behind)} behind them`) : null,
     );
     const suspended = state.pools.get(pool)?.suspendedProbes ?? [];
-    const about = " failed on so many workers that it is suspect itself. Workers are judged without it.";
+    const about = " failed on so many workers that it may be faulty. Health checks ignore it.";
     const shown = suspended.map(({ name }) =>
       h(
         "div",

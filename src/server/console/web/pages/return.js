@@ -16,11 +16,11 @@ import { found } from "./worker.js";
 const READ_MS = 1000;
 /** What was observed after a step of the default plan. @type {Record<string, string>} */
 const SEEN = {
-  stop: "nothing of the job runs",
+  stop: "no job process is running",
   strays: "no leftover process",
   mounts: "nothing is mounted",
-  files: "the job's folder is gone",
-  temp: "temporary folders are empty",
+  files: "the job's directory is gone",
+  temp: "temporary directories are empty",
   ipc: "no IPC object",
   sockets: "no open socket",
   baseline: "the host is as it was",
@@ -94,9 +94,7 @@ function log({ steps = [], receiptDigest }, leaders) {
   const rows = steps.flatMap((step, i) => {
     const changed = i > 0 && steps[i - 1]?.term !== step.term;
     const leader = leaders?.find(({ term }) => term === step.term);
-    const who = `The leader changed. ${
-      leader ? `Replica ${leader.id}` : "The next one"
-    } went on with the return where it stood.`;
+    const who = `The leader changed. ${leader ? `Replica ${leader.id}` : "The next one"} resumed the return.`;
     const more = [
       attempts > 1 && step.name !== "BEGUN" ? `attempt ${step.attempt}` : "",
       words(step.detail),
@@ -130,7 +128,7 @@ function verdict(ret, pool, id) {
   const attempts = Math.max(1, ...(ret.steps ?? []).map(({ attempt }) => attempt ?? 1));
   const why = `The worker was cleaned because ${CAUSE[ret.cause ?? ""] ?? words(ret.cause)}. `;
   const left = ret.receipt?.steps?.some((step) => Number(step.left ?? 0) > 0);
-  const clean = `Taken away: ${found(ret.receipt)}.${left ? "" : " Nothing was left."}`;
+  const clean = `Removed: ${found(ret.receipt)}.${left ? "" : " Nothing was left."}`;
   const tried = `${plural(attempts, "attempt")} in ${took}`;
   // A worker that is clean goes to Maintenance too, if its host is not well.
   const failed = /^(LEFTOVER|CLEANING)_/.test(ret.reason ?? "") ? "Not clean" : "Maintenance";
@@ -139,7 +137,7 @@ function verdict(ret, pool, id) {
     RESULT_ACCEPTED: [`Clean after ${took}`, clean],
     RESULT_RETIRED: [`Clean after ${took}, then retired`, clean],
     RESULT_MAINTENANCE: [`${failed}:  ${words(ret.reason)}`, `${tried}; then it went to Maintenance.`],
-    RESULT_LOST: ["The agent fell silent", `${tried}; then the worker was lost.`],
+    RESULT_LOST: ["The agent stopped responding", `${tried}; then the worker was lost.`],
   };
   const [head, text] = ends[ret.result ?? ""] ?? [`In progress for ${took}`, `${plural(attempts, "attempt")} so far.`];
   const job = `${ret.jobId ?? ""}${ret.outcome === "JOB_OUTCOME_FAILURE" ? " (failed)" : ""}`;

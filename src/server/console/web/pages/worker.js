@@ -154,19 +154,19 @@ function falls({ name, falls = [] }) {
     const link = h("a", { href: address(`${name}/returns/${token}`) }, sentence(told(what)));
     return h("li", {}, link, h("span", { class: "dim" }, ` in return ${token}`));
   });
-  return falls.length ? [h("h2", {}, "Failures of the last time"), h("ol", { class: "falls" }, items)] : [];
+  return falls.length ? [h("h2", {}, "Recent failures"), h("ol", { class: "falls" }, items)] : [];
 }
 
 /** @param {Worker} one */
 function facts(one) {
-  const rest = one.probation ? `${plural(one.probation, "lease")} more must end well` : "";
+  const rest = one.probation ? `${plural(one.probation, "lease")} more must succeed` : "";
   const all = /** @type {[string, import("../types.d.ts").Child][]} */ ([
     ["Uses", number(one.uses)],
     ["Agent", one.agent],
     ["Labels", labelled(one.labels, ", ")],
     ["Annotations", labelled(one.annotations, ", ")],
     ["Registered", one.registeredAt ? [since(one.registeredAt, brief), " ago"] : ""],
-    ["Host can", one.capabilities?.join(", ")],
+    ["Host supports", one.capabilities?.join(", ")],
     ["Host lacks", one.missingCapabilities?.join(", ")],
     ["Probation", rest],
     ["Failed jobs", one.failedJobs?.join(", ")],
