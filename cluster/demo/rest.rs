@@ -77,7 +77,7 @@ pub(crate) struct IdleUsage {
 impl IdleUsage {
     /// Returns `true` if the agent stays within its memory and CPU limits.
     pub(crate) fn within_limits(&self) -> bool {
-        self.agent.own <= limits::MAX_PRIVATE_BYTES && self.agent.cpu_ppm() <= limits::MAX_CPU_PPM
+        self.agent.private <= limits::MAX_PRIVATE_BYTES && self.agent.cpu_ppm() <= limits::MAX_CPU_PPM
     }
 }
 
