@@ -1,6 +1,5 @@
-//! `remuda bench` on a real cluster: its numbers are those of the log, it leaves nothing, and it finds a planted bug.
-//!
-//! Never here: how fast anything is.
+//! Tests `remuda bench` on a real cluster: its counts match the event log, it cleans up after itself, and it detects an
+//! injected bug.
 
 use std::ffi::OsString;
 
@@ -11,14 +10,14 @@ use serde_json::Value;
 use crate::cluster::{Cluster, Shape, limits, tried, tried_to_destruction, until};
 use crate::terminal::Terminal;
 
-/// Calls of each leg.
+/// The number of calls in each phase of the benchmark.
 const CALLS: u64 = 30;
-/// Watchers.
+/// The number of watchers in the `watch` phase.
 const WATCHERS: u64 = 3;
-/// What is measured, and by which name each counts.
+/// The operations to benchmark, one per phase, named as in the report.
 const LEGS: [&str; 7] = ["cycle", "acquire", "return", "renew", "get", "list", "watch"];
 
-/// How many succeeded of a leg, by name.
+/// Returns how many calls of the operation `name` succeeded in a phase of the report. Fails if any call failed.
 fn done(report: &Value, leg: usize, name: &str) -> Result<u64> {
     let figures = report["legs"][leg]["figures"].as_array().with_context(|| format!("{report}"))?;
     let figure =
@@ -47,14 +46,15 @@ fn its_numbers_are_those_of_the_log() {
             let wanted = if *name == "watch" { CALLS * WATCHERS } else { CALLS };
             ensure!(done(&report, leg, name)? == wanted, "{name}: {report}");
         }
-        // An election in between leaves it out.
+        // A phase has no CPU usage figures if an election happened during it, so require them for only one phase.
         let used = |leg: &Value, party: &str| leg["processor"][party].as_f64().is_some_and(|used| used > 0.0);
         let told = |leg: &Value| ["leaderUs", "followersUs", "clientsUs"].into_iter().all(|party| used(leg, party));
         ensure!(report["legs"].as_array().is_some_and(|legs| legs.iter().any(told)), "{report}");
         let acquired: Result<Vec<u64>> = [0, 6].into_iter().map(|leg| done(&report, leg, "acquire")).collect();
         ensure!(acquired? == [CALLS, CALLS], "{report}");
 
-        // Cycles of two legs, rounds of two, a lease per client that renews, and the one cycle that opens the watches.
+        // Four phases take one lease per call. Each of the four renewing clients takes one, and one more is taken to
+        // start the watches.
         let leases = 4 * CALLS + 4 + 1;
         let events = cluster.events().await?;
         let begun = events_to(&events, |event| event.to() == State::Busy);
@@ -72,7 +72,7 @@ fn its_numbers_are_those_of_the_log() {
     });
 }
 
-/// The same over streams; the command itself compares what is counted there with the events.
+/// Runs the benchmark over streams. The command itself compares its counts with the events.
 async fn streamed(terminal: &Terminal) -> Result<()> {
     let mut words = vec!["bench", "cycle", "acquire", "return", "renew", "--stream"];
     let calls = CALLS.to_string();
@@ -85,7 +85,7 @@ async fn streamed(terminal: &Terminal) -> Result<()> {
     Ok(())
 }
 
-/// Some want three workers at once among many that want one, and all together want more than there are.
+/// Runs the benchmark with a mix of one-worker and three-worker acquires whose total demand exceeds the pool.
 async fn several_at_once(terminal: &Terminal) -> Result<()> {
     let mut words = vec!["bench", "cycle", "--several", "3", "--wait", "30s", "--clients", "24", "--workers", "8"];
     words.extend(["--count", "200", "--duration", "20s"]);
@@ -97,11 +97,11 @@ async fn several_at_once(terminal: &Terminal) -> Result<()> {
     Ok(())
 }
 
-/// At a fixed rate; and what it says to people. Nothing of it stays behind.
+/// Checks fixed-rate mode, the table output and argument validation, and that the benchmark leaves no pool behind.
 async fn open_loop(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     let words = ["bench", "cycle", "--clients", "4", "--rate", "50", "--duration", "600ms", "--workers", "8"];
     let report = terminal.json(&words).await?;
-    // What a slow machine has not begun in twice the time is counted as that.
+    // Calls that a slow machine has not started within twice the duration are counted as `notBegun`.
     let not_begun = report["legs"][0]["notBegun"].as_u64().context("notBegun")?;
     ensure!(done(&report, 0, "cycle")? + not_begun == CALLS, "{report}");
     let seconds = report["legs"][0]["figures"][0]["seconds"].as_f64().context("seconds")?;
@@ -115,7 +115,7 @@ async fn open_loop(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     Ok(())
 }
 
-/// Through a leader's death: calls fail or take long, agents move on, and nothing that was promised breaks.
+/// When the leader dies, calls may fail or be slow and agents reconnect, but no guarantee may be violated.
 #[test]
 #[ignore = "long: it mostly waits; make clusters has it"]
 fn a_leaders_death_breaks_nothing() {
@@ -155,7 +155,7 @@ fn a_worker_that_is_given_to_two_is_found() {
             Ok(Some(()))
         })
         .await?;
-        // More clients than workers, so that some find none free.
+        // Use more clients than workers, so that some acquires find no free worker.
         let words = ["bench", "--clients", "8", "--workers", "2", "--count", "200", "--duration", "5s"];
         let said = Terminal::of(cluster)?.types(&words).await?;
         ensure!(said.status == 10 && said.err.contains("single_holder"), "{said:?}");

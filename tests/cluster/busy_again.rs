@@ -1,12 +1,12 @@
-//! An agent that knows something old must not clean a worker that is Busy again.
+//! Tests that an agent with stale information never cleans a worker that has been leased again.
 //!
-//! The four ways to try it: a follower that lags behind the truth and is all that a restarted agent hears of; a walker that
-//! sleeps while its run is replaced; the report of a run whose session has ended, which comes when the worker is leased
-//! again; a second agent process. The new job writes into the pool's further folder, which a run empties where it is: there
-//! an old run would find the new job's files. The late report is sent by an agent that the test itself plays (`puppet.rs`):
-//! a real one drops it once it knows of its new session.
+//! There are four scenarios: a restarted agent can reach only a lagging follower; a file deletion task sleeps while its
+//! cleaning run is replaced; a report from an ended session arrives after the next lease; and a second agent process
+//! starts.
 //!
-//! Never here: deaths of replicas.
+//! The new job writes into one of the pool's extra directories. Cleaning empties these in place, so a stale run would
+//! delete the new job's files. The late report comes from a fake agent (`puppet.rs`), because a real agent drops the
+//! report once it has a new session.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -20,19 +20,20 @@ use crate::cluster::{Cluster, Shape, limits, processes_with, tried, until};
 use crate::puppet::{self, Puppet, pool_spec};
 use crate::stopped::straight_to;
 
-/// The pool's further folder.
+/// Returns the path of the extra directory that the pool cleans.
 fn further(folder: &Path) -> PathBuf {
     folder.join("further")
 }
 
-/// A pool whose jobs may also write into a folder of the test's.
+/// Returns a pool spec with an extra directory that jobs may write to and that cleaning empties.
 fn with_a_further_folder(folder: &Path) -> v1::PoolSpec {
     let folders = vec![further(folder).display().to_string()];
     let cleaning = v1::CleaningSettings { folders, ..Default::default() };
     v1::PoolSpec { cleaning: Some(cleaning), ..Default::default() }
 }
 
-/// The same, with runs that are late after six seconds, and in which the further folder comes before the job's own.
+/// Returns a pool spec with an extra directory, which is cleaned before the job's own, and a six-second cleaning
+/// timeout.
 fn with_a_further_folder_and_short_runs(folder: &Path) -> v1::PoolSpec {
     use v1::step::Kind;
     let millis = |millis: i32| {
@@ -59,8 +60,10 @@ fn with_a_further_folder_and_short_runs(folder: &Path) -> v1::PoolSpec {
     spec
 }
 
-/// Starts a job that leaves a file in the further folder and sleeps; the file's path, which is the same for all jobs, and
-/// a word that is in its command only. Clusters that run at the same time have the same epochs, and other ports.
+/// Starts a job that writes a file into the extra directory and then sleeps.
+///
+/// Returns the file's path, which is the same for all jobs, and a marker that appears only in this job's command line.
+/// The marker includes a port, because clusters that run concurrently have the same epochs.
 async fn leave_a_file(cluster: &Cluster, key: &LeaseKey) -> Result<(PathBuf, String)> {
     let endpoint = cluster.endpoint(0);
     let (_, port) = endpoint.rsplit_once(':').context("a port")?;
@@ -70,14 +73,14 @@ async fn leave_a_file(cluster: &Cluster, key: &LeaseKey) -> Result<(PathBuf, Str
     Ok((file, word))
 }
 
-/// That the job of `leave_a_file` and its file are as it left them.
+/// Checks that the job started by `leave_a_file` is still running and that its file still exists.
 fn is_untouched((file, word): &(PathBuf, String)) -> Result<()> {
     ensure!(file.exists(), "{} is gone", file.display());
     ensure!(!processes_with(word).is_empty(), "the job is gone");
     Ok(())
 }
 
-/// How the worker stands as this replica has it, however old.
+/// Returns the worker's state according to a stale read from `replica`.
 async fn as_seen_by(cluster: &Cluster, replica: usize, key: &LeaseKey) -> Result<v1::worker::State> {
     let read = Some(v1::ReadOptions { consistency: v1::Consistency::Stale.into(), ..Default::default() });
     let request = v1::GetWorkerRequest { name: key.worker.to_string(), read };
@@ -85,7 +88,7 @@ async fn as_seen_by(cluster: &Cluster, replica: usize, key: &LeaseKey) -> Result
     Ok(answer.worker.context("a worker")?.state())
 }
 
-/// Waits until this replica has the worker in this state.
+/// Waits until `replica` reports the worker in `state`.
 async fn seen_by(cluster: &Cluster, replica: usize, key: &LeaseKey, state: v1::worker::State) -> Result<()> {
     until("the replica to see it", limits::WAIT, async || {
         Ok((as_seen_by(cluster, replica, key).await? == state).then_some(()))
@@ -95,7 +98,7 @@ async fn seen_by(cluster: &Cluster, replica: usize, key: &LeaseKey, state: v1::w
 
 #[test]
 fn an_agent_that_hears_of_a_lagging_follower_leaves_the_worker_that_is_busy_again_alone() {
-    /// How long the agent hears of no other replica. Its session must not end for that.
+    /// How long the agent can reach only the lagging replica. This must be too short for its session to expire.
     const LAGS: Duration = Duration::from_millis(2_500);
     let shape = Shape {
         agents: &[1],
@@ -114,7 +117,7 @@ fn an_agent_that_hears_of_a_lagging_follower_leaves_the_worker_that_is_busy_agai
         let answer = cluster.begin_return(&first).await?;
         cluster.agents[0].marked(1, limits::WAIT).await?;
         seen_by(cluster, lagging, &first, v1::worker::State::Cleaning).await?;
-        // The leader does not reach it; what it asks of the leader is answered.
+        // Block connections from the leader to this follower. The follower's own requests to the leader still work.
         cluster.links.as_ref().context("links")?.cut(|flow| flow.dialer == leader && flow.touches(lagging));
 
         cluster.accepted(&answer.return_name).await?;
@@ -129,7 +132,7 @@ fn an_agent_that_hears_of_a_lagging_follower_leaves_the_worker_that_is_busy_agai
             Ok((opened.count() == 2).then_some(()))
         })
         .await?;
-        // That nothing is done in this time is what is tested.
+        // Give the agent time to act on the stale state. It must do nothing.
         tokio::time::sleep(LAGS).await;
         let behind = as_seen_by(cluster, lagging, &second).await?;
         ensure!(behind == v1::worker::State::Cleaning, "the replica does not lag: it has the worker as {behind:?}");
@@ -139,11 +142,11 @@ fn an_agent_that_hears_of_a_lagging_follower_leaves_the_worker_that_is_busy_agai
         seen_by(cluster, lagging, &second, v1::worker::State::Busy).await?;
         is_untouched(&left)?;
         let answer = cluster.begin_return(&second).await?;
-        // The agent has heard of the lease, and of its end; the file was there until then.
+        // The file may be deleted only after the agent has learned of the second lease and of its end.
         cluster.accepted(&answer.return_name).await?;
         ensure!(!left.0.exists() && processes_with(&left.1).is_empty(), "the second job's return left something");
         let cleaned = cluster.events_of("WORKER_CLEANED", &second).await?;
-        // Joined, and one for each return.
+        // The worker is cleaned once when it joins and once for each return.
         ensure!(cleaned.len() == 3, "{cleaned:?}");
         let lost = cluster.events_of("WORKER_LOST", &second).await?;
         ensure!(lost.is_empty(), "{lost:?}");
@@ -154,12 +157,12 @@ fn an_agent_that_hears_of_a_lagging_follower_leaves_the_worker_that_is_busy_agai
 #[test]
 #[ignore = "long: it mostly waits; make clusters has it"]
 fn a_walker_that_wakes_after_its_run_was_replaced_finds_nothing_of_the_next_job() {
-    /// How long the walker sleeps, between looking whether it is still wanted and removing the file. Runs are not late
-    /// before log time has reached five seconds: so long after an election.
+    /// How long the deletion task sleeps between checking for cancellation and removing the file. It allows for runs
+    /// not timing out during the first five seconds of log time after an election.
     const SLEEP: Duration = Duration::from_secs(12);
     let shape = Shape {
         agents: &[1],
-        // The first entry that is removed is the job's TMPDIR, the second its file in the further folder.
+        // The first entry removed is the job's TMPDIR, and the second is its file in the extra directory.
         agents_fail: "agent.files.unlink=sleep(12000)*2",
         pool: with_a_further_folder_and_short_runs,
         ..Shape::default()
@@ -182,7 +185,7 @@ fn a_walker_that_wakes_after_its_run_was_replaced_finds_nothing_of_the_next_job(
         let second = cluster.acquire().await?;
         let left = leave_a_file(cluster, &second).await?;
         a_report_of_an_ended_session_leaves_the_next_lease_alone(cluster).await?;
-        // Whenever it wakes, it has by then.
+        // Wait until the deletion task has certainly woken up.
         tokio::time::sleep((SLEEP + Duration::from_millis(500)).saturating_sub(asleep.elapsed())).await;
         is_untouched(&left)?;
         ensure!(cluster.agents[0].marks() == ["agent.files.unlink sleep"], "{:?}", cluster.agents[0].marks());
@@ -193,7 +196,8 @@ fn a_walker_that_wakes_after_its_run_was_replaced_finds_nothing_of_the_next_job(
     });
 }
 
-/// A worker's agent opens a new session and cleans it, it is leased again, and then comes the report of the run before.
+/// Checks that a cleaning report from an earlier session is rejected after the worker has been cleaned and leased
+/// again.
 async fn a_report_of_an_ended_session_leaves_the_next_lease_alone(cluster: &Cluster) -> Result<()> {
     const WORKER: &str = "pools/puppets/workers/v-1";
     let client = &cluster.client;

@@ -1,7 +1,7 @@
-//! No job finds anything of the caches of another key, team or pool: under each containment, through links, and with the agent killed
-//! at each rename.
+//! Tests that a job cannot read the caches of another job key, team or pool. Covers each containment mode, symlinks,
+//! and an agent crash at each rename.
 //!
-//! Never here: what is kept and how much; see `tests/everyday/caches.rs`.
+//! Which files are cached, and the size limits, are tested in `tests/everyday/caches.rs`.
 
 use std::path::{Path, PathBuf};
 
@@ -13,10 +13,10 @@ use serde_json::Value;
 use crate::cluster::{Cluster, Shape, limits, tried, until};
 use crate::terminal::Terminal;
 
-/// Leaves a file named after the job's first argument in each kind of place that is kept.
+/// A script that creates a file, named after its argument, in each of four cached locations.
 const LEAVE: &str =
     r#"for at in ~/.cache/tool ~/.m2/repository ~/go/pkg/mod out; do mkdir -p $at; touch $at/left-by-$0; done"#;
-/// Counts such files, wherever the job can look; its argument is the agent's folder.
+/// A script that counts those files everywhere the job can read. Its argument is the agent's state directory.
 const LOOK: &str = r#"find ~/ "$PWD/" "$0" "$0"/workers/default.w-1/kept/caches /proc/$PPID/root"$0" -name 'left-by-*' 2> /dev/null |
     xargs -r stat -c %i | sort -u | wc -l"#;
 
@@ -24,7 +24,7 @@ fn shape() -> Shape {
     Shape { agents: &[1], pool: |_| v1::PoolSpec { cache_bytes: 1 << 30, ..Default::default() }, ..Shape::default() }
 }
 
-/// Jobs of one project.
+/// A helper that runs jobs for one project through the CLI.
 struct Jobs {
     terminal: Terminal,
     project: String,
@@ -47,7 +47,8 @@ impl Jobs {
         self.terminal.ok(&self.words(who, LEAVE, "one")).await.map(drop)
     }
 
-    /// Where the cache of the first job is. None on a host that keeps none, which CI's must.
+    /// Returns the directory of the first job's cache, or `None` if this host cannot keep caches. In CI, a missing
+    /// cache is an error.
     fn only_cache(&self) -> Result<Option<PathBuf>> {
         let caches = std::fs::read_dir(Path::new(&self.state).join("workers/default.w-1/kept/caches"));
         let cache = caches.into_iter().flatten().flatten().find(|entry| entry.file_name() != "trash");
@@ -82,7 +83,7 @@ fn others_find_nothing_under_any_containment() {
             restart_agent(cluster, "").await?;
             jobs.leave(OWNER).await.context(containment)?;
             let missing = &cluster.all_available().await?[0].missing_capabilities;
-            // A job that has the agent's rights could read what is kept, so nothing is.
+            // A job with the agent's permissions could read any cache, so in that case the agent keeps none.
             let lacks = |name: &str| missing.iter().any(|found| found == name);
             let is_open = lacks("own-uid") && (lacks("namespaces") || containment == "namespaces");
             for (who, expected) in [(OTHER_KEY, 0), (OTHER_TEAM, 0), (OWNER, if is_open { 0 } else { 4 })] {

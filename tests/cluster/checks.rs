@@ -1,6 +1,4 @@
-//! The cluster's own health while a replica is away: on the command line, in the metrics, and by readiness.
-//!
-//! Never here: each check by itself; the server's tests have a table.
+//! Tests how the CLI, the metrics and the readiness endpoint report cluster health while a replica is down.
 
 use anyhow::{Result, ensure};
 
@@ -11,12 +9,13 @@ use crate::terminal::Terminal;
 
 const CHECK: [&str; 3] = ["cluster", "status", "--check"];
 
-/// Waits until `cluster status --check` finds nothing. A leader that has just been elected knows little of the others.
+/// Waits until `cluster status --check` passes. It may fail at first, because a new leader knows little about its
+/// followers.
 pub(crate) async fn all_is_well(terminal: &Terminal) -> Result<()> {
     until("every check to pass", limits::WAIT, async || terminal.ok(&CHECK).await.map(|_| Some(()))).await
 }
 
-/// What the leader's metrics say of a check.
+/// Returns the severity that the leader's metrics report for a health check.
 fn severity(cluster: &Cluster, leader: usize, check: &str) -> Result<f64> {
     counter(cluster, leader, &format!("remuda_health{{check=\"{check}\"}}"))
 }

@@ -1,10 +1,10 @@
-//! A cluster under test: three replicas, agents with their workers, a client, a watcher, and the verdict at the end.
+//! The test cluster: three replicas, agents with their workers, a client, and the checks that run after each test.
 //!
-//! Invariants
-//! * Whatever a test does, no process and no file of its cluster outlives it.
-//! * A test passes only if afterwards every worker is Available, the replicas have one state, and no judge objects.
+//! # Invariants
 //!
-//! Never here: what a test tries.
+//! * No process or file of a cluster outlives its test, whatever the test does.
+//! * A test passes only if, at the end, every worker is Available, all replicas have the same state, and no guarantee
+//!   was violated.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -29,33 +29,34 @@ use crate::shape;
 pub(crate) use crate::shape::Shape;
 use crate::transition_log;
 
-/// Bounds on a loaded machine. A test that needs them fails; one that passes is far below.
+/// Timeouts and intervals. The timeouts allow for a heavily loaded machine, so a passing test stays far below them.
 pub(crate) mod limits {
     use std::time::Duration;
 
-    /// A whole test.
+    /// The timeout for a whole test.
     pub(crate) const TEST: Duration = Duration::from_secs(90);
-    /// Election, first cleaning, catching up, and whatever else a test waits for.
+    /// The timeout for anything that a test waits for, such as an election, the first cleaning or a replica catching
+    /// up.
     pub(crate) const WAIT: Duration = Duration::from_secs(30);
-    /// Between two questions to the cluster.
+    /// The interval at which a test polls for a condition.
     pub(crate) const ASK: Duration = Duration::from_millis(30);
-    /// A stopped agent.
+    /// The time that a process gets to exit after it is asked to stop.
     pub(crate) const STOP: Duration = Duration::from_secs(15);
 }
 
-/// The pool of all workers.
+/// The pool that all workers of the real agents belong to.
 pub(crate) const POOL: &str = "pools/default";
-/// How many replicas.
+/// The number of replicas in a test cluster.
 pub(crate) const REPLICAS: u16 = 3;
 
-/// A running cluster. Fields are dropped in this order: processes before their folder, ports and permit last.
+/// A running test cluster. The field order matters: processes must be dropped before their ports and directory.
 pub(crate) struct Cluster {
     pub(crate) replicas: Vec<Process>,
     pub(crate) agents: Vec<Process>,
     pub(crate) client: Client,
-    /// The proxies between the replicas, if the shape has them.
+    /// The proxies between the replicas, present if `Shape::linked` is set.
     pub(crate) links: Option<Links>,
-    /// The replicas' wall clocks, if the shape has them.
+    /// The fake wall clock of each replica. Empty unless `Shape::clocked` is set.
     pub(crate) clocks: Vec<WallClock>,
     pub(crate) ports: Ports,
     recorder: Recorder,
@@ -65,7 +66,7 @@ pub(crate) struct Cluster {
     passed: bool,
 }
 
-/// Runs a test on a cluster of its own.
+/// Runs `test` on a new cluster, and then checks the cluster's final state and recorded history.
 pub(crate) fn tried(shape: Shape, test: impl AsyncFnOnce(&mut Cluster) -> Result<()>) {
     on_a_cluster(shape, async |cluster| {
         test(cluster).await?;
@@ -73,7 +74,8 @@ pub(crate) fn tried(shape: Shape, test: impl AsyncFnOnce(&mut Cluster) -> Result
     });
 }
 
-/// Runs a test that leaves its cluster without a replica, or without writes, for good: it cannot be judged as a whole.
+/// Runs `test` on a new cluster without the final checks. Use this for tests that permanently remove a replica or block
+/// writes.
 pub(crate) fn tried_to_destruction(shape: Shape, test: impl AsyncFnOnce(&mut Cluster) -> Result<()>) {
     on_a_cluster(shape, test);
 }
@@ -96,7 +98,8 @@ fn on_a_cluster(shape: Shape, test: impl AsyncFnOnce(&mut Cluster) -> Result<()>
     }
 }
 
-/// Asks until there is an answer. An error counts as none yet, and is returned if none comes.
+/// Polls `poll` until it returns `Some`, for at most `timeout`. Errors are retried, and the last one is returned on
+/// timeout.
 pub(crate) async fn until<T>(
     what: &str,
     limit: Duration,
@@ -196,13 +199,14 @@ impl Cluster {
         .await
     }
 
-    /// From here on this client calls, and what it did is judged: the one before no longer gets through.
+    /// Replaces the cluster's client, for example after a change that locks the old one out. Only calls made from this
+    /// point on are recorded and checked.
     pub(crate) fn go_on_with(&mut self, client: Client) {
         self.recorder = Recorder::new(&client);
         self.client = client;
     }
 
-    /// Who leads, as the replicas say who answer; never `except`.
+    /// Waits until the cluster reports a leader other than `except`, and returns its zero-based index.
     pub(crate) async fn leader(&self, except: Option<usize>) -> Result<usize> {
         until("a leader", limits::WAIT, async || {
             let status = self.client.ask(v1::GetClusterStatusRequest {}).await?;
@@ -212,27 +216,27 @@ impl Cluster {
         .await
     }
 
-    /// Where a replica serves clients; counted from 0.
+    /// Returns the client endpoint of the replica with the given zero-based index.
     pub(crate) fn endpoint(&self, replica: usize) -> String {
         self.ports.client(u16::try_from(replica).expect("three replicas") + 1)
     }
 
-    /// All endpoints, as the command line takes them.
+    /// Returns the client endpoints of all replicas, separated by commas as the CLI expects.
     pub(crate) fn endpoints(&self) -> String {
         (0..usize::from(REPLICAS)).map(|replica| self.endpoint(replica)).collect::<Vec<_>>().join(",")
     }
 
-    /// Where everything of this cluster lies.
+    /// Returns the temporary directory that contains all files of this cluster.
     pub(crate) fn folder(&self) -> &Path {
         self.folder.path()
     }
 
-    /// A worker for a new job, held for a minute and not renewed.
+    /// Acquires a worker for a new job with a one-minute lease that is not renewed.
     pub(crate) async fn acquire(&self) -> Result<LeaseKey> {
         self.acquire_for(Duration::from_secs(60)).await
     }
 
-    /// A worker for a new job, held for `ttl` and not renewed.
+    /// Acquires a worker for a new job with a lease of `ttl` that is not renewed.
     pub(crate) async fn acquire_for(&self, ttl: Duration) -> Result<LeaseKey> {
         let job = format!("job-{}", self.jobs.fetch_add(1, Ordering::Relaxed));
         let wait = Duration::from_secs(20);
@@ -244,7 +248,7 @@ impl Cluster {
         Ok(key)
     }
 
-    /// Notes an acquire that was answered.
+    /// Records a successful acquire in the history.
     pub(crate) fn note_acquire(&self, asked: CallStart, key: &LeaseKey, wait: Duration) {
         let call = Call::Acquire {
             pool: "default".into(),
@@ -256,7 +260,7 @@ impl Cluster {
         self.recorder.answered(asked, call, key.granted_revision, effect, 0);
     }
 
-    /// Asks for the return of a worker, and gives the answer that came.
+    /// Returns a worker without waiting for it to be cleaned, and records the call in the history.
     pub(crate) async fn begin_return(&self, key: &LeaseKey) -> Result<v1::ReturnWorkerResponse> {
         let request = v1::ReturnWorkerRequest {
             worker: key.worker.to_string(),
@@ -277,7 +281,7 @@ impl Cluster {
             epoch: key.epoch,
             declared: false,
         };
-        // However often it was sent, and to whichever leaders: the answer names the revision that did it.
+        // The response must carry the revision at which the return began, even after retries and leader changes.
         let events = self.events_of("WORKER_RETURNING", key).await?;
         let began = events.iter().find(|event| event.return_name == answered.answer.return_name);
         let began =
@@ -288,12 +292,12 @@ impl Cluster {
         Ok(answered.answer)
     }
 
-    /// Waits until a return was accepted.
+    /// Waits until the return has finished, and returns its record.
     pub(crate) async fn accepted(&self, return_name: &str) -> Result<v1::Return> {
         Ok(self.client.finish_return(return_name, limits::WAIT).await?)
     }
 
-    /// A moment now, for a call that the test makes itself.
+    /// Returns the start timestamp for a call that the test makes and records itself.
     pub(crate) fn asked(&self) -> CallStart {
         self.recorder.asked()
     }
@@ -306,7 +310,7 @@ impl Cluster {
         Ok(execution)
     }
 
-    /// Runs a shell script as the lease's job, to its end.
+    /// Runs a shell script as the lease's job and waits for it to exit. Fails if the exit code is not 0.
     pub(crate) async fn run_job(&self, key: &LeaseKey, script: &str) -> Result<()> {
         let execution = self.start_job(key, script).await?;
         let mut attachment = execution.attach();
@@ -319,8 +323,8 @@ impl Cluster {
         bail!("the job's output ended without its exit")
     }
 
-    /// Waits for an entry that the leader writes because time passes, so that the next second is quiet. Where no deadline is
-    /// pending, there is one every ten seconds only.
+    /// Waits for the leader's next tick entry, so that nothing is written during the following second. If no deadline
+    /// is pending, ticks are ten seconds apart.
     pub(crate) async fn tick(&self) -> Result<()> {
         let revision = async || -> Result<u64> {
             let answer = self.client.ask(v1::ListPoolsRequest::default()).await?;
@@ -330,18 +334,19 @@ impl Cluster {
         until("a tick", limits::WAIT, async || Ok((revision().await? > before).then_some(()))).await
     }
 
-    /// Every event so far.
+    /// Returns all events that the cluster has recorded so far.
     pub(crate) async fn events(&self) -> Result<Vec<v1::Event>> {
         crate::history::all_events(&self.client).await
     }
 
-    /// The events of one kind for one worker.
+    /// Returns the events of the given kind for the lease's worker.
     pub(crate) async fn events_of(&self, kind: &str, key: &LeaseKey) -> Result<Vec<v1::Event>> {
         let worker = key.worker.to_string();
         Ok(self.events().await?.into_iter().filter(|event| event.kind == kind && event.worker == worker).collect())
     }
 
-    /// Waits until all replicas, all of which must run, have the same state. Nothing may be written meanwhile.
+    /// Waits until all replicas report the same revision and digest. All replicas must be running, and nothing may
+    /// write meanwhile.
     pub(crate) async fn one_state(&self) -> Result<()> {
         until("all replicas to have one state", limits::WAIT, async || {
             let status = self.client.ask(v1::GetClusterStatusRequest {}).await?;
@@ -353,14 +358,15 @@ impl Cluster {
         .await
     }
 
-    /// Waits until all replicas have the same state; then asks the judges.
+    /// Waits for the cluster to settle, and then checks the transition logs and the recorded history against the
+    /// guarantees.
     async fn judge(&self) -> Result<()> {
         let workers = self.all_available().await?;
         self.one_state().await?;
         let events = self.events().await?;
-        // What a leader had not logged when it died is missing.
+        // Skip the log check if a replica was restarted, since a leader may have died before logging some transitions.
         if self.replicas.iter().all(|replica| replica.lives().len() == 1) {
-            // A replica logs an entry just after its state has it.
+            // A replica logs a transition shortly after applying it, so the check may need retries.
             until("every transition to be logged", limits::WAIT, async || {
                 transition_log::check(&self.replicas, &events).map(Some)
             })
@@ -369,7 +375,7 @@ impl Cluster {
         self.recorder.judge(events, &workers)
     }
 
-    /// Stops everything and looks that nothing is left.
+    /// Stops all processes and checks that none are left behind.
     async fn close(mut self) -> Result<()> {
         for agent in self.agents.iter_mut().filter(|agent| agent.runs()) {
             agent.signal(Signal::TERM)?;
@@ -410,7 +416,7 @@ impl Drop for Cluster {
         if self.passed {
             return;
         }
-        // Supervisors and jobs outlive an agent on purpose.
+        // Supervisors and jobs are designed to outlive their agent, so they must be killed separately.
         for pid in leftovers(self.folder.path()) {
             if let Some(pid) = rustix::process::Pid::from_raw(pid) {
                 let _ = rustix::process::kill_process(pid, Signal::KILL);
@@ -419,7 +425,7 @@ impl Drop for Cluster {
     }
 }
 
-/// Processes that work in the cluster's folder, or whose command names it.
+/// Returns the PIDs of processes whose working directory is inside `directory` or whose command line mentions it.
 pub(crate) fn leftovers(folder: &Path) -> Vec<i32> {
     let name = folder.display().to_string();
     let processes = procfs::process::all_processes().into_iter().flatten().flatten();
@@ -430,7 +436,7 @@ pub(crate) fn leftovers(folder: &Path) -> Vec<i32> {
     ours.map(|process| process.pid).collect()
 }
 
-/// Processes whose command contains `word`.
+/// Returns the PIDs of processes whose command line contains `word`.
 pub(crate) fn processes_with(word: &str) -> Vec<i32> {
     let processes = procfs::process::all_processes().into_iter().flatten().flatten();
     let ours = processes.filter(|process| process.cmdline().is_ok_and(|words| words.iter().any(|w| w.contains(word))));

@@ -1,6 +1,6 @@
-//! Jobs, pools and leadership, typed on the command line: what scripts rely on.
+//! Tests the CLI behavior that scripts rely on when they run jobs, manage pools and transfer leadership.
 //!
-//! Never here: orders to workers, see `operators.rs`.
+//! Operator actions on workers are tested in `operators.rs`.
 
 use anyhow::{Context as _, Result, ensure};
 use prost_reflect::DynamicMessage;
@@ -13,7 +13,7 @@ use crate::checks::all_is_well;
 use crate::cluster::{Cluster, POOL, Shape, limits, processes_with, tried, until};
 use crate::terminal::Terminal;
 
-/// A pools file with one pool that there is and one that there is not.
+/// A pools file with one existing pool and one new pool.
 const POOLS: &str = "\
 [[pool]]
 name = \"default\"
@@ -23,7 +23,7 @@ ttl = \"45s\"
 name = \"second\"
 description = \"the second\"
 ";
-/// A pools file whose fourth and seventh lines are wrong.
+/// A pools file with errors on lines 4 and 7.
 const WRONG_POOLS: &str = "\
 [[pool]]
 name = \"default\"
@@ -60,11 +60,11 @@ fn run_passes_the_jobs_status_and_returns_its_worker() {
     });
 }
 
-/// Ctrl-C stops the job and returns the worker.
+/// Checks that Ctrl-C stops the job and returns the worker.
 async fn interrupted(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     let stray = format!("4220.{}", std::process::id());
     let child = terminal.begin(&["run", "--pool", "default", "--job", "cut", "--ttl", "10m", "--", "sleep", &stray])?;
-    // The command itself names the job as well.
+    // The `remuda run` process also has the marker in its command line, so wait for a second match.
     let runs = async || Ok((processes_with(&stray).len() > 1).then_some(()));
     until("the job", limits::WAIT, runs).await?;
     let pid = i32::try_from(child.id().context("it runs")?)?;
@@ -81,8 +81,8 @@ async fn interrupted(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     Ok(())
 }
 
-/// Whether JSON is what canonical JSON of this message is, with the lists that are empty: it reads back, and is written the
-/// same again.
+/// Checks that `json` is the canonical JSON of the message type `name`, ignoring empty lists, by parsing and
+/// reserializing it.
 fn canonical(name: &str, json: &Value) -> Result<()> {
     let kind = descriptors().get_message_by_name(name).with_context(|| name.to_owned())?;
     let message = DynamicMessage::deserialize(kind, json).with_context(|| format!("{name}: {json}"))?;
@@ -113,7 +113,7 @@ fn pools_and_leadership_are_changed_from_the_command_line() {
     });
 }
 
-/// `-o json` of every list and every single thing.
+/// Checks the `-o json` output of the list and get commands.
 async fn printed(terminal: &Terminal) -> Result<()> {
     terminal.ok(&["run", "--pool", "default", "--wait-clean", "--", "true"]).await?;
     for (words, name) in [
@@ -139,7 +139,7 @@ async fn printed(terminal: &Terminal) -> Result<()> {
     Ok(())
 }
 
-/// `pool apply`: what it would do, what it did, and that doing it again changes nothing; stale etags and full pools.
+/// Checks `pool apply` (dry run, real run and repeated run), stale etags, and deleting a pool that still has workers.
 async fn applied(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     let file = tempfile::Builder::new().suffix(".toml").tempfile_in(cluster.folder())?;
     std::fs::write(file.path(), POOLS)?;
@@ -183,7 +183,7 @@ async fn transferred(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     ensure!(answer["leaderId"] == next.as_str(), "{answer}");
     let now = cluster.leader(Some(leader)).await?;
     ensure!((now + 1).to_string() == next, "{now} leads");
-    // Once more is no error: the answer may have been lost.
+    // Repeating the transfer must succeed, because a caller may have lost the first response.
     terminal.ok(&["cluster", "transfer", "--to", &next]).await?;
     terminal.fails(3, "REPLICA_NOT_FOUND", &["cluster", "transfer", "--to", "9"]).await?;
     terminal.ok(&["cluster", "transfer"]).await?;
@@ -191,7 +191,7 @@ async fn transferred(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     all_is_well(terminal).await
 }
 
-/// The execution port tells strangers what it serves.
+/// Checks that the agent's execution port supports gRPC reflection.
 async fn reflected(cluster: &Cluster) -> Result<()> {
     let endpoint = cluster.ports.executions(1);
     let services = crate::outside::services(&endpoint, None).await?;

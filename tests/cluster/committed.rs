@@ -1,7 +1,5 @@
-//! What a write was answered stays its answer, and what was committed can be read: retries under new leaders, and the
-//! log as the admin port tells it.
-//!
-//! Never here: the client's own retries.
+//! Tests that retried writes get their original response, even from a new leader, and that the admin port serves the
+//! committed log.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -17,12 +15,12 @@ use tonic::{Code, Status};
 
 use crate::cluster::{Cluster, POOL, Shape, limits, tried, until};
 
-/// Gets a page of a replica's admin port: its status and its body.
+/// Sends an HTTP GET request to a replica's admin port and returns the status code and body.
 pub(crate) fn get(cluster: &Cluster, replica: usize, path: &str) -> Result<(u16, String)> {
     let id = u16::try_from(replica)? + 1;
     let mut stream = TcpStream::connect(cluster.ports.admin(id))?;
     stream.set_read_timeout(Some(limits::WAIT))?;
-    // HTTP/1.0: the body ends with the connection, and comes in no chunks.
+    // Use HTTP/1.0, so that the body is not chunked and ends when the connection closes.
     stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: replica\r\n\r\n").as_bytes())?;
     let mut text = String::new();
     stream.read_to_string(&mut text)?;
@@ -31,7 +29,7 @@ pub(crate) fn get(cluster: &Cluster, replica: usize, path: &str) -> Result<(u16,
     Ok((status, body.to_owned()))
 }
 
-/// The committed entries as a replica tells them.
+/// Returns the committed entries from a replica's `/log` endpoint.
 fn entries(cluster: &Cluster, replica: usize) -> Result<Vec<Value>> {
     let (status, body) = get(cluster, replica, "/log?from=1")?;
     ensure!(status == 200, "{status}: {body}");
@@ -42,7 +40,7 @@ fn number(value: &Value) -> u64 {
     value.as_str().and_then(|text| text.parse().ok()).or(value.as_u64()).unwrap_or(0)
 }
 
-/// Sends one call to one replica, again until some answer of the registry comes.
+/// Sends a call directly to one replica, retrying for as long as it fails with `Unavailable`.
 async fn sent<T>(
     cluster: &Cluster,
     replica: usize,
@@ -112,7 +110,7 @@ fn a_retry_is_answered_with_the_first_revision_by_every_replica_and_leader() {
             execution_endpoint: String::new(),
         };
         cluster.note_acquire(asked, &key, Duration::ZERO);
-        // Another call changes the pool meanwhile, so that the same mask would lead to other settings.
+        // Change the pool with another call, so that applying the same update again would give different settings.
         let other = v1::PoolSpec { max_age: Some(prost_types::Duration { seconds: 9_000, nanos: 0 }), ..spec.clone() };
         let changed = v1::UpdatePoolRequest {
             pool: Some(v1::Pool { name: POOL.into(), spec: Some(other), ..Default::default() }),
@@ -153,7 +151,7 @@ fn a_retry_is_answered_with_the_first_revision_by_every_replica_and_leader() {
     });
 }
 
-/// Whether two replicas tell the same of an entry; each names itself.
+/// Returns `true` if two replicas report the same log entry, ignoring the `servedBy` field.
 fn same(mine: &Value, theirs: &Value) -> bool {
     let fields = |entry: &Value| {
         let mut fields = entry.as_object().cloned().unwrap_or_default();
@@ -163,7 +161,7 @@ fn same(mine: &Value, theirs: &Value) -> bool {
     fields(mine) == fields(theirs) && mine["revision"].is_string()
 }
 
-/// Compares `/log` with what was done.
+/// Checks that the `/log` entries match the calls that the test made.
 fn holds(log: &[Value], key: &remuda_client::LeaseKey) -> Result<()> {
     let revisions: Vec<u64> = log.iter().map(|entry| number(&entry["revision"])).collect();
     ensure!(revisions.windows(2).all(|pair| pair[0] + 1 == pair[1]), "there are gaps: {revisions:?}");
@@ -180,7 +178,7 @@ fn holds(log: &[Value], key: &remuda_client::LeaseKey) -> Result<()> {
     let result = &acquire["result"];
     ensure!(result["kind"] == "GRANTED" && result["worker"] == key.worker.to_string(), "{acquire}");
     ensure!(number(&result["token"]) == key.epoch, "{acquire}");
-    // The client's id and a number; what may wait is numbered apart.
+    // A request ID is the client's ID and a sequence number. Calls that may wait use a separate sequence and separator.
     ensure!(acquire["request"]["requestId"].as_str().is_some_and(|id| id.contains(['/', '-'])), "{acquire}");
     let (entry, _) = of("BEGIN_RETURN")?;
     let events: Vec<&str> =
@@ -230,7 +228,7 @@ fn the_log_tells_commands_with_their_results_alike_on_every_replica_and_no_secre
     });
 }
 
-/// Digests of revisions, and clear errors for those that are not known.
+/// Checks that `/digest` returns the digest of a known revision, and a clear error for an unknown one.
 fn digests(cluster: &Cluster, log: &[Value]) -> Result<()> {
     let last = log.last().context("entries")?;
     let (status, body) = get(cluster, 0, &format!("/digest?revision={}", number(&last["revision"])))?;
@@ -270,7 +268,8 @@ fn a_replica_that_was_started_again_tells_the_same_or_says_what_it_does_not_know
             let unknown = again.is_none_or(|again| again["commandsUnknown"] == true);
             let kept = match again {
                 Some(again) if unknown => again["events"] == entry["events"] && again["commands"].is_null(),
-                // What it applied again came to the same, digest and results included.
+                // An entry that was applied again after the restart must be identical, including its digest and
+                // results.
                 Some(again) => same(again, entry),
                 None => entry["events"].is_null(),
             };

@@ -1,6 +1,7 @@
-//! The console as a browser meets it: files, calls, orders and the stream; and who is turned away.
+//! Tests the console's HTTP interface: static files, API calls, operator actions, the live stream and cross-origin
+//! protection.
 //!
-//! Never here: what its pages make of that, see `tests/console`.
+//! The pages themselves are tested in `tests/console`.
 
 use std::io::{BufRead, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
@@ -16,11 +17,11 @@ use crate::committed::get;
 use crate::puppet::is;
 use crate::terminal::Terminal;
 
-/// An answer to a browser.
+/// An HTTP response from the console.
 #[derive(Debug)]
 pub(crate) struct Answer {
     pub(crate) status: u16,
-    /// The lines before the body, in lower case.
+    /// The status line and headers, in lowercase.
     pub(crate) head: String,
     pub(crate) body: String,
 }
@@ -31,7 +32,8 @@ impl Answer {
     }
 }
 
-/// Asks the first replica as a page of its console does, but for these headers.
+/// Sends a request to the first replica with the headers that a console page would send, plus the overrides in
+/// `extra_headers`. Returns the connection to read the response from.
 pub(crate) fn connect(
     cluster: &Cluster,
     what: &str,
@@ -52,7 +54,7 @@ pub(crate) fn connect(
     let length = body.len();
     let mut stream = TcpStream::connect(&address)?;
     stream.set_read_timeout(Some(limits::WAIT))?;
-    // HTTP/1.0: the body ends with the connection, and comes in no chunks.
+    // Use HTTP/1.0, so that the body is not chunked and ends when the connection closes.
     stream.write_all(format!("{what} HTTP/1.0\r\n{headers}content-length: {length}\r\n\r\n{body}").as_bytes())?;
     Ok(BufReader::new(stream))
 }
@@ -65,12 +67,12 @@ pub(crate) fn ask(cluster: &Cluster, what: &str, body: &str, changed: &[(&str, &
     Ok(Answer { status, head: head.to_lowercase(), body: body.to_owned() })
 }
 
-/// Makes a call, such as `WorkerService/GetWorker`.
+/// Calls an RPC, such as `WorkerService/GetWorker`, through the console's API.
 fn call(cluster: &Cluster, method: &str, request: &Value) -> Result<Answer> {
     ask(cluster, &format!("POST /api/remuda.v1.{method}"), &request.to_string(), &[])
 }
 
-/// Reads a stream on until a message of this kind says what is wanted: its data, and what resumes after it.
+/// Reads server-sent events until one of type `kind` satisfies `predicate`, and returns its data and resume token.
 pub(crate) fn hear(stream: &mut impl BufRead, kind: &str, wanted: impl Fn(&Value) -> bool) -> Result<(Value, String)> {
     let (mut event, mut id) = (String::new(), String::new());
     for line in stream.lines() {
@@ -90,7 +92,7 @@ pub(crate) fn hear(stream: &mut impl BufRead, kind: &str, wanted: impl Fn(&Value
     bail!("the stream ended without the {kind} that was wanted")
 }
 
-/// Whether a list has an item with this in this field.
+/// Returns `true` if `list` contains an item whose `field` equals `text`.
 fn has(list: &Value, field: &str, text: &str) -> bool {
     list.as_array().is_some_and(|items| items.iter().any(|item| item[field] == text))
 }
@@ -119,12 +121,13 @@ fn files(cluster: &Cluster) -> Result<()> {
     let again = ask(cluster, "GET /console/pages/pool.js", "", &[("if-none-match", tag)])?;
     ensure!(again.status == 304 && again.body.is_empty(), "{again:?}");
     ensure!(ask(cluster, "GET /console/nothing.js", "", &[])?.status == 404);
-    // From where the browser is, which may be below a path of a proxy.
+    // The redirect must be relative, because a proxy may serve the console under a path prefix.
     ensure!(ask(cluster, "GET /console", "", &[])?.head.contains("location: console/"));
     Ok(())
 }
 
-/// Pages of others reach a console on loopback as well, be it by a name of their own.
+/// Checks that cross-origin requests are rejected. Other websites can reach a console on loopback, including through
+/// DNS rebinding.
 fn turned_away(cluster: &Cluster) -> Result<()> {
     let list = "POST /api/remuda.v1.PoolService/ListPools";
     for (what, header, value, status) in [
@@ -139,12 +142,12 @@ fn turned_away(cluster: &Cluster) -> Result<()> {
         ensure!(answer.status == status, "{what} {header}: {value}: {answer:?}");
         ensure!(!answer.head.contains("access-control"), "{answer:?}");
     }
-    // The pages for machines are as they were.
+    // The checks do not apply to the endpoints used by monitoring tools.
     ensure!(get(cluster, 0, "/readyz")?.0 == 200);
     Ok(())
 }
 
-/// Calls are those of gRPC, and an order is refused.
+/// Checks that read calls behave as they do over gRPC, and that operator actions are rejected in read-only mode.
 fn reads(cluster: &Cluster) -> Result<()> {
     let request = json!({"readMask": "name,state", "read": {"consistency": "CONSISTENCY_STALE"}});
     let workers = call(cluster, "WorkerService/ListWorkers", &request)?;
@@ -168,7 +171,8 @@ fn reads(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Somebody has signed in at another port of loopback: the cookie comes here, too. It keeps nobody out, and permits nothing.
+/// Checks that a session cookie from another cluster neither blocks nor grants access. Browsers send such cookies to
+/// every port on loopback.
 fn of_another_cluster(cluster: &Cluster) -> Result<()> {
     let cookie = format!("remuda={}", AccessToken::new("ann".into(), [7; 32]).text());
     let cookie = [("cookie", cookie.as_str())];
@@ -182,7 +186,7 @@ fn of_another_cluster(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The stream tells what others do, and goes on where it broke off.
+/// Checks that the live stream reports changes made by other clients, and that it can be resumed after a disconnect.
 async fn follows(cluster: &Cluster) -> Result<()> {
     let terminal = Terminal::of(cluster)?;
     let mut stream = connect(cluster, "GET /api/live?pools=default", "", &[])?;
@@ -218,7 +222,7 @@ fn orders_name_their_lease_and_what_needs_a_person_is_told() {
     });
 }
 
-/// A job waits for a worker that there is not.
+/// Checks that a job waiting for a worker that does not exist is reported as stuck.
 async fn waits_in_vain(cluster: &Cluster) -> Result<()> {
     let terminal = Terminal::of(cluster)?;
     let words = ["run", "--pool", "default", "--job", "vain", "--selector", "gpu=h100", "--wait", "5m", "--", "true"];
@@ -243,7 +247,7 @@ async fn waits_in_vain(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// An order about the lease before changes nothing; one about the present lease ends it.
+/// Checks that an operator action with a stale epoch has no effect, and that one with the current epoch ends the lease.
 async fn ordered(cluster: &Cluster, key: &LeaseKey) -> Result<()> {
     let order = |epoch: u64| {
         let request = json!({"name": key.worker.to_string(), "now": true, "epoch": epoch.to_string()});
@@ -260,7 +264,7 @@ async fn ordered(cluster: &Cluster, key: &LeaseKey) -> Result<()> {
     Ok(())
 }
 
-/// What a worker and its pool did is told afterwards, by every replica alike.
+/// Checks the worker history, the per-minute pool statistics and the recent events after a return.
 async fn looked_back(cluster: &Cluster, key: &LeaseKey) -> Result<()> {
     let ended = cluster.begin_return(key).await?;
     cluster.accepted(&ended.return_name).await?;
@@ -273,7 +277,7 @@ async fn looked_back(cluster: &Cluster, key: &LeaseKey) -> Result<()> {
     ensure!(last["state"] == "STATE_AVAILABLE" && last.get("until").is_none(), "{history}");
     let minutes = terminal.json(&["pool", "minutes", "default"]).await?;
     let minutes = minutes["minutes"].as_array().context("minutes")?;
-    // The test ends within minutes, and the pool was created when it began.
+    // The pool was created when the test began, so it has only a few minutes of statistics.
     ensure!((1..60).contains(&minutes.len()), "{} minutes", minutes.len());
     ensure!(minutes.iter().any(|minute| minute.get("returnP50").is_some()), "{minutes:?}");
     ensure!(minutes.last().is_some_and(|minute| minute["free"] == 2), "{:?}", minutes.last());

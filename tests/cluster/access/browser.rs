@@ -1,6 +1,7 @@
-//! The console where accounts are required: people sign in, and see and order there what their accounts may.
+//! Tests the console on a cluster that requires accounts. Users sign in, and can see and do only what their account
+//! permits.
 //!
-//! Never here: the form in which they do it, see `tests/console`.
+//! The sign-in form itself is tested in `tests/console`.
 
 use std::io::Read as _;
 
@@ -13,7 +14,7 @@ use super::{account, require_accounts};
 use crate::cluster::{Cluster, Shape, limits, tried, until};
 use crate::console::{Answer, ask, connect, hear};
 
-/// Signs in at the first replica, once that serves; the cookie that its browser keeps.
+/// Signs in at the first replica, retrying until it accepts the token, and returns the session cookie.
 async fn sign_in(cluster: &Cluster, token: &AccessToken) -> Result<String> {
     let given = json!({"token": token.text()}).to_string();
     let answer = until("the replica to know the account", limits::WAIT, async || {
@@ -26,7 +27,7 @@ async fn sign_in(cluster: &Cluster, token: &AccessToken) -> Result<String> {
     Ok(cookie.context("a cookie")?.to_owned())
 }
 
-/// Makes a call about the first worker with a cookie.
+/// Calls a `WorkerService` method on worker `w-1` through the console, authenticated by `cookie`.
 fn order(cluster: &Cluster, cookie: &str, method: &str) -> Result<Answer> {
     let request = json!({"name": "pools/default/workers/w-1", "actor": "console"}).to_string();
     ask(cluster, &format!("POST /api/remuda.v1.WorkerService/{method}"), &request, &[("cookie", cookie)])
@@ -73,7 +74,7 @@ fn people_sign_in_to_the_console_and_may_there_what_their_account_may() {
         let (state, _) = hear(&mut stream, "state", |_| true)?;
         ensure!(state["write"] == true, "{state}");
         cluster.client.ask(v1::RemoveAccountRequest { name: "operator".into() }).await?;
-        // It ends by itself.
+        // The server closes the stream once the account has been removed.
         stream.read_to_end(&mut Vec::new())?;
         let ended = order(cluster, &operator, "UncordonWorker")?;
         ensure!(ended.status == 401 && ended.body.contains("TOKEN_UNKNOWN"), "{ended:?}");

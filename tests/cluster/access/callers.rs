@@ -1,8 +1,7 @@
-//! Who may make which call: every call of the protocol, by every kind of caller, against the reviewed table `calls.txt`.
+//! Tests authorization by making every RPC as every kind of caller and comparing the results with the table in
+//! `calls.txt`.
 //!
-//! The server's own table is what is on trial. A call without a row fails.
-//!
-//! Never here: what is wrong with a request, see `cluster/bad`.
+//! That table is an independent check on the server's own permission table. An RPC without a row fails the test.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,17 +18,17 @@ use super::{account, require_accounts};
 use crate::bad::{call, calls, encode, failed};
 use crate::cluster::{Cluster, Shape, limits, tried, until};
 
-/// The columns of the table.
+/// The number of caller columns in `calls.txt`.
 const CALLERS: usize = 9;
-/// The agent of whom rows speak.
+/// The ID of the agent that the requests in the table refer to.
 const AGENT: &str = "who-agent-1";
 const PACKAGE: &str = "remuda.v1.";
 
-/// One call of the table.
+/// One row of `calls.txt`: an RPC, a sample request and the expected result for each caller.
 struct Row {
-    /// `remuda.v1.Service/Method`.
+    /// The full method name, in the form `remuda.v1.Service/Method`.
     call: String,
-    /// One letter for each caller.
+    /// The expected results, one character per caller.
     wanted: &'static str,
     request: Value,
 }
@@ -54,7 +53,7 @@ fn every_call_has_a_row() {
     assert_eq!(rows.len(), there.len(), "a call is listed twice");
 }
 
-/// Makes the accounts of the table, in the order of its columns. The fifth is the admin.
+/// Creates an account for each column of the table and returns the tokens in column order. Index 4 is the admin.
 async fn callers(client: &Client) -> Result<Vec<Option<AccessToken>>> {
     let everywhere = ["*"];
     let mut callers = vec![None];
@@ -79,7 +78,8 @@ async fn callers(client: &Client) -> Result<Vec<Option<AccessToken>>> {
     Ok(callers)
 }
 
-/// What a call comes to for its caller, as the table has it; or the reason, where the token itself was refused.
+/// Makes the call in `row` and returns the result in the table's notation: `+` if allowed, `-` if the role is missing
+/// and `?` if a token is required. If the token itself was rejected, returns the error reason.
 async fn verdict(channel: &Channel, row: &Row, token: Option<&AccessToken>) -> Result<String> {
     let (service, name) = row.call.split_once('/').context("a call")?;
     let service = descriptors().get_service_by_name(service).context("a service")?;
@@ -98,7 +98,7 @@ async fn verdict(channel: &Channel, row: &Row, token: Option<&AccessToken>) -> R
     })
 }
 
-/// An account that has expired, and one that was removed.
+/// Creates one expired and one removed account, and returns each token with the error reason that it should produce.
 async fn ended(cluster: &Cluster) -> Result<[(AccessToken, &'static str); 2]> {
     let client = &cluster.client;
     let removed = account(client, "removed", v1::Role::Admin, &["*"]).await?;
@@ -131,7 +131,7 @@ fn each_caller_may_do_what_the_table_says_and_no_more() {
         let follower = (cluster.leader(None).await? + 1) % 3;
         let channel = endpoints::channel(&cluster.endpoint(follower))?;
         let (rows, mut faults) = (rows()?, Vec::new());
-        // A replica that has just started learns the time with the next entry.
+        // A replica that has just started does not know the log time until it applies the next entry.
         let any = rows.first().context("a row")?;
         until("the replica to know the time", limits::WAIT, async || {
             Ok((verdict(&channel, any, Some(&ended[0].0)).await? == ended[0].1).then_some(()))

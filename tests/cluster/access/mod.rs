@@ -1,6 +1,4 @@
-//! Accounts on real clusters: who may do what, how a running cluster comes to require them, and how access ends.
-//!
-//! Never here: what the registry makes of accounts, see its scripts.
+//! Tests accounts on real clusters: permissions, enabling authentication on a running cluster, and revoking access.
 
 mod browser;
 mod callers;
@@ -25,12 +23,12 @@ use crate::secure::{roll, start_again};
 use crate::shape;
 use crate::terminal::Terminal;
 
-/// The setting by which a replica takes accounts only.
+/// The setting that makes a replica reject callers without an account.
 const REQUIRED: &str = "access.required=true";
-/// In seconds.
+/// The number of seconds in a day.
 const DAY: i64 = 86_400;
 
-/// Makes an account; its token.
+/// Creates an account and returns its access token.
 async fn account(client: &Client, name: &str, role: v1::Role, pools: &[&str]) -> Result<AccessToken> {
     let token = AccessToken::new(name.into(), rand::random());
     let request = v1::CreateAccountRequest {
@@ -44,12 +42,12 @@ async fn account(client: &Client, name: &str, role: v1::Role, pools: &[&str]) ->
     Ok(token)
 }
 
-/// Words typed with the token in a file.
+/// Prepends `--token-file FILE` to the command-line arguments.
 fn with<'a>(file: &'a str, words: &[&'a str]) -> Vec<&'a str> {
     [&["--token-file", file][..], words].concat()
 }
 
-/// Starts all replicas again, so that they take accounts only.
+/// Restarts all replicas with `access.required` enabled.
 fn require(cluster: &mut Cluster) -> Result<()> {
     cluster.replicas.iter_mut().try_for_each(|replica| replica.kill())?;
     cluster.replicas.iter_mut().try_for_each(|replica| {
@@ -58,14 +56,15 @@ fn require(cluster: &mut Cluster) -> Result<()> {
     })
 }
 
-/// The same, and goes on as this admin.
+/// Restarts all replicas with `access.required` enabled, and switches the cluster's client to the `admin` token.
 async fn require_accounts(cluster: &mut Cluster, admin: AccessToken) -> Result<()> {
     require(cluster)?;
     cluster.go_on_with(Client::builder([cluster.endpoints()]).token(admin).build()?);
     cluster.all_available().await.map(drop)
 }
 
-/// Makes the first admin at a replica's own socket, as its operator does; the file with the token.
+/// Creates the first admin account through a replica's local socket, as an operator would, and returns the path of the
+/// token file.
 async fn first_admin(cluster: &Cluster, terminal: &Terminal) -> Result<String> {
     let file = cluster.folder().join("admin.token").display().to_string();
     let socket = format!("unix:{}", cluster.folder().join("replica-1/admin.sock").display());
@@ -80,7 +79,7 @@ fn a_running_cluster_comes_to_require_accounts_and_no_call_fails() {
         let terminal = Terminal::of(cluster)?;
         let file = first_admin(cluster, &terminal).await?;
         cluster.go_on_with(Client::builder([cluster.endpoints()]).token_file(&file).build()?);
-        // Its agent is one that never heard of accounts.
+        // The agent keeps running without any account configuration.
         roll(cluster, |_| vec![REQUIRED.to_owned()]).await?;
 
         terminal.fails(6, "TOKEN_NEEDED", &["worker", "list"]).await?;
@@ -89,7 +88,7 @@ fn a_running_cluster_comes_to_require_accounts_and_no_call_fails() {
         terminal.ok(&with(&file, &["run", "--pool", "default", "--wait", "20s", "--", "true"])).await?;
         let listed = terminal.ok(&with(&file, &["account", "list"])).await?;
         ensure!(listed.contains("admin") && !listed.contains("remuda_"), "{listed}");
-        // Simulated agents come under the account of whoever measures.
+        // The benchmark's simulated agents use the account of the user who runs it.
         let bench = ["bench", "cycle", "--clients", "2", "--count", "10", "--workers", "4", "--agents", "2"];
         terminal.ok(&with(&file, &bench)).await?;
         shown(&cluster.client).await?;
@@ -98,7 +97,7 @@ fn a_running_cluster_comes_to_require_accounts_and_no_call_fails() {
     });
 }
 
-/// An account is shown as it was made, in the list and to whoever has its token.
+/// Checks that `ListAccounts` and `WhoAmI` both report an account as it was created.
 async fn shown(client: &Client) -> Result<()> {
     let token = AccessToken::new("shown".into(), rand::random());
     let request = v1::CreateAccountRequest {
@@ -134,7 +133,7 @@ async fn shown(client: &Client) -> Result<()> {
     Ok(())
 }
 
-/// An account is replaced under its client, which reads the file again: no call fails.
+/// Checks that no call fails when a client's account is replaced, because the client rereads its token file.
 async fn replaced(cluster: &Cluster, terminal: &Terminal, file: &str) -> Result<()> {
     let new = format!("{file}.new");
     terminal.fails(4, "OWN_ACCOUNT", &with(file, &["account", "remove", "admin"])).await?;
@@ -149,7 +148,7 @@ async fn replaced(cluster: &Cluster, terminal: &Terminal, file: &str) -> Result<
     Ok(())
 }
 
-/// Has a replica make a backup, and takes it to its end.
+/// Requests a backup from a replica and reads the stream to its end.
 async fn back_up(client: &Client) -> Result<(), remuda_client::Error> {
     let patience = Patience::default();
     let asked = client.call(&patience, |attempt| async move {
@@ -160,7 +159,8 @@ async fn back_up(client: &Client) -> Result<(), remuda_client::Error> {
     Ok(())
 }
 
-/// A renewal of a lease that nobody has. To a caller with access it is answered with a refusal for this lease alone.
+/// Builds a request to renew a lease that does not exist. For an authorized caller the RPC succeeds, and only this
+/// renewal is refused.
 fn of_no_lease() -> v1::RenewLeasesRequest {
     let worker = "pools/default/workers/w-1".to_owned();
     v1::RenewLeasesRequest { renewals: vec![v1::Renewal { worker, epoch: 1, secret: vec![1; 32], ttl: None }] }
@@ -191,7 +191,7 @@ fn a_removed_account_is_refused_by_every_replica_from_the_answer_on() {
             let removing = async {
                 cluster.client.ask(v1::RemoveAccountRequest { name: name.clone() }).await?;
                 for (replica, client) in own.iter().enumerate() {
-                    // The first call of a replica finds it as far behind as it is.
+                    // Only the first call finds the replica still lagging, so vary which kind of call comes first.
                     let first = match round % 3 {
                         0 => client.ask(v1::ListWorkersRequest::default()).await.err(),
                         1 => client.ask(of_no_lease()).await.err(),
@@ -213,7 +213,7 @@ fn a_removed_account_is_refused_by_every_replica_from_the_answer_on() {
     });
 }
 
-/// Whoever waits for the end of a return hears that the account has ended, and not what becomes of the worker.
+/// Checks that a `GetReturn` call that is waiting fails as soon as the caller's account is removed.
 async fn nobody_waits_on(cluster: &Cluster) -> Result<()> {
     const WORKER: &str = "pools/puppets/workers/v-1";
     const ASKED: &str = r#"grpc_server_started_total{grpc_service="remuda.v1.LeaseService",grpc_method="GetReturn""#;
@@ -235,7 +235,7 @@ async fn nobody_waits_on(cluster: &Cluster) -> Result<()> {
     puppet.clean(WORKER).await
 }
 
-/// What must not be shown anywhere: the secret part of the token in a file.
+/// Returns the secret part of the token stored in `file`.
 fn secret(file: &Path) -> Result<String> {
     let token = fs::read_to_string(file)?;
     Ok(token.trim().rsplit_once('_').context("a token")?.1.to_owned())
@@ -287,7 +287,7 @@ fn a_cluster_without_an_account_is_shut_and_an_agent_joins_by_a_token_that_nobod
     });
 }
 
-/// An agent whose host is taken away retires its own workers, under its own account.
+/// Checks that an agent that is shut down for good retires its own workers, using its own account.
 async fn leaves(cluster: &mut Cluster) -> Result<()> {
     let agent = cluster.agents.last_mut().context("an agent")?;
     agent.signal(Signal::TERM)?;

@@ -1,6 +1,6 @@
-//! What callers with an account notice of a leader whose host falls silent.
+//! Tests authenticated calls while the leader is unresponsive.
 //!
-//! Never here: what all callers notice, see `stopped.rs` and `time.rs`.
+//! Unauthenticated calls are covered by `stopped.rs` and `time.rs`.
 
 use anyhow::{Context as _, bail, ensure};
 use remuda_client::{Client, Patience};
@@ -10,12 +10,12 @@ use rustix::process::Signal;
 use super::{account, of_no_lease, require_accounts};
 use crate::cluster::{Shape, limits, tried};
 
-/// Leaders that may fall silent too late, after an election that had begun by itself, or have no successor in time because the
-/// machine is busy.
+/// The number of attempts. An attempt can fail because an unrelated election had already begun, or because a busy
+/// machine does not elect a new leader in time.
 const TRIES: u32 = 5;
 
-/// Before a replica renews, it asks the leader whether the account is still there. It must not wait for a silent one: the
-/// shortest leases would end meanwhile.
+/// Before a replica renews a lease, it checks with the leader that the account still exists. It must not keep waiting
+/// for an unresponsive leader, or the shortest leases would expire in the meantime.
 #[test]
 fn a_renewal_is_answered_by_the_successor_of_a_leader_that_falls_silent() {
     tried(Shape { agents: &[1], ..Shape::electing() }, async |cluster| {
@@ -33,7 +33,7 @@ fn a_renewal_is_answered_by_the_successor_of_a_leader_that_falls_silent() {
                 client.ask(of_no_lease()).await?;
             }
             cluster.replicas[leader].signal(Signal::STOP)?;
-            // Asked again, each would get its answer from the successor in any case.
+            // Disable retries, because a retry would reach the new leader in any case.
             let renew =
                 |client: Client| async move { client.ask_with(Patience::once(limits::WAIT), of_no_lease()).await };
             let answers = tokio::join!(renew(one), renew(other));

@@ -1,6 +1,4 @@
-//! Rows of AccessService.
-//!
-//! Never here: who may call what, see `cluster/access`.
+//! Invalid-input cases for `AccessService`.
 
 use anyhow::Result;
 use remuda_wire::v1;
@@ -10,10 +8,10 @@ use super::shared::long;
 use super::table::{Method, Target, method};
 use super::world::{World, bytes};
 
-/// The accounts that there are; nothing of the table is called under one.
+/// The accounts that exist during the test. No case authenticates as one of them.
 const ACCOUNTS: [&str; 2] = ["row-a", "row-b"];
 
-/// The calls.
+/// Returns the test cases for each `AccessService` method.
 pub(super) async fn methods(world: &World) -> Result<Vec<Method>> {
     let here = world.channel(Target::Follower).clone();
     let mut access = v1::access_service_client::AccessServiceClient::new(here.clone());
@@ -48,7 +46,7 @@ fn secret(length: usize) -> Value {
     bytes(&vec![2; length])
 }
 
-/// Names that are no account's.
+/// Returns values that are not valid account names.
 fn not_accounts() -> Vec<Value> {
     vec![
         "".into(),

@@ -1,6 +1,4 @@
-//! Rows of AgentService.
-//!
-//! Never here: what good agents do.
+//! Invalid-input cases for `AgentService`.
 
 use serde_json::{Value, json};
 
@@ -8,7 +6,7 @@ use super::shared::{long, not_labels, not_workers};
 use super::table::{Method, method};
 use super::world::{AGENT, CLEANING, POOL, RETIRED, World, bytes};
 
-/// Ids that are no agent's.
+/// Returns values that are not valid agent IDs.
 fn not_agents() -> Vec<Value> {
     vec![
         "".into(),
@@ -20,7 +18,7 @@ fn not_agents() -> Vec<Value> {
     ]
 }
 
-/// The calls.
+/// Returns the test cases for each `AgentService` method.
 pub(super) fn methods(world: &World) -> Vec<Method> {
     let (session, before) = world.sessions;
     let stale = [("session", Value::from(before))];

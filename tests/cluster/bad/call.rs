@@ -1,6 +1,4 @@
-//! A call with bytes: what is sent is what a row says, whether or not it is a message.
-//!
-//! Never here: what the bytes mean.
+//! Makes gRPC calls with raw bytes, so that tests can send payloads that are not valid messages.
 
 use std::time::Duration;
 
@@ -13,8 +11,8 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-/// Sends `bytes` as the one message of a call, with an access token or without; the first message of the answer, or why there
-/// is none.
+/// Calls the method `name` with `bytes` as its only request message, and returns the first response message or the
+/// error status.
 pub(crate) async fn call(
     channel: &Channel,
     name: &str,
@@ -31,13 +29,13 @@ pub(crate) async fn call(
         let token = token.header().parse().map_err(|_| Status::internal("a token is of ASCII"))?;
         request.metadata_mut().insert(HEADER, token);
     }
-    // On the wire a call with one message is a stream of one.
+    // On the wire, a unary call is the same as a stream with one message.
     let answered = client.streaming(request, path, Plain).await?;
     let first = answered.into_inner().message().await?;
     first.ok_or_else(|| Status::ok("the answer was empty"))
 }
 
-/// Messages as they stand.
+/// A codec that passes bytes through unchanged.
 struct Plain;
 
 impl Codec for Plain {

@@ -1,12 +1,10 @@
-//! Rows of ClusterService.
-//!
-//! Never here: a leadership that is handed over.
+//! Invalid-input cases for `ClusterService`.
 
 use serde_json::{Value, json};
 
 use super::table::{Method, Target, method};
 
-/// The calls.
+/// Returns the test cases for each `ClusterService` method.
 pub(super) fn methods() -> Vec<Method> {
     let nothing = "the request has no fields";
     vec![
@@ -31,7 +29,7 @@ pub(super) fn methods() -> Vec<Method> {
             .bad("id", [0.into()])
             .refused("NO_LEADER", &[("id", 9.into())])
             .to(Target::Leader)
-            // One that is no member: so the command can be repeated.
+            // Removing a replica that is not a member succeeds, so that the command is safe to retry.
             .answers("/nothing", Value::Null, &[("id", 9.into())]),
         // A new cluster has the newest feature level.
         method("remuda.v1.ClusterService/FinishUpgrade", json!({})).answers(

@@ -1,6 +1,6 @@
-//! Rows of EventService.
+//! Invalid-input cases for `EventService`.
 //!
-//! Never here: what is no longer kept, see `trimmed.rs`.
+//! Requests for compacted events are tested in `trimmed.rs`.
 
 use anyhow::{Context as _, Result};
 use base64::Engine as _;
@@ -12,7 +12,7 @@ use super::shared::{long, not_selectors};
 use super::table::{Method, Target, method};
 use super::world::World;
 
-/// The calls.
+/// Returns the test cases for each `EventService` method.
 pub(super) async fn methods(world: &World) -> Result<Vec<Method>> {
     let token = token(world).await?;
     let two = |field, value: Value| [("start_revision", 1.into()), (field, value)];
@@ -39,7 +39,7 @@ pub(super) async fn methods(world: &World) -> Result<Vec<Method>> {
     ])
 }
 
-/// A token that this cluster gave.
+/// Returns a valid resume token issued by this cluster.
 async fn token(world: &World) -> Result<String> {
     let mut events = v1::event_service_client::EventServiceClient::new(world.channel(Target::Follower).clone());
     let request = v1::WatchEventsRequest { no_follow: true, ..Default::default() };
@@ -47,10 +47,11 @@ async fn token(world: &World) -> Result<String> {
     Ok(part.resume_token)
 }
 
-/// The same token of a cluster whose id has another first letter.
+/// Returns a copy of `token` that appears to come from another cluster, by changing the first character of its cluster
+/// ID.
 fn foreign(token: &str) -> Result<String> {
     let mut bytes = URL_SAFE_NO_PAD.decode(token)?;
-    // Format, length of the id, id.
+    // The token starts with a format byte and the length of the cluster ID, followed by the ID.
     let first = bytes.get_mut(2).context("a cluster id")?;
     *first = if *first == b'0' { b'1' } else { b'0' };
     Ok(URL_SAFE_NO_PAD.encode(bytes))

@@ -1,6 +1,4 @@
-//! Rows of an agent's ExecutionService.
-//!
-//! Never here: jobs that run as they should.
+//! Invalid-input cases for the agent's `ExecutionService`.
 
 use serde_json::{Value, json};
 
@@ -8,7 +6,7 @@ use super::shared::{long, not_workers};
 use super::table::{Method, Target, method};
 use super::world::{World, bytes};
 
-/// The calls.
+/// Returns the test cases for each `ExecutionService` method.
 pub(super) fn methods(world: &World) -> Vec<Method> {
     let held = &world.held;
     let proof = json!({
@@ -23,7 +21,7 @@ pub(super) fn methods(world: &World) -> Vec<Method> {
         let call = method(&format!("remuda.agent.v1.ExecutionService/{name}"), base).to(Target::Agent);
         call.proof("lease", world).not_both(&proof)
     };
-    // Calls that are only for commands with an id.
+    // Builds the cases for methods that only accept an execution with an ID.
     let named = |name: &str, fields: Value| {
         let mut base = fields;
         base["execution"] = json!({"lease": proof, "id": "one"});
@@ -81,7 +79,8 @@ pub(super) fn methods(world: &World) -> Vec<Method> {
 }
 
 impl Method {
-    /// The rows of what Execute does in place of running a command. The base has no id, which a copy needs.
+    /// Adds the cases for the file copy modes of `Execute`. The base request lacks the execution ID that a copy
+    /// requires.
     fn copies(self) -> Self {
         let (none, zero, above) = (bytes(b""), bytes(b"a\0"), bytes(b"a/../.."));
         self.bad("command_bytes", [json!([none]), json!([zero])])
@@ -92,7 +91,7 @@ impl Method {
             .bad_alone("copy.results.paths", &["copy.results.paths", "copy"], [json!([zero]), json!([above])])
     }
 
-    /// The rows of the `LeaseProof` in this field.
+    /// Adds the cases for the `LeaseProof` in `field`.
     fn proof(self, field: &str, world: &World) -> Self {
         let (held, ended) = (&world.held, &world.ended);
         let [worker, secret, epoch, revision] =
@@ -109,7 +108,7 @@ impl Method {
             .bad(&worker, [long(1_000)])
     }
 
-    /// The rows of a `NamedExecution` beside `lease`, and in its place.
+    /// Adds the cases that set a `NamedExecution` in addition to `lease`, or instead of it.
     fn not_both(self, proof: &Value) -> Self {
         let both = |call: Self, (path, value): (&str, Value)| {
             call.refused_naming("INVALID_FIELD", &["execution"], &[(path, value)])

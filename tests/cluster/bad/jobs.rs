@@ -1,6 +1,4 @@
-//! Rows of JobService and OutputService.
-//!
-//! Never here: whose job an account may stop or visit, see `everyday/job_rights.rs`.
+//! Invalid-input cases for `JobService` and `OutputService`.
 
 use anyhow::Result;
 use remuda_wire::v1;
@@ -10,7 +8,7 @@ use super::shared::{long, not_selectors, not_workers};
 use super::table::{Method, Target, method};
 use super::world::{World, bytes};
 
-/// The calls.
+/// Returns the test cases for each `JobService` and `OutputService` method.
 pub(super) async fn methods(world: &World) -> Result<Vec<Method>> {
     let here = world.channel(Target::Follower).clone();
     let mut jobs = v1::job_service_client::JobServiceClient::new(here.clone());

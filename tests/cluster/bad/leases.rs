@@ -1,6 +1,4 @@
-//! Rows of LeaseService.
-//!
-//! Never here: what good calls do.
+//! Invalid-input cases for `LeaseService`.
 
 use anyhow::Result;
 use remuda_wire::v1;
@@ -10,7 +8,7 @@ use super::shared::{long, not_labels, not_pools, not_selectors, not_workers};
 use super::table::{Method, Target, method};
 use super::world::{CLEANING, World, bytes};
 
-/// The calls.
+/// Returns the test cases for each `LeaseService` method.
 pub(super) async fn methods(world: &World) -> Result<Vec<Method>> {
     let held = world.held.worker.as_str();
     Ok(vec![

@@ -1,8 +1,6 @@
-//! Requests as data: a good one as JSON, and a row's fields set in it by their paths.
+//! Builds requests from a valid JSON request and a list of fields to overwrite.
 //!
-//! Paths are those of the errors: names as the protocol has them, `spec.cleaning.steps[0].name`.
-//!
-//! Never here: what is good or bad.
+//! Fields are addressed by the same paths that error messages use, such as `spec.cleaning.steps[0].name`.
 
 use std::collections::BTreeSet;
 
@@ -11,16 +9,16 @@ use prost::Message as _;
 use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, ReflectMessage as _, Value as Field};
 use serde_json::{Value, json};
 
-/// A value of a field.
+/// A value that a test case puts into a request field.
 #[derive(Debug, Clone)]
 pub(crate) enum Bad {
-    /// As canonical JSON; null is a missing field.
+    /// A value in canonical protobuf JSON. `null` means that the field is unset.
     Json(Value),
-    /// A duration that JSON cannot write: seconds and nanoseconds as they stand.
+    /// A duration as raw seconds and nanoseconds, for values that JSON cannot represent.
     Duration(i64, i32),
 }
 
-/// The bytes of `base` with these fields set.
+/// Encodes `base` as a protobuf message, after overwriting the fields in `set`.
 pub(crate) fn encode(kind: &MessageDescriptor, base: &Value, set: &[(String, Bad)]) -> Result<Vec<u8>> {
     let mut json = base.clone();
     for (path, value) in set {
@@ -39,7 +37,7 @@ pub(crate) fn encode(kind: &MessageDescriptor, base: &Value, set: &[(String, Bad
     Ok(message.encode_to_vec())
 }
 
-/// The place in JSON that a path names; what lies on the way is made.
+/// Returns the JSON value at `path`, creating missing objects and arrays along the way.
 fn place<'json>(json: &'json mut Value, path: &str) -> &'json mut Value {
     let mut at = json;
     for part in path.split('.') {
@@ -62,7 +60,7 @@ fn place<'json>(json: &'json mut Value, path: &str) -> &'json mut Value {
     at
 }
 
-/// `steps[0]` as `steps` and 0.
+/// Splits a path segment into its name and optional index: `steps[0]` becomes `steps` and 0.
 fn indexed(part: &str) -> (&str, Option<usize>) {
     match part.split_once('[') {
         Some((name, index)) => (name, index.trim_end_matches(']').parse().ok()),
@@ -89,7 +87,8 @@ fn set_duration(message: &mut DynamicMessage, path: &str, seconds: i64, nanos: i
     }
 }
 
-/// The paths of all fields of a message that hold no further fields of ours, with `[]` for every list on the way.
+/// Returns the paths of all leaf fields of a message, with `[]` after each repeated message field. Maps, empty messages
+/// and well-known types count as leaves.
 pub(super) fn leaves(kind: &MessageDescriptor) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     collect(kind, "", &mut found);
@@ -115,7 +114,7 @@ fn is_ours(kind: &MessageDescriptor) -> bool {
     !kind.full_name().starts_with("google.") && kind.fields().len() > 0
 }
 
-/// A row's path as [`leaves`] writes it.
+/// Converts a field path to the form that [`leaves`] returns, by dropping its list indices.
 pub(super) fn leaf(path: &str) -> String {
     let parts = path.split('.').map(|part| match indexed(part) {
         (name, Some(_)) => format!("{name}[]"),
@@ -125,7 +124,7 @@ pub(super) fn leaf(path: &str) -> String {
     whole.strip_suffix("[]").map(str::to_owned).unwrap_or(whole)
 }
 
-/// An answer as canonical JSON.
+/// Decodes a response and returns it as canonical JSON.
 pub(super) fn shown(kind: &MessageDescriptor, bytes: &[u8]) -> Result<Value> {
     let message = DynamicMessage::decode(kind.clone(), bytes)?;
     debug_assert_eq!(message.descriptor(), *kind);

@@ -1,17 +1,19 @@
-//! Bad input: every call of every service, with values that are wrong, missing, oversized, negative, malformed or stale.
+//! Sends every method of every service values that are wrong, missing, oversized, negative, malformed or stale.
 //!
 //! ```text
-//!   descriptors ──> every call, every field of its request ──┐
-//!   pools.rs, workers.rs, leases.rs, .. ──> table.rs: rows ──┴─> none without a row, no field without a row or a reason
-//!   one live cluster (world.rs) <── call.rs ── message.rs: a good request with the row's fields set
-//!        └─ after each row: code, reason, every violation, effect absent; after each call: no event, the rows as before
+//!   protobuf descriptors ──> every method and request field ───┐
+//!   pools.rs, workers.rs, leases.rs, .. ──> table.rs: cases ───┴─> each field needs a case or an exemption
+//!   one live cluster (world.rs) <── call.rs ── message.rs: a valid request with the case's fields overwritten
+//!        ├─ after each case: check the code, the reason, the field violations and that the outcome is "absent"
+//!        └─ after each method: check that there are no new events and that the state is unchanged
 //! ```
 //!
-//! The good request that a row changes would be served, so what is refused is refused for the row's sake: a row names
-//! the very fields that the error must name, all of them and no other. From the rows of a call one more is made, with
-//! every field wrong at once.
+//! Each case changes a request that would otherwise succeed, so any rejection is caused by that change. A case lists
+//! exactly the fields that the error must name. For each method, one more case is generated in which all fields are
+//! invalid at once.
 //!
-//! Never here: this project's client (but for setting the world up), and the conversions that are on trial.
+//! The cases bypass Remuda's client library and protobuf conversions, since the conversions are under test. The client
+//! is used only for setup and to inspect the state.
 
 mod access;
 mod agents;
@@ -43,7 +45,7 @@ pub(crate) use streams::failed;
 use table::Method;
 use world::World;
 
-/// Every call of the services that clients and agents reach, and of the peers'.
+/// Returns the full names of all RPCs in the client, agent and peer services.
 pub(crate) fn calls() -> Result<BTreeSet<String>> {
     let peers = DescriptorPool::decode(remuda_wire::PEER_DESCRIPTOR_SET)?;
     let services: Vec<_> = descriptors().services().chain(peers.services()).collect();
@@ -79,7 +81,8 @@ fn bad_input_is_named_and_has_no_effect() {
     });
 }
 
-/// The table, service by service: what a part needs of the world is made when its turn comes.
+/// Returns the cases for the service with index `part`, or `None` after the last one. The cases are built on demand, so
+/// that any state they need is created just before they run.
 async fn part_of(part: usize, world: &World) -> Result<Option<Vec<Method>>> {
     Ok(Some(match part {
         0 => pools::methods(world).await?,

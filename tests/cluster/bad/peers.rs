@@ -1,6 +1,4 @@
-//! Rows of the peers' service: whom a replica does not speak to, and what it does not understand.
-//!
-//! Never here: Raft.
+//! Invalid-input cases for `PeerService`: callers that a replica rejects, and payloads that it cannot decode.
 
 use std::slice;
 
@@ -10,7 +8,7 @@ use tonic::Code;
 use super::table::{Method, Target, method};
 use super::world::{World, bytes};
 
-/// The calls.
+/// Returns the test cases for each `PeerService` method.
 pub(super) fn methods(world: &World) -> Vec<Method> {
     let call = |name: &str, mut fields: Value| {
         fields["caller"] = world.caller.clone();
@@ -55,7 +53,7 @@ pub(super) fn methods(world: &World) -> Vec<Method> {
     ]
 }
 
-/// What is wrong with one proposal of a stream is said in its answer.
+/// Returns the cases for `ProposeAll`, which reports an invalid proposal in its response instead of failing the stream.
 fn proposals(world: &World) -> Method {
     let base = json!({"caller": world.caller, "proposals": [{"tag": 7}]});
     let garbled = ("proposals[0].frame", bytes(b"x"));
@@ -73,7 +71,7 @@ fn proposals(world: &World) -> Method {
     method.answers("/answers/0/tag", "8".into(), &[("proposals[0].tag", 8.into()), garbled])
 }
 
-/// A snapshot is a stream; a row is its first message.
+/// Returns the cases for `InstallSnapshot`. The request is a stream, and each case sends only its first message.
 fn snapshot(world: &World) -> Method {
     let head = json!({"caller": world.caller, "vote": bytes(b"x"), "meta": bytes(b"x"), "manifest": bytes(b"x")});
     let base = json!({"head": head});
@@ -94,18 +92,18 @@ fn snapshot(world: &World) -> Method {
 }
 
 impl Method {
-    /// The rows of `Caller` where only members are answered.
+    /// Adds the `Caller` cases for methods that only cluster members may call.
     fn member(self, at: &str) -> Self {
         let id = format!("{at}.replica_id");
         self.caller(at).barred(Code::FailedPrecondition, "is not a member", &[(&id, 9.into())])
     }
 
-    /// The rows of `Caller` in Raft's own calls.
+    /// Adds the `Caller` cases for the Raft protocol methods, which also accept unknown replicas.
     fn raft(self, at: &str) -> Self {
         self.caller(at).any(&format!("{at}.replica_id"), "one that is not known may have joined since")
     }
 
-    /// The rows that both have.
+    /// Adds the `Caller` cases that apply to both member-only and Raft protocol methods.
     fn caller(self, at: &str) -> Self {
         let path = |field: &str| format!("{at}.{field}");
         let wrong = Code::FailedPrecondition;
@@ -118,7 +116,7 @@ impl Method {
             .barred(wrong, "this is store", &[(&path("callee_store_id"), store.into())])
     }
 
-    /// Bytes that are nothing of Raft's.
+    /// Adds cases in which the field `at` contains bytes that are not a valid Raft message.
     fn garbled(self, at: &str) -> Self {
         let made = [Value::Null, bytes(b"garbled"), bytes(&[0; 64]), bytes(&[255; 64])];
         made.into_iter().fold(self, |method, body| method.barred(Code::InvalidArgument, "", &[(at, body)]))

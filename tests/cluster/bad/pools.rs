@@ -1,6 +1,4 @@
-//! Rows of PoolService.
-//!
-//! Never here: rows of workers.
+//! Invalid-input cases for `PoolService`.
 
 use anyhow::Result;
 use remuda_wire::v1;
@@ -10,7 +8,7 @@ use super::shared::{long, not_pools};
 use super::table::{Method, Target, method};
 use super::world::World;
 
-/// The calls.
+/// Returns the test cases for each `PoolService` method.
 pub(super) async fn methods(world: &World) -> Result<Vec<Method>> {
     let here = world.channel(Target::Follower).clone();
     let mut pools = v1::pool_service_client::PoolServiceClient::new(here.clone());
@@ -118,13 +116,13 @@ fn of_name(name: &str) -> Method {
         .read()
 }
 
-/// A list of so many of these.
+/// Returns a JSON array with `count` copies of a value.
 fn many(of: Value, count: usize) -> Value {
     Value::Array((0..count).map(|_| of.clone()).collect())
 }
 
 impl Method {
-    /// The rows of a pool's settings below `at`.
+    /// Adds the cases for the pool settings in the field `at`.
     fn spec(self, at: &str) -> Self {
         let path = |field: &str| format!("{at}.{field}");
         let (ttl, max) = (path("lease.ttl"), path("lease.max"));
@@ -284,7 +282,7 @@ impl Method {
             .bad(&path("folders"), [json!([""]), json!(["/"]), json!(["/a\u{0}"]), many("/a".into(), 65)])
     }
 
-    /// One step, field by field.
+    /// Adds the cases for each field of a cleaning step.
     fn step(self, at: &str, stop: &Value) -> Self {
         let whole = format!("{at}.cleaning.steps");
         let step = |field: &str| format!("{whole}[0].{field}");
@@ -309,7 +307,8 @@ impl Method {
             .any(&format!("{whole}[].command"), "tried with the whole list")
     }
 
-    /// What only a reset and only a comparison have, as the second step of `whole`.
+    /// Adds the cases for the fields specific to reset and baseline steps. Each is tested as the second entry in the
+    /// step list.
     fn particulars(self, whole: &str, stop: &Value) -> Self {
         let after = |step: Value| json!([stop, step]);
         let webhook = |url: Value| after(json!({"name": "r", "kind": "KIND_RESET", "webhook": {"url": url}}));
@@ -332,7 +331,7 @@ impl Method {
             .any(&format!("{whole}[].baseline.growth_inodes"), "any growth may be in order")
     }
 
-    /// The hooks of the default plan.
+    /// Adds the cases for the hooks of the default cleaning plan.
     fn hooks(mut self, at: &str) -> Self {
         for hook in ["pre_clean", "clean", "post_clean"] {
             let whole = format!("{at}.cleaning.hooks.{hook}");
@@ -353,7 +352,7 @@ impl Method {
         self
     }
 
-    /// What takes the place of wiping in the default plan, and what it compares.
+    /// Adds the cases for the reset and baseline settings of the default cleaning plan.
     fn reset_and_rules(self, at: &str) -> Self {
         let reset = format!("{at}.cleaning.reset");
         let of = |name: &str| format!("{reset}.{name}");
@@ -408,7 +407,7 @@ impl Method {
             let values = ["-1s", "601s"].map(|value| with(duration, value.into()));
             self = self.bad_alone(&whole, &[&field(duration)], values);
         }
-        // What the whole check has no time for is wrong with the probes as a whole.
+        // A delay that exceeds the health check's timeout is reported against the probe list as a whole.
         let (wait, waits) = (field("initial_delay"), |value: &str| with("initial_delay", value.into()));
         self = self.bad_alone(&whole, &[&wait], [waits("-1s")]);
         self = self.bad_alone(&whole, &[&wait, &whole], [waits("601s")]);

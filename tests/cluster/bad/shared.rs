@@ -1,18 +1,16 @@
-//! Rows of fields that many requests have: names, request options, read options, pages.
-//!
-//! Never here: rows of one call.
+//! Invalid-input cases for fields that many requests share: names, request options, read options and pagination.
 
 use serde_json::{Value, json};
 
 use super::table::{Method, Target};
 use super::world::World;
 
-/// A text of so many letters.
+/// Returns a JSON string of `length` characters.
 pub(super) fn long(length: usize) -> Value {
     "a".repeat(length).into()
 }
 
-/// Names that are no worker's: none, of another kind, of another form.
+/// Returns values that are not valid worker names: empty, malformed or naming another kind of resource.
 pub(super) fn not_workers() -> Vec<Value> {
     let made = [
         "",
@@ -32,14 +30,14 @@ pub(super) fn not_workers() -> Vec<Value> {
     made.into_iter().map(Value::from).chain([long.into()]).collect()
 }
 
-/// Names that are no pool's.
+/// Returns values that are not valid pool names.
 pub(super) fn not_pools() -> Vec<Value> {
     let made =
         ["", "default", "pools/", "pools/-", "pools/Default", "pools/default/workers/w-1", "pools/a_b", "pool/a"];
     made.into_iter().map(Value::from).chain([format!("pools/{}", "a".repeat(64)).into()]).collect()
 }
 
-/// Texts that are no selector.
+/// Returns values that are not valid label selectors.
 pub(super) fn not_selectors() -> Vec<Value> {
     let many = (0..65).map(|at| format!("k{at}")).collect::<Vec<_>>().join(",");
     let values = (0..65).map(|at| format!("v{at}")).collect::<Vec<_>>().join(",");
@@ -48,7 +46,7 @@ pub(super) fn not_selectors() -> Vec<Value> {
     made.into_iter().map(Value::from).chain(big.into_iter().map(Value::from)).collect()
 }
 
-/// Labels that are none: keys and values of another form, too many.
+/// Returns invalid label maps, with malformed keys, malformed values or too many entries.
 pub(super) fn not_labels() -> Vec<Value> {
     let many: serde_json::Map<_, _> = (0..65).map(|at| (format!("k{at}"), "v".into())).collect();
     vec![
@@ -63,11 +61,12 @@ pub(super) fn not_labels() -> Vec<Value> {
 }
 
 impl Method {
-    /// The rows of `RequestOptions`. The good request has none.
+    /// Adds the cases for `RequestOptions`, which the valid base request leaves unset.
     pub(super) fn options(self, world: &World) -> Self {
         let (id, until, below) = ("request.request_id", "request.not_after_ms", "request.answered_below");
         let (later, far) = (world.later(), json!(world.now + 60 * 60_000));
-        // Of what may be a retry it is not known whether an earlier copy had its effect.
+        // Mark the request as a first attempt. For a possible retry, the server cannot say that the request had no
+        // effect.
         let first = ("request.attempt", json!(1));
         let malformed = ["a b".into(), long(37), "é".into(), "\u{7f}".into(), "\n".into()];
         self.bad_as(id, &[id, until], malformed)
@@ -84,14 +83,14 @@ impl Method {
             .any("request.attempt", "counts how often the request was sent; zero counts as a retry")
     }
 
-    /// The rows of `ReadOptions`.
+    /// Adds the cases for `ReadOptions`.
     pub(super) fn read(self) -> Self {
         self.bad("read.consistency", [99.into(), (-1).into()])
             .refused("LOG_BEHIND", &[("read.min_revision", u64::MAX.into())])
             .refused("LOG_BEHIND", &[("read.min_revision", u64::MAX.into()), ("read.consistency", 2.into())])
     }
 
-    /// The rows of a list in pages: `own` is a token of this list, `other` one of another.
+    /// Adds the pagination cases. `own` is a page token from this list, and `other` is one from a different list.
     pub(super) fn pages(self, own: &str, other: &str) -> Self {
         self.bad("page_size", [(-1).into(), i32::MIN.into()])
             .bad("page_token", ["*".into(), "AAAA".into(), "é".into(), own[1..].into(), long(2_000)])
@@ -100,12 +99,12 @@ impl Method {
             .sent_to(Target::OtherFollower)
     }
 
-    /// The rows of who asks.
+    /// Adds the cases for the `actor` field.
     pub(super) fn actor(self) -> Self {
         self.bad("actor", [long(65), "a\nb".into()])
     }
 
-    /// The rows of every order to a worker.
+    /// Adds the cases common to all operator actions on a worker.
     pub(super) fn order(self, world: &World) -> Self {
         self.bad("name", not_workers())
             .refused("WORKER_NOT_FOUND", &[("name", "pools/default/workers/nobody".into())])

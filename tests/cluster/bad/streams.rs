@@ -1,8 +1,7 @@
-//! Rows of streams: what is wrong with a call alone is as wrong on a stream, and is refused in the same words.
+//! Invalid-input cases for the streaming methods.
 //!
-//! So each row of the calls that a stream carries is tried once more as the one call of a message.
-//!
-//! Never here: what is wrong with any one call.
+//! A request that is invalid as a unary call must be rejected with the same error when it is sent over a stream. Each
+//! unary case is therefore repeated as the only request in a stream message.
 
 use prost::Message as _;
 use remuda_wire::v1;
@@ -14,7 +13,7 @@ use super::table::{Expect, Method, Row, method};
 use super::world::World;
 use super::{agents, leases};
 
-/// The calls.
+/// Returns the test cases for `StreamCalls` and `StreamReports`.
 pub(super) fn methods(world: &World) -> Vec<Method> {
     let many = Value::Array((0..1_025).map(|tag| json!({"tag": tag})).collect());
     let stream =
@@ -38,7 +37,7 @@ pub(super) fn methods(world: &World) -> Vec<Method> {
 }
 
 impl Method {
-    /// The rows of a call that stands alone too, as the `field` of the one entry of `list`.
+    /// Adds the cases of the unary method `call`, each wrapped in `field` of the only entry of `list`.
     fn carrying(mut self, list: &str, field: &str, call: Method) -> Self {
         let here = format!("{list}[0].{field}");
         let answered = format!("/answers/0/{}", camel(field));
@@ -57,14 +56,15 @@ impl Method {
     }
 }
 
-/// `renew_leases` as `renewLeases`.
+/// Converts a field name to camel case: `renew_leases` becomes `renewLeases`.
 fn camel(field: &str) -> String {
     let mut parts = field.split('_');
     let first = parts.next().unwrap_or_default().to_owned();
     parts.fold(first, |made, part| made + &part[..1].to_uppercase() + &part[1..])
 }
 
-/// The status of the one call of a stream, where its answer says that it failed.
+/// Returns the error embedded in a stream response, or `None` if the request succeeded or `method` is not one of the
+/// batching streams.
 pub(crate) fn failed(method: &str, answer: &[u8]) -> Option<Status> {
     use v1::{lease_answer, report_answer};
     let broken = |error: prost::DecodeError| Status::data_loss(error.to_string());

@@ -1,6 +1,4 @@
-//! The table's words, and its judge: one call's rows, tried one after the other.
-//!
-//! Never here: rows.
+//! Defines the builder for invalid-input cases, and the code that runs the cases of a method and checks the results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,17 +15,19 @@ use super::streams::failed;
 use super::world::World;
 use crate::cluster::Cluster;
 
-/// Bounds of a row.
+/// Timeouts for a single case.
 mod limits {
     use std::time::Duration;
 
-    /// A row is answered at once; this is for a loaded machine.
+    /// The timeout for a call. Responses are normally immediate, but the machine may be heavily loaded.
     pub(super) const CALL: Duration = Duration::from_secs(10);
-    /// What waits for a revision that never comes is answered just before its deadline. This is the first one.
+    /// The initial timeout for a call that waits for an unreachable revision. The server responds just before the
+    /// deadline, so this is kept short.
     pub(super) const BEHIND: Duration = Duration::from_millis(60);
 }
 
-/// The codes that the documents give to the reasons that rows expect, written down a second time.
+/// The documented gRPC code for each error reason. This list deliberately duplicates the server's, as an independent
+/// check.
 const DOCUMENTED: [(&str, Code); 47] = [
     ("JOB_NOT_FOUND", Code::NotFound),
     ("OUTPUT_NOT_KEPT", Code::NotFound),
@@ -78,10 +78,10 @@ const DOCUMENTED: [(&str, Code); 47] = [
     ("ROLE_MISSING", Code::PermissionDenied),
 ];
 
-/// Where a row is sent to.
+/// The process and port that a case is sent to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Target {
-    /// A follower: it must judge as the leader does.
+    /// A follower, which must validate requests just as the leader does.
     Follower,
     /// The other follower.
     OtherFollower,
@@ -93,28 +93,28 @@ pub(super) enum Target {
     Peer,
 }
 
-/// What must come of a row.
+/// The expected result of a case.
 #[derive(Debug, Clone)]
 pub(super) enum Expect {
-    /// This reason, and these fields: all of them and no other.
+    /// The request is rejected with this reason, and the error names exactly these fields.
     Refused(&'static str, BTreeSet<String>),
-    /// A peer's refusal: a code, and words of its message.
+    /// A peer request is rejected with this code and a message that contains this text.
     Barred(Code, &'static str),
-    /// An answer that says this at this JSON pointer, and has no effect.
+    /// The request succeeds without side effects, and the response has this value at this JSON pointer.
     Answer(String, Value),
 }
 
-/// Fields set in the good request, and what must come of it.
+/// A test case: the fields to overwrite in the valid request, and the expected result.
 #[derive(Debug, Clone)]
 pub(super) struct Row {
     pub(super) set: Vec<(String, Bad)>,
     pub(super) expect: Expect,
     pub(super) target: Target,
-    /// Whether it may be joined with others into the row of everything wrong at once.
+    /// Whether this case can be combined with others into the case in which all fields are invalid at once.
     pub(super) joins: bool,
 }
 
-/// A call with its good request and its rows.
+/// An RPC method with a valid base request and its test cases.
 #[derive(Debug, Clone)]
 pub(super) struct Method {
     pub(super) name: String,
@@ -124,7 +124,7 @@ pub(super) struct Method {
     pub(super) any: BTreeMap<String, &'static str>,
 }
 
-/// A call `package.Service/Method` with a good request.
+/// Starts the list of cases for the method `name` (`package.Service/Method`), with `base` as its valid request.
 pub(super) fn method(name: &str, base: Value) -> Method {
     Method { name: name.to_owned(), base, target: Target::Follower, rows: Vec::new(), any: BTreeMap::new() }
 }
@@ -134,18 +134,18 @@ fn fields(names: &[&str]) -> BTreeSet<String> {
 }
 
 impl Method {
-    /// Sends its rows, from here on, to another than a follower.
+    /// Sends all cases added after this call to `target`. The default is a follower.
     pub(super) fn to(mut self, target: Target) -> Self {
         self.target = target;
         self
     }
 
-    /// Each of these values of `path` is refused, and nothing but `path` is named.
+    /// Adds a case for each of `values`, expecting an error that names only the field `path`.
     pub(super) fn bad(self, path: &str, values: impl IntoIterator<Item = Value>) -> Self {
         self.bad_as(path, &[path], values)
     }
 
-    /// Each of these values of `path` is refused, and `named` is named.
+    /// Adds a case for each of `values` in the field `path`, expecting an error that names the fields in `named`.
     pub(super) fn bad_as(mut self, path: &str, named: &[&str], values: impl IntoIterator<Item = Value>) -> Self {
         for value in values {
             let set = vec![(path.to_owned(), Bad::Json(value))];
@@ -154,7 +154,7 @@ impl Method {
         self
     }
 
-    /// As [`Self::bad_as`], but of no use beside other wrong fields.
+    /// Adds cases like [`Self::bad_as`], but excludes them from the case in which all fields are invalid at once.
     pub(super) fn bad_alone(mut self, path: &str, named: &[&str], values: impl IntoIterator<Item = Value>) -> Self {
         let before = self.rows.len();
         self = self.bad_as(path, named, values);
@@ -162,7 +162,7 @@ impl Method {
         self
     }
 
-    /// Durations that are none at all: negative, with signs that differ, with too many nanoseconds, beyond all bounds.
+    /// Adds cases for malformed durations: negative, with mixed signs, with too many nanoseconds, or out of range.
     pub(super) fn bad_duration(mut self, path: &str) -> Self {
         for (seconds, nanos) in [(-1, 0), (1, -5), (0, 2_000_000_000), (i64::MAX, 0), (i64::MIN, i32::MIN)] {
             let set = vec![(path.to_owned(), Bad::Duration(seconds, nanos))];
@@ -171,39 +171,40 @@ impl Method {
         self
     }
 
-    /// With these fields the request is refused for `reason`.
+    /// Adds a case that overwrites the fields in `set` and expects a rejection with `reason`.
     pub(super) fn refused(self, reason: &'static str, set: &[(&str, Value)]) -> Self {
         self.refused_naming(reason, &[], set)
     }
 
-    /// With these fields the request is refused for `reason`, naming these fields.
+    /// Adds a case that overwrites the fields in `set` and expects a rejection with `reason` that names the fields in
+    /// `named`.
     pub(super) fn refused_naming(mut self, reason: &'static str, named: &[&str], set: &[(&str, Value)]) -> Self {
         let set = set.iter().map(|(path, value)| ((*path).to_owned(), Bad::Json(value.clone()))).collect();
         self.rows.push(self.row(set, Expect::Refused(reason, fields(named)), false));
         self
     }
 
-    /// With these fields a peer is refused.
+    /// Adds a case that expects a peer request to be rejected with `code` and a message that contains `message`.
     pub(super) fn barred(mut self, code: Code, words: &'static str, set: &[(&str, Value)]) -> Self {
         let set = set.iter().map(|(path, value)| ((*path).to_owned(), Bad::Json(value.clone()))).collect();
         self.rows.push(self.row(set, Expect::Barred(code, words), false));
         self
     }
 
-    /// With these fields the answer says `what` at `pointer`, and nothing happens.
+    /// Adds a case that expects success without side effects, with `expected` at the JSON `pointer` in the response.
     pub(super) fn answers(mut self, pointer: &'static str, what: Value, set: &[(&str, Value)]) -> Self {
         let set = set.iter().map(|(path, value)| ((*path).to_owned(), Bad::Json(value.clone()))).collect();
         self.rows.push(self.row(set, Expect::Answer(pointer.to_owned(), what), false));
         self
     }
 
-    /// The last row goes to this one.
+    /// Sends the most recently added case to `target`.
     pub(super) fn sent_to(mut self, target: Target) -> Self {
         self.rows.last_mut().expect("a row comes first").target = target;
         self
     }
 
-    /// Every value of the field is good, and why.
+    /// Exempts the field `path` from needing a case. `why` explains the exemption, usually that every value is valid.
     pub(super) fn any(mut self, path: &str, why: &'static str) -> Self {
         assert!(!why.is_empty(), "{path}: a reason is needed");
         self.any.insert(path.to_owned(), why);
@@ -214,7 +215,8 @@ impl Method {
         Row { set, expect, target: self.target, joins }
     }
 
-    /// One row with every field wrong that has a row of its own.
+    /// Builds a case that combines one invalid value for every combinable field. Returns `None` if there are fewer than
+    /// two such fields.
     pub(super) fn all_at_once(&self) -> Option<Row> {
         let (mut set, mut named) = (Vec::new(), BTreeSet::new());
         let mut seen = BTreeSet::new();
@@ -229,7 +231,7 @@ impl Method {
     }
 }
 
-/// Tries a call's rows; what is wrong.
+/// Runs all cases of `method` and returns a description of each failure.
 pub(super) async fn judge(cluster: &Cluster, world: &mut World, method: &Method) -> Result<Vec<String>> {
     let described = world.describe(&method.name).with_context(|| method.name.clone())?;
     let mut faults: Vec<_> = uncovered(method, &described);
@@ -254,7 +256,7 @@ pub(super) async fn judge(cluster: &Cluster, world: &mut World, method: &Method)
             faults.push(format!("{} of no message at all: {fault}", method.name));
         }
     }
-    // Once for all rows: a look at the events takes longer than a row.
+    // Check for side effects only once per method, because reading the events takes longer than running a case.
     let events = world.news(cluster).await?;
     if !events.is_empty() {
         faults.push(format!("{}: a row had an effect: {events:?}", method.name));
@@ -276,14 +278,16 @@ async fn send(world: &World, method: &Method, row: &Row, bytes: Vec<u8>) -> Resu
     loop {
         match call(world.channel(row.target), &method.name, None, bytes.clone(), within).await {
             Ok(answer) => return failed(&method.name, &answer).map_or(Ok(answer), Err),
-            // The caller's own clock was first, and has no details: on a busy machine an answer may need longer.
+            // An error without details means that the client timed out first. Allow more time, as the machine may be
+            // busy.
             Err(status) if status.details().is_empty() && within < limits::CALL => within *= 2,
             Err(status) => return Err(status),
         }
     }
 }
 
-/// Fields of the request without a row, and reasons for fields that are not there.
+/// Returns a failure for each request field that has neither a case nor an exemption, and for each exemption of an
+/// unknown field.
 fn uncovered(method: &Method, described: &MethodDescriptor) -> Vec<String> {
     let all = leaves(&described.input());
     let tried: BTreeSet<_> = method.rows.iter().flat_map(|row| &row.set).map(|(path, _)| leaf(path)).collect();
@@ -297,7 +301,7 @@ fn uncovered(method: &Method, described: &MethodDescriptor) -> Vec<String> {
     missing.chain(idle).chain(empty).collect()
 }
 
-/// A row's fields, short enough to read.
+/// Formats the fields of a case for a failure message, truncating long values.
 fn show(set: &[(String, Bad)]) -> String {
     let one = |(path, value): &(String, Bad)| {
         let text = match value {
@@ -342,7 +346,7 @@ fn judge_refusal(target: Target, reason: &str, fields: &BTreeSet<String>, status
     }
     let violations = details.bad_request().map(|bad| bad.field_violations.clone()).unwrap_or_default();
     let named: BTreeSet<_> = violations.iter().map(|violation| violation.field.clone()).collect();
-    // An error has room for some fields; it says how many it leaves out.
+    // An error lists a limited number of fields, and says how many it omitted.
     let more = fields.len().saturating_sub(named.len());
     let counted = violations.last().is_some_and(|last| last.description.contains(&format!("(and {more} more fields")));
     if !(named == *fields || more > 0 && counted && named.is_subset(fields)) {

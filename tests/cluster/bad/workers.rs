@@ -1,6 +1,4 @@
-//! Rows of WorkerService.
-//!
-//! Never here: what orders do to a worker that takes them.
+//! Invalid-input cases for `WorkerService`.
 
 use anyhow::Result;
 use remuda_wire::v1;
@@ -10,7 +8,7 @@ use super::shared::{not_selectors, not_workers};
 use super::table::{Method, Target, method};
 use super::world::{RETIRED, World};
 
-/// The calls.
+/// Returns the test cases for each `WorkerService` method.
 pub(super) async fn methods(world: &World) -> Result<Vec<Method>> {
     let service = |name: &str| format!("remuda.v1.WorkerService/{name}");
     let good = || json!({"name": world.held.worker.as_str()});

@@ -1,12 +1,10 @@
-//! The one live cluster of the table: what there is to be wrong about.
+//! Sets up the pools, workers and leases that the invalid-input cases refer to.
 //!
 //! ```text
-//!   pools/default   w: `held`, whose job reads its input; before it the lease `ended` on the same worker
-//!                   w: `idle`, a lease without a job
-//!   pools/table     t-1 Cleaning under `agent`, which is this test and keeps its session; t-2 Retired
+//!   pools/default   one worker has the lease `held`, whose job reads its input, and previously had the lease `ended`
+//!                   the other has the lease `idle`, which has no job
+//!   pools/table     t-1 is Cleaning and t-2 is Retired; both belong to a fake agent that keeps its session alive
 //! ```
-//!
-//! Never here: rows.
 
 use std::time::Duration;
 
@@ -24,18 +22,18 @@ use super::table::Target;
 use crate::cluster::{Cluster, limits};
 use crate::puppet::{Puppet, is, open_run, pool_spec};
 
-/// The pool of the workers that this test is the agent of.
+/// The pool of the fake agent's workers.
 pub(super) const POOL: &str = "pools/table";
-/// The worker whose run is open.
+/// A worker with a cleaning run in progress.
 pub(super) const CLEANING: &str = "pools/table/workers/t-1";
-/// The worker that is retired for good.
+/// A worker in the Retired state.
 pub(super) const RETIRED: &str = "pools/table/workers/t-2";
-/// The id of the agent that this test is.
+/// The ID of the fake agent.
 pub(super) const AGENT: &str = "table-agent-1";
-/// Leases of the table outlive it.
+/// The TTL of the fixture's leases, long enough that they never expire during the test.
 const TTL: Duration = Duration::from_secs(3_600);
 
-/// What rows speak of.
+/// The cluster state that the invalid-input cases refer to, and the connections used to send them.
 pub(super) struct World {
     /// A lease with a running job.
     pub(super) held: LeaseKey,
@@ -43,24 +41,24 @@ pub(super) struct World {
     pub(super) idle: LeaseKey,
     /// A lease that was returned, on the worker of `held`.
     pub(super) ended: LeaseKey,
-    /// The acquire that was granted `ended`.
+    /// The acquire request that was granted the lease `ended`.
     pub(super) acquire: Value,
-    /// The session and the one before it.
+    /// The fake agent's current and previous session IDs.
     pub(super) sessions: (u64, u64),
-    /// The open run of [`CLEANING`] and the one before it.
+    /// The current and previous cleaning run tokens of [`CLEANING`].
     pub(super) runs: (u64, u64),
-    /// Log time when the world was made.
+    /// The log time, in milliseconds, at which the fixture was created.
     pub(super) now: u64,
-    /// Whom peers know: a follower as it calls the leader.
+    /// A valid `Caller` message, with which a follower identifies itself to the leader.
     pub(super) caller: Value,
     channels: [(Target, Channel); 5],
     peers: DescriptorPool,
-    /// The agent.
+    /// The fake agent that owns the workers in [`POOL`].
     pub(super) puppet: Puppet,
     seen: u64,
 }
 
-/// Bytes as canonical JSON has them.
+/// Encodes bytes as a base64 string, as canonical protobuf JSON does.
 pub(super) fn bytes(bytes: &[u8]) -> Value {
     STANDARD.encode(bytes).into()
 }
@@ -71,7 +69,7 @@ async fn connect(endpoint: &str) -> Result<Channel> {
 }
 
 impl World {
-    /// Makes it.
+    /// Creates the pools, workers and leases, and connects to each target.
     pub(super) async fn make(cluster: &Cluster) -> Result<Self> {
         let leader = cluster.leader(None).await?;
         let (follower, other) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -87,7 +85,7 @@ impl World {
         ensure!(sessions.0 != sessions.1 && runs.0 > runs.1, "sessions {sessions:?}, runs {runs:?}");
         retire(&cluster.client, &puppet).await?;
 
-        // A list has a second page only with two ended jobs.
+        // Create an extra ended job, since listing them needs at least two to produce a second page.
         let answer = cluster.begin_return(&cluster.acquire_for(TTL).await?).await?;
         cluster.accepted(&answer.return_name).await?;
         cluster.all_available().await?;
@@ -120,25 +118,25 @@ impl World {
         Ok(world)
     }
 
-    /// The way to whom a row is sent.
+    /// Returns the connection to `target`.
     pub(super) fn channel(&self, target: Target) -> &Channel {
         let found = self.channels.iter().find(|(there, _)| *there == target);
         &found.expect("there is a channel to each").1
     }
 
-    /// A time at which a request is still good.
+    /// Returns a valid value for `not_after_ms`, nine minutes after the fixture was created.
     pub(super) fn later(&self) -> Value {
         (self.now + 9 * 60_000).into()
     }
 
-    /// The description of `package.Service/Method`.
+    /// Returns the descriptor of the method `name` (`package.Service/Method`), or `None` if there is no such method.
     pub(super) fn describe(&self, name: &str) -> Option<MethodDescriptor> {
         let (service, method) = name.split_once('/')?;
         let service = descriptors().get_service_by_name(service).or_else(|| self.peers.get_service_by_name(service))?;
         service.methods().find(|known| known.name() == method)
     }
 
-    /// What happened since this was asked last.
+    /// Returns a summary of each event since the previous call.
     pub(super) async fn news(&mut self, cluster: &Cluster) -> Result<Vec<String>> {
         let from = From::Revision(self.seen + 1);
         let mut watch = cluster.client.watch(WatchOptions { from, no_follow: true, ..Default::default() });
@@ -156,7 +154,7 @@ impl World {
         Ok(news)
     }
 
-    /// All pools, workers and returns as they are, without what passing time changes.
+    /// Returns all pools, workers and returns as JSON, without the fields that change as time passes.
     pub(super) async fn rows(&self, cluster: &Cluster) -> Result<Value> {
         let client = &cluster.client;
         let pools = client.list(v1::ListPoolsRequest::default()).await?;
@@ -171,7 +169,7 @@ impl World {
         Ok(rows)
     }
 
-    /// Takes it apart: every lease is returned, and the pool of its own removed.
+    /// Returns the remaining leases and deletes the fixture's pool.
     pub(super) async fn unmake(self, cluster: &Cluster) -> Result<()> {
         for key in [&self.held, &self.idle] {
             let answer = cluster.begin_return(key).await?;
@@ -185,7 +183,7 @@ impl World {
     }
 }
 
-/// Removes from JSON what changes while nothing happens.
+/// Recursively removes the fields that change over time even when the cluster is idle.
 fn settle(json: &mut Value) {
     match json {
         Value::Object(fields) => {
@@ -204,13 +202,13 @@ fn options(id: &str, now: u64, answered_below: u64) -> Option<v1::RequestOptions
     Some(v1::RequestOptions { request_id: id.into(), not_after_ms, attempt: 1, answered_below })
 }
 
-/// The pool, whose only step is to stop; with it the request ids that rows reuse.
+/// Creates the fixture's pool, whose only cleaning step is `stop`, and uses up the request IDs that the cases reuse.
 async fn make_pool(here: &Channel, now: u64) -> Result<()> {
     let mut pools = v1::pool_service_client::PoolServiceClient::new(here.clone());
     let (pool_id, request) = ("table".to_owned(), options("used", now, 0));
     let create = v1::CreatePoolRequest { pool_id, spec: Some(pool_spec()), request, ..Default::default() };
     pools.create_pool(create).await?;
-    // The client `tbl` has said that it has the answers to what it asked before its third request.
+    // With this request, the client `tbl` acknowledges the responses to all its requests numbered below 3.
     let same = v1::UpdatePoolRequest {
         pool: pools.get_pool(v1::GetPoolRequest { name: POOL.into(), read: None }).await?.into_inner().pool,
         request: options("tbl/5", now, 3),
@@ -227,7 +225,7 @@ async fn make_pool(here: &Channel, now: u64) -> Result<()> {
     Ok(())
 }
 
-/// The worker that is retired for good.
+/// Retires the worker [`RETIRED`].
 async fn retire(client: &Client, puppet: &Puppet) -> Result<()> {
     client.write(v1::RetireWorkerRequest { name: RETIRED.into(), ..Default::default() }).await?;
     puppet.clean(RETIRED).await?;
@@ -235,7 +233,7 @@ async fn retire(client: &Client, puppet: &Puppet) -> Result<()> {
     Ok(())
 }
 
-/// A lease under a request id of the table's own, and the acquire as rows send it.
+/// Acquires a lease with the request ID `ended`, and returns the request as JSON together with the lease key.
 async fn grant(here: &Channel, now: u64) -> Result<(Value, LeaseKey)> {
     let secret = Secret::random();
     let request = options("ended", now, 0);
@@ -265,7 +263,7 @@ async fn grant(here: &Channel, now: u64) -> Result<(Value, LeaseKey)> {
     Ok((shown, key))
 }
 
-/// How the replica `from` introduces itself to the replica `to`.
+/// Returns the `Caller` message with which replica `from` identifies itself to replica `to`.
 async fn caller(peer: &Channel, from: u64, to: u64) -> Result<Value> {
     use remuda_wire::raft::v1 as raft;
     let mut peers = raft::peer_service_client::PeerServiceClient::new(peer.clone());
