@@ -91,14 +91,14 @@ fn a_running_cluster_comes_to_require_accounts_and_no_call_fails() {
         // The benchmark's simulated agents use the account of the user who runs it.
         let bench = ["bench", "cycle", "--clients", "2", "--count", "10", "--workers", "4", "--agents", "2"];
         terminal.ok(&with(&file, &bench)).await?;
-        shown(&cluster.client).await?;
+        check_account_is_listed(&cluster.client).await?;
 
         replaced(cluster, &terminal, &file).await
     });
 }
 
 /// Checks that `ListAccounts` and `WhoAmI` both report an account as it was created.
-async fn shown(client: &Client) -> Result<()> {
+async fn check_account_is_listed(client: &Client) -> Result<()> {
     let token = AccessToken::new("shown".into(), rand::random());
     let request = v1::CreateAccountRequest {
         name: "shown".into(),

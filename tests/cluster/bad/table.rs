@@ -10,7 +10,7 @@ use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 
 use super::call::call;
-use super::message::{Bad, encode, leaf, leaves, shown};
+use super::message::{Bad, encode, leaf, leaves, decode_to_json};
 use super::streams::failed;
 use super::world::World;
 use crate::cluster::Cluster;
@@ -240,7 +240,7 @@ pub(super) async fn judge(cluster: &Cluster, world: &mut World, method: &Method)
         let bytes = encode(&described.input(), &method.base, &row.set).with_context(|| method.name.clone())?;
         let answer = send(world, method, row, bytes).await;
         let shown = match &answer {
-            Ok(bytes) => Ok(shown(&described.output(), bytes)?),
+            Ok(bytes) => Ok(decode_to_json(&described.output(), bytes)?),
             Err(status) => Err(status),
         };
         let name = format!("{} {}", method.name, show(&row.set));
